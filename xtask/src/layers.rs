@@ -18,6 +18,11 @@ struct Layer {
 /// The layers of the crates, as described in docs/design/architecture.md.
 const LAYERS: &[Layer] = &[
     Layer {
+        package: "stentor-conventions",
+        default_features: true,
+        never: &["prost", "tokio", "rustls"],
+    },
+    Layer {
         package: "stentor-proto",
         default_features: true,
         never: &["tonic", "tokio", "librocksdb-sys"],

@@ -6,22 +6,22 @@ use std::ffi::OsString;
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
-use crate::cmd::Command;
+use crate::cmd::CtlCommand;
 use crate::failure::Result;
 use crate::flags::like_go;
 use crate::guesses;
 use crate::print::show;
 use crate::session::Globals;
-use crate::usage::{Place, help_or_failure};
+use crate::usage::{CommandPath, help_or_failure};
 
 /// A command line client for Stentor and etcd.
 #[derive(Debug, Parser)]
 #[command(name = "stentorctl", version, infer_long_args = false, after_help = EXAMPLES)]
-pub(crate) struct Args {
+pub(crate) struct CommandLine {
     #[command(flatten)]
     pub(crate) globals: Globals,
     #[command(subcommand)]
-    pub(crate) command: Command,
+    pub(crate) command: CtlCommand,
 }
 
 const EXAMPLES: &str = "\
@@ -55,65 +55,58 @@ pub(crate) fn show_version() -> Result<()> {
 
 /// Prints the help of the global flags.
 pub(crate) fn show_options() -> Result<()> {
-    let flags = like_go(<Globals as clap::Args>::augment_args(clap::Command::new(
-        "stentorctl",
-    )));
-    show(
-        flags
-            .disable_help_flag(true)
-            .help_template("{all-args}")
-            .render_help()
-            .to_string(),
-    )
+    let program = clap::Command::new("stentorctl");
+    let help = like_go(<Globals as clap::Args>::augment_args(program))
+        .disable_help_flag(true)
+        .help_template("{all-args}")
+        .render_help();
+    show(help.to_string())
 }
 
 /// Returns the definition of the program and all of its commands.
 pub(crate) fn command() -> clap::Command {
-    // Only `--help` lists all global flags, since they would bury those of a command.
-    let global = |flag: clap::Arg| {
-        let is_common = ["endpoints", "write_out"].contains(&flag.get_id().as_str());
-        flag.global(true).hide_short_help(!is_common)
-    };
-    like_go(Args::command().mut_args(global))
+    like_go(CommandLine::command().mut_args(make_global))
+}
+
+/// Makes a flag valid for every command.
+fn make_global(flag: clap::Arg) -> clap::Arg {
+    // Only `--help` lists all global flags, since they would bury a command's own flags.
+    let is_common = ["endpoints", "write_out"].contains(&flag.get_id().as_str());
+    flag.global(true).hide_short_help(!is_common)
 }
 
 /// Parses the command line. Prints help if requested, and then returns `None`.
-pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Option<Args>> {
+pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Option<CommandLine>> {
     let command = command();
     let mut args = args.into_iter().collect::<Vec<_>>();
-    replace_guess(&command, &mut args);
+    replace_synonym(&command, &mut args);
+
     let mut path = vec![&command];
-    names_first(&mut path, &mut args);
-    let flags = path.iter().flat_map(|command| command.get_arguments());
-    let flags: Vec<_> = flags
-        .filter_map(|flag| Some(flag.get_long()?.to_owned()))
-        .collect();
-    let names: Vec<_> = path
-        .iter()
-        .map(|command| command.get_name().to_owned())
-        .collect();
+    move_commands_before_flags(&mut path, &mut args);
+    let command_path = CommandPath::of(&path);
+
     let parsed = command
         .try_get_matches_from(args)
-        .and_then(|mut m| Args::from_arg_matches_mut(&mut m));
+        .and_then(|mut matches| CommandLine::from_arg_matches_mut(&mut matches));
     match parsed {
-        Ok(args) => Ok(Some(args)),
+        Ok(args) => return Ok(Some(args)),
         Err(error) if error.kind() == ErrorKind::MissingSubcommand => {
-            show(self::command().render_help().to_string()).map(|()| None)
+            show(self::command().render_help().to_string())?;
         }
-        Err(error) => help_or_failure(&error, &Place { names, flags }).map(|()| None),
+        Err(error) => help_or_failure(&error, &command_path)?,
     }
+    Ok(None)
 }
 
-/// Replaces the name of a command that another tool has by ours.
-fn replace_guess(program: &clap::Command, args: &mut Vec<OsString>) {
-    let guess = |at| {
-        Some((
-            at,
-            guesses::synonym(&args[at..]).filter(|_| are_flags(&[program], &args[1..at]))?,
-        ))
-    };
-    if let Some((at, words)) = (1..args.len()).find_map(guess) {
-        args.splice(at..=at, words.iter().map(OsString::from));
+/// Replaces a command name borrowed from another tool with ours, such as `rm` with `del`.
+fn replace_synonym(program: &clap::Command, args: &mut Vec<OsString>) {
+    for index in 1..args.len() {
+        if let Some(words) = guesses::synonym(&args[index..])
+            && are_only_flags(&[program], &args[1..index])
+        {
+            args.splice(index..=index, words.iter().map(OsString::from));
+            return;
+        }
     }
 }
 
@@ -121,58 +114,51 @@ fn replace_guess(program: &clap::Command, args: &mut Vec<OsString>) {
 /// etcdctl accepts flags before the name, while clap accepts only global ones there.
 ///
 /// `path` contains the program and the commands found so far.
-fn names_first<'a>(path: &mut Vec<&'a clap::Command>, args: &mut [OsString]) {
+fn move_commands_before_flags(path: &mut Vec<&clap::Command>, args: &mut [OsString]) {
     let Some(command) = path.last().copied() else {
         return;
     };
-    let found = (1..args.len()).find_map(|at| {
-        let named: &'a clap::Command = command.find_subcommand(args[at].to_str()?)?;
-        path.push(named);
-        let fits = are_flags(path, &args[1..at]);
+
+    for index in 1..args.len() {
+        let Some(subcommand) = args[index]
+            .to_str()
+            .and_then(|name| command.find_subcommand(name))
+        else {
+            continue;
+        };
+
+        // The word is a command only if everything before it is complete flags. Otherwise it may be the value of a
+        // flag, as in `--endpoints get`.
+        path.push(subcommand);
+        if are_only_flags(path, &args[1..index]) {
+            args[1..=index].rotate_right(1);
+            return move_commands_before_flags(path, &mut args[1..]);
+        }
         path.pop();
-        fits.then_some((at, named))
-    });
-    if let Some((at, named)) = found {
-        args[1..=at].rotate_right(1);
-        path.push(named);
-        names_first(path, &mut args[1..]);
     }
 }
 
-/// Returns whether `args` consists only of flags, with their values, of these commands or of the last one's
-/// subcommands.
-fn are_flags(commands: &[&clap::Command], args: &[OsString]) -> bool {
-    let below = commands
+/// Returns whether `args` consists only of flags and their values. Each flag must belong to one of `commands`, or to a
+/// subcommand of the last of them.
+fn are_only_flags(commands: &[&clap::Command], args: &[OsString]) -> bool {
+    let subcommands = commands
         .last()
         .into_iter()
         .flat_map(|command| command.get_subcommands());
     let flags: Vec<_> = commands
         .iter()
         .copied()
-        .chain(below)
+        .chain(subcommands)
         .flat_map(clap::Command::get_arguments)
         .collect();
+
     let mut args = args.iter().map(|arg| arg.to_string_lossy());
     while let Some(arg) = args.next() {
-        let (flag, has_value) = match (arg.strip_prefix("--"), arg.strip_prefix('-')) {
-            (Some(long), _) => (
-                flags
-                    .iter()
-                    .find(|flag| flag.get_long() == long.split('=').next()),
-                long.contains('='),
-            ),
-            (None, Some(short)) => {
-                let first = short.chars().next();
-                (
-                    flags
-                        .iter()
-                        .find(|flag| first.is_some() && flag.get_short() == first),
-                    short.chars().count() > 1,
-                )
-            }
-            (None, None) => return false,
+        let Some((flag, has_value)) = find_flag(&flags, &arg) else {
+            return false;
         };
-        let Some(flag) = flag else { return false };
+
+        // Consume the next argument if it is this flag's value.
         let wants_value = flag.get_action().takes_values() && !flag.is_require_equals_set();
         if wants_value && !has_value && args.next().is_none() {
             return false;
@@ -181,12 +167,26 @@ fn are_flags(commands: &[&clap::Command], args: &[OsString]) -> bool {
     true
 }
 
+/// Returns the flag that an argument names, and whether the argument includes a value, as `--limit=2` and `-n2` do.
+fn find_flag<'a>(flags: &[&'a clap::Arg], arg: &str) -> Option<(&'a clap::Arg, bool)> {
+    if let Some(long) = arg.strip_prefix("--") {
+        let name = long.split('=').next();
+        let flag = flags.iter().find(|flag| flag.get_long() == name)?;
+        return Some((flag, long.contains('=')));
+    }
+
+    let mut letters = arg.strip_prefix('-')?.chars();
+    let name = letters.next()?;
+    let flag = flags.iter().find(|flag| flag.get_short() == Some(name))?;
+    Some((flag, letters.next().is_some()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::failure::Exit;
 
-    fn read(line: &str) -> Result<Option<Args>> {
+    fn read(line: &str) -> Result<Option<CommandLine>> {
         parse(line.split_whitespace().map(OsString::from))
     }
 
@@ -199,8 +199,8 @@ mod tests {
     fn flags_may_appear_anywhere_and_the_last_one_wins() {
         let args =
             read("stentorctl get -w json a --rev 3 --prefix=false b --prefix --rev=-4 --write-out fields").unwrap();
-        let Some(Args {
-            command: Command::Get(get),
+        let Some(CommandLine {
+            command: CtlCommand::Get(get),
             globals,
         }) = args
         else {
@@ -220,8 +220,8 @@ mod tests {
             "stentorctl --endpoints get --consistency s --prefix --limit 2 get a",
         ] {
             let args = read(line).unwrap();
-            let Some(Args {
-                command: Command::Get(get),
+            let Some(CommandLine {
+                command: CtlCommand::Get(get),
                 ..
             }) = args
             else {
@@ -233,29 +233,32 @@ mod tests {
                 "{line}"
             );
         }
+
         // `--prefix` takes a value in `make-mirror`, but not in `get`.
         let args = read("stentorctl --prefix /config/ make-mirror a:1").unwrap();
         assert!(
             matches!(
                 args,
-                Some(Args {
-                    command: Command::MakeMirror(_),
+                Some(CommandLine {
+                    command: CtlCommand::MakeMirror(_),
                     ..
                 })
             ),
             "{args:?}"
         );
+
         let args = read("stentorctl --cluster --rev 5 -w json endpoint hashkv").unwrap();
         assert!(
             matches!(
                 args,
-                Some(Args {
-                    command: Command::Endpoint(_),
+                Some(CommandLine {
+                    command: CtlCommand::Endpoint(_),
                     ..
                 })
             ),
             "{args:?}"
         );
+
         for line in ["stentorctl --nope get a", "stentorctl --keep-alive get a"] {
             assert!(
                 read(line)
@@ -291,6 +294,7 @@ mod tests {
         ] {
             assert_eq!(parsed(guess), parsed(meant), "{guess}");
         }
+
         assert!(parsed("log dump --data-dir d").contains("Dump"));
         assert!(parsed("get rm").contains("Get") && parsed("user add set").contains("\"set\""));
     }
@@ -336,8 +340,8 @@ mod tests {
     #[test]
     fn a_double_dash_ends_flags() {
         let args = read("stentorctl put -- -k -v").unwrap();
-        let Some(Args {
-            command: Command::Put(put),
+        let Some(CommandLine {
+            command: CtlCommand::Put(put),
             ..
         }) = args
         else {

@@ -20,34 +20,41 @@ pub(crate) fn text(text: &str) -> String {
 /// Formats a key or a name as a single word: in quotes if it is empty, or has spaces or characters to escape.
 pub(crate) fn word(bytes: &[u8]) -> String {
     let quoted = go::quote(bytes);
+    // Quoting always adds two quotation marks.
+    let has_escapes = quoted.len() != bytes.len() + 2;
     match str::from_utf8(bytes) {
-        Ok(text) if quoted.len() == text.len() + 2 && !text.is_empty() && !text.contains(' ') => {
-            text.to_owned()
-        }
+        Ok(text) if !has_escapes && !text.is_empty() && !text.contains(' ') => text.to_owned(),
         _ => quoted,
     }
 }
 
 /// Quotes an argument for a shell, if necessary.
 pub(crate) fn shell(bytes: &[u8]) -> String {
-    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/-_.,:=@".contains(byte);
     match str::from_utf8(bytes) {
         Ok(plain) if !plain.is_empty() && bytes.iter().all(is_plain) => plain.to_owned(),
         Ok(printable) if text(printable) == printable => {
             format!("'{}'", printable.replace('\'', r"'\''"))
         }
-        _ => {
-            let mut out = "$'".to_owned();
-            for byte in bytes {
-                let _ = if is_plain(byte) {
-                    out.write_char(char::from(*byte))
-                } else {
-                    write!(out, "\\{byte:03o}")
-                };
-            }
-            out + "'"
+        _ => dollar_quoted(bytes),
+    }
+}
+
+/// Quotes any bytes as `$'...'`, with octal escapes.
+fn dollar_quoted(bytes: &[u8]) -> String {
+    let mut out = "$'".to_owned();
+    for byte in bytes {
+        if is_plain(byte) {
+            out.push(char::from(*byte));
+        } else {
+            let _ = write!(out, "\\{byte:03o}");
         }
     }
+    out + "'"
+}
+
+/// Returns whether a shell takes a byte of an argument literally.
+fn is_plain(byte: &u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"/-_.,:=@".contains(byte)
 }
 
 #[cfg(test)]

@@ -45,80 +45,80 @@ impl Exit {
 
 /// Error that ends a command. Without a message, nothing more is printed.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Failure {
+pub(crate) struct CliFailure {
     pub(crate) exit: Exit,
     pub(crate) message: Option<String>,
 }
 
-pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
+pub(crate) type Result<T, E = CliFailure> = std::result::Result<T, E>;
 
-impl Failure {
-    pub(crate) fn new(exit: Exit, message: impl Display) -> Failure {
+impl CliFailure {
+    pub(crate) fn new(exit: Exit, message: impl Display) -> CliFailure {
         // The alternate form of the client's errors includes their cause.
-        Failure {
+        CliFailure {
             exit,
-            message: Some(with_flags(format!("{message:#}"))),
+            message: Some(add_tls_flag_advice(format!("{message:#}"))),
         }
     }
 
-    pub(crate) fn error(message: impl Display) -> Failure {
-        Failure::new(Exit::Error, message)
+    pub(crate) fn error(message: impl Display) -> CliFailure {
+        CliFailure::new(Exit::Error, message)
     }
 
-    pub(crate) fn unsupported(message: impl Display) -> Failure {
-        Failure::new(Exit::BadFeature, message)
+    pub(crate) fn unsupported(message: impl Display) -> CliFailure {
+        CliFailure::new(Exit::BadFeature, message)
     }
 
-    pub(crate) fn args(message: impl Display) -> Failure {
-        Failure::new(Exit::BadArgs, message)
+    pub(crate) fn args(message: impl Display) -> CliFailure {
+        CliFailure::new(Exit::BadArgs, message)
     }
 
-    pub(crate) fn input(message: impl Display) -> Failure {
-        Failure::new(Exit::InvalidInput, message)
+    pub(crate) fn input(message: impl Display) -> CliFailure {
+        CliFailure::new(Exit::InvalidInput, message)
     }
 
-    pub(crate) fn silent(exit: Exit) -> Failure {
-        Failure {
+    pub(crate) fn silent(exit: Exit) -> CliFailure {
+        CliFailure {
             exit,
             message: None,
         }
     }
 
-    /// Adds a description in front of the message: `before (message)`.
-    pub(crate) fn within(mut self, before: &str) -> Failure {
-        self.message = self.message.map(|m| format!("{before} ({m})"));
+    /// Adds context in front of the message: `context (message)`.
+    pub(crate) fn with_context(mut self, context: &str) -> CliFailure {
+        self.message = self.message.map(|message| format!("{context} ({message})"));
         self
     }
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
+impl From<Error> for CliFailure {
+    fn from(error: Error) -> CliFailure {
         let exit = match &error {
             Error::NoEndpoint | Error::Etcd(EtcdError::AuthFailed) => Exit::BadConnection,
             Error::InvalidEndpoint { .. } | Error::Settings(_) => Exit::BadArgs,
             _ => Exit::Error,
         };
-        Failure::new(exit, text(&error))
+        CliFailure::new(exit, text(&error))
     }
 }
 
-impl From<stentor_client::Error> for Failure {
-    fn from(error: stentor_client::Error) -> Failure {
+impl From<stentor_client::Error> for CliFailure {
+    fn from(error: stentor_client::Error) -> CliFailure {
         match error.server_message() {
-            None if error.kind() == ErrorKind::Unsupported => Failure::unsupported(error),
-            None => Failure::error(error),
+            None if error.kind() == ErrorKind::Unsupported => CliFailure::unsupported(error),
+            None => CliFailure::error(error),
             Some(message) => match EtcdError::from_text(message) {
                 Some(known) => Error::Etcd(known).into(),
                 // Show only the server's message, like etcdctl.
-                None => Failure::error(message),
+                None => CliFailure::error(message),
             },
         }
     }
 }
 
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Failure {
-        Failure::new(Exit::Io, error)
+impl From<io::Error> for CliFailure {
+    fn from(error: io::Error) -> CliFailure {
+        CliFailure::new(Exit::Io, error)
     }
 }
 
@@ -126,10 +126,12 @@ impl From<io::Error> for Failure {
 pub(crate) fn io_text(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
+
     let mut chars = text.chars();
-    chars.next().map_or_else(String::new, |first| {
-        first.to_lowercase().chain(chars).collect()
-    })
+    match chars.next() {
+        Some(first) => first.to_lowercase().chain(chars).collect(),
+        None => String::new(),
+    }
 }
 
 /// Advice for users without a login. The server only says that the user name is empty.
@@ -141,11 +143,11 @@ pub(crate) fn text(error: &Error) -> String {
         Error::DeadlineExceeded => "context deadline exceeded".to_owned(),
         Error::Etcd(EtcdError::UserEmpty) => format!("{error}{LOG_IN}"),
         Error::NoEndpoint => "etcdclient: no available endpoints".to_owned(),
-        other => with_flags(other.to_string()),
+        other => add_tls_flag_advice(other.to_string()),
     }
 }
 
-/// Returns the next step after an error whose wording is etcdctl's.
+/// Returns a hint on what to do about an error. It is separate from the message, which must match etcdctl's.
 pub(crate) fn advice(message: &str) -> Option<&'static str> {
     let advice = [
         (
@@ -173,14 +175,15 @@ pub(crate) fn advice(message: &str) -> Option<&'static str> {
             "Name a key or a prefix. `watch --prefix` watches all keys.",
         ),
     ];
+
     advice
         .into_iter()
         .find(|(error, _)| message.contains(error))
         .map(|(_, advice)| advice)
 }
 
-/// Completes the client's advice about TLS, which can't name the flags of this program.
-fn with_flags(message: String) -> String {
+/// Adds the relevant flag to a TLS error of the client library, which doesn't know this program's flags.
+fn add_tls_flag_advice(message: String) -> String {
     const FLAGS: &str = " (pass your certificates with --cert-dir)";
     if message.contains("expects TLS") && !message.contains(FLAGS) {
         message + FLAGS
@@ -195,10 +198,10 @@ mod tests {
 
     #[test]
     fn advice_about_tls_names_the_flag_once() {
-        let once = Failure::args("the server expects TLS: use https://")
+        let once = CliFailure::args("the server expects TLS: use https://")
             .message
             .unwrap();
         assert!(once.contains("--cert-dir"), "{once}");
-        assert_eq!(Failure::args(&once).message.unwrap(), once);
+        assert_eq!(CliFailure::args(&once).message.unwrap(), once);
     }
 }

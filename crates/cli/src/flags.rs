@@ -27,6 +27,8 @@ fn flag_like_go(mut flag: Arg) -> Arg {
         ArgAction::Set if !flag.is_positional() => flag.allow_hyphen_values(true),
         _ => flag,
     };
+
+    // A boolean takes a value only after `=`, so that `--prefix KEY` doesn't consume the key.
     if flag
         .get_value_names()
         .is_some_and(|names| names == ["BOOL"])
@@ -36,6 +38,7 @@ fn flag_like_go(mut flag: Arg) -> Arg {
             .require_equals(true)
             .default_missing_value("true");
     }
+
     if flag.get_default_values() == [""] {
         flag.hide_default_value(true)
     } else {
@@ -55,18 +58,16 @@ pub(crate) fn uint(text: &str) -> Result<u64, String> {
 
 /// Converts a duration such as `10m` to seconds, rounded up. Returns `None` for other text, such as a plain number.
 pub(crate) fn duration_in_seconds(text: &str) -> Option<i64> {
-    i64::try_from(
-        stentor_proto::parse_duration(text)
-            .ok()?
-            .as_nanos()
-            .div_ceil(1_000_000_000),
-    )
-    .ok()
+    let duration = stentor_conventions::parse_duration(text).ok()?;
+    i64::try_from(duration.as_nanos().div_ceil(1_000_000_000)).ok()
 }
 
 /// Parses the value of a flag that is a number of seconds, or a duration.
 pub(crate) fn seconds<T: TryFrom<i64>>(text: &str) -> Result<T, String> {
-    let seconds = duration_in_seconds(text).map_or_else(|| int(text), Ok)?;
+    let seconds = match duration_in_seconds(text) {
+        Some(seconds) => seconds,
+        None => int(text)?,
+    };
     T::try_from(seconds).map_err(|_| "value out of range".to_owned())
 }
 

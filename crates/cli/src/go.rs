@@ -3,30 +3,31 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use stentor_proto::ParseDurationError;
+use stentor_conventions::ParseDurationError;
 
 /// Parses an integer in the given base, with Go's error messages. In base 0, the prefix (0x, 0o, 0b or 0) determines
 /// the base.
 pub(crate) fn parse_int(text: &str, base: u32) -> Result<i64, String> {
     let sign = if text.starts_with('-') { -1 } else { 1 };
-    integer(sign, text.strip_prefix(['-', '+']).unwrap_or(text), base)
+    parse_digits(sign, text.strip_prefix(['-', '+']).unwrap_or(text), base)
         .map_err(|why| parse_error("ParseInt", text, why))
 }
 
 /// Parses an unsigned integer like [`parse_int`].
 pub(crate) fn parse_uint(text: &str, base: u32) -> Result<u64, String> {
-    integer(1, text, base).map_err(|why| parse_error("ParseUint", text, why))
+    parse_digits(1, text, base).map_err(|why| parse_error("ParseUint", text, why))
 }
 
-fn integer<T: TryFrom<i128>>(sign: i128, digits: &str, base: u32) -> Result<T, &'static str> {
+fn parse_digits<T: TryFrom<i128>>(sign: i128, digits: &str, base: u32) -> Result<T, &'static str> {
     let (base, digits) = if base == 0 {
-        prefix_base(digits)
+        split_base_prefix(digits)
     } else {
         (base, digits)
     };
     if digits.is_empty() || !digits.chars().all(|c| c.is_digit(base)) {
         return Err("invalid syntax");
     }
+
     i128::from_str_radix(digits, base)
         .ok()
         .and_then(|value| T::try_from(sign * value).ok())
@@ -37,7 +38,7 @@ fn parse_error(function: &str, text: &str, why: &str) -> String {
     format!("strconv.{function}: parsing {}: {why}", quote(text))
 }
 
-fn prefix_base(digits: &str) -> (u32, &str) {
+fn split_base_prefix(digits: &str) -> (u32, &str) {
     let lower = digits.get(..2).map(str::to_ascii_lowercase);
     match lower.as_deref() {
         Some("0x") => (16, &digits[2..]),
@@ -59,26 +60,28 @@ pub(crate) fn parse_bool(text: &str) -> Result<bool, String> {
 
 /// Parses a duration such as `1.5s`, `100ms` or `1m30s`, with Go's error messages. Refuses negative durations.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let quoted = || quote(text);
-    stentor_proto::parse_duration(text).map_err(|error| match error {
-        ParseDurationError::MissingUnit => format!("time: missing unit in duration {}", quoted()),
+    stentor_conventions::parse_duration(text).map_err(|error| match error {
+        ParseDurationError::MissingUnit => {
+            format!("time: missing unit in duration {}", quote(text))
+        }
         ParseDurationError::UnknownUnit(unit) => {
             format!(
                 "time: unknown unit {} in duration {}",
                 quote(unit),
-                quoted()
+                quote(text)
             )
         }
-        _ => format!("time: invalid duration {}", quoted()),
+        _ => format!("time: invalid duration {}", quote(text)),
     })
 }
 
 /// Formats a duration in the largest suitable unit, with as many decimals as needed.
 pub(crate) fn duration(value: Duration) -> String {
-    // With at most eleven digits, this is printed exactly.
+    // The seconds have at most eleven significant digits, so an `f64` prints them exactly.
     let seconds = (value.as_nanos() % 60_000_000_000) as f64 / 1e9;
     match value.as_secs() / 60 {
         _ if value.is_zero() => "0s".to_owned(),
+        // Below a minute, Rust's `Debug` format matches Go's.
         0 => format!("{value:?}"),
         minutes @ ..60 => format!("{minutes}m{seconds}s"),
         minutes => format!("{}h{}m{seconds}s", minutes / 60, minutes % 60),
@@ -91,6 +94,7 @@ pub(crate) fn bytes(count: u64) -> String {
     if count < 10 {
         return format!("{count} B");
     }
+
     let power = count.ilog(1000);
     let value = (count as f64 / 1000f64.powi(power as i32) * 10.0 + 0.5).floor() / 10.0;
     let unit = UNITS[power as usize % UNITS.len()];
@@ -107,7 +111,9 @@ pub(crate) fn quote(text: impl AsRef<[u8]>) -> String {
     let mut out = String::with_capacity(bytes.len() + 2);
     out.push('"');
     for chunk in bytes.utf8_chunks() {
-        chunk.valid().chars().for_each(|c| quote_char(c, &mut out));
+        for c in chunk.valid().chars() {
+            quote_char(c, &mut out);
+        }
         for byte in chunk.invalid() {
             let _ = write!(out, "\\x{byte:02x}");
         }
@@ -116,7 +122,7 @@ pub(crate) fn quote(text: impl AsRef<[u8]>) -> String {
     out
 }
 
-/// Characters that have their own escape sequence, with what follows its backslash.
+/// Characters that have a short escape sequence, each with the character that follows the backslash.
 const ESCAPES: [(char, char); 9] = [
     ('"', '"'),
     ('\\', '\\'),
@@ -134,6 +140,7 @@ pub(crate) fn quote_char(c: char, out: &mut String) {
     if let Some((_, name)) = ESCAPES.iter().find(|(plain, _)| *plain == c) {
         return out.extend(['\\', *name]);
     }
+
     let _ = match c as u32 {
         _ if is_printable(c) => out.write_char(c),
         code @ ..0x80 => write!(out, "\\x{code:02x}"),
@@ -143,12 +150,14 @@ pub(crate) fn quote_char(c: char, out: &mut String) {
 }
 
 fn is_printable(c: char) -> bool {
-    // Put another character in front, so that combining marks count as printable.
-    !c.is_control()
-        && !format!("a{c}")
-            .escape_debug()
-            .skip(1)
-            .eq(c.escape_unicode())
+    if c.is_control() {
+        return false;
+    }
+
+    // `escape_debug` knows which characters are printable. It escapes a combining mark at the start of a string, so
+    // another character goes in front.
+    let text = format!("a{c}");
+    !text.escape_debug().skip(1).eq(c.escape_unicode())
 }
 
 /// Parses a Go string literal at the start of `text`, in double quotes or backquotes. Also returns the rest of the
@@ -158,6 +167,7 @@ pub(crate) fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
         let (value, rest) = raw.split_once('`')?;
         return Some((value.as_bytes().to_vec(), rest));
     }
+
     let mut rest = text.strip_prefix('"')?;
     let mut out = Vec::new();
     loop {
@@ -171,7 +181,7 @@ pub(crate) fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
     }
 }
 
-/// Decodes the escape sequence after a backslash.
+/// Decodes the escape sequence after a backslash into `out`, and returns the text after it.
 fn unescape<'a>(rest: &'a str, out: &mut Vec<u8>) -> Option<&'a str> {
     let name = rest.chars().next()?;
     let (digits, base) = match name {
@@ -185,6 +195,7 @@ fn unescape<'a>(rest: &'a str, out: &mut Vec<u8>) -> Option<&'a str> {
             return rest.get(1..);
         }
     };
+
     let code = u32::from_str_radix(rest.get(digits.clone())?, base).ok()?;
     match name {
         'u' | 'U' => out.extend(char::from_u32(code)?.to_string().bytes()),

@@ -1,4 +1,4 @@
-//! Names that people try because other tools have them. None of them is a command of etcdctl.
+//! *Guesses*: command and flag names that people try because other tools have them. None is a command of etcdctl.
 
 use std::ffi::OsString;
 
@@ -110,21 +110,20 @@ const FLAGS: &[(&[&str], &str)] = &[
     (&["--host", "--server", "--url"], "--endpoints"),
 ];
 
-/// Returns the words that stand for the first of `args`, if that is a guess.
+/// If the first of `args` is one of the [`SYNONYMS`], returns the words to replace it with.
 pub(crate) fn synonym(args: &[OsString]) -> Option<&'static [&'static str]> {
     let (name, rest) = args.split_first()?;
     let (_, words) = SYNONYMS
         .iter()
         .find(|(guesses, _)| guesses.iter().any(|guess| name == guess))?;
-    let is_for_dump = |arg: &OsString| {
-        ["dump", "help", "--help", "-h"]
-            .iter()
-            .any(|word| arg == word)
-    };
-    if name == "log" && rest.iter().any(is_for_dump) {
+
+    // `log` is also a real command.
+    let log_arguments = ["dump", "help", "--help", "-h"].map(OsString::from);
+    if name == "log" && rest.iter().any(|arg| log_arguments.contains(arg)) {
         return None;
     }
-    // `users add` must not list the users.
+
+    // `users` means `user list`, but `users add` means `user add`.
     let has_subcommand = rest
         .first()
         .is_some_and(|next| !next.as_encoded_bytes().starts_with(b"-"));
@@ -143,13 +142,13 @@ pub(crate) fn advice(name: &str) -> Option<&'static str> {
         .map(|(_, advice)| *advice)
 }
 
-/// Returns what an unknown flag is called here, if the command has such a flag.
+/// Returns our equivalent of another tool's flag, if the current command has it.
 pub(crate) fn flag(guess: &str, has_flag: &dyn Fn(&str) -> bool) -> Option<&'static str> {
     let mut meanings = FLAGS
         .iter()
         .filter(|(guesses, _)| guesses.contains(&guess))
         .map(|(_, meant)| *meant);
-    // `-w` is global.
+    // The only suggestion without `--` is `-w`, which every command has.
     meanings.find(|meant| meant.strip_prefix("--").is_none_or(has_flag))
 }
 

@@ -8,6 +8,7 @@ pub(crate) fn line(value: impl Serialize) -> String {
     let Ok(mut text) = serde_json::to_string(&value) else {
         unreachable!("all output has strings as its keys")
     };
+
     // Go also escapes these, which can only occur within strings.
     for special in ['<', '>', '&', '\u{2028}', '\u{2029}'] {
         if text.contains(special) {

@@ -54,21 +54,24 @@ mod tls;
 mod usage;
 mod value_diff;
 
-use cmd::Command;
-use failure::{Failure, Result};
+use cmd::CtlCommand;
+use failure::{CliFailure, Result};
 use session::Session;
 
 fn main() {
     let code = match start() {
         Ok(()) => 0,
-        Err(Failure { exit, message }) => {
+        Err(CliFailure { exit, message }) => {
             if let Some(message) = message {
                 eprintln!("Error: {message}");
-                failure::advice(&message).into_iter().for_each(print::hint);
+                if let Some(advice) = failure::advice(&message) {
+                    print::hint(advice);
+                }
             }
             exit.code()
         }
     };
+
     // Exit explicitly, because a thread may still be blocked on standard input.
     std::process::exit(code);
 }
@@ -77,20 +80,22 @@ fn start() -> Result<()> {
     let Some(mut args) = args::parse(std::env::args_os())? else {
         return Ok(());
     };
+
     // These commands contact no server, so they must work with invalid settings.
     match args.command {
-        Command::Version { .. } => return args::show_version(),
-        Command::Completion(completion) => return completion.run(args::command()),
-        Command::Options => return args::show_options(),
-        Command::Cert(_) if args.globals.cert_dir.is_some() => {
-            return Err(Failure::args(
+        CtlCommand::Version { .. } => return args::show_version(),
+        CtlCommand::Completion(completion) => return completion.run(args::command()),
+        CtlCommand::Options => return args::show_options(),
+        CtlCommand::Cert(_) if args.globals.cert_dir.is_some() => {
+            return Err(CliFailure::args(
                 "--cert-dir is for connections: name the directory of the CA with --dir",
             ));
         }
         _ => {}
     }
+
     if args.command.is_offline() {
-        // A password would be read from standard input, which may be a snapshot.
+        // Ignore any user, so that no password is read from standard input, which may carry a snapshot.
         args.globals.user = Some(String::new());
     }
     let session = Session::new(
@@ -98,6 +103,7 @@ fn start() -> Result<()> {
         |name| std::env::var(name).ok(),
         password::ask,
     )?;
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;

@@ -44,25 +44,14 @@ fn parse_at(text: &str, now: &ZonedDateTime) -> Result<Moment, String> {
             .map(Moment::Revision)
             .ok_or_else(|| "the first revision is 1".to_owned());
     }
-    if let Ok(duration) = stentor_proto::parse_duration(text) {
+    if let Ok(duration) = stentor_conventions::parse_duration(text) {
         return Ok(Moment::Ago(duration));
     }
+
     let time = if let Ok(pieces) = Pieces::parse(text) {
         with_date(&pieces, now.time_zone()).map_err(|error| error.to_string())?
     } else if let Some(time) = time_of_day(text) {
-        let today = now
-            .with()
-            .time(time)
-            .build()
-            .map_err(|error| error.to_string())?;
-        // Shortly after midnight, this is meant to be yesterday. The server would read it as "now".
-        if today > *now {
-            return Err(format!(
-                "it is only {} now; add the date for an earlier day",
-                now.strftime("%H:%M:%S")
-            ));
-        }
-        today.timestamp()
+        earlier_today(time, now)?
     } else {
         return Err(
             "expected a duration (10m), a time (10:00 or 2026-12-24T10:00), a revision or \"now\""
@@ -72,6 +61,24 @@ fn parse_at(text: &str, now: &ZonedDateTime) -> Result<Moment, String> {
     SystemTime::try_from(time)
         .map(Moment::Time)
         .map_err(|error| error.to_string())
+}
+
+/// Returns today's instant with this time of day. Fails if that is in the future.
+fn earlier_today(time: Time, now: &ZonedDateTime) -> Result<Timestamp, String> {
+    let today = now
+        .with()
+        .time(time)
+        .build()
+        .map_err(|error| error.to_string())?;
+
+    // A future time probably means yesterday, as with 23:50 shortly after midnight. The server would treat it as "now".
+    if today > *now {
+        return Err(format!(
+            "it is only {} now; add the date for an earlier day",
+            now.strftime("%H:%M:%S")
+        ));
+    }
+    Ok(today.timestamp())
 }
 
 fn with_date(pieces: &Pieces<'_>, local: &TimeZone) -> Result<Timestamp, jiff::Error> {
@@ -90,12 +97,8 @@ fn time_of_day(text: &str) -> Option<Time> {
 
 /// Formats a time in the local time zone, so that [`parse`] accepts it. Returns `None` if it is out of range.
 pub(crate) fn local(time: SystemTime) -> Option<String> {
-    Some(
-        ZonedDateTime::try_from(time)
-            .ok()?
-            .strftime("%Y-%m-%dT%H:%M:%S%.3f")
-            .to_string(),
-    )
+    let time = ZonedDateTime::try_from(time).ok()?;
+    Some(time.strftime("%Y-%m-%dT%H:%M:%S%.3f").to_string())
 }
 
 /// Formats the day of a time in the local time zone. Returns an empty string if it is out of range.

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 
-/// Makes an argument or a variable of bytes. On Windows, they must be UTF-8.
+/// Converts bytes to a program argument or an environment variable. On Windows, they must be UTF-8.
 pub(crate) fn string(bytes: Vec<u8>) -> io::Result<OsString> {
     #[cfg(unix)]
     return Ok(std::os::unix::ffi::OsStringExt::from_vec(bytes));

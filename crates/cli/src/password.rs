@@ -4,7 +4,7 @@ use std::io::{IsTerminal as _, stderr, stdin};
 
 use console::Term;
 
-use crate::failure::{Failure, Result};
+use crate::failure::{CliFailure, Result};
 
 /// Asks for a password on the terminal. If standard input is not a terminal, reads its next line instead, so that
 /// scripts can supply the password.
@@ -12,16 +12,18 @@ pub(crate) fn ask(prompt: &str) -> Result<String> {
     if !stdin().is_terminal() {
         return next_line();
     }
+
     let terminal = if stderr().is_terminal() {
         Term::stderr()
     } else {
         Term::stdout()
     };
     if !terminal.is_term() {
-        return Err(Failure::args(
+        return Err(CliFailure::args(
             "can't ask for a password, because standard output and error are redirected",
         ));
     }
+
     terminal.write_str(prompt)?;
     Ok(terminal.read_secure_line()?)
 }
@@ -35,16 +37,19 @@ pub(crate) fn ask_new(user: &str, interactive: bool) -> Result<String> {
         next_line()?
     };
     if password.is_empty() {
-        return Err(Failure::args("empty password"));
+        return Err(CliFailure::args("empty password"));
     }
-    if interactive && ask(&format!("Type password of {user} again for confirmation: "))? != password
-    {
-        return Err(Failure::args("given passwords are different"));
+
+    if interactive {
+        let repeated = ask(&format!("Type password of {user} again for confirmation: "))?;
+        if repeated != password {
+            return Err(CliFailure::args("given passwords are different"));
+        }
     }
     Ok(password)
 }
 
-/// Reads a line of standard input, without its end. The rest remains for the command.
+/// Reads one line of standard input, without its newline. The rest of the input remains available to the command.
 fn next_line() -> Result<String> {
     let mut line = String::new();
     stdin().read_line(&mut line)?;

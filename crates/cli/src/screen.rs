@@ -7,9 +7,13 @@ const CLEAR_LINE: &str = "\x1b[K";
 
 /// Formats the text for redrawing in place, and truncates long lines so that they don't wrap.
 pub(crate) fn redraw_text(text: &[u8], columns: usize) -> String {
-    let line = |line: &str| format!("{}{CLEAR_LINE}\n", console::truncate_str(line, columns, ""));
-    let text = String::from_utf8_lossy(text);
-    HOME.to_owned() + &text.lines().map(line).collect::<String>()
+    let mut out = HOME.to_owned();
+    for line in String::from_utf8_lossy(text).lines() {
+        out.push_str(&console::truncate_str(line, columns, ""));
+        out.push_str(CLEAR_LINE);
+        out.push('\n');
+    }
+    out
 }
 
 #[cfg(test)]

@@ -8,13 +8,13 @@ use parking_lot::Mutex;
 use stentor_client::ClientBuilder;
 use stentor_client::monitoring::ClientEvent;
 use stentor_client::raw::{self, Client, Error, Unary};
+use stentor_conventions::{ParseDurationError, parse_duration, parse_size};
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, StatusRequest};
-use stentor_proto::{ParseDurationError, parse_duration, parse_size};
 use tokio::time::Instant;
 
-use crate::failure::{Failure, Result};
-use crate::print::{Format, Printer};
-use crate::tls::{self, Settings};
+use crate::failure::{CliFailure, Result};
+use crate::print::{OutputFormat, Printer};
+use crate::tls::{self, TlsFlags};
 use crate::{escape, go};
 
 /// Global flags as given on the command line.
@@ -110,6 +110,7 @@ impl Globals {
             ),
             ("user", user.map(str::to_owned)),
         ];
+
         flags
             .into_iter()
             .filter_map(|(name, value)| Some(format!("--{name}={}", value?)))
@@ -123,25 +124,26 @@ pub(crate) struct Session {
     pub(crate) endpoints: Vec<String>,
     pub(crate) printer: Printer,
     pub(crate) command_timeout: Duration,
-    /// True if the user has chosen the command timeout, which then applies to every request.
+    /// True if the user set the command timeout explicitly. It then applies to long-running requests too.
     is_timeout_given: bool,
     /// See [`Session::long_running`].
     is_long_running: bool,
     /// Flags that a suggested command needs to reach the same cluster.
     connection_flags: Vec<String>,
     dial_timeout: Duration,
-    keepalive: (Duration, Duration),
+    keepalive_time: Duration,
+    keepalive_timeout: Duration,
     credentials: Option<(String, String)>,
     token: Option<String>,
-    /// Maximum sizes of a request and a response, in bytes.
-    message_limits: (usize, usize),
-    tls: Settings,
+    max_request_bytes: usize,
+    max_response_bytes: usize,
+    tls: TlsFlags,
 }
 
-/// Timeout of pings that gRPC for Go uses instead of zero.
+/// The ping timeout that gRPC for Go uses if the setting is zero.
 const DEFAULT_PING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The value of a global flag, from whichever source.
+/// The value of a global flag, from the command line, the environment or the default.
 struct Setting {
     name: &'static str,
     text: String,
@@ -152,7 +154,7 @@ impl Setting {
         let Setting { name, text } = self;
         let quoted = go::quote(text);
         parse(text).map_err(|cause| {
-            Failure::error(format!(
+            CliFailure::error(format!(
                 "invalid argument {quoted} for \"--{name}\" flag: {cause}"
             ))
         })
@@ -172,124 +174,180 @@ impl Setting {
         }
     }
 
-    /// Parses a number of bytes, of which zero means no limit.
+    /// Parses a number of bytes. Zero means no limit.
     fn size_limit(&self) -> Result<usize> {
-        Ok(usize::try_from(self.parse(parse_size)?)
-            .ok()
-            .filter(|bytes| *bytes > 0)
-            .unwrap_or(usize::MAX))
+        let bytes = self.parse(parse_size)?;
+        match usize::try_from(bytes) {
+            Ok(limit @ 1..) => Ok(limit),
+            _ => Ok(usize::MAX),
+        }
     }
 }
 
-impl Session {
-    /// Combines the flags with environment variables, which `env` returns. `ask` returns the password for a prompt.
-    pub(crate) fn new(
-        flags: &Globals,
-        env: impl Fn(&str) -> Option<String>,
-        ask: impl FnOnce(&str) -> Result<String>,
-    ) -> Result<Session> {
-        // A flag overrides its variable. Empty variables count as unset.
-        let setting = |flag: &Option<String>, name: &'static str, default: &str| {
-            let variable = env(&format!(
-                "ETCDCTL_{}",
-                name.to_uppercase().replace('-', "_")
-            ));
-            let text = flag
-                .clone()
-                .or(variable.filter(|text| !text.is_empty()))
-                .unwrap_or(default.to_owned());
-            Setting { name, text }
+/// The global flags, and the environment variables that stand in for them.
+struct SettingSources<'a> {
+    flags: &'a Globals,
+    env: &'a dyn Fn(&str) -> Option<String>,
+}
+
+impl SettingSources<'_> {
+    /// Returns `flag` if it was given, or else the `ETCDCTL_` variable for `name`, or else `default`. Empty variables
+    /// count as unset.
+    fn get(&self, flag: &Option<String>, name: &'static str, default: &str) -> Setting {
+        let variable = format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_"));
+        let text = match (flag, (self.env)(&variable)) {
+            (Some(text), _) => text.clone(),
+            (None, Some(text)) if !text.is_empty() => text,
+            (None, _) => default.to_owned(),
         };
-        // Any flag overrides any variable. Among flags or variables, a single file overrides the directory.
-        let cert_dir = setting(&flags.cert_dir, "cert-dir", "").text;
-        let tls_file = |flag: &Option<String>, name, file: &str| {
-            let in_dir = if cert_dir.is_empty() {
-                String::new()
-            } else {
-                format!("{cert_dir}/{file}")
-            };
-            let by_flag =
-                (flags.cert_dir.is_some() && !cert_dir.is_empty()).then(|| in_dir.clone());
-            setting(&flag.clone().or(by_flag), name, &in_dir).text
-        };
-        let token = Some(setting(&flags.auth_jwt_token, "auth-jwt-token", "").text)
-            .filter(|token| !token.is_empty());
-        let user = if token.is_some() {
-            String::new()
-        } else {
-            setting(&flags.user, "user", "").text
-        };
-        // Ignoring these would contact the wrong servers.
+        Setting { name, text }
+    }
+
+    /// Returns a setting that has no default, or an empty string.
+    fn text(&self, flag: &Option<String>, name: &'static str) -> String {
+        self.get(flag, name, "").text
+    }
+
+    /// Refuses discovery by DNS, since ignoring its flags would contact the wrong servers.
+    fn refuse_discovery(&self) -> Result<()> {
         for (flag, name) in [
-            (&flags.discovery_srv, "discovery-srv"),
-            (&flags.discovery_srv_name, "discovery-srv-name"),
+            (&self.flags.discovery_srv, "discovery-srv"),
+            (&self.flags.discovery_srv_name, "discovery-srv-name"),
         ] {
-            if !setting(flag, name, "").text.is_empty() {
-                return Err(Failure::unsupported(format!(
+            if !self.text(flag, name).is_empty() {
+                return Err(CliFailure::unsupported(format!(
                     "--{name} is not supported yet: use --endpoints instead"
                 )));
             }
         }
-        setting(&flags.insecure_discovery, "insecure-discovery", "true").boolean()?;
-        let endpoints = match &flags.endpoints {
-            Some(given) => given.iter().filter(|e| !e.is_empty()).cloned().collect(),
-            None => setting(&None, "endpoints", "127.0.0.1:2379")
-                .text
-                .split(',')
-                .map(str::to_owned)
-                .collect(),
-        };
-        let session = Session {
-            endpoints,
-            printer: Printer {
-                format: Format::parse(&setting(&flags.write_out, "write-out", "simple").text)?,
-                hex: setting(&flags.hex, "hex", "false").boolean()?,
-            },
-            command_timeout: setting(&flags.command_timeout, "command-timeout", "5s")
-                .parse(go::parse_duration)?,
-            is_timeout_given: !setting(&flags.command_timeout, "command-timeout", "")
-                .text
-                .is_empty(),
-            is_long_running: false,
-            connection_flags: flags.connection_flags(),
-            dial_timeout: setting(&flags.dial_timeout, "dial-timeout", "2s").time_limit()?,
-            keepalive: (
-                setting(&flags.keepalive_time, "keepalive-time", "10s").time_limit()?,
-                setting(&flags.keepalive_timeout, "keepalive-timeout", "6s").time_limit()?,
-            ),
-            credentials: credentials(
-                &user,
-                &setting(&flags.password, "password", "").text,
-                || ask("Password: "),
-            )?,
-            token,
-            message_limits: (
-                setting(&flags.max_request_bytes, "max-request-bytes", "0").size_limit()?,
-                setting(&flags.max_recv_bytes, "max-recv-bytes", "0").size_limit()?,
-            ),
-            tls: Settings {
-                cacert: tls_file(&flags.cacert, "cacert", tls::CA_CERTIFICATE),
-                cert: tls_file(&flags.cert, "cert", tls::CERTIFICATE),
-                key: tls_file(&flags.key, "key", tls::KEY),
-                insecure_transport: setting(
-                    &flags.insecure_transport,
-                    "insecure-transport",
-                    "true",
-                )
+
+        // This flag has no effect, but its value must be valid.
+        self.get(&self.flags.insecure_discovery, "insecure-discovery", "true")
+            .boolean()?;
+        Ok(())
+    }
+
+    fn endpoints(&self) -> Vec<String> {
+        if let Some(given) = &self.flags.endpoints {
+            return given
+                .iter()
+                .filter(|url| !url.is_empty())
+                .cloned()
+                .collect();
+        }
+
+        let list = self.get(&None, "endpoints", "127.0.0.1:2379").text;
+        list.split(',').map(str::to_owned).collect()
+    }
+
+    fn printer(&self) -> Result<Printer> {
+        let format = self.get(&self.flags.write_out, "write-out", "simple");
+        let hex = self.get(&self.flags.hex, "hex", "false");
+        Ok(Printer {
+            format: OutputFormat::parse(&format.text)?,
+            hex: hex.boolean()?,
+        })
+    }
+
+    fn token(&self) -> Option<String> {
+        let token = self.text(&self.flags.auth_jwt_token, "auth-jwt-token");
+        (!token.is_empty()).then_some(token)
+    }
+
+    /// Returns the user and the password, unless a token replaces them.
+    fn credentials(
+        &self,
+        ask_password: impl FnOnce(&str) -> Result<String>,
+    ) -> Result<Option<(String, String)>> {
+        if self.token().is_some() {
+            return Ok(None);
+        }
+
+        let user = self.text(&self.flags.user, "user");
+        let password = self.text(&self.flags.password, "password");
+        credentials(&user, &password, || ask_password("Password: "))
+    }
+
+    fn tls(&self) -> Result<TlsFlags> {
+        let flags = self.flags;
+        let settings = TlsFlags {
+            cacert: self.tls_file(&flags.cacert, "cacert", tls::CA_CERTIFICATE),
+            cert: self.tls_file(&flags.cert, "cert", tls::CERTIFICATE),
+            key: self.tls_file(&flags.key, "key", tls::KEY),
+            insecure_transport: self
+                .get(&flags.insecure_transport, "insecure-transport", "true")
                 .boolean()?,
-                insecure_skip_verify: setting(
+            insecure_skip_verify: self
+                .get(
                     &flags.insecure_skip_tls_verify,
                     "insecure-skip-tls-verify",
                     "false",
                 )
                 .boolean()?,
-            }
-            .checked()?,
-        };
+        }
+        .checked()?;
+
+        let cert_dir = self.text(&flags.cert_dir, "cert-dir");
         if !cert_dir.is_empty() {
             tls::refuse_directory_of_ca(cert_dir.as_ref())?;
         }
-        if setting(&flags.debug, "debug", "false").boolean()? {
+        Ok(settings)
+    }
+
+    /// Returns the path in the setting `name`, or else the path of `file` in `--cert-dir`.
+    fn tls_file(&self, flag: &Option<String>, name: &'static str, file: &str) -> String {
+        let cert_dir = self.text(&self.flags.cert_dir, "cert-dir");
+        if cert_dir.is_empty() {
+            return self.text(flag, name);
+        }
+
+        // In order of precedence: the file's flag, `--cert-dir`, the file's variable, `ETCDCTL_CERT_DIR`.
+        let in_dir = format!("{cert_dir}/{file}");
+        if flag.is_none() && self.flags.cert_dir.is_some() {
+            in_dir
+        } else {
+            self.get(flag, name, &in_dir).text
+        }
+    }
+}
+
+impl Session {
+    /// Combines the flags with the environment variables that `env` looks up. `ask_password` prompts for a missing
+    /// password.
+    pub(crate) fn new(
+        flags: &Globals,
+        env: impl Fn(&str) -> Option<String>,
+        ask_password: impl FnOnce(&str) -> Result<String>,
+    ) -> Result<Session> {
+        let sources = SettingSources { flags, env: &env };
+        sources.refuse_discovery()?;
+
+        let given_timeout = sources.text(&flags.command_timeout, "command-timeout");
+        let command_timeout = sources.get(&flags.command_timeout, "command-timeout", "5s");
+        let dial_timeout = sources.get(&flags.dial_timeout, "dial-timeout", "2s");
+        let keepalive_time = sources.get(&flags.keepalive_time, "keepalive-time", "10s");
+        let keepalive_timeout = sources.get(&flags.keepalive_timeout, "keepalive-timeout", "6s");
+        let max_request_bytes = sources.get(&flags.max_request_bytes, "max-request-bytes", "0");
+        let max_response_bytes = sources.get(&flags.max_recv_bytes, "max-recv-bytes", "0");
+
+        let session = Session {
+            endpoints: sources.endpoints(),
+            printer: sources.printer()?,
+            command_timeout: command_timeout.parse(go::parse_duration)?,
+            is_timeout_given: !given_timeout.is_empty(),
+            is_long_running: false,
+            connection_flags: flags.connection_flags(),
+            dial_timeout: dial_timeout.time_limit()?,
+            keepalive_time: keepalive_time.time_limit()?,
+            keepalive_timeout: keepalive_timeout.time_limit()?,
+            credentials: sources.credentials(ask_password)?,
+            token: sources.token(),
+            max_request_bytes: max_request_bytes.size_limit()?,
+            max_response_bytes: max_response_bytes.size_limit()?,
+            tls: sources.tls()?,
+        };
+
+        if sources.get(&flags.debug, "debug", "false").boolean()? {
             session.print_settings();
         }
         Ok(session)
@@ -304,7 +362,7 @@ impl Session {
         }
     }
 
-    /// Like [`long_running`](Self::long_running), for a request that may or may not be of that kind.
+    /// Like [`long_running`](Self::long_running), but only if `is_long_running` is true.
     pub(crate) fn long_running_if(&self, is_long_running: bool) -> Session {
         Session {
             is_long_running,
@@ -312,8 +370,8 @@ impl Session {
         }
     }
 
-    /// Returns a command line that reaches the same cluster. The `arguments` are quoted for a shell already.
-    pub(crate) fn command(&self, arguments: &str) -> String {
+    /// Returns a command line that reaches the same cluster. `arguments` must already be quoted for a shell.
+    pub(crate) fn command_line(&self, arguments: &str) -> String {
         let flags: String = self
             .connection_flags
             .iter()
@@ -333,8 +391,8 @@ impl Session {
             ("ENDPOINTS", format!("{:?}", self.endpoints)),
             ("COMMAND_TIMEOUT", go::duration(self.command_timeout)),
             ("DIAL_TIMEOUT", go::duration(self.dial_timeout)),
-            ("KEEPALIVE_TIME", go::duration(self.keepalive.0)),
-            ("KEEPALIVE_TIMEOUT", go::duration(self.keepalive.1)),
+            ("KEEPALIVE_TIME", go::duration(self.keepalive_time)),
+            ("KEEPALIVE_TIMEOUT", go::duration(self.keepalive_timeout)),
             ("HEX", self.printer.hex.to_string()),
             ("WRITE_OUT", self.printer.format.name()),
             ("CACERT", self.tls.cacert.clone()),
@@ -350,6 +408,7 @@ impl Session {
             ),
             ("USER", self.user().unwrap_or_default().to_owned()),
         ];
+
         for (name, value) in settings {
             eprintln!("ETCDCTL_{name}={value}");
         }
@@ -357,20 +416,21 @@ impl Session {
 
     /// Returns the connection settings for `endpoints`.
     fn builder(&self, endpoints: &[String]) -> ClientBuilder {
-        let unless_zero = |time: Duration, instead| if time.is_zero() { instead } else { time };
         let mut builder = stentor_client::Client::builder(endpoints)
             .name("stentorctl")
-            .connect_timeout(unless_zero(self.dial_timeout, Duration::MAX))
+            .connect_timeout(nonzero_or(self.dial_timeout, Duration::MAX))
             .call_timeout(self.command_timeout)
             .keep_alive(
-                self.keepalive.0,
-                unless_zero(self.keepalive.1, DEFAULT_PING_TIMEOUT),
+                self.keepalive_time,
+                nonzero_or(self.keepalive_timeout, DEFAULT_PING_TIMEOUT),
             );
+
         builder = match (self.is_long_running, self.is_timeout_given) {
             (true, true) => builder.try_timeout(self.command_timeout),
             (true, false) => builder.wait_for_responses(),
             (false, _) => builder,
         };
+
         if let Some(tls) = self.tls.of(endpoints) {
             builder = builder.tls(tls);
         }
@@ -394,21 +454,21 @@ impl Session {
 
     /// Creates a client that connects on its first call, and switches to another member after failures.
     pub(crate) fn client(&self) -> Result<stentor_client::Client> {
-        // No server was contacted yet, so the settings are invalid.
+        // Building contacts no server, so any error is due to invalid settings.
         self.builder(self.given_endpoints()?)
             .build()
-            .map_err(Failure::args)
+            .map_err(CliFailure::args)
     }
 
     /// Like [`client`](Self::client), but reports on standard error when an endpoint fails.
     pub(crate) fn client_reporting_outages(&self) -> Result<stentor_client::Client> {
         self.builder_reporting_outages()?
             .build()
-            .map_err(Failure::args)
+            .map_err(CliFailure::args)
     }
 
     pub(crate) fn builder_reporting_outages(&self) -> Result<ClientBuilder> {
-        let outage = Outage::default();
+        let outage = ReportedFailures::default();
         let builder = self
             .builder(self.given_endpoints()?)
             .on_event(move |event| {
@@ -431,7 +491,7 @@ impl Session {
         &self,
         endpoints: Vec<String>,
         credentials: Option<(String, String)>,
-        tls: Settings,
+        tls: TlsFlags,
     ) -> Session {
         Session {
             endpoints,
@@ -442,14 +502,17 @@ impl Session {
         }
     }
 
-    /// Returns whether the server identifies this client by a password or token, and not by its certificate.
+    /// Returns whether this client authenticates with a password or token, rather than with its certificate.
     pub(crate) fn logs_in(&self) -> bool {
         self.credentials.is_some() || self.token.is_some()
     }
 
     /// Returns the file with the certificate of this client, if it uses one.
     pub(crate) fn certificate(&self) -> Option<&str> {
-        Some(self.tls.cert.as_str()).filter(|file| !file.is_empty() && self.uses_tls())
+        if self.tls.cert.is_empty() || !self.uses_tls() {
+            return None;
+        }
+        Some(&self.tls.cert)
     }
 
     pub(crate) fn uses_tls(&self) -> bool {
@@ -467,10 +530,8 @@ impl Session {
 
     /// Tries each endpoint once, and returns a connection to the first one that responds.
     pub(crate) async fn connect_once(&self, endpoints: &[String]) -> raw::Result<Client> {
-        let (request, response) = self.message_limits;
-        Ok(Client::connect_with(self.builder(endpoints))
-            .await?
-            .with_message_limits(request, response))
+        let client = Client::connect_with(self.builder(endpoints)).await?;
+        Ok(client.with_message_limits(self.max_request_bytes, self.max_response_bytes))
     }
 
     /// Like [`connect_once`](Self::connect_once), with the login of another connection.
@@ -479,10 +540,8 @@ impl Session {
         other: &Client,
         endpoints: &[String],
     ) -> raw::Result<Client> {
-        let (request, response) = self.message_limits;
-        Ok(Client::with_login_of(other, self.builder(endpoints))
-            .await?
-            .with_message_limits(request, response))
+        let client = Client::with_login_of(other, self.builder(endpoints)).await?;
+        Ok(client.with_message_limits(self.max_request_bytes, self.max_response_bytes))
     }
 
     /// Like [`connect_once`](Self::connect_once), but rotates the endpoints, so that a caller that retries after a
@@ -491,26 +550,31 @@ impl Session {
         let order = endpoints.to_vec();
         // Rotate before the attempt, in case the caller cancels this future.
         endpoints.rotate_left(1.min(order.len()));
+
         let client = self.connect_once(&order).await?;
-        let taken = order
+        // Rotate further, so that the endpoint that responded is last.
+        let connected_index = order
             .iter()
             .position(|endpoint| endpoint == client.endpoint().as_str());
-        endpoints.rotate_left(taken.unwrap_or_default());
+        endpoints.rotate_left(connected_index.unwrap_or_default());
         Ok(client)
     }
 
     /// Connects to the first voter that responds, or else to a learner, which refuses most calls. Fails like
     /// etcdctl: an unreachable server is a timeout.
     pub(crate) async fn connect(&self) -> raw::Result<Client> {
-        let mut client = self.reach(&self.endpoints).await.map_err(as_timeout)?;
+        let mut client = self
+            .connect_with_retries(&self.endpoints)
+            .await
+            .map_err(unreachable_as_timeout)?;
 
-        let mut others = self.endpoints.clone();
+        let mut untried = self.endpoints.clone();
         for _ in 1..self.endpoints.len() {
             if !is_learner(&client).await? {
                 break;
             }
-            others.retain(|endpoint| endpoint != client.endpoint().as_str());
-            match self.connect_once(&others).await {
+            untried.retain(|endpoint| endpoint != client.endpoint().as_str());
+            match self.connect_once(&untried).await {
                 Ok(other) => client = other,
                 Err(_) => break,
             }
@@ -526,25 +590,26 @@ impl Session {
     /// Reads from any available member. Retries until the command timeout.
     pub(crate) async fn read(&self, request: RangeRequest) -> Result<RangeResponse> {
         const PAUSE: Duration = Duration::from_millis(100);
+
         let start = Instant::now();
         let mut endpoints = self.endpoints.clone();
-        let mut asked = 0;
+        let mut attempts = 0;
         loop {
             let attempt = async {
-                self.connect_in_turn(&mut endpoints)
-                    .await?
-                    .call(request.clone())
-                    .await
+                let client = self.connect_in_turn(&mut endpoints).await?;
+                client.call(request.clone()).await
             };
             let error = match attempt.await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            asked += 1;
+
+            // Each endpoint gets an attempt, even if an earlier one has used up the time.
+            attempts += 1;
+            let is_exhausted =
+                attempts >= self.endpoints.len() && start.elapsed() >= self.command_timeout;
             let is_temporary = error.is_retryable() || matches!(error, Error::DeadlineExceeded);
-            if !is_temporary
-                || asked >= self.endpoints.len() && start.elapsed() >= self.command_timeout
-            {
+            if is_exhausted || !is_temporary {
                 return Err(error.into());
             }
             tokio::time::sleep(PAUSE).await;
@@ -553,34 +618,40 @@ impl Session {
 
     /// Connects to one of `endpoints`. Retries until the command timeout, since the server may be starting, and then
     /// returns the last error.
-    pub(crate) async fn reach(&self, endpoints: &[String]) -> raw::Result<Client> {
+    pub(crate) async fn connect_with_retries(&self, endpoints: &[String]) -> raw::Result<Client> {
         let deadline = Instant::now() + self.command_timeout;
         let mut pause = Duration::from_millis(20);
         loop {
-            match tokio::time::timeout_at(deadline, self.connect_once(endpoints)).await {
-                Ok(Err(error @ Error::Unreachable { .. }))
-                    if Instant::now() + pause >= deadline =>
-                {
-                    tokio::time::sleep_until(deadline).await;
-                    return Err(error);
-                }
-                Ok(Err(Error::Unreachable { .. })) => {
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(Duration::from_secs(1));
-                }
+            let attempt = tokio::time::timeout_at(deadline, self.connect_once(endpoints));
+            let error = match attempt.await {
+                Ok(Err(error @ Error::Unreachable { .. })) => error,
                 Ok(other) => return other,
                 Err(_) => return Err(Error::DeadlineExceeded),
+            };
+
+            if Instant::now() + pause >= deadline {
+                tokio::time::sleep_until(deadline).await;
+                return Err(error);
             }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(Duration::from_secs(1));
         }
     }
 }
 
-/// The failures that were reported since a watch last worked. A member that hangs, or a relay without its source, passes
-/// each check and then refuses the watch again.
-#[derive(Default)]
-struct Outage(Mutex<HashSet<String>>);
+fn nonzero_or(time: Duration, fallback: Duration) -> Duration {
+    if time.is_zero() { fallback } else { time }
+}
 
-impl Outage {
+/// The failures that were printed since a watch last worked, so that each is printed once per outage.
+///
+/// Only a resumed watch clears them. A hung member, or a relay without its source, passes every health check and then
+/// rejects the watch again.
+#[derive(Default)]
+struct ReportedFailures(Mutex<HashSet<String>>);
+
+impl ReportedFailures {
+    /// Returns the line to print for an event, unless it was already printed during this outage.
     fn report(&self, event: &ClientEvent) -> Option<String> {
         let mut reported = self.0.lock();
         match event {
@@ -612,7 +683,7 @@ async fn is_learner(client: &Client) -> raw::Result<bool> {
 }
 
 /// Prints why a server is unreachable, and returns the error that etcdctl reports for it. Other errors are unchanged.
-pub(crate) fn as_timeout(error: Error) -> Error {
+pub(crate) fn unreachable_as_timeout(error: Error) -> Error {
     if !matches!(error, Error::Unreachable { .. }) {
         return error;
     }
@@ -624,7 +695,7 @@ pub(crate) fn as_timeout(error: Error) -> Error {
 pub(crate) fn credentials(
     user: &str,
     password: &str,
-    ask: impl FnOnce() -> Result<String>,
+    ask_password: impl FnOnce() -> Result<String>,
 ) -> Result<Option<(String, String)>> {
     if user.is_empty() {
         return Ok(None);
@@ -632,13 +703,15 @@ pub(crate) fn credentials(
     if !password.is_empty() {
         return Ok(Some((user.to_owned(), password.to_owned())));
     }
-    match user.split_once(':') {
-        Some((name, password)) => Ok(Some((name.to_owned(), password.to_owned()))),
-        None => match ask()? {
-            password if password.is_empty() => Err(Failure::args("empty password")),
-            password => Ok(Some((user.to_owned(), password))),
-        },
+    if let Some((name, password)) = user.split_once(':') {
+        return Ok(Some((name.to_owned(), password.to_owned())));
     }
+
+    let entered = ask_password()?;
+    if entered.is_empty() {
+        return Err(CliFailure::args("empty password"));
+    }
+    Ok(Some((user.to_owned(), entered)))
 }
 
 #[cfg(test)]
@@ -678,7 +751,8 @@ mod tests {
             watchers: 1,
             gap: Duration::ZERO,
         };
-        let outage = Outage::default();
+
+        let outage = ReportedFailures::default();
         let lines: Vec<_> = [&down, &up, &down, &up, &resumed, &down]
             .into_iter()
             .filter_map(|event| outage.report(event))
@@ -702,11 +776,11 @@ mod tests {
         )
         .unwrap();
         assert_eq!(s.endpoints, ["a:1", "b:2"]);
-        assert_eq!(s.printer.format, Format::Fields);
+        assert_eq!(s.printer.format, OutputFormat::Fields);
         assert_eq!(s.dial_timeout, Duration::from_secs(2));
         assert_eq!(
             session(Globals::default(), &env).unwrap().printer.format,
-            Format::Json
+            OutputFormat::Json
         );
     }
 

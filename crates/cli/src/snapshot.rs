@@ -6,13 +6,11 @@
 use std::io::{self, Read};
 
 use sha2::{Digest as _, Sha256};
-pub use stentor_proto::snapshot::MAGIC;
-use stentor_proto::snapshot::read_header;
+pub use stentor_mvcc::internal::snapshot_header::MAGIC;
+use stentor_mvcc::internal::snapshot_header::{BLOCK, HASH, read_header};
 use stentor_proto::storagepb::SnapshotHeader;
 use stentor_state::etcd_snapshot::is_bbolt;
 
-const HASH: u64 = 32;
-const BLOCK: u64 = 512;
 const BUFFER: usize = 1 << 20;
 
 /// Reason for rejecting a file.
@@ -42,7 +40,7 @@ pub enum SnapshotError {
 
 /// Format of a snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
+pub enum SnapshotFormat {
     /// A snapshot of Stentor.
     Stentor,
     /// A snapshot of etcd.
@@ -51,19 +49,19 @@ pub enum Format {
     Unknown,
 }
 
-impl Format {
-    fn of(begin: &[u8]) -> Format {
-        match begin {
-            _ if begin.starts_with(MAGIC) => Format::Stentor,
-            _ if is_bbolt(begin) => Format::Etcd,
-            _ => Format::Unknown,
+impl SnapshotFormat {
+    fn of(first_bytes: &[u8]) -> SnapshotFormat {
+        match first_bytes {
+            _ if first_bytes.starts_with(MAGIC) => SnapshotFormat::Stentor,
+            _ if is_bbolt(first_bytes) => SnapshotFormat::Etcd,
+            _ => SnapshotFormat::Unknown,
         }
     }
 }
 
 /// Summary of a snapshot file.
 #[derive(Debug)]
-pub struct Summary {
+pub struct SnapshotSummary {
     /// Size of the data in bytes, without the hash.
     pub size: u64,
     /// SHA-256 of the data.
@@ -71,12 +69,12 @@ pub struct Summary {
     /// SHA-256 at the end of the file. Only the database file of an etcd member has none.
     pub stated: Option<[u8; HASH as usize]>,
     /// Format of the file.
-    pub format: Format,
+    pub format: SnapshotFormat,
     /// Header of a Stentor snapshot, if this version can read it.
     pub head: Option<SnapshotHeader>,
 }
 
-impl Summary {
+impl SnapshotSummary {
     /// Compares both hashes.
     ///
     /// # Errors
@@ -103,39 +101,44 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// Reads a whole file of `length` bytes.
+/// Reads and hashes a whole file of `length` bytes. Use [`SnapshotSummary::verify`] to check the hash.
 ///
 /// # Errors
 /// The length is not that of a snapshot, or reading fails.
-pub fn summarize(file: &mut impl Read, length: u64) -> Result<Summary, SnapshotError> {
+pub fn summarize(file: &mut impl Read, length: u64) -> Result<SnapshotSummary, SnapshotError> {
     let has_hash = length % BLOCK == HASH;
     let size = if has_hash { length - HASH } else { length };
     if size == 0 || size % BLOCK != 0 {
         return Err(SnapshotError::Length(length));
     }
+
     let mut hash = Sha256::new();
-    let mut format = Format::Unknown;
+    let mut format = SnapshotFormat::Unknown;
     let mut head = None;
     let mut buffer = vec![0; BUFFER];
-    let mut left = size;
-    while left > 0 {
-        let piece = &mut buffer[..left.min(BUFFER as u64) as usize];
-        file.read_exact(piece)?;
-        if left == size {
-            format = Format::of(piece);
-            head = read_header(&mut &*piece).ok();
-            if !has_hash && format != Format::Etcd {
+    let mut remaining_bytes = size;
+    while remaining_bytes > 0 {
+        let chunk = &mut buffer[..remaining_bytes.min(BUFFER as u64) as usize];
+        file.read_exact(chunk)?;
+
+        let is_first_chunk = remaining_bytes == size;
+        if is_first_chunk {
+            format = SnapshotFormat::of(chunk);
+            head = read_header(&mut &*chunk).ok();
+            if !has_hash && format != SnapshotFormat::Etcd {
                 return Err(SnapshotError::Length(length));
             }
         }
-        hash.update(&piece);
-        left -= piece.len() as u64;
+
+        hash.update(&chunk);
+        remaining_bytes -= chunk.len() as u64;
     }
+
     let mut stated = None;
     if has_hash {
         file.read_exact(stated.insert([0; HASH as usize]))?;
     }
-    Ok(Summary {
+    Ok(SnapshotSummary {
         size,
         actual: hash.finalize().into(),
         stated,
@@ -148,7 +151,7 @@ pub fn summarize(file: &mut impl Read, length: u64) -> Result<Summary, SnapshotE
 mod tests {
     use super::*;
 
-    fn summary(body: &[u8], trailer: &[u8]) -> Result<Summary, SnapshotError> {
+    fn summary(body: &[u8], trailer: &[u8]) -> Result<SnapshotSummary, SnapshotError> {
         let file = [body, trailer].concat();
         summarize(&mut &file[..], file.len() as u64)
     }
@@ -160,7 +163,7 @@ mod tests {
         let hash = Sha256::digest(&body);
         let whole = summary(&body, &hash).unwrap();
         whole.verify().unwrap();
-        assert_eq!(whole.format, Format::Stentor);
+        assert_eq!(whole.format, SnapshotFormat::Stentor);
         assert_eq!(whole.size, body.len() as u64);
         assert_eq!(whole.short_hash().to_be_bytes(), hash[..4]);
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use stentor_client::Tls;
 
-use crate::failure::{Failure, Result};
+use crate::failure::{CliFailure, Result};
 
 // The names of the files in a directory of certificates, which match a Kubernetes TLS secret.
 pub(crate) const CA_CERTIFICATE: &str = "ca.crt";
@@ -14,7 +14,7 @@ pub(crate) const KEY: &str = "tls.key";
 
 /// Flag values. Empty ones count as unset.
 #[derive(Clone)]
-pub(crate) struct Settings {
+pub(crate) struct TlsFlags {
     pub(crate) cacert: String,
     pub(crate) cert: String,
     pub(crate) key: String,
@@ -22,52 +22,49 @@ pub(crate) struct Settings {
     pub(crate) insecure_skip_verify: bool,
 }
 
-impl Settings {
+impl TlsFlags {
     /// Returns an error if only one of certificate and key is set.
-    pub(crate) fn checked(self) -> Result<Settings> {
+    pub(crate) fn checked(self) -> Result<TlsFlags> {
         if self.cert.is_empty() != self.key.is_empty() {
-            return Err(Failure::args("--cert and --key must be used together"));
+            return Err(CliFailure::args("--cert and --key must be used together"));
         }
         Ok(self)
     }
 
-    /// Returns the TLS settings for these endpoints. Endpoints with `http://` never use TLS, regardless of flags and
-    /// environment, as in etcdctl.
+    /// Returns the TLS settings for these endpoints, or `None` if they don't use TLS.
     pub(crate) fn of(&self, endpoints: &[String]) -> Option<Tls> {
-        if !endpoints.is_empty()
-            && endpoints
-                .iter()
-                .all(|endpoint| endpoint.starts_with("http://"))
-        {
+        if !self.applies_to(endpoints) {
             return None;
         }
-        let asked_for =
-            !self.cacert.is_empty() || !self.cert.is_empty() || !self.insecure_transport;
-        if !asked_for
-            && !endpoints
-                .iter()
-                .any(|endpoint| endpoint.starts_with("https://"))
-        {
-            return None;
-        }
-        let tls = match self.cacert.as_str() {
+
+        let mut tls = match self.cacert.as_str() {
             _ if self.insecure_skip_verify => Tls::new().dangerous_accept_any(),
             "" => Tls::new().native_roots(),
             file => Tls::new().ca_file(file),
         };
-        Some(if self.cert.is_empty() {
-            tls
-        } else {
-            tls.identity_files(&self.cert, &self.key)
-        })
+        if !self.cert.is_empty() {
+            tls = tls.identity_files(&self.cert, &self.key);
+        }
+        Some(tls)
+    }
+
+    fn applies_to(&self, endpoints: &[String]) -> bool {
+        // As in etcdctl, endpoints with `http://` never use TLS, regardless of flags and environment.
+        if !endpoints.is_empty() && endpoints.iter().all(|url| url.starts_with("http://")) {
+            return false;
+        }
+
+        let is_requested =
+            !self.cacert.is_empty() || !self.cert.is_empty() || !self.insecure_transport;
+        is_requested || endpoints.iter().any(|url| url.starts_with("https://"))
     }
 }
 
-/// Explains the mistake of giving `--cert-dir` the directory of the CA instead of one below it.
+/// Fails with advice if `--cert-dir` names the CA's directory instead of a user's subdirectory.
 pub(crate) fn refuse_directory_of_ca(dir: &Path) -> Result<()> {
     if dir.join(CA_KEY).exists() && !dir.join(CERTIFICATE).exists() {
         let example = dir.join("root");
-        return Err(Failure::args(format!(
+        return Err(CliFailure::args(format!(
             "--cert-dir: {} is the directory of the CA. Name that of a user, such as {}",
             dir.display(),
             example.display()
@@ -80,15 +77,11 @@ pub(crate) fn refuse_directory_of_ca(dir: &Path) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn plain() -> Settings {
-        let none = String::new();
-        let cacert = none.clone();
-        let cert = none.clone();
-        let key = none;
-        Settings {
-            cacert,
-            cert,
-            key,
+    fn plain() -> TlsFlags {
+        TlsFlags {
+            cacert: String::new(),
+            cert: String::new(),
+            key: String::new(),
             insecure_transport: true,
             insecure_skip_verify: false,
         }
@@ -97,12 +90,12 @@ mod tests {
     #[test]
     fn tls_is_enabled_by_flags_or_endpoint_schemes() {
         let encrypts =
-            |settings: &Settings, endpoint: &str| settings.of(&[endpoint.to_owned()]).is_some();
+            |settings: &TlsFlags, endpoint: &str| settings.of(&[endpoint.to_owned()]).is_some();
         assert!(!encrypts(&plain(), "a:1") && !encrypts(&plain(), "http://a:1"));
         assert!(encrypts(&plain(), "https://a:1"));
         assert!(
             !encrypts(
-                &Settings {
+                &TlsFlags {
                     insecure_skip_verify: true,
                     ..plain()
                 },
@@ -110,17 +103,18 @@ mod tests {
             ),
             "as in etcdctl"
         );
+
         for asking in [
-            Settings {
+            TlsFlags {
                 cacert: "ca.pem".into(),
                 ..plain()
             },
-            Settings {
+            TlsFlags {
                 cert: "c.pem".into(),
                 key: "k.pem".into(),
                 ..plain()
             },
-            Settings {
+            TlsFlags {
                 insecure_transport: false,
                 ..plain()
             },
@@ -132,13 +126,14 @@ mod tests {
     #[test]
     fn selects_the_trusted_authorities() {
         let shown =
-            |settings: Settings| format!("{:?}", settings.of(&["https://a:1".to_owned()]).unwrap());
+            |settings: TlsFlags| format!("{:?}", settings.of(&["https://a:1".to_owned()]).unwrap());
         assert!(
             shown(plain()).contains("native_roots: true"),
             "{}",
             shown(plain())
         );
-        let named = shown(Settings {
+
+        let named = shown(TlsFlags {
             cacert: "ca.pem".into(),
             ..plain()
         });
@@ -146,7 +141,8 @@ mod tests {
             named.contains("ca.pem") && named.contains("native_roots: false"),
             "{named}"
         );
-        let anyone = shown(Settings {
+
+        let anyone = shown(TlsFlags {
             cacert: "ca.pem".into(),
             insecure_skip_verify: true,
             ..plain()

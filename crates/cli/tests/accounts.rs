@@ -2,13 +2,13 @@
 
 use std::fs::File;
 use std::io::Write as _;
-use std::process::Stdio;
+use std::process::{Child, Stdio};
 use std::time::Instant;
 
 use rustix::termios::{LocalModes, tcgetattr};
-use stentor_harness::process::{TIMEOUT, free_url, to_text};
+use stentor_harness::process::{Server, TIMEOUT, free_url, to_text};
 
-use crate::harness::{Tool, any_server, join, read_until, terminal, two_stentors};
+use crate::harness::{Tool, each_server, join, read_until, terminal, two_stentors, words};
 use crate::members::{until_done, variable};
 use crate::steps::{compare, since, step, with_input};
 
@@ -30,6 +30,7 @@ fn role_output_matches_etcdctl() {
         "role list",
         "role get r",
     ]);
+
     steps.extend([
         step("role add r"),
         step("role add a -w json"),
@@ -55,6 +56,7 @@ fn role_output_matches_etcdctl() {
         step("role delete r"),
         step("role get r"),
     ]);
+
     compare(&steps);
 }
 
@@ -75,6 +77,7 @@ fn user_output_matches_etcdctl() {
         with_input("user passwd b --interactive=false -w json", "other\n"),
         with_input("user passwd nobody --interactive=false", "other\n"),
     ];
+
     steps.extend(formats!["user grant-role b r"]);
     steps.extend([
         step("user grant-role b s"),
@@ -101,6 +104,7 @@ fn user_output_matches_etcdctl() {
         step("user delete c -w json"),
         step("user delete e -w fields"),
     ]);
+
     compare(&steps);
 }
 
@@ -193,38 +197,39 @@ fn answer(terminal: &mut File, prompt: &str, password: &str) -> String {
     shown
 }
 
+/// Starts a command that prompts on a terminal, and writes its output to a pipe.
+fn start_prompting(server: &Server, line: &str, terminal: impl Fn() -> Stdio) -> Child {
+    let mut command = Tool::ours().command(&server.address(), &words(line));
+    command.stdin(terminal()).stderr(terminal());
+    command.stdout(Stdio::piped()).spawn().unwrap()
+}
+
 #[test]
 fn passwords_are_not_shown_while_they_are_typed() {
-    let server = any_server();
-    let (mut terminal, other_end) = terminal();
-    let run = |args: &[&str]| {
-        let mut command = Tool::ours().command(&server.address(), args);
-        command
-            .stdin(other_end())
-            .stderr(other_end())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap()
-    };
-    let adding = run(&["user", "add", "root"]);
-    let mut shown = answer(&mut terminal, "Password of root: ", "hidden");
-    shown += &answer(
-        &mut terminal,
-        "Type password of root again for confirmation: ",
-        "hidden",
-    );
-    assert_eq!(
-        to_text(&adding.wait_with_output().unwrap().stdout),
-        "User root created\n"
-    );
-    Tool::ours().ok(&server.address(), &["auth", "enable"]);
-    let listing = run(&["--user", "root", "user", "list"]);
-    shown += &answer(&mut terminal, "Password: ", "hidden");
-    assert_eq!(
-        to_text(&listing.wait_with_output().unwrap().stdout),
-        "root\n"
-    );
-    assert!(!shown.contains("hidden"), "{shown}");
+    for server in each_server() {
+        let (mut terminal, other_end) = terminal();
+
+        let adding = start_prompting(&server, "user add root", &other_end);
+        let mut shown = answer(&mut terminal, "Password of root: ", "hidden");
+        shown += &answer(
+            &mut terminal,
+            "Type password of root again for confirmation: ",
+            "hidden",
+        );
+        assert_eq!(
+            to_text(&adding.wait_with_output().unwrap().stdout),
+            "User root created\n"
+        );
+
+        Tool::ours().ok(&server.address(), &["auth", "enable"]);
+        let listing = start_prompting(&server, "--user root user list", &other_end);
+        shown += &answer(&mut terminal, "Password: ", "hidden");
+        assert_eq!(
+            to_text(&listing.wait_with_output().unwrap().stdout),
+            "root\n"
+        );
+        assert!(!shown.contains("hidden"), "{shown}");
+    }
 }
 
 /// Learners refuse logins.
@@ -237,20 +242,11 @@ fn learners_are_queried_with_the_login_of_another_member() {
     let output = until_done(&endpoints, &["member", "add", "c", "--learner", &urls]).out;
     let c = join("c", &url, variable(&output, "ETCD_INITIAL_CLUSTER"), &[]);
     until_done(&c.address(), &["endpoint", "status"]);
+
     Tool::ours().ok(&endpoints, &["user", "add", "root:secret"]);
     Tool::ours().ok(&endpoints, &["auth", "enable"]);
-    let status = until_done(
-        &endpoints,
-        &[
-            "--user=root:secret",
-            "endpoint",
-            "status",
-            "--cluster",
-            "-w",
-            "json",
-        ],
-    )
-    .out;
+    let args = words("--user=root:secret endpoint status --cluster -w json");
+    let status = until_done(&endpoints, &args).out;
     assert_eq!(status.matches("\"Endpoint\"").count(), 3, "{status}");
 
     // A wrong password doesn't mean that the members' data is old.

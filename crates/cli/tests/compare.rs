@@ -28,27 +28,36 @@ pub(crate) fn normal(tool: &Tool, run: &Run, port: u16, leave: Ignored) -> Run {
         }
     };
     let out = if tool.ours { out } else { watch_json(&out) };
-    let err = text(&run.err, port);
-    let err = err
-        .lines()
-        .filter(|l| !l.starts_with("{\"level\""))
-        .map(|l| l.replace("etcdctl", "stentorctl"));
-    // Advice that etcdctl doesn't give.
-    let err = err.map(|l| l.replace(" (log in with --user NAME)", ""));
-    let err = err.filter(|l| !l.starts_with("History before revision"));
-    // The help text after this line may differ.
-    let help = |l: &String| {
-        l.starts_with("Usage:") || l.starts_with("Did you mean") || l.starts_with("Run '")
-    };
-    let err: Vec<String> = err
-        .take_while(|l| !help(l))
-        .filter(|l| !l.is_empty())
-        .collect();
+
     Run {
         code: run.code,
         out,
-        err: err.join("\n"),
+        err: errors(&text(&run.err, port)),
     }
+}
+
+/// Removes from the standard error what only one tool prints: etcdctl's log, our advice, and the help text.
+fn errors(stderr: &str) -> String {
+    let mut kept = Vec::new();
+    for line in stderr.lines() {
+        let line = line
+            .replace("etcdctl", "stentorctl")
+            .replace(" (log in with --user NAME)", "");
+        if begins_help(&line) {
+            break;
+        }
+
+        let is_log = line.starts_with("{\"level\"");
+        let is_advice = line.starts_with("History before revision");
+        if !line.is_empty() && !is_log && !is_advice {
+            kept.push(line);
+        }
+    }
+    kept.join("\n")
+}
+
+fn begins_help(line: &str) -> bool {
+    line.starts_with("Usage:") || line.starts_with("Did you mean") || line.starts_with("Run '")
 }
 
 fn text(text: &str, port: u16) -> String {
@@ -98,12 +107,14 @@ fn durations(text: &str) -> String {
     while let Some(at) = rest.find(|c: char| c.is_ascii_digit()) {
         out.push_str(&rest[..at]);
         rest = &rest[at..];
+
         let number = rest
             .find(|c: char| !c.is_ascii_digit() && c != '.')
             .unwrap_or(rest.len());
         let unit = ["ms", "µs"]
             .into_iter()
             .find(|u| rest[number..].starts_with(u));
+
         match unit {
             Some(unit) => {
                 out.push_str("<time>");

@@ -74,26 +74,23 @@ fn a_watch_moves_away_from_a_member_without_a_leader() {
         .start()
         .unwrap();
     let members = &cluster.servers;
+
     cluster.network().set_reachable(0, &[1, 2], false);
     let deadline = Instant::now() + TIMEOUT;
+    let status = ["endpoint", "status", "-w", "fields"];
     while !Tool::ours()
-        .ok(
-            &members[0].address(),
-            &["endpoint", "status", "-w", "fields"],
-        )
+        .ok(&members[0].address(), &status)
         .contains("\"Leader\" : 0\n")
     {
         assert!(Instant::now() < deadline, "the member still has a leader");
     }
+
     let endpoints = format!("{},{}", members[0].address(), members[1].address());
     let mut watching = Tool::ours().start(&endpoints, &["watch", "w", "--rev=1"]);
+
     // The other members may still be electing a leader.
-    while Tool::ours()
-        .start(&members[1].address(), &["put", "w", "1"])
-        .end()
-        .code
-        != 0
-    {
+    let put = ["put", "w", "1"];
+    while Tool::ours().start(&members[1].address(), &put).end().code != 0 {
         assert!(
             Instant::now() < deadline,
             "the other members accept no write"

@@ -7,20 +7,20 @@ use serde_json::Value;
 use stentor_harness::process::{Run, Running, Server};
 use tempfile::TempDir;
 
-use crate::harness::{Tool, available_etcdctls, etcd_or_skip, stentor};
+use crate::harness::{Tool, available_etcdctls, each_server, etcd_or_skip, stentor};
 
 /// Prints each update that the command gets.
 const PRINT: &str = r#"echo ">" $STENTOR_WATCH_EVENT $STENTOR_WATCH_KEY $(cat)"#;
 
 /// A server, and a directory for the state of an agent.
-struct Agent {
+struct FollowFixture {
     server: Server,
     dir: TempDir,
 }
 
-impl Agent {
-    fn new(server: Server) -> Agent {
-        Agent {
+impl FollowFixture {
+    fn new(server: Server) -> FollowFixture {
+        FollowFixture {
             server,
             dir: tempfile::tempdir().unwrap(),
         }
@@ -80,11 +80,8 @@ fn marks(run: &Run) -> Vec<Value> {
 
 #[test]
 fn the_position_advances_only_after_the_command_has_succeeded() {
-    for server in [Some(stentor(&[])), etcd_or_skip(&[])]
-        .into_iter()
-        .flatten()
-    {
-        let agent = Agent::new(server);
+    for server in each_server() {
+        let agent = FollowFixture::new(server);
         agent.change(&["put a 1", "put b 1"]);
         for _ in 0..2 {
             let run = agent.until_synced("--follow --state=state", PRINT);
@@ -104,7 +101,7 @@ fn the_position_advances_only_after_the_command_has_succeeded() {
 
 #[test]
 fn a_state_file_that_does_not_fit_is_refused_and_kept() {
-    let mut agent = Agent::new(stentor(&[]));
+    let mut agent = FollowFixture::new(stentor(&[]));
     agent.save_and_fail();
     let saved = fs::read_to_string(agent.state()).unwrap();
     agent.server = stentor(&["--cluster-id=7"]);
@@ -129,7 +126,7 @@ fn a_state_file_that_does_not_fit_is_refused_and_kept() {
 
 #[test]
 fn a_watch_locks_its_state_file() {
-    let agent = Agent::new(stentor(&[]));
+    let agent = FollowFixture::new(stentor(&[]));
     let mut watch = agent.start("--follow --state=state", PRINT);
     watch.until("> synced\n");
 
@@ -139,7 +136,7 @@ fn a_watch_locks_its_state_file() {
 
 #[test]
 fn a_script_that_saves_the_revision_loses_no_task() {
-    let agent = Agent::new(stentor(&[]));
+    let agent = FollowFixture::new(stentor(&[]));
     agent.change(&["put e 1", "put d 1", "put c 1", "put b 1", "put a 1"]);
     let crash = r#"echo $ETCD_WATCH_REVISION >state; [ $ETCD_WATCH_EVENT_TYPE != '"PUT"' ]"#;
     agent.start("--follow", crash).end();
@@ -173,7 +170,7 @@ fn a_compacted_revision_leads_to_a_gap_with_deletes_or_to_a_reset() {
         ),
     ] {
         let Some(server) = server else { continue };
-        let agent = Agent::new(server);
+        let agent = FollowFixture::new(server);
         agent.change(&[
             "put a 1",
             "put b 1",
@@ -201,7 +198,7 @@ fn a_compacted_revision_leads_to_a_gap_with_deletes_or_to_a_reset() {
 
 #[test]
 fn large_values_and_binary_keys_reach_the_command() {
-    let agent = Agent::new(stentor(&[]));
+    let agent = FollowFixture::new(stentor(&[]));
     let address = agent.server.address();
     // Quoted, it exceeds the limits of Linux and macOS.
     let value = "\0\u{1}\n".repeat(120_000);
@@ -232,7 +229,7 @@ fn large_values_and_binary_keys_reach_the_command() {
 
 #[test]
 fn a_key_that_is_too_long_for_its_variable_does_not_end_the_watch() {
-    let agent = Agent::new(stentor(&[]));
+    let agent = FollowFixture::new(stentor(&[]));
     let address = agent.server.address();
     let puts = format!("\nput {} 1\nput z 2\n\n\n", "k".repeat(1_100_000));
     assert_eq!(Tool::ours().run(&address, &["txn"], &puts).code, 0);

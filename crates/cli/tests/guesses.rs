@@ -7,16 +7,16 @@ use stentor_client::{Client, txn};
 use stentor_harness::process::{Server, TIMEOUT};
 use stentor_harness::programs;
 
-use crate::harness::{Tool, any_server, read_until, stentor, terminal, two_stentors};
+use crate::harness::{Tool, each_server, read_until, stentor, terminal, two_stentors, words};
 
 fn ok(server: &Server, line: &str) -> String {
-    Tool::ours().ok(&server.address(), &line.split(' ').collect::<Vec<_>>())
+    Tool::ours().ok(&server.address(), &words(line))
 }
 
 /// Runs a command on a terminal, which must show a text.
 fn shows(server: &Server, line: &str, text: &str) {
     let (terminal, other_end) = terminal();
-    let mut command = Tool::ours().command(&server.address(), &line.split(' ').collect::<Vec<_>>());
+    let mut command = Tool::ours().command(&server.address(), &words(line));
     let mut child = command
         .stdin(Stdio::null())
         .stdout(other_end())
@@ -29,54 +29,53 @@ fn shows(server: &Server, line: &str, text: &str) {
     child.wait().unwrap();
 }
 
-#[tokio::test]
-async fn ls_lists_one_level_and_counts_across_pages() {
-    let server = any_server();
-    assert!(
-        Tool::ours()
-            .run(&server.address(), &["ls"], "")
-            .err
-            .contains("no keys")
-    );
-    let client = Client::builder([server.address()])
-        .call_timeout(TIMEOUT)
-        .connect()
-        .await
-        .unwrap();
+/// Writes more keys below `/app/many/` than fit on a page, and a few around them. Returns all keys.
+async fn put_tree(server: &Server) -> Vec<String> {
     let mut keys: Vec<_> = (0..1_100)
         .map(|number| format!("/app/many/{number:04}"))
         .collect();
-    keys.extend(
-        [
-            "/app/",
-            "/app/db",
-            "/app/many",
-            "/app/many0",
-            "/app/z/1",
-            "/apple",
-        ]
-        .map(str::to_owned),
-    );
+    let around = [
+        "/app/",
+        "/app/db",
+        "/app/many",
+        "/app/many0",
+        "/app/z/1",
+        "/apple",
+    ];
+    keys.extend(around.map(str::to_owned));
+
+    let builder = Client::builder([server.address()]).call_timeout(TIMEOUT);
+    let client = builder.connect().await.unwrap();
     for keys in keys.chunks(128) {
-        client
-            .txn()
-            .then_all(keys.iter().map(|key| txn::put(key.as_str(), "v")))
-            .await
-            .unwrap();
+        let puts = keys.iter().map(|key| txn::put(key.as_str(), "v"));
+        client.txn().then_all(puts).await.unwrap();
     }
-    assert_eq!(ok(&server, "ls"), "/app/  (1105 keys)\n/apple\n");
-    assert_eq!(ok(&server, "ls /app"), ok(&server, "ls /"));
-    let level =
-        "/app/\n/app/db\n/app/many\n/app/many/  (1100 keys)\n/app/many0\n/app/z/  (1 key)\n";
-    assert_eq!(ok(&server, "ls /app/"), level);
-    assert_eq!(ok(&server, "ls /app/z"), "/app/z/1\n");
-    keys.sort();
-    assert_eq!(ok(&server, "ls -r").lines().collect::<Vec<_>>(), keys);
-    let listed: Value = serde_json::from_str(&ok(&server, "ls -w json")).unwrap();
-    assert_eq!(
-        listed["entries"][0],
-        json!({"key": "L2FwcC8=", "is_prefix": true, "keys": 1105})
-    );
+    keys
+}
+
+#[tokio::test]
+async fn ls_lists_one_level_and_counts_across_pages() {
+    for server in each_server() {
+        let empty = Tool::ours().run(&server.address(), &["ls"], "");
+        assert!(empty.err.contains("no keys"));
+
+        let mut keys = put_tree(&server).await;
+        assert_eq!(ok(&server, "ls"), "/app/  (1105 keys)\n/apple\n");
+        assert_eq!(ok(&server, "ls /app"), ok(&server, "ls /"));
+        let level =
+            "/app/\n/app/db\n/app/many\n/app/many/  (1100 keys)\n/app/many0\n/app/z/  (1 key)\n";
+        assert_eq!(ok(&server, "ls /app/"), level);
+        assert_eq!(ok(&server, "ls /app/z"), "/app/z/1\n");
+
+        keys.sort();
+        assert_eq!(ok(&server, "ls -r").lines().collect::<Vec<_>>(), keys);
+
+        let listed: Value = serde_json::from_str(&ok(&server, "ls -w json")).unwrap();
+        assert_eq!(
+            listed["entries"][0],
+            json!({"key": "L2FwcC8=", "is_prefix": true, "keys": 1105})
+        );
+    }
 }
 
 #[test]
@@ -114,6 +113,7 @@ fn a_terminal_is_told_what_the_output_leaves_out() {
     let server = &servers[0];
     ok(server, "set /app/a 1");
     ok(server, "set /app/b 2");
+
     for (line, remark) in [
         (
             "get --prefix /app/ --limit 1",
@@ -126,14 +126,10 @@ fn a_terminal_is_told_what_the_output_leaves_out() {
     ] {
         shows(server, line, remark);
         // Scripts get only what etcdctl prints.
-        assert_eq!(
-            Tool::ours()
-                .run(&server.address(), &line.split(' ').collect::<Vec<_>>(), "")
-                .err,
-            "",
-            "{line}"
-        );
+        let piped = Tool::ours().run(&server.address(), &words(line), "");
+        assert_eq!(piped.err, "", "{line}");
     }
+
     shows(server, "watch /app/", "add --prefix");
 }
 
@@ -141,14 +137,18 @@ fn a_terminal_is_told_what_the_output_leaves_out() {
 fn a_full_store_leads_to_top_and_to_a_compaction() {
     let server = stentor(&["--quota-backend-bytes=100kB"]);
     let put = format!("put /hog {}", "x".repeat(30_000));
-    (0..3).for_each(|_| drop(ok(&server, &put)));
+    for _ in 0..3 {
+        ok(&server, &put);
+    }
     assert!(!ok(&server, "top").contains("NOSPACE"));
+
     shows(&server, &put, "`top` shows what fills it");
     let full = Tool::ours().run(&server.address(), &["status"], "");
     assert!(
         full.code == 1 && full.out.contains("NOSPACE") && full.err.contains("`top`"),
         "{full:?}"
     );
+
     let top = ok(&server, "top");
     assert!(
         top.contains("Alarm NOSPACE")
@@ -156,10 +156,18 @@ fn a_full_store_leads_to_top_and_to_a_compaction() {
             && full.out.contains(" KiB of "),
         "{top}"
     );
+
     assert_eq!(
         ok(&server, "compaction now --physical"),
         "compacted revision 4\n"
     );
+}
+
+/// Returns the output of a watch up to the value 3.
+fn watch(server: &Server, line: &str) -> String {
+    Tool::ours()
+        .start(&server.address(), &words(line))
+        .until("3\n")
 }
 
 #[test]
@@ -168,11 +176,12 @@ fn watch_follows_all_keys_from_one_on_or_since_a_moment() {
     for line in ["put a 1", "put c 2", "put b 3"] {
         ok(&server, line);
     }
-    let watch = |args: &[&str]| Tool::ours().start(&server.address(), args).until("3\n");
+
     assert_eq!(
-        watch(&["watch", "--from-key", "b", "--rev=1"]),
+        watch(&server, "watch --from-key b --rev=1"),
         "PUT\nc\n2\nPUT\nb\n3\n"
     );
+
     for line in [
         "watch --since=1",
         "watch --prefix --rev=1",
@@ -180,11 +189,12 @@ fn watch_follows_all_keys_from_one_on_or_since_a_moment() {
         "watch --from-key --since=1",
     ] {
         assert_eq!(
-            watch(&line.split(' ').collect::<Vec<_>>()),
+            watch(&server, line),
             "PUT\na\n1\nPUT\nc\n2\nPUT\nb\n3\n",
             "{line}"
         );
     }
+
     // An empty variable in a script must not delete all keys.
     for flag in ["--prefix", "--from-key"] {
         assert_eq!(
@@ -210,6 +220,7 @@ fn a_restricted_user_is_told_what_to_do() {
     ] {
         ok(&server, line);
     }
+
     for (line, advice) in [
         ("ls /", "a prefix that you may read"),
         ("history --since 1", "a prefix that you may read"),
@@ -225,6 +236,7 @@ fn a_restricted_user_is_told_what_to_do() {
             "{line}: {run:?}"
         );
     }
+
     assert!(ok(&server, "user get ada --detail --user=ada:x").contains("/app/"));
     assert_eq!(ok(&server, "ls /app/ --user=ada:x"), "/app/a\n");
 }

@@ -44,6 +44,7 @@ fn examples(guide: &str) -> Vec<Example> {
         let lines = block
             .lines()
             .map(|line| line.get(indent..).unwrap_or_default());
+
         let mut continued = false;
         for line in lines {
             match (line.strip_prefix("$ "), examples.last_mut()) {
@@ -60,8 +61,11 @@ fn examples(guide: &str) -> Vec<Example> {
             }
             continued = line.ends_with('\\');
         }
+
         // The last line is the indentation of the end.
-        if let Some(example) = examples.last_mut().filter(|_| indent > 0) {
+        if indent > 0
+            && let Some(example) = examples.last_mut()
+        {
             example.output.pop();
         }
     }
@@ -71,19 +75,29 @@ fn examples(guide: &str) -> Vec<Example> {
 /// Returns the passwords that a command asks for, one per line.
 fn passwords(command: &str, known: &mut HashMap<String, String>) -> String {
     let words: Vec<&str> = command.split_whitespace().collect();
-    let after = |name: &[&str]| {
-        let at = words.windows(name.len()).position(|found| found == name)?;
-        words.get(at + name.len()).map(|word| (*word).to_owned())
+    let mut input = match word_after(&words, &["--user"]) {
+        Some(user) => format!("{}\n", known[&user]),
+        None => String::new(),
     };
-    let mut input =
-        after(&["--user"]).map_or_else(String::new, |user| format!("{}\n", known[&user]));
-    let changed = after(&["user", "add"]).or_else(|| after(&["user", "passwd"]));
-    if let Some(user) = changed.filter(|_| !words.contains(&"--no-password")) {
+
+    let added = word_after(&words, &["user", "add"]);
+    let changed = added.or_else(|| word_after(&words, &["user", "passwd"]));
+    if let Some(user) = changed
+        && !words.contains(&"--no-password")
+    {
         let password = format!("password {} of {user}", known.len());
         input += &format!("{password}\n{password}\n");
         known.insert(user, password);
     }
     input
+}
+
+/// Returns the word that follows a phrase.
+fn word_after(words: &[&str], phrase: &[&str]) -> Option<String> {
+    let at = words
+        .windows(phrase.len())
+        .position(|found| found == phrase)?;
+    words.get(at + phrase.len()).map(|word| (*word).to_owned())
 }
 
 /// Returns a shell for a command, in which `stentorctl` reaches the server.
@@ -135,6 +149,7 @@ fn constant_part(output: &str) -> &str {
 
 fn run_authentication_guide(mut server: Server) {
     run(CERTIFICATES, "", &server);
+
     let mut known = HashMap::new();
     let mut compared = 0;
     for Example { command, output } in examples(AUTHENTICATION) {
@@ -149,12 +164,14 @@ fn run_authentication_guide(mut server: Server) {
             server.restart().unwrap();
             continue;
         }
+
         let shown = run(&command, &passwords(&command, &mut known), &server);
         if command.starts_with("stentorctl") {
             assert_eq!(constant_part(&shown), constant_part(&output), "{command}");
             compared += 1;
         }
     }
+
     assert!(compared >= 15, "the guide has only {compared} commands");
 }
 
@@ -174,18 +191,21 @@ fn the_authentication_guide_works_with_stentor() {
 fn the_history_guide_works() {
     let server = stentor(&[]);
     run(CONFIGURATION, "", &server);
+
     let examples = examples(HISTORY);
     assert!(
         examples.len() >= 5,
         "the guide has only {} commands",
         examples.len()
     );
+
     for Example { command, output } in examples {
         let command = command
             .replace(" 10m", " 4")
             .replace("restore-keys", "restore-keys --yes");
         let command = command.replace("undo", "undo --yes");
         let shown = run(&command, "", &server);
+
         let output: String = output
             .split_inclusive('\n')
             .filter(|line| !line.contains("[y/N]"))
@@ -195,13 +215,13 @@ fn the_history_guide_works() {
 }
 
 /// A script and all processes that it starts.
-struct Agent(Child);
+struct ScriptProcess(Child);
 
-impl Agent {
-    fn start(script: &str, server: &Server) -> Agent {
+impl ScriptProcess {
+    fn start(script: &str, server: &Server) -> ScriptProcess {
         let mut shell = shell(script, server);
         shell.stdin(Stdio::null()).stdout(Stdio::null());
-        Agent(shell.process_group(0).spawn().unwrap())
+        ScriptProcess(shell.process_group(0).spawn().unwrap())
     }
 
     fn signal(&self, signal: Signal) -> rustix::io::Result<()> {
@@ -209,7 +229,7 @@ impl Agent {
     }
 }
 
-impl Drop for Agent {
+impl Drop for ScriptProcess {
     fn drop(&mut self) {
         // Both fail only if the agent has already ended.
         let _ = self.signal(Signal::KILL);
@@ -239,7 +259,7 @@ fn a_frozen_agent_was_sent_a_revision_but_has_not_applied_it() {
     let query = blocks.next().unwrap();
 
     let server = stentor(&[]);
-    let agent = Agent::start(&script, &server);
+    let agent = ScriptProcess::start(&script, &server);
     until_shown(&format!("revision=1; {query}"), "17 applied", &server);
     until_shown("stentorctl watchers /task/", "matching 1;", &server);
 

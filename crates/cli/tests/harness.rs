@@ -11,12 +11,12 @@ use stentor_harness::programs::{self, Release};
 
 /// Returns the available etcdctl versions, oldest first.
 pub(crate) fn available_etcdctls() -> Vec<Tool> {
-    let tool = |release: Release| Tool {
+    let tools = Release::available().into_iter().map(|release| Tool {
         path: release.etcdctl,
         version: release.number,
         ours: false,
-    };
-    Release::available().into_iter().map(tool).collect()
+    });
+    tools.collect()
 }
 
 /// Starts the newest etcd, or reports the test as skipped.
@@ -24,25 +24,33 @@ pub(crate) fn etcd_or_skip(flags: &[&str]) -> Option<Server> {
     Some(start(&Release::newest_or_skip()?.etcd, flags))
 }
 
-/// Starts the newest etcd, or else Stentor.
-pub(crate) fn any_server() -> Server {
-    start(&programs::etcd_or_stentor(), &[])
+/// Starts Stentor, and then the newest etcd if there is one.
+pub(crate) fn each_server() -> impl Iterator<Item = Server> {
+    programs::stentor_and_etcd().map(|binary| start(&binary, &[]))
+}
+
+/// Like [`each_server`], for tests that need etcdctl. Without it, starts nothing and reports the test as skipped.
+pub(crate) fn each_server_or_skip() -> impl Iterator<Item = Server> {
+    Release::newest_or_skip()
+        .into_iter()
+        .flat_map(|_| each_server())
 }
 
 pub(crate) fn stentor(flags: &[&str]) -> Server {
     start(programs::stentor(), flags)
 }
 
-fn start(binary: &Path, flags: &[&str]) -> Server {
-    // Ids are derived from the advertised peer URL. All servers use the same, so that their ids are equal.
-    let same_ids = |server: &mut Server| {
-        let peer = Peer::alone("default", "http://127.0.0.1:2380");
-        server.peer = server.peer.take().map(|own| Peer {
-            listen_url: own.listen_url,
-            ..peer
-        });
-    };
-    Server::start_with(binary, flags, same_ids).unwrap()
+pub(crate) fn start(binary: &Path, flags: &[&str]) -> Server {
+    Server::start_with(binary, flags, use_same_ids).unwrap()
+}
+
+/// Gives all servers the same advertised peer URL, from which their ids are derived.
+fn use_same_ids(server: &mut Server) {
+    let peer = Peer::alone("default", "http://127.0.0.1:2380");
+    server.peer = server.peer.take().map(|own| Peer {
+        listen_url: own.listen_url,
+        ..peer
+    });
 }
 
 /// Starts a cluster of two Stentor servers. Neither has a leader without the other.
@@ -60,6 +68,11 @@ pub(crate) fn join(name: &str, peer_url: &str, cluster: &str, flags: &[&str]) ->
     });
     server.spawn().unwrap();
     server
+}
+
+/// Splits a command line at each space.
+pub(crate) fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
 }
 
 /// A command-line client.

@@ -1,13 +1,14 @@
 //! Tests the commands for history by time, and `top`.
 
+use std::fs::File;
 use std::io::Write as _;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
 use stentor_harness::network::Proxy;
 use stentor_harness::process::{Run, Server};
 
-use crate::harness::{Tool, etcd_or_skip, read_until, stentor, terminal};
+use crate::harness::{Tool, etcd_or_skip, read_until, stentor, terminal, words};
 
 /// A server with a configuration that was good at revision 4, and is broken and compacted at revision 7.
 struct Broken(Server);
@@ -38,6 +39,41 @@ impl Broken {
         without_times(&Tool::ours().ok(&self.0.address(), &words(line)))
     }
 
+    /// Runs a command with standard input, which must succeed.
+    fn ok_with_input(&self, line: &str, input: &str) {
+        let run = Tool::ours().run(&self.0.address(), &words(line), input);
+        assert_eq!(run.code, 0);
+    }
+
+    /// Returns the output of a command in a time zone that is 5:30 hours ahead of UTC.
+    fn in_zone(&self, line: &str) -> String {
+        let mut command = Tool::ours().command(&self.0.address(), &words(line));
+        let output = command.env("TZ", "XYZ-5:30").output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Returns the keys in the table that a `history` command prints.
+    fn changed_keys(&self, line: &str) -> Vec<String> {
+        let table = self.ok(line);
+        let rows = table.lines().skip(1);
+        rows.map(|row| words(row).pop().unwrap().to_owned())
+            .collect()
+    }
+
+    /// Returns the prefixes in the table that a `top` command prints.
+    fn prefixes(&self, line: &str) -> Vec<String> {
+        let table = self.ok(line);
+        let rows = table.lines().skip(2).take_while(|row| !row.is_empty());
+        rows.map(|row| row.rsplit("  ").next().unwrap().to_owned())
+            .collect()
+    }
+
+    fn revision(&self) -> i64 {
+        self.json("get /app/a")["header"]["revision"]
+            .as_i64()
+            .unwrap()
+    }
+
     fn json(&self, line: &str) -> Value {
         serde_json::from_str(&self.ok(&format!("{line} -w json"))).unwrap()
     }
@@ -50,8 +86,25 @@ impl Broken {
 const GOOD: &str = "/app/db\n{\"pool\":10}\n/app/flags\non\n/app/name\nshop\n";
 const BROKEN: &str = "/app/db\n{\"pool\":1}\n/app/name\nshop\n/app/tmp\nx\n";
 
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
+/// Starts a command on a new terminal. Returns the user's end of the terminal, and the process.
+fn start_on_terminal(endpoint: &str, line: &str) -> (File, Child) {
+    let (terminal, other_end) = terminal();
+    let child = Tool::ours()
+        .command(endpoint, &words(line))
+        .stdin(other_end())
+        .stdout(other_end())
+        .stderr(other_end())
+        .spawn()
+        .unwrap();
+    (terminal, child)
+}
+
+/// Sends a signal, which is given as a flag of `kill`.
+fn kill(child: &Child, signal: &str) {
+    let status = Command::new("kill")
+        .args([signal, &child.id().to_string()])
+        .status();
+    assert!(status.unwrap().success());
 }
 
 /// Replaces each time, such as `2026-12-24T10:00:00.000`, with `TIME`.
@@ -74,6 +127,7 @@ REVISION  TIME                        SIZE  LEASE  USER
        3  TIME      2 B  -      -
 ";
     assert_eq!(store.ok("history /app/flags"), expected);
+
     let changed = "revision 5 at TIME: changed\n    - .pool: 10\n    + .pool: 1\n";
     assert_eq!(store.ok("history /app/db --diff --limit 1"), changed);
     assert_eq!(
@@ -86,23 +140,17 @@ REVISION  TIME                        SIZE  LEASE  USER
         (&listed["versions"][0]["deleted"], &listed["more"]),
         (&json!(true), &json!(true))
     );
+
     let missing = store.run("history /app");
     assert!(
         missing.code == 0 && missing.out.is_empty() && missing.err.contains("add --prefix"),
         "{missing:?}"
     );
-    assert!(
-        store
-            .run("history /app/db --limit 1")
-            .err
-            .contains("There are older changes")
-    );
-    assert!(
-        !store
-            .run("history /app/db --limit 2")
-            .err
-            .contains("There are older changes")
-    );
+
+    let cut = store.run("history /app/db --limit 1");
+    assert!(cut.err.contains("There are older changes"));
+    let whole = store.run("history /app/db --limit 2");
+    assert!(!whole.err.contains("There are older changes"));
     assert_eq!(store.ok("history /app/db --diff --since 4"), changed);
 }
 
@@ -110,6 +158,7 @@ REVISION  TIME                        SIZE  LEASE  USER
 fn history_lists_the_changes_of_a_prefix_since_a_moment() {
     let store = Broken::start();
     store.ok("put /other 1");
+
     let expected = "\
 revision 7 at TIME: created /app/tmp
     + x
@@ -125,22 +174,15 @@ revision 5 at TIME: changed /app/db
             expected
         );
     }
-    let keys = |line| {
-        store
-            .ok(line)
-            .lines()
-            .skip(1)
-            .map(|row| words(row).pop().unwrap().to_owned())
-            .collect::<Vec<_>>()
-    };
-    assert_eq!(keys("history --since 6"), ["/other", "/app/tmp"]);
-    assert_eq!(keys("history --since 1d").len(), 7);
-    assert!(
-        store
-            .run("history /app/ --since now")
-            .err
-            .starts_with("No changes since revision 8 at ")
+
+    assert_eq!(
+        store.changed_keys("history --since 6"),
+        ["/other", "/app/tmp"]
     );
+    assert_eq!(store.changed_keys("history --since 1d").len(), 7);
+
+    let none = store.run("history /app/ --since now");
+    assert!(none.err.starts_with("No changes since revision 8 at "));
     assert_eq!(store.ok("history /app/ --prefix=false"), "");
 }
 
@@ -151,38 +193,22 @@ fn a_long_history_says_that_it_was_cut_and_where_its_changes_are() {
     let puts: String = (0..120)
         .map(|number| format!("put /noise/{number} x\n"))
         .collect();
-    assert_eq!(
-        Tool::ours()
-            .run(&store.0.address(), &["txn"], &format!("\n{puts}\n\n"))
-            .code,
-        0
-    );
+    store.ok_with_input("txn", &format!("\n{puts}\n\n"));
+
     let cut = store.run("history");
     assert!(
         cut.out.lines().count() == 101 && cut.err.contains("older changes than these 100"),
         "{cut:?}"
     );
-    assert!(
-        store
-            .run("history --since 1h")
-            .err
-            .contains("/config/ (1), /noise/ (120)")
-    );
+
+    let recent = store.run("history --since 1h");
+    assert!(recent.err.contains("/config/ (1), /noise/ (120)"));
 }
 
 #[test]
 fn undo_takes_back_one_revision_and_keeps_later_changes() {
     let store = Broken::start();
-    assert_eq!(
-        Tool::ours()
-            .run(
-                &store.0.address(),
-                &["txn"],
-                "\nput /app/a 1\ndel /app/tmp\n\n\n"
-            )
-            .code,
-        0
-    );
+    store.ok_with_input("txn", "\nput /app/a 1\ndel /app/tmp\n\n\n");
     store.ok("put /app/name later");
     let before = store.keys();
     let endpoint = store.0.address();
@@ -198,6 +224,7 @@ fn undo_takes_back_one_revision_and_keeps_later_changes() {
     assert_eq!(store.ok("undo 8 --yes"), expected);
     assert_eq!(store.keys(), BROKEN.replace("shop", "later"));
     assert!(store.ok("undo 8 --yes").ends_with("Nothing to restore.\n"));
+
     store.ok("undo 10 --yes");
     assert_eq!(store.keys(), before);
     store.ok("undo 8 /app/tmp --yes");
@@ -227,32 +254,16 @@ fn undo_refuses_to_discard_a_later_change_and_helps_to_find_the_revision() {
 #[test]
 fn printed_times_can_be_used_as_moments_in_any_time_zone() {
     let store = Broken::start();
-    let in_zone = |line: &str| {
-        let output = Tool::ours()
-            .command(&store.0.address(), &words(line))
-            .env("TZ", "XYZ-5:30")
-            .output()
-            .unwrap();
-        String::from_utf8(output.stdout).unwrap()
-    };
-    let listed = in_zone("history /app/tmp");
-    let time = listed
-        .lines()
-        .nth(1)
-        .unwrap()
-        .split_whitespace()
-        .nth(1)
-        .unwrap();
-    assert_eq!(in_zone(&format!("get --prefix /app/ --at {time}")), BROKEN);
+    let listed = store.in_zone("history /app/tmp");
+    let row = listed.lines().nth(1).unwrap();
+    let time = row.split_whitespace().nth(1).unwrap();
+
+    let get = format!("get --prefix /app/ --at {time}");
+    assert_eq!(store.in_zone(&get), BROKEN);
+
     // East of this zone, the same time of day was earlier.
-    assert_ne!(
-        in_zone(&format!("get --prefix /app/ --at {time}+06:00")),
-        BROKEN
-    );
-    assert_eq!(
-        store.ok(&format!("get --prefix /app/ --at {time}+05:30")),
-        BROKEN
-    );
+    assert_ne!(store.in_zone(&format!("{get}+06:00")), BROKEN);
+    assert_eq!(store.ok(&format!("{get}+05:30")), BROKEN);
 }
 
 #[test]
@@ -272,10 +283,8 @@ fn get_reads_compacted_history() {
             .ends_with("\"Count\" : 3\n")
     );
 
-    let (past, current) = (
-        store.json("get --prefix /app/ --limit 2 --at 7"),
-        store.json("get --prefix /app/ --limit 2"),
-    );
+    let past = store.json("get --prefix /app/ --limit 2 --at 7");
+    let current = store.json("get --prefix /app/ --limit 2");
     for field in ["kvs", "more", "count"] {
         assert_eq!(past[field], current[field], "{field}");
     }
@@ -300,6 +309,7 @@ fn flags_that_history_cannot_honour_are_refused() {
             "{line}: {run:?}"
         );
     }
+
     let run = Tool::ours().run("127.0.0.1:1", &["txn"], "\nget a --at 1m\n\n\n");
     assert!(
         run.err.contains("`--at` is not supported in transactions"),
@@ -332,36 +342,22 @@ added    /app/tmp  (revision 7 at TIME)
 1 added, 1 changed, 1 removed
 ";
     assert_eq!(store.ok("diff --from 4"), expected);
-    assert!(
-        store
-            .ok("diff /app/db --from now --to 4 --values")
-            .contains("    - .pool: 1\n    + .pool: 10\n")
-    );
+    let backwards = store.ok("diff /app/db --from now --to 4 --values");
+    assert!(backwards.contains("    - .pool: 1\n    + .pool: 10\n"));
+
     assert_eq!(store.ok("diff /app/ --since 4"), expected);
     assert!(store.run("diff /app --from 4").err.contains("add --prefix"));
-    assert!(
-        store
-            .ok("diff /app/db --from 1")
-            .contains("(last in revision 5 at TIME)")
-    );
+    let changed_twice = store.ok("diff /app/db --from 1");
+    assert!(changed_twice.contains("(last in revision 5 at TIME)"));
 
     let found = store.json("diff --prefix /app/ --from 5 --to 6");
-    assert_eq!(
-        (
-            &found["from"]["revision"],
-            &found["differences"][0]["change"]
-        ),
-        (&json!(5), &json!("removed"))
-    );
+    assert_eq!(found["from"]["revision"], json!(5));
+    assert_eq!(found["differences"][0]["change"], json!("removed"));
     assert_eq!(found["differences"][0]["before"]["kv"]["value"], "b24=");
 
     store.ok("undo 5 --yes");
-    assert!(
-        store
-            .run("diff /app/db --from 4")
-            .err
-            .contains("history --since 4 /app/db")
-    );
+    let undone = store.run("diff /app/db --from 4");
+    assert!(undone.err.contains("history --since 4 /app/db"));
 }
 
 #[test]
@@ -370,6 +366,7 @@ fn control_characters_do_not_reach_the_terminal() {
     store.ok("put /app/\x1b[2J {\"\u{9b}\":1}");
     store.ok("put /app/\x1b[2J {\"\u{9b}\":\"\x7f\"}");
     store.ok("put /app/\x1b[2J \x1b]0;title\x07\r");
+
     for line in [
         "diff --from 7 --values",
         "history /app/\x1b[2J --diff",
@@ -393,6 +390,7 @@ fn restore_keys_needs_confirmation_and_prints_its_undo() {
     let lease = store.ok("lease grant 3600");
     store.ok(&format!("put /app/lock me --lease {}", words(&lease)[1]));
     let broken = store.keys();
+
     let plan = "\
 Back to revision 4 at TIME:
 revert   /app/db
@@ -408,15 +406,11 @@ skip     /app/lock  (has a lease)
         store.json("restore-keys --prefix /app/ --at 4 --dry-run")["applied"],
         0
     );
+
     let refused = store.run("restore-keys --prefix /app/ --at 4");
-    assert_eq!(
-        (
-            refused.code,
-            without_times(&refused.out).as_str(),
-            store.keys()
-        ),
-        (128, plan, broken.clone())
-    );
+    assert_eq!(refused.code, 128);
+    assert_eq!(without_times(&refused.out), plan);
+    assert_eq!(store.keys(), broken);
 
     let done = store.ok("restore-keys --prefix /app/ --at 4 --yes");
     let undo = format!(
@@ -428,11 +422,8 @@ skip     /app/lock  (has a lease)
         format!("{plan}Restored 3 keys at revision 9. To undo this:\n  stentorctl {undo}\n")
     );
     assert_eq!(store.keys().replace("/app/lock\nme\n", ""), GOOD);
-    assert!(
-        store
-            .ok("restore-keys --prefix /app/ --at 4")
-            .ends_with("Nothing to restore.\n")
-    );
+    let again = store.ok("restore-keys --prefix /app/ --at 4");
+    assert!(again.ends_with("Nothing to restore.\n"));
 
     let undone: Value =
         serde_json::from_str(&Tool::ours().ok("", &words(&format!("{undo} -y -w json")))).unwrap();
@@ -442,103 +433,68 @@ skip     /app/lock  (has a lease)
     );
 }
 
+/// Restores revision 4 on a terminal, and runs the command `meanwhile` before answering the question. Returns the exit
+/// code, and the keys afterwards.
+fn restore(store: &Broken, meanwhile: Option<&str>, answer: &str) -> (i32, String) {
+    let (mut terminal, mut child) =
+        start_on_terminal(&store.0.address(), "restore-keys --prefix /app/ --at 4");
+    read_until(&terminal, "Restore 3 keys, deleting 1? [y/N] ");
+
+    if let Some(line) = meanwhile {
+        store.ok(line);
+    }
+    writeln!(terminal, "{answer}").unwrap();
+
+    if meanwhile.is_some() {
+        let shown = read_until(
+            &terminal,
+            "Error: \"/app/tmp\" was changed after the restore was planned",
+        );
+        assert!(shown.contains("Stopped after 0 of 3 keys."), "{shown}");
+    }
+    (child.wait().unwrap().code().unwrap(), store.keys())
+}
+
 #[test]
 fn restore_keys_asks_on_a_terminal_and_keeps_changes_made_meanwhile() {
     let store = Broken::start();
-    let restore = |meanwhile: Option<&str>, answer: &str| {
-        let (mut terminal, other_end) = terminal();
-        let mut command = Tool::ours().command(
-            &store.0.address(),
-            &words("restore-keys --prefix /app/ --at 4"),
-        );
-        let mut child = command
-            .stdin(other_end())
-            .stdout(other_end())
-            .stderr(other_end())
-            .spawn()
-            .unwrap();
-        drop(command);
-        read_until(&terminal, "Restore 3 keys, deleting 1? [y/N] ");
-        if let Some(line) = meanwhile {
-            store.ok(line);
-        }
-        writeln!(terminal, "{answer}").unwrap();
-        if meanwhile.is_some() {
-            let shown = read_until(
-                &terminal,
-                "Error: \"/app/tmp\" was changed after the restore was planned",
-            );
-            assert!(shown.contains("Stopped after 0 of 3 keys."), "{shown}");
-        }
-        (child.wait().unwrap().code().unwrap(), store.keys())
-    };
-    assert_eq!(restore(None, ""), (5, BROKEN.to_owned()));
+    assert_eq!(restore(&store, None, ""), (5, BROKEN.to_owned()));
     assert_eq!(
-        restore(Some("put /app/tmp theirs"), "y"),
+        restore(&store, Some("put /app/tmp theirs"), "y"),
         (1, BROKEN.replace("\nx\n", "\ntheirs\n"))
     );
-    assert_eq!(restore(None, "y"), (0, GOOD.to_owned()));
+    assert_eq!(restore(&store, None, "y"), (0, GOOD.to_owned()));
 }
 
 #[test]
 fn an_interrupted_restore_says_how_to_finish_and_undo_it() {
     let store = Broken(stentor(&[]));
     store.ok("put /app/a good");
-    // So large that it needs a transaction of its own.
-    assert_eq!(
-        Tool::ours()
-            .run(
-                &store.0.address(),
-                &["put", "/app/b"],
-                &"x".repeat(1_200_000)
-            )
-            .code,
-        0
-    );
+    // This value is so large that it needs a transaction of its own.
+    store.ok_with_input("put /app/b", &"x".repeat(1_200_000));
+
     let good = store.keys();
     store.ok("put /app/a broken");
     store.ok("del /app/b");
     let broken = store.keys();
-    let revision = || {
-        store.json("get /app/a")["header"]["revision"]
-            .as_i64()
-            .unwrap()
-    };
 
     for signal in [Some("-INT"), Some("-TERM"), Some("-KILL"), None] {
         let proxy = Proxy::start(&store.0.address()).unwrap();
-        let base = revision();
-        let (mut terminal, other_end) = terminal();
-        let mut command = Tool::ours().command(
-            &proxy.endpoint(),
-            &words("restore-keys --prefix /app/ --at 3"),
-        );
-        let mut child = command
-            .stdin(other_end())
-            .stdout(other_end())
-            .stderr(other_end())
-            .spawn()
-            .unwrap();
-        drop(command);
+        let base = store.revision();
+        let (mut terminal, mut child) =
+            start_on_terminal(&proxy.endpoint(), "restore-keys --prefix /app/ --at 3");
         read_until(&terminal, "[y/N] ");
+
+        // The first transaction is applied, but the command waits for its response.
         proxy.drop_responses(true);
         writeln!(terminal, "y").unwrap();
+        let watch = format!("watch /app/a --rev {}", base + 1);
         Tool::ours()
-            .start(
-                &store.0.address(),
-                &words(&format!("watch /app/a --rev {}", base + 1)),
-            )
+            .start(&store.0.address(), &words(&watch))
             .until("good\n");
+
         match signal {
-            Some(signal) => {
-                assert!(
-                    Command::new("kill")
-                        .args([signal, &child.id().to_string()])
-                        .status()
-                        .unwrap()
-                        .success()
-                )
-            }
+            Some(signal) => kill(&child, signal),
             None => proxy.cut(),
         }
         proxy.heal();
@@ -560,8 +516,10 @@ fn an_interrupted_restore_says_how_to_finish_and_undo_it() {
                 "{when} finish it with:\r\n  stentorctl {finish}\r\nor undo it with:\r\n  stentorctl {undo}\r\n"
             ),
         );
+
         assert!(!child.wait().unwrap().success());
         assert!(store.keys() == "/app/a\ngood\n", "{signal:?}");
+
         for (advice, expected) in [(finish, &good), (undo, &broken)] {
             Tool::ours().ok("", &words(&format!("{advice} --yes")));
             assert!(store.keys() == *expected, "{signal:?}: {advice}");
@@ -572,7 +530,8 @@ fn an_interrupted_restore_says_how_to_finish_and_undo_it() {
 #[test]
 fn an_uncertain_time_is_read_with_a_warning_but_not_restored() {
     let mut store = Broken::start();
-    let (backup, restored) = (store.0.path("backup"), store.0.path("restored"));
+    let backup = store.0.path("backup");
+    let restored = store.0.path("restored");
     store.ok(&format!("snapshot save {}", backup.display()));
     let restore = format!(
         "snapshot restore {} --data-dir {}",
@@ -580,6 +539,7 @@ fn an_uncertain_time_is_read_with_a_warning_but_not_restored() {
         restored.display()
     );
     Tool::ours().ok("", &words(&restore));
+
     store.0.kill();
     store.0.set_data_dir(restored);
     store.0.restart().unwrap();
@@ -592,20 +552,15 @@ fn an_uncertain_time_is_read_with_a_warning_but_not_restored() {
             "{line}: {run:?}"
         );
     }
+
     let refused = store.run("restore-keys --prefix /app/ --at 1d --yes");
     assert!(refused.code == 128 && store.keys() != BROKEN, "{refused:?}");
-    assert!(
-        store
-            .run("compaction 1d")
-            .err
-            .contains("nothing was compacted")
-    );
+    let compaction = store.run("compaction 1d");
+    assert!(compaction.err.contains("nothing was compacted"));
+
     let advice = refused.err.rsplit_once("  stentorctl ").unwrap().1.trim();
-    assert!(
-        Tool::ours()
-            .ok("", &words(advice))
-            .contains("Would restore 1 key.")
-    );
+    let dry_run = Tool::ours().ok("", &words(advice));
+    assert!(dry_run.contains("Would restore 1 key."));
     Tool::ours().ok("", &words(&advice.replace("--dry-run", "--yes")));
     assert_eq!(store.keys(), BROKEN);
 }
@@ -635,6 +590,7 @@ fn history_says_where_it_starts_after_a_compaction() {
     for line in ["put a 1", "put a 2", "put a 3", "compaction 4"] {
         store.ok(line);
     }
+
     for line in [
         "history a",
         "history a --limit 5",
@@ -642,14 +598,13 @@ fn history_says_where_it_starts_after_a_compaction() {
         "history --since 2",
         "history b",
     ] {
+        let remark = store.run(line).err;
         assert!(
-            store
-                .run(line)
-                .err
-                .contains("History starts at revision 4 at "),
+            remark.contains("History starts at revision 4 at "),
             "{line}"
         );
     }
+
     assert_eq!(store.json("history a")["oldest"]["revision"], 4);
     assert!(store.ok("diff").starts_with("From revision 4 at TIME"));
 }
@@ -658,24 +613,21 @@ fn history_says_where_it_starts_after_a_compaction() {
 fn top_prints_once_without_a_terminal() {
     let store = Broken::start();
     store.ok(&format!("put /big/1 {}", "x".repeat(1_000)));
-    let prefixes = |line| {
-        let table = store.ok(line);
-        let rows = table.lines().skip(2).take_while(|row| !row.is_empty());
-        rows.map(|row| row.rsplit("  ").next().unwrap().to_owned())
-            .collect::<Vec<_>>()
-    };
-    assert_eq!(prefixes("top"), ["/big/", "/app/"]);
+
+    assert_eq!(store.prefixes("top"), ["/big/", "/app/"]);
     assert_eq!(
-        prefixes("top --sort keys --limit 1"),
+        store.prefixes("top --sort keys --limit 1"),
         ["/app/", "(other keys)"]
     );
+
     for line in [
         "top /big/",
         "top /big/ --prefix",
         "top --prefix --once /big/",
     ] {
-        assert_eq!(prefixes(line), ["/big/1"], "{line}");
+        assert_eq!(store.prefixes(line), ["/big/1"], "{line}");
     }
+
     let total = &store.json("top --exact --prefix /big/")["total"];
     assert_eq!(
         (&total["keys"], &total["bytes"]),
@@ -720,16 +672,12 @@ fn top_is_updated_on_a_terminal_until_it_is_interrupted() {
         .spawn()
         .unwrap();
     drop(command);
+
     read_until(&terminal, "/app/tmp");
     store.ok("put /app/later 1");
     read_until(&terminal, "/app/later");
-    assert!(
-        Command::new("kill")
-            .args(["-INT", &child.id().to_string()])
-            .status()
-            .unwrap()
-            .success()
-    );
+
+    kill(&child, "-INT");
     assert!(child.wait().unwrap().success());
 }
 

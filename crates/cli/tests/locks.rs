@@ -5,11 +5,11 @@ use std::time::Instant;
 use serde_json::Value;
 use stentor_harness::process::{Run, Running, Server, Signal, TIMEOUT};
 
-use crate::harness::{Tool, available_etcdctls, etcd_or_skip, stentor};
+use crate::harness::{Tool, available_etcdctls, each_server_or_skip, stentor, words};
 use crate::stentor_only::UNREACHABLE;
 
 fn start(tool: &Tool, server: &Server, line: &str) -> Running {
-    tool.start(&server.address(), &line.split(' ').collect::<Vec<_>>())
+    tool.start(&server.address(), &words(line))
 }
 
 /// Waits until `count` keys are in the queue, and returns them in order.
@@ -30,6 +30,7 @@ fn queue(server: &Server, prefix: &str, count: usize) -> Vec<String> {
             .filter(|line| !line.is_empty())
             .map(str::to_owned)
             .collect();
+
         if keys.len() == count {
             return keys;
         }
@@ -48,10 +49,12 @@ fn a_signal_releases_the_lock_to_the_next_waiter() {
     let mut first = start(&Tool::ours(), &server, "lock l");
     let key = queue(&server, "l/", 1).remove(0);
     assert_eq!(first.until("\n\n"), format!("{key}\n\n"));
+
     let second = start(&Tool::ours(), &server, "lock l");
     queue(&server, "l/", 2);
     let mut third = start(&Tool::ours(), &server, "lock l");
     let keys = queue(&server, "l/", 3);
+
     // An interrupted waiter leaves the queue and reports that it didn't hold the lock.
     let gave_up = interrupt(second, Signal::INT);
     assert_eq!(
@@ -59,23 +62,23 @@ fn a_signal_releases_the_lock_to_the_next_waiter() {
         (1, "", "Error: context canceled\n")
     );
     assert_eq!(queue(&server, "l/", 2), [&keys[0][..], &keys[2]]);
+
     assert_eq!(interrupt(first, Signal::INT).code, 0);
     assert_eq!(third.until("\n\n"), format!("{}\n\n", keys[2]));
     assert_eq!(interrupt(third, Signal::TERM).code, 0);
     queue(&server, "l/", 0);
 }
 
+/// Runs a command while it holds the lock `l`.
+fn run_locked(tool: &Tool, server: &Server, command: &[&str]) -> Run {
+    tool.run(&server.address(), &[&["lock", "l"], command].concat(), "")
+}
+
 #[test]
 fn lock_returns_the_exit_code_of_its_command() {
     let server = stentor(&[]);
-    let run =
-        |words: &[&str]| Tool::ours().run(&server.address(), &[&["lock", "l"], words].concat(), "");
-    let done = run(&[
-        "--",
-        "sh",
-        "-c",
-        "echo \"$ETCD_LOCK_KEY $ETCD_LOCK_REV\"; exit 3",
-    ]);
+    let script = "echo \"$ETCD_LOCK_KEY $ETCD_LOCK_REV\"; exit 3";
+    let done = run_locked(&Tool::ours(), &server, &["--", "sh", "-c", script]);
     let (key, revision) = done.out.trim_end().split_once(' ').unwrap();
     assert!(key.starts_with("l/") && revision == "2", "{done:?}");
     assert_eq!(
@@ -83,32 +86,21 @@ fn lock_returns_the_exit_code_of_its_command() {
         (3, "Error: exit status 3\n")
     );
     queue(&server, "l/", 0);
-    assert_eq!(
-        run(&["true"]),
-        Run {
-            code: 0,
-            out: String::new(),
-            err: String::new()
-        }
-    );
-    let killed = "Error: signal: killed\n".to_owned();
-    assert_eq!(
-        run(&["--", "sh", "-c", "kill -9 $$"]),
-        Run {
-            code: 255,
-            out: String::new(),
-            err: killed
-        }
-    );
+
+    let killed = "Error: signal: killed\n";
     let missing = "Error: exec: \"no-such-program\": executable file not found in $PATH\n";
-    assert_eq!(
-        run(&["no-such-program"]),
-        Run {
-            code: 1,
-            out: String::new(),
-            err: missing.to_owned()
-        }
-    );
+    for (command, code, err) in [
+        (&["true"][..], 0, ""),
+        (&["--", "sh", "-c", "kill -9 $$"], 255, killed),
+        (&["no-such-program"], 1, missing),
+    ] {
+        let run = run_locked(&Tool::ours(), &server, command);
+        assert_eq!(
+            (run.code, run.out.as_str(), run.err.as_str()),
+            (code, "", err)
+        );
+    }
+
     // The second holder has a later revision than the first one.
     let mut holding = start(&Tool::ours(), &server, "lock l");
     holding.until("\n\n");
@@ -117,8 +109,10 @@ fn lock_returns_the_exit_code_of_its_command() {
         &["lock", "l", "--", "sh", "-c", "echo $ETCD_LOCK_REV"],
     );
     queue(&server, "l/", 2);
+
     let put = Tool::ours().ok(&server.address(), &["put", "other", "1", "-w", "json"]);
     interrupt(holding, Signal::INT);
+
     let put: Value = serde_json::from_str(&put).unwrap();
     let revision: i64 = waiting.end().out.trim_end().parse().unwrap();
     assert!(
@@ -162,6 +156,7 @@ fn observers_see_every_leader_in_order() {
     let first_key = queue(&server, "e/", 1).remove(0);
     assert_eq!(first.until("one\n"), format!("{first_key}\none\n"));
     listening.until(&format!("{first_key}\none\n"));
+
     let mut second = start(&Tool::ours(), &server, "elect e two");
     let second_key = queue(&server, "e/", 2).remove(1);
     assert_eq!(interrupt(first, Signal::TERM).code, 0);
@@ -170,6 +165,7 @@ fn observers_see_every_leader_in_order() {
         listening.until("two\n"),
         format!("{first_key}\none\n{second_key}\ntwo\n")
     );
+
     assert_eq!(interrupt(listening, Signal::INT).code, 0);
     assert_eq!(interrupt(second, Signal::INT).code, 0);
     queue(&server, "e/", 0);
@@ -187,70 +183,74 @@ fn shape(text: &str) -> String {
     out
 }
 
+/// Waits for a line of output, and returns its shape.
+fn first_line(running: &mut Running) -> String {
+    running.find_line("a line", |line| Some(shape(line)))
+}
+
+/// Holds a lock and releases it. Returns the shapes of the first line and of the whole output.
+fn lock_output(tool: &Tool, server: &Server, format: &str) -> [String; 2] {
+    let mut holding = start(tool, server, &format!("lock l -w {format}"));
+    let first = first_line(&mut holding);
+    [first, shape(&interrupt(holding, Signal::INT).out)]
+}
+
+/// Leads an election and observes it. Returns for both commands the shapes of the first line and of the whole output,
+/// and the exit code.
+fn election_output(tool: &Tool, server: &Server, format: &str) -> [(String, String, i32); 2] {
+    let mut leading = start(tool, server, &format!("elect e proposal -w {format}"));
+    let key = first_line(&mut leading);
+    let mut listening = start(tool, server, &format!("elect -l e -w {format}"));
+    let seen = first_line(&mut listening);
+
+    let listened = interrupt(listening, Signal::INT);
+    let led = interrupt(leading, Signal::INT);
+    queue(server, "e/", 0);
+
+    [
+        (key, shape(&led.out), led.code),
+        (seen, shape(&listened.out), listened.code),
+    ]
+}
+
+/// Runs a failing command under a lock. Returns its result with the shape of its output.
+fn command_output(tool: &Tool, server: &Server) -> Run {
+    let script = "echo $ETCD_LOCK_KEY $ETCD_LOCK_REV; exit 3";
+    let done = run_locked(tool, server, &["--", "sh", "-c", script]);
+    Run {
+        out: shape(&done.out),
+        ..done
+    }
+}
+
 #[test]
 fn locks_interoperate_with_etcdctl() {
-    let Some(server) = etcd_or_skip(&[]) else {
-        return;
-    };
-    let begun = |running: &mut Running| running.find_line("a line", |line| Some(shape(line)));
-    for theirs in available_etcdctls()
-        .into_iter()
-        .filter(|tool| tool.version >= 35)
-    {
-        for format in ["simple", "json", "fields"] {
-            let lock = |tool: &Tool| {
-                let mut holding = start(tool, &server, &format!("lock l -w {format}"));
-                (
-                    begun(&mut holding),
-                    shape(&interrupt(holding, Signal::INT).out),
-                )
-            };
+    let ours = Tool::ours();
+    for server in each_server_or_skip() {
+        for theirs in available_etcdctls() {
+            if theirs.version < 35 {
+                continue;
+            }
+
+            let path = &theirs.path;
+            for format in ["simple", "json", "fields"] {
+                assert_eq!(
+                    lock_output(&ours, &server, format),
+                    lock_output(&theirs, &server, format),
+                    "-w {format} compared with {path:?}"
+                );
+                assert_eq!(
+                    election_output(&ours, &server, format),
+                    election_output(&theirs, &server, format),
+                    "-w {format} compared with {path:?}"
+                );
+            }
+
             assert_eq!(
-                lock(&Tool::ours()),
-                lock(&theirs),
-                "-w {format} compared with {:?}",
-                theirs.path
-            );
-            let elect = |tool: &Tool| {
-                let mut leading = start(tool, &server, &format!("elect e proposal -w {format}"));
-                let key = begun(&mut leading);
-                let mut listening = start(tool, &server, &format!("elect -l e -w {format}"));
-                let seen = (key, begun(&mut listening));
-                let [listened, led] =
-                    [listening, leading].map(|running| interrupt(running, Signal::INT));
-                queue(&server, "e/", 0);
-                (
-                    seen,
-                    shape(&listened.out),
-                    listened.code,
-                    shape(&led.out),
-                    led.code,
-                )
-            };
-            assert_eq!(
-                elect(&Tool::ours()),
-                elect(&theirs),
-                "-w {format} compared with {:?}",
-                theirs.path
+                command_output(&ours, &server),
+                command_output(&theirs, &server),
+                "compared with {path:?}"
             );
         }
-        let run = |tool: &Tool| {
-            let args = [
-                "lock",
-                "l",
-                "--",
-                "sh",
-                "-c",
-                "echo $ETCD_LOCK_KEY $ETCD_LOCK_REV; exit 3",
-            ];
-            let done = tool.run(&server.address(), &args, "");
-            (done.code, shape(&done.out), done.err)
-        };
-        assert_eq!(
-            run(&Tool::ours()),
-            run(&theirs),
-            "compared with {:?}",
-            theirs.path
-        );
     }
 }

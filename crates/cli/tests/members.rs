@@ -25,8 +25,9 @@ fn until(endpoints: &str, args: &[&str], done: impl Fn(&Run) -> bool) -> Run {
 
 /// Returns the value of a variable printed by `member add`.
 pub(crate) fn variable<'a>(out: &'a str, name: &str) -> &'a str {
-    let lines = || out.lines().filter_map(|line| line.split_once('='));
-    let value = lines().find_map(|(variable, value)| (variable == name).then_some(value));
+    let value = out
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
     value
         .unwrap_or_else(|| panic!("no {name} in {out}"))
         .trim_matches('"')
@@ -62,8 +63,9 @@ fn a_member_can_join_lead_and_leave() {
     assert_eq!((elsewhere.code, elsewhere.err), (128, expected));
 
     // The response may be lost if the removed member was the leader.
-    let removed = |run: &Run| run.code == 0 || run.err.contains("member not found");
-    until(&endpoints, &["member", "remove", &id], removed);
+    until(&endpoints, &["member", "remove", &id], |run| {
+        run.code == 0 || run.err.contains("member not found")
+    });
     let left = until_done(&endpoints, &["member", "list"]).out;
     assert_eq!(
         (left.matches("started").count(), left.contains(&id)),

@@ -8,15 +8,15 @@ use serde_json::Value;
 use stentor_harness::process::{Peer, Run, Server, Signal, free_port, to_text};
 use stentor_harness::programs;
 
-use crate::harness::{Tool, stentor, two_stentors};
+use crate::harness::{Tool, stentor, two_stentors, words};
 
 fn ours(endpoint: &str, line: &str) -> Run {
-    Tool::ours().run(endpoint, &line.split(' ').collect::<Vec<_>>(), "")
+    Tool::ours().run(endpoint, &words(line), "")
 }
 
 #[track_caller]
 fn ok(endpoint: &str, line: &str) -> String {
-    Tool::ours().ok(endpoint, &line.split(' ').collect::<Vec<_>>())
+    Tool::ours().ok(endpoint, &words(line))
 }
 
 /// Returns the findings of `doctor` other than success. The speed of this machine must not matter.
@@ -26,23 +26,26 @@ fn doctor(endpoint: &str, flags: &str) -> Vec<String> {
         format!("doctor --skip disk,clock -w json {flags}").trim_end(),
     );
     let report: Value = serde_json::from_str(&run.out).unwrap_or_else(|_| panic!("{run:?}"));
-    let line = |it: &Value| {
-        format!(
-            "{} {} {} {}",
-            it["status"], it["check"], it["members"], it["message"]
-        )
-        .replace('"', "")
-    };
-    let lines = report["findings"].as_array().unwrap().iter().map(line);
-    let lines: Vec<_> = lines
+
+    let findings = report["findings"].as_array().unwrap();
+    let lines: Vec<_> = findings
+        .iter()
+        .map(finding_line)
         .filter(|line| !line.starts_with("ok") && !line.starts_with("skipped"))
         .collect();
+
     assert_eq!(
         (run.code == 0, report["passed"] == true),
         (lines.is_empty(), lines.is_empty()),
         "{run:?}"
     );
     lines
+}
+
+/// Formats a finding as its status, check, members and message.
+fn finding_line(finding: &Value) -> String {
+    let fields = ["status", "check", "members", "message"].map(|name| finding[name].to_string());
+    fields.join(" ").replace('"', "")
 }
 
 #[track_caller]
@@ -96,12 +99,10 @@ fn certificates_enable_authentication_and_are_renewed_without_a_restart() {
         ok(&endpoint, &format!("auth enable {root}")),
         "User root created\nAuthentication Enabled\n"
     );
+
     ok(&endpoint, &format!("user add app --no-password {root}"));
-    assert!(
-        ours(&endpoint, &format!("put a 1 {app}"))
-            .err
-            .contains("permission denied")
-    );
+    let put = ours(&endpoint, &format!("put a 1 {app}"));
+    assert!(put.err.contains("permission denied"));
     let denied = doctor(&endpoint, &app);
     assert!(
         denied.contains(
@@ -117,6 +118,7 @@ fn certificates_enable_authentication_and_are_renewed_without_a_restart() {
         "problem certificates [] this",
     ];
     assert_found(&doctor(&endpoint, &flags), &expiring);
+
     // Certificates from before the renewal of the CA keep working.
     ok("", &format!("cert renew --ca m --dir {dir}"));
     assert_found(&doctor(&endpoint, &flags), &expiring[2..]);
@@ -133,22 +135,24 @@ fn a_revoked_certificate_is_refused_and_its_successor_is_accepted() {
         &format!("cert ca --dir {dir} --members m --clients root,app"),
     );
     ok("", &format!("cert revoke app --dir {dir}"));
+
     let flags = [&*format!("--cert-dir={dir}/m")];
-    let encrypt = |server: &mut Server| {
+    let mut server = Server::start_with(programs::stentor(), &flags, |server| {
+        let peer_url = format!("https://127.0.0.1:{}", free_port());
         server.https = true;
-        server.peer = Some(Peer::alone(
-            "m",
-            &format!("https://127.0.0.1:{}", free_port()),
-        ));
-    };
-    let mut server = Server::start_with(programs::stentor(), &flags, encrypt).unwrap();
+        server.peer = Some(Peer::alone("m", &peer_url));
+    })
+    .unwrap();
+
     let endpoint = server.address();
-    let put = |user: &str| ours(&endpoint, &format!("put a 1 --cert-dir {dir}/{user}"));
-    assert_eq!(put("root").code, 0);
-    assert_ne!(put("app").code, 0);
+    let [put_as_root, put_as_app] =
+        ["root", "app"].map(|user| format!("put a 1 --cert-dir {dir}/{user}"));
+    assert_eq!(ours(&endpoint, &put_as_root).code, 0);
+    assert_ne!(ours(&endpoint, &put_as_app).code, 0);
     server.wait_for_log("revoked").unwrap();
+
     ok("", &format!("cert renew app --dir {dir}"));
-    assert_eq!(put("app").code, 0);
+    assert_eq!(ours(&endpoint, &put_as_app).code, 0);
 }
 
 #[test]
@@ -193,6 +197,7 @@ fn doctor_examines_all_members_and_health_explains_a_lost_majority() {
     ] {
         assert!(health.err.contains(reason), "{health:?}");
     }
+
     let found = doctor(
         &endpoint,
         "--command-timeout=1s --skip voters,compaction,watches,quota,certificates,backups",
@@ -216,39 +221,37 @@ fn doctor_examines_all_members_and_health_explains_a_lost_majority() {
 
 #[test]
 fn doctor_finds_an_open_port_and_examines_a_relay_alone() {
-    let open = |server: &mut Server| {
-        server.flags = vec![format!(
-            "--listen-client-urls=http://0.0.0.0:{}",
-            server.port
-        )]
-    };
-    let source = Server::start_with(programs::stentor(), &[], open).unwrap();
+    let source = Server::start_with(programs::stentor(), &[], |server| {
+        let port = server.port;
+        server.flags = vec![format!("--listen-client-urls=http://0.0.0.0:{port}")];
+    })
+    .unwrap();
     assert_found(
         &doctor(&source.address(), "--skip compaction,backups"),
         &["problem access [default] anyone"],
     );
+
     let relay = Server::start_relay(programs::stentor(), &source.endpoint(), &[]).unwrap();
     ok(&relay.address(), "put a 1");
     assert_found(&doctor(&relay.address(), ""), &[]);
 }
 
+/// Returns the arguments that restore a snapshot from standard input into `dir`.
+fn restore_args(dir: &Path) -> [&str; 5] {
+    let dir = dir.to_str().unwrap();
+    ["snapshot", "restore", "-", "--data-dir", dir]
+}
+
 fn restore(snapshot: &[u8], dir: &Path) -> Output {
-    let mut command = Tool::ours().command(
-        "",
-        &[
-            "snapshot",
-            "restore",
-            "-",
-            "--data-dir",
-            dir.to_str().unwrap(),
-        ],
-    );
+    let mut command = Tool::ours().command("", &restore_args(dir));
+
     // No password may be read from the snapshot.
     command
         .env("ETCDCTL_USER", "root")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
+
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(snapshot).unwrap();
     child.wait_with_output().unwrap()
@@ -260,6 +263,7 @@ fn snapshots_pass_through_pipes_and_a_cut_one_leaves_nothing() {
     ok(&server.address(), "put a 1");
     let mut save = Tool::ours().command(&server.address(), &["snapshot", "save", "-"]);
     let snapshot = save.output().unwrap().stdout;
+
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let unread = save.stdout(writer).output().unwrap();
@@ -277,16 +281,8 @@ fn snapshots_pass_through_pipes_and_a_cut_one_leaves_nothing() {
             "{cut:?}"
         );
     }
-    let mut waiting = Tool::ours().start(
-        "",
-        &[
-            "snapshot",
-            "restore",
-            "-",
-            "--data-dir",
-            dir.to_str().unwrap(),
-        ],
-    );
+
+    let mut waiting = Tool::ours().start("", &restore_args(&dir));
     // This is more than a pipe holds, so the command is reading when it has been written.
     waiting.say(&"x".repeat(1 << 20));
     waiting.signal(Signal::TERM);
@@ -305,18 +301,14 @@ fn limits_and_times_take_units() {
     let server = stentor(&[]);
     let endpoint = server.address();
     let put = format!("put a {}", "x".repeat(1_010));
-    assert!(
-        ours(&endpoint, &format!("{put} --max-request-bytes 1kB"))
-            .err
-            .contains("larger than max")
-    );
+    let refused = ours(&endpoint, &format!("{put} --max-request-bytes 1kB"));
+    assert!(refused.err.contains("larger than max"));
+
     assert_eq!(ok(&endpoint, "get a --dial-timeout=0s"), "");
     ok(&endpoint, &format!("{put} --max-request-bytes 1KiB"));
-    assert!(
-        ours(&endpoint, "get a --max-recv-bytes 1kB")
-            .err
-            .contains("too large")
-    );
+    let refused = ours(&endpoint, "get a --max-recv-bytes 1kB");
+    assert!(refused.err.contains("too large"));
+
     assert!(ok(&endpoint, "lease grant 1d").contains("TTL(86400s)"));
     assert_eq!(
         ok("", "--version"),

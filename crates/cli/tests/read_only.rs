@@ -6,21 +6,26 @@ use std::time::Instant;
 use stentor_harness::process::{Run, Server, TIMEOUT};
 
 use crate::compare::{Ignored, normal};
-use crate::harness::{Tool, available_etcdctls, etcd_or_skip};
+use crate::harness::{Tool, available_etcdctls, each_server_or_skip, etcd_or_skip, words};
+
+/// Runs a command, and normalizes its result.
+fn run(server: &Server, tool: &Tool, line: &str, leave: Ignored) -> Run {
+    let run = tool.run(&server.address(), &words(line), "");
+    normal(tool, &run, server.port, leave)
+}
+
+/// Compares the whole output of each command.
+fn compare_all(server: &Server, theirs: &Tool, lines: &[&str]) {
+    for line in lines {
+        compare_tools(server, theirs, line, Ignored::Nothing);
+    }
+}
 
 fn compare_tools(server: &Server, theirs: &Tool, line: &str, leave: Ignored) {
-    let args: Vec<&str> = line.split(' ').collect();
-    let run = |tool: &Tool| -> Run {
-        normal(
-            tool,
-            &tool.run(&server.address(), &args, ""),
-            server.port,
-            leave,
-        )
-    };
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let (ours, expected) = (run(&Tool::ours()), run(theirs));
+        let ours = run(server, &Tool::ours(), line, leave);
+        let expected = run(server, theirs, line, leave);
         if ours == expected {
             return;
         }
@@ -34,87 +39,66 @@ fn compare_tools(server: &Server, theirs: &Tool, line: &str, leave: Ignored) {
 
 #[test]
 fn members_and_endpoints() {
-    let Some(server) = etcd_or_skip(&[]) else {
-        return;
-    };
-    Tool::ours().ok(&server.address(), &["put", "a", "1"]);
-    for theirs in available_etcdctls() {
-        for line in [
-            "member list",
-            "member list -w json",
-            "member list -w protobuf",
-            "alarm list",
-            "alarm list -w json",
-        ] {
-            compare_tools(&server, &theirs, line, Ignored::Nothing);
-        }
-        for line in ["alarm list -w fields", "alarm disarm"] {
-            compare_tools(&server, &theirs, line, Ignored::Nothing);
-        }
-        if theirs.version >= 35 {
-            compare_tools(&server, &theirs, "endpoint health", Ignored::Nothing);
-            compare_tools(
-                &server,
-                &theirs,
-                "endpoint health --cluster",
-                Ignored::Nothing,
-            );
-            compare_tools(
-                &server,
-                &theirs,
-                "endpoint health -w json",
-                Ignored::Nothing,
-            );
-            compare_tools(
-                &server,
-                &theirs,
-                "endpoint health -w fields",
-                Ignored::Nothing,
-            );
-        }
-        if theirs.version < 37 {
-            continue;
-        }
-        for word in [
-            "endpoint status",
-            "endpoint hashkv",
-            "member list",
-            "endpoint status --cluster",
-        ] {
-            for more in [
-                "",
-                " -w json",
-                " -w fields",
-                " -w table",
-                " --hex",
-                " --hex -w json",
-                " --hex -w fields",
-            ] {
-                compare_tools(&server, &theirs, &format!("{word}{more}"), Ignored::Nothing);
+    let in_all_versions = [
+        "member list",
+        "member list -w json",
+        "member list -w protobuf",
+        "alarm list",
+        "alarm list -w json",
+        "alarm list -w fields",
+        "alarm disarm",
+    ];
+    let since_35 = [
+        "endpoint health",
+        "endpoint health --cluster",
+        "endpoint health -w json",
+        "endpoint health -w fields",
+    ];
+
+    for server in each_server_or_skip() {
+        Tool::ours().ok(&server.address(), &["put", "a", "1"]);
+        for theirs in available_etcdctls() {
+            compare_all(&server, &theirs, &in_all_versions);
+            if theirs.version >= 35 {
+                compare_all(&server, &theirs, &since_35);
+            }
+            if theirs.version >= 37 {
+                compare_formats_of_37(&server, &theirs);
             }
         }
-        compare_tools(
-            &server,
-            &theirs,
-            "endpoint health -w table",
-            Ignored::Padding,
-        );
-        compare_tools(
-            &server,
-            &theirs,
-            "member list --consistency s",
-            Ignored::Nothing,
-        );
-        compare_tools(&server, &theirs, "alarm disarm -w fields", Ignored::Nothing);
-        compare_tools(&server, &theirs, "alarm disarm -w json", Ignored::Nothing);
-        compare_tools(&server, &theirs, "defrag", Ignored::Nothing);
-        compare_tools(
-            &server,
-            &theirs,
-            "defrag --cluster -w json",
-            Ignored::Nothing,
-        );
     }
+}
+
+/// Compares the commands whose output is that of etcdctl 3.7.
+fn compare_formats_of_37(server: &Server, theirs: &Tool) {
+    for word in [
+        "endpoint status",
+        "endpoint hashkv",
+        "member list",
+        "endpoint status --cluster",
+    ] {
+        for more in [
+            "",
+            " -w json",
+            " -w fields",
+            " -w table",
+            " --hex",
+            " --hex -w json",
+            " --hex -w fields",
+        ] {
+            compare_tools(server, theirs, &format!("{word}{more}"), Ignored::Nothing);
+        }
+    }
+
+    compare_tools(server, theirs, "endpoint health -w table", Ignored::Padding);
+    let lines = [
+        "member list --consistency s",
+        "alarm disarm -w fields",
+        "alarm disarm -w json",
+        "defrag",
+        "defrag --cluster -w json",
+    ];
+    compare_all(server, theirs, &lines);
 }
 
 #[test]
@@ -122,6 +106,7 @@ fn alarm_output_matches_etcdctl() {
     let Some(server) = etcd_or_skip(&["--quota-backend-bytes=200000"]) else {
         return;
     };
+
     let value = "v".repeat(100_000);
     // The server updates its size only periodically.
     let deadline = Instant::now() + TIMEOUT;
@@ -134,64 +119,43 @@ fn alarm_output_matches_etcdctl() {
         refused.map(|r| r.err).as_deref(),
         Some("Error: etcdserver: mvcc: database space exceeded\n")
     );
+
     for theirs in available_etcdctls() {
-        for line in [
-            "alarm list -w json",
-            "alarm list -w fields",
-            "alarm list -w protobuf",
-        ] {
-            compare_tools(&server, &theirs, line, Ignored::Nothing);
-        }
-        // etcdctl 3.7 omits the space at the end of the line.
-        compare_tools(
-            &server,
-            &theirs,
-            "alarm list",
-            if theirs.version < 37 {
-                Ignored::Nothing
-            } else {
-                Ignored::Padding
-            },
-        );
-        if theirs.version >= 37 {
-            for more in ["", " -w json", " -w fields"] {
-                compare_tools(
-                    &server,
-                    &theirs,
-                    &format!("endpoint health{more}"),
-                    Ignored::Nothing,
-                );
-                compare_tools(
-                    &server,
-                    &theirs,
-                    &format!("endpoint status{more}"),
-                    Ignored::Nothing,
-                );
-            }
-            compare_tools(
-                &server,
-                &theirs,
-                "endpoint status -w table",
-                Ignored::Nothing,
-            );
-            compare_tools(
-                &server,
-                &theirs,
-                "endpoint health -w table",
-                Ignored::Padding,
-            );
-            compare_tools(
-                &server,
-                &theirs,
-                "alarm list --hex -w fields",
-                Ignored::Nothing,
-            );
-        }
+        compare_with_alarm(&server, &theirs);
     }
-    assert!(
-        Tool::ours()
-            .ok(&server.address(), &["alarm", "disarm"])
-            .ends_with(" alarm:NOSPACE \n")
-    );
+
+    let disarmed = Tool::ours().ok(&server.address(), &["alarm", "disarm"]);
+    assert!(disarmed.ends_with(" alarm:NOSPACE \n"));
     assert_eq!(Tool::ours().ok(&server.address(), &["alarm", "list"]), "");
+}
+
+/// Compares the commands that show an active alarm.
+fn compare_with_alarm(server: &Server, theirs: &Tool) {
+    let lines = [
+        "alarm list -w json",
+        "alarm list -w fields",
+        "alarm list -w protobuf",
+    ];
+    compare_all(server, theirs, &lines);
+    if theirs.version < 37 {
+        compare_tools(server, theirs, "alarm list", Ignored::Nothing);
+        return;
+    }
+
+    // etcdctl 3.7 omits the space at the end of the line.
+    compare_tools(server, theirs, "alarm list", Ignored::Padding);
+
+    for more in ["", " -w json", " -w fields"] {
+        let health = format!("endpoint health{more}");
+        let status = format!("endpoint status{more}");
+        compare_all(server, theirs, &[&health, &status]);
+    }
+    compare_tools(server, theirs, "endpoint status -w table", Ignored::Nothing);
+    compare_tools(server, theirs, "endpoint health -w table", Ignored::Padding);
+    compare_tools(
+        server,
+        theirs,
+        "alarm list --hex -w fields",
+        Ignored::Nothing,
+    );
 }

@@ -7,10 +7,10 @@ use std::time::Instant;
 
 use stentor_harness::process::{Run, Signal, TIMEOUT};
 
-use crate::harness::{Tool, any_server, etcd_or_skip};
+use crate::harness::{Tool, each_server, etcd_or_skip, words};
 
 fn ours(endpoint: &str, line: &str) -> Run {
-    Tool::ours().run(endpoint, &line.split(' ').collect::<Vec<_>>(), "")
+    Tool::ours().run(endpoint, &words(line), "")
 }
 
 /// Address without a listener: a reserved port that is no longer in use.
@@ -42,6 +42,7 @@ fn errors_name_the_unreachable_server_and_use_etcdctls_exit_code() {
         Some("Error: context deadline exceeded"),
         "{run:?}"
     );
+
     let health = ours(
         UNREACHABLE,
         "endpoint health --command-timeout=300ms -w json",
@@ -52,6 +53,7 @@ fn errors_name_the_unreachable_server_and_use_etcdctls_exit_code() {
             && health.err.ends_with("Error: unhealthy cluster\n"),
         "{health:?}"
     );
+
     assert_eq!(ours("", "get a --endpoints=").code, 2);
 }
 
@@ -109,60 +111,61 @@ fn help_and_completions_need_no_server() {
         assert_eq!(ours("", line).code, 0, "{line}");
     }
     assert!(ours("", "watch --help").out.contains("Examples:"));
+
     for shell in ["bash", "zsh", "fish", "powershell", "elvish"] {
-        assert!(
-            ours("", &format!("completion {shell}"))
-                .out
-                .contains("keep-alive"),
-            "{shell}"
-        );
+        let script = ours("", &format!("completion {shell}")).out;
+        assert!(script.contains("keep-alive"), "{shell}");
     }
     assert_eq!(ours("", "completion tcsh").code, 1);
 }
 
 #[test]
 fn an_unsupported_output_format_prevents_the_operation() {
-    let server = any_server();
-    assert_eq!(ours(&server.address(), "put a 1 -w table").code, 4);
-    assert_eq!(ours(&server.address(), "get a").out, "");
+    for server in each_server() {
+        assert_eq!(ours(&server.address(), "put a 1 -w table").code, 4);
+        assert_eq!(ours(&server.address(), "get a").out, "");
+    }
 }
 
 #[test]
 fn the_first_responsive_endpoint_is_used() {
-    let server = any_server();
-    let endpoints = format!("{UNREACHABLE},{}", server.address());
-    assert_eq!(ours(&endpoints, "put a 1").out, "OK\n");
-    let status = run_with_timeouts(&endpoints, "endpoint status -w json", |run| {
-        run.out.contains(&server.address())
-    });
-    assert_eq!(status.code, 1);
-    assert!(
-        status.err.contains("Failed to get the status of endpoint"),
-        "{status:?}"
-    );
+    for server in each_server() {
+        let endpoints = format!("{UNREACHABLE},{}", server.address());
+        assert_eq!(ours(&endpoints, "put a 1").out, "OK\n");
+        let status = run_with_timeouts(&endpoints, "endpoint status -w json", |run| {
+            run.out.contains(&server.address())
+        });
+        assert_eq!(status.code, 1);
+        assert!(
+            status.err.contains("Failed to get the status of endpoint"),
+            "{status:?}"
+        );
+    }
 }
 
 #[test]
 fn a_silent_first_endpoint_is_skipped() {
-    let server = any_server();
-    // The kernel accepts connections for this listener, but nothing responds.
-    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let endpoints = format!("{},{}", silent.local_addr().unwrap(), server.address());
-    assert_eq!(ours(&endpoints, "put a 1").out, "OK\n");
-    assert_eq!(ours(&endpoints, "get a").out, "a\n1\n");
-    assert_eq!(ours(&endpoints, "lease list").out, "found 0 leases\n");
+    for server in each_server() {
+        // The kernel accepts connections for this listener, but nothing responds.
+        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoints = format!("{},{}", silent.local_addr().unwrap(), server.address());
+        assert_eq!(ours(&endpoints, "put a 1").out, "OK\n");
+        assert_eq!(ours(&endpoints, "get a").out, "a\n1\n");
+        assert_eq!(ours(&endpoints, "lease list").out, "found 0 leases\n");
+    }
 }
 
 #[test]
 fn tls_settings_are_ignored_for_http_endpoints() {
-    let server = any_server();
-    let endpoint = server.endpoint();
-    let mut get = Tool::ours().command(&endpoint, &["put", "a", "1"]);
-    let put = get
-        .env("ETCDCTL_CACERT", "/nowhere/ca.pem")
-        .output()
-        .unwrap();
-    assert_eq!(String::from_utf8(put.stdout).unwrap(), "OK\n");
+    for server in each_server() {
+        let endpoint = server.endpoint();
+        let mut get = Tool::ours().command(&endpoint, &["put", "a", "1"]);
+        let put = get
+            .env("ETCDCTL_CACERT", "/nowhere/ca.pem")
+            .output()
+            .unwrap();
+        assert_eq!(String::from_utf8(put.stdout).unwrap(), "OK\n");
+    }
 }
 
 #[test]
@@ -187,35 +190,37 @@ fn listing_watchers_of_etcd_explains_that_it_is_unsupported() {
 
 #[test]
 fn a_watch_survives_a_server_restart() {
-    let mut server = any_server();
-    let endpoint = server.address();
-    let mut watching = Tool::ours().start(&endpoint, &["watch", "w", "--prefix", "--rev=1"]);
-    ours(&endpoint, "put w1 before");
-    watching.until("before\n");
-    server.restart().unwrap();
-    ours(&endpoint, "put w2 after");
-    assert_eq!(
-        watching.until("after\n"),
-        "PUT\nw1\nbefore\nPUT\nw2\nafter\n"
-    );
+    for mut server in each_server() {
+        let endpoint = server.address();
+        let mut watching = Tool::ours().start(&endpoint, &["watch", "w", "--prefix", "--rev=1"]);
+        ours(&endpoint, "put w1 before");
+        watching.until("before\n");
+        server.restart().unwrap();
+        ours(&endpoint, "put w2 after");
+        assert_eq!(
+            watching.until("after\n"),
+            "PUT\nw1\nbefore\nPUT\nw2\nafter\n"
+        );
+    }
 }
 
 #[test]
 fn a_failing_command_ends_its_watch() {
-    let server = any_server();
-    ours(&server.address(), "put w 1");
-    for (command, cause) in [
-        ("false", "command [\"false\"] error (exit status 1)\n"),
-        (
-            "/nonexistent",
-            "command [\"/nonexistent\"] error (fork/exec /nonexistent: no such file or directory)\n",
-        ),
-    ] {
-        let run = ours(&server.address(), &format!("watch w --rev=1 -- {command}"));
-        assert_eq!(
-            (run.code, run.out.as_str(), run.err.as_str()),
-            (1, "PUT\nw\n1\n", cause)
-        );
+    for server in each_server() {
+        ours(&server.address(), "put w 1");
+        for (command, cause) in [
+            ("false", "command [\"false\"] error (exit status 1)\n"),
+            (
+                "/nonexistent",
+                "command [\"/nonexistent\"] error (fork/exec /nonexistent: no such file or directory)\n",
+            ),
+        ] {
+            let run = ours(&server.address(), &format!("watch w --rev=1 -- {command}"));
+            assert_eq!(
+                (run.code, run.out.as_str(), run.err.as_str()),
+                (1, "PUT\nw\n1\n", cause)
+            );
+        }
     }
 }
 
@@ -258,6 +263,7 @@ fn an_interrupted_snapshot_leaves_no_file() {
         &start_silent_server(),
         &["snapshot", "save", file.to_str().unwrap()],
     );
+
     let deadline = Instant::now() + TIMEOUT;
     while std::fs::read_dir(dir.path()).unwrap().count() == 0 {
         assert!(
@@ -266,6 +272,7 @@ fn an_interrupted_snapshot_leaves_no_file() {
         );
         std::thread::yield_now();
     }
+
     saving.signal(Signal::INT);
     let run = saving.end();
     assert_eq!(
@@ -285,14 +292,11 @@ fn snapshots_are_complete_private_and_verified() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("db.snap");
     let name = file.display();
+
     let saved = ours(&server.address(), &format!("snapshot save {name}"));
     assert_eq!(saved.code, 0, "{saved:?}");
-    assert!(
-        saved
-            .out
-            .starts_with(&format!("Snapshot saved at {name}\n")),
-        "{saved:?}"
-    );
+    let message = format!("Snapshot saved at {name}\n");
+    assert!(saved.out.starts_with(&message), "{saved:?}");
     let meta = std::fs::metadata(&file).unwrap();
     assert_eq!(meta.permissions().mode() & 0o777, 0o600);
     assert_eq!(
@@ -300,17 +304,15 @@ fn snapshots_are_complete_private_and_verified() {
         1,
         "the .part file is gone"
     );
+
     let status = ours("", &format!("snapshot status {name} -w json"));
-    assert!(
-        status
-            .out
-            .contains(&format!("\"totalSize\":{}", meta.len() - 32)),
-        "{status:?}"
-    );
+    let size = format!("\"totalSize\":{}", meta.len() - 32);
+    assert!(status.out.contains(&size), "{status:?}");
     assert!(
         status.out.contains("\"revision\":2,\"totalKey\":1,"),
         "{status:?}"
     );
+
     let restored = ours(
         "",
         &format!("snapshot restore {name} --data-dir {name}.dir"),
@@ -326,14 +328,13 @@ fn snapshots_are_complete_private_and_verified() {
         128,
         "the snapshot would be replaced"
     );
+
     let mut bytes = std::fs::read(&file).unwrap();
     bytes[5000] ^= 1;
     std::fs::write(&file, bytes).unwrap();
-    assert!(
-        ours("", &format!("snapshot status {name}"))
-            .err
-            .contains("damaged")
-    );
+    let damaged = ours("", &format!("snapshot status {name}"));
+    assert!(damaged.err.contains("damaged"));
+
     let two = ours(
         &format!("127.0.0.1:1,{}", server.address()),
         &format!("snapshot save {name}"),
@@ -345,88 +346,93 @@ fn snapshots_are_complete_private_and_verified() {
 
 #[test]
 fn a_mirror_follows_its_source() {
-    let (source, destination) = (any_server(), any_server());
-    let (here, there) = (source.address(), destination.address());
-    ours(&here, "put /a/1 before");
-    let mirror = ["make-mirror", "--prefix=/a/", "--dest-prefix=/b/", &there];
-    let _mirroring = Tool::ours().start(&here, &mirror);
-    let mut watching = Tool::ours().start(&there, &["watch", "", "--prefix", "--rev=1"]);
-    watching.until("/b/1\nbefore\n");
-    ours(&here, "put /a/2 after");
-    watching.until("/b/2\nafter\n");
-    ours(&here, "del /a/1");
-    assert_eq!(
-        watching.until("DELETE\n/b/1\n\n"),
-        "PUT\n/b/1\nbefore\nPUT\n/b/2\nafter\nDELETE\n/b/1\n\n"
-    );
+    for (source, destination) in each_server().zip(each_server()) {
+        let (here, there) = (source.address(), destination.address());
+        ours(&here, "put /a/1 before");
+        let mirror = ["make-mirror", "--prefix=/a/", "--dest-prefix=/b/", &there];
+        let _mirroring = Tool::ours().start(&here, &mirror);
+        let mut watching = Tool::ours().start(&there, &["watch", "", "--prefix", "--rev=1"]);
+        watching.until("/b/1\nbefore\n");
+        ours(&here, "put /a/2 after");
+        watching.until("/b/2\nafter\n");
+        ours(&here, "del /a/1");
+        assert_eq!(
+            watching.until("DELETE\n/b/1\n\n"),
+            "PUT\n/b/1\nbefore\nPUT\n/b/2\nafter\nDELETE\n/b/1\n\n"
+        );
+    }
 }
 
 #[test]
 fn passwords_authenticate_with_the_server() {
-    let server = any_server();
-    let endpoint = server.address();
-    assert_eq!(
-        ours(&endpoint, "get a --user root:x").code,
-        0,
-        "users are ignored if authentication is disabled"
-    );
-    for line in [
-        "user add root:x",
-        "user grant-role root root",
-        "auth enable",
-    ] {
-        Tool::ours().ok(&endpoint, &line.split(' ').collect::<Vec<_>>());
+    for server in each_server() {
+        let endpoint = server.address();
+        assert_eq!(
+            ours(&endpoint, "get a --user root:x").code,
+            0,
+            "users are ignored if authentication is disabled"
+        );
+
+        for line in [
+            "user add root:x",
+            "user grant-role root root",
+            "auth enable",
+        ] {
+            Tool::ours().ok(&endpoint, &words(line));
+        }
+
+        assert_eq!(ours(&endpoint, "put a 1 --user root:x").out, "OK\n");
+        assert_eq!(
+            ours(&endpoint, "get a --user root --password x").out,
+            "a\n1\n"
+        );
+
+        assert_eq!(
+            ours(&endpoint, "get a").err,
+            "Error: etcdserver: user name is empty (log in with --user NAME)\n"
+        );
+        let wrong = ours(&endpoint, "get a --user root:y");
+        assert_eq!(
+            wrong.err,
+            "Error: etcdserver: authentication failed, invalid user ID or password\n"
+        );
+        assert_eq!(
+            wrong.code, 2,
+            "as in etcdctl, which logs in when it connects"
+        );
     }
-    assert_eq!(ours(&endpoint, "put a 1 --user root:x").out, "OK\n");
-    assert_eq!(
-        ours(&endpoint, "get a --user root --password x").out,
-        "a\n1\n"
-    );
-    assert_eq!(
-        ours(&endpoint, "get a").err,
-        "Error: etcdserver: user name is empty (log in with --user NAME)\n"
-    );
-    let wrong = ours(&endpoint, "get a --user root:y");
-    assert_eq!(
-        wrong.err,
-        "Error: etcdserver: authentication failed, invalid user ID or password\n"
-    );
-    assert_eq!(
-        wrong.code, 2,
-        "as in etcdctl, which logs in when it connects"
-    );
 }
 
 #[test]
 fn performance_checks_write_report_and_clean_up() {
-    let server = any_server();
-    let endpoint = server.address();
-    let perf = ours(
-        &endpoint,
-        "check perf --duration=2s --auto-compact --auto-defrag",
-    );
-    let lines: Vec<&str> = perf.out.lines().collect();
-    let result = if perf.code == 0 { "PASS" } else { "FAIL" };
-    assert_eq!(lines.last(), Some(&result), "{perf:?}");
-    assert!(
-        lines[0].starts_with("Compacting with revision ")
-            && lines.iter().any(|l| l.contains("Throughput"))
-    );
-    let scale = ours(&endpoint, "check datascale");
-    assert_eq!(scale.code, 0, "{scale:?}");
-    assert!(
-        scale
-            .out
-            .contains("PASS: Approximate system memory used : "),
-        "{scale:?}"
-    );
-    assert!(
-        ours(&endpoint, "get --prefix /etcdctl --count-only -w fields")
-            .out
-            .contains("\"Count\" : 0\n")
-    );
-    ours(&endpoint, "put /etcdctl-check-perf/mine 1");
-    let refused = ours(&endpoint, "check perf --duration=1s");
-    assert_eq!(refused.code, 5);
-    assert!(refused.err.contains("has keys"), "{refused:?}");
+    for server in each_server() {
+        let endpoint = server.address();
+        let perf = ours(
+            &endpoint,
+            "check perf --duration=2s --auto-compact --auto-defrag",
+        );
+        let lines: Vec<&str> = perf.out.lines().collect();
+        let result = if perf.code == 0 { "PASS" } else { "FAIL" };
+        assert_eq!(lines.last(), Some(&result), "{perf:?}");
+        assert!(
+            lines[0].starts_with("Compacting with revision ")
+                && lines.iter().any(|l| l.contains("Throughput"))
+        );
+
+        let scale = ours(&endpoint, "check datascale");
+        assert_eq!(scale.code, 0, "{scale:?}");
+        assert!(
+            scale
+                .out
+                .contains("PASS: Approximate system memory used : "),
+            "{scale:?}"
+        );
+        let left = ours(&endpoint, "get --prefix /etcdctl --count-only -w fields");
+        assert!(left.out.contains("\"Count\" : 0\n"));
+
+        ours(&endpoint, "put /etcdctl-check-perf/mine 1");
+        let refused = ours(&endpoint, "check perf --duration=1s");
+        assert_eq!(refused.code, 5);
+        assert!(refused.err.contains("has keys"), "{refused:?}");
+    }
 }

@@ -1,37 +1,39 @@
 //! Runs the same sequence of commands with etcdctl and stentorctl, on a new server each.
 
-use stentor_harness::process::Server;
-use stentor_harness::programs::Release;
+use std::path::Path;
+
+use stentor_harness::process::{Run, Server};
+use stentor_harness::programs::{self, Release};
 
 use crate::compare::{Ignored, normal};
-use crate::harness::{Tool, any_server, available_etcdctls};
+use crate::harness::{Tool, available_etcdctls, start};
 
 /// Command to run.
-pub(crate) struct Step {
+pub(crate) struct CommandStep {
     args: &'static str,
     input: &'static str,
     /// The oldest etcdctl version with the same behaviour as `stentorctl`.
     since: u32,
 }
 
-pub(crate) const fn step(args: &'static str) -> Step {
-    Step {
+pub(crate) const fn step(args: &'static str) -> CommandStep {
+    CommandStep {
         args,
         input: "",
         since: 34,
     }
 }
 
-pub(crate) const fn since(since: u32, args: &'static str) -> Step {
-    Step {
+pub(crate) const fn since(since: u32, args: &'static str) -> CommandStep {
+    CommandStep {
         args,
         input: "",
         since,
     }
 }
 
-pub(crate) const fn with_input(args: &'static str, input: &'static str) -> Step {
-    Step {
+pub(crate) const fn with_input(args: &'static str, input: &'static str) -> CommandStep {
+    CommandStep {
         args,
         input,
         since: 34,
@@ -52,42 +54,73 @@ fn words(line: &str, id: &str) -> Vec<String> {
 }
 
 /// Runs all steps on two new servers, one per tool, and compares the results.
-pub(crate) fn compare(steps: &[Step]) {
+pub(crate) fn compare(steps: &[CommandStep]) {
     compare_but(Ignored::Nothing, steps);
 }
 
-fn compare_but(leave: Ignored, steps: &[Step]) {
-    if Release::all_or_skip().is_empty() {
+fn compare_but(leave: Ignored, steps: &[CommandStep]) {
+    let Some(newest) = Release::newest_or_skip() else {
         return;
-    }
+    };
+
     for theirs in available_etcdctls() {
-        let (a, b) = (any_server(), any_server());
-        let (mut id_a, mut id_b) = (String::new(), String::new());
-        for step in steps {
-            let run = |tool: &Tool, server: &Server, id: &mut String| {
-                let words = words(step.args, id);
-                let args: Vec<&str> = words.iter().map(String::as_str).collect();
-                let mut run = tool.run(&server.address(), &args, step.input);
-                if let Some(new) = granted(&run.out).or_else(|| added(&run.out)) {
-                    *id = new;
-                }
-                run.out = mask_id(&run.out, id);
-                run.err = mask_id(&run.err, id);
-                normal(tool, &run, server.port, leave)
-            };
-            let ours = run(&Tool::ours(), &b, &mut id_b);
-            // Run the step with `stentorctl` on both servers, so that their histories stay equal.
-            if theirs.version < step.since {
-                run(&Tool::ours(), &a, &mut id_a);
-                continue;
-            }
-            let expected = run(&theirs, &a, &mut id_a);
-            assert_eq!(
-                ours, expected,
-                "`{}` after {:?}, left is ours",
-                step.args, theirs.path
-            );
+        compare_on(&newest.etcd, &theirs, leave, steps);
+        if theirs.version == newest.number {
+            compare_on(programs::stentor(), &theirs, leave, steps);
         }
+    }
+}
+
+fn compare_on(binary: &Path, theirs: &Tool, leave: Ignored, steps: &[CommandStep]) {
+    let mut our_side = ToolServer::start(binary, leave);
+    let mut their_side = ToolServer::start(binary, leave);
+
+    for step in steps {
+        let ours = our_side.run(&Tool::ours(), step);
+        // Run the step with `stentorctl` on both servers, so that their histories stay equal.
+        if theirs.version < step.since {
+            their_side.run(&Tool::ours(), step);
+            continue;
+        }
+
+        let expected = their_side.run(theirs, step);
+        assert_eq!(
+            ours, expected,
+            "`{}` with {:?} on {binary:?}, left is ours",
+            step.args, theirs.path
+        );
+    }
+}
+
+/// The server of one of the compared tools.
+struct ToolServer {
+    server: Server,
+    /// The id of the last lease or member that a step has created.
+    id: String,
+    leave: Ignored,
+}
+
+impl ToolServer {
+    fn start(binary: &Path, leave: Ignored) -> ToolServer {
+        ToolServer {
+            server: start(binary, &[]),
+            id: String::new(),
+            leave,
+        }
+    }
+
+    /// Runs a step, and returns its output without what differs between servers.
+    fn run(&mut self, tool: &Tool, step: &CommandStep) -> Run {
+        let words = words(step.args, &self.id);
+        let args: Vec<&str> = words.iter().map(String::as_str).collect();
+        let mut run = tool.run(&self.server.address(), &args, step.input);
+
+        if let Some(new) = granted(&run.out).or_else(|| added(&run.out)) {
+            self.id = new;
+        }
+        run.out = mask_id(&run.out, &self.id);
+        run.err = mask_id(&run.err, &self.id);
+        normal(tool, &run, self.server.port, self.leave)
     }
 }
 
@@ -110,29 +143,29 @@ pub(crate) fn added(out: &str) -> Option<String> {
 
 /// Replaces the id of the lease or member, which differs between servers.
 fn mask_id(out: &str, id: &str) -> String {
-    match u64::from_str_radix(id, 16) {
-        Err(_) => out.to_owned(),
-        Ok(number) => {
-            // In protobuf output, the id is a varint of nine or ten bytes.
-            let mut varint = Vec::new();
-            let mut left = number;
-            while left > 0 {
-                varint.push((left & 0x7f) as u8 | if left > 0x7f { 0x80 } else { 0 });
-                left >>= 7;
-            }
-            let varint = varint.escape_ascii().to_string();
-            // Both tools pad a member's id to 16 characters.
-            let out = out.replace(&format!("Member {id:>16} "), "Member <id> ");
-            out.replace(id, "<id>")
-                .replace(&number.to_string(), "<id>")
-                .replace(&varint, "<id>")
-        }
+    let Ok(number) = u64::from_str_radix(id, 16) else {
+        return out.to_owned();
+    };
+
+    // In protobuf output, the id is a varint of nine or ten bytes.
+    let mut varint = Vec::new();
+    let mut left = number;
+    while left > 0 {
+        varint.push((left & 0x7f) as u8 | if left > 0x7f { 0x80 } else { 0 });
+        left >>= 7;
     }
+    let varint = varint.escape_ascii().to_string();
+
+    // Both tools pad a member's id to 16 characters.
+    let out = out.replace(&format!("Member {id:>16} "), "Member <id> ");
+    out.replace(id, "<id>")
+        .replace(&number.to_string(), "<id>")
+        .replace(&varint, "<id>")
 }
 
 macro_rules! formats {
     ($name:ident: $($line:literal),* $(,)?) => {
-        const $name: &[Step] = &[
+        const $name: &[CommandStep] = &[
             $(step($line), step(concat!($line, " -w json")), step(concat!($line, " -w fields")),
               step(concat!($line, " -w protobuf")), step(concat!($line, " --hex")),
               since(37, concat!($line, " --hex -w fields")), step(concat!($line, " --hex -w json")),)*
@@ -154,6 +187,7 @@ formats!(KV:
 #[test]
 fn key_output_matches_etcdctl() {
     compare(KV);
+
     compare(&[
         step("put a 1"),
         with_input("put fromstdin", "two\nlines\n"),
@@ -310,9 +344,10 @@ fn transaction_output_matches_etcdctl() {
             ("txn --hex", plain),
             ("txn -w fields", plain),
         ];
-        steps.extend(forms.map(|(args, since)| Step { args, input, since }));
+        steps.extend(forms.map(|(args, since)| CommandStep { args, input, since }));
     }
-    steps.push(Step {
+
+    steps.push(CommandStep {
         since: 35,
         ..with_input("txn -i", TXNS[0])
     });

@@ -27,6 +27,14 @@ fn rows(server: &Server, args: &[&str], summary: &str) -> Vec<String> {
     }
 }
 
+/// Returns the words of the row that has this range.
+fn row(rows: &[String], range: &str) -> Vec<String> {
+    let Some(row) = rows.iter().find(|row| row.contains(range)) else {
+        panic!("no {range} in {rows:#?}");
+    };
+    row.split_whitespace().map(str::to_owned).collect()
+}
+
 #[test]
 fn lists_the_watchers_of_a_server() {
     let server = stentor(&[]);
@@ -35,6 +43,7 @@ fn lists_the_watchers_of_a_server() {
         1,
         "the head of a table alone"
     );
+
     let mut pods = watch(&server, &["/pods/", "--prefix", "--prev-kv"]);
     let _node = watch(&server, &["/nodes/1"]);
     let all = rows(
@@ -46,15 +55,7 @@ fn lists_the_watchers_of_a_server() {
         all.len() == 3 && all[0].starts_with("STREAM  PEER "),
         "{all:#?}"
     );
-    let row = |rows: &[String], range: &str| {
-        let row = rows
-            .iter()
-            .find(|row| row.contains(range))
-            .unwrap_or_else(|| panic!("no {range} in {rows:#?}"));
-        row.split_whitespace()
-            .map(str::to_owned)
-            .collect::<Vec<_>>()
-    };
+
     let pods_row = row(&all, " \"/pods/\"... ");
     assert!(pods_row[1].starts_with("127.0.0.1:"), "{pods_row:?}");
     assert!(pods_row[2].starts_with("stentorctl"), "{pods_row:?}");
@@ -92,32 +93,37 @@ fn lists_the_watchers_of_a_server() {
     assert_eq!(rows(&server, &["/services/"], "matching 0;").len(), 1);
 }
 
+/// Reads a live view until `is_expected` accepts the watchers of a survey, and returns them.
+fn await_survey(follow: &mut Running, what: &str, is_expected: fn(&[Value]) -> bool) -> Vec<Value> {
+    follow.find_line(what, |line| {
+        let survey: Value = serde_json::from_str(line).unwrap();
+        let watchers = survey["watchers"].as_array().unwrap();
+        assert_eq!(survey["totals"]["matching"], watchers.len());
+        is_expected(watchers).then(|| watchers.clone())
+    })
+}
+
 #[test]
 fn a_live_json_view_prints_a_line_per_survey() {
     let server = stentor(&[]);
     let args = ["watchers", "--follow", "--interval=100ms", "-w", "json"];
     let mut follow = Tool::ours().start(&server.address(), &args);
-    let mut look = |what: &str, is_it: &dyn Fn(&[Value]) -> bool| {
-        follow.find_line(what, |line| {
-            let look: Value = serde_json::from_str(line).unwrap();
-            let watchers = look["watchers"].as_array().unwrap();
-            assert_eq!(look["totals"]["matching"], watchers.len());
-            is_it(watchers).then(|| watchers.clone())
-        })
-    };
-    look("no watcher matches", &<[Value]>::is_empty);
+    await_survey(&mut follow, "no watcher matches", <[Value]>::is_empty);
+
     let mut watching = watch(&server, &["a"]);
-    let there = look("watcher", &|watchers| !watchers.is_empty());
+    let there = await_survey(&mut follow, "watcher", |watchers| !watchers.is_empty());
     assert_eq!(
         (&there[0]["key"], &there[0]["state"]),
         (&"YQ==".into(), &"synced".into()),
         "{there:?}"
     );
+
     Tool::ours().ok(&server.address(), &["put", "a", "1"]);
     watching.until("1\n");
-    look("event sent", &|watchers| {
+    await_survey(&mut follow, "event sent", |watchers| {
         watchers.iter().any(|watcher| watcher["events"] == 1)
     });
+
     drop(watching);
-    look("end of the watcher", &<[Value]>::is_empty);
+    await_survey(&mut follow, "end of the watcher", <[Value]>::is_empty);
 }

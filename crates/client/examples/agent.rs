@@ -22,7 +22,7 @@ pub(crate) async fn run(client: &Client, dir: &Path, report: impl Fn(String)) ->
     let tasks = dir.join("tasks");
     fs::create_dir_all(&tasks)?;
 
-    // The tasks to stop at the next mark, unless a reset lists them before.
+    // During a reset, the running tasks that haven't been listed yet. Those that remain at `Synced` were deleted.
     let mut stale = BTreeSet::new();
     let mut updates = client.follow(KeyRange::prefix(PREFIX)).resume(load(dir)?);
     while let Some(update) = updates.next().await {
@@ -51,6 +51,7 @@ pub(crate) async fn run(client: &Client, dir: &Path, report: impl Fn(String)) ->
                 save(dir, &position)?;
             }
         }
+
         if let Some(position) = updates.checkpoint() {
             save(dir, position)?;
         }
@@ -64,7 +65,8 @@ fn name(task: &KeyValue) -> Option<&str> {
     let is_plain = name
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || "_-".contains(c));
-    (is_plain && (1..=255).contains(&name.len())).then_some(name)
+    let has_valid_length = (1..=255).contains(&name.len());
+    (is_plain && has_valid_length).then_some(name)
 }
 
 fn running(tasks: &Path) -> Result<BTreeSet<String>> {
@@ -73,7 +75,7 @@ fn running(tasks: &Path) -> Result<BTreeSet<String>> {
         .collect()
 }
 
-/// Stops a task if it runs. After a crash or a gap, it may not.
+/// Stops a task. After a crash or a gap, the task may not be running.
 fn stop(tasks: &Path, name: &str, report: impl Fn(String)) -> Result {
     let file = tasks.join(name);
     if fs::exists(&file)? {

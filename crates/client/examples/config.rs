@@ -30,12 +30,14 @@ pub(crate) async fn run(
 ) -> stentor_client::Result<()> {
     // Fails if the current settings are invalid. Later, a typo is logged, and the last good settings remain.
     let mut settings = client.json::<Settings>("/config/").latest("app").await?;
+
     loop {
-        let current = settings
-            .borrow_and_update()
-            .clone()?
-            .map(|settings| settings.value().clone());
-        apply(current.unwrap_or_default());
+        let current = settings.borrow_and_update().clone()?;
+        match current {
+            Some(entry) => apply(entry.value().clone()),
+            None => apply(Settings::default()),
+        }
+
         if settings.changed().await.is_err() {
             return Ok(());
         }
@@ -49,5 +51,6 @@ async fn main() -> stentor_client::Result<()> {
         .nth(1)
         .unwrap_or_else(|| "127.0.0.1:2379".to_owned());
     let client = Client::connect(endpoints.split(',')).await?;
+
     run(&client, |settings| println!("{settings:?}")).await
 }

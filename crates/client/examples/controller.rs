@@ -23,7 +23,7 @@ pub(crate) struct Site {
     pub(crate) port: u16,
 }
 
-struct State {
+struct RoutingState {
     routes: Collection<String>,
     scheme: watch::Receiver<Result<Option<Arc<Entry<String>>>>>,
 }
@@ -37,6 +37,7 @@ pub(crate) async fn run(client: &Client, shutdown: impl Future + Send + 'static)
         .latest("scheme")
         .allow_invalid()
         .await?;
+
     let controller = client
         .json::<Site>("/sites/")
         .controller()
@@ -44,40 +45,38 @@ pub(crate) async fn run(client: &Client, shutdown: impl Future + Send + 'static)
         .while_leading(&client.election("/leader/routes"))
         .owns(&routes)
         .rerun_when_changed(&scheme)
-        .with_state(State { routes, scheme })
+        .with_state(RoutingState { routes, scheme })
         .on_start(remove_orphans)
         .shutdown(shutdown);
     controller.run_with_cleanup(route, remove_route).await
 }
 
 /// A failed run is retried, so errors can simply be returned.
-async fn route(site: Arc<Entry<Site>>, context: Context<State>) -> Result<Next> {
-    let State { routes, scheme } = context.state();
-    let scheme = scheme
-        .borrow()
-        .clone()?
-        .map_or_else(|| "http".to_owned(), |scheme| scheme.value().clone());
+async fn route(site: Arc<Entry<Site>>, context: Context<RoutingState>) -> Result<Next> {
+    let RoutingState { routes, scheme } = context.state();
+    let configured = scheme.borrow().clone()?;
+    let scheme = match &configured {
+        Some(entry) => entry.value(),
+        None => "http",
+    };
+    let url = format!("{scheme}://{}:{}", site.host, site.port);
+
     // The server refuses this write if another program has become the leader, however late it arrives.
-    context
-        .fenced(routes)?
-        .put(
-            site.key(),
-            &format!("{scheme}://{}:{}", site.host, site.port),
-        )
-        .await?;
+    context.fenced(routes)?.put(site.key(), &url).await?;
     Ok(Next::on_change())
 }
 
-async fn remove_route(site: Arc<Entry<Site>>, context: Context<State>) -> Result<()> {
-    context
-        .fenced(&context.state().routes)?
-        .delete(site.key())
-        .await?;
+async fn remove_route(site: Arc<Entry<Site>>, context: Context<RoutingState>) -> Result<()> {
+    let routes = context.fenced(&context.state().routes)?;
+    routes.delete(site.key()).await?;
     Ok(())
 }
 
 /// Removes the routes of sites that were deleted while no controller ran.
-async fn remove_orphans(sites: Snapshot<Entry<Site>>, context: Context<State>) -> Result<()> {
+async fn remove_orphans(
+    sites: Snapshot<Entry<Site>>,
+    context: Context<RoutingState>,
+) -> Result<()> {
     let routes = context.fenced(&context.state().routes)?;
     for route in &routes.list().await? {
         if !sites.contains_key(route.key()) {
@@ -94,6 +93,7 @@ async fn main() -> Result<()> {
         .nth(1)
         .unwrap_or_else(|| "127.0.0.1:2379".to_owned());
     let client = Client::connect(endpoints.split(',')).await?;
+
     let ended = run(&client, tokio::signal::ctrl_c()).await;
     if let Err(error) = client.close().await {
         eprintln!("{error:#}");

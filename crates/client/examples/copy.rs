@@ -14,18 +14,19 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Copies all keys that `from` sees to `to`. Returns their number and the copied revision.
 pub(crate) async fn run(from: &Client, to: &Client) -> Result<(usize, Revision)> {
-    let (from, to) = (
-        from.with_call_timeout(CALL_TIMEOUT),
-        to.with_call_timeout(CALL_TIMEOUT),
-    );
+    let from = from.with_call_timeout(CALL_TIMEOUT);
+    let to = to.with_call_timeout(CALL_TIMEOUT);
+
     // Reads page by page, so the data doesn't have to fit into memory.
     let mut pages = from.list(KeyRange::all()).pages();
     let mut copied = 0;
     while let Some(page) = pages.next().await {
         let page = page?;
         copied += page.len();
-        write(to.put_all(page.into_iter().map(|pair| pair.into_parts()))).await?;
+        let pairs = page.into_iter().map(|pair| pair.into_parts());
+        write(to.put_all(pairs)).await?;
     }
+
     Ok((copied, pages.revision()))
 }
 
@@ -33,8 +34,9 @@ pub(crate) async fn run(from: &Client, to: &Client) -> Result<(usize, Revision)>
 async fn write(page: PutAll) -> Result<()> {
     loop {
         match page.clone().await {
+            Ok(_) => return Ok(()),
             Err(error) if error.may_have_applied() => {}
-            written => return written.map(drop),
+            Err(error) => return Err(error),
         }
     }
 }
@@ -48,8 +50,10 @@ async fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
             "usage: copy ENDPOINT[,ENDPOINT...] PREFIX ENDPOINT[,ENDPOINT...] PREFIX".into(),
         );
     };
+
     let from = Client::connect(from.split(',')).await?.namespaced(old);
     let to = Client::connect(to.split(',')).await?.namespaced(new);
+
     let (copied, revision) = run(&from, &to).await?;
     println!("{copied} keys copied as of revision {revision}");
     Ok(())

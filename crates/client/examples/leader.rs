@@ -22,11 +22,16 @@ pub(crate) async fn run(client: &Client, name: &str, last: u32) -> Result<()> {
     let campaign = client.election("/leader/invoices").campaign(name).ttl(TTL);
     // Campaigns again after an outage or a lost leadership. The next leader continues where this one stopped.
     campaign
-        .lead(async |leadership| send(client, name, last, &leadership).await)
+        .lead(async |leadership| send_invoices(client, name, last, &leadership).await)
         .await
 }
 
-async fn send(client: &Client, name: &str, last: u32, leadership: &Leadership) -> Result<()> {
+async fn send_invoices(
+    client: &Client,
+    name: &str,
+    last: u32,
+    leadership: &Leadership,
+) -> Result<()> {
     loop {
         let next = client.get(NEXT).await?;
         let number = next
@@ -35,15 +40,13 @@ async fn send(client: &Client, name: &str, last: u32, leadership: &Leadership) -
         if number > last {
             return Ok(());
         }
+
         // Both writes take effect together, and only if this program still leads.
         let invoice = put(format!("/invoices/{number:06}"), name);
-        let sent = leadership
-            .txn()
-            .then(invoice)
-            .then(put(NEXT, (number + 1).to_string()))
-            .await?;
+        let advance_counter = put(NEXT, (number + 1).to_string());
+        let sent = leadership.txn().then(invoice).then(advance_counter).await?;
         if !sent.succeeded {
-            // `lead` drops this future, and campaigns again.
+            // Another program leads now. Wait here until `lead` notices, drops this future, and campaigns again.
             leadership.lost().await;
         }
     }
@@ -57,6 +60,7 @@ async fn main() -> Result<()> {
         .next()
         .unwrap_or_else(|| "127.0.0.1:2379".to_owned());
     let name = arguments.next().unwrap_or_else(|| "somebody".to_owned());
+
     let client = Client::connect(endpoints.split(',')).await?;
     run(&client, &name, 100).await
 }

@@ -29,6 +29,7 @@ pub(crate) async fn run(
         .register(format!("{INSTANCES}{name}"), address)
         .ttl(TTL)
         .await?;
+
     let instances = client.reflect(KeyRange::prefix(INSTANCES)).start();
     let (_, mut changes) = instances.subscribe();
     loop {
@@ -36,13 +37,10 @@ pub(crate) async fn run(
             changed = changes.changed() => changed?,
             error = registration.failed() => return Err(error),
         };
-        show(
-            instances
-                .snapshot()
-                .iter()
-                .filter_map(|instance| instance.value_str().map(str::to_owned))
-                .collect(),
-        );
+
+        let snapshot = instances.snapshot();
+        let addresses = snapshot.iter().filter_map(|instance| instance.value_str());
+        show(addresses.map(str::to_owned).collect());
     }
 }
 
@@ -53,11 +51,13 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let [endpoints, name, address] = &arguments[..] else {
         return Err("usage: service ENDPOINT[,ENDPOINT...] NAME ADDRESS".into());
     };
+
     let client = Client::connect(endpoints.split(',')).await?;
     tokio::select! {
         ended = run(&client, name, address, |instances| println!("{instances:?}")) => ended?,
         _ = tokio::signal::ctrl_c() => {}
     }
+
     // Removes the instance immediately, not after its TTL.
     if let Err(error) = client.close().await {
         eprintln!("{error:#}");

@@ -24,12 +24,12 @@ pub(crate) async fn run(
     for user in 0..users {
         inboxes.spawn(inbox(client.clone(), user, after, deliver.clone()));
     }
+
     // Dropping the set ends the other watches.
-    inboxes
-        .join_next()
-        .await
-        .and_then(|ended| ended.ok())
-        .unwrap_or(Ok(()))
+    match inboxes.join_next().await {
+        Some(Ok(ended)) => ended,
+        Some(Err(_)) | None => Ok(()),
+    }
 }
 
 async fn inbox(
@@ -38,12 +38,13 @@ async fn inbox(
     after: Revision,
     deliver: mpsc::UnboundedSender<Message>,
 ) -> Result<()> {
-    // Resumes where it was. An error means that messages may be missing, since their history was compacted.
+    // The watch resumes after an outage. An error means that messages may be missing, since their history was compacted.
     let mut messages = client
         .watch(KeyRange::key(format!("/inbox/{user}")))
         .after(after)
         .await?
         .into_events();
+
     while let Some(message) = messages.next().await {
         let text = String::from_utf8_lossy(message?.kv().value()).into_owned();
         if deliver.send((user, text)).is_err() {
@@ -60,11 +61,9 @@ async fn main() -> Result<()> {
         .nth(1)
         .unwrap_or_else(|| "127.0.0.1:2379".to_owned());
     let client = Client::connect(endpoints.split(',')).await?;
-    let now = client
-        .list(KeyRange::prefix("/inbox/"))
-        .limit(1)
-        .await?
-        .revision();
+    let inboxes = client.list(KeyRange::prefix("/inbox/")).limit(1).await?;
+    let now = inboxes.revision();
+
     let (deliver, mut messages) = mpsc::unbounded_channel();
     let show = async {
         while let Some((user, message)) = messages.recv().await {
@@ -72,6 +71,7 @@ async fn main() -> Result<()> {
         }
         Ok(())
     };
+
     tokio::select! {
         ended = run(&client, 2000, now, deliver) => ended,
         ended = show => ended,

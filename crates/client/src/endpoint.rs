@@ -30,33 +30,39 @@ pub struct InvalidEndpoint {
     pub(crate) reason: String,
 }
 
+impl InvalidEndpoint {
+    fn new(endpoint: &str, reason: impl Into<String>) -> InvalidEndpoint {
+        InvalidEndpoint {
+            endpoint: endpoint.to_owned(),
+            reason: reason.into(),
+        }
+    }
+}
+
 const EXPECTED: &str = "expected host:port, http://host:port or https://host:port";
 
 impl Endpoint {
     /// Parses `host:port`, `http://host:port` or `https://host:port`, with or without a trailing slash.
     pub(crate) fn parse(text: &str) -> Result<Endpoint, InvalidEndpoint> {
-        let invalid = |reason: &str| InvalidEndpoint {
-            endpoint: text.to_owned(),
-            reason: reason.to_owned(),
-        };
         let (scheme, address) = match text.split_once("://") {
             None => (Scheme::Unstated, text),
             Some(("http", address)) => (Scheme::Http, address),
             Some(("https", address)) => (Scheme::Https, address),
             Some(("unix" | "unixs", _)) => {
-                return Err(invalid(
+                return Err(InvalidEndpoint::new(
+                    text,
                     "to use a Unix socket, call ClientBuilder::connector, with any HOST:PORT as the endpoint",
                 ));
             }
-            Some(_) => return Err(invalid(EXPECTED)),
+            Some(_) => return Err(InvalidEndpoint::new(text, EXPECTED)),
         };
+
         let address = address.strip_suffix('/').unwrap_or(address);
-        let uri: Uri = format!("http://{address}")
-            .parse()
-            .map_err(|_| invalid(EXPECTED))?;
-        if uri.port_u16().is_none() || uri.path() != "/" {
-            return Err(invalid(EXPECTED));
-        }
+        let uri = match format!("http://{address}").parse::<Uri>() {
+            Ok(uri) if uri.port_u16().is_some() && uri.path() == "/" => uri,
+            _ => return Err(InvalidEndpoint::new(text, EXPECTED)),
+        };
+
         Ok(Endpoint {
             given: text.to_owned(),
             scheme,
@@ -92,10 +98,7 @@ impl Endpoint {
 
     /// Creates the error for an address that doesn't match the settings of the client.
     pub(crate) fn invalid(&self, reason: impl Into<String>) -> InvalidEndpoint {
-        InvalidEndpoint {
-            endpoint: self.given.clone(),
-            reason: reason.into(),
-        }
+        InvalidEndpoint::new(&self.given, reason)
     }
 }
 

@@ -4,11 +4,11 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 
 use crate::KeyValue;
 use crate::reason::{BoxError, Reason, describe};
-use crate::transport::caught_call;
+use crate::transport::catch_panic_sync;
 
 /// A pair with its decoded value; see `Collection`. It
 /// dereferences to the decoded value.
@@ -34,7 +34,7 @@ impl<T> Entry<T> {
         pair: KeyValue,
         decode: impl FnOnce(&KeyValue) -> Result<T, BoxError>,
     ) -> Result<Self, DecodeError> {
-        match caught_call(|| decode(&pair)) {
+        match catch_panic_sync(|| decode(&pair)) {
             Ok(Ok(value)) => Ok(Entry { pair, value }),
             Ok(Err(error)) => Err(DecodeError::new(pair, error)),
             Err(panicked) => Err(DecodeError::new(
@@ -44,7 +44,7 @@ impl<T> Entry<T> {
         }
     }
 
-    /// Returns the key. That of a `Collection` is relative to its prefix.
+    /// Returns the key. In a `Collection`, it is relative to the collection's prefix.
     pub fn key(&self) -> &Bytes {
         self.pair.key()
     }

@@ -3,8 +3,10 @@
 use std::error::Error as _;
 use std::fmt;
 
+use stentor_conventions::debug_fields;
 use stentor_proto::kv::InvalidKeys;
-use stentor_proto::{EtcdError, Revision, debug_fields};
+use stentor_proto::{EtcdError, Revision};
+use tonic::Code;
 
 use crate::Endpoint;
 use crate::endpoint::InvalidEndpoint;
@@ -39,17 +41,17 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// # }
 /// ```
 #[derive(Clone)]
-pub struct Error(Box<Inner>);
+pub struct Error(Box<ErrorDetails>);
 
 #[derive(Clone)]
-struct Inner {
+struct ErrorDetails {
     kind: ErrorKind,
     /// Message of the server, or a description of the failure.
     detail: Option<Reason>,
     /// State of the endpoints when the call timed out.
     findings: Option<Reason>,
-    /// True if the message doesn't need the text of the kind.
-    is_complete: bool,
+    /// True if `detail` is displayed alone, without the text of the kind.
+    detail_is_full_message: bool,
     from_server: bool,
     /// True if the cause was temporary, but the time for retries ran out.
     is_temporary: bool,
@@ -141,18 +143,19 @@ pub enum ErrorKind {
     /// An update would lose or change a part of the stored value, such as an unknown field. Nothing was changed. See
     /// `Collection::allow_lossy_updates`.
     LossyUpdate,
-    /// Every endpoint leads to another cluster than the client's, which isn't known to be restored from it. The same goes
-    /// for the cluster of a [`Position`](crate::Position). Nothing was changed. See [`ClientBuilder::accept_replaced_cluster`](crate::ClientBuilder::accept_replaced_cluster).
+    /// Every endpoint leads to a cluster that is neither the client's cluster nor known to be restored from it. A
+    /// [`Position`](crate::Position) that was saved in another cluster causes this too. Nothing was changed. See
+    /// [`ClientBuilder::accept_replaced_cluster`](crate::ClientBuilder::accept_replaced_cluster).
     OtherCluster,
 }
 
 impl Error {
     pub(crate) fn new(kind: ErrorKind) -> Error {
-        Error(Box::new(Inner {
+        Error(Box::new(ErrorDetails {
             kind,
             detail: None,
             findings: None,
-            is_complete: false,
+            detail_is_full_message: false,
             from_server: false,
             is_temporary: false,
             endpoint: None,
@@ -170,9 +173,9 @@ impl Error {
     }
 
     /// Creates an error with a message that replaces the text of the kind.
-    pub(crate) fn with_only(kind: ErrorKind, text: impl Into<Reason>) -> Error {
+    pub(crate) fn with_full_message(kind: ErrorKind, text: impl Into<Reason>) -> Error {
         let mut error = Error::with(kind, text);
-        error.0.is_complete = true;
+        error.0.detail_is_full_message = true;
         error
     }
 
@@ -186,7 +189,9 @@ impl Error {
     /// Creates the error for a store with a different history, and the id of its cluster, 0 if unknown.
     pub(crate) fn history_reset(cluster_id: u64, detail: impl Into<Reason>) -> Error {
         let mut error = Error::with(ErrorKind::HistoryReset, detail);
-        error.0.cluster_id = Some(cluster_id).filter(|&id| id != 0);
+        if cluster_id != 0 {
+            error.0.cluster_id = Some(cluster_id);
+        }
         error
     }
 
@@ -209,6 +214,7 @@ impl Error {
         error
     }
 
+    /// Sets the endpoint of the last attempt.
     pub(crate) fn at(mut self, endpoint: &Endpoint) -> Error {
         self.0.endpoint = Some(endpoint.clone());
         self
@@ -219,7 +225,7 @@ impl Error {
         self
     }
 
-    pub(crate) fn after(mut self, attempts: u32) -> Error {
+    pub(crate) fn with_attempts(mut self, attempts: u32) -> Error {
         self.0.attempts = attempts;
         self
     }
@@ -253,11 +259,10 @@ impl Error {
 
     /// Returns the server's message, if the error comes from the server.
     pub fn server_message(&self) -> Option<&str> {
-        self.0
-            .detail
-            .as_ref()
-            .map(Reason::as_str)
-            .filter(|_| self.0.from_server)
+        if !self.0.from_server {
+            return None;
+        }
+        self.0.detail.as_ref().map(Reason::as_str)
     }
 
     /// Returns whether a write may have been applied although it failed.
@@ -280,8 +285,8 @@ impl Error {
         self.0.is_temporary || self.is_retryable() || self.0.kind == ErrorKind::Tls
     }
 
-    /// Returns whether retrying in the background is pointless. A denied permission may still be granted, and the
-    /// program's source may replace a refused token.
+    /// Returns whether retrying in the background is pointless. A denied permission isn't final, since it may still be
+    /// granted. Nor is a refused token that the credentials callback may replace.
     pub(crate) fn is_final(&self) -> bool {
         let is_final = matches!(
             self.kind(),
@@ -294,29 +299,19 @@ impl Error {
         is_final && !self.is_recoverable()
     }
 
-    /// Converts the failure of the last attempt. If that may have changed data, mark it as [`ambiguous`](Self::ambiguous).
+    /// Converts the failure of the last attempt. If that attempt may have changed data, the caller must mark the error
+    /// as [`ambiguous`](Self::ambiguous).
     pub(crate) fn from_fault(fault: &Fault) -> Error {
-        let local = |kind| Error::with(kind, fault.reason());
+        let kind = kind_of_fault(fault);
         let mut error = match fault {
-            Fault::Etcd(etcd) => Error::from_server(kind_of(*etcd), etcd.text()),
-            Fault::Dropped => Error::from_server(ErrorKind::Unavailable, fault.reason()),
-            Fault::Server { code, message } => {
-                Error::from_server(kind_of_code(*code), message.clone())
-            }
-            Fault::NoEndpoint | Fault::InvalidEndpoint(_) => local(ErrorKind::InvalidEndpoint),
-            Fault::Closed => local(ErrorKind::Closed),
-            Fault::Name => local(ErrorKind::InvalidArgument),
-            Fault::Unreachable { .. }
-            | Fault::Connection { .. }
-            | Fault::Credentials { .. }
-            | Fault::OtherCluster { .. } => local(ErrorKind::Unavailable),
-            Fault::Replaced(_) => local(ErrorKind::OtherCluster),
-            Fault::OutdatedPassword => local(ErrorKind::Unauthenticated),
-            Fault::Tls { .. } | Fault::Untrusted | Fault::Settings(_) => local(ErrorKind::Tls),
-            Fault::DeadlineExceeded => Error::new(ErrorKind::DeadlineExceeded),
-            Fault::TooLarge(_) => local(ErrorKind::TooLarge),
-            Fault::Protocol(_) => local(ErrorKind::Protocol),
+            Fault::Etcd(etcd) => Error::from_server(kind, etcd.text()),
+            Fault::Dropped => Error::from_server(kind, fault.reason()),
+            Fault::Server { message, .. } => Error::from_server(kind, message.clone()),
+            // The text of the kind says it all.
+            Fault::DeadlineExceeded => Error::new(kind),
+            _ => Error::with(kind, fault.reason()),
         };
+
         error.0.is_temporary = matches!(
             fault.reaction(),
             Reaction::RetryElsewhere(_) | Reaction::RetryLater
@@ -329,10 +324,10 @@ impl Error {
         Error::from_fault(&Fault::Protocol(what))
     }
 
-    /// Takes the endpoint and the number of attempts from the error that this one explains.
-    pub(crate) fn instead_of(mut self, original: Error) -> Error {
+    /// Copies the endpoint and the number of attempts from the `original` error, which `self` replaces.
+    pub(crate) fn with_origin_of(mut self, original: Error) -> Error {
         self.0.endpoint = original.0.endpoint;
-        self.after(original.0.attempts)
+        self.with_attempts(original.0.attempts)
     }
 
     /// Marks the cause as temporary.
@@ -341,6 +336,7 @@ impl Error {
         self
     }
 
+    /// Marks the outcome of a write as unknown.
     pub(crate) fn ambiguous(mut self) -> Error {
         self.0
             .detail
@@ -351,8 +347,29 @@ impl Error {
     }
 }
 
+fn kind_of_fault(fault: &Fault) -> ErrorKind {
+    match fault {
+        Fault::Etcd(error) => kind_of_etcd_error(*error),
+        Fault::Server { code, .. } => kind_of_code(*code),
+        Fault::NoEndpoint | Fault::InvalidEndpoint(_) => ErrorKind::InvalidEndpoint,
+        Fault::Closed => ErrorKind::Closed,
+        Fault::Name => ErrorKind::InvalidArgument,
+        Fault::Dropped
+        | Fault::Unreachable { .. }
+        | Fault::Connection { .. }
+        | Fault::Credentials { .. }
+        | Fault::OtherCluster { .. } => ErrorKind::Unavailable,
+        Fault::Replaced(_) => ErrorKind::OtherCluster,
+        Fault::OutdatedPassword => ErrorKind::Unauthenticated,
+        Fault::Tls { .. } | Fault::Untrusted | Fault::Settings(_) => ErrorKind::Tls,
+        Fault::DeadlineExceeded => ErrorKind::DeadlineExceeded,
+        Fault::TooLarge(_) => ErrorKind::TooLarge,
+        Fault::Protocol(_) => ErrorKind::Protocol,
+    }
+}
+
 /// Maps the errors of etcd to their meaning for callers.
-fn kind_of(error: EtcdError) -> ErrorKind {
+fn kind_of_etcd_error(error: EtcdError) -> ErrorKind {
     use EtcdError as E;
     match error {
         E::Compacted => ErrorKind::Compacted,
@@ -403,13 +420,13 @@ fn kind_of(error: EtcdError) -> ErrorKind {
 }
 
 fn kind_of_code(code: i32) -> ErrorKind {
-    match code {
-        3 => ErrorKind::InvalidArgument,
-        7 => ErrorKind::PermissionDenied,
-        11 => ErrorKind::OutsideHistory,
-        12 => ErrorKind::Unsupported,
-        14 => ErrorKind::Unavailable,
-        16 => ErrorKind::Unauthenticated,
+    match Code::from_i32(code) {
+        Code::InvalidArgument => ErrorKind::InvalidArgument,
+        Code::PermissionDenied => ErrorKind::PermissionDenied,
+        Code::OutOfRange => ErrorKind::OutsideHistory,
+        Code::Unimplemented => ErrorKind::Unsupported,
+        Code::Unavailable => ErrorKind::Unavailable,
+        Code::Unauthenticated => ErrorKind::Unauthenticated,
         _ => ErrorKind::Other,
     }
 }
@@ -429,28 +446,30 @@ impl From<InvalidEndpoint> for Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let omitted = self.source().filter(|_| !f.alternate());
-        if let Some(text) = self.0.detail.as_ref().filter(|_| self.0.is_complete) {
-            return f.write_str(&text.without(omitted));
+        // `{}` leaves out the source, since error reports print it by themselves.
+        let omitted_source = if f.alternate() { None } else { self.source() };
+        if self.0.detail_is_full_message
+            && let Some(text) = &self.0.detail
+        {
+            return f.write_str(&text.without(omitted_source));
         }
+
         match self.0.compact_revision {
             Some(revision) => write!(f, "history before revision {revision} has been compacted")?,
             None => write!(f, "{}", self.0.kind)?,
         }
-        if let Some(detail) = self
-            .0
-            .detail
-            .as_ref()
-            .map(|it| it.without(omitted))
-            .filter(|it| !it.is_empty())
-        {
-            write!(f, ": {detail}")?;
+
+        if let Some(detail) = &self.0.detail {
+            let detail = detail.without(omitted_source);
+            if !detail.is_empty() {
+                write!(f, ": {detail}")?;
+            }
         }
         if let Some(endpoint) = &self.0.endpoint {
             write!(f, " (endpoint {endpoint})")?;
         }
         if let Some(findings) = &self.0.findings {
-            write!(f, "; {}", findings.without(omitted))?;
+            write!(f, "; {}", findings.without(omitted_source))?;
         }
         Ok(())
     }
@@ -542,12 +561,14 @@ mod tests {
         };
         assert!(broke.may_have_applied());
         assert_eq!(Error::from_fault(&broke).kind(), ErrorKind::Unavailable);
+
         let refused = Fault::Unreachable {
             endpoint: "a:1".into(),
             reason: "refused".into(),
         };
         assert!(!refused.may_have_applied());
         assert_eq!(Error::from_fault(&refused).kind(), ErrorKind::Unavailable);
+
         assert!(Fault::DeadlineExceeded.may_have_applied());
         assert!(!Fault::Etcd(EtcdError::NoSpace).may_have_applied());
         assert_eq!(
@@ -562,7 +583,7 @@ mod tests {
         let error =
             Error::from_server(ErrorKind::PermissionDenied, "etcdserver: permission denied")
                 .at(&endpoint)
-                .after(2);
+                .with_attempts(2);
         assert_eq!(
             error.to_string(),
             "permission denied: etcdserver: permission denied (endpoint a:1)"
@@ -572,6 +593,7 @@ mod tests {
             Some("etcdserver: permission denied")
         );
         assert_eq!((error.endpoint(), error.attempts()), (Some(&endpoint), 2));
+
         let compacted = Error::compacted(Revision::new(7).unwrap());
         assert_eq!(
             compacted.to_string(),

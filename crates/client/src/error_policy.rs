@@ -1,4 +1,5 @@
-//! Decides which failures of background work reach the program. Every layer that retries by itself asks here.
+//! Decides which failures of background work are reported to the program. Every layer that retries by itself uses
+//! this policy.
 
 use std::time::Duration;
 
@@ -8,75 +9,79 @@ use crate::{Error, ErrorKind};
 
 /// Time for which an error must last before it is reported. An operator who replaces a role revokes one permission
 /// before granting the next, and that shouldn't end every program of a fleet.
-const GRACE: Duration = Duration::from_secs(10);
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The recent failures of one piece of background work. Free of clocks.
 pub(crate) struct ErrorPolicy {
     /// Describes the work in logs.
     work: String,
-    has_worked: bool,
+    has_ever_succeeded: bool,
     /// Time since which every attempt has failed for another reason than an outage.
-    refused_since: Option<Instant>,
+    failing_since: Option<Instant>,
     /// The kind of the last warning, which isn't repeated.
-    logged: Option<ErrorKind>,
+    last_warned_kind: Option<ErrorKind>,
 }
 
 impl ErrorPolicy {
     pub(crate) fn new(work: String) -> ErrorPolicy {
         ErrorPolicy {
             work,
-            has_worked: false,
-            refused_since: None,
-            logged: None,
+            has_ever_succeeded: false,
+            failing_since: None,
+            last_warned_kind: None,
         }
     }
 
-    pub(crate) fn succeeded(&mut self) {
-        self.has_worked = true;
-        self.refused_since = None;
-        if self.logged.take().is_some() {
+    pub(crate) fn record_success(&mut self) {
+        self.has_ever_succeeded = true;
+        self.failing_since = None;
+        if self.last_warned_kind.take().is_some() {
             tracing::info!(work = self.work, "background work has recovered");
         }
     }
 
-    /// Records how long an attempt has waited for its turn. A candidate may never have another kind of success.
-    pub(crate) fn waited(&mut self, time: Duration) {
-        if time >= GRACE {
-            self.has_worked = true;
-            self.refused_since = None;
+    /// Records how long a candidate waited in an election before its attempt failed. A long wait counts as a success,
+    /// since a candidate that is never elected would otherwise never have one.
+    pub(crate) fn record_wait(&mut self, time: Duration) {
+        if time >= GRACE_PERIOD {
+            self.has_ever_succeeded = true;
+            self.failing_since = None;
         }
     }
 
     /// Records and logs a failed attempt. Returns the error if it needs an operator, and so must reach the program.
-    pub(crate) fn failed(&mut self, error: &Error, now: Instant) -> Result<(), Error> {
+    pub(crate) fn record_failure(&mut self, error: &Error, now: Instant) -> Result<(), Error> {
         self.log(error);
 
         if is_outage(error) {
-            self.refused_since = None;
+            self.failing_since = None;
         } else {
-            self.refused_since.get_or_insert(now);
+            self.failing_since.get_or_insert(now);
         }
 
-        let has_lasted = self.refused_since.is_some_and(|since| now >= since + GRACE);
-        let is_misconfigured = !self.has_worked && suggests_wrong_settings(error);
+        let has_lasted = self
+            .failing_since
+            .is_some_and(|since| now >= since + GRACE_PERIOD);
+        let is_misconfigured = !self.has_ever_succeeded && suggests_wrong_settings(error);
         if error.is_final() || has_lasted || is_misconfigured {
             return Err(error.clone());
         }
         Ok(())
     }
 
-    /// Shortens the pause before the next attempt, if it would delay a report.
+    /// Shortens the pause before the next attempt, so that a lasting error is reported as soon as the grace period
+    /// ends.
     pub(crate) fn limit_pause(&self, pause: Duration, now: Instant) -> Duration {
-        match self.refused_since {
-            Some(since) if now < since + GRACE => pause.min(since + GRACE - now),
+        match self.failing_since {
+            Some(since) if now < since + GRACE_PERIOD => pause.min(since + GRACE_PERIOD - now),
             _ => pause,
         }
     }
 
     fn log(&mut self, error: &Error) {
-        // The transport warns of failing endpoints, once for all work.
-        let is_known = error.is_retryable() || error.kind() == ErrorKind::Closed;
-        if is_known || self.logged == Some(error.kind()) {
+        // The transport already warns about failing endpoints.
+        let needs_no_warning = error.is_retryable() || error.kind() == ErrorKind::Closed;
+        if needs_no_warning || self.last_warned_kind == Some(error.kind()) {
             tracing::debug!(
                 work = self.work,
                 error = format_args!("{error:#}"),
@@ -88,13 +93,15 @@ impl ErrorPolicy {
                 error = format_args!("{error:#}"),
                 "background work has failed"
             );
-            self.logged = Some(error.kind());
+            self.last_warned_kind = Some(error.kind());
         }
     }
 }
 
-/// Returns whether an error is part of an outage or of its aftermath. That includes a certificate or a token that the
-/// client will pick up once it is renewed, and a full store, in which a restarted program would do no better.
+/// Returns whether an error is caused by an outage or its aftermath, and so is never reported to the program.
+///
+/// That includes a refused certificate or token, which the client picks up once it is renewed, and a full store, which
+/// restarting the program wouldn't fix.
 fn is_outage(error: &Error) -> bool {
     error.is_recoverable()
         || matches!(
@@ -127,7 +134,7 @@ mod tests {
         let mut attempts = (0..3600).zip(errors.iter().cycle());
         attempts.find_map(|(second, error)| {
             let now = start + Duration::from_secs(second);
-            policy.failed(error, now).is_err().then_some(second)
+            policy.record_failure(error, now).is_err().then_some(second)
         })
     }
 
@@ -156,7 +163,7 @@ mod tests {
             assert_eq!(first_report(new, &errors, now), at_the_start, "{errors:?}");
 
             let mut running = ErrorPolicy::new(String::new());
-            running.succeeded();
+            running.record_success();
             assert_eq!(first_report(running, &errors, now), later, "{errors:?}");
         }
     }

@@ -47,14 +47,14 @@ pub enum Fault {
     /// The TLS settings are invalid. Nothing was sent.
     #[error("{0}")]
     Settings(Reason),
-    /// The program's source of credentials failed. Nothing was sent.
+    /// The credentials callback failed. Nothing was sent.
     #[error("no credentials: {reason}")]
     Credentials {
         /// Error of the source.
         reason: Reason,
     },
-    /// The server refused the password that the program's source returned, but accepted an earlier one. Source and
-    /// server will probably agree again soon.
+    /// The server refused the password from the credentials callback, but accepted an earlier one. The password is
+    /// probably being rotated.
     #[error(
         "the server refuses the password from the credentials source, but accepted an earlier one"
     )]
@@ -93,7 +93,7 @@ pub enum Fault {
         /// Id of the client's cluster.
         own: u64,
     },
-    /// The client's cluster is gone, and it doesn't accept the one that responds instead. Nothing was sent.
+    /// The client's cluster is gone, and the client doesn't accept the cluster that responds instead. Nothing was sent.
     #[error("{0}")]
     Replaced(Reason),
     /// The runtime that owns the client has shut down. Nothing was sent.
@@ -126,6 +126,13 @@ pub(crate) enum Reaction {
     Fail,
 }
 
+impl Reaction {
+    /// Retries on another endpoint, and marks the current endpoint as having this problem.
+    fn avoid(problem: EndpointProblem) -> Reaction {
+        Reaction::RetryElsewhere(Some(problem))
+    }
+}
+
 /// Reason why an endpoint is not used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum EndpointProblem {
@@ -135,13 +142,13 @@ pub(crate) enum EndpointProblem {
     Untrusted(Reason),
     /// The endpoint reports that it can't serve: no leader, a learner, shutting down, or another cluster.
     Unfit(Reason),
-    /// The client's cluster is gone, and it doesn't accept the one at this endpoint.
+    /// The client's cluster is gone, and the client doesn't accept the cluster at this endpoint.
     Replaced(Reason),
 }
 
 impl EndpointProblem {
     /// Classifies a failure to open a connection, or a new connection that doesn't respond.
-    pub(crate) fn of_opening(fault: &Fault) -> EndpointProblem {
+    pub(crate) fn from_connect_fault(fault: &Fault) -> EndpointProblem {
         match fault {
             Fault::Tls { .. } => EndpointProblem::Untrusted(fault.reason()),
             Fault::OtherCluster { .. } => EndpointProblem::Unfit(fault.reason()),
@@ -163,13 +170,15 @@ impl EndpointProblem {
     }
 }
 
-/// Minimum delay before a request refused because of outdated credentials is retried, since users are being changed.
-pub(crate) const OUTDATED_PAUSE: Duration = Duration::from_millis(50);
+/// Minimum delay before retrying a request that was refused because users or roles changed. More changes may follow.
+pub(crate) const OUTDATED_AUTH_DELAY: Duration = Duration::from_millis(50);
 
 /// gRPC status code for a deadline that passed on the server.
 const DEADLINE_EXCEEDED: i32 = 4;
 /// gRPC status code of a method that the server doesn't implement.
 const UNIMPLEMENTED: i32 = 12;
+/// gRPC status code of an internal error.
+const INTERNAL: i32 = 13;
 /// gRPC status code of a server that can't serve at the moment.
 const UNAVAILABLE: i32 = 14;
 
@@ -240,13 +249,13 @@ impl Fault {
             | Fault::Tls { reason, .. }
             | Fault::Settings(reason)
             | Fault::Credentials { reason }
-            | Fault::Connection { reason, .. } => reason.clone().worded(self.to_string()),
+            | Fault::Connection { reason, .. } => reason.clone().with_text(self.to_string()),
             _ => self.to_string().into(),
         }
     }
 
     /// Returns whether the server speaks HTTP/2, but doesn't implement the service.
-    pub(crate) fn is_of_another_service(&self) -> bool {
+    pub(crate) fn is_from_another_service(&self) -> bool {
         match self {
             Fault::Server { code, message } => {
                 *code == UNIMPLEMENTED || message.starts_with(NOT_GRPC)
@@ -258,20 +267,17 @@ impl Fault {
     /// Returns how to react if the call may be repeated at all.
     pub(crate) fn reaction(&self) -> Reaction {
         use EtcdError as E;
-        const INTERNAL: i32 = 13;
-        let elsewhere = |problem: fn(Reason) -> EndpointProblem| {
-            Reaction::RetryElsewhere(Some(problem(self.reason())))
-        };
+
         match self {
             Fault::Unreachable { .. }
             | Fault::Connection { .. }
             | Fault::DeadlineExceeded
-            | Fault::Protocol(_) => elsewhere(EndpointProblem::Unreachable),
-            Fault::OtherCluster { .. } => elsewhere(EndpointProblem::Unfit),
-            Fault::Tls { .. } => elsewhere(EndpointProblem::Untrusted),
+            | Fault::Protocol(_) => Reaction::avoid(EndpointProblem::Unreachable(self.reason())),
+            Fault::OtherCluster { .. } => Reaction::avoid(EndpointProblem::Unfit(self.reason())),
+            Fault::Tls { .. } => Reaction::avoid(EndpointProblem::Untrusted(self.reason())),
             Fault::Etcd(
                 E::NoLeader | E::Stopped | E::Unhealthy | E::NotCapable | E::NotSupportedForLearner,
-            ) => elsewhere(EndpointProblem::Unfit),
+            ) => Reaction::avoid(EndpointProblem::Unfit(self.reason())),
             // These errors concern the cluster, not the member.
             Fault::Etcd(
                 E::NotLeader
@@ -289,10 +295,10 @@ impl Fault {
             Fault::Etcd(E::RequestTooManyRequests) => Reaction::RetryLater,
             Fault::Etcd(E::InvalidAuthToken | E::UserEmpty) => Reaction::RetryWithNewToken,
             Fault::Etcd(E::AuthOldRevision) => Reaction::RetryWhenAuthSettles,
-            // Usually from a proxy without a backend.
+            // This usually comes from a proxy without a backend.
             Fault::Server {
                 code: UNAVAILABLE, ..
-            } => elsewhere(EndpointProblem::Unfit),
+            } => Reaction::avoid(EndpointProblem::Unfit(self.reason())),
             Fault::Server { code: INTERNAL, .. } => Reaction::RetryElsewhere(None),
             Fault::Etcd(_)
             | Fault::Server { .. }
@@ -309,60 +315,70 @@ impl Fault {
 
     /// Classifies a gRPC status by its origin. A status with a source was created in this process.
     pub(crate) fn from_status(status: &Status, endpoint: &str) -> Fault {
-        if let Some(source) = StdError::source(status) {
-            if chain(source).any(|e| e.is::<tonic::TimeoutExpired>()) {
-                return Fault::DeadlineExceeded;
-            }
-            let reason = transport_failure(status.clone());
-            return if is_tls_failure(source) {
-                Fault::Tls {
-                    endpoint: endpoint.to_owned(),
-                    reason,
-                }
-            } else if chain(source).any(|e| e.is::<tonic::ConnectError>()) {
-                Fault::Unreachable {
-                    endpoint: endpoint.to_owned(),
-                    reason,
-                }
-            } else {
-                Fault::Connection {
-                    endpoint: endpoint.to_owned(),
-                    reason,
-                }
-            };
+        match StdError::source(status) {
+            Some(source) => Fault::from_local_status(status, source, endpoint),
+            None => Fault::from_status_text(status, endpoint),
         }
-        if let Some(error) = EtcdError::from_text(status.message()) {
+    }
+
+    /// Classifies a status that was caused by an error in this process.
+    fn from_local_status(
+        status: &Status,
+        source: &(dyn StdError + 'static),
+        endpoint: &str,
+    ) -> Fault {
+        if chain(source).any(|e| e.is::<tonic::TimeoutExpired>()) {
+            return Fault::DeadlineExceeded;
+        }
+
+        let endpoint = endpoint.to_owned();
+        let reason = transport_failure(status.clone());
+        if is_tls_failure(source) {
+            Fault::Tls { endpoint, reason }
+        } else if chain(source).any(|e| e.is::<tonic::ConnectError>()) {
+            Fault::Unreachable { endpoint, reason }
+        } else {
+            Fault::Connection { endpoint, reason }
+        }
+    }
+
+    /// Classifies a status without a source by its message, and only then by its code.
+    fn from_status_text(status: &Status, endpoint: &str) -> Fault {
+        let message = status.message();
+        if let Some(error) = EtcdError::from_text(message) {
             return Fault::Etcd(error);
         }
-        if status.message() == DROPPED {
+        if message == DROPPED {
             return Fault::Dropped;
         }
-        if TOO_LARGE.iter().any(|text| status.message().contains(text)) {
-            return Fault::TooLarge(status.message().to_owned());
+        if TOO_LARGE.iter().any(|text| message.contains(text)) {
+            return Fault::TooLarge(message.to_owned());
         }
-        if status.message().starts_with(NOT_READY) {
+
+        // The gRPC library gives no source for some of its own failures.
+        if message.starts_with(NOT_READY) {
             return Fault::Unreachable {
                 endpoint: endpoint.to_owned(),
-                reason: status.message().into(),
+                reason: message.into(),
             };
         }
-        if made_by_the_library(status) {
+        if is_sourceless_local_failure(status) {
             return Fault::Connection {
                 endpoint: endpoint.to_owned(),
-                reason: status.message().into(),
+                reason: message.into(),
             };
         }
-        if status.message().starts_with(HTTP_FAILURE) {
-            return Fault::Server {
-                code: UNAVAILABLE,
-                message: status.message().to_owned(),
-            };
-        }
-        match status.code() as i32 {
+
+        let code = if message.starts_with(HTTP_FAILURE) {
+            UNAVAILABLE
+        } else {
+            status.code() as i32
+        };
+        match code {
             DEADLINE_EXCEEDED => Fault::DeadlineExceeded,
             code => Fault::Server {
                 code,
-                message: status.message().to_owned(),
+                message: message.to_owned(),
             },
         }
     }
@@ -404,7 +420,7 @@ const HTTP_FAILURE: &str = "grpc-status header missing, mapped from HTTP status 
 pub(crate) const NOT_READY: &str = "Service was not ready";
 
 /// Returns whether the status is a local failure for which the gRPC library gives no source.
-fn made_by_the_library(status: &Status) -> bool {
+fn is_sourceless_local_failure(status: &Status) -> bool {
     const TEXTS: [&str; 4] = [
         "h2 protocol error",
         "protocol error: received message with",
@@ -420,8 +436,10 @@ pub(crate) fn transport_failure(error: impl StdError + Send + Sync + 'static) ->
     if let Some(TlsFailure(reason)) = chain(&error).find_map(|e| e.downcast_ref::<TlsFailure>()) {
         return reason.clone();
     }
-    let io = chain(&error).position(|e| e.is::<std::io::Error>());
-    let position = io.unwrap_or_else(|| chain(&error).count() - 1);
+
+    // The cause is the first I/O error, or else the innermost error.
+    let first_io_error = chain(&error).position(|e| e.is::<std::io::Error>());
+    let position = first_io_error.unwrap_or_else(|| chain(&error).count() - 1);
     Reason::within(Box::new(error), position)
 }
 
@@ -456,6 +474,7 @@ mod tests {
             "Error, decoded message length too large: found 9 bytes",
         ));
         assert!(matches!(error, Fault::TooLarge(_)), "{error:?}");
+
         // ResourceExhausted is the code of NoSpace, and also the code of Go's gRPC library for a message above the size
         // limit.
         let error = classify(&Status::resource_exhausted(
@@ -465,6 +484,7 @@ mod tests {
             matches!(error, Fault::TooLarge(_)) && error.may_have_applied(),
             "{error:?}"
         );
+
         let error = classify(&Status::resource_exhausted(
             "grpc: received message larger than max (9 vs. 4)",
         ));
@@ -472,6 +492,7 @@ mod tests {
             matches!(error, Fault::TooLarge(_)) && !error.may_have_applied(),
             "it was not read: {error:?}"
         );
+
         assert!(matches!(
             classify(&Status::out_of_range("else")),
             Fault::Server { code: 11, .. }
@@ -490,6 +511,7 @@ mod tests {
             "{error:?}"
         );
         assert!(error.is_retryable() && error.may_have_applied());
+
         assert!(matches!(
             classify(&Status::from_error(Box::new(tonic::TimeoutExpired(())))),
             Fault::DeadlineExceeded
@@ -506,6 +528,7 @@ mod tests {
         ] {
             assert!(!Fault::Etcd(error).may_have_applied(), "{error:?}");
         }
+
         assert!(
             !Fault::Server {
                 code: 12,
@@ -520,9 +543,32 @@ mod tests {
             }
             .may_have_applied()
         );
+
         assert!(Fault::Etcd(EtcdError::Timeout).may_have_applied());
         assert!(Fault::Etcd(EtcdError::NoLeader).is_retryable());
         assert!(!Fault::Etcd(EtcdError::Compacted).is_retryable());
+    }
+
+    /// The reaction of a read, as the documentation describes it.
+    #[derive(Debug, PartialEq)]
+    enum Read {
+        Elsewhere,
+        ElsewhereAndAgainstIt,
+        Later,
+        NewToken,
+        Outdated,
+        Final,
+    }
+
+    fn read(fault: &Fault) -> Read {
+        match fault.reaction() {
+            Reaction::RetryElsewhere(None) => Read::Elsewhere,
+            Reaction::RetryElsewhere(Some(_)) => Read::ElsewhereAndAgainstIt,
+            Reaction::RetryLater => Read::Later,
+            Reaction::RetryWithNewToken => Read::NewToken,
+            Reaction::RetryWhenAuthSettles => Read::Outdated,
+            Reaction::Fail => Read::Final,
+        }
     }
 
     /// Checks each row of the table in docs/reference/client.md: the reaction of a read, and whether a write may have been
@@ -530,23 +576,7 @@ mod tests {
     #[test]
     fn retries_match_the_documentation() {
         use EtcdError as E;
-        #[derive(Debug, PartialEq)]
-        enum Read {
-            Elsewhere,
-            ElsewhereAndAgainstIt,
-            Later,
-            NewToken,
-            Outdated,
-            Final,
-        }
-        let read = |fault: &Fault| match fault.reaction() {
-            Reaction::RetryElsewhere(None) => Read::Elsewhere,
-            Reaction::RetryElsewhere(Some(_)) => Read::ElsewhereAndAgainstIt,
-            Reaction::RetryLater => Read::Later,
-            Reaction::RetryWithNewToken => Read::NewToken,
-            Reaction::RetryWhenAuthSettles => Read::Outdated,
-            Reaction::Fail => Read::Final,
-        };
+
         for &error in EtcdError::ALL {
             let due = match error {
                 E::NoLeader | E::Unhealthy | E::NotCapable | E::NotSupportedForLearner => {
@@ -569,6 +599,7 @@ mod tests {
             let fault = classify(&Status::from(error));
             assert_eq!((read(&fault), fault.may_have_applied()), due, "{error:?}");
         }
+
         let made_here = Status::from_error(Box::new(std::io::Error::other("reset")));
         let endpoint = "e:1".to_owned();
         let reason = Reason::from("refused");
@@ -647,6 +678,7 @@ mod tests {
                 false,
             ),
         ];
+
         for (fault, due, may_have_applied) in rows {
             assert_eq!(
                 (read(&fault), fault.may_have_applied()),

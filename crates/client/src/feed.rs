@@ -10,8 +10,7 @@ use crate::{Error, Result};
 
 /// Items that a task produces, followed by its error if it fails. Dropping the feed ends the task.
 ///
-/// Because of the task, a call completes even if the program polls something else meanwhile. The task waits while the
-/// feed is full.
+/// The task keeps its calls running even while the program isn't polling the feed. It waits while the feed is full.
 pub(crate) struct Feed<T> {
     items: mpsc::Receiver<T>,
     /// `None` after the end.
@@ -19,19 +18,19 @@ pub(crate) struct Feed<T> {
 }
 
 /// The task's end of a [`Feed`].
-pub(crate) struct Output<T>(mpsc::Sender<T>);
+pub(crate) struct FeedSender<T>(mpsc::Sender<T>);
 
 impl<T> Feed<T> {
     pub(crate) fn spawn<F>(
         runtime: &Handle,
         capacity: usize,
-        produce: impl FnOnce(Output<T>) -> F,
+        produce: impl FnOnce(FeedSender<T>) -> F,
     ) -> Feed<T>
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {
         let (output, items) = mpsc::channel(capacity);
-        let task = runtime.spawn(produce(Output(output)).in_current_span());
+        let task = runtime.spawn(produce(FeedSender(output)).in_current_span());
         Feed {
             items,
             task: Some(AbortOnDropHandle::new(task)),
@@ -45,21 +44,24 @@ impl<T> Feed<T> {
         if let Some(item) = ready!(self.items.poll_recv(cx)) {
             return Poll::Ready(Some(Ok(item)));
         }
-        // A task has no result if its runtime has shut down.
-        let result = ready!(Pin::new(task).poll(cx)).unwrap_or_else(|_| Err(Error::closed()));
+
+        let joined = ready!(Pin::new(task).poll(cx));
         self.task = None;
-        Poll::Ready(result.err().map(Err))
+        Poll::Ready(match joined {
+            Ok(Ok(())) => None,
+            Ok(Err(error)) => Some(Err(error)),
+            // A task has no result if its runtime has shut down.
+            Err(_) => Some(Err(Error::closed())),
+        })
     }
 }
 
-impl<T> Output<T> {
-    /// Passes on an item, and waits until there is room for the next. Fails if the feed was dropped.
+impl<T> FeedSender<T> {
+    /// Sends an item, and waits until there is room for another, so that the task doesn't fetch further ahead than the
+    /// feed's capacity. Fails if the feed was dropped.
     pub(crate) async fn send(&self, item: T) -> Result<()> {
         self.0.send(item).await.map_err(|_| Error::closed())?;
-        self.0
-            .reserve()
-            .await
-            .map(drop)
-            .map_err(|_| Error::closed())
+        let _room = self.0.reserve().await.map_err(|_| Error::closed())?;
+        Ok(())
     }
 }

@@ -27,6 +27,7 @@ impl KnownCluster {
             self.0 = id;
             return Ok(());
         }
+
         let text = format!("cluster {id:x} responds instead of {:x}", self.0);
         Err(Error::history_reset(id, text))
     }

@@ -8,7 +8,8 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub struct Reason {
     text: String,
-    /// An error, and the position of the cause in its chain of sources. A source can't be taken out of its error.
+    /// An error, and the position of the cause in its chain of sources. The whole error is kept, since a source can
+    /// only be borrowed from it.
     cause: Option<(Arc<dyn StdError + Send + Sync>, usize)>,
 }
 
@@ -34,7 +35,7 @@ impl Reason {
     }
 
     /// Replaces the text, and keeps the cause.
-    pub(crate) fn worded(self, text: impl Into<String>) -> Reason {
+    pub(crate) fn with_text(self, text: impl Into<String>) -> Reason {
         Reason {
             text: text.into(),
             ..self
@@ -44,15 +45,19 @@ impl Reason {
     /// Puts what has failed in front of the text.
     pub(crate) fn context(self, what: impl fmt::Display) -> Reason {
         let text = format!("{what}: {self}");
-        self.worded(text)
+        self.with_text(text)
     }
 
-    /// Returns the text for a report that prints `cause` by itself. The text has a clause for each endpoint, and those
-    /// that end in another cause keep it.
+    /// Returns the text without `cause`, for an error report that prints the cause separately.
+    ///
+    /// The text consists of one clause per endpoint, as in `a: cause; b: other cause`. Only the clauses that end in
+    /// `cause` are shortened.
     pub(crate) fn without(&self, cause: Option<&(dyn StdError + 'static)>) -> String {
         let Some(cause) = cause.map(describe) else {
             return self.text.clone();
         };
+
+        // With separators at both ends, the first and the last clause need no special case.
         let text = format!(": {self}; ").replace(&format!(": {cause}; "), "; ");
         text.trim_matches([':', ';', ' ']).to_owned()
     }
@@ -78,6 +83,7 @@ pub(crate) fn describe(error: &(dyn StdError + 'static)) -> String {
             text = format!("{text}: {source}");
         }
     }
+
     // rustls ends this message with a link to its manual, which doesn't help with a server that has crashed.
     if let Some(link) = text.find(": https://docs.rs/rustls/") {
         text.truncate(link);
@@ -133,7 +139,7 @@ mod tests {
     fn only_whole_causes_are_left_out() {
         let refused = Reason::of("refused");
         assert_eq!(refused.without(refused.source()), "");
-        let all = refused.worded("a: refused by a proxy; b: refused; use https://; c: refused");
+        let all = refused.with_text("a: refused by a proxy; b: refused; use https://; c: refused");
         assert_eq!(
             all.without(all.source()),
             "a: refused by a proxy; b; use https://; c"

@@ -9,7 +9,8 @@ use stentor_proto::kv::LeaseId;
 
 use crate::{Error, ProgressLog};
 
-/// Number of keys from which a second thread is worthwhile, and between two checks whether to stop.
+/// Minimum number of keys for which a second thread is worthwhile. Also the number of keys between two checks for
+/// cancellation.
 const MANY_KEYS: usize = 5_000;
 
 /// The keys attached to one lease.
@@ -24,57 +25,37 @@ pub struct Attachments {
 }
 
 impl Attachments {
-    /// Creates the index of distinct keys, which are sorted by lease. Gives up when `check` fails.
+    /// Builds the index from distinct keys that are sorted by lease. Calls `check_cancelled` regularly, and returns its
+    /// error.
     ///
     /// Several times as fast as attaching them one by one: the tree of each lease stays in the processor's cache.
     pub(crate) fn of(
         attached: &[(LeaseId, Bytes)],
-        check: &(dyn Fn() -> Result<(), Error> + Sync),
+        check_cancelled: &(dyn Fn() -> Result<(), Error> + Sync),
     ) -> Result<Attachments, Error> {
-        let progress = ProgressLog::new(
-            "attaching keys to their leases",
-            "steps",
-            2 * attached.len() as u64,
-        );
-        let step = |n: usize| {
-            if n % MANY_KEYS != MANY_KEYS - 1 {
-                return Ok(());
-            }
-            progress.add(MANY_KEYS as u64);
-            check()
+        let steps = 2 * attached.len() as u64;
+        let builder = AttachmentsBuilder {
+            attached,
+            progress: ProgressLog::new("attaching keys to their leases", "steps", steps),
+            check_cancelled,
         };
-        let by_key = || {
-            let mut by_key = HashTrieMapSync::default();
-            for (n, (lease, key)) in attached.iter().enumerate() {
-                by_key.insert_mut(key.clone(), *lease);
-                step(n)?;
-            }
-            Ok::<_, Error>(by_key)
-        };
+
         thread::scope(|scope| {
-            let spawn = || {
+            // If the helper thread can't be started, the calling thread builds both maps.
+            let helper = if attached.len() >= MANY_KEYS {
                 thread::Builder::new()
                     .name("open".into())
-                    .spawn_scoped(scope, by_key)
+                    .spawn_scoped(scope, || builder.by_key())
                     .ok()
-            };
-            let other = if attached.len() >= MANY_KEYS {
-                spawn()
             } else {
                 None
             };
-            let mut by_lease = HashTrieMapSync::default();
-            let mut keys = RedBlackTreeSetSync::default();
-            for (n, (lease, key)) in attached.iter().enumerate() {
-                keys.insert_mut(key.clone());
-                if attached.get(n + 1).is_none_or(|(next, _)| next != lease) {
-                    by_lease.insert_mut(*lease, std::mem::take(&mut keys));
-                }
-                step(n)?;
-            }
-            let by_key = other.map_or_else(by_key, |other| {
-                other.join().unwrap_or_else(|e| panic::resume_unwind(e))
-            })?;
+
+            let by_lease = builder.by_lease()?;
+            let by_key = match helper {
+                Some(helper) => helper.join().unwrap_or_else(|e| panic::resume_unwind(e))?,
+                None => builder.by_key()?,
+            };
             Ok(Attachments { by_key, by_lease })
         })
     }
@@ -124,12 +105,13 @@ impl Attachments {
     }
 
     /// Attaches a key to a lease, or detaches it.
-    pub(crate) fn attach(&mut self, key: &[u8], to: Option<LeaseId>) -> Result<(), Error> {
-        let from = self.lease_of(key);
-        if from == to {
+    pub(crate) fn attach(&mut self, key: &[u8], new_lease: Option<LeaseId>) -> Result<(), Error> {
+        let old_lease = self.lease_of(key);
+        if old_lease == new_lease {
             return Ok(());
         }
-        if let Some(lease) = from {
+
+        if let Some(lease) = old_lease {
             self.by_key.remove_mut(key);
             let keys = self.by_lease.get_mut(&lease);
             let keys = keys.ok_or_else(|| {
@@ -138,12 +120,14 @@ impl Attachments {
                     lease.get()
                 ))
             })?;
+
             keys.remove_mut(key);
             if keys.is_empty() {
                 self.by_lease.remove_mut(&lease);
             }
         }
-        if let Some(lease) = to {
+
+        if let Some(lease) = new_lease {
             // Copy the key, so that it doesn't keep its whole request in memory.
             let key = Bytes::copy_from_slice(key);
             self.by_key.insert_mut(key.clone(), lease);
@@ -155,6 +139,50 @@ impl Attachments {
             }
         }
         Ok(())
+    }
+}
+
+/// Builds the two maps of [`Attachments`], which don't depend on each other.
+struct AttachmentsBuilder<'a> {
+    /// Sorted by lease.
+    attached: &'a [(LeaseId, Bytes)],
+    progress: ProgressLog,
+    check_cancelled: &'a (dyn Fn() -> Result<(), Error> + Sync),
+}
+
+impl AttachmentsBuilder<'_> {
+    fn by_key(&self) -> Result<HashTrieMapSync<Bytes, LeaseId>, Error> {
+        let mut by_key = HashTrieMapSync::default();
+        for (position, (lease, key)) in self.attached.iter().enumerate() {
+            by_key.insert_mut(key.clone(), *lease);
+            self.report_progress(position)?;
+        }
+        Ok(by_key)
+    }
+
+    fn by_lease(&self) -> Result<HashTrieMapSync<LeaseId, LeaseKeys>, Error> {
+        let mut by_lease = HashTrieMapSync::default();
+        let mut keys = LeaseKeys::default();
+        for (position, (lease, key)) in self.attached.iter().enumerate() {
+            keys.insert_mut(key.clone());
+
+            let next_lease = self.attached.get(position + 1).map(|(next, _)| next);
+            if next_lease != Some(lease) {
+                by_lease.insert_mut(*lease, std::mem::take(&mut keys));
+            }
+            self.report_progress(position)?;
+        }
+        Ok(by_lease)
+    }
+
+    /// Logs the progress and checks whether to stop, once for every [`MANY_KEYS`] keys.
+    fn report_progress(&self, position: usize) -> Result<(), Error> {
+        if position % MANY_KEYS != MANY_KEYS - 1 {
+            return Ok(());
+        }
+
+        self.progress.add(MANY_KEYS as u64);
+        (self.check_cancelled)()
     }
 }
 
@@ -171,11 +199,13 @@ mod tests {
         let one = lease_id(1);
         let two = lease_id(-2);
         let mut attachments = Attachments::default();
+
         attachments.attach(b"k", Some(one)).unwrap();
         attachments.attach(b"k", Some(two)).unwrap();
         assert_eq!(attachments.keys_of(one).count(), 0);
         assert_eq!(attachments.lease_of(b"k"), Some(two));
         assert!(attachments.keys_of(two).eq(["k"]));
+
         attachments.attach(b"k", None).unwrap();
         assert_eq!(
             (attachments.lease_of(b"k"), attachments.keys_of(two).count()),
@@ -185,6 +215,7 @@ mod tests {
             attachments.by_lease.is_empty(),
             "leases without keys take no memory"
         );
+
         attachments.attach(b"k", None).unwrap();
     }
 
@@ -194,6 +225,7 @@ mod tests {
             .map(|n| (lease_id(1 + n / 2_500), Bytes::from(format!("{n:04}"))))
             .collect();
         let attachments = Attachments::of(&attached, &|| Ok(())).unwrap();
+
         assert!(
             attached
                 .iter()
@@ -205,6 +237,7 @@ mod tests {
             [1, 2, 3].map(|lease| attachments.count_of(lease_id(lease))),
             [2_500, 2_500, 1_000]
         );
+
         assert!(
             Attachments::of(&attached, &|| Err(stentor_proto::EtcdError::Stopped.into())).is_err()
         );

@@ -6,8 +6,8 @@
 
 use stentor_proto::Revision;
 
-use crate::engine::Op;
-use crate::{ChangeKind, Error, Record, View};
+use crate::engine::BatchOp;
+use crate::{ChangeKind, Record};
 
 /// The sums over all changes since the store was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,10 +29,10 @@ impl Sums {
         self.history = self.history.wrapping_add(term(sub, pair));
     }
 
-    pub(crate) fn add_op(&mut self, op: Op<'_>) {
+    pub(crate) fn add_op(&mut self, op: BatchOp<'_>) {
         let (key, value) = match op {
-            Op::Put(_, key, value) => (key, crc32c::crc32c_append(1, value)),
-            Op::Delete(_, key) => (key, 0),
+            BatchOp::Put(_, key, value) => (key, crc32c::crc32c_append(1, value)),
+            BatchOp::Delete(_, key) => (key, 0),
         };
         self.extension = self
             .extension
@@ -50,22 +50,6 @@ impl Sums {
         parts
             .into_iter()
             .fold(0, |checksum, part| mix(checksum ^ part))
-    }
-}
-
-impl View {
-    /// Returns the sum over all changes of keys up to a revision, which tells histories with the same revisions apart.
-    /// Reads the later changes, so `revision` must not precede [`View::complete_from`].
-    pub(crate) fn history_sum(&self, revision: Revision) -> Result<u64, Error> {
-        let mut later = Sums::default();
-        if revision < self.revision() {
-            for record in
-                self.records_between(revision.next().into(), self.revision().next().into())?
-            {
-                later.add_change(&record?);
-            }
-        }
-        Ok(self.state().sums.history.wrapping_sub(later.history))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Failpoints of this crate; see docs/development/testing.md.
 
-stentor_proto::failpoints! {
+stentor_conventions::failpoints! {
     /// A group of writes was evaluated, but not written to the engine. With a value, the engine fails.
     pub BEFORE_COMMIT = "beforeCommit";
     /// A group of writes was written to the engine, but is not visible yet.

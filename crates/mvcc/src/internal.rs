@@ -1,13 +1,13 @@
-//! What Stentor's own crates need beyond the public API. It is hidden from the documentation, and may change in any
-//! release.
+//! Items that Stentor's own crates need beyond the public API. They are hidden from the documentation, and may change
+//! in any release.
 
 pub use crate::progress_log::ProgressLog;
-pub use crate::read::encoder::{Encoder, FirstPairs};
+pub use crate::read::encoder::{FirstPairs, TwoPassEncoder};
 pub use crate::read::footprint::Footprint;
 pub use crate::read::hash::hash_while;
 #[cfg(feature = "rocksdb")]
 pub use crate::salvage::{Losses, salvage};
-pub use crate::snapshot::contents::{Content, SnapshotContents};
+pub use crate::snapshot::contents::{SnapshotContents, SnapshotItem};
 pub use crate::snapshot::uncached::Uncached;
 pub use crate::snapshot::writer::SnapshotWriter;
 pub use crate::store::ResponseGuard;
@@ -30,15 +30,12 @@ pub mod parse {
     pub use crate::engine::parse::*;
 }
 
+/// The header of a snapshot, and the restore options that may precede it.
+pub mod snapshot_header {
+    pub use crate::snapshot::header::*;
+}
+
 /// Counts the work that the store does on the current thread.
 pub mod work {
     pub use crate::work::*;
-}
-
-#[doc(hidden)]
-impl crate::View {
-    /// Returns the key index.
-    pub fn index(&self) -> &key_index::IndexView {
-        &self.state().index
-    }
 }

@@ -45,42 +45,46 @@
 //! # Ok::<(), stentor_mvcc::Error>(())
 //! ```
 
+// The layers, from the bottom up. Each uses only those before it.
 pub mod engine; // Ordered bytes in RocksDB or in memory.
-pub mod history; // The changes in order, on disk.
 mod key_index; // The changes of each key, in memory.
 
-mod discarded; // What compaction has removed.
+mod discarded; // The deletes that compaction has removed.
 mod read; // Views and ranges.
 mod write; // Groups of writes and transactions.
 
-pub mod snapshot; // The whole store as a stream.
 mod store; // Opening, commits and compaction.
+
+pub mod history; // Reads by time, the archive, and usage by prefix.
+pub mod snapshot; // The whole store as a stream.
 
 #[doc(hidden)]
 pub mod internal; // What only Stentor's own crates use.
 
 mod attachments;
+mod change;
 mod checksum;
 mod error;
 mod extension;
 mod failpoints;
 mod meta;
 mod progress_log;
+mod record;
 #[cfg(feature = "rocksdb")]
 mod salvage;
 mod scrub;
 mod work;
 
 pub use attachments::Attachments;
-pub use discarded::{Gap, Missed, Reach};
-pub use error::Error;
+pub use change::ChangeId;
+pub use error::{Error, RecordError};
 pub use extension::{Extension, Published};
-pub use history::change::ChangeId;
-pub use history::record::{ChangeKind, Record, RecordError};
 pub use meta::is_own as is_own_record;
+pub use read::gap::{Gap, Missed, Reach};
 pub use read::hash::{Hashed, KvHash};
 pub use read::range::RangeResult;
 pub use read::view::View;
+pub use record::{ChangeKind, Record};
 pub use scrub::{Scrub, verify};
 pub use stentor_proto::kv::LeaseId;
 pub use stentor_proto::{LogPosition, Revision};

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use tracing::info;
 
-/// Logs how far an operation has come, every [`INTERVAL`](Self::INTERVAL). A shorter one logs nothing. Threads can share
-/// it.
+/// Logs how far an operation has come, every [`INTERVAL`](Self::INTERVAL). A shorter operation logs nothing. Threads can
+/// share a log.
 ///
 /// ```
 /// let progress = stentor_mvcc::internal::ProgressLog::new("copying the store", "bytes", 3 << 20);
@@ -45,20 +45,22 @@ impl ProgressLog {
     pub fn add(&self, units: u64) {
         let done = self.done.fetch_add(units, Relaxed).saturating_add(units);
         let elapsed = self.begun.elapsed();
-        if self.is_due(elapsed) {
-            let total = Some(self.total).filter(|total| *total > 0);
-            // The total may be an estimate.
-            let percent = total.map(|total| (done.saturating_mul(100) / total).min(99));
-            info!(
-                percent,
-                done,
-                total,
-                unit = self.unit,
-                elapsed_s = elapsed.as_secs(),
-                "still {}",
-                self.what
-            );
+        if !self.is_due(elapsed) {
+            return;
         }
+
+        let total = (self.total > 0).then_some(self.total);
+        // The total may be an estimate.
+        let percent = total.map(|total| (done.saturating_mul(100) / total).min(99));
+        info!(
+            percent,
+            done,
+            total,
+            unit = self.unit,
+            elapsed_s = elapsed.as_secs(),
+            "still {}",
+            self.what
+        );
     }
 
     /// Runs an operation that can't tell how far it has come. Another thread logs that it is still running.
@@ -68,6 +70,7 @@ impl ProgressLog {
 
         let (running, ended) = mpsc::channel::<()>();
         let begun = Instant::now();
+
         // The thread ends with the operation. If it can't be started, only the log lines are lost.
         let _ = std::thread::Builder::new()
             .name("progress".to_owned())
@@ -76,6 +79,7 @@ impl ProgressLog {
                     info!(elapsed_s = begun.elapsed().as_secs(), "still {what}");
                 }
             });
+
         operation();
         drop(running);
     }

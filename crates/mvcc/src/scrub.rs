@@ -24,10 +24,10 @@ pub fn verify(engine: &dyn Engine) -> Result<(), Error> {
 ///
 /// It holds nothing between its steps and fills no cache of the store, so it can be spread over any time.
 #[derive(Debug, Default)]
-pub struct Scrub(Stage);
+pub struct Scrub(ScrubStage);
 
 #[derive(Debug, Default)]
-enum Stage {
+enum ScrubStage {
     #[default]
     Files,
     /// The entries of a family from one key (inclusive) to another (exclusive).
@@ -45,35 +45,39 @@ impl Scrub {
         self.0 = self
             .next(engine, max_bytes)
             .inspect_err(|error| engine.damage().raise(error))?;
-        Ok(!matches!(self.0, Stage::Done))
+        Ok(!matches!(self.0, ScrubStage::Done))
     }
 
-    fn next(&self, engine: &dyn Engine, max_bytes: usize) -> Result<Stage, Error> {
+    /// Reads about `max_bytes`, and returns the stage at which to continue.
+    fn next(&self, engine: &dyn Engine, max_bytes: usize) -> Result<ScrubStage, Error> {
         let (family, from, to) = match &self.0 {
-            Stage::Files => {
+            ScrubStage::Files => {
                 engine.check_files()?;
                 (Family::Meta, &[][..], None)
             }
-            Stage::Entries(family, from, to) => (*family, &from[..], *to),
-            Stage::Done => return Ok(Stage::Done),
+            ScrubStage::Entries(family, from, to) => (*family, &from[..], *to),
+            ScrubStage::Done => return Ok(ScrubStage::Done),
         };
+
         let mut bytes = 0_usize;
         for entry in engine.scan(family, from, to.as_ref().map(|to| &to[..]))? {
             let (key, value) = entry?;
             if bytes > max_bytes {
-                return Ok(Stage::Entries(family, key, to));
+                return Ok(ScrubStage::Entries(family, key, to));
             }
+
             bytes = bytes.saturating_add(ENTRY_BYTES + key.len() + value.len());
             if family == Family::History {
                 Record::from_entry((key, value))?.pair()?;
             }
         }
         if family == Family::History {
-            return Ok(Stage::Done);
+            return Ok(ScrubStage::Done);
         }
-        // Later changes are left to the next pass, or this one might never catch up with the writes.
+
+        // Stop at the current revision. A pass that included later changes might never catch up with the writes.
         let newest = meta::progress(engine)?.and_then(|progress| Revision::new(progress.revision));
         let end = newest.map(|newest| ChangeId::from(newest.next()).to_bytes());
-        Ok(Stage::Entries(Family::History, Bytes::new(), end))
+        Ok(ScrubStage::Entries(Family::History, Bytes::new(), end))
     }
 }

@@ -55,9 +55,9 @@ pub fn measure<T>(call: impl FnOnce() -> T) -> (T, u64) {
     (result, DONE.get() - before)
 }
 
-/// Lets the ranges and transactions in `read` fail with [`EtcdError::Canceled`] soon after they have done `most` work.
+/// Lets the ranges and transactions in `read` fail with [`EtcdError::Canceled`] soon after they have done `max_work` work.
 /// `read` must not write to a store.
-pub fn within<T>(most: u64, read: impl FnOnce() -> T) -> T {
+pub fn within<T>(max_work: u64, read: impl FnOnce() -> T) -> T {
     /// Restores the previous limit, even after a panic.
     struct Restore(u64);
 
@@ -67,7 +67,7 @@ pub fn within<T>(most: u64, read: impl FnOnce() -> T) -> T {
         }
     }
 
-    let _restore = Restore(LIMIT.replace(DONE.get().saturating_add(most)));
+    let _restore = Restore(LIMIT.replace(DONE.get().saturating_add(max_work)));
     read()
 }
 
@@ -81,7 +81,8 @@ pub(crate) fn allows(more: u64) -> bool {
     DONE.get().saturating_add(more) <= LIMIT.get()
 }
 
-/// Fails with `Canceled` unless the limit [`allows`] this much more work.
+/// Fails with `Canceled` unless the limit [`allows`] this much more work. `check(0)` tests whether the limit is already
+/// exceeded.
 pub(crate) fn check(more: u64) -> Result<(), EtcdError> {
     if allows(more) {
         Ok(())
@@ -99,7 +100,7 @@ mod tests {
 
     use super::*;
     use crate::engine::memory::MemoryEngine;
-    use crate::internal::Encoder;
+    use crate::internal::TwoPassEncoder;
     use crate::{Error, Store};
 
     const KEYS: u64 = 2_000;
@@ -154,8 +155,10 @@ mod tests {
             ..old.clone()
         };
         for request in [old, sorted] {
-            let read =
-                || Encoder::range(&store.view(), &request, &ResponseHeader::default())?.into_vec();
+            let read = || {
+                TwoPassEncoder::range(&store.view(), &request, &ResponseHeader::default())?
+                    .into_vec()
+            };
             for most in [1_000, 200_000] {
                 let (result, work) = measure(|| within(most, read));
                 assert!(

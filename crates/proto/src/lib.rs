@@ -1,5 +1,5 @@
 //! The etcd v3 protocol: messages, gRPC stubs (features `client` and `server`), key ranges, revisions and errors.
-//! Shared by all crates of Stentor.
+//! The module [`kv`] has the types that the client and the embedded store share.
 //!
 //! `cargo xtask proto` generates the messages from `proto/`. They are checked in, so building this crate needs no
 //! protoc. Without features the crate doesn't depend on a gRPC library.
@@ -10,7 +10,6 @@
 // Show required features on docs.rs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod duration;
 mod error;
 pub mod kv;
 mod position;
@@ -20,7 +19,6 @@ mod secret;
 #[cfg(feature = "serde")]
 #[doc(hidden)]
 pub mod serialize;
-mod size;
 
 // The parts of the protocol that only Stentor needs.
 #[cfg(feature = "internal")]
@@ -32,36 +30,11 @@ pub mod json;
 #[cfg(feature = "internal")]
 #[doc(hidden)]
 pub mod log_entry;
-#[cfg(feature = "internal")]
-#[doc(hidden)]
-pub mod snapshot;
-#[cfg(feature = "tls")]
-#[doc(hidden)]
-pub mod tls;
 
-// Shared by layers that have only this crate in common.
-mod debug;
-#[cfg(feature = "internal")]
-#[doc(hidden)]
-pub mod durable;
-#[cfg(feature = "internal")]
-#[doc(hidden)]
-pub mod failpoints;
-#[doc(hidden)]
-pub mod invariants;
-#[cfg(feature = "internal")]
-#[doc(hidden)]
-pub mod layout;
-#[cfg(feature = "internal")]
-#[doc(hidden)]
-pub mod placeholder;
-
-pub use duration::{ParseDurationError, parse_duration};
 pub use error::{Code, EtcdError};
 pub use position::LogPosition;
 pub use range::{KeyInterval, RangeEnd};
 pub use revision::Revision;
-pub use size::{ParseSizeError, parse_size};
 
 #[allow(
     missing_docs,

@@ -8,8 +8,8 @@
 //! | rest | [`LogEntry`] |
 //!
 //! A member that doesn't understand an entry must stop: the others apply it, so skipping it would make the members
-//! diverge. An unknown operation is refused by itself. [`introduced_in`] keeps new operations out of the log until all
-//! members know them.
+//! diverge. [`decode`] therefore rejects unknown operations. [`introduced_in`] keeps new operations out of the log
+//! until all members know them.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -70,6 +70,7 @@ pub fn split(mut bytes: Bytes) -> Result<(ProposalId, Bytes), LogEntryError> {
         Ok(version) if version > VERSION => return Err(LogEntryError::TooNew(version)),
         _ => return Err(LogEntryError::Malformed("no version".to_owned())),
     }
+
     match (bytes.try_get_u64(), bytes.try_get_u64()) {
         (Ok(member_id), Ok(number)) => Ok((ProposalId { member_id, number }, bytes)),
         _ => Err(LogEntryError::Malformed("no proposer".to_owned())),
@@ -82,12 +83,10 @@ pub fn split(mut bytes: Bytes) -> Result<(ProposalId, Bytes), LogEntryError> {
 /// [`LogEntryError::Malformed`], [`LogEntryError::UnknownKind`].
 pub fn decode(rest: Bytes) -> Result<LogEntry, LogEntryError> {
     let entry = LogEntry::decode(rest).map_err(|e| LogEntryError::Malformed(e.to_string()))?;
-    entry
-        .op
-        .as_ref()
-        .and_then(introduced_in)
-        .ok_or(LogEntryError::UnknownKind)?;
-    Ok(entry)
+    match &entry.op {
+        Some(op) if introduced_in(op).is_some() => Ok(entry),
+        _ => Err(LogEntryError::UnknownKind),
+    }
 }
 
 /// Returns the cluster version that an operation needs, or `None` if this program doesn't know the operation.
@@ -163,6 +162,7 @@ mod tests {
             member_id: 7,
             number: u64::MAX,
         };
+
         let bytes = encode(id, &entry);
         assert_eq!(
             bytes[..HEAD],
@@ -170,6 +170,7 @@ mod tests {
         );
         let (found, rest) = split(bytes.clone()).unwrap();
         assert_eq!((found, decode(rest.clone())), (id, Ok(entry)));
+
         assert!(matches!(
             decode(rest.slice(..rest.len() - 1)),
             Err(LogEntryError::Malformed(_))
@@ -178,6 +179,7 @@ mod tests {
             split(Bytes::from_static(&[2, 1])),
             Err(LogEntryError::TooNew(2))
         );
+
         // prost decodes an unknown operation as an empty message.
         assert_eq!(decode(Bytes::new()), Err(LogEntryError::UnknownKind));
         for op in [Op::Member(Default::default()), Op::Auth(Default::default())] {
@@ -190,6 +192,7 @@ mod tests {
                 Err(LogEntryError::UnknownKind)
             );
         }
+
         for cut in [0, 1, HEAD - 1] {
             assert!(matches!(
                 split(bytes.slice(..cut)),

@@ -71,6 +71,8 @@ impl KeyInterval {
         if prefix.is_empty() {
             return KeyInterval::all();
         }
+
+        // The end is the prefix with its last byte incremented, after dropping the bytes that would overflow.
         match prefix.iter().rposition(|&b| b != 0xff) {
             None => KeyInterval::from_key(prefix),
             Some(at) => {
@@ -97,7 +99,7 @@ impl KeyInterval {
     pub fn to_wire(&self) -> (Bytes, Bytes) {
         let end = match &self.end {
             RangeEnd::Single => Bytes::new(),
-            // These two ends have a special meaning on the wire. No key is below them, so the range is empty.
+            // On the wire, the ends "" and "\0" mean a single key and no bound. As real bounds, they select no key.
             RangeEnd::Before(end) if end[..] <= *OPEN => {
                 return (Bytes::from_static(NOTHING), Bytes::from_static(NOTHING));
             }

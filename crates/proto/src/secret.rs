@@ -1,7 +1,8 @@
 //! `Debug` for messages with passwords and tokens, which must not appear in logs.
 
+use stentor_conventions::debug_fields;
+
 use crate::authpb::User;
-use crate::debug_fields;
 use crate::etcdserverpb::{
     AuthUserAddRequest, AuthUserChangePasswordRequest, AuthenticateRequest, AuthenticateResponse,
 };
@@ -70,6 +71,7 @@ mod tests {
                 }
             ),
         ];
+
         assert!(texts[0].contains("alice"));
         assert!(
             texts.iter().all(|text| !text.contains(&secret)),

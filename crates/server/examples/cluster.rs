@@ -5,9 +5,10 @@
 
 use std::error::Error;
 use std::net::TcpListener;
+use std::path::Path;
 
-use stentor_server::Server;
 use stentor_server::client::KeyRange;
+use stentor_server::{Server, ServerBuilder};
 
 #[tokio::main]
 pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
@@ -21,17 +22,12 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         members.push((name, listener.local_addr()?.to_string()));
         listeners.push((name, listener));
     }
-    let member = |name: &str| {
-        Server::builder()
-            .name(name)
-            .data_dir(directory.path().join(name))
-            .initial_cluster(members.clone())
-    };
 
     // No member is ready without a majority, so all are started before any is awaited.
     let mut servers = Vec::new();
     for (name, listener) in listeners {
-        servers.push(member(name).peer_listener(listener).spawn()?);
+        let builder = member(name, &members, directory.path());
+        servers.push(builder.peer_listener(listener).spawn()?);
     }
     for server in &servers {
         server.ready().await?;
@@ -52,7 +48,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     client.put("/jobs/1", "done").await?;
 
     // The restarted member resumes from its directory, and gets the changes that it missed.
-    let restarted = member("c").start().await?;
+    let restarted = member("c", &members, directory.path()).start().await?;
     let mut events = restarted
         .client()
         .watch(KeyRange::prefix("/jobs/"))
@@ -74,4 +70,12 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         server.shutdown().await?;
     }
     Ok(())
+}
+
+/// Returns the settings of one of the `members`, which keeps its data in a folder of `directory`.
+fn member(name: &str, members: &[(&str, String)], directory: &Path) -> ServerBuilder {
+    Server::builder()
+        .name(name)
+        .data_dir(directory.join(name))
+        .initial_cluster(members.to_vec())
 }

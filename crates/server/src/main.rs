@@ -6,8 +6,8 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Lets jemalloc return free pages within a second instead of ten, in which a burst could exceed a container's limit. The
-/// environment variable `MALLOC_CONF` overrides this.
+/// Makes jemalloc return free pages after one second instead of ten, so that a burst of allocations is less likely to
+/// exceed a container's memory limit. The environment variable `MALLOC_CONF` overrides this.
 #[cfg(all(feature = "jemalloc", target_os = "linux"))]
 #[allow(unsafe_code)]
 // SAFETY: jemalloc declares this symbol as a weak pointer to a C string.

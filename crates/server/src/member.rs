@@ -11,10 +11,10 @@ use stentor_node::journal::Attached;
 use stentor_node::{
     Environment, Joined, LowDiskSpace, Node, Received, StartError, Storage, Tasks, Workers,
 };
-use stentor_relay::requests::Requests;
-use stentor_state::Store;
+use stentor_relay::requests::RelayLayer;
+use stentor_state::StateStore;
 use stentor_transport::timeline::Tracer;
-use stentor_transport::{self as transport, App, BrowserRules, Interceptor, Listener, LocalGrpc};
+use stentor_transport::{App, BrowserRules, Interceptor, Listener, LocalGrpc, TransportServer};
 use stentor_watch::engine::Hub;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -28,7 +28,7 @@ use crate::api::{console, grpc, peer};
 use crate::config::Config;
 use crate::ops::audit::AuditLog;
 use crate::ops::backups::Scheduler;
-use crate::ops::metrics::Metrics;
+use crate::ops::metrics::MemberMetrics;
 use crate::ops::watchers::Sampler;
 use crate::ops::{history_growth, prefix_usage};
 use crate::os::files;
@@ -43,10 +43,10 @@ const MEMBERS_STOP_TIME: Duration = Duration::from_millis(200);
 const CACHE_PERIOD: Duration = Duration::from_secs(120);
 
 /// Serves an app on the listeners for other members, while the member is still starting.
-pub type ServePeers = Box<dyn Fn(&transport::Server, &App) + Send + Sync>;
+pub type ServePeers = Box<dyn Fn(&TransportServer, &App) + Send + Sync>;
 
 /// The data from which a member starts.
-pub(crate) enum Origin<'a> {
+pub(crate) enum MemberOrigin<'a> {
     /// A store and a Raft log. `joined` is for a member that has joined a cluster and has no data yet.
     Raft {
         storage: Storage,
@@ -57,6 +57,34 @@ pub(crate) enum Origin<'a> {
         attached: Box<Attached>,
         received: Arc<dyn Received>,
     },
+}
+
+impl MemberOrigin<'_> {
+    /// Returns the storage for received stores, which may replace the current one.
+    fn received(&self) -> Arc<dyn Received> {
+        match self {
+            MemberOrigin::Raft { storage, .. } => storage.received.clone(),
+            MemberOrigin::Journal { received, .. } => received.clone(),
+        }
+    }
+
+    fn start_node(
+        self,
+        config: &Config,
+        environment: Environment,
+        metrics: &MemberMetrics,
+        stop: &CancellationToken,
+    ) -> Result<(Arc<Node>, Tasks), StartError> {
+        let metrics = metrics.node.clone();
+        match self {
+            MemberOrigin::Raft { storage, joined } => {
+                Node::start(storage, &config.node, environment, metrics, joined, stop)
+            }
+            MemberOrigin::Journal { attached, .. } => {
+                Node::start_on_journal(*attached, &config.node, environment, metrics, stop)
+            }
+        }
+    }
 }
 
 /// A running member of a cluster. Dropping it stops the member and aborts its connections.
@@ -71,10 +99,10 @@ pub struct Member {
     /// The replicated state.
     pub node: Arc<Node>,
     /// The metrics of all layers.
-    pub metrics: Metrics,
+    pub metrics: MemberMetrics,
     routes: Routes,
     /// Serves the calls of clients, if this member is a relay.
-    pub(crate) requests: Option<Requests>,
+    pub(crate) requests: Option<RelayLayer>,
     /// The services for other members.
     pub(crate) peer_app: App,
     interceptor: Interceptor,
@@ -87,9 +115,9 @@ pub struct Member {
     /// Endpoints of the JSON gateway and the console; none if the gateway is disabled.
     gateway: Router,
     /// The connections of clients.
-    pub(crate) clients: transport::Server,
+    pub(crate) clients: TransportServer,
     /// The connections of other members.
-    pub(crate) peers: transport::Server,
+    pub(crate) peers: TransportServer,
     stop: CancellationToken,
     /// Closed last, after all calls have ended.
     audit_log: Option<AuditLog>,
@@ -106,106 +134,58 @@ impl Member {
         config: &Config,
         environment: Environment,
     ) -> Result<Member, StartError> {
+        let origin = MemberOrigin::Raft {
+            storage,
+            joined: None,
+        };
         Member::open(
-            Origin::Raft {
-                storage,
-                joined: None,
-            },
+            origin,
             config,
             environment,
-            Metrics::new(config.metrics),
+            MemberMetrics::new(config.metrics),
         )
     }
 
     /// Opens the store and the log, and starts the background tasks. Call this in the runtime that serves the member.
     pub(crate) fn open(
-        origin: Origin<'_>,
+        origin: MemberOrigin<'_>,
         config: &Config,
         environment: Environment,
-        metrics: Metrics,
+        metrics: MemberMetrics,
     ) -> Result<Member, StartError> {
         let stop = &CancellationToken::new();
         // If a step fails, the tasks of the earlier steps must end.
         let stop_on_error = stop.clone().drop_guard();
-        let of_node = metrics.node.clone();
-        let (received, (node, mut tasks)) = match origin {
-            Origin::Raft { storage, joined } => (
-                storage.received.clone(),
-                Node::start(storage, &config.node, environment, of_node, joined, stop)?,
-            ),
-            Origin::Journal { attached, received } => (
-                received,
-                Node::start_on_journal(*attached, &config.node, environment, of_node, stop)?,
-            ),
-        };
+
+        let received = origin.received();
+        let (node, mut tasks) = origin.start_node(config, environment, &metrics, stop)?;
         let hub = Hub::with_archive(node.store().mvcc(), node.history.archive(), config.hub());
-        // Clients are disconnected before the node stops, so that their running calls can finish.
-        let serving = stop.child_token();
+
+        // Client services get their own token, so that they can stop first, and their running calls can still use the
+        // node.
+        let stop_clients = stop.child_token();
         let background = Background::new(stop.clone());
         let coordination =
-            Coordination::new(&node, hub.clone(), background.clone(), serving.clone());
-        let (routes, health) =
-            grpc::routes(&node, config, &metrics, hub.clone(), coordination, &serving);
-
-        let sampler = Sampler::new(
+            Coordination::new(&node, hub.clone(), background.clone(), stop_clients.clone());
+        let (routes, health) = grpc::routes(
+            &node,
+            config,
+            &metrics,
             hub.clone(),
-            config.slow_watcher_time,
-            metrics.clone(),
-            node.local.environment.clone(),
+            coordination,
+            &stop_clients,
         );
-        let workers = node.local.environment.workers;
-        let mut spawn = |workers: Workers, name, work: BoxFuture<'static, ()>| {
-            workers
-                .spawn(name, work)
-                .map(|worker| tasks.push(worker))
-                .map_err(StartError::Thread)
-        };
-        spawn(
-            Workers::Tasks,
-            "waking",
-            wake_streams(hub.clone(), stop.clone()).boxed(),
-        )?;
-        let checking = track_permissions(node.accounts.permission_changes(), hub.clone());
-        spawn(Workers::Tasks, "permissions", until(stop, checking))?;
-        let evicting = node
-            .reads
-            .clone()
-            .evict_slow_readers(low_disk_space(config));
-        spawn(Workers::Tasks, "slow-readers", until(stop, evicting))?;
-        let maintaining = maintain_memory(node.store().clone(), hub.clone(), metrics.clone());
-        spawn(
-            workers,
-            "watchers",
-            until(stop, futures::future::join(sampler.run(), maintaining)),
-        )?;
-        let quota_bytes = node.writes.quota_bytes();
-        let warning = history_growth::run(node.local.clone(), quota_bytes, stop.clone());
-        spawn(Workers::Tasks, "history-growth", warning.boxed())?;
-        if let Some(prefix) = config.prefix_metrics.clone() {
-            let exporting =
-                prefix_usage::export(node.local.clone(), hub.clone(), prefix, metrics.clone());
-            spawn(workers, "prefixes", until(stop, exporting))?;
-        }
-        if let Some(scheduler) = Scheduler::new(&node, config, &metrics.snapshots) {
-            spawn(
-                Workers::Tasks,
-                "snapshots",
-                until(stop, scheduler.run().boxed()),
-            )?;
-        }
-        spawn(Workers::Tasks, "coordination", background.ended().boxed())?;
 
-        #[cfg(not(feature = "otlp"))]
-        let tracer = None;
-        #[cfg(feature = "otlp")]
-        let tracer = if let Some(traces) = &config.traces
-            && let Some((tracer, exporting)) = crate::ops::traces::start(traces, stop.clone())
-        {
-            spawn(Workers::Tasks, "traces", exporting)?;
-            Some(tracer)
-        } else {
-            None
+        let mut spawner = TaskSpawner {
+            tasks: &mut tasks,
+            config,
+            metrics: &metrics,
+            stop,
         };
+        spawner.spawn_upkeep(&node, &hub)?;
+        spawner.spawn_reports_and_backups(&node, &hub)?;
+        spawner.spawn(Workers::Tasks, "coordination", background.ended().boxed())?;
+        let tracer = spawner.spawn_tracer()?;
 
         let probe = Arc::new(MemberProbe {
             node: node.clone(),
@@ -215,18 +195,9 @@ impl Member {
             compacted_start: config.compacted_start,
             stays_read_only: config.read_only_after_disk_failure,
         });
-        // A relay doesn't know the limit of its source.
-        let max_txn_ops = if config.relay.is_some() {
-            usize::MAX
-        } else {
-            config.node.max_txn_ops
-        };
-        let interceptor = interceptor(&node, max_txn_ops, metrics.clients.clone());
-        let console = config.console.map(console::router).unwrap_or_default();
-        let gateway = match config.serves_json {
-            true => gateway::router::<LocalGrpc>(config.max_message_bytes()).merge(console),
-            false => Router::new(),
-        };
+        let interceptor = interceptor(&node, max_txn_ops(config), metrics.clients.clone());
+        let gateway = gateway_router(config);
+
         Ok(Member {
             peer_app: peer::app(&node, received, stop.clone()),
             node,
@@ -240,12 +211,12 @@ impl Member {
             client_rules: config.browser_rules.clone(),
             metrics_rules: config.metrics_browser_rules(),
             gateway,
-            clients: transport::Server::new(
+            clients: TransportServer::new(
                 config.client_transport(),
                 metrics.transport.clone(),
-                serving,
+                stop_clients,
             ),
-            peers: transport::Server::new(
+            peers: TransportServer::new(
                 config.peer_transport(),
                 metrics.transport.clone(),
                 stop.clone(),
@@ -256,10 +227,10 @@ impl Member {
         })
     }
 
-    /// Serves the clients of later listeners as a relay of another cluster. Call this before
-    /// [`Member::with_audit_log`], which then also records forwarded calls.
+    /// Makes the member a relay of another cluster, for the listeners that are served from now on. Call this before
+    /// [`Member::with_audit_log`], so that forwarded calls are recorded too.
     #[must_use]
-    pub fn with_requests(self, requests: &Requests) -> Member {
+    pub fn with_requests(self, requests: &RelayLayer) -> Member {
         Member {
             routes: requests.wrap(self.routes, &self.probe.hub),
             requests: Some(requests.clone()),
@@ -267,7 +238,7 @@ impl Member {
         }
     }
 
-    /// Records the calls of clients on later listeners in an audit log.
+    /// Records client calls in an audit log, for the listeners that are served from now on.
     #[must_use]
     pub fn with_audit_log(self, log: AuditLog) -> Member {
         let interceptor = log.observe(self.interceptor, self.node.accounts.clone());
@@ -322,7 +293,7 @@ impl Member {
             .await;
     }
 
-    /// Makes gRPC health checks and /livez fail, for good.
+    /// Makes gRPC health checks and /livez fail permanently.
     pub(crate) async fn set_stopping(&self) {
         self.probe.is_stopping.store(true, Ordering::Relaxed);
         self.health
@@ -333,9 +304,11 @@ impl Member {
     /// Stops serving clients, and then stops the node. Returns whether all running calls were completed.
     pub async fn stop(self) -> bool {
         self.set_stopping().await;
+
         // Clients are stopped first, since their calls may need responses from other members.
         let clients_finished = self.clients.shutdown(CLIENTS_STOP_TIME).await;
         let peers_finished = self.peers.shutdown(MEMBERS_STOP_TIME).await;
+
         self.tasks.ended().await;
         drop(self.audit_log);
         clients_finished && peers_finished
@@ -355,15 +328,125 @@ impl Member {
     }
 }
 
-/// Returns a task that runs `work` until the member stops.
-fn until(stop: &CancellationToken, work: impl Future + Send + 'static) -> BoxFuture<'static, ()> {
-    stop.clone()
-        .run_until_cancelled_owned(work)
-        .map(drop)
-        .boxed()
+/// Starts the background tasks that a member adds to those of its node.
+struct TaskSpawner<'a> {
+    tasks: &'a mut Tasks,
+    config: &'a Config,
+    metrics: &'a MemberMetrics,
+    stop: &'a CancellationToken,
 }
 
-/// Returns the function that tells whether the store's disk is nearly full.
+impl TaskSpawner<'_> {
+    /// Starts the tasks that look after watchers, readers and caches.
+    fn spawn_upkeep(&mut self, node: &Node, hub: &Arc<Hub>) -> Result<(), StartError> {
+        let environment = &node.local.environment;
+        let sampler = Sampler::new(
+            hub.clone(),
+            self.config.slow_watcher_time,
+            self.metrics.clone(),
+            environment.clone(),
+        );
+
+        let waking = wake_streams(hub.clone(), self.stop.clone());
+        self.spawn(Workers::Tasks, "waking", waking.boxed())?;
+
+        let checking = track_permissions(node.accounts.permission_changes(), hub.clone());
+        self.spawn_until_stop(Workers::Tasks, "permissions", checking)?;
+
+        let evicting = node
+            .reads
+            .clone()
+            .evict_slow_readers(low_disk_space(self.config));
+        self.spawn_until_stop(Workers::Tasks, "slow-readers", evicting)?;
+
+        let maintaining = maintain_memory(node.store().clone(), hub.clone(), self.metrics.clone());
+        let both = futures::future::join(sampler.run(), maintaining);
+        self.spawn_until_stop(environment.workers, "watchers", both)
+    }
+
+    /// Starts the tasks that report the use of space, and that take scheduled snapshots.
+    fn spawn_reports_and_backups(
+        &mut self,
+        node: &Arc<Node>,
+        hub: &Arc<Hub>,
+    ) -> Result<(), StartError> {
+        let quota_bytes = node.writes.quota_bytes();
+        let warning = history_growth::run(node.local.clone(), quota_bytes, self.stop.clone());
+        self.spawn(Workers::Tasks, "history-growth", warning.boxed())?;
+
+        if let Some(prefix) = self.config.prefix_metrics.clone() {
+            let exporting = prefix_usage::export(
+                node.local.clone(),
+                hub.clone(),
+                prefix,
+                self.metrics.clone(),
+            );
+            self.spawn_until_stop(node.local.environment.workers, "prefixes", exporting)?;
+        }
+
+        if let Some(scheduler) = Scheduler::new(node, self.config, &self.metrics.snapshots) {
+            self.spawn_until_stop(Workers::Tasks, "snapshots", scheduler.run().boxed())?;
+        }
+        Ok(())
+    }
+
+    /// Starts the export of traces, if that is enabled.
+    fn spawn_tracer(&mut self) -> Result<Option<Arc<dyn Tracer>>, StartError> {
+        #[cfg(feature = "otlp")]
+        if let Some(traces) = &self.config.traces
+            && let Some((tracer, exporting)) = crate::ops::traces::start(traces, self.stop.clone())
+        {
+            self.spawn(Workers::Tasks, "traces", exporting)?;
+            return Ok(Some(tracer));
+        }
+
+        Ok(None)
+    }
+
+    /// Starts a task that is cancelled when the member stops.
+    fn spawn_until_stop(
+        &mut self,
+        workers: Workers,
+        name: &'static str,
+        work: impl Future + Send + 'static,
+    ) -> Result<(), StartError> {
+        let work = self.stop.clone().run_until_cancelled_owned(work);
+        self.spawn(workers, name, work.map(drop).boxed())
+    }
+
+    /// Starts a task that ends by itself when the member stops.
+    fn spawn(
+        &mut self,
+        workers: Workers,
+        name: &'static str,
+        work: BoxFuture<'static, ()>,
+    ) -> Result<(), StartError> {
+        let worker = workers.spawn(name, work).map_err(StartError::Thread)?;
+        self.tasks.push(worker);
+        Ok(())
+    }
+}
+
+/// Returns the maximum number of operations in a client's transaction. A relay sets no limit, since it doesn't know the
+/// limit of its source.
+fn max_txn_ops(config: &Config) -> usize {
+    match config.relay {
+        Some(_) => usize::MAX,
+        None => config.node.max_txn_ops,
+    }
+}
+
+/// Returns the endpoints of the JSON gateway and the console, if they are enabled.
+fn gateway_router(config: &Config) -> Router {
+    if !config.serves_json {
+        return Router::new();
+    }
+
+    let console = config.console.map(console::router).unwrap_or_default();
+    gateway::router::<LocalGrpc>(config.max_message_bytes()).merge(console)
+}
+
+/// Returns a function that reports the free bytes if the store's disk is nearly full.
 fn low_disk_space(config: &Config) -> LowDiskSpace {
     let Some(path) = config.member_dir() else {
         return Arc::new(|| None);
@@ -379,13 +462,14 @@ async fn track_permissions(mut changes: watch::Receiver<()>, hub: Arc<Hub>) {
 }
 
 /// Periodically measures the key index, which is too slow to do for each scrape, and frees unused cache entries.
-async fn maintain_memory(store: Arc<Store>, hub: Arc<Hub>, metrics: Metrics) {
-    const MEASUREMENTS: u32 = 12;
+async fn maintain_memory(store: Arc<StateStore>, hub: Arc<Hub>, metrics: MemberMetrics) {
+    const MEASUREMENTS_PER_PERIOD: u32 = 12;
     loop {
-        for _ in 0..MEASUREMENTS {
+        for _ in 0..MEASUREMENTS_PER_PERIOD {
             metrics.measure_index(&store.view());
-            tokio::time::sleep(CACHE_PERIOD / MEASUREMENTS).await;
+            tokio::time::sleep(CACHE_PERIOD / MEASUREMENTS_PER_PERIOD).await;
         }
+
         store.expire_cache();
         hub.expire_caches();
     }
@@ -410,6 +494,7 @@ mod tests {
             ..Environment::system()
         };
         let member = Member::new(Disks::new().storage().unwrap(), &config, environment).unwrap();
+
         let routes = member.routes.clone();
         let is_routed = async |path: &str| {
             let request = Request::post(path)
@@ -422,6 +507,7 @@ mod tests {
                 .oneshot(request)
                 .await
                 .unwrap();
+
             // The fallback for unknown methods has no message.
             let headers = response.headers();
             headers
@@ -429,6 +515,7 @@ mod tests {
                 .is_none_or(|status| status != "12")
                 || headers.contains_key("grpc-message")
         };
+
         assert!(!is_routed("/etcdserverpb.KV/Unknown").await);
         // A relay adds its own service.
         for method in METHODS.iter().filter(|method| method.name != "RelayStatus") {

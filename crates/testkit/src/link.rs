@@ -1,7 +1,6 @@
 //! A network link for tests, which carries connections over any byte stream and injects faults into them.
 //!
-//! This is a crate of its own because `stentor-testkit` is published and contains the server, while the harness of
-//! Stentor's own tests is not published and also runs without the server.
+//! The harness of Stentor's own tests uses it too, so it is available without the feature `server`.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,8 +22,8 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// Buffer size of a throttled link. With more, keepalive pings would wait behind seconds of data, and time out.
 const THROTTLED_BYTES: usize = 4 << 10;
 
-/// Maximum number of reads whose data is under way in each direction of a slow connection.
-const MAX_UNDER_WAY: usize = 1_024;
+/// Maximum number of reads whose data is in flight in each direction of a slow connection.
+const MAX_IN_FLIGHT_READS: usize = 1_024;
 
 /// The way in which a link forwards data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,7 +31,7 @@ pub enum Mode {
     /// Forwards data immediately.
     #[default]
     Open,
-    /// Forwards data after a delay in each direction, like a long cable: later data is under way meanwhile.
+    /// Adds this latency in each direction. Later data travels meanwhile, so the delays don't add up.
     Slow(Duration),
     /// Forwards this many bytes per second, in each direction of each connection.
     Throttled(u32),
@@ -94,8 +93,8 @@ impl Link {
         self.0.cuts.send_replace(());
     }
 
-    /// Lets one connection carry nothing until it is cut, like one that a firewall has forgotten. The oldest open
-    /// connection has the index 0.
+    /// Stops forwarding the data of one connection without closing it, as a firewall does that has dropped its state.
+    /// The oldest open connection has the index 0.
     ///
     /// # Panics
     /// Panics if there is no such connection.
@@ -103,13 +102,14 @@ impl Link {
         self.0.open.lock()[index].notify_one();
     }
 
-    /// Cuts the connection that receives the last of this many further bytes from the server.
+    /// Forwards this many more bytes of responses, across all connections, and cuts the connection that carries the
+    /// last of them.
     pub fn cut_after(&self, bytes: usize) {
         *self.0.cut_after.lock() = Some(bytes);
     }
 
-    /// Loses the last `bytes` of the next write of a client that contains `marker`, and all that this client does
-    /// afterwards. The server doesn't even learn that it has closed the connection.
+    /// Truncates the next client write that contains `marker` by its last `bytes`, and drops everything that this
+    /// client sends afterwards. The server doesn't even see the client close the connection.
     pub fn sever(&self, marker: &'static str, bytes: usize) {
         *self.0.sever.lock() = Some((marker, bytes));
     }
@@ -121,10 +121,12 @@ impl Link {
 
     /// Ends all faults. If data was being dropped, this cuts the connections, since they can't continue after a gap.
     pub fn heal(&self) {
-        if self.0.drops_requests.swap(false, Relaxed) | self.0.drops_responses.swap(false, Relaxed)
-        {
+        let dropped_requests = self.0.drops_requests.swap(false, Relaxed);
+        let dropped_responses = self.0.drops_responses.swap(false, Relaxed);
+        if dropped_requests || dropped_responses {
             self.cut();
         }
+
         *self.0.cut_after.lock() = None;
         *self.0.sever.lock() = None;
         self.refuse_connections(false);
@@ -156,8 +158,8 @@ impl Link {
         dial: impl FnOnce() -> io::Result<S>,
     ) -> io::Result<DuplexStream> {
         let admission = self.admit()?;
-        let (client, near) = tokio::io::duplex(self.0.piece_bytes());
-        tokio::spawn(admission.carry(Box::new(near), Box::new(dial()?)));
+        let (client, link_end) = tokio::io::duplex(self.0.piece_bytes());
+        tokio::spawn(admission.carry(Box::new(link_end), Box::new(dial()?)));
         Ok(client)
     }
 
@@ -172,6 +174,7 @@ impl Link {
             self.0.count_disruption();
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
+
         let frozen = Arc::<Notify>::default();
         self.0.open.lock().push(frozen.clone());
         Ok(Admission {
@@ -205,6 +208,7 @@ impl Admission {
         self.link.accepted.fetch_add(1, Relaxed);
         let (mut from_client, mut to_client) = tokio::io::split(client);
         let (mut from_server, mut to_server) = tokio::io::split(server);
+
         async move {
             let Admission { link, cuts, frozen } = &mut self;
             tokio::select! {
@@ -250,48 +254,64 @@ impl Faults {
         };
         let mut buffer = vec![0; BUFFER_BYTES];
         let mut is_first = true;
-        let mut under_way = VecDeque::new();
+        let mut in_flight = VecDeque::new();
+
         loop {
-            let next = match under_way.pop_front() {
+            let next = match in_flight.pop_front() {
                 None => self.read(from, &mut buffer).await,
                 next => next,
             };
-            let Some((sent, piece)) = next else { return };
+            let Some((sent_at, piece)) = next else { return };
             let length = piece.len();
-            if !std::mem::take(&mut is_first) && drops.load(Relaxed) {
+
+            // The first piece always arrives, so that the connection can open.
+            let may_drop = !is_first;
+            is_first = false;
+            if may_drop && drops.load(Relaxed) {
                 self.count_disruption();
                 continue;
             }
-            let read_on = async {
-                while matches!(self.mode(), Mode::Slow(_))
-                    && under_way.len() < MAX_UNDER_WAY
-                    && let Some(later) = self.read(from, &mut buffer).await
-                {
-                    under_way.push_back(later);
-                }
-                std::future::pending().await
-            };
+
             tokio::select! {
                 biased;
-                () = self.delay(sent, length) => {}
-                () = read_on => {}
+                () = self.delay(sent_at, length) => {}
+                () = self.read_ahead(from, &mut buffer, &mut in_flight) => {}
             }
-            let cut_at = if direction == Direction::Responses {
-                self.cut_within(length)
-            } else {
-                self.sever_within(&piece)
+
+            let cut_at = match direction {
+                Direction::Requests => self.request_sever_offset(&piece),
+                Direction::Responses => self.response_cut_offset(length),
             };
-            // If the receiver has closed the connection, its last data may still be under way. The other direction
-            // delivers that, and then ends the connection.
+            // Ignore a failed write. The receiver has closed the connection, but its last data may still be in flight:
+            // the other direction delivers that data, and then ends the connection.
             let _ = to.write_all(&piece[..cut_at.unwrap_or(length)]).await;
+
             if cut_at.is_some() {
                 self.count_disruption();
                 if direction == Direction::Requests {
+                    // Returning would close the connection, and the server must not notice that it was severed.
                     std::future::pending::<()>().await;
                 }
                 return;
             }
         }
+    }
+
+    /// Keeps reading while a slow link delays a piece, so that the delays of later pieces don't add up. Never returns.
+    /// Cancel safe.
+    async fn read_ahead(
+        &self,
+        from: &mut ReadHalf<Box<dyn Stream>>,
+        buffer: &mut [u8],
+        in_flight: &mut VecDeque<(Instant, Vec<u8>)>,
+    ) {
+        while matches!(self.mode(), Mode::Slow(_))
+            && in_flight.len() < MAX_IN_FLIGHT_READS
+            && let Some(piece) = self.read(from, buffer).await
+        {
+            in_flight.push_back(piece);
+        }
+        std::future::pending().await
     }
 
     /// Returns the next data with the time of its arrival, or `None` at the end. Cancel safe.
@@ -320,10 +340,11 @@ impl Faults {
     }
 
     /// Waits until this many bytes may be forwarded.
-    async fn delay(&self, sent: Instant, bytes: usize) {
+    async fn delay(&self, sent_at: Instant, bytes: usize) {
         if self.mode() == Mode::Open {
             return;
         }
+
         self.count_disruption();
         let mode = self
             .mode
@@ -331,28 +352,33 @@ impl Faults {
             .wait_for(|mode| !matches!(mode, Mode::Held | Mode::Down))
             .await
             .map(|m| *m);
+
         match mode {
-            Ok(Mode::Slow(delay)) => sleep_until(sent + delay).await,
+            Ok(Mode::Slow(delay)) => sleep_until(sent_at + delay).await,
             Ok(Mode::Throttled(rate)) => sleep(Duration::from_secs(bytes as u64) / rate).await,
             _ => {}
         }
     }
 
-    /// Counts bytes of responses. Returns how many of them arrive, if the connection is to be cut then.
-    fn cut_within(&self, bytes: usize) -> Option<usize> {
+    /// Counts response bytes against [`Link::cut_after`]. If the cut falls within them, returns how many still arrive.
+    fn response_cut_offset(&self, bytes: usize) -> Option<usize> {
         let mut cut_after = self.cut_after.lock();
-        let left = (*cut_after)?;
-        *cut_after = (left > bytes).then(|| left - bytes);
-        (left <= bytes).then_some(left)
+        let bytes_left = (*cut_after)?;
+        if bytes_left > bytes {
+            *cut_after = Some(bytes_left - bytes);
+            None
+        } else {
+            cut_after.take()
+        }
     }
 
-    /// Returns how many bytes of a request arrive, if the connection is to be severed then.
-    fn sever_within(&self, request: &[u8]) -> Option<usize> {
-        let (_, lost) = self
+    /// If a request contains the marker of [`Link::sever`], returns how many of its bytes still arrive.
+    fn request_sever_offset(&self, request: &[u8]) -> Option<usize> {
+        let (_, lost_bytes) = self
             .sever
             .lock()
             .take_if(|(marker, _)| String::from_utf8_lossy(request).contains(*marker))?;
-        Some(request.len().saturating_sub(lost))
+        Some(request.len().saturating_sub(lost_bytes))
     }
 
     fn count_disruption(&self) {

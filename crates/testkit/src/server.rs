@@ -41,6 +41,16 @@ pub enum TestError {
     Refused(String),
 }
 
+impl TestError {
+    fn start(cause: impl fmt::Display) -> TestError {
+        TestError::Start(cause.to_string())
+    }
+
+    fn refused(cause: impl fmt::Display) -> TestError {
+        TestError::Refused(cause.to_string())
+    }
+}
+
 /// A saved state of the store; see [`TestServer::save`].
 #[derive(Clone)]
 pub struct SavedStore(Arc<[u8]>);
@@ -77,28 +87,24 @@ impl TestServer {
     /// # Errors
     /// [`TestError::Flags`], [`TestError::Start`].
     pub async fn start_with(flags: &[&str]) -> Result<TestServer, TestError> {
-        let flags = flags.iter().map(|&flag| flag.to_owned()).collect();
-        let (port, link, disks, running) = Default::default();
         let server = TestServer {
-            flags,
-            port,
-            link,
-            disks,
-            running,
+            flags: flags.iter().map(|&flag| flag.to_owned()).collect(),
+            port: MemoryPort::default(),
+            link: Link::default(),
+            disks: Mutex::default(),
+            running: Mutex::new(None),
         };
-        server.run().await?;
+        server.spawn_server().await?;
         Ok(server)
     }
 
-    async fn run(&self) -> Result<(), TestError> {
+    async fn spawn_server(&self) -> Result<(), TestError> {
         let builder = Server::builder().advertise(ADDRESS).flags(&self.flags);
         let disks = self.disks.lock().clone();
         let running = builder.spawn_task(disks, self.port.clone(), environment());
         let running = running.map_err(|error| TestError::Flags(error.to_string()))?;
-        running
-            .ready()
-            .await
-            .map_err(|error| TestError::Start(error.to_string()))?;
+
+        running.ready().await.map_err(TestError::start)?;
         *self.running.lock() = Some(running);
         Ok(())
     }
@@ -176,7 +182,7 @@ impl TestServer {
     /// [`TestError::Start`].
     pub async fn restart(&self) -> Result<(), TestError> {
         self.halt().await;
-        self.run().await
+        self.spawn_server().await
     }
 
     /// Stops the server until [`restart`](Self::restart). Every connection breaks, and new ones are refused.
@@ -184,8 +190,9 @@ impl TestServer {
         let Some(running) = self.running.lock().take() else {
             return;
         };
+
         self.link.cut();
-        // A server that has failed is stopped too.
+        // The error can be ignored: a server that failed has stopped as well.
         let _ = running.shutdown().await;
         self.disks.lock().close();
     }
@@ -205,7 +212,7 @@ impl TestServer {
             ..PutRequest::default()
         };
         let response = self
-            .direct(async |channel| KvClient::new(channel).put(request).await)
+            .call_directly(async |channel| KvClient::new(channel).put(request).await)
             .await?;
         Ok(revision_of(response.header))
     }
@@ -220,7 +227,7 @@ impl TestServer {
             ..DeleteRangeRequest::default()
         };
         let response = self
-            .direct(async |channel| KvClient::new(channel).delete_range(request).await)
+            .call_directly(async |channel| KvClient::new(channel).delete_range(request).await)
             .await?;
         Ok(revision_of(response.header))
     }
@@ -235,7 +242,7 @@ impl TestServer {
             revision: revision.get(),
             physical: true,
         };
-        self.direct(async |channel| KvClient::new(channel).compact(request).await)
+        self.call_directly(async |channel| KvClient::new(channel).compact(request).await)
             .await?;
         Ok(revision)
     }
@@ -246,7 +253,7 @@ impl TestServer {
     /// [`TestError::Stopped`]; [`TestError::Refused`] if the lease doesn't exist.
     pub async fn expire_lease(&self, id: i64) -> Result<(), TestError> {
         let request = LeaseRevokeRequest { id };
-        self.direct(async |channel| LeaseClient::new(channel).lease_revoke(request).await)
+        self.call_directly(async |channel| LeaseClient::new(channel).lease_revoke(request).await)
             .await
             .map(drop)
     }
@@ -263,10 +270,10 @@ impl TestServer {
             .and_then(Server::node)
             .ok_or(TestError::Stopped)?;
         let store = node.store();
-        let refused = |error: stentor_mvcc::Error| TestError::Refused(error.to_string());
-        let mut reader = store.snapshot("testkit").map_err(refused)?;
+
+        let mut reader = store.snapshot("testkit").map_err(TestError::refused)?;
         let mut bytes = Vec::new();
-        while let Some(chunk) = reader.next_chunk(1 << 20).map_err(refused)? {
+        while let Some(chunk) = reader.next_chunk(1 << 20).map_err(TestError::refused)? {
             bytes.extend_from_slice(&chunk);
         }
         Ok(SavedStore(bytes.into()))
@@ -279,39 +286,42 @@ impl TestServer {
     /// [`TestError::Start`].
     pub async fn restore(&self, saved: &SavedStore) -> Result<(), TestError> {
         self.halt().await;
-        let failed = |error: &dyn fmt::Display| TestError::Start(error.to_string());
+
         let disks = Disks::new();
-        let engine = MemoryEngine::open(&disks.engine()).map_err(|error| failed(&error))?;
+        let engine = MemoryEngine::open(&disks.engine()).map_err(TestError::start)?;
         snapshot::restore(&mut &saved.0[..], &engine, &RestoreOptions::default())
-            .map_err(|error| failed(&error))?;
+            .map_err(TestError::start)?;
         drop(engine);
         disks.close();
+
         *self.disks.lock() = disks;
-        self.run().await
+        self.spawn_server().await
     }
 
-    /// The newest revision, or that of an empty store while the server is stopped.
+    /// Returns the newest revision, or that of an empty store while the server is stopped.
     pub fn revision(&self) -> Revision {
         let node = self.running.lock().as_ref().and_then(Server::node);
         node.map_or(Revision::FIRST, |node| node.view().revision())
     }
 
     /// Calls the server over a connection that faults don't affect.
-    async fn direct<T>(
+    async fn call_directly<T>(
         &self,
         call: impl AsyncFnOnce(Channel) -> Result<tonic::Response<T>, tonic::Status>,
     ) -> Result<T, TestError> {
         if self.running.lock().is_none() {
             return Err(TestError::Stopped);
         }
+
         let port = self.port.clone();
         let channel = Endpoint::from_static(ADDRESS).connect_with_connector_lazy(
             tower::service_fn(move |_| std::future::ready(port.connect().map(TokioIo::new))),
         );
-        call(channel)
-            .await
-            .map(tonic::Response::into_inner)
-            .map_err(|status| TestError::Refused(status.message().to_owned()))
+
+        match call(channel).await {
+            Ok(response) => Ok(response.into_inner()),
+            Err(status) => Err(TestError::refused(status.message())),
+        }
     }
 }
 
@@ -321,13 +331,13 @@ impl Drop for TestServer {
     }
 }
 
-/// Use the runtime's clock, so that a test can pause it.
+/// Returns an environment with the runtime's clock, so that a test can pause it.
 fn environment() -> Environment {
     let system = Environment::system();
-    let begun = tokio::time::Instant::now();
-    let begun_unix_ms = (system.wall_unix_ms)();
+    let started_at = tokio::time::Instant::now();
+    let started_unix_ms = (system.wall_unix_ms)();
     Environment {
-        wall_unix_ms: Arc::new(move || begun_unix_ms + begun.elapsed().as_millis() as u64),
+        wall_unix_ms: Arc::new(move || started_unix_ms + started_at.elapsed().as_millis() as u64),
         workers: Workers::Tasks,
         ..system
     }

@@ -11,8 +11,8 @@ use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::mvccpb::KeyValue;
 use stentor_watch::engine::{
-    FillOutcome, History, HistoryView, Hub, HubOptions, Outbox, StoreRevisions, StreamOptions,
-    WatchStream,
+    FillOutcome, HistoryProvider, HistoryView, Hub, HubOptions, Outbox, StoreRevisions,
+    StreamOptions, WatchStream,
 };
 
 #[global_allocator]
@@ -29,7 +29,7 @@ fn main() {
 #[derive(Clone)]
 struct Recorded(Arc<[Record]>);
 
-impl History for Recorded {
+impl HistoryProvider for Recorded {
     fn view(&self) -> Box<dyn HistoryView> {
         Box::new(self.clone())
     }
@@ -91,20 +91,28 @@ fn commit(revision: i64) -> Commit {
         revision: record.id.revision,
         records: [record].into(),
         compacted: None,
-        floor: Revision::ZERO,
+        oldest_known_revision: Revision::ZERO,
         is_replacement: false,
         large_deletes: Vec::new(),
     }
 }
 
-/// An outbox that only counts bytes.
+/// Returns a generator of consecutive commits, beginning after `revision`.
+fn commits_after(mut revision: i64) -> impl FnMut() -> Commit {
+    move || {
+        revision += 1;
+        commit(revision)
+    }
+}
+
+/// An outbox that counts the responses, and keeps only the last one.
 #[derive(Default)]
-struct Sink {
+struct CountingOutbox {
     bytes: Vec<u8>,
     responses: usize,
 }
 
-impl Outbox for Sink {
+impl Outbox for CountingOutbox {
     fn room(&self) -> usize {
         usize::MAX
     }
@@ -120,9 +128,9 @@ impl Outbox for Sink {
 }
 
 /// Takes all pending responses.
-fn drain(stream: &mut WatchStream, sink: &mut Sink) {
+fn drain(stream: &mut WatchStream, outbox: &mut CountingOutbox) {
     loop {
-        match stream.fill(sink) {
+        match stream.fill(outbox) {
             FillOutcome::Read(read) => stream.read_done(read.run()),
             FillOutcome::Full | FillOutcome::More => {}
             FillOutcome::Idle | FillOutcome::Broken(_) => return,
@@ -144,10 +152,11 @@ fn watching(hub: &Arc<Hub>, watchers: usize, key: impl Fn(usize) -> String) -> V
             stream.create(request);
         }
     }
-    let mut sink = Sink::default();
-    streams
-        .iter_mut()
-        .for_each(|stream| drain(stream, &mut sink));
+
+    let mut outbox = CountingOutbox::default();
+    for stream in &mut streams {
+        drain(stream, &mut outbox);
+    }
     streams
 }
 
@@ -175,15 +184,13 @@ fn encode_change(bencher: Bencher<'_, '_>, value_size: usize) {
 fn commit_without_matches(bencher: Bencher<'_, '_>, watchers: usize) {
     let hub = empty();
     let _streams = watching(&hub, watchers, |n| format!("/registry/other/{n:08}"));
-    let mut revision = 1;
-    let next = || {
-        revision += 1;
-        commit(revision)
-    };
-    bencher.with_inputs(next).bench_local_values(|commit| {
-        hub.committed(&commit);
-        hub.responded();
-    });
+
+    bencher
+        .with_inputs(commits_after(1))
+        .bench_local_values(|commit| {
+            hub.committed(&commit);
+            hub.responded();
+        });
 }
 
 /// Commits a change that concerns `streams` streams, whose clients read nothing.
@@ -202,15 +209,11 @@ fn commit_for_lagging_streams(bencher: Bencher<'_, '_>, streams: usize) {
     }
 
     // The streams lag from this commit on.
-    let mut revision = 2;
-    hub.committed(&commit(revision));
+    hub.committed(&commit(2));
     hub.responded();
 
     bencher
-        .with_inputs(|| {
-            revision += 1;
-            commit(revision)
-        })
+        .with_inputs(commits_after(2))
         .bench_local_values(|commit| {
             hub.committed(&commit);
             hub.responded();
@@ -224,23 +227,19 @@ fn deliver_event(bencher: Bencher<'_, '_>, watchers: usize) {
     let mut streams = watching(&hub, watchers, |_| {
         "/registry/pods/default/web-0".to_owned()
     });
-    let mut revision = 1;
-    let next = || {
-        revision += 1;
-        commit(revision)
-    };
-    let mut sink = Sink::default();
+
+    let mut outbox = CountingOutbox::default();
     bencher
         .counter(ItemsCount::new(watchers))
-        .with_inputs(next)
+        .with_inputs(commits_after(1))
         .bench_local_values(|commit| {
             hub.committed(&commit);
             hub.responded();
-            streams
-                .iter_mut()
-                .for_each(|stream| drain(stream, &mut sink));
+            for stream in &mut streams {
+                drain(stream, &mut outbox);
+            }
         });
-    assert!(sink.responses >= watchers, "nothing was delivered");
+    assert!(outbox.responses >= watchers, "nothing was delivered");
 }
 
 /// Lets a watcher catch up, with or without cached history.
@@ -258,7 +257,8 @@ fn catch_up(bencher: Bencher<'_, '_>, cached: bool) {
         ..HubOptions::default()
     };
     let hub = Hub::with_history(Arc::new(Recorded(records)), tip, options);
-    let mut sink = Sink::default();
+
+    let mut outbox = CountingOutbox::default();
     bencher
         .counter(ItemsCount::new(REVISIONS as usize))
         .bench_local(|| {
@@ -269,7 +269,7 @@ fn catch_up(bencher: Bencher<'_, '_>, cached: bool) {
                 start_revision: 1,
                 ..Default::default()
             });
-            drain(&mut stream, black_box(&mut sink));
+            drain(&mut stream, black_box(&mut outbox));
             assert_eq!(stream.sent().events, REVISIONS as u64);
         });
 }

@@ -17,39 +17,43 @@ const POSITION: &str = "/billing/position";
 /// Places orders, all in one revision.
 pub(crate) fn order(directory: &Path, items: &[&str]) -> Result<()> {
     let store = WatchableStore::open(directory)?;
-    store
-        .txn()
-        .then_all(items.iter().map(|item| put(format!("/orders/{item}"), "1")))
-        .commit()?;
+    let orders = items.iter().map(|item| put(format!("/orders/{item}"), "1"));
+    store.txn().then_all(orders).commit()?;
     Ok(())
+}
+
+/// Returns the revision up to which all orders have an invoice. It is zero on the first run.
+fn saved_position(store: &WatchableStore) -> Result<Revision> {
+    let Some(pair) = store.get(POSITION)? else {
+        return Ok(Revision::ZERO);
+    };
+    let number = pair.value_str().and_then(|text| text.parse().ok());
+    Ok(number.and_then(Revision::new).unwrap_or(Revision::ZERO))
 }
 
 /// Writes the invoices that are missing, and returns them.
 pub(crate) fn bill(directory: &Path) -> Result<Vec<String>> {
     let store = WatchableStore::open(directory)?;
-    let saved = store
-        .get(POSITION)?
-        .and_then(|pair| Revision::new(pair.value_str()?.parse().ok()?));
-    let mut position = saved.unwrap_or(Revision::ZERO);
+    let mut position = saved_position(&store)?;
+
     // A service would leave out `until_now`, and wait for further orders.
     let mut orders = store
         .watch(KeyRange::prefix("/orders/"))
         .after(position)
         .until_now();
+
     let mut invoices = Vec::new();
     let mut unsaved = Vec::new();
     while let Some(event) = orders.blocking_next() {
         let event = event?;
         if event.is_put() {
-            let invoice = format!(
-                "/invoices/{}{}",
-                event.revision(),
-                event.kv().key().escape_ascii()
-            );
+            let order = event.kv().key().escape_ascii();
+            let invoice = format!("/invoices/{}{order}", event.revision());
             unsaved.push(put(&invoice, event.kv().value()));
             invoices.push(invoice);
         }
-        // The revision is complete. Its invoices and the position are saved together, so a crash can't separate them.
+
+        // Once a revision is complete, its invoices and the position are saved together, so a crash can't separate them.
         if orders.position() >= event.revision() {
             position = orders.position();
             store
@@ -59,6 +63,7 @@ pub(crate) fn bill(directory: &Path) -> Result<Vec<String>> {
                 .commit()?;
         }
     }
+
     // Older history is no longer needed.
     if !invoices.is_empty() {
         store.compact(position)?;
@@ -69,11 +74,15 @@ pub(crate) fn bill(directory: &Path) -> Result<Vec<String>> {
 #[allow(dead_code, reason = "a test includes this file for the rest of it")]
 fn main() -> Result<()> {
     let arguments: Vec<_> = std::env::args().skip(1).collect();
-    match &arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+    let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
+
+    match arguments.as_slice() {
         [directory, "order", items @ ..] => order(directory.as_ref(), items)?,
-        [directory, "bill"] => bill(directory.as_ref())?
-            .iter()
-            .for_each(|invoice| println!("{invoice}")),
+        [directory, "bill"] => {
+            for invoice in bill(directory.as_ref())? {
+                println!("{invoice}");
+            }
+        }
         _ => eprintln!("usage: resume DIRECTORY order ITEM... | resume DIRECTORY bill"),
     }
     Ok(())

@@ -1,8 +1,9 @@
 //! Finds the changes that an unsynced watcher has missed, at a cost in proportion to their number.
 //!
-//! A *lookup* searches the key index for the changes of the watcher's range, and reads only their records. A *scan* reads
-//! consecutive changes of all keys, which takes less time for each and serves watchers of any range. A watcher scans if
-//! its range has at least half of all changes, or more than a bounded search can list.
+//! There are two [strategies](ReadStrategy). A *lookup* searches the key index for the changes of the watcher's range,
+//! and reads only their records into a *sparse* chunk. A *scan* reads consecutive changes of all keys into a *complete*
+//! chunk, which is faster per record and serves watchers of any range. A watcher scans if its range has at least half
+//! of all changes, or more than a bounded search can list.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -12,126 +13,156 @@ use stentor_proto::{KeyInterval, Revision};
 
 use crate::collections::span::Span;
 use crate::engine::{HistoryView, Hub};
-use crate::history::chunk::{Builder, Chunk};
-use crate::history::failure::{ReadFailure, ensure_kept};
-use crate::history::origin::Origin;
+use crate::history::chunk::{ChunkBuilder, HistoryChunk};
+use crate::history::failure::{ReadFailure, ensure_not_compacted};
+use crate::history::origin::EventOrigin;
 use crate::history::outline::Outline;
 use crate::integrity::InternalError;
-use crate::watcher::{Options, Watcher};
+use crate::watcher::{Watcher, WatcherOptions};
 
 /// Maximum number of changes that a stream searches for on its own thread, which takes microseconds.
-const FEW_CHANGES: usize = 32;
+const MAX_INLINE_SEARCH_CHANGES: usize = 32;
 
 /// Number of changes after which a lookup ends with the current revision. Bounds its time if the values are small.
-const MAX_LOOKED_UP: usize = 1024;
+const MAX_LOOKUP_CHANGES: usize = 1024;
 
 /// Number of records, about 0.1 ms, after which a replay yields the CPU (docs/design/decisions/0011).
 const RECORDS_PER_YIELD: usize = 64;
 
-/// Size in bytes from which a sparse chunk is cached. The single events of a fleet would push everything else out.
-/// Chunks for watchers with `prev_kv` are always cached, since they are needed again after the previous values were read.
+/// Minimum size in bytes of a sparse chunk that is cached. Otherwise, when many watchers resume with one event each,
+/// their tiny chunks would evict all others. Chunks for watchers with `prev_kv` are always cached, since they are
+/// needed again after the previous values were read.
 const MIN_CACHED_BYTES: usize = 4 << 10;
 
-/// The way in which a watcher reads history.
+/// How an unsynced watcher reads history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
-    /// The next read chooses.
+pub(crate) enum ReadStrategy {
+    /// The next read chooses between lookup and scan.
     Undecided,
+    /// Finds the changes of the watched range in the key index, and reads only their records.
     Lookup,
-    /// Scans up to this revision, and is undecided after it.
+    /// Reads the changes of all keys up to this revision, and is undecided after it.
     ScanTo(Revision),
 }
 
 /// Reason why a watcher reads history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
-    /// The watcher has asked for changes from before its creation. Writes come first.
+pub(crate) enum CatchUpPhase {
+    /// The watcher asked for changes from before its creation. Its scans yield the CPU, so that they don't delay
+    /// writes.
     Replay,
     /// The watcher has fallen behind, and must be faster than the writes.
     Live,
 }
 
 /// The revisions that a watcher has yet to receive.
-pub(crate) struct Missed {
+pub(crate) struct MissedRevisions {
     span: Span,
-    options: Options,
+    options: WatcherOptions,
     from: Revision,
     to: Revision,
-    way: Way,
-    phase: Phase,
+    strategy: ReadStrategy,
+    phase: CatchUpPhase,
 }
 
 /// The result of a lookup.
-enum Lookup {
-    Found(Arc<Chunk>),
+enum LookupOutcome {
+    Found(Arc<HistoryChunk>),
     /// Up to this revision, a scan is better.
     ScanTo(Revision),
 }
 
-/// Returns a chunk with the next changes of a watcher if that needs no disk, and otherwise what has to be read.
-/// `to` is the newest revision.
+/// Returns a chunk with the next changes of a watcher, if they are in memory. `to` is the newest revision.
+///
+/// Otherwise returns the revisions to read from disk as the `Err`.
 pub(crate) fn from_memory(
     hub: &Hub,
     watcher: &Watcher,
     to: Revision,
-    phase: Phase,
-    way: &mut Way,
-) -> Result<Arc<Chunk>, Missed> {
-    let Watcher {
-        ref span,
-        options,
-        from,
-        ..
-    } = *watcher;
-    if matches!(*way, Way::ScanTo(last) if last < from) {
-        *way = Way::Undecided;
+    phase: CatchUpPhase,
+    strategy: &mut ReadStrategy,
+) -> Result<Arc<HistoryChunk>, MissedRevisions> {
+    let from = watcher.from;
+    if matches!(*strategy, ReadStrategy::ScanTo(scan_to) if scan_to < from) {
+        *strategy = ReadStrategy::Undecided;
     }
-    // The index comes before the chunks in memory: even there, many quiet watchers must not look at every change.
-    let few = match way {
-        Way::ScanTo(_) => None,
-        Way::Undecided | Way::Lookup => search(
-            &*hub.history.view(),
-            span,
-            (from, to),
-            FEW_CHANGES.min(hub.search_limit()),
-        ),
+
+    let Some(chunk) = find_chunk(hub, &watcher.span, (from, to), *strategy) else {
+        return Err(MissedRevisions {
+            span: watcher.span.clone(),
+            options: watcher.options,
+            from,
+            to,
+            strategy: *strategy,
+            phase,
+        });
     };
-    let chunk = match few {
-        Some(ids) => match hub.records_in_memory(&ids) {
-            Some(records) => Some(Arc::new(Chunk::new(from, to, records).sparse(span.clone()))),
-            // A chunk is of use only if it has one of them.
-            None => hub
-                .chunks
-                .get(from, Some(span))
-                .filter(|chunk| ids.iter().any(|id| id.revision <= chunk.to)),
-        },
-        None => hub.chunk_in_memory(from, Some(span)),
-    };
-    let chunk = chunk.ok_or_else(|| Missed {
-        span: span.clone(),
-        options,
-        from,
-        to,
-        way: *way,
-        phase,
-    })?;
-    if *way == Way::Undecided && !chunk.is_sparse() {
-        // Saves a search for each of the other responses from this chunk.
-        *way = Way::ScanTo(chunk.to);
+
+    // Keep scanning to the end of a complete chunk. That saves a search of the key index for each further response.
+    if *strategy == ReadStrategy::Undecided && !chunk.is_sparse() {
+        *strategy = ReadStrategy::ScanTo(chunk.to);
     }
     Ok(chunk)
 }
 
-/// Returns the changes of `span` in order, unless there are more than `limit`, or the index lacks some of these revisions.
-pub(crate) fn search(
+/// Returns a chunk with the first changes of `span` in revisions `from..=to`, without reading from disk.
+///
+/// The changes come from the hub's recent commits, or from its cache of chunks that were read earlier.
+fn find_chunk(
+    hub: &Hub,
+    span: &Span,
+    (from, to): (Revision, Revision),
+    strategy: ReadStrategy,
+) -> Option<Arc<HistoryChunk>> {
+    // Try the key index first. Scanning a chunk visits every change, which is too costly for many watchers of rarely
+    // changed keys, even in memory.
+    let change_ids = match strategy {
+        ReadStrategy::ScanTo(_) => None,
+        ReadStrategy::Undecided | ReadStrategy::Lookup => {
+            let limit = MAX_INLINE_SEARCH_CHANGES.min(hub.search_limit());
+            search_index(&*hub.history.view(), span, (from, to), limit)
+        }
+    };
+    let Some(ids) = change_ids else {
+        // The watcher is scanning, or the search gave up. Any chunk that covers `from` will do.
+        return hub.chunk_in_memory(from, Some(span));
+    };
+
+    // If the recent commits contain all of the changes, collect just those records.
+    if let Some(records) = hub.records_in_memory(&ids) {
+        return Some(Arc::new(
+            HistoryChunk::new(from, to, records).sparse(span.clone()),
+        ));
+    }
+
+    // Otherwise try the chunk cache. A chunk that ends before the first of the changes is of no use.
+    let cached = hub.chunk_cache.get(from, Some(span))?;
+    let has_change = ids.iter().any(|id| id.revision <= cached.to);
+    has_change.then_some(cached)
+}
+
+/// Returns false if the key index shows that these revisions have no change of `span`.
+pub(crate) fn may_have_changed(
+    history: &dyn HistoryView,
+    span: &Span,
+    revisions: (Revision, Revision),
+) -> bool {
+    // With a limit of 0, the search succeeds only if there is no change.
+    search_index(history, span, revisions, 0).is_none()
+}
+
+/// Returns the ids of the changes of `span` in revisions `from..=to`, in order. Returns `None` if there are more than
+/// `limit` changes since `from`, or if the index lacks some of these revisions.
+fn search_index(
     history: &dyn HistoryView,
     span: &Span,
     (from, to): (Revision, Revision),
     limit: usize,
 ) -> Option<Vec<ChangeId>> {
-    if ensure_kept(history, from).is_err() || history.revision() < to {
+    if ensure_not_compacted(history, from).is_err() || history.revision() < to {
         return None;
     }
+
     let ids = history.changes_since(&span.range(), from, limit)?;
     Some(sorted_up_to(ids, to))
 }
@@ -142,76 +173,92 @@ fn sorted_up_to(mut ids: Vec<ChangeId>, to: Revision) -> Vec<ChangeId> {
     ids
 }
 
-impl Missed {
-    /// Reads the next chunk, unless another stream has just done so. A sparse one has about `sparse_bytes`. Returns it
-    /// with the way to continue, or `None` if history ends before it: an older store has just replaced this one.
+impl MissedRevisions {
+    /// Reads the next chunk, or takes it from the cache if another stream has just read it. A sparse chunk is limited
+    /// to about `sparse_bytes`.
+    ///
+    /// Returns the chunk and the strategy for the next read. Returns `None` if history ends before the missed
+    /// revisions, which happens when the store was just replaced by an older one.
     ///
     /// The search and the records come from the same view, so a concurrent compaction can't take anything away.
     pub(crate) fn read(
         mut self,
         hub: &Hub,
         history: &dyn HistoryView,
-        origin: Origin,
+        origin: EventOrigin,
         sparse_bytes: usize,
-    ) -> Result<Option<(Arc<Chunk>, Way)>, ReadFailure> {
-        ensure_kept(history, self.from)?;
+    ) -> Result<Option<(Arc<HistoryChunk>, ReadStrategy)>, ReadFailure> {
+        ensure_not_compacted(history, self.from)?;
         self.to = self.to.min(history.revision());
         if self.from > self.to {
             return Ok(None);
         }
-        let last = match self.way {
-            Way::ScanTo(last) => last,
-            Way::Undecided | Way::Lookup => match self.look_up(hub, history, sparse_bytes)? {
-                Lookup::Found(chunk) => return Ok(Some((chunk, Way::Lookup))),
-                Lookup::ScanTo(last) => last,
-            },
+
+        let scan_to = match self.strategy {
+            ReadStrategy::ScanTo(scan_to) => scan_to,
+            ReadStrategy::Undecided | ReadStrategy::Lookup => {
+                match self.look_up(hub, history, sparse_bytes)? {
+                    LookupOutcome::Found(chunk) => return Ok(Some((chunk, ReadStrategy::Lookup))),
+                    LookupOutcome::ScanTo(scan_to) => scan_to,
+                }
+            }
         };
-        Ok(Some((self.scan(hub, history, origin)?, Way::ScanTo(last))))
+
+        let chunk = self.scan(hub, history, origin)?;
+        Ok(Some((chunk, ReadStrategy::ScanTo(scan_to))))
     }
 
-    /// Reads a sparse chunk, or finds that a scan is better.
+    /// Uses the key index to read a sparse chunk, which has only the changes of the watched keys, or decides that
+    /// scanning all changes is cheaper.
     fn look_up(
         &self,
         hub: &Hub,
         history: &dyn HistoryView,
         max_bytes: usize,
-    ) -> Result<Lookup, ReadFailure> {
-        let Missed { from, mut to, .. } = *self;
-        let _reading = hub.chunks.read_lock(from, Some(&self.span)).lock();
-        if let Some(chunk) = hub.chunks.get_sparse(from, &self.span) {
-            return Ok(Lookup::Found(chunk));
+    ) -> Result<LookupOutcome, ReadFailure> {
+        let MissedRevisions { from, mut to, .. } = *self;
+        // If another stream is reading the same chunk, wait for it, and then find its result in the cache.
+        let _read_guard = hub.chunk_cache.read_lock(from, Some(&self.span)).lock();
+        if let Some(chunk) = hub.chunk_cache.get_sparse(from, &self.span) {
+            return Ok(LookupOutcome::Found(chunk));
         }
-        // A search visits all that the watcher has missed, so its result serves for several chunks.
-        if let Some(before) = hub.chunks.get_sparse(from.previous(), &self.span)
-            && before.to < from
-            && let Some(last) = before.next_changes.last()
+
+        // One search can find more changes than fit into a chunk. If the preceding chunk has such leftovers, read them
+        // without searching again.
+        if let Some(preceding) = hub.chunk_cache.get_sparse(from.previous(), &self.span)
+            && preceding.to < from
+            && let Some(last_change) = preceding.next_changes.last()
         {
-            to = to.min(last.revision);
-            let ids = sorted_up_to(before.next_changes.to_vec(), to);
+            to = to.min(last_change.revision);
+            let ids = sorted_up_to(preceding.next_changes.to_vec(), to);
             return self.read_records(hub, history, &ids, to, max_bytes);
         }
+
         let Some(mut ids) = history.changes_since(&self.span.range(), from, hub.search_limit())
         else {
-            // The changes may all be at the start. Asking again halfway keeps the number of searches logarithmic.
+            // There are too many changes to list, but they may all be near the start. Scan half of the revisions and
+            // then search again, which keeps the number of searches logarithmic.
             let halfway = Revision::new(from.get().midpoint(to.get())).unwrap_or(to);
-            return Ok(Lookup::ScanTo(halfway));
+            return Ok(LookupOutcome::ScanTo(halfway));
         };
-        let has_half = || {
-            history
-                .changes_since(&KeyInterval::all(), from, 2 * ids.len())
-                .is_some()
-        };
-        if self.way == Way::Undecided && has_half() {
-            return Ok(Lookup::ScanTo(to));
+
+        if self.strategy == ReadStrategy::Undecided
+            && is_half_of_all_changes(history, from, ids.len())
+        {
+            return Ok(LookupOutcome::ScanTo(to));
         }
-        let most = MAX_LOOKED_UP.min(max_bytes / size_of::<Record>());
-        if ids.len() > most {
-            to = to.min(ids.select_nth_unstable(most).1.revision);
+
+        // Limit the lookup to about `max_changes`, without splitting a revision.
+        let max_changes = MAX_LOOKUP_CHANGES.min(max_bytes / size_of::<Record>());
+        if ids.len() > max_changes {
+            let (_, first_beyond, _) = ids.select_nth_unstable(max_changes);
+            to = to.min(first_beyond.revision);
         }
         self.read_records(hub, history, &sorted_up_to(ids, to), to, max_bytes)
     }
 
-    /// Reads the first of `ids`, which are all changes of the range up to revision `to`.
+    /// Reads the records of as many `ids` as fit into a chunk. `ids` lists every change of the range up to revision
+    /// `to`.
     fn read_records(
         &self,
         hub: &Hub,
@@ -219,73 +266,89 @@ impl Missed {
         ids: &[ChangeId],
         to: Revision,
         max_bytes: usize,
-    ) -> Result<Lookup, ReadFailure> {
+    ) -> Result<LookupOutcome, ReadFailure> {
         let from = self.from;
-        let mut builder = Builder::new(from, max_bytes);
-        let mut rest = ids;
-        while rest
-            .first()
-            .is_some_and(|next| builder.advance_to(next.revision))
+        let mut builder = ChunkBuilder::new(from, max_bytes);
+        let mut unread_ids = ids;
+        while let Some(next) = unread_ids.first()
+            && builder.advance_to(next.revision)
         {
-            let next = &rest[..rest.len().min(builder.expected_records())];
-            let records = history.records(next, max_bytes)?;
+            let count = unread_ids.len().min(builder.expected_records());
+            let records = history.records(&unread_ids[..count], max_bytes)?;
             if records.is_empty() {
                 return Err(InternalError::report(format_args!(
                     "history lacks a change that its index has"
                 ))
                 .into());
             }
+
             hub.totals.looked_up.add(records.len() as u64);
-            rest = &rest[records.len()..];
+            unread_ids = &unread_ids[records.len()..];
             for record in records {
                 builder.push(record);
             }
-            // A very large revision needs a scan, which can outline it. The unrelated changes before it are skipped.
-            match builder.larger_than(hub.large_revision_bytes()) {
-                Some(large) if large == from => return Ok(Lookup::ScanTo(large)),
-                Some(large) => {
-                    let before = Chunk::new(from, large.previous(), Arc::new([]));
-                    return Ok(Lookup::Found(Arc::new(before.sparse(self.span.clone()))));
+
+            // Only a scan can handle a very large revision, since it may have to build an `Outline`. If unrelated
+            // revisions come first, skip them with an empty chunk, so that the scan starts at the large revision.
+            match builder.first_revision_if_larger(hub.large_revision_bytes()) {
+                Some(large_revision) if large_revision == from => {
+                    return Ok(LookupOutcome::ScanTo(large_revision));
+                }
+                Some(large_revision) => {
+                    let empty_chunk =
+                        HistoryChunk::new(from, large_revision.previous(), Arc::new([]));
+                    return Ok(LookupOutcome::Found(Arc::new(
+                        empty_chunk.sparse(self.span.clone()),
+                    )));
                 }
                 None => {}
             }
         }
-        let chunk = Arc::new(
-            builder
-                .finish(to)
-                .sparse(self.span.clone())
-                .with_next_changes(ids),
-        );
+
+        let chunk = builder.finish(to).sparse(self.span.clone());
+        let chunk = Arc::new(chunk.with_next_changes(ids));
         if chunk.bytes() >= MIN_CACHED_BYTES || self.options.prev_kv() {
-            hub.chunks.insert(chunk.clone());
+            hub.chunk_cache.insert(chunk.clone());
         }
-        Ok(Lookup::Found(chunk))
+        Ok(LookupOutcome::Found(chunk))
     }
 
-    /// Reads consecutive changes.
+    /// Reads consecutive changes of all keys into a chunk, and caches it.
     fn scan(
         &self,
         hub: &Hub,
         history: &dyn HistoryView,
-        origin: Origin,
-    ) -> Result<Arc<Chunk>, ReadFailure> {
-        let _reading = hub.chunks.read_lock(self.from, None).lock();
-        if let Some(chunk) = hub.chunks.get(self.from, None) {
+        origin: EventOrigin,
+    ) -> Result<Arc<HistoryChunk>, ReadFailure> {
+        // If another stream is reading the same chunk, wait for it, and then find its result in the cache.
+        let _read_guard = hub.chunk_cache.read_lock(self.from, None).lock();
+        if let Some(chunk) = hub.chunk_cache.get(self.from, None) {
             return Ok(chunk);
         }
-        let mut builder = Builder::new(self.from, hub.chunk_bytes());
-        let mut one_at_a_time = None;
+
+        let mut builder = ChunkBuilder::new(self.from, hub.chunk_bytes());
+        // To bound memory, only one stream at a time reads a large revision. It holds this guard until the chunk is in
+        // the cache, which has its own limit.
+        let mut large_read_guard = None;
         let mut scanned = 0;
         history.changes(self.from.into(), self.to, &mut |record| {
             scanned += 1;
-            if self.phase == Phase::Replay && scanned % RECORDS_PER_YIELD == 0 {
+            if self.phase == CatchUpPhase::Replay && scanned % RECORDS_PER_YIELD == 0 {
                 std::thread::yield_now();
             }
-            let has_room =
-                builder.push(record) && builder.larger_than(hub.max_revision_bytes()).is_none();
-            if builder.larger_than(hub.large_revision_bytes()).is_some() {
-                one_at_a_time.get_or_insert_with(|| hub.large_reads.lock());
+
+            let has_room = builder.push(record)
+                && builder
+                    .first_revision_if_larger(hub.max_revision_bytes())
+                    .is_none();
+            if large_read_guard.is_none()
+                && builder
+                    .first_revision_if_larger(hub.large_revision_bytes())
+                    .is_some()
+            {
+                large_read_guard = Some(hub.large_reads.lock());
             }
+
             if has_room {
                 ControlFlow::Continue(())
             } else {
@@ -293,20 +356,30 @@ impl Missed {
             }
         })?;
         hub.totals.scanned.add(scanned as u64);
-        let chunk = match builder.larger_than(hub.max_revision_bytes()) {
+
+        let chunk = match builder.first_revision_if_larger(hub.max_revision_bytes()) {
             Some(revision) => {
-                Chunk::outlined(self.from, revision, read_outline(history, revision)?)
+                HistoryChunk::outlined(self.from, revision, read_outline(history, revision)?)
             }
             None => builder.finish(self.to),
         };
         let chunk = Arc::new(match origin {
-            Origin::History | Origin::Archive { .. } => chunk,
-            // Watchers of other ranges would take discarded changes for ones that never happened.
-            Origin::Kept { .. } | Origin::Remains => chunk.sparse(self.span.clone()),
+            EventOrigin::History | EventOrigin::Archive { .. } => chunk,
+            // Compaction may have discarded changes of other ranges. Mark the chunk as sparse, so that watchers of
+            // those ranges don't use it and lose events.
+            EventOrigin::Kept { .. } | EventOrigin::Remains => chunk.sparse(self.span.clone()),
         });
-        hub.chunks.insert(chunk.clone());
+
+        hub.chunk_cache.insert(chunk.clone());
         Ok(chunk)
     }
+}
+
+/// Returns whether `count` is at least half the number of all changes since revision `from`.
+fn is_half_of_all_changes(history: &dyn HistoryView, from: Revision, count: usize) -> bool {
+    // The search returns `None` if there are more changes than its limit.
+    let all_changes = history.changes_since(&KeyInterval::all(), from, 2 * count);
+    all_changes.is_some()
 }
 
 fn read_outline(history: &dyn HistoryView, revision: Revision) -> Result<Outline, ReadFailure> {

@@ -40,23 +40,23 @@ pub struct Canceled {
     pub by_compaction: u64,
 }
 
-/// Number of times that a watcher has continued although compaction had overtaken it.
+/// Number of times that a watcher continued although its cursor was below the compacted revision, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Survived {
-    /// It had missed nothing.
+    /// The watched range had no change in the compacted revisions.
     pub quiet: u64,
-    /// Compaction had kept all its events.
+    /// The store still had all events, since compaction keeps the newest version of each key.
     pub kept: u64,
     /// The archive had its events.
     pub archive: u64,
-    /// It has received the net changes instead.
+    /// The watcher received the net changes instead: the last change of each key.
     pub net_changes: u64,
 }
 
-/// Number of changes that were read from history for unsynced watchers, by the way in which they were found.
+/// Number of changes that were read from history for unsynced watchers, by read strategy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChangesRead {
-    /// Changes of a watched range, which the key index has found.
+    /// Changes of a watched range, found through the key index.
     pub looked_up: u64,
     /// Consecutive changes of any keys.
     pub scanned: u64,

@@ -11,9 +11,9 @@
 //!
 //! - [`Hub`]: observes a store, keeps its recent commits, and wakes the streams that a commit concerns.
 //! - [`WatchStream`]: the watchers of one client. A state machine: requests go in, responses come out.
-//! - [`History`]: provides the events that are no longer in memory. Implemented for `Store`.
-//! - [`Source`]: provides the events that the store lacks, if it is the copy of another cluster.
-//! - [`OpenStream`]: introspection of a stream.
+//! - [`HistoryProvider`]: provides the events that are no longer in memory. Implemented for `Store`.
+//! - [`RelaySource`]: provides the events that the store lacks, if it is the copy of another cluster.
+//! - [`WatchStreamHandle`]: introspection of a stream.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -35,12 +35,12 @@
 //! ```
 
 pub use crate::counts::{Canceled, ChangesRead, Gauges, SentEvents, Survived};
-pub use crate::history::{History, HistoryView};
+pub use crate::history::{HistoryProvider, HistoryView};
 pub use crate::hub::{CompactedStart, Hub, HubOptions, StoreRevisions};
 pub use crate::outbox::Outbox;
-pub use crate::read::{Read, ReadDone};
-pub use crate::source::{PermissionCheck, Source, SourceItem, SourceWatch};
+pub use crate::read::{HistoryRead, ReadDone};
+pub use crate::source::{PermissionCheck, RelaySource, SourceItem, SourceWatch};
 pub use crate::stream::{
-    Authority, FanOut, FillOutcome, HeaderFn, OpenStream, StreamError, StreamOptions, StreamReport,
-    WatchStream, WatcherReport, WatcherState,
+    Authority, FanOut, FillOutcome, HeaderFn, StreamError, StreamOptions, StreamReport,
+    WatchStream, WatchStreamHandle, WatcherReport, WatcherState,
 };

@@ -7,7 +7,7 @@
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use stentor_proto::bug;
+use stentor_conventions::bug;
 
 /// The error of an operation that found an invariant violated. It was reported already.
 #[derive(Debug, PartialEq, Eq)]

@@ -27,18 +27,19 @@ pub trait Outbox {
 /// between them.
 pub(crate) const PIECE_BYTES: usize = 40 << 10;
 
-/// Maximum size in bytes of the events in one message. gRPC gives its length in 32 bits; the rest is for its head.
+/// Maximum size in bytes of the events in one message: gRPC's 32-bit length limit, less 1 KiB for the other fields.
 pub(crate) const MAX_EVENTS_BYTES: usize = u32::MAX as usize - (1 << 10);
 
+// Protobuf tags are `field_number << 3 | wire_type`. The two-byte constants also include the value 1.
 const WATCH_ID_TAG: u8 = 2 << 3;
-/// Follows the head of each fragment but the last.
+/// The field `fragment = true`, which follows the head of each fragment but the last.
 pub(crate) const FRAGMENT: [u8; 2] = [7 << 3, 1];
 const EVENT_TAG: u8 = 11 << 3 | 2;
 const DELETE_TYPE: [u8; 2] = [1 << 3, 1];
 const PAIR_TAG: u8 = 2 << 3 | 2;
 const PREVIOUS_TAG: u8 = 3 << 3 | 2;
 
-/// The events of a response.
+/// Position, number and size of the events of a response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EventRange {
     pub(crate) first: ChangeId,
@@ -49,24 +50,31 @@ pub(crate) struct EventRange {
 }
 
 impl EventRange {
-    /// Returns `events` with one more at their end. `previous` is the size of its previous pair in bytes.
+    /// Returns `events` with the event of `record` appended. `previous_len` is the size of its previous pair in bytes.
     pub(crate) fn extended(
         events: Option<EventRange>,
         record: &Record,
-        previous: Option<usize>,
+        previous_len: Option<usize>,
     ) -> EventRange {
-        let (first, count, bytes) =
-            events.map_or((record.id, 0, 0), |e| (e.first, e.count, e.bytes));
-        EventRange {
-            first,
-            last: record.id,
-            count: count + 1,
-            bytes: bytes + EncodedEvent::len_with(record, previous),
+        let bytes = EncodedEvent::len_with(record, previous_len);
+        match events {
+            Some(events) => EventRange {
+                first: events.first,
+                last: record.id,
+                count: events.count + 1,
+                bytes: events.bytes + bytes,
+            },
+            None => EventRange {
+                first: record.id,
+                last: record.id,
+                count: 1,
+                bytes,
+            },
         }
     }
 }
 
-/// The bytes between the parts of an event: a small buffer on the stack.
+/// The protobuf tags and lengths that precede a part of an event, in a small buffer on the stack.
 #[derive(Clone, Copy, Default)]
 struct FieldHead {
     bytes: [u8; 24],
@@ -113,39 +121,43 @@ impl<'a> EncodedEvent<'a> {
         }
     }
 
-    /// Returns the encoded length of an event. `previous` is the size of its previous pair in bytes.
-    pub(crate) fn len_with(record: &Record, previous: Option<usize>) -> usize {
-        let field = |len: usize| 1 + encoded_len_varint(len as u64) + len;
-        let kind = if record.is_delete() {
+    /// Returns the encoded length of an event. `previous_len` is the size of its previous pair in bytes.
+    pub(crate) fn len_with(record: &Record, previous_len: Option<usize>) -> usize {
+        let kind_len = if record.is_delete() {
             DELETE_TYPE.len()
         } else {
             0
         };
-        field(kind + field(record.encoded_pair().len()) + previous.map_or(0, field))
+        let pair_len = field_len(record.encoded_pair().len());
+        field_len(kind_len + pair_len + previous_len.map_or(0, field_len))
     }
 
     /// Returns the encoded bytes that precede the key-value pair and the previous pair.
-    fn heads(record: &Record, previous: Option<usize>) -> (FieldHead, FieldHead) {
+    fn heads(record: &Record, previous_len: Option<usize>) -> (FieldHead, FieldHead) {
         let pair: &[u8] = record.encoded_pair();
+
         let mut previous_head = FieldHead::default();
-        if let Some(len) = previous {
+        if let Some(len) = previous_len {
             previous_head.push(&[PREVIOUS_TAG]);
             previous_head.push_varint(len as u64);
         }
-        let mut inner = FieldHead::default();
+
+        let mut pair_head = FieldHead::default();
         if record.is_delete() {
-            inner.push(&DELETE_TYPE);
+            pair_head.push(&DELETE_TYPE);
         }
-        inner.push(&[PAIR_TAG]);
-        inner.push_varint(pair.len() as u64);
-        let len = usize::from(inner.len)
+        pair_head.push(&[PAIR_TAG]);
+        pair_head.push_varint(pair.len() as u64);
+
+        let len = usize::from(pair_head.len)
             + pair.len()
             + usize::from(previous_head.len)
-            + previous.unwrap_or(0);
+            + previous_len.unwrap_or(0);
         let mut head = FieldHead::default();
         head.push(&[EVENT_TAG]);
         head.push_varint(len as u64);
-        head.push(inner.as_slice());
+        head.push(pair_head.as_slice());
+
         (head, previous_head)
     }
 
@@ -156,33 +168,41 @@ impl<'a> EncodedEvent<'a> {
             + self.previous.len()
     }
 
-    pub(crate) fn append_to(&self, out: &mut Vec<u8>) {
-        out.reserve(self.len());
-        for piece in [
+    /// Returns the bytes of the event, in order.
+    #[inline]
+    fn slices(&self) -> [&[u8]; 4] {
+        [
             self.head.as_slice(),
             self.pair,
             self.previous_head.as_slice(),
             self.previous,
-        ] {
-            out.extend_from_slice(piece);
+        ]
+    }
+
+    pub(crate) fn append_to(&self, out: &mut Vec<u8>) {
+        out.reserve(self.len());
+        for slice in self.slices() {
+            out.extend_from_slice(slice);
         }
     }
 
     /// Appends at most `max` bytes of the event, starting at offset `skip`.
     pub(crate) fn append_part(&self, mut skip: usize, mut max: usize, out: &mut Vec<u8>) {
-        for piece in [
-            self.head.as_slice(),
-            self.pair,
-            self.previous_head.as_slice(),
-            self.previous,
-        ] {
-            let rest = piece.get(skip..).unwrap_or_default();
-            skip = skip.saturating_sub(piece.len());
+        for slice in self.slices() {
+            let rest = slice.get(skip..).unwrap_or_default();
+            skip = skip.saturating_sub(slice.len());
+
             let taken = &rest[..max.min(rest.len())];
             out.extend_from_slice(taken);
             max -= taken.len();
         }
     }
+}
+
+/// Returns the encoded length of a field with `len` bytes of content: its tag, its length and the content.
+#[inline]
+fn field_len(len: usize) -> usize {
+    1 + encoded_len_varint(len as u64) + len
 }
 
 /// Appends the head of a response, which precedes its events. `header` is the encoded header field.
@@ -204,17 +224,23 @@ mod tests {
 
     use super::*;
 
-    fn records() -> Vec<Record> {
-        let id = |sub| ChangeId {
+    fn id(sub: u32) -> ChangeId {
+        ChangeId {
             revision: Revision::new(900).unwrap(),
             sub,
-        };
-        let pair = |value: usize| KeyValue {
+        }
+    }
+
+    fn pair(value_bytes: usize) -> KeyValue {
+        KeyValue {
             key: "key".into(),
-            value: vec![7; value].into(),
+            value: vec![7; value_bytes].into(),
             mod_revision: 900,
             ..KeyValue::default()
-        };
+        }
+    }
+
+    fn records() -> Vec<Record> {
         vec![
             Record::put(id(0), 1, None, &pair(0)),
             Record::put(id(1), 1, None, &pair(70_000)),
@@ -232,47 +258,52 @@ mod tests {
         for previous in [None, Some(old)] {
             for watch_id in [0, 5, 300, -4] {
                 for fragment in [false, true] {
-                    let header = ResponseHeader {
-                        cluster_id: 1 << 60,
-                        revision: 900,
-                        ..ResponseHeader::default()
-                    };
-                    let field = WatchResponse {
-                        header: Some(header),
-                        ..Default::default()
-                    }
-                    .encode_to_vec();
-                    let encoded_previous = previous.as_ref().map(Message::encode_to_vec);
-                    let mut ours = Vec::new();
-                    append_head(&mut ours, &field, watch_id);
-                    if fragment {
-                        ours.extend(FRAGMENT);
-                    }
-                    let mut events = Vec::new();
-                    for record in records() {
-                        let event = EncodedEvent::new(&record, encoded_previous.as_deref());
-                        let before = ours.len();
-                        event.append_to(&mut ours);
-                        assert_eq!(ours.len() - before, event.len());
-                        let len = encoded_previous.as_ref().map(Vec::len);
-                        assert_eq!(event.len(), EncodedEvent::len_with(&record, len));
-                        events.push(Event {
-                            r#type: i32::from(record.is_delete()),
-                            kv: Some(record.pair().unwrap()),
-                            prev_kv: previous.clone(),
-                        });
-                    }
-                    let theirs = WatchResponse {
-                        header: Some(header),
+                    let response = WatchResponse {
                         watch_id,
                         fragment,
-                        events,
                         ..Default::default()
                     };
-                    assert_eq!(ours, theirs.encode_to_vec());
+                    assert_encoded_like_prost(response, previous.as_ref());
                 }
             }
         }
+    }
+
+    /// Adds a header and events to `response`, and compares both ways of encoding it.
+    fn assert_encoded_like_prost(mut response: WatchResponse, previous: Option<&KeyValue>) {
+        response.header = Some(ResponseHeader {
+            cluster_id: 1 << 60,
+            revision: 900,
+            ..ResponseHeader::default()
+        });
+        let only_header = WatchResponse {
+            header: response.header,
+            ..Default::default()
+        };
+
+        let mut ours = Vec::new();
+        append_head(&mut ours, &only_header.encode_to_vec(), response.watch_id);
+        if response.fragment {
+            ours.extend(FRAGMENT);
+        }
+
+        let encoded_previous = previous.map(Message::encode_to_vec);
+        let previous_len = encoded_previous.as_ref().map(Vec::len);
+        for record in records() {
+            let event = EncodedEvent::new(&record, encoded_previous.as_deref());
+            let before = ours.len();
+            event.append_to(&mut ours);
+            assert_eq!(ours.len() - before, event.len());
+            assert_eq!(event.len(), EncodedEvent::len_with(&record, previous_len));
+
+            response.events.push(Event {
+                r#type: i32::from(record.is_delete()),
+                kv: Some(record.pair().unwrap()),
+                prev_kv: previous.cloned(),
+            });
+        }
+
+        assert_eq!(ours, response.encode_to_vec());
     }
 
     #[test]

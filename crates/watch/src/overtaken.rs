@@ -1,6 +1,7 @@
-//! Decides what a watcher from below the compacted revision gets, whether it is new, catching up, or was stalled.
+//! Decides how to serve an *overtaken* watcher: one whose cursor is below the compacted revision, whether it is new,
+//! catching up, or was stalled. It gets:
 //!
-//! 1. Exactly its events, if they are all to be had.
+//! 1. Exactly its events, if all of them are still available.
 //! 2. Otherwise the net changes, if it has asked for them.
 //! 3. Otherwise it is cancelled.
 
@@ -8,20 +9,20 @@ use stentor_mvcc::Missed;
 use stentor_mvcc::history::Archived;
 use stentor_proto::Revision;
 
-use crate::history::origin::Origin;
+use crate::history::origin::EventOrigin;
 use crate::read::Survey;
-use crate::watcher::Options;
+use crate::watcher::WatcherOptions;
 
 /// What is known about a watcher and its *gap*: the compacted revisions that it has yet to pass.
 #[derive(Clone)]
-pub(crate) struct Facts {
-    pub(crate) options: Options,
-    /// The gap is from `from` to before `end`.
+pub(crate) struct GapFacts {
+    pub(crate) options: WatcherOptions,
+    /// The gap consists of the revisions `from..end`.
     pub(crate) from: Revision,
     pub(crate) end: Revision,
     /// The last break in history. Earlier revisions may belong to another lineage.
-    pub(crate) floor: Revision,
-    /// What has changed in the gap; `None` until the disk was read.
+    pub(crate) oldest_known_revision: Revision,
+    /// What changed in the gap; `None` until a [`Survey`] has read that from disk.
     pub(crate) missed: Option<Missed>,
     pub(crate) archived: Archived,
     /// True if the watcher was running before the compaction, and its next revision is still in memory.
@@ -32,114 +33,122 @@ pub(crate) struct Facts {
 
 /// The next step for a watcher. After it, the stream decides again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum GapDecision {
     /// The gap has no events.
     Skip,
-    Events(Origin),
+    /// All events can still be read from this origin.
+    Events(EventOrigin),
+    /// Some events are lost. The watcher gets the last change of each key instead.
     NetChanges,
+    /// The watcher is cancelled.
     Compacted,
-    /// Undecided until [`Facts::missed`] is known.
+    /// A [`Survey`] must first determine [`GapFacts::missed`].
     Survey,
-    /// Undecided until [`Facts::archived`] changes.
+    /// The archive may have the events soon. The watcher waits until [`GapFacts::archived`] changes.
     AwaitArchive,
     /// The source may have more history.
-    AskSource(Ask),
+    AskSource(SourceQuery),
 }
 
-/// What a copy asks of its source.
+/// What a relay requests from its source for a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ask {
-    /// Whatever the watcher has asked for.
+pub(crate) enum SourceQuery {
+    /// Events, or net changes if the watcher asked for them.
     AsRequested,
-    /// Only events. If they are compacted, the copy has the net changes.
+    /// Only events. If the source has compacted them, the relay serves the net changes from its own copy.
     EventsOnly,
 }
 
-/// Returns the best outcome that the facts allow, and the cheapest way to it.
-pub(crate) fn decide(facts: &Facts) -> Outcome {
-    let kept = Outcome::Events(Origin::Kept { end: facts.end });
+/// Returns the best service that the facts allow, from the cheapest origin.
+pub(crate) fn decide(facts: &GapFacts) -> GapDecision {
+    // 1. The store itself. Compaction keeps the newest put of each key, but not the pair that it replaced.
+    let kept_events = GapDecision::Events(EventOrigin::Kept { end: facts.end });
     let missed = match facts.missed {
-        Some(Missed::Nothing) => return Outcome::Skip,
-        _ if facts.is_in_memory => return Outcome::Events(Origin::History),
-        None => return Outcome::Survey,
-        Some(Missed::Creations) => return kept,
-        Some(Missed::Puts) if !facts.options.prev_kv() => return kept,
+        Some(Missed::Nothing) => return GapDecision::Skip,
+        _ if facts.is_in_memory => return GapDecision::Events(EventOrigin::History),
+        None => return GapDecision::Survey,
+        Some(Missed::Creations) => return kept_events,
+        Some(Missed::Puts) if !facts.options.prev_kv() => return kept_events,
         Some(missed) => missed,
     };
 
+    // 2. The archive. If it may yet reach `from`, wait for it.
     match &facts.archived {
-        // The archive continues across a restore, but a watcher must notice it.
-        _ if facts.from < facts.floor => {}
+        // The gap spans a break in history, such as a restore. The archive would hide that from the watcher.
+        _ if facts.from < facts.oldest_known_revision => {}
         Archived::Revisions(revisions) if revisions.contains(&facts.from) => {
             let end = revisions.end.min(facts.end);
-            return Outcome::Events(Origin::Archive { end });
+            return GapDecision::Events(EventOrigin::Archive { end });
         }
         Archived::Revisions(revisions) if facts.from < revisions.start => {}
-        Archived::Revisions(_) | Archived::Unknown => return Outcome::AwaitArchive,
+        Archived::Revisions(_) | Archived::Unknown => return GapDecision::AwaitArchive,
         Archived::Nothing => {}
     }
 
+    // 3. The source of a relay, net changes, or cancellation.
     let gets_net_changes = facts.options.net_changes() && missed != Missed::Unknown;
     match (facts.has_source, gets_net_changes) {
-        (true, true) => Outcome::AskSource(Ask::EventsOnly),
-        (true, false) => Outcome::AskSource(Ask::AsRequested),
-        (false, true) => Outcome::NetChanges,
-        (false, false) => Outcome::Compacted,
+        (true, true) => GapDecision::AskSource(SourceQuery::EventsOnly),
+        (true, false) => GapDecision::AskSource(SourceQuery::AsRequested),
+        (false, true) => GapDecision::NetChanges,
+        (false, false) => GapDecision::Compacted,
     }
 }
 
-/// What the earlier turns of a watcher have found out.
+/// What earlier turns of a watcher learned about its gap.
 #[derive(Default)]
-pub(crate) struct Findings {
+pub(crate) struct GapFindings {
     pub(crate) survey: Option<Survey>,
-    /// The cursor at which the source had no events either.
+    /// The cursor at which the relay's source also answered "compacted".
     pub(crate) refused_at: Option<Revision>,
-    failures: Failures,
+    failures: FailedReads,
 }
 
-/// Reads that found their events gone, while neither the cursor nor the compacted revision has moved.
+/// Counts the reads that failed as compacted at one cursor and compacted revision.
 #[derive(Default)]
-struct Failures {
+struct FailedReads {
     from: Revision,
     compacted: Revision,
     count: u8,
 }
 
-impl Findings {
-    /// Records that a read has found the events at `from` gone.
+impl GapFindings {
+    /// Records that a read of the events at `from` failed as compacted.
     pub(crate) fn read_failed(&mut self, from: Revision, compacted: Revision) {
         if (self.failures.from, self.failures.compacted) != (from, compacted) {
-            self.failures = Failures {
+            self.failures = FailedReads {
                 from,
                 compacted,
                 count: 0,
             };
         }
+
         self.failures.count = self.failures.count.saturating_add(1);
         self.survey = None;
     }
 
-    /// Adds the findings that still hold.
-    pub(crate) fn complete(&self, facts: &mut Facts) {
+    /// Updates `facts` with the findings that still apply.
+    pub(crate) fn apply_to(&self, facts: &mut GapFacts) {
         facts.has_source &= self.refused_at != Some(facts.from);
 
         if let Some(Survey::Finished { missed, from, end }) = self.survey
             && facts.missed.is_none()
             && facts.from < end
         {
-            let surveyed = Facts {
+            let surveyed = GapFacts {
                 missed: Some(missed),
                 end,
                 ..facts.clone()
             };
-            // A watcher that has moved on may have left the lost changes behind. It gets less than its events only after
-            // another survey.
-            if from == facts.from || matches!(decide(&surveyed), Outcome::Events(_)) {
+            // If the cursor has advanced since the survey, the lost changes may now lie behind it. So use an outdated
+            // survey only if it yields all events, and otherwise let a new survey decide.
+            if from == facts.from || matches!(decide(&surveyed), GapDecision::Events(_)) {
                 *facts = surveyed;
             }
         }
 
-        // The first failure may be a race. Further ones rule out one way after the other, so that the attempts end.
+        // One failed read may be a race, and is simply retried. The second rules out the archive and the third the
+        // store, so that the retries end.
         if self.failures.from == facts.from {
             if self.failures.count >= 2 {
                 facts.archived = Archived::Nothing;
@@ -162,12 +171,12 @@ mod tests {
     }
 
     /// Returns an ordinary watcher with the gap from 10 to before 20.
-    fn having(missed: Missed) -> Facts {
-        Facts {
-            options: Options::default(),
+    fn having(missed: Missed) -> GapFacts {
+        GapFacts {
+            options: WatcherOptions::default(),
             from: revision(10),
             end: revision(20),
-            floor: revision(2),
+            oldest_known_revision: revision(2),
             missed: Some(missed),
             archived: Archived::Nothing,
             is_in_memory: false,
@@ -176,14 +185,14 @@ mod tests {
     }
 
     /// Like [`having`], but the watcher has asked for previous values and for net changes.
-    fn asking(missed: Missed) -> Facts {
+    fn asking(missed: Missed) -> GapFacts {
         let request = WatchCreateRequest {
             prev_kv: true,
             net_changes: true,
             ..Default::default()
         };
-        Facts {
-            options: Options::of(&request),
+        GapFacts {
+            options: WatcherOptions::of(&request),
             ..having(missed)
         }
     }
@@ -194,13 +203,21 @@ mod tests {
 
     #[test]
     fn events_come_before_net_changes_which_only_those_get_who_ask() {
-        let kept = Outcome::Events(Origin::Kept { end: revision(20) });
+        let kept = GapDecision::Events(EventOrigin::Kept { end: revision(20) });
         for (missed, ordinary, asked) in [
-            (Missed::Nothing, Outcome::Skip, Outcome::Skip),
+            (Missed::Nothing, GapDecision::Skip, GapDecision::Skip),
             (Missed::Creations, kept, kept),
-            (Missed::Puts, kept, Outcome::NetChanges),
-            (Missed::LastChanges, Outcome::Compacted, Outcome::NetChanges),
-            (Missed::Unknown, Outcome::Compacted, Outcome::Compacted),
+            (Missed::Puts, kept, GapDecision::NetChanges),
+            (
+                Missed::LastChanges,
+                GapDecision::Compacted,
+                GapDecision::NetChanges,
+            ),
+            (
+                Missed::Unknown,
+                GapDecision::Compacted,
+                GapDecision::Compacted,
+            ),
         ] {
             assert_eq!(decide(&having(missed)), ordinary, "{missed:?}");
             assert_eq!(decide(&asking(missed)), asked, "{missed:?}");
@@ -211,10 +228,10 @@ mod tests {
     fn the_disk_is_read_only_if_memory_does_not_help() {
         let mut facts = having(Missed::Unknown);
         facts.missed = None;
-        assert_eq!(decide(&facts), Outcome::Survey);
+        assert_eq!(decide(&facts), GapDecision::Survey);
 
         facts.is_in_memory = true;
-        assert_eq!(decide(&facts), Outcome::Events(Origin::History));
+        assert_eq!(decide(&facts), GapDecision::Events(EventOrigin::History));
     }
 
     #[test]
@@ -222,18 +239,18 @@ mod tests {
         for (archived, expected) in [
             (
                 archived(10, 30),
-                Outcome::Events(Origin::Archive { end: revision(20) }),
+                GapDecision::Events(EventOrigin::Archive { end: revision(20) }),
             ),
             (
                 archived(5, 11),
-                Outcome::Events(Origin::Archive { end: revision(11) }),
+                GapDecision::Events(EventOrigin::Archive { end: revision(11) }),
             ),
-            (archived(5, 10), Outcome::AwaitArchive),
-            (archived(10, 10), Outcome::AwaitArchive),
-            (Archived::Unknown, Outcome::AwaitArchive),
-            (archived(11, 20), Outcome::NetChanges),
+            (archived(5, 10), GapDecision::AwaitArchive),
+            (archived(10, 10), GapDecision::AwaitArchive),
+            (Archived::Unknown, GapDecision::AwaitArchive),
+            (archived(11, 20), GapDecision::NetChanges),
         ] {
-            let facts = Facts {
+            let facts = GapFacts {
                 archived,
                 ..asking(Missed::LastChanges)
             };
@@ -245,31 +262,31 @@ mod tests {
     fn the_archive_serves_only_one_lineage() {
         let mut facts = having(Missed::Unknown);
         facts.archived = archived(1, 20);
-        facts.floor = revision(10);
+        facts.oldest_known_revision = revision(10);
         assert_eq!(
             decide(&facts),
-            Outcome::Events(Origin::Archive { end: revision(20) })
+            GapDecision::Events(EventOrigin::Archive { end: revision(20) })
         );
 
-        facts.floor = revision(11);
-        assert_eq!(decide(&facts), Outcome::Compacted);
+        facts.oldest_known_revision = revision(11);
+        assert_eq!(decide(&facts), GapDecision::Compacted);
     }
 
     #[test]
     fn a_copy_asks_its_source_for_what_it_lacks() {
         for (mut facts, expected) in [
-            (having(Missed::Nothing), Outcome::Skip),
+            (having(Missed::Nothing), GapDecision::Skip),
             (
                 having(Missed::LastChanges),
-                Outcome::AskSource(Ask::AsRequested),
+                GapDecision::AskSource(SourceQuery::AsRequested),
             ),
             (
                 asking(Missed::LastChanges),
-                Outcome::AskSource(Ask::EventsOnly),
+                GapDecision::AskSource(SourceQuery::EventsOnly),
             ),
             (
                 asking(Missed::Unknown),
-                Outcome::AskSource(Ask::AsRequested),
+                GapDecision::AskSource(SourceQuery::AsRequested),
             ),
         ] {
             facts.has_source = true;
@@ -277,32 +294,32 @@ mod tests {
         }
     }
 
-    fn decide_with(findings: &Findings, mut facts: Facts) -> Outcome {
-        findings.complete(&mut facts);
+    fn decide_with(findings: &GapFindings, mut facts: GapFacts) -> GapDecision {
+        findings.apply_to(&mut facts);
         decide(&facts)
     }
 
     #[test]
     fn a_survey_holds_until_its_end_but_a_loss_only_at_its_start() {
-        let kept = Outcome::Events(Origin::Kept { end: revision(15) });
+        let kept = GapDecision::Events(EventOrigin::Kept { end: revision(15) });
         for (missed, cursor, glanced, expected) in [
             (Missed::Puts, 10, None, kept),
             (Missed::Puts, 14, None, kept),
-            (Missed::Puts, 15, None, Outcome::Survey),
-            (Missed::Puts, 14, Some(Missed::Nothing), Outcome::Skip),
-            (Missed::LastChanges, 10, None, Outcome::Compacted),
-            (Missed::LastChanges, 11, None, Outcome::Survey),
+            (Missed::Puts, 15, None, GapDecision::Survey),
+            (Missed::Puts, 14, Some(Missed::Nothing), GapDecision::Skip),
+            (Missed::LastChanges, 10, None, GapDecision::Compacted),
+            (Missed::LastChanges, 11, None, GapDecision::Survey),
         ] {
             let survey = Some(Survey::Finished {
                 missed,
                 from: revision(10),
                 end: revision(15),
             });
-            let findings = Findings {
+            let findings = GapFindings {
                 survey,
-                ..Findings::default()
+                ..GapFindings::default()
             };
-            let facts = Facts {
+            let facts = GapFacts {
                 from: revision(cursor),
                 missed: glanced,
                 ..having(missed)
@@ -317,17 +334,17 @@ mod tests {
 
     #[test]
     fn a_source_is_asked_once_for_each_gap() {
-        let facts = Facts {
+        let facts = GapFacts {
             has_source: true,
             ..asking(Missed::LastChanges)
         };
         for (refused, expected) in [
-            (10, Outcome::NetChanges),
-            (5, Outcome::AskSource(Ask::EventsOnly)),
+            (10, GapDecision::NetChanges),
+            (5, GapDecision::AskSource(SourceQuery::EventsOnly)),
         ] {
-            let findings = Findings {
+            let findings = GapFindings {
                 refused_at: Some(revision(refused)),
-                ..Findings::default()
+                ..GapFindings::default()
             };
             assert_eq!(decide_with(&findings, facts.clone()), expected);
         }
@@ -335,24 +352,24 @@ mod tests {
 
     #[test]
     fn reads_that_keep_failing_rule_out_one_way_after_another() {
-        let facts = Facts {
+        let facts = GapFacts {
             archived: archived(2, 20),
             ..asking(Missed::LastChanges)
         };
-        let events = Outcome::Events(Origin::Archive { end: revision(20) });
-        let mut findings = Findings::default();
+        let events = GapDecision::Events(EventOrigin::Archive { end: revision(20) });
+        let mut findings = GapFindings::default();
 
         for (compacted, expected) in [
             (19, events),
             (20, events),
-            (20, Outcome::NetChanges),
-            (20, Outcome::Compacted),
+            (20, GapDecision::NetChanges),
+            (20, GapDecision::Compacted),
         ] {
             findings.read_failed(facts.from, revision(compacted));
             assert_eq!(decide_with(&findings, facts.clone()), expected);
         }
 
-        let later = Facts {
+        let later = GapFacts {
             from: revision(11),
             ..facts
         };

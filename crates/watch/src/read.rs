@@ -1,78 +1,98 @@
+//! The reads of history that a stream hands to its caller, because they may block, and their results.
+
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::vec;
 
+use bytes::Bytes;
 use prost::Message;
 use stentor_mvcc::{ChangeId, Error, Gap, Record, View};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
-use crate::catch_up::{Missed, Way};
+use crate::catch_up::{MissedRevisions, ReadStrategy};
 use crate::collections::span::Span;
 use crate::engine::{HistoryView, Hub};
-use crate::history::chunk::{Chunk, Events, PrevKv, weight};
-use crate::history::excerpt::{Excerpt, Remaining};
-use crate::history::failure::{ReadFailure, ensure_kept};
-use crate::history::net_changes::Page;
-use crate::history::origin::Origin;
+use crate::history::chunk::{Events, HistoryChunk, PrevKv, record_bytes};
+use crate::history::excerpt::{Excerpt, RemainingEvents};
+use crate::history::failure::{ReadFailure, ensure_not_compacted};
+use crate::history::net_changes::NetChangesPage;
+use crate::history::origin::EventOrigin;
 use crate::history::outline::Measurement;
 use crate::history::prev_kv_cache::PrevKvCache;
 use crate::outbox::{EventRange, PIECE_BYTES};
-use crate::watcher::{Options, WatcherKey};
+use crate::sync::MutexGuard;
+use crate::watcher::{WatcherKey, WatcherOptions};
 
 /// A bounded read from history that a stream needs before it can continue. It may block on the disk: run it where that
-/// is acceptable, and pass the result to [`crate::engine::WatchStream::read_done`]. See [`Read::is_quick`].
+/// is acceptable, and pass the result to [`crate::engine::WatchStream::read_done`]. See [`HistoryRead::is_quick`].
 #[must_use = "the stream waits for it"]
-pub struct Read {
+pub struct HistoryRead {
     pub(crate) hub: Arc<Hub>,
     pub(crate) prev_kvs: Arc<PrevKvCache>,
     pub(crate) chunk_bytes: usize,
-    pub(crate) origin: Origin,
-    pub(crate) request: Box<Request>,
+    pub(crate) origin: EventOrigin,
+    pub(crate) request: Box<ReadRequest>,
 }
 
-pub(crate) enum Request {
+pub(crate) enum ReadRequest {
     /// The next changes of an unsynced watcher.
-    Changes { watcher: WatcherKey, missed: Missed },
+    Changes {
+        watcher: WatcherKey,
+        missed: MissedRevisions,
+    },
     /// The next events of a large response.
-    Excerpt(Remaining),
-    /// More of a watcher's events in an outlined revision, up to the change `last`.
-    Measure {
-        measurement: Box<Measurement>,
-        span: Span,
-        options: Options,
-        last: ChangeId,
-    },
-    /// Previous key-value pairs of changes in a chunk. For a watcher, reads whole revisions until there are `enough`
-    /// bytes and keeps only some of the pairs. For a large response, stops at `enough` bytes.
-    PrevKvs {
-        watcher: Option<WatcherKey>,
-        chunk: Arc<Chunk>,
-        positions: Vec<u32>,
-        enough: usize,
-    },
-    /// What a watcher has missed below the compacted revision. `begun` is where the last read has stopped.
-    Survey {
-        watcher: WatcherKey,
-        range: KeyInterval,
-        from: Revision,
-        begun: Option<Box<Gap>>,
-    },
-    /// The next net changes of a watcher.
-    NetChanges {
-        watcher: WatcherKey,
-        range: KeyInterval,
-        from: Revision,
-        begun: Option<Box<Gap>>,
-        options: Options,
-        response_bytes: usize,
-    },
+    Excerpt(RemainingEvents),
+    Measure(MeasureRequest),
+    PrevKvs(PrevKvsRequest),
+    Survey(SurveyRequest),
+    NetChanges(NetChangesRequest),
 }
 
-/// How far a [`Request::Survey`] has come.
+/// Asks to continue a [`Measurement`] up to the change `last`.
+pub(crate) struct MeasureRequest {
+    pub(crate) measurement: Box<Measurement>,
+    pub(crate) span: Span,
+    pub(crate) options: WatcherOptions,
+    pub(crate) last: ChangeId,
+}
+
+/// Asks for the previous key-value pairs of changes in a chunk.
+///
+/// If `watcher` is set, whole revisions are read until `byte_budget` is used up, and some pairs may be returned only as
+/// sizes. `None` means that a large response needs the pairs, and the read may then stop within a revision.
+pub(crate) struct PrevKvsRequest {
+    pub(crate) watcher: Option<WatcherKey>,
+    pub(crate) chunk: Arc<HistoryChunk>,
+    pub(crate) positions: Vec<u32>,
+    pub(crate) byte_budget: usize,
+}
+
+/// Asks for a [`Survey`] of the compacted revisions from `from` on.
+pub(crate) struct SurveyRequest {
+    pub(crate) watcher: WatcherKey,
+    pub(crate) range: KeyInterval,
+    pub(crate) from: Revision,
+    /// Where the previous read stopped; `None` for the first read.
+    pub(crate) unfinished: Option<Box<Gap>>,
+}
+
+/// Asks for the next net changes of a watcher.
+pub(crate) struct NetChangesRequest {
+    pub(crate) watcher: WatcherKey,
+    pub(crate) range: KeyInterval,
+    pub(crate) from: Revision,
+    /// Where the previous read stopped; `None` for the first read.
+    pub(crate) unfinished: Option<Box<Gap>>,
+    pub(crate) options: WatcherOptions,
+    pub(crate) response_bytes: usize,
+}
+
+/// Progress of a *survey*: a search that finds out what kinds of change a range had in the compacted revisions.
 pub(crate) enum Survey {
     Unfinished(Box<Gap>),
-    /// What the watcher has missed from `from` to before `end`.
+    /// What the watcher missed in the revisions `from..end`.
     Finished {
         missed: stentor_mvcc::Missed,
         from: Revision,
@@ -90,17 +110,17 @@ impl Survey {
     }
 }
 
-/// The result of a [`Read`].
+/// The result of a [`HistoryRead`].
 #[must_use = "the stream waits for it"]
 pub struct ReadDone {
-    pub(crate) found: Found,
+    pub(crate) found: ReadResult,
 }
 
-/// Data found by a [`Request`].
-pub(crate) enum Found {
+/// Data found by a [`ReadRequest`].
+pub(crate) enum ReadResult {
     Changes {
         watcher: WatcherKey,
-        result: Result<Option<(Arc<Chunk>, Way)>, ReadFailure>,
+        result: Result<Option<(Arc<HistoryChunk>, ReadStrategy)>, ReadFailure>,
     },
     Survey {
         watcher: WatcherKey,
@@ -108,7 +128,7 @@ pub(crate) enum Found {
     },
     NetChanges {
         watcher: WatcherKey,
-        result: Result<Box<Page>, ReadFailure>,
+        result: Result<Box<NetChangesPage>, ReadFailure>,
     },
     Excerpt(Result<Excerpt, ReadFailure>),
     Measured {
@@ -117,7 +137,7 @@ pub(crate) enum Found {
     },
     PrevKvs {
         watcher: Option<WatcherKey>,
-        chunk: Arc<Chunk>,
+        chunk: Arc<HistoryChunk>,
         result: Result<Vec<(ChangeId, PrevKv)>, ReadFailure>,
     },
 }
@@ -131,132 +151,171 @@ const QUICK_SURVEY_BYTES: usize = 64 << 10;
 /// Maximum number of previous pairs that are read together.
 const MAX_PAIRS_TOGETHER: usize = 4096;
 
-impl Read {
+impl HistoryRead {
     /// Returns whether the read takes hardly longer than a get, so that moving it to another thread would cost more than
     /// the read itself.
     pub fn is_quick(&self) -> bool {
         match &*self.request {
-            Request::Survey {
-                begun: None, from, ..
-            } => {
-                let history = self.hub.history.view();
-                history
-                    .store()
-                    .is_none_or(|view| !view.has_large_tombstones(*from))
+            ReadRequest::Survey(request) if request.unfinished.is_none() => {
+                match self.hub.history.view().store() {
+                    Some(view) => !view.has_large_tombstones(request.from),
+                    None => true,
+                }
             }
-            // Large responses have large pairs, and the archive is locked while it is closed.
-            Request::PrevKvs {
-                watcher: Some(_),
-                positions,
-                ..
-            } => positions.len() <= FEW_PAIRS && self.origin == Origin::History,
+            // Reads for large responses (no `watcher`) may have large pairs, and reads of the archive may block while
+            // it is being closed.
+            ReadRequest::PrevKvs(request) => {
+                request.watcher.is_some()
+                    && request.positions.len() <= FEW_PAIRS
+                    && self.origin == EventOrigin::History
+            }
             _ => false,
         }
     }
 
-    /// Runs the read. Blocks while the disk does.
+    /// Runs the read. May block on the disk.
     pub fn run(self) -> ReadDone {
-        let is_quick = self.is_quick();
-        let hub = &*self.hub;
-        let origin = self.origin;
+        let reader = HistoryReader {
+            hub: &self.hub,
+            prev_kvs: &self.prev_kvs,
+            chunk_bytes: self.chunk_bytes,
+            origin: self.origin,
+            is_quick: self.is_quick(),
+        };
 
         let found = match *self.request {
-            Request::Changes { watcher, missed } => Found::Changes {
-                watcher,
-                result: origin.read(hub, |history| {
-                    missed.read(hub, history, origin, self.chunk_bytes)
-                }),
-            },
-            Request::Excerpt(remaining) => {
-                Found::Excerpt(origin.read(hub, |history| remaining.read(history)))
-            }
-            Request::Survey {
-                watcher,
-                range,
-                from,
-                begun,
-            } => {
-                let max_bytes = if is_quick {
-                    QUICK_SURVEY_BYTES.min(hub.options.chunk_bytes)
-                } else {
-                    hub.options.chunk_bytes
-                };
-                let result = with_gap(hub, range, from, |view, whole| {
-                    // After another compaction, the keys that were visited may have lost more.
-                    let begun = begun.filter(|begun| begun.end() == whole.end());
-                    survey(view, begun.map_or(whole, |begun| *begun), from, max_bytes)
-                });
-                Found::Survey { watcher, result }
-            }
-            Request::NetChanges {
-                watcher,
-                range,
-                from,
-                begun,
-                options,
-                response_bytes,
-            } => {
-                let result = with_gap(hub, range, from, |view, whole| {
-                    let gap = begun.map_or(whole, |begun| *begun);
-                    Page::read(view, gap, options, response_bytes, self.chunk_bytes).map(Box::new)
-                });
-                Found::NetChanges { watcher, result }
-            }
-            Request::Measure {
-                measurement,
-                span,
-                options,
-                last,
-            } => {
-                let result = origin.read(hub, |history| {
-                    measure(
-                        history,
-                        *measurement,
-                        (&span, options),
-                        last,
-                        self.chunk_bytes,
-                    )
-                });
-                Found::Measured {
-                    watcher: measurement.watcher,
-                    result,
-                }
-            }
-            Request::PrevKvs {
-                watcher,
-                chunk,
-                positions,
-                enough,
-            } => {
-                let result = origin.read(hub, |history| {
-                    let changes = Events::new(&chunk, &positions, None)?;
-                    // Late streams run out of cached pairs at the same change. One reads on, and the others wait for it.
-                    let is_missing = |record: &&Record| {
-                        !is_quick
-                            && !is_creation(record)
-                            && self.hub.prev_kv_in_memory(record).is_none()
-                    };
-                    let first = changes.records().find(is_missing);
-                    let _reading = first
-                        .map(|first| self.hub.chunks.read_lock(first.id.revision, None).lock());
-                    read_prev_kvs(
-                        history,
-                        &self.prev_kvs,
-                        &chunk,
-                        changes.records(),
-                        enough,
-                        watcher.is_some(),
-                    )
-                });
-                Found::PrevKvs {
-                    watcher,
-                    chunk,
-                    result,
-                }
-            }
+            ReadRequest::Changes { watcher, missed } => reader.changes(watcher, missed),
+            ReadRequest::Excerpt(remaining) => reader.excerpt(&remaining),
+            ReadRequest::Measure(request) => reader.measure(&request),
+            ReadRequest::PrevKvs(request) => reader.prev_kvs(request),
+            ReadRequest::Survey(request) => reader.survey(request),
+            ReadRequest::NetChanges(request) => reader.net_changes(request),
         };
         ReadDone { found }
     }
+}
+
+/// A [`HistoryRead`] while it runs, with a method for each kind of request.
+struct HistoryReader<'a> {
+    hub: &'a Hub,
+    prev_kvs: &'a PrevKvCache,
+    chunk_bytes: usize,
+    origin: EventOrigin,
+    is_quick: bool,
+}
+
+impl HistoryReader<'_> {
+    fn changes(&self, watcher: WatcherKey, missed: MissedRevisions) -> ReadResult {
+        let result = self.origin.read(self.hub, |history| {
+            missed.read(self.hub, history, self.origin, self.chunk_bytes)
+        });
+        ReadResult::Changes { watcher, result }
+    }
+
+    fn excerpt(&self, remaining: &RemainingEvents) -> ReadResult {
+        let result = self
+            .origin
+            .read(self.hub, |history| remaining.read(history));
+        ReadResult::Excerpt(result)
+    }
+
+    fn measure(&self, request: &MeasureRequest) -> ReadResult {
+        let measurement = *request.measurement;
+
+        let result = self.origin.read(self.hub, |history| {
+            measure(
+                history,
+                measurement,
+                &request.span,
+                request.options,
+                request.last,
+                self.chunk_bytes,
+            )
+        });
+        ReadResult::Measured {
+            watcher: measurement.watcher,
+            result,
+        }
+    }
+
+    fn prev_kvs(&self, request: PrevKvsRequest) -> ReadResult {
+        let stop_at = match request.watcher {
+            Some(_) => StopAt::EndOfRevision,
+            None => StopAt::AnyChange,
+        };
+
+        let result = self.origin.read(self.hub, |history| {
+            let changes = Events::new(&request.chunk, &request.positions, None)?;
+
+            // Lagging streams tend to miss the cache at the same change. With this lock, one of them reads the pairs
+            // and the others then find them cached. A quick read must not block, so it skips the lock.
+            let _read_guard = if self.is_quick {
+                None
+            } else {
+                lock_first_missing(self.hub, changes)
+            };
+
+            let reader =
+                PrevKvReader::new(history, self.prev_kvs, &request.chunk, request.byte_budget);
+            reader.read(changes.records(), stop_at)
+        });
+
+        ReadResult::PrevKvs {
+            watcher: request.watcher,
+            chunk: request.chunk,
+            result,
+        }
+    }
+
+    fn survey(&self, request: SurveyRequest) -> ReadResult {
+        let max_bytes = if self.is_quick {
+            QUICK_SURVEY_BYTES.min(self.hub.options.chunk_bytes)
+        } else {
+            self.hub.options.chunk_bytes
+        };
+
+        let result = with_gap(self.hub, request.range, request.from, |view, whole_gap| {
+            // Start over after another compaction, which may have discarded changes of keys that were already visited.
+            let gap = match request.unfinished {
+                Some(unfinished) if unfinished.end() == whole_gap.end() => *unfinished,
+                _ => whole_gap,
+            };
+            survey(view, gap, request.from, max_bytes)
+        });
+
+        ReadResult::Survey {
+            watcher: request.watcher,
+            result,
+        }
+    }
+
+    fn net_changes(&self, request: NetChangesRequest) -> ReadResult {
+        let result = with_gap(self.hub, request.range, request.from, |view, whole_gap| {
+            let gap = request
+                .unfinished
+                .map_or(whole_gap, |unfinished| *unfinished);
+            NetChangesPage::read(
+                view,
+                gap,
+                request.options,
+                request.response_bytes,
+                self.chunk_bytes,
+            )
+        });
+
+        ReadResult::NetChanges {
+            watcher: request.watcher,
+            result: result.map(Box::new),
+        }
+    }
+}
+
+/// Takes the lock for reading the first previous pair that is not in memory, if there is such a pair.
+fn lock_first_missing<'a>(hub: &'a Hub, changes: Events<'_>) -> Option<MutexGuard<'a, ()>> {
+    let first = changes
+        .records()
+        .find(|record| !is_creation(record) && hub.prev_kv_in_memory(record).is_none())?;
+    Some(hub.chunk_cache.read_lock(first.id.revision, None).lock())
 }
 
 /// Calls `read` with the store, and with the gap between `from` and its compacted revision.
@@ -269,7 +328,7 @@ fn with_gap<T>(
     let history = hub.history.view();
     match history.store().zip(history.compacted()) {
         Some((view, compacted)) if from < compacted => read(view, Gap::new(range, from..compacted)),
-        // Another store has replaced the one that had this gap.
+        // The gap no longer exists, because the store was replaced.
         _ => Err(ReadFailure::Compacted),
     }
 }
@@ -290,57 +349,74 @@ fn survey(
     })
 }
 
-/// Continues a measurement up to the change `last`, or until it has read about `enough` bytes. The keys of these
-/// changes are in ascending order.
+/// Adds the size of a watcher's events to `measurement`, from `measurement.next` up to the change `last`. Stops early
+/// after reading about `byte_budget`.
+///
+/// The keys of these changes are in ascending order, so the first key beyond `span` also ends the read.
 fn measure(
     history: &dyn HistoryView,
     mut measurement: Measurement,
-    (span, options): (&Span, Options),
+    span: &Span,
+    options: WatcherOptions,
     last: ChangeId,
-    enough: usize,
+    byte_budget: usize,
 ) -> Result<Measurement, ReadFailure> {
-    let from = std::mem::replace(&mut measurement.next, last.next());
-    ensure_kept(history, from.revision)?;
+    // Assume that the read reaches `last`. If the budget runs out first, `next` is set back below.
+    let from = measurement.next;
+    measurement.next = last.next();
+
+    ensure_not_compacted(history, from.revision)?;
     if history.revision() < last.revision {
         // An empty result would be mistaken for a revision without events.
         return Err(ReadFailure::Failed(
             "stentor: the store was replaced by an older one".to_owned(),
         ));
     }
-    let mut bytes = 0;
+
+    let mut bytes_read = 0;
     let mut result = Ok(());
     history.changes(from, last.revision, &mut |record| {
         let key = record.key();
-        if record.id > last || (span.start() <= key && span.ends_before(key)) {
+        if record.id > last || span.is_entirely_below(key) {
             return ControlFlow::Break(());
         }
-        if bytes > enough {
+        if bytes_read > byte_budget {
             measurement.next = record.id;
             return ControlFlow::Break(());
         }
-        bytes += weight(&record);
-        if span.contains(key) && options.pass(&record) {
-            let needs_previous = options.prev_kv() && !is_creation(&record);
-            let previous_len = match needs_previous
-                .then(|| previous(history, &record))
-                .transpose()
-            {
-                Ok(pair) => pair.flatten().map(|pair| pair.encoded_len()),
-                Err(failure) => {
-                    result = Err(failure);
-                    return ControlFlow::Break(());
-                }
-            };
-            bytes += previous_len.unwrap_or(0);
-            measurement.events = Some(EventRange::extended(
-                measurement.events,
-                &record,
-                previous_len,
-            ));
+
+        bytes_read += record_bytes(&record);
+        if !span.contains(key) || !options.allows(&record) {
+            return ControlFlow::Continue(());
         }
-        ControlFlow::Continue(())
+
+        match previous_len(history, &record, options) {
+            Ok(len) => {
+                bytes_read += len.unwrap_or(0);
+                measurement.events = Some(EventRange::extended(measurement.events, &record, len));
+                ControlFlow::Continue(())
+            }
+            Err(failure) => {
+                result = Err(failure);
+                ControlFlow::Break(())
+            }
+        }
     })?;
-    result.map(|()| measurement)
+
+    result?;
+    Ok(measurement)
+}
+
+/// Returns the encoded size of the previous pair in the event of a change, if the event has one.
+fn previous_len(
+    history: &dyn HistoryView,
+    record: &Record,
+    options: WatcherOptions,
+) -> Result<Option<usize>, ReadFailure> {
+    if !options.prev_kv() || is_creation(record) {
+        return Ok(None);
+    }
+    Ok(read_previous_pair(history, record)?.map(|pair| pair.encoded_len()))
 }
 
 /// Returns whether the change created its key. Then there is no previous pair, even if the key was deleted earlier in
@@ -352,84 +428,171 @@ pub(crate) fn is_creation(record: &Record) -> bool {
             .is_ok_and(|pair| pair.create_revision == pair.mod_revision)
 }
 
-/// Reads the previous key-value pairs of changes until there are `enough` bytes, optionally in whole revisions. Beyond
-/// the first piece of a response only the sizes are returned, since a large response is encoded piece by piece.
-fn read_prev_kvs<'r>(
-    history: &dyn HistoryView,
-    cache: &PrevKvCache,
-    chunk: &Chunk,
-    records: impl Iterator<Item = &'r Record>,
-    enough: usize,
-    whole_revisions: bool,
-) -> Result<Vec<(ChangeId, PrevKv)>, ReadFailure> {
-    let records: Vec<&Record> = records.collect();
-    let mut found: Vec<(ChangeId, PrevKv)> = Vec::new();
-    let mut bytes = 0;
-    let mut ahead = Vec::new().into_iter();
-    for (at, record) in records.iter().enumerate() {
-        let may_end = !whole_revisions
-            || found
-                .last()
-                .is_none_or(|(last, _)| last.revision != record.id.revision);
-        if bytes >= enough && may_end && !found.is_empty() {
-            break;
+/// Where a read of previous pairs may stop once it has enough bytes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StopAt {
+    AnyChange,
+    EndOfRevision,
+}
+
+/// Reads the previous key-value pairs of changes in a chunk, up to about `byte_budget`.
+///
+/// Finishing a revision may take far more than that. Once the budget is exceeded by [`PIECE_BYTES`], only the sizes of
+/// pairs are kept: a large response reads them again while it is encoded.
+struct PrevKvReader<'a> {
+    history: &'a dyn HistoryView,
+    cache: &'a PrevKvCache,
+    chunk: &'a HistoryChunk,
+    byte_budget: usize,
+    found: Vec<(ChangeId, PrevKv)>,
+    /// Size of the pairs in `found`.
+    bytes: usize,
+    /// Result of the last batch read: one item for each upcoming change, `None` if the batch skipped its pair.
+    prefetched: vec::IntoIter<Option<Bytes>>,
+}
+
+impl<'a> PrevKvReader<'a> {
+    fn new(
+        history: &'a dyn HistoryView,
+        cache: &'a PrevKvCache,
+        chunk: &'a HistoryChunk,
+        byte_budget: usize,
+    ) -> PrevKvReader<'a> {
+        PrevKvReader {
+            history,
+            cache,
+            chunk,
+            byte_budget,
+            found: Vec::new(),
+            bytes: 0,
+            prefetched: Vec::new().into_iter(),
         }
-        // Set if only the size is needed.
-        let size = (bytes > enough + PIECE_BYTES).then(|| chunk.prev_size(record));
-        if let Some(size @ 1..) = size.map(|size| size.load(Relaxed) as usize)
-            && ensure_kept(history, record.id.revision).is_ok()
-        {
-            ahead.next();
-            bytes += size;
-            found.push((record.id, PrevKv::Size(size)));
-            continue;
-        }
-        let cached = cache.get(record.id);
-        // The first few pairs tell how large the others will be.
-        if cached.is_none() && ahead.len() == 0 && at >= FEW_PAIRS {
-            let room = if bytes < enough {
-                enough - bytes
-            } else {
-                enough
-            };
-            let count = (room / (bytes / at).max(1) + 1)
-                .min(records.len() - at)
-                .min(MAX_PAIRS_TOGETHER);
-            if count > FEW_PAIRS {
-                ahead = history
-                    .pairs_before(&records[at..at + count], 2 * room)?
-                    .into_iter();
-            }
-        }
-        let pair = match ahead.next().flatten().or(cached) {
-            _ if is_creation(record) => None,
-            Some(pair) => Some(pair),
-            None => previous(history, record)?.map(|pair| pair.encode_to_vec().into()),
-        };
-        let prev_kv = match (pair, size) {
-            (None, _) => PrevKv::Absent,
-            (Some(pair), None) => {
-                cache.insert(record.id, pair.clone());
-                PrevKv::Pair(pair)
-            }
-            (Some(pair), Some(size)) => {
-                size.store(pair.len() as u32, Relaxed);
-                PrevKv::Size(pair.len())
-            }
-        };
-        bytes += prev_kv.pair_len().unwrap_or(0);
-        found.push((record.id, prev_kv));
     }
-    Ok(found)
+
+    fn read(
+        mut self,
+        records: impl Iterator<Item = &'a Record>,
+        stop_at: StopAt,
+    ) -> Result<Vec<(ChangeId, PrevKv)>, ReadFailure> {
+        let records: Vec<&Record> = records.collect();
+        for (at, record) in records.iter().enumerate() {
+            if self.is_done_before(record, stop_at) {
+                break;
+            }
+
+            let upcoming = &records[at..];
+            let prev_kv = if self.bytes > self.byte_budget + PIECE_BYTES {
+                self.next_size(record, upcoming)?
+            } else {
+                self.next_pair(record, upcoming)?
+            };
+
+            self.bytes += prev_kv.pair_len().unwrap_or(0);
+            self.found.push((record.id, prev_kv));
+        }
+        Ok(self.found)
+    }
+
+    fn is_done_before(&self, next: &Record, stop_at: StopAt) -> bool {
+        let Some((last, _)) = self.found.last() else {
+            return false;
+        };
+        let may_stop = stop_at == StopAt::AnyChange || last.revision != next.id.revision;
+        may_stop && self.bytes >= self.byte_budget
+    }
+
+    /// Returns the previous pair of `record`, and caches it for other watchers.
+    fn next_pair(&mut self, record: &Record, upcoming: &[&Record]) -> Result<PrevKv, ReadFailure> {
+        let Some(pair) = self.fetch(record, upcoming)? else {
+            return Ok(PrevKv::Absent);
+        };
+        self.cache.insert(record.id, pair.clone());
+        Ok(PrevKv::Pair(pair))
+    }
+
+    /// Returns the size of the previous pair of `record`. The pair is read only if the chunk doesn't know its size yet.
+    fn next_size(&mut self, record: &Record, upcoming: &[&Record]) -> Result<PrevKv, ReadFailure> {
+        let stored_size = self.chunk.prev_size(record);
+
+        // Trust a cached size only if the revision isn't compacted. Otherwise the pair may be gone, which must be
+        // detected before the response begins.
+        let size = stored_size.load(Relaxed) as usize;
+        if size > 0 && ensure_not_compacted(self.history, record.id.revision).is_ok() {
+            self.prefetched.next();
+            return Ok(PrevKv::Size(size));
+        }
+
+        let Some(pair) = self.fetch(record, upcoming)? else {
+            return Ok(PrevKv::Absent);
+        };
+        stored_size.store(pair.len() as u32, Relaxed);
+        Ok(PrevKv::Size(pair.len()))
+    }
+
+    /// Returns the encoded previous pair of `record`, which is the first of the `upcoming` changes.
+    fn fetch(
+        &mut self,
+        record: &Record,
+        upcoming: &[&Record],
+    ) -> Result<Option<Bytes>, ReadFailure> {
+        let cached = self.cache.get(record.id);
+        if cached.is_none() && self.prefetched.len() == 0 {
+            self.prefetch(upcoming)?;
+        }
+
+        // Consume one item for every change, even a creation, so that `prefetched` stays aligned with the changes.
+        let prefetched = self.prefetched.next().flatten();
+        if is_creation(record) {
+            return Ok(None);
+        }
+        if let Some(pair) = prefetched.or(cached) {
+            return Ok(Some(pair));
+        }
+
+        let pair = read_previous_pair(self.history, record)?;
+        Ok(pair.map(|pair| pair.encode_to_vec().into()))
+    }
+
+    /// Reads the previous pairs of upcoming changes in one batch, if more than a few will probably be needed.
+    fn prefetch(&mut self, upcoming: &[&Record]) -> Result<(), ReadFailure> {
+        // The first few pairs are read individually, to estimate the size of the others.
+        if self.found.len() < FEW_PAIRS {
+            return Ok(());
+        }
+        let average_bytes = (self.bytes / self.found.len()).max(1);
+
+        // Beyond the budget, the revision is finished in batches of one budget each.
+        let batch_bytes = if self.bytes < self.byte_budget {
+            self.byte_budget - self.bytes
+        } else {
+            self.byte_budget
+        };
+        let count = (batch_bytes / average_bytes + 1)
+            .min(upcoming.len())
+            .min(MAX_PAIRS_TOGETHER);
+
+        if count > FEW_PAIRS {
+            let pairs = self
+                .history
+                .pairs_before(&upcoming[..count], 2 * batch_bytes)?;
+            self.prefetched = pairs.into_iter();
+        }
+        Ok(())
+    }
 }
 
 /// Returns the state of a key before a change. Fails rather than reporting a missing pair as "didn't exist".
-fn previous(history: &dyn HistoryView, record: &Record) -> Result<Option<KeyValue>, ReadFailure> {
+fn read_previous_pair(
+    history: &dyn HistoryView,
+    record: &Record,
+) -> Result<Option<KeyValue>, ReadFailure> {
     let found = history.pair_before(record);
-    if ensure_kept(history, record.id.revision).is_ok() {
+    if ensure_not_compacted(history, record.id.revision).is_ok() {
         return Ok(found?);
     }
-    // Below the compacted revision the pair may be gone. It did exist, or the change would have created the key.
+
+    // Below the compacted revision, a missing pair was compacted. It must have existed, since callers don't pass
+    // creations.
     match found {
         Ok(Some(pair)) => Ok(Some(pair)),
         Ok(None) | Err(Error::Record { .. } | Error::Refused(EtcdError::Compacted)) => {
@@ -446,10 +609,10 @@ mod tests {
     use std::time::Duration;
 
     use stentor_proto::KeyInterval;
-    use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+    use stentor_proto::etcdserverpb::DeleteRangeRequest;
 
     use super::*;
-    use crate::tests::{empty_store, put_key};
+    use crate::tests::{delete_key, empty_store, put_key};
 
     #[test]
     fn a_large_revision_is_not_skipped_after_the_store_was_replaced_by_an_older_one() {
@@ -464,41 +627,26 @@ mod tests {
             events: None,
         };
         let span = Span::of(&KeyInterval::key("k"));
-        let read = || {
-            measure(
-                &store.view(),
-                measurement,
-                (&span, Options::default()),
-                change,
-                1_000,
-            )
-        };
-        assert!(matches!(read(), Err(ReadFailure::Failed(why)) if why.contains("replaced")));
+        let options = WatcherOptions::default();
+
+        let too_early = measure(&store.view(), measurement, &span, options, change, 1_000);
+        assert!(matches!(too_early, Err(ReadFailure::Failed(why)) if why.contains("replaced")));
+
         put_key(&store, "k", 0);
-        assert!(read().unwrap().events.is_some());
+        let measured = measure(&store.view(), measurement, &span, options, change, 1_000);
+        assert!(measured.unwrap().events.is_some());
     }
 
     #[test]
     fn previous_pairs_are_read_until_there_are_enough() {
         let store = empty_store();
         for n in 0..40 {
-            let value = vec![0; 10_000].into();
-            store
-                .put(PutRequest {
-                    key: format!("k{n:02}").into(),
-                    value,
-                    ..Default::default()
-                })
-                .unwrap();
+            put_key(&store, &format!("k{n:02}"), 10_000);
         }
+
         let first = store.view().revision().next();
         for n in 0..10 {
-            store
-                .delete_range(DeleteRangeRequest {
-                    key: format!("k{n:02}").into(),
-                    ..Default::default()
-                })
-                .unwrap();
+            delete_key(&store, &format!("k{n:02}"));
         }
         store
             .delete_range(DeleteRangeRequest {
@@ -507,6 +655,7 @@ mod tests {
                 ..Default::default()
             })
             .unwrap();
+
         let view = store.view();
         let records: Vec<_> = view
             .history(first, view.revision())
@@ -514,27 +663,29 @@ mod tests {
             .map(Result::unwrap)
             .collect();
         assert_eq!(records.len(), 40);
-        let chunk = Chunk::new(first, view.revision(), records.clone().into());
-        let read = |from: usize, whole_revisions| {
-            let found = read_prev_kvs(
-                &view,
-                &PrevKvCache::new(0),
-                &chunk,
-                records[from..].iter(),
-                32_000,
-                whole_revisions,
-            )
-            .unwrap();
-            let kept = found
+        let chunk = HistoryChunk::new(first, view.revision(), records.clone().into());
+
+        for (from, stop_at, measured, kept) in [
+            (0, StopAt::EndOfRevision, 4, 4),
+            (0, StopAt::AnyChange, 4, 4),
+            // The last revision has 30 changes: all are measured, but only as many kept as the first piece needs.
+            (10, StopAt::EndOfRevision, 30, 8),
+            (10, StopAt::AnyChange, 4, 4),
+            (9, StopAt::EndOfRevision, 31, 8),
+        ] {
+            let cache = PrevKvCache::new(0);
+            let reader = PrevKvReader::new(&view, &cache, &chunk, 32_000);
+            let found = reader.read(records[from..].iter(), stop_at).unwrap();
+
+            let pairs = found
                 .iter()
-                .filter(|(_, prev_kv)| matches!(prev_kv, PrevKv::Pair(_)))
-                .count();
-            (found.len(), kept)
-        };
-        assert_eq!((read(0, true), read(0, false)), ((4, 4), (4, 4)));
-        // The last revision has 30 changes: all are measured, but only as many kept as the first piece needs.
-        assert_eq!((read(10, true), read(10, false)), ((30, 8), (4, 4)));
-        assert_eq!(read(9, true), (31, 8));
+                .filter(|(_, prev_kv)| matches!(prev_kv, PrevKv::Pair(_)));
+            assert_eq!(
+                (found.len(), pairs.count()),
+                (measured, kept),
+                "from {from}"
+            );
+        }
     }
 
     /// Quick reads run on threads that must not block.
@@ -545,6 +696,7 @@ mod tests {
             put_key(&store, "k", 0);
         }
         let hub = Hub::new(&store, Default::default());
+
         let view = store.view();
         let last = view.revision();
         let records = view
@@ -552,30 +704,33 @@ mod tests {
             .unwrap()
             .map(Result::unwrap)
             .collect();
-        let chunk = Arc::new(Chunk::new(last, last, records));
+        let chunk = Arc::new(HistoryChunk::new(last, last, records));
+
         let watcher = Some(WatcherKey {
             slot: 0,
             generation: 0,
         });
-        let request = Request::PrevKvs {
+        let request = ReadRequest::PrevKvs(PrevKvsRequest {
             watcher,
             chunk,
             positions: vec![0],
-            enough: 1_000,
-        };
-        let read = Read {
+            byte_budget: 1_000,
+        });
+        let read = HistoryRead {
             hub: hub.clone(),
             prev_kvs: hub.prev_kvs(),
             chunk_bytes: 1_000,
-            origin: Origin::History,
+            origin: EventOrigin::History,
             request: Box::new(request),
         };
         assert!(read.is_quick());
 
-        let _other_read = hub.chunks.read_lock(last, None).lock();
+        let _other_read = hub.chunk_cache.read_lock(last, None).lock();
         let (sender, receiver) = mpsc::channel();
         thread::spawn(move || drop(sender.send(read.run())));
         let done = receiver.recv_timeout(Duration::from_secs(20)).unwrap();
-        assert!(matches!(done.found, Found::PrevKvs { result: Ok(pairs), .. } if pairs.len() == 1));
+        assert!(
+            matches!(done.found, ReadResult::PrevKvs { result: Ok(pairs), .. } if pairs.len() == 1)
+        );
     }
 }

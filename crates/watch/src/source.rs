@@ -12,16 +12,17 @@ use stentor_proto::{EtcdError, KeyInterval, Revision};
 ///
 /// A watcher that needs events which the local store lacks is *remote*: it receives them from the source, and continues
 /// locally as soon as it can. The methods are called while the stream is locked, so they must not block.
-pub trait Source: Send + Sync {
+pub trait RelaySource: Send + Sync {
     /// Returns whether the local store has all keys of a range. The result never changes.
     fn is_copied(&self, range: &KeyInterval) -> bool;
 
     /// Starts to read events, until the returned watch is dropped. The request has a start revision.
     fn watch(&self, request: WatchCreateRequest) -> Box<dyn SourceWatch>;
 
-    /// Returns the revision below which delivered events may differ from the source's current history, if any. All of
-    /// these watchers are then cancelled as compacted, so that their clients read their keys again. Call
-    /// [`Hub::permissions_changed`](crate::engine::Hub::permissions_changed) to reach idle streams.
+    /// Returns the revision below which delivered events are *void*, if any: they may differ from the source's current
+    /// history. Watchers that may have received such events are cancelled as compacted, so that their clients read
+    /// their keys again. Call [`Hub::permissions_changed`](crate::engine::Hub::permissions_changed) to reach idle
+    /// streams.
     fn void_below(&self) -> Option<Revision>;
 
     /// Returns a number that changes after the client's permissions at the source may have changed.
@@ -31,12 +32,12 @@ pub trait Source: Send + Sync {
     fn check_permissions(&self, ranges: Vec<KeyInterval>) -> PermissionCheck;
 }
 
-/// Future for the ranges that a [`Source`] refuses, with the reasons. `None` ends the stream, so that the client
+/// Future for the ranges that a [`RelaySource`] refuses, with the reasons. `None` ends the stream, so that the client
 /// resumes with new credentials.
 pub type PermissionCheck =
     Pin<Box<dyn Future<Output = Option<Vec<(KeyInterval, EtcdError)>>> + Send>>;
 
-/// A watch at the [`Source`], which yields the events of one remote watcher. Polled only while the client can take more data.
+/// A watch at the [`RelaySource`], which yields the events of one remote watcher. Polled only while the client can take more data.
 pub trait SourceWatch: Send {
     /// Returns the next item, or wakes the task when there is one.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<SourceItem>;
@@ -50,8 +51,8 @@ pub trait SourceWatch: Send {
 pub enum SourceItem {
     /// Events of complete revisions, in order.
     Events(Vec<Event>),
-    /// A part of a gap, if the request has asked for net changes: which one, the revision in its header, and its changes.
-    /// Nothing but the end of the watcher or the stream interrupts a gap.
+    /// A response of a gap, if the request asked for net changes: which part it is, the revision in its header, and its
+    /// changes. A gap is interrupted only by the end of the watcher or the stream.
     Gap(GapPart, Revision, Vec<Event>),
     /// Every event up to this revision was yielded.
     Progress(Revision),

@@ -13,8 +13,9 @@ use shuttle::sync;
 use std::sync;
 
 use stentor_proto::Revision;
+pub(crate) use sync::MutexGuard;
 pub(crate) use sync::atomic::AtomicI64;
-use sync::{MutexGuard, RwLockReadGuard, RwLockWriteGuard};
+use sync::{RwLockReadGuard, RwLockWriteGuard};
 
 /// A revision that threads share.
 pub(crate) struct AtomicRevision(AtomicI64);

@@ -46,6 +46,44 @@ pub(crate) enum Notification {
     Always,
 }
 
+/// Where the delivery to a watcher starts or continues.
+#[derive(Clone, Copy)]
+pub(crate) struct StartPosition {
+    /// The first revision that the watcher needs.
+    pub(crate) from: Revision,
+    /// The lowest revision that a progress notification may report to the watcher.
+    pub(crate) min_progress_revision: Revision,
+}
+
+impl StartPosition {
+    /// Returns the position for the start revision of a create request, in which zero means "after `current`".
+    pub(crate) fn requested(start_revision: Revision, current: Revision) -> StartPosition {
+        if start_revision != Revision::ZERO {
+            return StartPosition::at(start_revision);
+        }
+        StartPosition {
+            from: current.next(),
+            min_progress_revision: current,
+        }
+    }
+
+    /// Returns the position of a watcher that starts at `from`, and must get no progress notification below it.
+    pub(crate) fn at(from: Revision) -> StartPosition {
+        StartPosition {
+            from,
+            min_progress_revision: from,
+        }
+    }
+
+    /// Returns the position of a watcher that has received everything below `from`.
+    pub(crate) fn continuing_at(from: Revision) -> StartPosition {
+        StartPosition {
+            from,
+            min_progress_revision: from.previous(),
+        }
+    }
+}
+
 /// A watcher. There may be a million of them, so state that only few watchers need is stored elsewhere.
 pub(crate) struct Watcher {
     pub(crate) id: i64,
@@ -54,7 +92,7 @@ pub(crate) struct Watcher {
     pub(crate) from: Revision,
     /// Events and bytes sent. Allocated with the first event.
     sent: Option<Box<SentEvents>>,
-    pub(crate) options: Options,
+    pub(crate) options: WatcherOptions,
     pub(crate) state: SyncState,
     pub(crate) notification: Notification,
     /// True if an event was sent since the last tick.
@@ -65,7 +103,7 @@ pub(crate) struct Watcher {
 
 impl Watcher {
     /// Creates a synced watcher that starts at `from`.
-    pub(crate) fn new(id: i64, span: Span, from: Revision, options: Options) -> Watcher {
+    pub(crate) fn new(id: i64, span: Span, from: Revision, options: WatcherOptions) -> Watcher {
         Watcher {
             id,
             span,
@@ -83,32 +121,29 @@ impl Watcher {
     pub(crate) fn interest(&self) -> Interest {
         match self.state {
             SyncState::Future | SyncState::Unsynced => Interest::Nothing,
-            _ if self.options.has(Options::NO_DELETE) => Interest::Puts,
-            _ if self.options.has(Options::NO_PUT) => Interest::Deletes,
+            _ if self.options.has(WatcherOptions::NO_DELETE) => Interest::Puts,
+            _ if self.options.has(WatcherOptions::NO_PUT) => Interest::Deletes,
             SyncState::Synced | SyncState::Victim => Interest::Both,
         }
     }
 
     /// Returns a request for the events from its cursor on.
     pub(crate) fn request(&self) -> WatchCreateRequest {
+        let mut filters = Vec::new();
+        if self.options.has(WatcherOptions::NO_PUT) {
+            filters.push(FilterType::Noput as i32);
+        }
+        if self.options.has(WatcherOptions::NO_DELETE) {
+            filters.push(FilterType::Nodelete as i32);
+        }
+
         let (key, range_end) = self.span.range().to_wire();
-        let filters = [
-            (Options::NO_PUT, FilterType::Noput),
-            (Options::NO_DELETE, FilterType::Nodelete),
-        ];
-        let filters = filters
-            .iter()
-            .filter(|(flag, _)| self.options.has(*flag))
-            .map(|(_, f)| *f as i32)
-            .collect();
-        let start_revision = self.from.get();
-        let prev_kv = self.options.prev_kv();
         WatchCreateRequest {
             key,
             range_end,
-            start_revision,
+            start_revision: self.from.get(),
             filters,
-            prev_kv,
+            prev_kv: self.options.prev_kv(),
             ..Default::default()
         }
     }
@@ -129,9 +164,9 @@ impl Watcher {
 
 /// The options of a create request as bit flags.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Options(u8);
+pub(crate) struct WatcherOptions(u8);
 
-impl Options {
+impl WatcherOptions {
     const PREV_KV: u8 = 1;
     const FRAGMENT: u8 = 2;
     const PROGRESS_NOTIFY: u8 = 4;
@@ -139,23 +174,25 @@ impl Options {
     const NO_DELETE: u8 = 16;
     const NET_CHANGES: u8 = 32;
 
-    pub(crate) fn of(request: &WatchCreateRequest) -> Options {
-        let has = |filter: FilterType| request.filters.contains(&(filter as i32));
+    pub(crate) fn of(request: &WatchCreateRequest) -> WatcherOptions {
+        let no_put = request.filters.contains(&(FilterType::Noput as i32));
+        let no_delete = request.filters.contains(&(FilterType::Nodelete as i32));
         let flags = [
-            (request.prev_kv, Options::PREV_KV),
-            (request.fragment, Options::FRAGMENT),
-            (request.progress_notify, Options::PROGRESS_NOTIFY),
-            (request.net_changes, Options::NET_CHANGES),
-            (has(FilterType::Noput), Options::NO_PUT),
-            (has(FilterType::Nodelete), Options::NO_DELETE),
+            (request.prev_kv, WatcherOptions::PREV_KV),
+            (request.fragment, WatcherOptions::FRAGMENT),
+            (request.progress_notify, WatcherOptions::PROGRESS_NOTIFY),
+            (request.net_changes, WatcherOptions::NET_CHANGES),
+            (no_put, WatcherOptions::NO_PUT),
+            (no_delete, WatcherOptions::NO_DELETE),
         ];
-        Options(
-            flags
-                .iter()
-                .filter(|(is_set, _)| *is_set)
-                .map(|(_, flag)| flag)
-                .sum(),
-        )
+
+        let mut bits = 0;
+        for (is_set, flag) in flags {
+            if is_set {
+                bits |= flag;
+            }
+        }
+        WatcherOptions(bits)
     }
 
     fn has(self, flag: u8) -> bool {
@@ -163,45 +200,51 @@ impl Options {
     }
 
     pub(crate) fn prev_kv(self) -> bool {
-        self.has(Options::PREV_KV)
+        self.has(WatcherOptions::PREV_KV)
     }
 
     pub(crate) fn fragment(self) -> bool {
-        self.has(Options::FRAGMENT)
+        self.has(WatcherOptions::FRAGMENT)
     }
 
     pub(crate) fn progress_notify(self) -> bool {
-        self.has(Options::PROGRESS_NOTIFY)
+        self.has(WatcherOptions::PROGRESS_NOTIFY)
     }
 
     pub(crate) fn net_changes(self) -> bool {
-        self.has(Options::NET_CHANGES)
+        self.has(WatcherOptions::NET_CHANGES)
     }
 
     /// Only the options that affect the content of a response.
-    pub(crate) fn of_content(self) -> Options {
-        Options(self.0 & !(Options::FRAGMENT | Options::PROGRESS_NOTIFY | Options::NET_CHANGES))
+    pub(crate) fn of_content(self) -> WatcherOptions {
+        WatcherOptions(
+            self.0
+                & !(WatcherOptions::FRAGMENT
+                    | WatcherOptions::PROGRESS_NOTIFY
+                    | WatcherOptions::NET_CHANGES),
+        )
     }
 
     /// Returns whether the filters exclude every event.
-    pub(crate) fn exclude_everything(self) -> bool {
-        self.has(Options::NO_PUT) && self.has(Options::NO_DELETE)
+    pub(crate) fn excludes_all_events(self) -> bool {
+        self.has(WatcherOptions::NO_PUT) && self.has(WatcherOptions::NO_DELETE)
     }
 
     /// Returns the events that a change causes for one watcher.
     pub(crate) fn fan_out(self) -> FanOut {
         FanOut {
-            puts: u64::from(!self.has(Options::NO_PUT)),
-            deletes: u64::from(!self.has(Options::NO_DELETE)),
+            puts: u64::from(!self.has(WatcherOptions::NO_PUT)),
+            deletes: u64::from(!self.has(WatcherOptions::NO_DELETE)),
         }
     }
 
-    /// Returns whether the filters let a change pass.
-    pub(crate) fn pass(self, record: &Record) -> bool {
-        !self.has(if record.is_delete() {
-            Options::NO_DELETE
+    /// Returns whether the filters `NOPUT` and `NODELETE` allow the event of a change.
+    pub(crate) fn allows(self, record: &Record) -> bool {
+        let excluding_filter = if record.is_delete() {
+            WatcherOptions::NO_DELETE
         } else {
-            Options::NO_PUT
-        })
+            WatcherOptions::NO_PUT
+        };
+        !self.has(excluding_filter)
     }
 }

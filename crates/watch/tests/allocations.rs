@@ -13,11 +13,11 @@ const WATCHERS: usize = 1_000;
 
 /// An outbox that discards everything.
 #[derive(Default)]
-struct Sink {
+struct CountingOutbox {
     responses: usize,
 }
 
-impl Outbox for Sink {
+impl Outbox for CountingOutbox {
     fn room(&self) -> usize {
         usize::MAX
     }
@@ -49,28 +49,31 @@ fn allocations_of_an_event(watchers: usize) -> u64 {
             ..Default::default()
         });
     }
-    let mut sink = Sink::default();
-    deliver(&mut stream, &mut sink);
-    let put = || PutRequest {
+
+    let mut outbox = CountingOutbox::default();
+    deliver(&mut stream, &mut outbox);
+    let put = PutRequest {
         key: "k".into(),
         value: "v".into(),
         ..Default::default()
     };
+
     // Buffers that are reused reach their final size first.
     for _ in 0..10 {
-        store.put(put()).unwrap();
-        deliver(&mut stream, &mut sink);
+        store.put(put.clone()).unwrap();
+        deliver(&mut stream, &mut outbox);
     }
-    store.put(put()).unwrap();
-    let before = sink.responses;
-    let info = allocation_counter::measure(|| deliver(&mut stream, &mut sink));
-    assert_eq!(sink.responses - before, watchers);
+
+    store.put(put).unwrap();
+    let before = outbox.responses;
+    let info = allocation_counter::measure(|| deliver(&mut stream, &mut outbox));
+    assert_eq!(outbox.responses - before, watchers);
     info.count_total
 }
 
-fn deliver(stream: &mut WatchStream, sink: &mut Sink) {
+fn deliver(stream: &mut WatchStream, outbox: &mut CountingOutbox) {
     loop {
-        match stream.fill(sink) {
+        match stream.fill(outbox) {
             FillOutcome::Full | FillOutcome::More => {}
             FillOutcome::Read(read) => stream.read_done(read.run()),
             FillOutcome::Idle => return,

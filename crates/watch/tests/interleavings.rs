@@ -22,7 +22,7 @@ use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::mvccpb::KeyValue;
 use stentor_watch::engine::{
-    History, HistoryView, Hub, HubOptions, StoreRevisions, StreamOptions, WatchStream,
+    HistoryProvider, HistoryView, Hub, HubOptions, StoreRevisions, StreamOptions, WatchStream,
 };
 
 /// The keys written by each commit. The first one gets revision 2.
@@ -56,24 +56,24 @@ fn record(revision: i64, key: &str) -> Record {
 
 fn commits() -> Vec<Commit> {
     let mut revision = 1;
-    let mut commit = |keys: &&[&str]| {
-        let records: Vec<Record> = keys
-            .iter()
-            .map(|key| {
-                revision += 1;
-                record(revision, key)
-            })
-            .collect();
-        Commit {
+    let mut commits = Vec::new();
+    for keys in COMMITS {
+        let mut records = Vec::new();
+        for key in keys {
+            revision += 1;
+            records.push(record(revision, key));
+        }
+
+        commits.push(Commit {
             records: records.into(),
             revision: at(revision),
             compacted: None,
-            floor: Revision::ZERO,
+            oldest_known_revision: Revision::ZERO,
             is_replacement: false,
             large_deletes: Vec::new(),
-        }
-    };
-    COMMITS.iter().map(&mut commit).collect()
+        });
+    }
+    commits
 }
 
 /// The history that late watchers read, with its compacted revision (0 for none).
@@ -82,7 +82,7 @@ struct Written {
     compacted: AtomicI64,
 }
 
-impl History for Written {
+impl HistoryProvider for Written {
     fn view(&self) -> Box<dyn HistoryView> {
         Box::new(Now {
             compacted: self.compacted.load(Ordering::SeqCst),
@@ -147,7 +147,9 @@ fn report(hub: &Hub, commit: &Commit) {
 }
 
 fn write(hub: &Hub) {
-    commits().iter().for_each(|commit| report(hub, commit));
+    for commit in &commits() {
+        report(hub, commit);
+    }
 }
 
 /// Moves the store to a revision without reporting a commit, as compaction or a received snapshot does.
@@ -161,7 +163,7 @@ fn move_to(hub: &Hub, history: &Written, revision: i64, compacted: Option<i64>) 
             records: Arc::new([]),
             revision: at(revision),
             compacted: compacted.map(at),
-            floor: Revision::ZERO,
+            oldest_known_revision: Revision::ZERO,
             is_replacement: true,
             large_deletes: Vec::new(),
         },
@@ -198,32 +200,29 @@ async fn read_until(stream: &mut WatchStream, until: i64) -> (i64, Vec<i64>) {
     (created, events)
 }
 
+/// Returns the revisions from `from` on that change the key `a`.
+fn changes_of_a(from: i64) -> Vec<i64> {
+    [2, 4, 5]
+        .into_iter()
+        .filter(|revision| *revision >= from)
+        .collect()
+}
+
 /// Watches `a` from `start` (0 for now) and checks that each change arrives exactly once.
 async fn watch_a(hub: Arc<Hub>, start: i64) {
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
-    // Watch a later key too, so that the end is seen even by a watcher that was created last.
     stream.create(request("a", start));
-    let from = if start == 0 { None } else { Some(start) };
-    if from.is_none() {
+    let from = if start == 0 {
         let created = stream.next_response().unwrap();
-        let from = created.header.unwrap().revision + 1;
-        let expected: Vec<i64> = [2, 4, 5]
-            .into_iter()
-            .filter(|revision| *revision >= from)
-            .collect();
-        if let Some(last) = expected.last() {
-            assert_eq!(
-                read_until(&mut stream, *last).await.1,
-                expected,
-                "from {from} on"
-            );
-        }
+        created.header.unwrap().revision + 1
     } else {
-        let expected: Vec<i64> = [2, 4, 5]
-            .into_iter()
-            .filter(|revision| *revision >= start)
-            .collect();
-        assert_eq!(read_until(&mut stream, 5).await.1, expected);
+        start
+    };
+
+    let expected = changes_of_a(from);
+    if let Some(last) = expected.last() {
+        let (_, events) = read_until(&mut stream, *last).await;
+        assert_eq!(events, expected, "from {from} on");
     }
     assert!(stream.next_response().is_none());
 }
@@ -252,10 +251,8 @@ async fn watch_beside_compaction(hub: Arc<Hub>, start: i64) -> Seen {
     stream.create(request("a", start));
     let created = stream.next_response().unwrap().header.unwrap().revision;
     let from = if start == 0 { created + 1 } else { start };
-    let expected: Vec<i64> = [2, 4, 5]
-        .into_iter()
-        .filter(|revision| *revision >= from)
-        .collect();
+    let expected = changes_of_a(from);
+
     let mut seen = Seen {
         created,
         events: Vec::new(),
@@ -274,6 +271,7 @@ async fn watch_beside_compaction(hub: Arc<Hub>, start: i64) -> Seen {
         );
         seen.compacted = response.canceled.then_some(response.compact_revision);
     }
+
     assert!(
         expected.starts_with(&seen.events),
         "{:?} from {from} on",
@@ -288,6 +286,7 @@ async fn watch_beside_compaction(hub: Arc<Hub>, start: i64) -> Seen {
             seen.events
         );
     }
+
     assert!(stream.next_response().is_none());
     assert_eq!(stream.is_empty(), seen.compacted.is_some());
     seen
@@ -317,6 +316,7 @@ fn only_watchers_overtaken_by_compaction_are_cancelled() {
     for (recent_bytes, start) in [(0, 0), (0, 1), (1 << 20, 1)] {
         let (canceled, complete) = (Reached::default(), Reached::default());
         let counted = (canceled.clone(), complete.clone());
+
         explore(move || {
             let history = Arc::<Written>::default();
             let hub = hub_over(history.clone(), recent_bytes);
@@ -338,13 +338,16 @@ fn only_watchers_overtaken_by_compaction_are_cancelled() {
                     );
                 }
             });
+
             let seen = block_on(watch_beside_compaction(hub, start));
             writer.join().unwrap();
+
             counted.0.count(seen.compacted.is_some());
             counted
                 .1
                 .count(seen.created < COMPACTED && seen.compacted.is_none());
         });
+
         let options = format!("with {recent_bytes} bytes in memory, from {start} on");
         canceled.assert(&format!("a watcher that compaction overtook, {options}"));
         complete.assert(&format!("a watcher that was ahead of it, {options}"));
@@ -356,6 +359,7 @@ fn replacing_the_store_leaves_no_gap() {
     for (compacted, start) in [(None, 0), (None, 1), (Some(COMPACTED), 0)] {
         let reached = Reached::default();
         let counted = reached.clone();
+
         explore(move || {
             let history = Arc::<Written>::default();
             let hub = hub_over(history.clone(), 1 << 20);
@@ -377,8 +381,10 @@ fn replacing_the_store_leaves_no_gap() {
                     );
                 }
             });
+
             let seen = block_on(watch_beside_compaction(hub, start));
             writer.join().unwrap();
+
             if compacted.is_some() {
                 counted.count(seen.compacted.is_some());
             } else {
@@ -386,6 +392,7 @@ fn replacing_the_store_leaves_no_gap() {
                 counted.count(seen.created < COMPACTED && seen.events.contains(&COMPACTED));
             }
         });
+
         reached.assert(
             "a watcher that had to read the changes in between, or was cancelled because of them",
         );
@@ -397,10 +404,7 @@ fn watchers_created_during_writes_miss_nothing() {
     for start in [0, 1, 4, 5] {
         explore(move || {
             let hub = hub(1 << 20);
-            let writer = thread::spawn({
-                let hub = hub.clone();
-                move || write(&hub)
-            });
+            let writer = spawn_writer(&hub);
             block_on(watch_a(hub, start));
             writer.join().unwrap();
         });
@@ -411,10 +415,7 @@ fn watchers_created_during_writes_miss_nothing() {
 fn watchers_created_during_writes_miss_nothing_without_recent_commits() {
     explore(|| {
         let hub = hub(0);
-        let writer = thread::spawn({
-            let hub = hub.clone();
-            move || write(&hub)
-        });
+        let writer = spawn_writer(&hub);
         block_on(watch_a(hub, 0));
         writer.join().unwrap();
     });
@@ -440,10 +441,12 @@ fn closing_streams_does_not_disturb_wake_ups() {
                 stream.create(request("b", 0));
             }
         });
+
         write(&hub);
-        readers
-            .into_iter()
-            .for_each(|reader| reader.join().unwrap());
+        for reader in readers {
+            reader.join().unwrap();
+        }
+
         leaver.join().unwrap();
         waking.abort();
         assert_eq!(hub.gauges().streams, 0);
@@ -454,10 +457,8 @@ fn closing_streams_does_not_disturb_wake_ups() {
 fn progress_at_a_future_revision_wakes_the_stream() {
     explore(|| {
         let hub = hub(1 << 20);
-        let writer = thread::spawn({
-            let hub = hub.clone();
-            move || write(&hub)
-        });
+        let writer = spawn_writer(&hub);
+
         block_on(async {
             let mut stream = WatchStream::open(&hub, StreamOptions::default());
             stream.create(request("never written", NEWEST + 1));

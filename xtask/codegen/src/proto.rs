@@ -46,15 +46,20 @@ pub(crate) fn check() -> Result<()> {
 
 fn generate(out: &Path) -> Result<()> {
     let descriptors = protox::compile(FILES, ["proto"])?;
+
     // Reflection uses the file descriptors without comments.
     let mut bare = descriptors.clone();
-    bare.file.iter_mut().for_each(|f| f.source_code_info = None);
+    for file in &mut bare.file {
+        file.source_code_info = None;
+    }
     std::fs::write(out.join("descriptors.bin"), bare.encode_to_vec())?;
+
     let mut prost = tonic_prost_build::Config::new();
     prost.bytes(["."]);
     // The messages with passwords and tokens have their own `Debug`, so that no log can contain these.
     prost.skip_debug(SECRET);
     crate::serialize::derive(&descriptors, &mut prost);
+
     tonic_prost_build::configure()
         .client_mod_attribute(".", "#[cfg(feature = \"client\")]")
         .server_mod_attribute(".", "#[cfg(feature = \"server\")]")
@@ -64,20 +69,14 @@ fn generate(out: &Path) -> Result<()> {
 }
 
 fn compare(fresh: &Path, checked_in: &Path) -> Result<()> {
-    let names = |dir: &Path| -> Result<Vec<_>> {
-        let mut names: Vec<_> = std::fs::read_dir(dir)?
-            .map(|e| e.map(|e| e.file_name()))
-            .collect::<Result<_, _>>()?;
-        names.sort();
-        Ok(names)
-    };
-    let expected = names(fresh)?;
-    if names(checked_in)? != expected {
+    let expected = file_names(fresh)?;
+    if file_names(checked_in)? != expected {
         bail!(
             "{} contains unexpected files: run `cargo xtask proto`",
             checked_in.display()
         );
     }
+
     for name in expected {
         if std::fs::read(fresh.join(&name))? != std::fs::read(checked_in.join(&name))? {
             bail!(
@@ -86,6 +85,17 @@ fn compare(fresh: &Path, checked_in: &Path) -> Result<()> {
             );
         }
     }
+
     println!("proto: current");
     Ok(())
+}
+
+/// Returns the sorted names of the files in a directory.
+fn file_names(dir: &Path) -> Result<Vec<std::ffi::OsString>> {
+    let mut names = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        names.push(entry?.file_name());
+    }
+    names.sort();
+    Ok(names)
 }

@@ -63,7 +63,6 @@ const OWN: &[(&str, &[&str])] = &[
 
 /// Adds the attributes. Paths have no leading dot, with which they would also match everything that is nested.
 pub(crate) fn derive(descriptors: &FileDescriptorSet, prost: &mut Config) {
-    let attribute = |text: &str| format!("#[cfg_attr(feature = \"serde\", {text})]");
     for file in &descriptors.file {
         for message in &file.message_type {
             let own = OWN.iter().find(|(name, _)| *name == message.name());
@@ -75,37 +74,21 @@ pub(crate) fn derive(descriptors: &FileDescriptorSet, prost: &mut Config) {
             if !is_printed {
                 continue;
             }
+
             let path = format!("{}.{}", file.package(), message.name());
             prost.type_attribute(&path, attribute("derive(serde::Serialize)"));
-            for field in message
-                .field
-                .iter()
-                .filter(|field| field.oneof_index.is_none())
-            {
-                let name = field.name();
-                let mut add = |option: &str| {
-                    prost.field_attribute(
-                        format!("{path}.{name}"),
-                        attribute(&format!("serde({option})")),
-                    );
-                };
-                if name.contains(char::is_uppercase) {
-                    add(&format!("rename = {name:?}"));
+            for field in &message.field {
+                if field.oneof_index.is_some() {
+                    continue;
                 }
-                if field.r#type() == Type::Bytes {
-                    add(r#"serialize_with = "crate::serialize::base64""#);
-                }
-                if field.type_name().ends_with(".WatcherState") {
-                    add(r#"serialize_with = "crate::serialize::watcher_state""#);
-                }
-                let is_optional =
-                    field.r#type() == Type::Message && field.label() != Label::Repeated;
-                if is_optional || own.is_none_or(|(_, omitted)| omitted.contains(&name)) {
-                    add(r#"skip_serializing_if = "crate::serialize::is_empty""#);
+                for option in serde_options(field, own.map(|(_, omitted)| *omitted)) {
+                    let field_path = format!("{path}.{}", field.name());
+                    prost.field_attribute(field_path, attribute(&format!("serde({option})")));
                 }
             }
         }
     }
+
     // In Go, a oneof is a field without a tag.
     let oneof = "etcdserverpb.ResponseOp.response";
     prost.field_attribute(oneof, attribute(r#"serde(rename = "Response")"#));
@@ -113,4 +96,34 @@ pub(crate) fn derive(descriptors: &FileDescriptorSet, prost: &mut Config) {
         oneof,
         attribute(r#"derive(serde::Serialize), serde(rename_all = "snake_case")"#),
     );
+}
+
+/// Returns serde's options for a field. `omitted` names the fields that are left out when empty, and `None` means all.
+fn serde_options(
+    field: &prost_types::FieldDescriptorProto,
+    omitted: Option<&[&str]>,
+) -> Vec<String> {
+    let name = field.name();
+    let mut options = Vec::new();
+    if name.contains(char::is_uppercase) {
+        options.push(format!("rename = {name:?}"));
+    }
+
+    if field.r#type() == Type::Bytes {
+        options.push(r#"serialize_with = "crate::serialize::base64""#.to_owned());
+    }
+    if field.type_name().ends_with(".WatcherState") {
+        options.push(r#"serialize_with = "crate::serialize::watcher_state""#.to_owned());
+    }
+
+    let is_optional = field.r#type() == Type::Message && field.label() != Label::Repeated;
+    if is_optional || omitted.is_none_or(|omitted| omitted.contains(&name)) {
+        options.push(r#"skip_serializing_if = "crate::serialize::is_empty""#.to_owned());
+    }
+    options
+}
+
+/// Returns an attribute that applies only with the feature `serde`.
+fn attribute(text: &str) -> String {
+    format!("#[cfg_attr(feature = \"serde\", {text})]")
 }

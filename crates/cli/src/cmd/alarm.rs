@@ -4,12 +4,12 @@ use stentor_proto::etcdserverpb::{AlarmRequest, AlarmResponse, AlarmType};
 
 use super::refuse_arguments;
 use crate::failure::Result;
-use crate::print::{Format, show};
+use crate::print::{OutputFormat, show};
 use crate::session::Session;
 
 /// List and disarm alarms, such as a full disk or corrupt data
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum AlarmCommand {
     /// List the alarms
     #[command(alias = "ls")]
     List {
@@ -33,15 +33,16 @@ pub(crate) async fn list(client: &Client) -> stentor_client::raw::Result<AlarmRe
         .await
 }
 
-impl Command {
+impl AlarmCommand {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        session.printer.refuse(Format::Table)?;
+        session.printer.refuse_format(OutputFormat::Table)?;
+
         let response = match self {
-            Command::List { none } => {
+            AlarmCommand::List { none } => {
                 refuse_arguments(&none, "alarm list command accepts no arguments")?;
                 list(&session.connect().await?).await?
             }
-            Command::Disarm { none } => {
+            AlarmCommand::Disarm { none } => {
                 refuse_arguments(&none, "alarm disarm command accepts no arguments")?;
                 disarm_all(&session.connect().await?).await?
             }
@@ -50,13 +51,14 @@ impl Command {
     }
 }
 
-/// Disarms the alarms one by one and returns those disarmed.
+/// Disarms the alarms one by one, and returns the alarms that were disarmed.
 async fn disarm_all(client: &Client) -> Result<AlarmResponse> {
     let mut disarmed = AlarmResponse::default();
     for alarm in list(client).await?.alarms {
         if alarm.alarm == i32::from(AlarmType::None) {
             continue;
         }
+
         let request = AlarmRequest {
             action: AlarmAction::Deactivate.into(),
             member_id: alarm.member_id,

@@ -9,12 +9,12 @@ use stentor_proto::introspectionpb::DiagnosticsRequest;
 
 use super::refuse_arguments;
 use crate::failure::Result;
-use crate::print::{Format, show};
+use crate::print::{OutputFormat, show};
 use crate::session::Session;
 
 /// Enable or disable authentication
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum AuthCommand {
     /// Require a user for every request; needs a user named root
     #[command(after_help = "\
 Grants the role root to the user root if necessary. If Stentor identifies this client as root by its certificate, that
@@ -40,35 +40,19 @@ Examples:
     },
 }
 
-impl Command {
+impl AuthCommand {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         match self {
-            Command::Enable { arguments } => {
+            AuthCommand::Enable { arguments } => {
                 refuse_arguments(
                     &arguments,
                     "auth enable command does not accept any arguments",
                 )?;
-                let client = session.connect().await?;
-                match enable(&client).await {
-                    Err(Error::Etcd(EtcdError::RootUserNotExist))
-                        if is_root_by_certificate(&client, session).await =>
-                    {
-                        let options = Some(UserAddOptions { no_password: true });
-                        let root = AuthUserAddRequest {
-                            name: ROOT.to_owned(),
-                            options,
-                            ..Default::default()
-                        };
-                        client.call(root).await?;
-                        show("User root created\n")?;
-                        enable(&client).await?;
-                    }
-                    enabled => enabled?,
-                }
+                enable_creating_root(session).await?;
                 // Printed in every output format, as in etcdctl.
                 show("Authentication Enabled\n")
             }
-            Command::Disable { arguments } => {
+            AuthCommand::Disable { arguments } => {
                 refuse_arguments(
                     &arguments,
                     "auth disable command does not accept any arguments",
@@ -76,12 +60,13 @@ impl Command {
                 session.call(AuthDisableRequest {}).await?;
                 show("Authentication Disabled\n")
             }
-            Command::Status { arguments } => {
+            AuthCommand::Status { arguments } => {
                 refuse_arguments(
                     &arguments,
                     "auth status command does not accept any arguments",
                 )?;
-                session.printer.refuse(Format::Table)?;
+                session.printer.refuse_format(OutputFormat::Table)?;
+
                 let status = session.call(AuthStatusRequest {}).await?;
                 show(session.printer.auth_status(&status))
             }
@@ -91,34 +76,58 @@ impl Command {
 
 const ROOT: &str = "root";
 
-/// Asks the server, since one that doesn't verify certificates would lock out a user without a password.
-async fn is_root_by_certificate(client: &Client, session: &Session) -> bool {
-    !session.logs_in()
-        && client
-            .call(DiagnosticsRequest {})
-            .await
-            .is_ok_and(|member| member.certificate_user == ROOT)
+/// Enables authentication. Creates the user root if it is missing, provided that this client can act as that user.
+async fn enable_creating_root(session: &Session) -> Result<()> {
+    let client = session.connect().await?;
+    match enable(&client).await {
+        Err(Error::Etcd(EtcdError::RootUserNotExist))
+            if is_root_by_certificate(&client, session).await => {}
+        result => return Ok(result?),
+    }
+
+    let add_root = AuthUserAddRequest {
+        name: ROOT.to_owned(),
+        options: Some(UserAddOptions { no_password: true }),
+        ..Default::default()
+    };
+    client.call(add_root).await?;
+    show("User root created\n")?;
+
+    Ok(enable(&client).await?)
 }
 
+/// Returns whether the server identifies this client as root by its certificate.
+async fn is_root_by_certificate(client: &Client, session: &Session) -> bool {
+    if session.logs_in() {
+        return false;
+    }
+
+    // Ask the server instead of reading the certificate. If the server doesn't verify client certificates, a root user
+    // without a password could never log in.
+    let diagnostics = client.call(DiagnosticsRequest {}).await;
+    diagnostics.is_ok_and(|member| member.certificate_user == ROOT)
+}
+
+/// Enables authentication. Grants the role root to the user root if necessary.
 async fn enable(client: &Client) -> Result<(), Error> {
     match client.call(AuthEnableRequest {}).await {
         Err(Error::Etcd(EtcdError::RootRoleNotExist)) => {}
-        enabled => return enabled.map(|_| ()),
+        result => return result.map(drop),
     }
-    match client
-        .call(AuthRoleAddRequest {
-            name: ROOT.to_owned(),
-        })
-        .await
-    {
+
+    let add_role = AuthRoleAddRequest {
+        name: ROOT.to_owned(),
+    };
+    match client.call(add_role).await {
         Ok(_) | Err(Error::Etcd(EtcdError::RoleAlreadyExist)) => {}
         Err(error) => return Err(error),
     }
-    client
-        .call(AuthUserGrantRoleRequest {
-            user: ROOT.to_owned(),
-            role: ROOT.to_owned(),
-        })
-        .await?;
-    client.call(AuthEnableRequest {}).await.map(|_| ())
+
+    let grant_role = AuthUserGrantRoleRequest {
+        user: ROOT.to_owned(),
+        role: ROOT.to_owned(),
+    };
+    client.call(grant_role).await?;
+
+    client.call(AuthEnableRequest {}).await.map(drop)
 }

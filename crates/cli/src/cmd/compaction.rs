@@ -1,9 +1,9 @@
 use stentor_client::history::Moment;
 use stentor_proto::etcdserverpb::CompactionRequest;
 
-use crate::failure::{Failure, Result};
+use crate::failure::{CliFailure, Result};
 use crate::print::{show, stamp};
-use crate::progress::waiting;
+use crate::progress::with_spinner;
 use crate::session::Session;
 use crate::{go, moment};
 
@@ -15,7 +15,7 @@ Examples:
   stentorctl compaction --physical 1200
   stentorctl compaction 1h     keep the last hour (Stentor only)
   stentorctl compaction now    keep no history (Stentor only)")]
-pub(crate) struct Args {
+pub(crate) struct CompactionArgs {
     /// Revision or time to compact; reads and watches of earlier revisions fail afterwards
     #[arg(value_name = "REVISION")]
     revision: Vec<String>,
@@ -24,39 +24,37 @@ pub(crate) struct Args {
     physical: bool,
 }
 
-impl Args {
+impl CompactionArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let [revision] = self.revision.as_slice() else {
-            return Err(Failure::args("compaction command needs 1 argument"));
+            return Err(CliFailure::args("compaction command needs 1 argument"));
         };
         let revision = match (go::parse_int(revision, 10), moment::parse(revision)) {
             (Ok(revision), _) => revision,
             (Err(_), Ok(time)) => revision_at(time, session).await?,
-            (Err(cause), Err(_)) => return Err(Failure::error(cause)),
+            (Err(cause), Err(_)) => return Err(CliFailure::error(cause)),
         };
+
         let client = session.long_running_if(self.physical).connect().await?;
-        waiting(
-            "compacting",
-            client.call(CompactionRequest {
-                revision,
-                physical: self.physical,
-            }),
-        )
-        .await?;
+        let request = CompactionRequest {
+            revision,
+            physical: self.physical,
+        };
+        with_spinner("compacting", client.call(request)).await?;
         show(format!("compacted revision {revision}\n"))
     }
 }
 
-/// Returns the revision of a time. A compaction can't be undone, so an uncertain one is refused.
+/// Returns the revision of a time. Fails if the revision is uncertain, since a compaction can't be undone.
 async fn revision_at(time: Moment, session: &Session) -> Result<i64> {
-    let found = session.client()?.history().resolve(time).await?;
-    if !found.is_reliable {
-        let why = format!(
+    let resolved = session.client()?.history().resolve(time).await?;
+    if !resolved.is_reliable {
+        let message = format!(
             "nothing was compacted: {}. It may be {}; pass a revision",
             moment::UNRELIABLE,
-            stamp(found)
+            stamp(resolved)
         );
-        return Err(Failure::args(why));
+        return Err(CliFailure::args(message));
     }
-    Ok(found.revision.get())
+    Ok(resolved.revision.get())
 }

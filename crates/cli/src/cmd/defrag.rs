@@ -3,10 +3,10 @@ use std::time::Instant;
 use stentor_proto::etcdserverpb::DefragmentRequest;
 
 use super::{all_endpoints, call_one};
-use crate::failure::{Exit, Failure, Result, text};
+use crate::failure::{CliFailure, Exit, Result, text};
 use crate::go;
 use crate::print::show;
-use crate::progress::waiting;
+use crate::progress::with_spinner;
 use crate::session::Session;
 
 /// Reclaim the disk space of deleted history, one member at a time
@@ -15,7 +15,7 @@ use crate::session::Session;
 Examples:
   stentorctl defrag
   stentorctl defrag --cluster")]
-pub(crate) struct Args {
+pub(crate) struct DefragArgs {
     #[arg(hide = true)]
     ignored: Vec<String>,
     /// Use the endpoints of all cluster members
@@ -23,15 +23,16 @@ pub(crate) struct Args {
     cluster: bool,
 }
 
-impl Args {
+impl DefragArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let long_running = session.long_running();
         let mut failed = false;
         for endpoint in all_endpoints(session, self.cluster).await? {
             let start = Instant::now();
             let call = call_one(&long_running, &endpoint, DefragmentRequest {});
-            let result = waiting(format!("defragmenting {endpoint}"), call).await;
+            let result = with_spinner(format!("defragmenting {endpoint}"), call).await;
             let took = go::duration(start.elapsed());
+
             match result {
                 Ok(_) => show(format!(
                     "Finished defragmenting etcd member[{endpoint}]. took {took}\n"
@@ -45,11 +46,12 @@ impl Args {
                 }
             }
         }
+
         if !self.cluster {
             super::mention_other_members(session).await;
         }
         if failed {
-            Err(Failure::silent(Exit::Error))
+            Err(CliFailure::silent(Exit::Error))
         } else {
             Ok(())
         }

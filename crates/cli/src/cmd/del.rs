@@ -3,11 +3,11 @@ use std::time::Duration;
 
 use stentor_proto::etcdserverpb::DeleteRangeRequest;
 
-use super::{ADD_PREFIX, bytes, key_range, lacks_prefix};
-use crate::failure::{Failure, Result};
+use super::{PREFIX_FLAG_HINT, bytes, key_range, may_need_prefix_flag};
+use crate::failure::{CliFailure, Result};
 use crate::go;
-use crate::print::{Format, hint, show};
-use crate::progress::waiting;
+use crate::print::{OutputFormat, hint, show};
+use crate::progress::with_spinner;
 use crate::session::Session;
 
 /// Delete a key or a range of keys
@@ -18,7 +18,7 @@ Examples:
   stentorctl del --prefix /services/
   stentorctl del a c --range
   stentorctl del hello --prev-kv")]
-pub(crate) struct Args {
+pub(crate) struct DelArgs {
     /// Key, or start and end of the range [KEY, RANGE_END)
     #[arg(value_name = "KEY [RANGE_END]")]
     key_and_end: Vec<OsString>,
@@ -36,10 +36,10 @@ pub(crate) struct Args {
     range: bool,
 }
 
-/// Waiting time before a range is deleted. The user may have intended the second argument as another key.
+/// Delay before deleting a range, so that a user who meant the second argument as another key can cancel.
 const CANCEL_TIME: Duration = Duration::from_secs(2);
 
-impl Args {
+impl DelArgs {
     /// Creates the request for these arguments.
     pub(crate) fn request(&self) -> Result<DeleteRangeRequest> {
         let (key, end) = match self.key_and_end.as_slice() {
@@ -48,9 +48,10 @@ impl Args {
             _ => {
                 let usage =
                     "del command needs one argument as key and an optional argument as range_end";
-                return Err(Failure::args(usage));
+                return Err(CliFailure::args(usage));
             }
         };
+
         let (key, range_end) = key_range(bytes(key), end, self.prefix, self.from_key)?.to_wire();
         Ok(DeleteRangeRequest {
             key,
@@ -60,8 +61,9 @@ impl Args {
     }
 
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        session.printer.refuse(Format::Table)?;
+        session.printer.refuse_format(OutputFormat::Table)?;
         let request = self.request()?;
+
         if self.key_and_end.len() > 1 && !self.range {
             eprintln!(
                 "Warning: Keys between {} and {} will be deleted. Please interrupt the command within next {} \
@@ -72,15 +74,17 @@ impl Args {
             );
             tokio::time::sleep(CANCEL_TIME).await;
         }
-        let lacks_prefix = lacks_prefix(&request.key, &request.range_end);
+
+        let may_need_prefix_flag = may_need_prefix_flag(&request.key, &request.range_end);
         let client = session
             .long_running_if(!request.range_end.is_empty())
             .connect()
             .await?;
-        let response = waiting("deleting", client.call(request)).await?;
+        let response = with_spinner("deleting", client.call(request)).await?;
+
         show(session.printer.del(&response))?;
-        if lacks_prefix && response.deleted == 0 {
-            hint(ADD_PREFIX);
+        if may_need_prefix_flag && response.deleted == 0 {
+            hint(PREFIX_FLAG_HINT);
         }
         Ok(())
     }

@@ -4,25 +4,25 @@ use futures::future::join_all;
 use stentor_proto::etcdserverpb::{HashKvRequest, StatusRequest};
 
 use super::{all_endpoints, call_one, client_urls, health, known_members};
-use crate::failure::{Exit, Failure, Result, text};
+use crate::failure::{CliFailure, Exit, Result, text};
 use crate::flags::int;
 use crate::go;
-use crate::print::{Format, Health, show};
-use crate::progress::waiting;
+use crate::print::{Health, OutputFormat, show};
+use crate::progress::with_spinner;
 use crate::session::Session;
 
 /// Query endpoints individually
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct EndpointArgs {
     #[command(subcommand)]
-    command: Command,
+    command: EndpointCommand,
     /// Use the endpoints of all cluster members
     #[arg(long, global = true)]
     cluster: bool,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Command {
+enum EndpointCommand {
     /// Show version, size, leader and Raft position of each endpoint
     #[command(after_help = "Example:\n  stentorctl endpoint status --cluster -w table")]
     Status {
@@ -46,25 +46,33 @@ enum Command {
     },
 }
 
-impl Args {
+impl EndpointArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        session.printer.refuse(Format::Protobuf)?;
+        session.printer.refuse_format(OutputFormat::Protobuf)?;
+
         let endpoints = match all_endpoints(session, self.cluster).await {
-            Err(failure) if self.cluster && matches!(self.command, Command::Health { .. }) => {
-                // The member list needs a majority, and its loss is what this command should explain.
-                let known = known_members(session, session.command_timeout)
+            Err(failure)
+                if self.cluster && matches!(self.command, EndpointCommand::Health { .. }) =>
+            {
+                // Listing the members needs a quorum, and a lost quorum is exactly what this command should explain. So
+                // report on the members that an endpoint knows locally, and then fail.
+                let known_urls = known_members(session, session.command_timeout)
                     .await
                     .map(client_urls);
-                let _ = health(known.as_ref().unwrap_or(&session.endpoints), session).await;
+                let _ = health(known_urls.as_ref().unwrap_or(&session.endpoints), session).await;
                 return Err(failure);
             }
             endpoints => endpoints?,
         };
+
         let result = match self.command {
-            Command::Status { .. } => status(&endpoints, session).await,
-            Command::Health { .. } => health(&endpoints, session).await,
-            Command::Hashkv { rev, .. } => hashkv(&endpoints, rev, &session.long_running()).await,
+            EndpointCommand::Status { .. } => status(&endpoints, session).await,
+            EndpointCommand::Health { .. } => health(&endpoints, session).await,
+            EndpointCommand::Hashkv { rev, .. } => {
+                hashkv(&endpoints, rev, &session.long_running()).await
+            }
         };
+
         if !self.cluster {
             super::mention_other_members(session).await;
         }
@@ -86,9 +94,10 @@ async fn status(endpoints: &[String], session: &Session) -> Result<()> {
             ),
         }
     }
+
     show(session.printer.status(&responses))?;
     if responses.len() < endpoints.len() {
-        Err(Failure::silent(Exit::Error))
+        Err(CliFailure::silent(Exit::Error))
     } else {
         Ok(())
     }
@@ -99,7 +108,7 @@ async fn hashkv(endpoints: &[String], revision: i64, session: &Session) -> Resul
     let mut failure = None;
     for endpoint in endpoints {
         let call = call_one(session, endpoint, HashKvRequest { revision });
-        match waiting(format!("hashing the keys of {endpoint}"), call).await {
+        match with_spinner(format!("hashing the keys of {endpoint}"), call).await {
             Ok(response) => responses.push((endpoint.clone(), response)),
             Err(error) => {
                 eprintln!(
@@ -110,37 +119,49 @@ async fn hashkv(endpoints: &[String], revision: i64, session: &Session) -> Resul
             }
         }
     }
+
     if failure.is_none() || !responses.is_empty() {
         show(session.printer.hashes(&responses))?;
     }
-    failure.map_or(Ok(()), |error| Err(error.into()))
+    match failure {
+        Some(error) => Err(error.into()),
+        None => Ok(()),
+    }
 }
 
 async fn health(endpoints: &[String], session: &Session) -> Result<()> {
-    let all = join_all(endpoints.iter().map(|e| check(e, session))).await;
-    show(session.printer.health(&all))?;
-    if session.printer.format == Format::Simple {
+    let probes = join_all(
+        endpoints
+            .iter()
+            .map(|endpoint| probe_endpoint(endpoint, session)),
+    )
+    .await;
+
+    show(session.printer.health(&probes))?;
+    if session.printer.format == OutputFormat::Simple {
         for Health {
             endpoint, error, ..
-        } in all.iter().filter(|h| !h.health)
+        } in probes.iter().filter(|probe| !probe.health)
         {
             eprintln!("{endpoint} is unhealthy: failed to commit proposal: {error}");
         }
     }
-    if all.iter().all(|h| h.health) {
+
+    if probes.iter().all(|probe| probe.health) {
         Ok(())
     } else {
-        Err(Failure::error("unhealthy cluster"))
+        Err(CliFailure::error("unhealthy cluster"))
     }
 }
 
 /// Checks an endpoint. It is healthy if it responds to a linearizable read and has no alarm.
-async fn check(endpoint: &str, session: &Session) -> Health {
+async fn probe_endpoint(endpoint: &str, session: &Session) -> Health {
     let start = Instant::now();
     let (took, error) = match health::connect(session, endpoint).await {
         Err(why) => (start.elapsed(), Some(why)),
         Ok(client) => health::probe(&client).await,
     };
+
     Health {
         endpoint: endpoint.to_owned(),
         health: error.is_none(),

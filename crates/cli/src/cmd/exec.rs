@@ -24,13 +24,13 @@ impl Exec {
         })
     }
 
-    /// Runs the program with these environment variables and waits for its end. Fails if it can't be started.
+    /// Runs the program with these environment variables and waits for it to exit. Fails if it can't be started.
     pub(crate) async fn status(&self, env: Vec<(&str, OsString)>) -> Result<ExitStatus, String> {
         let status = self.run(env, Stdio::null()).await;
-        status.map_err(|error| self.not_started(&error))
+        status.map_err(|error| self.describe_start_failure(&error))
     }
 
-    /// Like [`status`](Self::status), with an input, and with the error of the operating system.
+    /// Like [`status`](Self::status), but takes a standard input, and returns the operating system's error unformatted.
     pub(crate) async fn run(
         &self,
         env: Vec<(&str, OsString)>,
@@ -44,15 +44,17 @@ impl Exec {
     pub(crate) fn quoted(&self) -> String {
         let words = std::iter::once(&self.program).chain(&self.args);
         words
-            .map(|w| go::quote(w.as_encoded_bytes()))
+            .map(|word| go::quote(word.as_encoded_bytes()))
             .collect::<Vec<_>>()
             .join(" ")
     }
 
-    pub(crate) fn not_started(&self, error: &io::Error) -> String {
+    /// Formats a failure to start the program, in Go's wording.
+    pub(crate) fn describe_start_failure(&self, error: &io::Error) -> String {
         let program = self.program.to_string_lossy();
         let cause = io_text(error);
-        // Go's search skips the files that it may not execute.
+
+        // Go's search of `PATH` skips files that aren't executable, and so reports them as not found.
         let is_missing = matches!(
             error.kind(),
             io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied
@@ -69,7 +71,7 @@ impl Exec {
 }
 
 /// Formats an exit status like Go.
-pub(crate) fn ended(status: ExitStatus) -> String {
+pub(crate) fn describe_exit(status: ExitStatus) -> String {
     #[cfg(unix)]
     let signal = std::os::unix::process::ExitStatusExt::signal(&status);
     #[cfg(windows)]
@@ -77,6 +79,7 @@ pub(crate) fn ended(status: ExitStatus) -> String {
     let Some(signal) = signal else {
         return format!("exit status {}", status.code().unwrap_or(-1));
     };
+
     let name = match signal {
         1 => "hangup",
         2 => "interrupt",

@@ -4,35 +4,41 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use stentor_client::raw::{Client, Error};
-use stentor_proto::etcdserverpb::{Member, MemberListRequest, RangeRequest, StatusRequest};
+use stentor_proto::etcdserverpb::{
+    Member, MemberListRequest, RangeRequest, StatusRequest, StatusResponse,
+};
 use stentor_proto::introspectionpb::{MemberProgress, ReplicationRequest};
 use stentor_proto::{EtcdError, relaypb};
 use tokio::time::timeout;
 
-use super::{alarm, reach_one};
+use super::{alarm, connect_to_endpoint};
 use crate::failure::text;
 use crate::print::alarm_name;
 use crate::session::Session;
 
-/// Time limit for the questions that explain a failure. A member itself waits up to a second for the others.
-const EXPLANATION_TIME: Duration = Duration::from_secs(2);
+/// Timeout of the requests that diagnose a failure. A member itself waits up to a second for the other members.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
 
 const NO_LOGINS: &str =
     "it accepts connections but no logins, which happens if it has no leader or is overloaded";
 
-/// Prints which endpoints can't serve and why, if a command has failed with a message that doesn't tell. The message
-/// itself stays etcdctl's, for scripts.
+/// After a command failed with a bare timeout or "no leader", prints which endpoints can't serve and why. The error
+/// `message` itself keeps etcdctl's wording, for scripts.
 pub(super) async fn explain_timeout(session: &Session, message: &str) {
-    let vague = [
+    let vague_errors = [
         Error::DeadlineExceeded,
         Error::Etcd(EtcdError::Timeout),
         Error::Etcd(EtcdError::NoLeader),
     ];
-    if !vague.iter().any(|error| message.contains(&text(error))) {
+    if !vague_errors
+        .iter()
+        .any(|error| message.contains(&text(error)))
+    {
         return;
     }
-    let mut session = session.long_running_if(false);
-    session.command_timeout = EXPLANATION_TIME;
+
+    let mut session = session.clone();
+    session.command_timeout = DIAGNOSIS_TIMEOUT;
     let causes = join_all(
         session
             .endpoints
@@ -40,31 +46,30 @@ pub(super) async fn explain_timeout(session: &Session, message: &str) {
             .map(|endpoint| why_not_serving(&session, endpoint)),
     )
     .await;
+
     for (endpoint, cause) in session.endpoints.iter().zip(&causes) {
-        cause
-            .iter()
-            .for_each(|cause| eprintln!("{endpoint} can't serve: {cause}"));
+        if let Some(cause) = cause {
+            eprintln!("{endpoint} can't serve: {cause}");
+        }
     }
     if causes.iter().any(Option::is_some) {
-        eprintln!("For what to do, run: {}", session.command("doctor"));
+        eprintln!("For what to do, run: {}", session.command_line("doctor"));
     }
 }
 
-/// Returns `None` if the endpoint is unreachable or has a leader, since the request may have been merely slow.
+/// Returns why an endpoint has no leader or accepts no logins. Returns `None` if it is unreachable, or if it has a
+/// leader, in which case the request may just have been slow.
 async fn why_not_serving(session: &Session, endpoint: &str) -> Option<String> {
-    let client = match timeout(
-        2 * EXPLANATION_TIME,
-        session.connect_once(&[endpoint.to_owned()]),
-    )
-    .await
-    .ok()?
-    {
-        Ok(client) => client,
-        Err(error) => return is_vague(&error).then(|| NO_LOGINS.to_owned()),
+    let endpoint = [endpoint.to_owned()];
+    let client = match timeout(2 * DIAGNOSIS_TIMEOUT, session.connect_once(&endpoint)).await {
+        Ok(Ok(client)) => client,
+        Ok(Err(error)) if is_vague(&error) => return Some(NO_LOGINS.to_owned()),
+        Ok(Err(_)) | Err(_) => return None,
     };
+
     let status = client.call(StatusRequest {}).await.ok()?;
     if status.leader == 0 {
-        explain(&client).await
+        diagnose(&client).await
     } else {
         None
     }
@@ -72,16 +77,17 @@ async fn why_not_serving(session: &Session, endpoint: &str) -> Option<String> {
 
 /// Connects to exactly this endpoint, or returns the reason why that fails.
 pub(super) async fn connect(session: &Session, endpoint: &str) -> Result<Client, String> {
-    let error = match reach_one(session, endpoint).await {
+    let error = match connect_to_endpoint(session, endpoint).await {
         Ok(client) => return Ok(client),
         Err(error) if is_vague(&error) => text(&error),
         Err(error) => return Err(text(&error)),
     };
-    // A login needs a leader, so it hides what else is wrong.
+
+    // Logging in needs a leader, so a failed login hides the real problem. Reconnect without logging in.
     let anonymous = session.without_login();
     let endpoint = [endpoint.to_owned()];
-    let why = match timeout(EXPLANATION_TIME, anonymous.connect_once(&endpoint)).await {
-        Ok(Ok(client)) => explain(&client)
+    let diagnosis = match timeout(DIAGNOSIS_TIMEOUT, anonymous.connect_once(&endpoint)).await {
+        Ok(Ok(client)) => diagnose(&client)
             .await
             .unwrap_or_else(|| NO_LOGINS.to_owned()),
         Ok(Err(error)) => text(&error),
@@ -90,7 +96,7 @@ pub(super) async fn connect(session: &Session, endpoint: &str) -> Result<Client,
                 .to_owned()
         }
     };
-    Err(format!("{error}: {why}"))
+    Err(format!("{error}: {diagnosis}"))
 }
 
 /// Checks that the endpoint responds to a linearizable read and has no alarm. Returns the duration of the read, and the
@@ -104,36 +110,38 @@ pub(super) async fn probe(client: &Client) -> (Duration, Option<String>) {
         })
         .await;
     let took = start.elapsed();
-    match read {
+
+    let problem = match read {
         // The member is healthy if it responds, even if it denies permission.
-        Ok(_) | Err(Error::Etcd(EtcdError::PermissionDenied)) => {}
-        Err(error) if is_vague(&error) => {
-            let why = explain(client)
-                .await
-                .map(|why| format!(": {why}"))
-                .unwrap_or_default();
-            return (took, Some(text(&error) + &why));
-        }
-        Err(error) => return (took, Some(text(&error))),
-    }
-    let error = match alarm::list(client).await {
+        Ok(_) | Err(Error::Etcd(EtcdError::PermissionDenied)) => alarm_problem(client).await,
+        Err(error) if is_vague(&error) => match diagnose(client).await {
+            Some(diagnosis) => Some(format!("{}: {diagnosis}", text(&error))),
+            None => Some(text(&error)),
+        },
+        Err(error) => Some(text(&error)),
+    };
+    (took, problem)
+}
+
+/// Describes the active alarms, or the failure to list them. Returns `None` if there are none.
+async fn alarm_problem(client: &Client) -> Option<String> {
+    match alarm::list(client).await {
         Ok(response) if response.alarms.is_empty() => None,
         Ok(response) => {
             let names: String = response
                 .alarms
                 .iter()
-                .map(|a| alarm_name(a) + " ")
+                .map(|alarm| alarm_name(alarm) + " ")
                 .collect();
             Some(format!("Active Alarm(s): {names}"))
         }
-        // A learner that serves reads leaves the alarms to the voters.
+        // A learner may serve reads, but only voters list alarms.
         Err(Error::Etcd(EtcdError::NotSupportedForLearner)) => None,
         Err(error) => Some(format!("Unable to fetch the alarm list: {}", text(&error))),
-    };
-    (took, error)
+    }
 }
 
-/// Returns whether an error only says that the member didn't get something done.
+/// Returns whether an error, such as a timeout, says that the request didn't complete but not why.
 fn is_vague(error: &Error) -> bool {
     match error {
         Error::DeadlineExceeded => true,
@@ -143,19 +151,24 @@ fn is_vague(error: &Error) -> bool {
     }
 }
 
-/// Asks the member what it knows by itself. Returns `None` if it refuses to tell.
-async fn explain(client: &Client) -> Option<String> {
-    let (status, relay, replication, list) = tokio::join!(
-        timeout(EXPLANATION_TIME, client.call(StatusRequest {})),
-        timeout(EXPLANATION_TIME, client.call(relaypb::StatusRequest {})),
-        timeout(EXPLANATION_TIME, client.call(ReplicationRequest::default())),
+/// Works out why a member can't serve, using only requests that need no leader. Returns `None` if the member rejects
+/// the status request.
+async fn diagnose(client: &Client) -> Option<String> {
+    let (status, relay, replication, member_list) = tokio::join!(
+        timeout(DIAGNOSIS_TIMEOUT, client.call(StatusRequest {})),
+        timeout(DIAGNOSIS_TIMEOUT, client.call(relaypb::StatusRequest {})),
         timeout(
-            EXPLANATION_TIME,
+            DIAGNOSIS_TIMEOUT,
+            client.call(ReplicationRequest::default())
+        ),
+        timeout(
+            DIAGNOSIS_TIMEOUT,
             client.call(MemberListRequest {
                 linearizable: false
             })
         ),
     );
+
     let status = match status {
         Ok(Ok(status)) => status,
         Err(_) | Ok(Err(Error::DeadlineExceeded)) => {
@@ -169,6 +182,7 @@ async fn explain(client: &Client) -> Option<String> {
         }
         Ok(Err(_)) => return None,
     };
+
     if let Ok(Ok(relay)) = relay {
         let state = relay.state().as_str_name().to_lowercase();
         let source = relay.source.join(",");
@@ -176,31 +190,35 @@ async fn explain(client: &Client) -> Option<String> {
             "it is a relay in the state {state}, and needs a response from its source {source}"
         ));
     }
+
+    let members = match member_list {
+        Ok(Ok(member_list)) => member_list.members,
+        _ => Vec::new(),
+    };
+    let progress = match replication {
+        Ok(Ok(replication)) => replication.members,
+        _ => Vec::new(),
+    };
+    Some(describe_symptom(&status) + &describe_cause(&members, &progress, &status.errors))
+}
+
+/// Describes what keeps a member from serving linearizable reads.
+fn describe_symptom(status: &StatusResponse) -> String {
     let unapplied = status.raft_index.saturating_sub(status.raft_applied_index);
-    let mut why = match status.leader {
+    match status.leader {
         0 => "it has no leader".to_owned(),
         _ if unapplied > 0 => format!("it has yet to apply {unapplied} committed log entries"),
         leader => format!("its leader {leader:x} didn't confirm the read in time"),
-    };
-    let members = list
-        .ok()
-        .and_then(Result::ok)
-        .map(|list| list.members)
-        .unwrap_or_default();
-    let progress = replication
-        .ok()
-        .and_then(Result::ok)
-        .map(|replication| replication.members)
-        .unwrap_or_default();
-    why += &cause(&members, &progress, &status.errors);
-    Some(why)
+    }
 }
 
-/// Describes what a member lacks, as the end of a sentence. On a journal, that is never a majority.
-fn cause(members: &[Member], progress: &[MemberProgress], errors: &[String]) -> String {
+/// Returns a clause to append to the symptom. With Raft, it names the unreachable voters. With a log in a database,
+/// which needs no quorum, it lists the errors in the member's status.
+fn describe_cause(members: &[Member], progress: &[MemberProgress], errors: &[String]) -> String {
     if !members.iter().any(is_on_journal) {
-        return missing_voters(progress);
+        return describe_missing_voters(progress);
     }
+
     let no_leader = EtcdError::NoLeader.to_string();
     errors
         .iter()
@@ -209,27 +227,28 @@ fn cause(members: &[Member], progress: &[MemberProgress], errors: &[String]) -> 
         .collect()
 }
 
-/// Returns whether a member's log is in a database. Unlike the diagnostics, the list of members needs no permission.
+/// Returns whether a member's log is in a database: only such members have no peer URLs. The diagnostics say so too,
+/// but reading them needs a permission.
 pub(super) fn is_on_journal(member: &Member) -> bool {
     member.peer_ur_ls.is_empty()
 }
 
-/// Describes the voters that don't respond, as the end of a sentence.
-fn missing_voters(members: &[MemberProgress]) -> String {
+/// Returns a clause that names the unreachable voters, or an empty string if there are none.
+fn describe_missing_voters(members: &[MemberProgress]) -> String {
     let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
-    let name = |member: &MemberProgress| member_name(member.id, &member.name);
     let missing: Vec<_> = voters
         .iter()
         .filter(|voter| !voter.reachable)
-        .map(|voter| name(voter))
+        .map(|voter| member_name(voter.id, &voter.name))
         .collect();
     if missing.is_empty() {
         return String::new();
     }
-    let needed = voters.len() / 2 + 1;
-    let all = voters.len();
+
+    let quorum = voters.len() / 2 + 1;
+    let voter_count = voters.len();
     format!(
-        "; it can't reach {}, and the cluster needs {needed} of its {all} voters",
+        "; it can't reach {}, and the cluster needs {quorum} of its {voter_count} voters",
         missing.join(", ")
     )
 }
@@ -258,13 +277,13 @@ mod tests {
             "the database is full".into(),
         ];
         assert_eq!(
-            cause(&[Member::default()], &progress, &errors),
+            describe_cause(&[Member::default()], &progress, &errors),
             "; the database is full"
         );
         let with_raft = Member {
             peer_ur_ls: vec!["http://b:2380".into()],
             ..Member::default()
         };
-        assert!(cause(&[with_raft], &progress, &errors).contains("can't reach b"));
+        assert!(describe_cause(&[with_raft], &progress, &errors).contains("can't reach b"));
     }
 }

@@ -12,16 +12,16 @@ use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 use serde::Serialize;
 use serde_json::Value;
+use stentor_conventions::layout::{LOG, MEMBER};
 use stentor_proto::LogPosition;
 use stentor_proto::json::schema::MessageId;
 use stentor_proto::json::to_json;
-use stentor_proto::layout::{LOG, MEMBER};
 use stentor_proto::log_entry::{LogEntryError, split};
 use stentor_proto::storagepb::LogEntry;
-use stentor_raft::log::{Entry, LogError, ReadError, ReadOnlyLog, SystemDisk};
-use stentor_raft::{Change, Payload, ReplicaError};
+use stentor_raft::log::{LogError, RaftLogEntry, ReadError, ReadOnlyLog, SystemDisk};
+use stentor_raft::{MembershipChange, Payload, ReplicaError};
 
-use crate::failure::{Exit, Failure, Result, io_text};
+use crate::failure::{CliFailure, Exit, Result, io_text};
 use crate::json;
 
 /// Inspect the log of a stopped member
@@ -30,7 +30,7 @@ use crate::json;
 Examples:
   stentorctl log dump --data-dir default.etcd
   stentorctl log dump --data-dir default.etcd --wal-dir /fast/log | jq -r 'select(.type == \"put\") | .request.key'")]
-pub(crate) enum Command {
+pub(crate) enum LogCommand {
     /// Print each log entry as a line of JSON, without modifying the log
     Dump(Dump),
 }
@@ -46,9 +46,9 @@ pub(crate) struct Dump {
 }
 
 /// Prefix of store directories.
-const STORE: &str = "store";
+const STORE_PREFIX: &str = "store";
 /// Name of the file that is locked while a store is open.
-const LOCK: &str = "LOCK";
+const LOCK_FILE: &str = "LOCK";
 /// Number of bytes of entries to read at a time.
 const READ_BYTES: u64 = 4 << 20;
 /// Name of the protobuf message in each entry.
@@ -56,32 +56,38 @@ const LOG_ENTRY: &str = "stentor.storage.v1.LogEntry";
 /// Type of an entry without a request.
 const EMPTY: &str = "empty";
 
-impl Command {
+impl LogCommand {
     pub(crate) fn run(self) -> Result<()> {
-        let Command::Dump(Dump { data_dir, wal_dir }) = self;
-        let member = data_dir.join(MEMBER);
-        // Held until the end: a server that started meanwhile would append to the log and delete its old segments.
-        let _locked = lock(&member)?;
-        let path = wal_dir.unwrap_or_else(|| member.join(LOG));
-        let failed =
-            |error: DumpError| Failure::error(format!("cannot dump {}: {error}", path.display()));
-        if !path.is_dir() {
-            return Err(failed(DumpError::NoLog));
-        }
-        let reading = ReadOnlyLog::open(Arc::new(SystemDisk::read_only(&path, &member)));
-        let reading = reading
-            .map_err(|error| failed(error.into()))?
-            .ok_or_else(|| failed(DumpError::NoLog))?;
-        let mut out = BufWriter::new(std::io::stdout().lock());
-        match dump(&reading, &mut out).and_then(|()| Ok(out.flush()?)) {
-            Err(DumpError::Out(error)) if error.kind() == ErrorKind::BrokenPipe => {
-                return Err(Failure::silent(Exit::Error));
+        let LogCommand::Dump(Dump { data_dir, wal_dir }) = self;
+        let member_dir = data_dir.join(MEMBER);
+        // Hold the locks until the dump ends. A server that started meanwhile would append to the log and delete old
+        // segments.
+        let _locked = lock(&member_dir)?;
+
+        let path = wal_dir.unwrap_or_else(|| member_dir.join(LOG));
+        print_log(&path, &member_dir).map_err(|error| match error {
+            DumpError::Out(error) if error.kind() == ErrorKind::BrokenPipe => {
+                CliFailure::silent(Exit::Error)
             }
-            result => result.map_err(failed)?,
-        }
-        eprintln!("{}", summary(&reading));
-        Ok(())
+            error => CliFailure::error(format!("cannot dump {}: {error}", path.display())),
+        })
     }
+}
+
+/// Prints the entries of the log in `path`, and a summary to standard error.
+fn print_log(path: &Path, member_dir: &Path) -> Result<(), DumpError> {
+    if !path.is_dir() {
+        return Err(DumpError::NoLog);
+    }
+    let disk = Arc::new(SystemDisk::read_only(path, member_dir));
+    let log = ReadOnlyLog::open(disk)?.ok_or(DumpError::NoLog)?;
+
+    let mut out = BufWriter::new(std::io::stdout().lock());
+    dump(&log, &mut out)?;
+    out.flush()?;
+
+    eprintln!("{}", summary(&log));
+    Ok(())
 }
 
 /// Reason why a log can't be dumped.
@@ -112,66 +118,89 @@ enum DumpError {
     Out(#[from] std::io::Error),
 }
 
-/// Locks the stores in the folder `member`, so that no server can use it until the files are dropped. Fails if a server is
-/// running.
-fn lock(member: &Path) -> Result<Vec<File>> {
-    let failed = |error| {
-        Failure::error(format!(
-            "cannot read {}: {}",
-            member.display(),
-            io_text(&error)
-        ))
-    };
-    let mut held = Vec::new();
-    for entry in fs::read_dir(member).map_err(failed)? {
-        let entry = entry.map_err(failed)?;
-        if !entry.file_name().to_string_lossy().starts_with(STORE) {
-            continue;
+impl DumpError {
+    fn malformed(index: u64, error: &dyn std::error::Error) -> DumpError {
+        DumpError::Entry {
+            index,
+            cause: LogEntryError::Malformed(error.to_string()),
         }
-        let file = match File::open(entry.path().join(LOCK)) {
-            Err(error)
-                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
-            {
-                continue;
-            }
-            file => file.map_err(failed)?,
+    }
+}
+
+/// Locks the stores in `member_dir`, so that no server can start there until the returned files are dropped. Fails if a
+/// server is running.
+fn lock(member_dir: &Path) -> Result<Vec<File>> {
+    let mut locks = Vec::new();
+    for entry in fs::read_dir(member_dir).map_err(|error| unreadable(member_dir, &error))? {
+        let lock_file = entry.and_then(|entry| open_lock_file(&entry));
+        let Some(file) = lock_file.map_err(|error| unreadable(member_dir, &error))? else {
+            continue;
         };
+
         // No server runs on Windows.
         #[cfg(windows)]
-        held.push(file);
+        locks.push(file);
         #[cfg(unix)]
         match fcntl_lock(&file, FlockOperation::NonBlockingLockShared) {
-            Ok(()) => held.push(file),
+            Ok(()) => locks.push(file),
             Err(Errno::AGAIN | Errno::ACCESS) => {
-                let path = member.display();
+                let path = member_dir.display();
                 let text = format!(
                     "{path} is in use by a running server: stop it, or dump a copy of its directories"
                 );
-                return Err(Failure::error(text));
+                return Err(CliFailure::error(text));
             }
-            Err(errno) => return Err(failed(errno.into())),
+            Err(errno) => return Err(unreadable(member_dir, &errno.into())),
         }
     }
-    if held.is_empty() {
+
+    if locks.is_empty() {
         let text = format!(
             "{} has no store of a member that uses Raft",
-            member.display()
+            member_dir.display()
         );
-        return Err(Failure::error(text));
+        return Err(CliFailure::error(text));
     }
-    Ok(held)
+    Ok(locks)
 }
 
-fn dump(reading: &ReadOnlyLog, out: &mut impl Write) -> Result<(), DumpError> {
-    let Some(message) = MessageId::named(LOG_ENTRY) else {
+/// Opens the lock file of a store directory. Returns `None` if `entry` isn't a store.
+fn open_lock_file(entry: &fs::DirEntry) -> std::io::Result<Option<File>> {
+    if !entry
+        .file_name()
+        .to_string_lossy()
+        .starts_with(STORE_PREFIX)
+    {
+        return Ok(None);
+    }
+
+    match File::open(entry.path().join(LOCK_FILE)) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            Ok(None)
+        }
+        file => file.map(Some),
+    }
+}
+
+fn unreadable(path: &Path, error: &std::io::Error) -> CliFailure {
+    CliFailure::error(format!(
+        "cannot read {}: {}",
+        path.display(),
+        io_text(error)
+    ))
+}
+
+fn dump(log: &ReadOnlyLog, out: &mut impl Write) -> Result<(), DumpError> {
+    let Some(schema) = MessageId::named(LOG_ENTRY) else {
         unreachable!("{LOG_ENTRY} is part of the protocol")
     };
-    for span in reading.spans() {
-        let mut next = span.first();
-        while next <= span.last() {
-            for entry in reading.entries(span, next, READ_BYTES)? {
-                next = entry.position.index + 1;
-                write!(out, "{}", line(entry, span.commit(), message)?)?;
+
+    for span in log.spans() {
+        let mut next_index = span.first();
+        while next_index <= span.last() {
+            for entry in log.entries(span, next_index, READ_BYTES)? {
+                next_index = entry.position.index + 1;
+                write!(out, "{}", line(entry, span.commit(), schema)?)?;
             }
         }
     }
@@ -179,24 +208,24 @@ fn dump(reading: &ReadOnlyLog, out: &mut impl Write) -> Result<(), DumpError> {
 }
 
 /// Returns the summary for standard error.
-fn summary(reading: &ReadOnlyLog) -> String {
-    let spans: Vec<_> = reading
+fn summary(log: &ReadOnlyLog) -> String {
+    let spans: Vec<_> = log
         .spans()
         .iter()
         .map(|span| format!("{} to {}", span.first(), span.last()))
         .collect();
-    let mut text = match spans.is_empty() {
-        true => format!(
-            "no entries; the next one is {}",
-            reading.log().last().index + 1
-        ),
-        false => format!("entries {}", spans.join(", ")),
+    let mut text = if spans.is_empty() {
+        let next_index = log.log().last().index + 1;
+        format!("no entries; the next one is {next_index}")
+    } else {
+        format!("entries {}", spans.join(", "))
     };
+
     text += &format!(
         "; committed up to at least {}",
-        reading.log().hard_state().commit
+        log.log().hard_state().commit
     );
-    if let Some((file, offset)) = reading.torn() {
+    if let Some((file, offset)) = log.torn() {
         text += &format!("; the log ends with an incomplete append: {file}, byte {offset}");
     }
     text
@@ -204,20 +233,20 @@ fn summary(reading: &ReadOnlyLog) -> String {
 
 /// An entry as it is printed, without its request.
 #[derive(Serialize)]
-struct Line {
+struct DumpedEntry {
     index: u64,
     term: u64,
-    /// The newest entries may be committed without a record of it.
+    /// May be false for the newest committed entries, since the stored commit index can lag.
     committed: bool,
     r#type: &'static str,
     #[serde(flatten)]
-    proposal: Option<Proposal>,
+    proposal: Option<DumpedProposal>,
     #[serde(skip_serializing_if = "json::is_empty")]
     raft_change: Option<Value>,
 }
 
 #[derive(Serialize)]
-struct Proposal {
+struct DumpedProposal {
     #[serde(skip_serializing_if = "json::is_empty")]
     no_effect: bool,
     proposed_by: String,
@@ -227,22 +256,21 @@ struct Proposal {
     user: String,
 }
 
-/// Formats an entry.
-fn line(entry: Entry, commit: u64, message: MessageId) -> Result<String, DumpError> {
+/// Formats an entry as a line of JSON.
+fn line(entry: RaftLogEntry, commit_index: u64, schema: MessageId) -> Result<String, DumpError> {
     let LogPosition { index, term } = entry.position;
     let (change, data) = match Payload::of(entry)? {
         Payload::NoOp => (None, None),
         Payload::Entry(data) => (None, Some(data)),
-        Payload::Change(change, beside) => (
-            Some(change),
-            Some(beside).filter(|beside| !beside.is_empty()),
-        ),
+        Payload::Change(change, data) if data.is_empty() => (Some(change), None),
+        Payload::Change(change, data) => (Some(change), Some(data)),
     };
+
     let raft_change = change.map(raft_change);
-    let mut line = Line {
+    let mut line = DumpedEntry {
         index,
         term,
-        committed: index <= commit,
+        committed: index <= commit_index,
         r#type: EMPTY,
         proposal: None,
         raft_change,
@@ -250,25 +278,26 @@ fn line(entry: Entry, commit: u64, message: MessageId) -> Result<String, DumpErr
     let Some(data) = data else {
         return Ok(json::line(line));
     };
-    let unreadable = |cause| DumpError::Entry { index, cause };
-    let malformed =
-        |error: &dyn std::error::Error| unreadable(LogEntryError::Malformed(error.to_string()));
-    let (id, rest) = split(data).map_err(unreadable)?;
-    let decoded = LogEntry::decode(rest.clone()).map_err(|error| malformed(&error))?;
-    line.proposal = Some(Proposal {
+
+    let (id, encoded_entry) = split(data).map_err(|cause| DumpError::Entry { index, cause })?;
+    let decoded = LogEntry::decode(encoded_entry.clone())
+        .map_err(|error| DumpError::malformed(index, &error))?;
+    line.proposal = Some(DumpedProposal {
         no_effect: decoded.only_in_term != 0 && decoded.only_in_term != term,
         proposed_by: format!("{:x}", id.member_id),
         proposal: id.number.to_string(),
         time_unix_ms: decoded.time_unix_ms,
         user: decoded.user,
     });
-    let Some((kind, request)) =
-        to_json::convert_oneof(message, &rest).map_err(|error| malformed(&error))?
-    else {
+
+    let operation = to_json::convert_oneof(schema, &encoded_entry)
+        .map_err(|error| DumpError::malformed(index, &error))?;
+    let Some((kind, request)) = operation else {
         return Ok(json::line(line));
     };
     line.r#type = kind;
-    // The request is JSON already, in the format of the gateway. It becomes the last field.
+
+    // The request is already JSON, in the gateway's format, so splice it in as the last field.
     let mut text = json::line(line);
     text.insert_str(
         text.len() - "}\n".len(),
@@ -277,11 +306,11 @@ fn line(entry: Entry, commit: u64, message: MessageId) -> Result<String, DumpErr
     Ok(text)
 }
 
-fn raft_change(change: Change) -> Value {
+fn raft_change(change: MembershipChange) -> Value {
     let kind = match change {
-        Change::AddVoter(_) => "add_voter",
-        Change::AddLearner(_) => "add_learner",
-        Change::Remove(_) => "remove",
+        MembershipChange::AddVoter(_) => "add_voter",
+        MembershipChange::AddLearner(_) => "add_learner",
+        MembershipChange::Remove(_) => "remove",
     };
     serde_json::json!({ kind: format!("{:x}", change.id()) })
 }

@@ -9,7 +9,7 @@ use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use super::bytes;
 use crate::failure::Result;
 use crate::json;
-use crate::print::{Format, show};
+use crate::print::{OutputFormat, show};
 use crate::session::Session;
 
 /// List the keys below a prefix, one level at a time
@@ -21,7 +21,7 @@ Examples:
   stentorctl ls
   stentorctl ls /app/
   stentorctl ls -r /app/")]
-pub(crate) struct Args {
+pub(crate) struct LsArgs {
     /// Prefix of the keys; all keys if it is missing
     #[arg(value_name = "PREFIX")]
     path: Option<OsString>,
@@ -34,57 +34,58 @@ pub(crate) struct Args {
 }
 
 /// Number of keys that are read at a time.
-const PAGE: i64 = 1_000;
+const KEYS_PER_PAGE: i64 = 1_000;
 
-/// Reads keys at the revision of its first read. It uses only etcd's protocol.
-struct Reader {
+/// Reads keys in pages, all at the same revision. Works with etcd too.
+struct KeyLister {
     client: Client,
+    /// Revision of the first read, or 0 before it.
     revision: i64,
 }
 
-impl Args {
+impl LsArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let printer = session.printer;
         printer.require_simple_or_json()?;
-        let mut reader = Reader {
+        let mut lister = KeyLister {
             client: session.long_running().connect().await?,
             revision: 0,
         };
+
         let mut prefix = self.path.as_deref().map(bytes).unwrap_or_default();
-        let all = reader.count(&prefix).await?;
+        let key_count = lister.count_keys(&prefix).await?;
         // `ls /app` means `ls /app/`, unless that would hide keys.
         let with_slash = Bytes::from([&prefix[..], b"/"].concat());
-        if all > 0 && !prefix.ends_with(b"/") && reader.count(&with_slash).await? == all {
+        if key_count > 0
+            && !prefix.ends_with(b"/")
+            && lister.count_keys(&with_slash).await? == key_count
+        {
             prefix = with_slash;
         }
-        let mut rest = Some(KeyInterval::prefix(prefix.clone()).to_wire());
-        let mut listed = Vec::new();
-        while let Some((start, end)) = rest {
-            let (entries, next) = reader
-                .page(
-                    start,
-                    end.clone(),
-                    (!self.recursive).then_some(prefix.len()),
-                )
-                .await?;
-            rest = next.map(|next| (next, end));
-            match printer.format {
-                Format::Json => listed.extend(entries),
-                _ => show(
-                    entries
-                        .iter()
-                        .map(|entry| entry.line(session))
-                        .collect::<String>(),
-                )?,
+
+        let group_offset = (!self.recursive).then_some(prefix.len());
+        let (first, end) = KeyInterval::prefix(prefix.clone()).to_wire();
+        let mut next_start = Some(first);
+        let mut json_entries = Vec::new();
+        while let Some(start) = next_start {
+            let (entries, next) = lister.read_page(start, end.clone(), group_offset).await?;
+            next_start = next;
+
+            if printer.format == OutputFormat::Json {
+                json_entries.extend(entries);
+            } else {
+                let lines: String = entries.iter().map(|entry| entry.line(session)).collect();
+                show(lines)?;
             }
         }
-        if printer.format == Format::Json {
-            return show(json::line(Listing {
-                revision: reader.revision,
-                entries: listed,
+
+        if printer.format == OutputFormat::Json {
+            return show(json::line(LsJson {
+                revision: lister.revision,
+                entries: json_entries,
             }));
         }
-        match (all, prefix.is_empty()) {
+        match (key_count, prefix.is_empty()) {
             (0, true) => eprintln!("The store has no keys."),
             (0, false) => eprintln!(
                 "No key begins with {}. `ls` shows the first level.",
@@ -97,21 +98,21 @@ impl Args {
 }
 
 #[derive(Serialize)]
-struct Listing {
+struct LsJson {
     revision: i64,
-    entries: Vec<Entry>,
+    entries: Vec<LsEntry>,
 }
 
 /// A key, or a prefix with the number of its keys.
 #[derive(Serialize)]
-struct Entry {
+struct LsEntry {
     #[serde(serialize_with = "json::base64")]
     key: Bytes,
     is_prefix: bool,
     keys: i64,
 }
 
-impl Entry {
+impl LsEntry {
     fn line(&self, session: &Session) -> String {
         let key = session.printer.key(&self.key);
         match self.keys {
@@ -122,74 +123,65 @@ impl Entry {
     }
 }
 
-impl Reader {
-    /// Returns the entries of one page, and where the next one starts. Keys are grouped by their first slash from the
-    /// position `groups_from` on.
-    async fn page(
+impl KeyLister {
+    /// Returns the entries of one page, and the key at which the next page starts. If `group_offset` is set, keys are
+    /// grouped up to their first slash at or after that offset.
+    async fn read_page(
         &mut self,
         key: Bytes,
         range_end: Bytes,
-        groups_from: Option<usize>,
-    ) -> Result<(Vec<Entry>, Option<Bytes>)> {
-        let page = self
-            .read(RangeRequest {
-                key,
-                range_end,
-                limit: PAGE,
-                keys_only: true,
-                ..Default::default()
-            })
-            .await?;
-        let mut entries: Vec<Entry> = Vec::new();
+        group_offset: Option<usize>,
+    ) -> Result<(Vec<LsEntry>, Option<Bytes>)> {
+        let request = RangeRequest {
+            key,
+            range_end,
+            limit: KEYS_PER_PAGE,
+            keys_only: true,
+            ..Default::default()
+        };
+        let page = self.read(request).await?;
+
+        let mut entries: Vec<LsEntry> = Vec::new();
         for pair in page.kvs {
-            let group = groups_from.and_then(|from| directory(&pair.key, from));
+            let group = group_offset.and_then(|offset| directory(&pair.key, offset));
             let key = pair.key.slice_ref(group.unwrap_or(&pair.key));
             match entries.last_mut() {
                 Some(last) if last.key == key => last.keys += 1,
-                _ => entries.push(Entry {
+                _ => entries.push(LsEntry {
                     key,
                     is_prefix: group.is_some(),
                     keys: 1,
                 }),
             }
         }
-        let next = match entries.last_mut().filter(|_| page.more) {
-            None => None,
-            Some(Entry {
-                key,
-                is_prefix: false,
-                ..
-            }) => Some([&key[..], b"\0"].concat().into()),
-            // The group may continue for millions of keys, so these are counted instead of read.
-            Some(Entry { key, keys, .. }) => {
-                *keys = self.count(key).await?;
-                Some(KeyInterval::prefix(key.clone()).to_wire().1)
+
+        let next = match entries.last_mut() {
+            // The last group may continue for millions of keys, so count its keys and skip past it.
+            Some(last) if page.more && last.is_prefix => {
+                last.keys = self.count_keys(&last.key).await?;
+                let (_, end_of_group) = KeyInterval::prefix(last.key.clone()).to_wire();
+                Some(end_of_group)
             }
+            Some(last) if page.more => Some([&last.key[..], b"\0"].concat().into()),
+            _ => None,
         };
         Ok((entries, next))
     }
 
-    async fn count(&mut self, prefix: &Bytes) -> Result<i64> {
+    async fn count_keys(&mut self, prefix: &Bytes) -> Result<i64> {
         let (key, range_end) = KeyInterval::prefix(prefix.clone()).to_wire();
-        Ok(self
-            .read(RangeRequest {
-                key,
-                range_end,
-                count_only: true,
-                ..Default::default()
-            })
-            .await?
-            .count)
+        let request = RangeRequest {
+            key,
+            range_end,
+            count_only: true,
+            ..Default::default()
+        };
+        Ok(self.read(request).await?.count)
     }
 
-    async fn read(&mut self, request: RangeRequest) -> Result<RangeResponse> {
-        let response = self
-            .client
-            .call(RangeRequest {
-                revision: self.revision,
-                ..request
-            })
-            .await?;
+    async fn read(&mut self, mut request: RangeRequest) -> Result<RangeResponse> {
+        request.revision = self.revision;
+        let response = self.client.call(request).await?;
         if self.revision == 0 {
             self.revision = response.header.unwrap_or_default().revision;
         }
@@ -197,8 +189,8 @@ impl Reader {
     }
 }
 
-/// Returns a key up to and including its first slash from a position on.
-pub(super) fn directory(key: &[u8], from: usize) -> Option<&[u8]> {
-    let slash = key.get(from..)?.iter().position(|byte| *byte == b'/')?;
-    key.get(..=from + slash)
+/// Returns `key` up to and including the first slash at or after `offset`.
+pub(super) fn directory(key: &[u8], offset: usize) -> Option<&[u8]> {
+    let slash = key.get(offset..)?.iter().position(|byte| *byte == b'/')?;
+    key.get(..=offset + slash)
 }

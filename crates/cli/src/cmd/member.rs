@@ -3,18 +3,18 @@ use std::net::IpAddr;
 use stentor_client::raw::Client;
 use stentor_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
-    MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
+    MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, ResponseHeader,
 };
 
 use super::linearizable;
-use crate::failure::{Failure, Result};
+use crate::failure::{CliFailure, Result};
 use crate::go;
-use crate::print::{Format, MemberChange, hint, show};
+use crate::print::{MemberChange, OutputFormat, hint, show};
 use crate::session::Session;
 
 /// Manage the members of the cluster
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum MemberCommand {
     /// Add a member to the cluster; start it afterwards
     #[command(after_help = "\
 Prints environment variables for the new member. Start it with these and an empty data directory.
@@ -70,87 +70,94 @@ Example:
     },
 }
 
-impl Command {
+impl MemberCommand {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        let (done, id, members) = match self {
-            Command::Add {
+        match self {
+            MemberCommand::Add {
                 name,
                 peer_urls,
                 learner,
-            } => return add(&name, &peer_urls, learner, session).await,
-            Command::List { consistency, .. } => {
-                let linearizable = linearizable(&consistency)?;
-                let response = session.call(MemberListRequest { linearizable }).await?;
-                show(session.printer.members(&response))?;
-                hint("A member counts as started even if it is down now. `status` asks each one.");
-                return Ok(());
+            } => add(only_name(&name)?, &peer_urls, learner, session).await,
+            MemberCommand::List { consistency, .. } => list(&consistency, session).await,
+            MemberCommand::Remove { id } => remove(only_member(&id)?, session).await,
+            MemberCommand::Update { id, peer_urls } => {
+                update(only_member(&id)?, &peer_urls, session).await
             }
-            Command::Remove { id } => {
-                let (client, id) = connect_for(session, only(&id)?).await?;
-                let r = client.call(MemberRemoveRequest { id }).await?;
-                (
-                    "removed from",
-                    id,
-                    MemberListResponse {
-                        header: r.header,
-                        members: r.members,
-                    },
-                )
-            }
-            Command::Update { id, peer_urls } => {
-                let member = only(&id)?;
-                let peer_ur_ls = urls(&peer_urls)?;
-                let (client, id) = connect_for(session, member).await?;
-                let r = client.call(MemberUpdateRequest { id, peer_ur_ls }).await?;
-                (
-                    "updated in",
-                    id,
-                    MemberListResponse {
-                        header: r.header,
-                        members: r.members,
-                    },
-                )
-            }
-            Command::Promote { id } => {
-                let (client, id) = connect_for(session, only(&id)?).await?;
-                let r = client.call(MemberPromoteRequest { id }).await?;
-                (
-                    "promoted in",
-                    id,
-                    MemberListResponse {
-                        header: r.header,
-                        members: r.members,
-                    },
-                )
-            }
-        };
-        show(session.printer.member_change(&MemberChange {
-            done,
-            id,
-            added: None,
-            members,
-        }))
+            MemberCommand::Promote { id } => promote(only_member(&id)?, session).await,
+        }
     }
 }
 
-async fn add(name: &[String], peer_urls: &str, is_learner: bool, session: &Session) -> Result<()> {
-    let name = match name {
-        [] => return Err(Failure::args("member name not provided")),
-        [name] => name,
-        several => {
-            let url = |s: &&String| s.to_lowercase().starts_with("http");
-            let hints = several
-                .iter()
-                .filter(url)
-                .map(|s| format!(", did you mean --peer-urls={s}"));
-            return Err(Failure::args(format!(
-                "too many arguments{}",
-                hints.collect::<String>()
-            )));
-        }
+async fn list(consistency: &str, session: &Session) -> Result<()> {
+    let linearizable = linearizable(consistency)?;
+    let response = session.call(MemberListRequest { linearizable }).await?;
+
+    show(session.printer.members(&response))?;
+    hint("A member counts as started even if it is down now. `status` asks each one.");
+    Ok(())
+}
+
+async fn remove(member: &str, session: &Session) -> Result<()> {
+    let (client, id) = connect_and_resolve(session, member).await?;
+    let removed = client.call(MemberRemoveRequest { id }).await?;
+    show_change("removed from", id, removed.header, removed.members, session)
+}
+
+async fn update(member: &str, peer_urls: &str, session: &Session) -> Result<()> {
+    let peer_ur_ls = parse_peer_urls(peer_urls)?;
+    let (client, id) = connect_and_resolve(session, member).await?;
+    let updated = client.call(MemberUpdateRequest { id, peer_ur_ls }).await?;
+    show_change("updated in", id, updated.header, updated.members, session)
+}
+
+async fn promote(member: &str, session: &Session) -> Result<()> {
+    let (client, id) = connect_and_resolve(session, member).await?;
+    let promoted = client.call(MemberPromoteRequest { id }).await?;
+    show_change(
+        "promoted in",
+        id,
+        promoted.header,
+        promoted.members,
+        session,
+    )
+}
+
+/// Prints the response to a change of an existing member.
+fn show_change(
+    done: &'static str,
+    id: u64,
+    header: Option<ResponseHeader>,
+    members: Vec<Member>,
+    session: &Session,
+) -> Result<()> {
+    let change = MemberChange {
+        done,
+        id,
+        added: None,
+        members: MemberListResponse { header, members },
     };
+    show(session.printer.member_change(&change))
+}
+
+/// Returns the only argument of `member add`.
+fn only_name(arguments: &[String]) -> Result<&str> {
+    match arguments {
+        [] => Err(CliFailure::args("member name not provided")),
+        [name] => Ok(name),
+        several => {
+            let hints: String = several
+                .iter()
+                .filter(|argument| argument.to_lowercase().starts_with("http"))
+                .map(|url| format!(", did you mean --peer-urls={url}"))
+                .collect();
+            Err(CliFailure::args(format!("too many arguments{hints}")))
+        }
+    }
+}
+
+async fn add(name: &str, peer_urls: &str, is_learner: bool, session: &Session) -> Result<()> {
     let request = MemberAddRequest {
-        peer_ur_ls: urls(peer_urls)?,
+        peer_ur_ls: parse_peer_urls(peer_urls)?,
         is_learner,
     };
     let MemberAddResponse {
@@ -158,6 +165,7 @@ async fn add(name: &[String], peer_urls: &str, is_learner: bool, session: &Sessi
         member,
         members,
     } = session.call(request).await?;
+
     let added = member.unwrap_or_default();
     let change = MemberChange {
         done: if added.is_learner {
@@ -169,43 +177,50 @@ async fn add(name: &[String], peer_urls: &str, is_learner: bool, session: &Sessi
         added: Some(added),
         members: MemberListResponse { header, members },
     };
+
     show(session.printer.member_change(&change))?;
-    warnings(name, &change)
-        .iter()
-        .for_each(|warning| eprintln!("{warning}"));
-    if session.printer.format == Format::Simple {
-        show(environment(name, peer_urls, &change))
-    } else {
-        Ok(())
+    for warning in warnings(name, &change) {
+        eprintln!("{warning}");
     }
+    if session.printer.format == OutputFormat::Simple {
+        show(startup_environment(name, peer_urls, &change))?;
+    }
+    Ok(())
 }
 
 /// Returns warnings to consider before starting the new member.
 fn warnings(name: &str, change: &MemberChange) -> Vec<String> {
-    let members = || change.members.members.iter();
-    let is_new = |member: &&Member| member.id == change.id;
+    let members = &change.members.members;
     let mut warnings = Vec::new();
-    let voters = members().filter(|member| !member.is_learner).count();
-    if voters == 2 && members().any(|member| is_new(&member) && !member.is_learner) {
+    let Some(new_member) = members.iter().find(|member| member.id == change.id) else {
+        return warnings;
+    };
+
+    let voters = members.iter().filter(|member| !member.is_learner).count();
+    if voters == 2 && !new_member.is_learner {
         warnings.push(format!(
             "Warning: the cluster can't write until {name} runs, because both members are needed for a majority: start \
              it now. To avoid this interruption, add members with `member add --learner` and then use `member \
              promote`."
         ));
     }
-    let is_local = |member: &&Member| member.peer_ur_ls.iter().all(|url| is_loopback(url));
-    if !members().filter(is_new).all(|member| is_local(&member)) {
-        warnings.extend(members().filter(|member| !is_new(member) && is_local(member)).map(|member| {
+
+    if !has_only_loopback(new_member) {
+        for member in members.iter().filter(|member| has_only_loopback(member)) {
             let id = member.id;
             let urls = member.peer_ur_ls.join(",");
-            format!(
+            warnings.push(format!(
                 "Warning: {name} can't reach member {id:x} at {urls}, which is a loopback address. Start that member \
                  with --listen-peer-urls set to an address that other machines can reach, then run `member update \
                  {id:x} --peer-urls=URL`."
-            )
-        }));
+            ));
+        }
     }
     warnings
+}
+
+fn has_only_loopback(member: &Member) -> bool {
+    member.peer_ur_ls.iter().all(|url| is_loopback(url))
 }
 
 fn is_loopback(url: &str) -> bool {
@@ -221,7 +236,7 @@ fn is_loopback(url: &str) -> bool {
 }
 
 /// Returns the environment variables for starting the new member.
-fn environment(name: &str, peer_urls: &str, change: &MemberChange) -> String {
+fn startup_environment(name: &str, peer_urls: &str, change: &MemberChange) -> String {
     let mut cluster = Vec::new();
     for member in &change.members.members {
         // A member publishes its name soon after its first start. Until then, use any unique name.
@@ -232,6 +247,7 @@ fn environment(name: &str, peer_urls: &str, change: &MemberChange) -> String {
         };
         cluster.extend(member.peer_ur_ls.iter().map(|url| format!("{name}={url}")));
     }
+
     let variables = [
         ("NAME", name),
         ("INITIAL_CLUSTER", &cluster.join(",")),
@@ -244,49 +260,49 @@ fn environment(name: &str, peer_urls: &str, change: &MemberChange) -> String {
 }
 
 /// Connects, and returns the id of the member with this name or id.
-async fn connect_for(session: &Session, member: &str) -> Result<(Client, u64)> {
+async fn connect_and_resolve(session: &Session, member: &str) -> Result<(Client, u64)> {
     let client = session.connect().await?;
     let id = resolve(&client, member, |cause| {
-        Failure::args(format!("bad member ID arg ({cause}), expecting ID in Hex"))
+        CliFailure::args(format!("bad member ID arg ({cause}), expecting ID in Hex"))
     })
     .await?;
     Ok((client, id))
 }
 
-/// Returns the id of the member with this name or id. `invalid` gets the reason why an unknown name is no id either.
+/// Returns the id of the member whose name or id is `text`. If `text` is neither a known name nor hexadecimal,
+/// `invalid_id` turns the parse error into the failure.
 pub(super) async fn resolve(
     client: &Client,
     text: &str,
-    invalid: fn(String) -> Failure,
+    invalid_id: fn(String) -> CliFailure,
 ) -> Result<u64> {
-    // A member that lags may know the name by an id that was removed, which the cluster then refuses.
-    let members = client
-        .call(MemberListRequest {
-            linearizable: false,
-        })
-        .await?
-        .members;
-    match find(&members, text)? {
-        Some(id) => Ok(id),
-        None => go::parse_uint(text, 16)
-            .map_err(invalid)
-            .inspect_err(|_| hint("No member has that name: see `member list`.")),
+    // A stale list is safe here. At worst it yields the id of a removed member, which the cluster rejects.
+    let request = MemberListRequest {
+        linearizable: false,
+    };
+    let members = client.call(request).await?.members;
+    if let Some(id) = find(&members, text)? {
+        return Ok(id);
     }
+
+    go::parse_uint(text, 16).map_err(|cause| {
+        hint("No member has that name: see `member list`.");
+        invalid_id(cause)
+    })
 }
 
 /// Finds a member by its name or id. A name such as `a` is a valid id too, and names needn't be unique.
 fn find(members: &[Member], text: &str) -> Result<Option<u64>> {
     let id = go::parse_uint(text, 16).ok();
     // A member that has never started has an empty name, which an unset shell variable must not select.
-    let is_meant =
-        |member: &&Member| Some(member.id) == id || (member.name == text && !text.is_empty());
     let ids: Vec<_> = members
         .iter()
-        .filter(is_meant)
+        .filter(|member| Some(member.id) == id || (member.name == text && !text.is_empty()))
         .map(|member| member.id)
         .collect();
+
     if ids.len() > 1 {
-        return Err(Failure::args(format!(
+        return Err(CliFailure::args(format!(
             "{} fits several members: use one of the IDs {ids:016x?}",
             go::quote(text)
         )));
@@ -294,29 +310,31 @@ fn find(members: &[Member], text: &str) -> Result<Option<u64>> {
     Ok(ids.first().copied())
 }
 
-fn only(id: &[String]) -> Result<&str> {
+fn only_member(id: &[String]) -> Result<&str> {
     match id {
         [id] => Ok(id),
-        _ => Err(Failure::args("member ID is not provided")),
+        _ => Err(CliFailure::args("member ID is not provided")),
     }
 }
 
-fn urls(peer_urls: &str) -> Result<Vec<String>> {
+fn parse_peer_urls(peer_urls: &str) -> Result<Vec<String>> {
     if peer_urls.is_empty() {
-        return Err(Failure::args("member peer urls not provided"));
+        return Err(CliFailure::args("member peer urls not provided"));
     }
+
     let urls: Vec<String> = peer_urls.split(',').map(str::to_owned).collect();
-    urls.iter().try_for_each(|url| {
-        check(url.trim()).map_err(|fault| Failure::error(format!("{fault}: {url}")))
-    })?;
+    for url in &urls {
+        check_peer_url(url.trim()).map_err(|fault| CliFailure::error(format!("{fault}: {url}")))?;
+    }
     Ok(urls)
 }
 
 /// Validates a peer URL on the client, like etcd's clients.
-fn check(url: &str) -> Result<(), &'static str> {
+fn check_peer_url(url: &str) -> Result<(), &'static str> {
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     let (address, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let after_host = address.rfind(']').map_or(address, |end| &address[end..]);
+
     match scheme.to_ascii_lowercase().as_str() {
         "unix" | "unixs" => Ok(()),
         "http" | "https" if !after_host.contains(':') => {
@@ -386,7 +404,7 @@ mod tests {
         let a = member(1, "a", "http://a:1");
         let b = member(0xb2, "", "http://b:1");
         let c = member(3, "", "http://c:1");
-        let text = environment("c", "http://c:1", &added(&[a, b, c]));
+        let text = startup_environment("c", "http://c:1", &added(&[a, b, c]));
         assert!(
             text.contains(r#"ETCD_INITIAL_CLUSTER="a=http://a:1,b2=http://b:1,c=http://c:1""#),
             "{text}"

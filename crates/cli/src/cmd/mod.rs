@@ -41,7 +41,7 @@ use stentor_client::raw::{self, Client, Error, Unary};
 use stentor_proto::etcdserverpb::{Member, MemberListRequest};
 use stentor_proto::{EtcdError, KeyInterval, RangeEnd};
 
-use crate::failure::{Failure, Result, text};
+use crate::failure::{CliFailure, Result, text};
 use crate::session::Session;
 use crate::{escape, go};
 
@@ -49,51 +49,51 @@ use crate::{escape, go};
 const UNIMPLEMENTED: i32 = 12;
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Command {
-    Get(get::Args),
-    Ls(ls::Args),
-    Put(put::Args),
-    Del(del::Args),
-    Txn(txn::Args),
-    Watch(watch::Args),
-    History(history::list::Args),
-    Diff(history::diff::Args),
-    Undo(history::undo::Args),
-    RestoreKeys(history::restore_keys::Args),
-    Search(search::Args),
-    Top(top::Args),
-    Watchers(watchers::Args),
+pub(crate) enum CtlCommand {
+    Get(get::GetArgs),
+    Ls(ls::LsArgs),
+    Put(put::PutArgs),
+    Del(del::DelArgs),
+    Txn(txn::TxnArgs),
+    Watch(watch::WatchArgs),
+    History(history::list::HistoryArgs),
+    Diff(history::diff::DiffArgs),
+    Undo(history::undo::UndoArgs),
+    RestoreKeys(history::restore_keys::RestoreKeysArgs),
+    Search(search::SearchArgs),
+    Top(top::TopArgs),
+    Watchers(watchers::WatchersArgs),
     #[command(subcommand)]
-    Relay(relay::Command),
+    Relay(relay::RelayCommand),
     #[command(alias = "compact")]
-    Compaction(compaction::Args),
+    Compaction(compaction::CompactionArgs),
     #[command(subcommand)]
-    Lease(lease::Command),
-    Lock(coordination::lock::Args),
-    Elect(coordination::elect::Args),
-    Status(doctor::status::Args),
-    Endpoint(endpoint::Args),
-    Doctor(doctor::Args),
+    Lease(lease::LeaseCommand),
+    Lock(coordination::lock::LockArgs),
+    Elect(coordination::elect::ElectArgs),
+    Status(doctor::status::StatusArgs),
+    Endpoint(endpoint::EndpointArgs),
+    Doctor(doctor::DoctorArgs),
     #[command(subcommand)]
-    Member(member::Command),
-    MoveLeader(move_leader::Args),
+    Member(member::MemberCommand),
+    MoveLeader(move_leader::MoveLeaderArgs),
     #[command(subcommand)]
-    Snapshot(snapshot::Command),
-    MakeMirror(mirror::Args),
+    Snapshot(snapshot::SnapshotCommand),
+    MakeMirror(mirror::MirrorArgs),
     #[command(subcommand)]
-    Log(log::Command),
-    Defrag(defrag::Args),
+    Log(log::LogCommand),
+    Defrag(defrag::DefragArgs),
     #[command(subcommand)]
-    Alarm(alarm::Command),
+    Alarm(alarm::AlarmCommand),
     #[command(subcommand)]
-    Auth(auth::Command),
+    Auth(auth::AuthCommand),
     #[command(subcommand)]
-    User(user::Command),
+    User(user::UserCommand),
     #[command(subcommand)]
-    Role(role::Command),
-    Cert(cert::Args),
+    Role(role::RoleCommand),
+    Cert(cert::CertArgs),
     #[command(subcommand)]
-    Check(check::Command),
+    Check(check::CheckCommand),
     /// Print the version
     Version {
         #[arg(hide = true)]
@@ -102,112 +102,109 @@ pub(crate) enum Command {
     /// Show the global flags
     #[command(hide = true)]
     Options,
-    Completion(completion::Args),
+    Completion(completion::CompletionArgs),
 }
 
-impl Command {
+impl CtlCommand {
     /// Returns whether the command only works with files.
     pub(crate) fn is_offline(&self) -> bool {
         match self {
-            Command::Cert(_) | Command::Log(_) => true,
-            Command::Snapshot(args) => args.is_offline(),
+            CtlCommand::Cert(_) | CtlCommand::Log(_) => true,
+            CtlCommand::Snapshot(args) => args.is_offline(),
             _ => false,
         }
     }
 }
 
 /// Executes a command.
-pub(crate) async fn run(command: Command, session: &Session) -> Result<()> {
-    let advice = needed_permission(&command);
+pub(crate) async fn run(command: CtlCommand, session: &Session) -> Result<()> {
+    let advice = permission_advice(&command);
     let mut result = start(command, session).await;
-    if let (
-        Some(advice),
-        Err(Failure {
-            message: Some(message),
-            ..
-        }),
-    ) = (advice, &mut result)
+    let Err(CliFailure {
+        message: Some(message),
+        ..
+    }) = &mut result
+    else {
+        return result;
+    };
+
+    if let Some(advice) = advice
         && message.contains(EtcdError::PermissionDenied.text())
     {
         let user = escape::shell(session.user().unwrap_or("NAME").as_bytes());
-        let list = session.command(&format!("user get {user} --detail"));
-        *message += &format!("\n{advice} To see your permissions:\n  {list}");
+        let list_command = session.command_line(&format!("user get {user} --detail"));
+        *message += &format!("\n{advice} To see your permissions:\n  {list_command}");
     }
-    if let Err(Failure {
-        message: Some(message),
-        ..
-    }) = &result
-    {
-        health::explain_timeout(session, message).await;
-    }
+
+    health::explain_timeout(session, message).await;
     result
 }
 
 /// Starts a command. Each has its own box, since one future that contains them all is very slow to optimise.
-fn start(command: Command, session: &Session) -> LocalBoxFuture<'_, Result<()>> {
+fn start(command: CtlCommand, session: &Session) -> LocalBoxFuture<'_, Result<()>> {
     match command {
-        Command::Get(args) => Box::pin(args.run(session)),
-        Command::Ls(args) => Box::pin(args.run(session)),
-        Command::Put(args) => Box::pin(args.run(session)),
-        Command::Del(args) => Box::pin(args.run(session)),
-        Command::Txn(args) => Box::pin(args.run(session)),
-        Command::Watch(args) => Box::pin(args.run(session)),
-        Command::History(args) => Box::pin(args.run(session)),
-        Command::Diff(args) => Box::pin(args.run(session)),
-        Command::Undo(args) => Box::pin(args.run(session)),
-        Command::RestoreKeys(args) => Box::pin(args.run(session)),
-        Command::Search(args) => Box::pin(args.run(session)),
-        Command::Top(args) => Box::pin(args.run(session)),
-        Command::Watchers(args) => Box::pin(args.run(session)),
-        Command::Relay(args) => Box::pin(args.run(session)),
-        Command::Compaction(args) => Box::pin(args.run(session)),
-        Command::Lease(args) => Box::pin(args.run(session)),
-        Command::Lock(args) => Box::pin(args.run(session)),
-        Command::Elect(args) => Box::pin(args.run(session)),
-        Command::Status(args) => Box::pin(args.run(session)),
-        Command::Endpoint(args) => Box::pin(args.run(session)),
-        Command::Doctor(args) => Box::pin(args.run(session)),
-        Command::Log(args) => Box::pin(async { args.run() }),
-        Command::Member(args) => Box::pin(args.run(session)),
-        Command::MoveLeader(args) => Box::pin(args.run(session)),
-        Command::Snapshot(args) => Box::pin(args.run(session)),
-        Command::MakeMirror(args) => Box::pin(args.run(session)),
-        Command::Defrag(args) => Box::pin(args.run(session)),
-        Command::Alarm(args) => Box::pin(args.run(session)),
-        Command::Auth(args) => Box::pin(args.run(session)),
-        Command::User(args) => Box::pin(args.run(session)),
-        Command::Role(args) => Box::pin(args.run(session)),
-        Command::Cert(args) => Box::pin(async { args.run() }),
-        Command::Check(args) => Box::pin(args.run(session)),
-        Command::Options | Command::Version { .. } | Command::Completion(_) => {
+        CtlCommand::Get(args) => Box::pin(args.run(session)),
+        CtlCommand::Ls(args) => Box::pin(args.run(session)),
+        CtlCommand::Put(args) => Box::pin(args.run(session)),
+        CtlCommand::Del(args) => Box::pin(args.run(session)),
+        CtlCommand::Txn(args) => Box::pin(args.run(session)),
+        CtlCommand::Watch(args) => Box::pin(args.run(session)),
+        CtlCommand::History(args) => Box::pin(args.run(session)),
+        CtlCommand::Diff(args) => Box::pin(args.run(session)),
+        CtlCommand::Undo(args) => Box::pin(args.run(session)),
+        CtlCommand::RestoreKeys(args) => Box::pin(args.run(session)),
+        CtlCommand::Search(args) => Box::pin(args.run(session)),
+        CtlCommand::Top(args) => Box::pin(args.run(session)),
+        CtlCommand::Watchers(args) => Box::pin(args.run(session)),
+        CtlCommand::Relay(args) => Box::pin(args.run(session)),
+        CtlCommand::Compaction(args) => Box::pin(args.run(session)),
+        CtlCommand::Lease(args) => Box::pin(args.run(session)),
+        CtlCommand::Lock(args) => Box::pin(args.run(session)),
+        CtlCommand::Elect(args) => Box::pin(args.run(session)),
+        CtlCommand::Status(args) => Box::pin(args.run(session)),
+        CtlCommand::Endpoint(args) => Box::pin(args.run(session)),
+        CtlCommand::Doctor(args) => Box::pin(args.run(session)),
+        CtlCommand::Log(args) => Box::pin(async { args.run() }),
+        CtlCommand::Member(args) => Box::pin(args.run(session)),
+        CtlCommand::MoveLeader(args) => Box::pin(args.run(session)),
+        CtlCommand::Snapshot(args) => Box::pin(args.run(session)),
+        CtlCommand::MakeMirror(args) => Box::pin(args.run(session)),
+        CtlCommand::Defrag(args) => Box::pin(args.run(session)),
+        CtlCommand::Alarm(args) => Box::pin(args.run(session)),
+        CtlCommand::Auth(args) => Box::pin(args.run(session)),
+        CtlCommand::User(args) => Box::pin(args.run(session)),
+        CtlCommand::Role(args) => Box::pin(args.run(session)),
+        CtlCommand::Cert(args) => Box::pin(async { args.run() }),
+        CtlCommand::Check(args) => Box::pin(args.run(session)),
+        CtlCommand::Options | CtlCommand::Version { .. } | CtlCommand::Completion(_) => {
             unreachable!("runs without a session")
         }
     }
 }
 
-/// Returns advice for the case that the server denies permission. Only for commands that etcdctl lacks, since it changes
-/// the message.
-fn needed_permission(command: &Command) -> Option<&'static str> {
+/// Returns the advice to append to a "permission denied" error. Commands that etcdctl has get none, so that their
+/// messages stay the same as etcdctl's.
+fn permission_advice(command: &CtlCommand) -> Option<&'static str> {
     Some(match command {
-        Command::Ls(_) | Command::History(_) | Command::Diff(_) => {
+        CtlCommand::Ls(_) | CtlCommand::History(_) | CtlCommand::Diff(_) => {
             "This needs permission to read the whole range. Name a key or a prefix that you may read."
         }
-        Command::Undo(_) | Command::RestoreKeys(_) => {
+        CtlCommand::Undo(_) | CtlCommand::RestoreKeys(_) => {
             "This needs permission to read the whole range, and to write the keys that differ. Name a key or a prefix \
              for which you have both."
         }
-        Command::Top(_) | Command::Watchers(_) => "This needs a user with the role root.",
+        CtlCommand::Top(_) | CtlCommand::Watchers(_) => "This needs a user with the role root.",
         _ => return None,
     })
 }
 
-/// Converts the error of a call that only Stentor has. `message` is for other servers.
-fn only_stentor(error: Error, message: &str) -> Failure {
+/// Converts the error of a call that only Stentor supports. Uses `message` if the server doesn't implement the call.
+fn only_stentor(error: Error, message: &str) -> CliFailure {
     match error {
         Error::Server {
             code: UNIMPLEMENTED,
             ..
-        } => Failure::unsupported(message),
+        } => CliFailure::unsupported(message),
         other => other.into(),
     }
 }
@@ -219,16 +216,16 @@ fn bytes(argument: &OsStr) -> Bytes {
 
 // The prefix of a command that never takes a single key. People write `/app/`, `--prefix /app/` and `/app/ --prefix`.
 #[derive(Debug, clap::Args)]
-struct Within {
+struct PrefixArgs {
     /// Show only what concerns the keys with this prefix
     #[arg(id = "PREFIX")]
     argument: Option<OsString>,
-    // A list, since other flags take the next argument as their value even if it is a flag.
+    // This is a `Vec` because `like_go` lets a single-valued flag consume the next argument even if that is a flag.
     #[arg(long, hide = true, num_args = 0..=1)]
     prefix: Vec<OsString>,
 }
 
-impl Within {
+impl PrefixArgs {
     /// Returns the prefix, which is empty for all keys.
     fn prefix(&self) -> Bytes {
         self.argument
@@ -240,11 +237,13 @@ impl Within {
 }
 
 /// Returns the only argument of a command, such as the `user name` of `user add`.
-fn only(arguments: Vec<String>, command: &str, what: &str) -> Result<String> {
-    let only = <[String; 1]>::try_from(arguments);
-    let [only] = only
-        .map_err(|_| Failure::args(format!("{command} command requires {what} as its argument")))?;
-    Ok(only)
+fn only_argument(arguments: Vec<String>, command: &str, argument_name: &str) -> Result<String> {
+    match <[String; 1]>::try_from(arguments) {
+        Ok([only]) => Ok(only),
+        Err(_) => Err(CliFailure::args(format!(
+            "{command} command requires {argument_name} as its argument"
+        ))),
+    }
 }
 
 /// Fails with etcdctl's `message` if a command that takes no arguments has any.
@@ -252,14 +251,16 @@ fn refuse_arguments(arguments: &[String], message: &str) -> Result<()> {
     if arguments.is_empty() {
         Ok(())
     } else {
-        Err(Failure::args(message))
+        Err(CliFailure::args(message))
     }
 }
 
-/// Parses a lease id.
-fn lease_id(text: &str, what: &str) -> Result<i64> {
+/// Parses a hexadecimal lease id. `qualifier` goes into the error message, whose wording in etcdctl varies by command.
+fn lease_id(text: &str, qualifier: &str) -> Result<i64> {
     go::parse_int(text, 16).map_err(|cause| {
-        Failure::args(format!("bad lease ID {what}({cause}), expecting ID in Hex"))
+        CliFailure::args(format!(
+            "bad lease ID {qualifier}({cause}), expecting ID in Hex"
+        ))
     })
 }
 
@@ -268,7 +269,7 @@ fn linearizable(consistency: &str) -> Result<bool> {
     match consistency {
         "l" => Ok(true),
         "s" => Ok(false),
-        other => Err(Failure::unsupported(format!(
+        other => Err(CliFailure::unsupported(format!(
             "unknown consistency flag {}",
             go::quote(other)
         ))),
@@ -278,12 +279,13 @@ fn linearizable(consistency: &str) -> Result<bool> {
 /// Returns the range selected by a key, an optional range end, `--prefix` and `--from-key`.
 fn key_range(key: Bytes, end: Option<Bytes>, prefix: bool, from_key: bool) -> Result<KeyInterval> {
     if prefix && from_key {
-        return Err(Failure::args(
+        return Err(CliFailure::args(
             "`--prefix` and `--from-key` cannot be set at the same time, choose one",
         ));
     }
+
     match end {
-        Some(_) if prefix || from_key => Err(Failure::args(
+        Some(_) if prefix || from_key => Err(CliFailure::args(
             "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
         )),
         Some(end) => Ok(KeyInterval::from_wire(key, end)),
@@ -295,11 +297,11 @@ fn key_range(key: Bytes, end: Option<Bytes>, prefix: bool, from_key: bool) -> Re
 }
 
 /// Advice for a user who has probably forgotten `--prefix`.
-const ADD_PREFIX: &str =
+const PREFIX_FLAG_HINT: &str =
     "This concerns only that one key. To include the keys that begin with it, add --prefix.";
 
 /// Returns whether a request is for a single key that looks like a prefix.
-fn lacks_prefix(key: &[u8], range_end: &[u8]) -> bool {
+fn may_need_prefix_flag(key: &[u8], range_end: &[u8]) -> bool {
     range_end.is_empty() && key.ends_with(b"/")
 }
 
@@ -313,10 +315,10 @@ fn client_range(key: Bytes, range_end: Bytes) -> stentor_client::KeyRange {
     }
 }
 
-/// Fails if `flag` is combined with one of the `others`, each of which says whether it was given.
-fn refuse_with(flag: &str, others: &[(&str, bool)]) -> Result<()> {
+/// Fails if any flag that conflicts with `flag` was given. `others` pairs each such flag with whether it was given.
+fn refuse_conflicts(flag: &str, others: &[(&str, bool)]) -> Result<()> {
     match others.iter().find(|(_, given)| *given) {
-        Some((other, _)) => Err(Failure::args(format!(
+        Some((other, _)) => Err(CliFailure::args(format!(
             "`{flag}` and `{other}` cannot be set at the same time"
         ))),
         None => Ok(()),
@@ -329,11 +331,12 @@ async fn all_endpoints(session: &Session, cluster: bool) -> Result<Vec<String>> 
     if !cluster {
         return Ok(given.to_vec());
     }
+
     let list = session
         .call(MemberListRequest { linearizable: true })
         .await
         .map_err(|error| {
-            Failure::error(format!(
+            CliFailure::error(format!(
                 "failed to fetch endpoints from etcd cluster member list: {}",
                 text(&error)
             ))
@@ -348,23 +351,25 @@ fn client_urls(members: Vec<Member>) -> Vec<String> {
         .collect()
 }
 
-/// Returns the members that a given endpoint knows by itself, if one responds within `limit`.
-async fn known_members(session: &Session, limit: Duration) -> Option<Vec<Member>> {
-    let ask = async {
-        session
-            .connect_once(&session.endpoints)
-            .await?
-            .call(MemberListRequest {
-                linearizable: false,
-            })
-            .await
+/// Returns an endpoint's local member list, which needs no quorum. Returns `None` on failure or after `time_limit`.
+async fn known_members(session: &Session, time_limit: Duration) -> Option<Vec<Member>> {
+    let list_members = async {
+        let client = session.connect_once(&session.endpoints).await?;
+        let request = MemberListRequest {
+            linearizable: false,
+        };
+        client.call(request).await
     };
-    Some(tokio::time::timeout(limit, ask).await.ok()?.ok()?.members)
+
+    match tokio::time::timeout(time_limit, list_members).await {
+        Ok(Ok(list)) => Some(list.members),
+        Ok(Err(_)) | Err(_) => None,
+    }
 }
 
-/// Tells a person if a command without `--cluster` has left out members.
+/// On a terminal, suggests `--cluster` if the cluster has more members than the endpoints that were given.
 async fn mention_other_members(session: &Session) {
-    if crate::print::is_for_people()
+    if crate::print::is_output_terminal()
         && let Some(members) = known_members(session, Duration::from_secs(1)).await
         && members.len() > session.endpoints.len()
     {
@@ -384,19 +389,19 @@ async fn call_one<Q: Unary>(
     connect_one(session, endpoint).await?.call(request).await
 }
 
-/// Like [`reach_one`], but reports an unreachable server as [`Session::connect`] does.
+/// Like [`connect_to_endpoint`], but reports an unreachable server as [`Session::connect`] does.
 async fn connect_one(session: &Session, endpoint: &str) -> raw::Result<Client> {
-    reach_one(session, endpoint)
+    connect_to_endpoint(session, endpoint)
         .await
-        .map_err(crate::session::as_timeout)
+        .map_err(crate::session::unreachable_as_timeout)
 }
 
-/// Connects to exactly this endpoint. If it is a learner, which refuses logins, logs in at another one.
-async fn reach_one(session: &Session, endpoint: &str) -> raw::Result<Client> {
+/// Connects to exactly this endpoint. A learner rejects logins, so for a learner this logs in through another endpoint.
+async fn connect_to_endpoint(session: &Session, endpoint: &str) -> raw::Result<Client> {
     let endpoint = [endpoint.to_owned()];
-    match session.reach(&endpoint).await {
+    match session.connect_with_retries(&endpoint).await {
         Err(Error::Etcd(EtcdError::NotSupportedForLearner)) => {
-            let voter = session.reach(&session.endpoints).await?;
+            let voter = session.connect_with_retries(&session.endpoints).await?;
             session.connect_with_login_of(&voter, &endpoint).await
         }
         connected => connected,

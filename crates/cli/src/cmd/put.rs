@@ -5,8 +5,8 @@ use bytes::Bytes;
 use stentor_proto::etcdserverpb::PutRequest;
 
 use super::{bytes, lease_id};
-use crate::failure::{Failure, Result};
-use crate::print::{Format, show};
+use crate::failure::{CliFailure, Result};
+use crate::print::{OutputFormat, show};
 use crate::session::Session;
 
 /// Store a value under a key
@@ -20,7 +20,7 @@ Examples:
   cat config.json | stentorctl put config
   stentorctl put session alive --lease=694d5765fc71500b
   stentorctl put hello again --prev-kv")]
-pub(crate) struct Args {
+pub(crate) struct PutArgs {
     /// Key and value; without a value, standard input is used
     #[arg(value_name = "KEY [VALUE]")]
     pub(crate) key_and_value: Vec<OsString>,
@@ -38,15 +38,13 @@ pub(crate) struct Args {
     ignore_lease: bool,
 }
 
-impl Args {
+impl PutArgs {
     /// Creates the request for these arguments. Reads a missing value from `input`.
     pub(crate) fn request(&self, input: impl Read) -> Result<PutRequest> {
-        let usage =
-            || Failure::args("put command needs 1 argument and input from stdin or 2 arguments");
         let key = self.key_and_value.first().ok_or_else(usage)?;
         let value = match self.key_and_value.get(1) {
             Some(_) if self.ignore_value => {
-                return Err(Failure::args(
+                return Err(CliFailure::args(
                     "put command needs only 1 argument when 'ignore-value' is set",
                 ));
             }
@@ -54,6 +52,7 @@ impl Args {
             None if self.ignore_value => Bytes::new(),
             None => read_all(input).ok_or_else(usage)?,
         };
+
         Ok(PutRequest {
             key: bytes(key),
             value,
@@ -65,11 +64,15 @@ impl Args {
     }
 
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        session.printer.refuse(Format::Table)?;
+        session.printer.refuse_format(OutputFormat::Table)?;
         let request = self.request(std::io::stdin().lock())?;
         let response = session.call(request).await?;
         show(session.printer.put(&response))
     }
+}
+
+fn usage() -> CliFailure {
+    CliFailure::args("put command needs 1 argument and input from stdin or 2 arguments")
 }
 
 /// Reads the whole input. Returns `None` if it is empty.

@@ -2,26 +2,26 @@ use stentor_client::raw::Error;
 use stentor_proto::relaypb;
 
 use super::{UNIMPLEMENTED, call_one};
-use crate::failure::{Failure, Result};
+use crate::failure::{CliFailure, Result};
 use crate::print::show;
 use crate::session::Session;
 
 /// Inspect a relay of another cluster
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum RelayCommand {
     /// Show the source, the lag and the watchers of each endpoint
     Status,
 }
 
-impl Command {
+impl RelayCommand {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.require_simple_or_json()?;
-        let Command::Status = self;
+        let RelayCommand::Status = self;
         status(session).await
     }
 }
 
-/// Prints the status of all endpoints that respond. Fails afterwards if one didn't.
+/// Prints the status of all endpoints that respond. Then returns the first failure, if any.
 async fn status(session: &Session) -> Result<()> {
     let mut responses = Vec::new();
     let mut result = Ok(());
@@ -29,25 +29,25 @@ async fn status(session: &Session) -> Result<()> {
         match call_one(session, endpoint, relaypb::StatusRequest {}).await {
             Ok(status) => responses.push((endpoint.clone(), status)),
             Err(error) => {
-                result = result.and(Err(
-                    explain(error).within(&format!("no status from {endpoint}"))
-                ))
+                let failure = to_failure(error).with_context(&format!("no status from {endpoint}"));
+                result = result.and(Err(failure));
             }
         }
     }
+
     show(session.printer.relays(&responses))?;
     result
 }
 
-fn explain(error: Error) -> Failure {
+fn to_failure(error: Error) -> CliFailure {
     match error {
         Error::Server {
             code: UNIMPLEMENTED,
             ..
-        } => Failure::unsupported(
+        } => CliFailure::unsupported(
             "this server is not a relay: use the endpoint of a `stentor relay`",
         ),
-        Error::Server { message, .. } => Failure::error(message),
+        Error::Server { message, .. } => CliFailure::error(message),
         other => other.into(),
     }
 }

@@ -9,14 +9,14 @@ use stentor_proto::etcdserverpb::{
     AuthRoleListRequest, AuthRoleRevokePermissionRequest,
 };
 
-use super::{bytes, only, refuse_arguments};
-use crate::failure::{Failure, Result};
-use crate::print::{Format, range_text, show};
+use super::{bytes, only_argument, refuse_arguments};
+use crate::failure::{CliFailure, Result};
+use crate::print::{OutputFormat, range_text, show};
 use crate::session::Session;
 
 /// Manage roles and their permissions
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum RoleCommand {
     /// Add a role, without permissions
     Add {
         /// Name of the role
@@ -76,119 +76,119 @@ pub(crate) struct Range {
     from_key: bool,
 }
 
-impl Command {
+impl RoleCommand {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        session.printer.refuse(Format::Table)?;
+        session.printer.refuse_format(OutputFormat::Table)?;
         let printer = &session.printer;
-        let (header, done) = match self {
-            Command::Add { name } => {
-                let name = only(name, "role add", "role name")?;
-                let done = format!("Role {name} created").into_bytes();
-                (
-                    session.call(AuthRoleAddRequest { name }).await?.header,
-                    done,
-                )
+
+        match self {
+            RoleCommand::Add { name } => {
+                let name = only_argument(name, "role add", "role name")?;
+                let message = format!("Role {name} created");
+                let response = session.call(AuthRoleAddRequest { name }).await?;
+                show(printer.change(response.header, message))
             }
-            Command::Delete { name } => {
-                let role = only(name, "role delete", "role name")?;
-                let done = format!("Role {role} deleted").into_bytes();
-                (
-                    session.call(AuthRoleDeleteRequest { role }).await?.header,
-                    done,
-                )
+            RoleCommand::Delete { name } => {
+                let role = only_argument(name, "role delete", "role name")?;
+                let message = format!("Role {role} deleted");
+                let response = session.call(AuthRoleDeleteRequest { role }).await?;
+                show(printer.change(response.header, message))
             }
-            Command::Get { name } => {
-                let role = only(name, "role get", "role name")?;
+            RoleCommand::Get { name } => {
+                let role = only_argument(name, "role get", "role name")?;
                 let request = AuthRoleGetRequest { role: role.clone() };
-                return show(printer.role(&role, &session.call(request).await?));
+                show(printer.role(&role, &session.call(request).await?))
             }
-            Command::List { arguments } => {
+            RoleCommand::List { arguments } => {
                 refuse_arguments(&arguments, "role list command requires no arguments")?;
-                return show(printer.roles(&session.call(AuthRoleListRequest {}).await?));
+                show(printer.roles(&session.call(AuthRoleListRequest {}).await?))
             }
-            Command::GrantPermission {
+            RoleCommand::GrantPermission {
                 role_type_and_keys,
                 range,
-            } => {
-                let [role, access, keys @ ..] = role_type_and_keys.as_slice() else {
-                    return Err(grant_usage());
-                };
-                let name = text(role);
-                let perm_type = access_type(&text(access))?;
-                let (key, range_end) = range.of(keys)?.ok_or_else(grant_usage)?.to_wire();
-                let perm = Some(Permission {
-                    perm_type: perm_type.into(),
-                    key,
-                    range_end,
-                });
-                let done = format!("Role {name} updated").into_bytes();
-                let request = AuthRoleGrantPermissionRequest { name, perm };
-                (session.call(request).await?.header, done)
-            }
-            Command::RevokePermission {
+            } => grant(&role_type_and_keys, &range, session).await,
+            RoleCommand::RevokePermission {
                 role_and_keys,
                 range,
-            } => {
-                let usage = || {
-                    Failure::args(
-                        "role revoke-permission command requires role name and key [endkey] as its argument",
-                    )
-                };
-                let [role, keys @ ..] = role_and_keys.as_slice() else {
-                    return Err(usage());
-                };
-                let (key, range_end) = range.of(keys)?.ok_or_else(usage)?.to_wire();
-                let role = text(role);
-                let what = if range_end.is_empty() { "key" } else { "range" };
-                // An empty key was replaced by a NUL byte, which isn't for printing.
-                let range = range_text(
-                    &keys.first().map(|key| bytes(key)).unwrap_or_default(),
-                    &range_end,
-                );
-                let done = [
-                    format!("Permission of {what} ").as_bytes(),
-                    &range,
-                    format!(" is revoked from role {role}").as_bytes(),
-                ]
-                .concat();
-                let request = AuthRoleRevokePermissionRequest {
-                    role,
-                    key,
-                    range_end,
-                };
-                (session.call(request).await?.header, done)
-            }
-        };
-        show(printer.change(header, done))
+            } => revoke(&role_and_keys, &range, session).await,
+        }
     }
+}
+
+async fn grant(arguments: &[OsString], range: &Range, session: &Session) -> Result<()> {
+    let [role, access, keys @ ..] = arguments else {
+        return Err(grant_usage());
+    };
+    let name = text(role);
+    let perm_type = access_type(&text(access))?;
+    let (key, range_end) = range.of(keys)?.ok_or_else(grant_usage)?.to_wire();
+
+    let message = format!("Role {name} updated");
+    let request = AuthRoleGrantPermissionRequest {
+        name,
+        perm: Some(Permission {
+            perm_type: perm_type.into(),
+            key,
+            range_end,
+        }),
+    };
+    let response = session.call(request).await?;
+    show(session.printer.change(response.header, message))
+}
+
+async fn revoke(arguments: &[OsString], range: &Range, session: &Session) -> Result<()> {
+    let [role, keys @ ..] = arguments else {
+        return Err(revoke_usage());
+    };
+    let role = text(role);
+    let (key, range_end) = range.of(keys)?.ok_or_else(revoke_usage)?.to_wire();
+
+    // Print the key as the user gave it, since the request has a NUL byte in place of an empty key.
+    let given_key = keys.first().map(|key| bytes(key)).unwrap_or_default();
+    let noun = if range_end.is_empty() { "key" } else { "range" };
+    let message = [
+        format!("Permission of {noun} ").as_bytes(),
+        &range_text(&given_key, &range_end),
+        format!(" is revoked from role {role}").as_bytes(),
+    ]
+    .concat();
+
+    let request = AuthRoleRevokePermissionRequest {
+        role,
+        key,
+        range_end,
+    };
+    let response = session.call(request).await?;
+    show(session.printer.change(response.header, message))
 }
 
 impl Range {
     /// Returns the range of a permission, or `None` without a key.
     fn of(&self, keys: &[OsString]) -> Result<Option<KeyInterval>> {
         if self.prefix && self.from_key {
-            return Err(Failure::args(
+            return Err(CliFailure::args(
                 "--from-key and --prefix flags are mutually exclusive",
             ));
         }
         let Some(key) = keys.first().map(|key| bytes(key)) else {
             return Ok(None);
         };
+
         let flag = if self.prefix { "prefix" } else { "from-key" };
         match keys.get(1).map(|end| bytes(end)) {
-            Some(_) if self.prefix || self.from_key => Err(Failure::args(format!(
+            Some(_) if self.prefix || self.from_key => Err(CliFailure::args(format!(
                 "unexpected endkey argument with --{flag} flag"
             ))),
-            Some(end) => Ok(Some(KeyInterval::from_wire(first(key), end))),
+            Some(end) => Ok(Some(KeyInterval::from_wire(non_empty_key(key), end))),
             None if self.prefix => Ok(Some(KeyInterval::prefix(key))),
-            None if self.from_key => Ok(Some(KeyInterval::from_key(first(key)))),
-            None => Ok(Some(KeyInterval::key(first(key)))),
+            None if self.from_key => Ok(Some(KeyInterval::from_key(non_empty_key(key)))),
+            None => Ok(Some(KeyInterval::key(non_empty_key(key)))),
         }
     }
 }
 
-/// Replaces an empty key, which is not valid in a permission, by the first valid one.
-fn first(key: Bytes) -> Bytes {
+/// Replaces an empty key, which isn't valid in a permission, with the lowest valid key.
+fn non_empty_key(key: Bytes) -> Bytes {
     if key.is_empty() {
         Bytes::from_static(b"\0")
     } else {
@@ -198,12 +198,18 @@ fn first(key: Bytes) -> Bytes {
 
 fn access_type(text: &str) -> Result<Type> {
     Type::from_str_name(&text.to_uppercase())
-        .ok_or_else(|| Failure::args(format!("invalid permission type: {text}")))
+        .ok_or_else(|| CliFailure::args(format!("invalid permission type: {text}")))
 }
 
-fn grant_usage() -> Failure {
-    Failure::args(
+fn grant_usage() -> CliFailure {
+    CliFailure::args(
         "role grant command requires role name, permission type, and key [endkey] as its argument",
+    )
+}
+
+fn revoke_usage() -> CliFailure {
+    CliFailure::args(
+        "role revoke-permission command requires role name and key [endkey] as its argument",
     )
 }
 

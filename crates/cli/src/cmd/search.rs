@@ -7,16 +7,16 @@ use stentor_proto::KeyInterval;
 use stentor_proto::historypb::{self, SearchRequest, SearchResponse, moment::At};
 
 use super::{bytes, only_stentor};
-use crate::failure::{Exit, Failure, Result};
+use crate::failure::{CliFailure, Exit, Result};
 use crate::interrupts::Interrupts;
-use crate::print::{Format, search_json, show, warn_if_unreliable};
+use crate::print::{OutputFormat, search_json, show, warn_if_unreliable};
 use crate::session::Session;
 use crate::{escape, moment};
 
 /// Find the keys that contain a text, or whose value does (Stentor only)
 #[derive(Debug, clap::Args)]
 #[command(after_help = format!("{DETAILS}\n\n{}\n\n{EXAMPLES}", moment::HELP))]
-pub(crate) struct Args {
+pub(crate) struct SearchArgs {
     /// Text to look for; not a pattern
     #[arg(id = "TEXT")]
     text: OsString,
@@ -53,69 +53,83 @@ Examples:
   stentorctl search db1.example /config/ --values
   stentorctl search checkout --at 1h --limit 20";
 
-impl Args {
+impl SearchArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.require_simple_or_json()?;
+
         let mut revision = None;
         if let Some(at) = self.at {
-            let at = session
-                .long_running()
-                .client()?
-                .history()
-                .resolve(at)
-                .await?;
+            let history = session.long_running().client()?.history();
+            let at = history.resolve(at).await?;
             warn_if_unreliable(at);
             revision = Some(at.revision.get());
         }
+
         let client = session.long_running().connect().await?;
         let mut interrupts = Interrupts::listen()?;
-        let mut found = SearchResponse::default();
-        let mut count = 0;
-        let ended = tokio::select! {
-            ended = self.search(&client, session, revision, &mut found, &mut count) => ended,
-            () = interrupts.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),
+        let mut combined = SearchResponse::default();
+        let mut match_count = 0;
+        let result = tokio::select! {
+            result = self.search(&client, session, revision, &mut combined, &mut match_count) => result,
+            () = interrupts.next() => Err(CliFailure::new(Exit::Interrupted, "interrupted")),
         };
-        // Without a single page there is nothing to report, and nothing to continue.
-        let Some(at) = found.at else { return ended };
-        if session.printer.format == Format::Json {
-            show(search_json(&found))?;
+
+        // If no page arrived, there is nothing to report and nowhere to continue from.
+        let Some(at) = combined.at else { return result };
+        if session.printer.format == OutputFormat::Json {
+            show(search_json(&combined))?;
         }
-        let place = if self.values {
+        self.summarize(&combined, match_count, at.revision, session);
+        result
+    }
+
+    /// Says on standard error how far the search got, and how to continue it.
+    fn summarize(
+        &self,
+        combined: &SearchResponse,
+        match_count: u64,
+        revision: i64,
+        session: &Session,
+    ) {
+        let scope = if self.values {
             "keys and their values"
         } else {
             "keys"
         };
         eprintln!(
-            "Searched {} {place} at revision {}, and found {count}.",
-            found.searched_keys, at.revision
+            "Searched {} {scope} at revision {revision}, and found {match_count}.",
+            combined.searched_keys
         );
-        if found.restricted {
+        if combined.restricted {
             eprintln!("Only the keys that you may read were searched.");
         }
-        if !found.next_key.is_empty() {
-            let command = self.command(at.revision, &found.next_key, session);
+
+        if !combined.next_key.is_empty() {
+            let command = self.command(revision, &combined.next_key, session);
             eprintln!(
                 "About {} keys were not searched. To continue:\n  {command}",
-                found.remaining_keys
+                combined.remaining_keys
             );
-        } else if count == 0 && !self.values {
+        } else if match_count == 0 && !self.values {
             eprintln!("To search the values too, add --values.");
         }
-        ended
     }
 
-    /// Reads page after page, and sums them up in `found`. Matches are printed, or kept there for JSON.
+    /// Reads page after page. Matches are printed at once, or collected in `combined` for JSON.
+    ///
+    /// The results accumulate in `combined` and `match_count`, so that they survive if a signal cancels this future.
     async fn search(
         &self,
         client: &Client,
         session: &Session,
         mut revision: Option<i64>,
-        found: &mut SearchResponse,
-        count: &mut u64,
+        combined: &mut SearchResponse,
+        match_count: &mut u64,
     ) -> Result<()> {
-        let (first, range_end) =
-            KeyInterval::prefix(self.within.as_deref().map(bytes).unwrap_or_default()).to_wire();
-        let mut key = first.max(self.start.as_deref().map(bytes).unwrap_or_default());
+        let prefix = self.within.as_deref().map(bytes).unwrap_or_default();
+        let (prefix_start, range_end) = KeyInterval::prefix(prefix).to_wire();
+        let mut key = prefix_start.max(self.start.as_deref().map(bytes).unwrap_or_default());
+
         loop {
             let request = SearchRequest {
                 key,
@@ -123,30 +137,34 @@ impl Args {
                 at: Some(historypb::Moment {
                     at: revision.map(At::Revision),
                 }),
-                limit: u64::from(self.limit).saturating_sub(*count) as u32,
+                limit: u64::from(self.limit).saturating_sub(*match_count) as u32,
                 text: bytes(&self.text),
                 in_values: self.values,
                 match_case: self.match_case,
             };
-            let page = client.call(request).await.map_err(explain)?;
-            let mut matches = std::mem::take(&mut found.matches);
-            if session.printer.format == Format::Json {
+            let page = client.call(request).await.map_err(explain_unsupported)?;
+
+            let mut matches = std::mem::take(&mut combined.matches);
+            if session.printer.format == OutputFormat::Json {
                 matches.extend_from_slice(&page.matches);
             } else {
                 show(session.printer.matches(&page.matches))?;
             }
-            *count += page.matches.len() as u64;
+
+            *match_count += page.matches.len() as u64;
             key = page.next_key.clone();
             revision = page.at.map(|at| at.revision);
-            let searched_keys = found.searched_keys + page.searched_keys;
-            let restricted = found.restricted || page.restricted;
-            *found = SearchResponse {
+            let searched_keys = combined.searched_keys + page.searched_keys;
+            let restricted = combined.restricted || page.restricted;
+            *combined = SearchResponse {
                 matches,
                 searched_keys,
                 restricted,
                 ..page
             };
-            if key.is_empty() || (1..=*count).contains(&self.limit.into()) {
+
+            let is_at_limit = self.limit > 0 && *match_count >= self.limit.into();
+            if key.is_empty() || is_at_limit {
                 return Ok(());
             }
         }
@@ -158,26 +176,30 @@ impl Args {
             "search --at {revision} --start={}",
             escape::shell(start)
         )];
-        words.extend((self.limit > 0).then(|| format!("--limit {}", self.limit)));
-        words.extend(self.values.then(|| "--values".to_owned()));
-        words.extend(self.match_case.then(|| "--match-case".to_owned()));
-        let arguments = || {
-            [&self.text]
-                .into_iter()
-                .chain(&self.within)
-                .map(|argument| argument.as_encoded_bytes())
-        };
-        words.extend(
-            arguments()
-                .any(|argument| argument.starts_with(b"-"))
-                .then(|| "--".to_owned()),
-        );
-        words.extend(arguments().map(escape::shell));
-        session.command(&words.join(" "))
+        if self.limit > 0 {
+            words.push(format!("--limit {}", self.limit));
+        }
+        if self.values {
+            words.push("--values".to_owned());
+        }
+        if self.match_case {
+            words.push("--match-case".to_owned());
+        }
+
+        let arguments = [&self.text]
+            .into_iter()
+            .chain(&self.within)
+            .map(|argument| argument.as_encoded_bytes());
+        if arguments.clone().any(|argument| argument.starts_with(b"-")) {
+            words.push("--".to_owned());
+        }
+        words.extend(arguments.map(escape::shell));
+
+        session.command_line(&words.join(" "))
     }
 }
 
 /// Explains that etcd doesn't support this call.
-fn explain(error: Error) -> Failure {
+fn explain_unsupported(error: Error) -> CliFailure {
     only_stentor(error, "this server can't search: only Stentor can")
 }

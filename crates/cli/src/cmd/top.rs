@@ -7,10 +7,10 @@ use stentor_proto::etcdserverpb::StatusRequest;
 use stentor_proto::introspectionpb::top_request::Order;
 use stentor_proto::introspectionpb::{TopRequest, TopResponse};
 
-use super::{Within, only_stentor};
-use crate::failure::{Failure, Result};
-use crate::print::{Format, show};
-use crate::progress::waiting;
+use super::{PrefixArgs, only_stentor};
+use crate::failure::{CliFailure, Result};
+use crate::print::{OutputFormat, show};
+use crate::progress::with_spinner;
 use crate::screen::redraw_text;
 use crate::session::Session;
 
@@ -26,9 +26,9 @@ Examples:
   stentorctl top
   stentorctl top /registry/ --sort writes
   stentorctl top --exact --limit 5")]
-pub(crate) struct Args {
+pub(crate) struct TopArgs {
     #[command(flatten)]
-    within: Within,
+    within: PrefixArgs,
     /// Sort column
     #[arg(long, value_enum, default_value = "size")]
     sort: Sort,
@@ -55,23 +55,28 @@ enum Sort {
     Watchers,
 }
 
-/// Minimum time between updates. The server asks for more if they are expensive.
+/// Minimum time between updates. The server asks for a longer interval if updates are expensive.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of terminal lines that are not rows: the header, the sums, the notes, and the line of the cursor.
 const OTHER_LINES: u16 = 11;
 
-impl Args {
+impl TopArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        session.printer.refuse(Format::Fields)?;
+        session.printer.refuse_format(OutputFormat::Fields)?;
         let client = session.long_running().connect().await?;
+
         let is_once = self.once || self.exact;
-        if is_once || session.printer.format != Format::Simple || !std::io::stdout().is_terminal() {
-            let (response, errors) = waiting("measuring", self.ask(&client, None))
+        if is_once
+            || session.printer.format != OutputFormat::Simple
+            || !std::io::stdout().is_terminal()
+        {
+            let (response, errors) = with_spinner("measuring", self.fetch_usage(&client, None))
                 .await
-                .map_err(explain)?;
+                .map_err(explain_unsupported)?;
             return show(session.printer.top(&response, &errors));
         }
+
         tokio::select! {
             failed = self.redraw(&client, session) => failed,
             stopped = tokio::signal::ctrl_c() => {
@@ -82,24 +87,24 @@ impl Args {
     }
 
     /// Returns the usage, and the errors of the member's status, which include the alarms.
-    async fn ask(
+    async fn fetch_usage(
         &self,
         client: &Client,
-        fits: Option<u32>,
+        screen_rows: Option<u32>,
     ) -> stentor_client::raw::Result<(TopResponse, Vec<String>)> {
-        let request = self.request(fits);
-        // An exact request reads every version.
+        let request = self.request(screen_rows);
+        // An exact request reads every version, which may take longer than any timeout.
         let usage = if request.exact {
-            client.without_timeout()
+            client.without_timeout().call(request).await?
         } else {
-            client.clone()
-        }
-        .call(request)
-        .await?;
-        Ok((usage, client.call(StatusRequest {}).await?.errors))
+            client.call(request).await?
+        };
+
+        let status = client.call(StatusRequest {}).await?;
+        Ok((usage, status.errors))
     }
 
-    fn request(&self, fits: Option<u32>) -> TopRequest {
+    fn request(&self, screen_rows: Option<u32>) -> TopRequest {
         let order = match self.sort {
             Sort::Size => Order::Bytes,
             Sort::Current => Order::Current,
@@ -109,10 +114,11 @@ impl Args {
             Sort::Writes => Order::Writes,
             Sort::Watchers => Order::Watchers,
         };
+
         TopRequest {
             prefix: self.within.prefix(),
             order: order.into(),
-            limit: self.limit.or(fits).unwrap_or_default(),
+            limit: self.limit.or(screen_rows).unwrap_or_default(),
             exact: self.exact,
         }
     }
@@ -122,26 +128,26 @@ impl Args {
         let mut interval = MIN_INTERVAL;
         loop {
             let (lines, columns) = Term::stdout().size();
-            let fits = lines.saturating_sub(OTHER_LINES).max(1);
-            match self.ask(client, Some(fits.into())).await {
+            let screen_rows = lines.saturating_sub(OTHER_LINES).max(1);
+
+            match self.fetch_usage(client, Some(screen_rows.into())).await {
                 Ok((response, errors)) => {
                     interval = Duration::from_millis(response.refresh_ms).max(MIN_INTERVAL);
-                    show(redraw_text(
-                        &session.printer.top(&response, &errors),
-                        columns.into(),
-                    ))?;
+                    let text = session.printer.top(&response, &errors);
+                    show(redraw_text(&text, columns.into()))?;
                 }
                 // The client reconnects automatically.
                 Err(error) if error.is_retryable() => eprintln!("{error}; retrying"),
-                Err(error) => return Err(explain(error)),
+                Err(error) => return Err(explain_unsupported(error)),
             }
+
             tokio::time::sleep(interval).await;
         }
     }
 }
 
 /// Explains that etcd doesn't support this call.
-fn explain(error: Error) -> Failure {
+fn explain_unsupported(error: Error) -> CliFailure {
     only_stentor(
         error,
         "this server can't list its largest prefixes: only Stentor can",

@@ -4,15 +4,15 @@ use stentor_proto::etcdserverpb::{
     AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
 };
 
-use super::{only, refuse_arguments};
-use crate::failure::{Failure, Result};
+use super::{only_argument, refuse_arguments};
+use crate::failure::{CliFailure, Result};
 use crate::password;
-use crate::print::{Format, show};
+use crate::print::{OutputFormat, show};
 use crate::session::Session;
 
 /// Manage users and their roles
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum UserCommand {
     /// Add a user
     #[command(after_help = "\
 Asks for the password, unless it is given in another way. Other users of this machine can see the arguments of a
@@ -91,39 +91,45 @@ Examples:
     },
 }
 
-impl Command {
+impl UserCommand {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        session.printer.refuse(Format::Table)?;
+        session.printer.refuse_format(OutputFormat::Table)?;
         let printer = &session.printer;
-        let (header, done) = match self {
-            Command::Add {
+
+        let (header, message) = match self {
+            UserCommand::Add {
                 name,
                 interactive,
                 new_user_password,
                 no_password,
             } => {
-                let name = only(name, "user add", "user name")?;
-                let request = new_user(name, no_password, new_user_password, interactive)?;
-                let done = format!("User {} created", request.name);
-                (session.call(request).await?.header, done)
+                let name = only_argument(name, "user add", "user name")?;
+                let request = add_user_request(name, no_password, new_user_password, interactive)?;
+                let message = format!("User {} created", request.name);
+                (session.call(request).await?.header, message)
             }
-            Command::Delete { name } => {
-                let name = only(name, "user delete", "user name")?;
-                let done = format!("User {name} deleted");
+            UserCommand::Delete { name } => {
+                let name = only_argument(name, "user delete", "user name")?;
+                let message = format!("User {name} deleted");
                 (
                     session.call(AuthUserDeleteRequest { name }).await?.header,
-                    done,
+                    message,
                 )
             }
-            Command::Get { name, detail } => {
-                return get(only(name, "user get", "user name")?, detail, session).await;
+            UserCommand::Get { name, detail } => {
+                return get(
+                    only_argument(name, "user get", "user name")?,
+                    detail,
+                    session,
+                )
+                .await;
             }
-            Command::List { arguments } => {
+            UserCommand::List { arguments } => {
                 refuse_arguments(&arguments, "user list command requires no arguments")?;
                 return show(printer.users(&session.call(AuthUserListRequest {}).await?));
             }
-            Command::Passwd { name, interactive } => {
-                let name = only(name, "user passwd", "user name")?;
+            UserCommand::Passwd { name, interactive } => {
+                let name = only_argument(name, "user passwd", "user name")?;
                 let password = password::ask_new(&name, interactive)?;
                 let request = AuthUserChangePasswordRequest {
                     name,
@@ -135,31 +141,32 @@ impl Command {
                     "Password updated".to_owned(),
                 )
             }
-            Command::GrantRole { user_and_role } => {
-                let [user, role] = pair(user_and_role, "user grant command")?;
-                let done = format!("Role {role} is granted to user {user}");
+            UserCommand::GrantRole { user_and_role } => {
+                let [user, role] = two_arguments(user_and_role, "user grant command")?;
+                let message = format!("Role {role} is granted to user {user}");
                 let request = AuthUserGrantRoleRequest { user, role };
-                (session.call(request).await?.header, done)
+                (session.call(request).await?.header, message)
             }
-            Command::RevokeRole { user_and_role } => {
-                let [name, role] = pair(user_and_role, "user revoke-role")?;
-                let done = format!("Role {role} is revoked from user {name}");
+            UserCommand::RevokeRole { user_and_role } => {
+                let [name, role] = two_arguments(user_and_role, "user revoke-role")?;
+                let message = format!("Role {role} is revoked from user {name}");
                 let request = AuthUserRevokeRoleRequest { name, role };
-                (session.call(request).await?.header, done)
+                (session.call(request).await?.header, message)
             }
         };
-        show(printer.change(header, done))
+
+        show(printer.change(header, message))
     }
 }
 
-fn new_user(
+fn add_user_request(
     name: String,
     no_password: bool,
     new_password: String,
     interactive: bool,
 ) -> Result<AuthUserAddRequest> {
     let (name, password) = match name.split_once(':') {
-        // A colon belongs to the name if one of these flags is given.
+        // With `--no-password` or `--new-user-password`, a colon is part of the name.
         _ if no_password => (name, String::new()),
         _ if !new_password.is_empty() => (name, new_password),
         Some((name, password)) => (name.to_owned(), password.to_owned()),
@@ -169,12 +176,14 @@ fn new_user(
             (name, password)
         }
     };
+
     if name.is_empty() {
-        return Err(Failure::args("empty user name is not allowed"));
+        return Err(CliFailure::args("empty user name is not allowed"));
     }
     if password.is_empty() && !no_password {
-        return Err(Failure::args("empty password"));
+        return Err(CliFailure::args("empty password"));
     }
+
     Ok(AuthUserAddRequest {
         name,
         password,
@@ -191,6 +200,7 @@ async fn get(name: String, detail: bool, session: &Session) -> Result<()> {
     if !detail {
         return show(session.printer.user(&name, &user));
     }
+
     show(format!("User: {name}\n"))?;
     for role in user.roles {
         let permissions = client
@@ -202,9 +212,9 @@ async fn get(name: String, detail: bool, session: &Session) -> Result<()> {
     Ok(())
 }
 
-fn pair(user_and_role: Vec<String>, command: &str) -> Result<[String; 2]> {
+fn two_arguments(user_and_role: Vec<String>, command: &str) -> Result<[String; 2]> {
     user_and_role.try_into().map_err(|_| {
-        Failure::args(format!(
+        CliFailure::args(format!(
             "{command} requires user name and role name as its argument"
         ))
     })

@@ -7,10 +7,10 @@ use stentor_proto::introspectionpb::watchers_request::Order as WireOrder;
 use stentor_proto::introspectionpb::{WatcherState, WatchersRequest};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::{Within, only_stentor};
-use crate::failure::{Failure, Result};
+use super::{PrefixArgs, only_stentor};
+use crate::failure::{CliFailure, Result};
 use crate::go;
-use crate::print::{Format, WatcherList, show};
+use crate::print::{OutputFormat, WatcherList, WatcherRows, show};
 use crate::screen::redraw_text;
 use crate::session::Session;
 
@@ -29,9 +29,9 @@ Examples:
   stentorctl watchers /registry/pods/ --state unsynced,blocked
   stentorctl watchers --streams --order time -w table
   stentorctl watchers --follow --interval 500ms")]
-pub(crate) struct Args {
+pub(crate) struct WatchersArgs {
     #[command(flatten)]
-    within: Within,
+    within: PrefixArgs,
     /// List only watchers in these states, separated by commas
     #[arg(long, value_delimiter = ',', value_enum)]
     state: Vec<StateFilter>,
@@ -65,6 +65,16 @@ enum StateFilter {
     Blocked,
 }
 
+impl StateFilter {
+    fn to_wire(self) -> WatcherState {
+        match self {
+            StateFilter::Synced => WatcherState::Synced,
+            StateFilter::Unsynced => WatcherState::Unsynced,
+            StateFilter::Blocked => WatcherState::Blocked,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Order {
     /// Lag in revisions
@@ -79,37 +89,47 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of terminal lines that are not rows: the summary, the header, the notes, and the line of the cursor.
 const OTHER_LINES: u16 = 8;
 
-impl Args {
+impl WatchersArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         if self.follow {
-            session.printer.refuse(Format::Protobuf)?;
+            session.printer.refuse_format(OutputFormat::Protobuf)?;
         }
+
         let client = session.connect().await?;
         if self.follow {
             return self.follow(&client, session).await;
         }
-        let response = client.call(self.request(None)).await.map_err(explain)?;
-        show(
-            session
-                .printer
-                .watchers(&WatcherList::first(response, self.streams)),
-        )
+
+        let response = client
+            .call(self.request(None))
+            .await
+            .map_err(explain_unsupported)?;
+        let list = WatcherList::first(response, self.rows());
+        show(session.printer.watchers(&list))
     }
 
-    fn request(&self, fits: Option<u32>) -> WatchersRequest {
-        let state = |state: &StateFilter| match state {
-            StateFilter::Synced => WatcherState::Synced,
-            StateFilter::Unsynced => WatcherState::Unsynced,
-            StateFilter::Blocked => WatcherState::Blocked,
-        };
+    fn rows(&self) -> WatcherRows {
+        if self.streams {
+            WatcherRows::Streams
+        } else {
+            WatcherRows::Watchers
+        }
+    }
+
+    fn request(&self, screen_rows: Option<u32>) -> WatchersRequest {
         let order = match self.order {
             Order::Revisions => WireOrder::LagRevisions,
             Order::Time => WireOrder::LagTime,
         };
+
         WatchersRequest {
             key_prefix: self.within.prefix(),
-            states: self.state.iter().map(|s| state(s).into()).collect(),
-            limit: self.limit.or(fits).unwrap_or_default(),
+            states: self
+                .state
+                .iter()
+                .map(|state| state.to_wire().into())
+                .collect(),
+            limit: self.limit.or(screen_rows).unwrap_or_default(),
             order: order.into(),
             streams_only: self.streams,
             cluster: !self.local,
@@ -118,21 +138,25 @@ impl Args {
 
     /// Prints updated lists until Ctrl-C. On a terminal, each update replaces the previous one.
     async fn follow(&self, client: &Client, session: &Session) -> Result<()> {
-        let screen = std::io::stdout().is_terminal() && session.printer.format != Format::Json;
+        let redraws =
+            std::io::stdout().is_terminal() && session.printer.format != OutputFormat::Json;
         let mut ticks = interval(self.interval.max(MIN_INTERVAL));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut last: Option<WatcherList> = None;
+
+        let mut previous_list: Option<WatcherList> = None;
         loop {
             tokio::select! {
                 stopped = tokio::signal::ctrl_c() => {
                     stopped?;
-                    return if screen { show("\n") } else { Ok(()) };
+                    return if redraws { show("\n") } else { Ok(()) };
                 }
                 _ = ticks.tick() => {}
             }
-            let size = screen.then(|| Term::stdout().size());
-            let request = self
-                .request(size.map(|(rows, _)| u32::from(rows.saturating_sub(OTHER_LINES)).max(1)));
+
+            let terminal_size = redraws.then(|| Term::stdout().size());
+            let screen_rows =
+                terminal_size.map(|(rows, _)| u32::from(rows.saturating_sub(OTHER_LINES)).max(1));
+            let request = self.request(screen_rows);
             let response = tokio::select! {
                 stopped = tokio::signal::ctrl_c() => {
                     stopped?;
@@ -140,27 +164,29 @@ impl Args {
                 }
                 response = client.call(request) => response,
             };
+
             let list = match response {
-                Ok(response) => WatcherList::next(response, self.streams, last.take()),
+                Ok(response) => WatcherList::next(response, self.rows(), previous_list.take()),
                 // The client reconnects automatically.
                 Err(error) if error.is_retryable() => {
                     eprintln!("{error}; retrying");
                     continue;
                 }
-                Err(error) => return Err(explain(error)),
+                Err(error) => return Err(explain_unsupported(error)),
             };
+
             let text = session.printer.watchers(&list);
-            match size {
+            match terminal_size {
                 Some((_, columns)) => show(redraw_text(&text, columns.into()))?,
                 None => show(text)?,
             }
-            last = Some(list);
+            previous_list = Some(list);
         }
     }
 }
 
 /// Explains that etcd doesn't support this call.
-fn explain(error: Error) -> Failure {
+fn explain_unsupported(error: Error) -> CliFailure {
     only_stentor(
         error,
         "this server can't list its watchers: only Stentor can. etcd reports their number in its metrics \
@@ -175,7 +201,7 @@ mod tests {
 
     #[test]
     fn an_etcd_server_is_distinguished_from_a_failure() {
-        let unknown = explain(Error::Server {
+        let unknown = explain_unsupported(Error::Server {
             code: 12,
             message: "unknown service".into(),
         });
@@ -185,6 +211,9 @@ mod tests {
                 .message
                 .is_some_and(|m| m.contains("only Stentor can"))
         );
-        assert_eq!(explain(Error::DeadlineExceeded).exit, Exit::Error);
+        assert_eq!(
+            explain_unsupported(Error::DeadlineExceeded).exit,
+            Exit::Error
+        );
     }
 }

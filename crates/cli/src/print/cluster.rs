@@ -7,8 +7,8 @@ use stentor_proto::etcdserverpb::{
     AlarmMember, AlarmResponse, AlarmType, HashKvResponse, StatusResponse,
 };
 
-use super::fields::Fields;
-use super::{Format, Printer, line};
+use super::fields::FieldWriter;
+use super::{OutputFormat, Printer, line};
 use crate::{go, json};
 
 /// An endpoint and its response.
@@ -27,116 +27,133 @@ pub(crate) struct Health {
 
 /// Returns the name of an alarm type.
 pub(crate) fn alarm_name(alarm: &AlarmMember) -> String {
-    AlarmType::try_from(alarm.alarm)
-        .map_or_else(|_| alarm.alarm.to_string(), |a| a.as_str_name().to_owned())
+    match AlarmType::try_from(alarm.alarm) {
+        Ok(known) => known.as_str_name().to_owned(),
+        Err(_) => alarm.alarm.to_string(),
+    }
 }
 
 impl Printer {
-    pub(crate) fn alarms(&self, r: &AlarmResponse) -> Vec<u8> {
-        let fields = |f: &mut Fields| {
-            f.header(r.header);
-            for alarm in &r.alarms {
-                f.id("MemberID", alarm.member_id);
-                f.field("AlarmType", alarm_name(alarm));
-                f.blank();
-            }
-        };
-        let one = |a: &AlarmMember| {
-            line(format_args!(
-                "memberID:{} alarm:{} ",
-                a.member_id,
-                alarm_name(a)
-            ))
-        };
-        self.response(r, fields, || r.alarms.iter().flat_map(one).collect())
+    pub(crate) fn alarms(&self, response: &AlarmResponse) -> Vec<u8> {
+        self.response(
+            response,
+            |f| alarm_fields(response, f),
+            || response.alarms.iter().flat_map(alarm_line).collect(),
+        )
     }
 
-    pub(crate) fn status(&self, all: &[PerEndpoint<StatusResponse>]) -> Vec<u8> {
+    pub(crate) fn status(&self, responses: &[PerEndpoint<StatusResponse>]) -> Vec<u8> {
         match self.format {
-            Format::Json => per_endpoint_json(all, "Status"),
-            Format::Fields => self.fields(|f| all.iter().for_each(|s| status_fields(s, f))),
-            _ => self.rows(STATUS_COLUMNS, all.iter().map(status_cells)),
+            OutputFormat::Json => per_endpoint_json(responses, "Status"),
+            OutputFormat::Fields => self.fields(|f| {
+                for status in responses {
+                    status_fields(status, f);
+                }
+            }),
+            _ => self.rows(STATUS_COLUMNS, responses.iter().map(status_cells)),
         }
     }
 
-    pub(crate) fn hashes(&self, all: &[PerEndpoint<HashKvResponse>]) -> Vec<u8> {
+    pub(crate) fn hashes(&self, responses: &[PerEndpoint<HashKvResponse>]) -> Vec<u8> {
         match self.format {
-            Format::Json => per_endpoint_json(all, "HashKV"),
-            Format::Fields => self.fields(|f| {
-                for (endpoint, r) in all {
-                    f.header(r.header);
+            OutputFormat::Json => per_endpoint_json(responses, "HashKV"),
+            OutputFormat::Fields => self.fields(|f| {
+                for (endpoint, response) in responses {
+                    f.header(response.header);
                     f.quoted("Endpoint", endpoint);
-                    f.field("Hash", r.hash);
-                    f.field("HashRevision", r.hash_revision);
+                    f.field("Hash", response.hash);
+                    f.field("HashRevision", response.hash_revision);
                     f.blank();
                 }
             }),
             _ => self.rows(
                 &["endpoint", "hash", "hash revision"],
-                all.iter().map(|(endpoint, r)| {
-                    vec![
-                        endpoint.clone(),
-                        r.hash.to_string(),
-                        r.hash_revision.to_string(),
-                    ]
-                }),
+                responses.iter().map(hash_cells),
             ),
         }
     }
 
-    pub(crate) fn health(&self, all: &[Health]) -> Vec<u8> {
+    pub(crate) fn health(&self, probes: &[Health]) -> Vec<u8> {
         match self.format {
-            Format::Json => json::line(all).into(),
-            Format::Fields => self.fields(|f| {
-                for h in all {
-                    f.quoted("Endpoint", &h.endpoint);
-                    f.field("Health", h.health);
-                    f.field("Took", &h.took);
-                    f.field("Error", &h.error);
+            OutputFormat::Json => json::line(probes).into(),
+            OutputFormat::Fields => self.fields(|f| {
+                for probe in probes {
+                    f.quoted("Endpoint", &probe.endpoint);
+                    f.field("Health", probe.health);
+                    f.field("Took", &probe.took);
+                    f.field("Error", &probe.error);
                     f.blank();
                 }
             }),
-            Format::Table => self.rows(
+            OutputFormat::Table => self.rows(
                 &["endpoint", "health", "took", "error"],
-                all.iter().map(|h| {
-                    vec![
-                        h.endpoint.clone(),
-                        h.health.to_string(),
-                        h.took.clone(),
-                        h.error.clone(),
-                    ]
-                }),
+                probes.iter().map(health_cells),
             ),
             // Unhealthy endpoints are printed to standard error.
-            _ => {
-                let healthy = |Health { endpoint, took, .. }: &Health| {
-                    line(format_args!(
-                        "{endpoint} is healthy: successfully committed proposal: took = {took}"
-                    ))
-                };
-                all.iter().filter(|h| h.health).flat_map(healthy).collect()
-            }
+            _ => probes
+                .iter()
+                .filter(|probe| probe.health)
+                .flat_map(healthy_line)
+                .collect(),
         }
     }
 }
 
-/// Formats each response under `name`. Like Go, prints null if there is none.
-fn per_endpoint_json(all: &[PerEndpoint<impl Serialize>], name: &str) -> Vec<u8> {
+fn alarm_fields(response: &AlarmResponse, f: &mut FieldWriter) {
+    f.header(response.header);
+    for alarm in &response.alarms {
+        f.id("MemberID", alarm.member_id);
+        f.field("AlarmType", alarm_name(alarm));
+        f.blank();
+    }
+}
+
+fn alarm_line(alarm: &AlarmMember) -> Vec<u8> {
+    let name = alarm_name(alarm);
+    line(format_args!("memberID:{} alarm:{name} ", alarm.member_id))
+}
+
+fn hash_cells((endpoint, response): &PerEndpoint<HashKvResponse>) -> Vec<String> {
+    vec![
+        endpoint.clone(),
+        response.hash.to_string(),
+        response.hash_revision.to_string(),
+    ]
+}
+
+fn health_cells(probe: &Health) -> Vec<String> {
+    vec![
+        probe.endpoint.clone(),
+        probe.health.to_string(),
+        probe.took.clone(),
+        probe.error.clone(),
+    ]
+}
+
+fn healthy_line(Health { endpoint, took, .. }: &Health) -> Vec<u8> {
+    line(format_args!(
+        "{endpoint} is healthy: successfully committed proposal: took = {took}"
+    ))
+}
+
+/// Formats each endpoint with its response in a field called `name`. Like Go, prints `null` for an empty list.
+fn per_endpoint_json(responses: &[PerEndpoint<impl Serialize>], name: &str) -> Vec<u8> {
     #[derive(Serialize)]
-    struct Entry<'a, T> {
+    struct EndpointJson<'a, T> {
         #[serde(rename = "Endpoint")]
         endpoint: &'a str,
         #[serde(flatten)]
         response: BTreeMap<&'a str, T>,
     }
-    let entries: Vec<_> = all
+
+    let entries: Vec<_> = responses
         .iter()
-        .map(|(endpoint, r)| Entry {
+        .map(|(endpoint, response)| EndpointJson {
             endpoint,
-            response: [(name, r)].into(),
+            response: [(name, response)].into(),
         })
         .collect();
-    json::line((!all.is_empty()).then_some(entries)).into()
+    json::line((!responses.is_empty()).then_some(entries)).into()
 }
 
 const STATUS_COLUMNS: &[&str] = &[
@@ -162,49 +179,51 @@ fn size(bytes: i64) -> String {
     go::bytes(u64::try_from(bytes).unwrap_or(0))
 }
 
-fn status_cells((endpoint, r): &PerEndpoint<StatusResponse>) -> Vec<String> {
-    let id = r.header.unwrap_or_default().member_id;
-    let downgrade = r.downgrade_info.clone().unwrap_or_default();
+fn status_cells((endpoint, response): &PerEndpoint<StatusResponse>) -> Vec<String> {
+    let id = response.header.unwrap_or_default().member_id;
+    let downgrade = response.downgrade_info.clone().unwrap_or_default();
+
     vec![
         endpoint.clone(),
         format!("{id:x}"),
-        r.version.clone(),
-        r.storage_version.clone(),
-        size(r.db_size),
-        size(r.db_size_in_use),
-        percentage_not_in_use(r.db_size, r.db_size_in_use),
-        size(r.db_size_quota),
-        (r.leader == id).to_string(),
-        r.is_learner.to_string(),
-        r.raft_term.to_string(),
-        r.raft_index.to_string(),
-        r.raft_applied_index.to_string(),
-        r.errors.join(", "),
+        response.version.clone(),
+        response.storage_version.clone(),
+        size(response.db_size),
+        size(response.db_size_in_use),
+        percentage_not_in_use(response.db_size, response.db_size_in_use),
+        size(response.db_size_quota),
+        (response.leader == id).to_string(),
+        response.is_learner.to_string(),
+        response.raft_term.to_string(),
+        response.raft_index.to_string(),
+        response.raft_applied_index.to_string(),
+        response.errors.join(", "),
         downgrade.target_version,
         downgrade.enabled.to_string(),
     ]
 }
 
 fn percentage_not_in_use(size: i64, in_use: i64) -> String {
-    // Round up.
+    // The used share is rounded down, so the result is rounded up.
     let used = in_use.saturating_mul(100).checked_div(size).unwrap_or(100);
     format!("{}%", 100 - used)
 }
 
-fn status_fields((endpoint, r): &PerEndpoint<StatusResponse>, f: &mut Fields) {
-    let downgrade = r.downgrade_info.clone().unwrap_or_default();
-    f.header(r.header);
-    f.quoted("Version", &r.version);
-    f.quoted("StorageVersion", &r.storage_version);
-    f.field("DBSize", r.db_size);
-    f.field("DBSizeInUse", r.db_size_in_use);
-    f.field("DBSizeQuota", r.db_size_quota);
+fn status_fields((endpoint, response): &PerEndpoint<StatusResponse>, f: &mut FieldWriter) {
+    let downgrade = response.downgrade_info.clone().unwrap_or_default();
+
+    f.header(response.header);
+    f.quoted("Version", &response.version);
+    f.quoted("StorageVersion", &response.storage_version);
+    f.field("DBSize", response.db_size);
+    f.field("DBSizeInUse", response.db_size_in_use);
+    f.field("DBSizeQuota", response.db_size_quota);
     // Print this id in decimal even with --hex, like etcdctl.
-    f.field("Leader", r.leader);
-    f.field("IsLearner", r.is_learner);
-    f.field("RaftIndex", r.raft_index);
-    f.field("RaftAppliedIndex", r.raft_applied_index);
-    f.field("Errors", format_args!("[{}]", r.errors.join(" ")));
+    f.field("Leader", response.leader);
+    f.field("IsLearner", response.is_learner);
+    f.field("RaftIndex", response.raft_index);
+    f.field("RaftAppliedIndex", response.raft_applied_index);
+    f.field("Errors", format_args!("[{}]", response.errors.join(" ")));
     f.quoted("Endpoint", endpoint);
     f.quoted("DowngradeTargetVersion", &downgrade.target_version);
     f.field("DowngradeEnabled", downgrade.enabled);

@@ -1,14 +1,15 @@
-//! Says which members are included in a figure about watchers.
+//! Notes on which members' watchers a report covers.
 
 use stentor_proto::introspectionpb::Coverage;
 
 use crate::escape;
 
-/// Returns a line for each way in which watchers are missing.
+/// Returns a line for each member whose watchers are missing or incomplete, and one if the server is a relay.
 pub(super) fn notes(coverage: Option<&Coverage>) -> String {
     let Some(coverage) = coverage else {
         return String::new();
     };
+
     let mut out = String::new();
     for member in &coverage.members {
         let name = escape::word(member.name.as_bytes());
@@ -23,6 +24,7 @@ pub(super) fn notes(coverage: Option<&Coverage>) -> String {
             );
         }
     }
+
     if coverage.is_relay {
         out += "These are the figures of a relay, not those of its source.\n";
     }

@@ -10,15 +10,15 @@ use crate::go;
 
 /// Collects fields.
 #[derive(Debug)]
-pub(super) struct Fields {
+pub(super) struct FieldWriter {
     out: String,
     hex: bool,
 }
 
 impl Printer {
     /// Returns the fields that `fill` adds.
-    pub(super) fn fields(&self, fill: impl FnOnce(&mut Fields)) -> Vec<u8> {
-        let mut fields = Fields {
+    pub(super) fn fields(&self, fill: impl FnOnce(&mut FieldWriter)) -> Vec<u8> {
+        let mut fields = FieldWriter {
             out: String::new(),
             hex: self.hex,
         };
@@ -27,7 +27,7 @@ impl Printer {
     }
 }
 
-impl Fields {
+impl FieldWriter {
     pub(super) fn field(&mut self, name: &str, value: impl Display) {
         // Writing to a string cannot fail.
         let _ = writeln!(self.out, "\"{name}\" : {value}");

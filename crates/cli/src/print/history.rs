@@ -10,9 +10,9 @@ use stentor_client::{KeyValue, LeaseId, Revision};
 
 pub(crate) use structured::{diff_json, pair_message, restore_json, versions_json};
 
-use super::{Format, Printer, size};
-use crate::table::Table;
-use crate::value_diff::{self, Line};
+use super::{OutputFormat, Printer, size};
+use crate::table::TextTable;
+use crate::value_diff::{self, DiffLine};
 use crate::{escape, moment};
 
 impl Printer {
@@ -20,33 +20,35 @@ impl Printer {
     pub(crate) fn versions(&self, versions: &[Version], with_keys: bool) -> String {
         let columns = if with_keys { 6 } else { 5 };
         let mut table =
-            Table::new(&["revision", "time", "size", "lease", "user", "key"][..columns]);
+            TextTable::new(&["revision", "time", "size", "lease", "user", "key"][..columns]);
         for version in versions {
-            let cells = [
-                Some(version.kv.mod_revision().to_string()),
-                version.time.and_then(moment::local),
-                Some(if version.deleted {
-                    "deleted".to_owned()
-                } else {
-                    size(version.value_bytes)
-                }),
-                version.kv.lease().map(lease),
-                user(version),
-                Some(self.key(version.kv.key())),
-            ];
-            table.row(
-                cells
-                    .into_iter()
-                    .take(columns)
-                    .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
-                    .collect(),
-            );
+            let cells = self.version_cells(version);
+            table.row(cells.into_iter().take(columns).collect());
         }
-        if self.format == Format::Table {
+
+        if self.format == OutputFormat::Table {
             table.to_string()
         } else {
-            table.plain(&[1, 3, 4, 5])
+            table.without_borders(&[1, 3, 4, 5])
         }
+    }
+
+    fn version_cells(&self, version: &Version) -> [String; 6] {
+        let size = if version.deleted {
+            "deleted".to_owned()
+        } else {
+            size(version.value_bytes)
+        };
+
+        let cells = [
+            Some(version.kv.mod_revision().to_string()),
+            version.time.and_then(moment::local),
+            Some(size),
+            version.kv.lease().map(lease),
+            user_name(version),
+            Some(self.key(version.kv.key())),
+        ];
+        cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
     }
 
     /// Formats a version with its changes since the previous pair, which is `None` if it is not kept or doesn't exist.
@@ -56,7 +58,7 @@ impl Printer {
         previous: Option<&KeyValue>,
         with_key: bool,
     ) -> String {
-        let what = match (version.deleted, version.kv.version(), previous) {
+        let action = match (version.deleted, version.kv.version(), previous) {
             (true, ..) => "deleted",
             (false, 1, _) => "created",
             (false, _, Some(_)) => "changed",
@@ -67,43 +69,48 @@ impl Printer {
         } else {
             String::new()
         };
-        let lines = match (previous, version.deleted) {
-            (None, true) => "    @ its value is no longer kept\n".to_owned(),
-            _ => self.changed_value(previous, Some(&version.kv).filter(|_| !version.deleted)),
+        let heading = style(format!("{}: {action}{key}", origin(version))).bold();
+
+        let lines = if !version.deleted {
+            self.value_changes(previous, Some(&version.kv))
+        } else if previous.is_some() {
+            self.value_changes(previous, None)
+        } else {
+            "    @ its value is no longer kept\n".to_owned()
         };
-        format!(
-            "{}\n{lines}",
-            style(format!("{}: {what}{key}", origin(version))).bold()
-        )
+        format!("{heading}\n{lines}")
     }
 
     /// Formats a key that differs between two moments.
-    pub(crate) fn difference(&self, difference: &Difference, values: bool) -> String {
-        let last = difference.after().or(difference.deletion()).map(origin);
-        // Earlier changes must not be attributed to the last user.
-        let remark = last.map(|last| {
+    pub(crate) fn difference(&self, difference: &Difference, shows_values: bool) -> String {
+        let last_change = difference.after().or(difference.deletion()).map(origin);
+        // Say "last in" if there were several changes, so that the earlier ones aren't attributed to the last user.
+        let remark = last_change.map(|last_change| {
             if has_several_changes(difference) {
-                format!("last in {last}")
+                format!("last in {last_change}")
             } else {
-                last
+                last_change
             }
         });
-        self.entry(change_name(difference), difference, remark, values)
+        self.difference_entry(change_name(difference), difference, remark, shows_values)
     }
 
     /// Formats what a restore would do.
-    pub(crate) fn restore_plan(&self, plan: &RestorePlan, values: bool) -> String {
+    pub(crate) fn restore_plan(&self, plan: &RestorePlan, shows_values: bool) -> String {
         let mut out = format!("Back to {}:\n", stamp(plan.target()));
         for change in plan.changes() {
-            let what = match change {
+            let action = match change {
                 Difference::Added(_) => "create",
                 Difference::Changed { .. } => "revert",
                 Difference::Removed { .. } => "delete",
             };
-            out += &self.entry(what, change, None, values);
+            out += &self.difference_entry(action, change, None, shows_values);
         }
+
         for skipped in plan.skipped() {
-            let has_lease = skipped.before().is_some_and(|now| now.kv.lease().is_some());
+            let has_lease = skipped
+                .before()
+                .is_some_and(|current| current.kv.lease().is_some());
             let remark = if has_lease {
                 "has a lease"
             } else {
@@ -114,62 +121,61 @@ impl Printer {
         out
     }
 
-    fn entry(
+    /// Formats a line with the action, the key and the remark, optionally followed by the changes of the value.
+    fn difference_entry(
         &self,
-        what: &str,
+        action: &str,
         difference: &Difference,
         remark: Option<String>,
-        values: bool,
+        shows_values: bool,
     ) -> String {
         let remark = remark
             .map(|remark| format!("  ({remark})"))
             .unwrap_or_default();
-        let [before, after] =
-            [difference.before(), difference.after()].map(|side| side.map(|version| &version.kv));
-        let value = if values {
-            self.changed_value(before, after)
+
+        let value = if shows_values {
+            let before = difference.before().map(|version| &version.kv);
+            let after = difference.after().map(|version| &version.kv);
+            self.value_changes(before, after)
         } else {
             String::new()
         };
-        format!("{what:<7}  {}{remark}\n{value}", self.key(difference.key()))
+        format!(
+            "{action:<7}  {}{remark}\n{value}",
+            self.key(difference.key())
+        )
     }
 
     /// Formats the changes of a key's value and lease as indented lines.
-    fn changed_value(&self, before: Option<&KeyValue>, after: Option<&KeyValue>) -> String {
-        let [old, new] = [before, after].map(|pair| pair.map_or(&[][..], |pair| pair.value()));
+    fn value_changes(&self, before: Option<&KeyValue>, after: Option<&KeyValue>) -> String {
+        let old = before.map_or(&[][..], |pair| pair.value());
+        let new = after.map_or(&[][..], |pair| pair.value());
         let mut lines = if self.hex {
             value_diff::binary(old, new)
         } else {
             value_diff::compare(old, new)
         };
-        let [old_lease, new_lease] = [before, after].map(|pair| pair.and_then(KeyValue::lease));
+
+        let old_lease = before.and_then(KeyValue::lease);
+        let new_lease = after.and_then(KeyValue::lease);
         if old_lease != new_lease {
-            lines.extend(
-                old_lease.map(|id| Line::Note(format!("detached from lease {}", lease(id)))),
-            );
-            lines
-                .extend(new_lease.map(|id| Line::Note(format!("attached to lease {}", lease(id)))));
+            if let Some(id) = old_lease {
+                lines.push(DiffLine::Note(format!("detached from lease {}", lease(id))));
+            }
+            if let Some(id) = new_lease {
+                lines.push(DiffLine::Note(format!("attached to lease {}", lease(id))));
+            }
         }
+
         if lines.is_empty() {
-            lines.push(Line::Note(
-                if new.is_empty() {
-                    "empty value"
-                } else {
-                    "same value"
-                }
-                .to_owned(),
-            ));
+            let note = if new.is_empty() {
+                "empty value"
+            } else {
+                "same value"
+            };
+            lines.push(DiffLine::Note(note.to_owned()));
         }
-        let show = |line: &Line| match line {
-            Line::Removed(text) => style(format!("- {}", escape::text(text))).red(),
-            Line::Added(text) => style(format!("+ {}", escape::text(text))).green(),
-            Line::Context(text) => style(format!("  {}", escape::text(text))),
-            Line::Note(text) => style(format!("@ {}", escape::text(text))).cyan(),
-        };
-        lines
-            .iter()
-            .map(|line| format!("    {}\n", show(line)))
-            .collect()
+        lines.iter().map(colored_line).collect()
     }
 
     /// Formats a key so that it can't affect the terminal.
@@ -180,6 +186,17 @@ impl Printer {
             escape::word(key)
         }
     }
+}
+
+/// Formats a line of a comparison with its indentation, sign and color.
+fn colored_line(line: &DiffLine) -> String {
+    let styled = match line {
+        DiffLine::Removed(text) => style(format!("- {}", escape::text(text))).red(),
+        DiffLine::Added(text) => style(format!("+ {}", escape::text(text))).green(),
+        DiffLine::Context(text) => style(format!("  {}", escape::text(text))),
+        DiffLine::Note(text) => style(format!("@ {}", escape::text(text))).cyan(),
+    };
+    format!("    {styled}\n")
 }
 
 fn change_name(difference: &Difference) -> &'static str {
@@ -196,9 +213,13 @@ pub(crate) fn stamp(stamp: Stamp) -> String {
 }
 
 /// Warns if wrong clocks may have led to the wrong revision.
-pub(crate) fn warn_if_unreliable(found: Stamp) {
-    if !found.is_reliable {
-        eprintln!("Warning: {}. Using {}.", moment::UNRELIABLE, stamp(found));
+pub(crate) fn warn_if_unreliable(resolved: Stamp) {
+    if !resolved.is_reliable {
+        eprintln!(
+            "Warning: {}. Using {}.",
+            moment::UNRELIABLE,
+            stamp(resolved)
+        );
     }
 }
 
@@ -224,13 +245,13 @@ fn has_several_changes(difference: &Difference) -> bool {
 
 /// Says when a version was written, and by whom.
 pub(crate) fn origin(version: &Version) -> String {
-    let by = user(version)
+    let by = user_name(version)
         .map(|user| format!(" by {user}"))
         .unwrap_or_default();
     revision_at(version.kv.mod_revision(), version.time) + &by
 }
 
-fn user(version: &Version) -> Option<String> {
+fn user_name(version: &Version) -> Option<String> {
     version
         .user
         .as_ref()

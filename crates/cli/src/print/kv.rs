@@ -6,7 +6,7 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_proto::mvccpb::KeyValue;
 
-use super::fields::Fields;
+use super::fields::FieldWriter;
 use super::{Printer, line};
 
 /// The parts of a range that the `simple` format shows.
@@ -17,49 +17,58 @@ pub(crate) enum Show {
 }
 
 impl Printer {
-    pub(crate) fn get(&self, r: &RangeResponse, show: Show) -> Vec<u8> {
-        let simple = || match show {
-            Show::Pairs => self.pairs(&r.kvs),
-            Show::Values => r
-                .kvs
-                .iter()
-                .flat_map(|kv| self.text_line(&kv.value))
-                .collect(),
-        };
-        self.response(r, |f| range_fields(r, f), simple)
-    }
-
-    pub(crate) fn put(&self, r: &PutResponse) -> Vec<u8> {
+    pub(crate) fn get(&self, response: &RangeResponse, show: Show) -> Vec<u8> {
         self.response(
-            r,
-            |f| put_fields(r, f),
-            || [line("OK"), self.pairs(r.prev_kv.as_slice())].concat(),
+            response,
+            |f| range_fields(response, f),
+            || match show {
+                Show::Pairs => self.pairs(&response.kvs),
+                Show::Values => self.values(&response.kvs),
+            },
         )
     }
 
-    pub(crate) fn del(&self, r: &DeleteRangeResponse) -> Vec<u8> {
+    pub(crate) fn put(&self, response: &PutResponse) -> Vec<u8> {
         self.response(
-            r,
-            |f| delete_fields(r, f),
-            || [line(r.deleted), self.pairs(&r.prev_kvs)].concat(),
+            response,
+            |f| put_fields(response, f),
+            || [line("OK"), self.pairs(response.prev_kv.as_slice())].concat(),
         )
     }
 
-    pub(crate) fn txn(&self, r: &TxnResponse) -> Vec<u8> {
-        let simple = || {
-            let mut parts = vec![line(if r.succeeded { "SUCCESS" } else { "FAILURE" })];
-            parts.extend(r.responses.iter().map(|op| self.operation(op)));
-            parts.join(&b'\n')
+    pub(crate) fn del(&self, response: &DeleteRangeResponse) -> Vec<u8> {
+        self.response(
+            response,
+            |f| delete_fields(response, f),
+            || [line(response.deleted), self.pairs(&response.prev_kvs)].concat(),
+        )
+    }
+
+    pub(crate) fn txn(&self, response: &TxnResponse) -> Vec<u8> {
+        self.response(
+            response,
+            |f| txn_fields(response, f),
+            || self.txn_text(response),
+        )
+    }
+
+    fn txn_text(&self, response: &TxnResponse) -> Vec<u8> {
+        let outcome = if response.succeeded {
+            "SUCCESS"
+        } else {
+            "FAILURE"
         };
-        self.response(r, |f| txn_fields(r, f), simple)
+        let mut parts = vec![line(outcome)];
+        parts.extend(response.responses.iter().map(|op| self.operation(op)));
+        parts.join(&b'\n')
     }
 
     fn operation(&self, op: &ResponseOp) -> Vec<u8> {
         match &op.response {
-            Some(Response::ResponseRange(r)) => self.get(r, Show::Pairs),
-            Some(Response::ResponsePut(r)) => self.put(r),
-            Some(Response::ResponseDeleteRange(r)) => self.del(r),
-            Some(Response::ResponseTxn(r)) => self.txn(r),
+            Some(Response::ResponseRange(response)) => self.get(response, Show::Pairs),
+            Some(Response::ResponsePut(response)) => self.put(response),
+            Some(Response::ResponseDeleteRange(response)) => self.del(response),
+            Some(Response::ResponseTxn(response)) => self.txn(response),
             None => line("unexpected empty response"),
         }
     }
@@ -73,6 +82,13 @@ impl Printer {
             .collect()
     }
 
+    fn values(&self, pairs: &[KeyValue]) -> Vec<u8> {
+        pairs
+            .iter()
+            .flat_map(|kv| self.text_line(&kv.value))
+            .collect()
+    }
+
     fn text_line(&self, bytes: &[u8]) -> Vec<u8> {
         let mut out = self.text(bytes);
         out.push(b'\n');
@@ -80,33 +96,39 @@ impl Printer {
     }
 }
 
-fn range_fields(response: &RangeResponse, f: &mut Fields) {
+fn range_fields(response: &RangeResponse, f: &mut FieldWriter) {
     f.header(response.header);
-    response.kvs.iter().for_each(|kv| f.pair("", kv));
+    for kv in &response.kvs {
+        f.pair("", kv);
+    }
     f.field("More", response.more);
     f.field("Count", response.count);
 }
 
-fn put_fields(response: &PutResponse, f: &mut Fields) {
+fn put_fields(response: &PutResponse, f: &mut FieldWriter) {
     f.header(response.header);
-    response.prev_kv.iter().for_each(|kv| f.pair("Prev", kv));
+    if let Some(kv) = &response.prev_kv {
+        f.pair("Prev", kv);
+    }
 }
 
-fn delete_fields(response: &DeleteRangeResponse, f: &mut Fields) {
+fn delete_fields(response: &DeleteRangeResponse, f: &mut FieldWriter) {
     f.header(response.header);
     f.field("Deleted", response.deleted);
-    response.prev_kvs.iter().for_each(|kv| f.pair("Prev", kv));
+    for kv in &response.prev_kvs {
+        f.pair("Prev", kv);
+    }
 }
 
-fn txn_fields(response: &TxnResponse, f: &mut Fields) {
+fn txn_fields(response: &TxnResponse, f: &mut FieldWriter) {
     f.header(response.header);
     f.field("Succeeded", response.succeeded);
     for op in &response.responses {
         match &op.response {
-            Some(Response::ResponseRange(r)) => range_fields(r, f),
-            Some(Response::ResponsePut(r)) => put_fields(r, f),
-            Some(Response::ResponseDeleteRange(r)) => delete_fields(r, f),
-            Some(Response::ResponseTxn(r)) => txn_fields(r, f),
+            Some(Response::ResponseRange(response)) => range_fields(response, f),
+            Some(Response::ResponsePut(response)) => put_fields(response, f),
+            Some(Response::ResponseDeleteRange(response)) => delete_fields(response, f),
+            Some(Response::ResponseTxn(response)) => txn_fields(response, f),
             None => {}
         }
     }

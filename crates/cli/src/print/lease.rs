@@ -8,13 +8,13 @@ use stentor_proto::etcdserverpb::{
     ResponseHeader,
 };
 
-use super::fields::Fields;
-use super::{Format, Printer, line};
+use super::fields::FieldWriter;
+use super::{OutputFormat, Printer, line};
 use crate::json;
 
-/// JSON with the fields of the header beside the others.
+/// A JSON object that has the header's fields at the top level, as in etcdctl's output for leases.
 #[derive(Serialize)]
-struct Flat<T> {
+struct FlatJson<T> {
     #[serde(flatten)]
     header: Option<ResponseHeader>,
     #[serde(flatten)]
@@ -40,30 +40,70 @@ struct TimeToLive {
     keys: Option<Vec<String>>,
 }
 
+impl TimeToLive {
+    fn of(response: &LeaseTimeToLiveResponse) -> TimeToLive {
+        let keys = response.keys.iter().map(|key| BASE64_STANDARD.encode(key));
+        TimeToLive {
+            id: response.id,
+            ttl: response.ttl,
+            granted_ttl: response.granted_ttl,
+            keys: (!response.keys.is_empty()).then(|| keys.collect()),
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct LeasesJson {
+    leases: Vec<LeaseJson>,
+}
+
+#[derive(Serialize)]
+struct LeaseJson {
+    id: i64,
+}
+
+impl LeasesJson {
+    fn of(response: &LeaseLeasesResponse) -> LeasesJson {
+        let leases = response
+            .leases
+            .iter()
+            .map(|lease| LeaseJson { id: lease.id });
+        LeasesJson {
+            leases: leases.collect(),
+        }
+    }
+}
+
 impl Printer {
-    pub(crate) fn grant(&self, r: &LeaseGrantResponse) -> Vec<u8> {
-        let simple = format!("lease {:016x} granted with TTL({}s)", r.id, r.ttl);
+    pub(crate) fn grant(&self, response: &LeaseGrantResponse) -> Vec<u8> {
+        let simple_text = format!(
+            "lease {:016x} granted with TTL({}s)",
+            response.id, response.ttl
+        );
         self.lifetime(
-            r.header,
+            response.header,
             &Lifetime {
-                id: r.id,
-                ttl: r.ttl,
-                error: Some(&r.error),
+                id: response.id,
+                ttl: response.ttl,
+                error: Some(&response.error),
             },
-            &simple,
+            &simple_text,
         )
     }
 
-    pub(crate) fn keep_alive(&self, r: &LeaseKeepAliveResponse) -> Vec<u8> {
-        let simple = format!("lease {:016x} keepalived with TTL({})", r.id, r.ttl);
+    pub(crate) fn keep_alive(&self, response: &LeaseKeepAliveResponse) -> Vec<u8> {
+        let simple_text = format!(
+            "lease {:016x} keepalived with TTL({})",
+            response.id, response.ttl
+        );
         self.lifetime(
-            r.header,
+            response.header,
             &Lifetime {
-                id: r.id,
-                ttl: r.ttl,
+                id: response.id,
+                ttl: response.ttl,
                 error: None,
             },
-            &simple,
+            &simple_text,
         )
     }
 
@@ -71,12 +111,12 @@ impl Printer {
         &self,
         header: Option<ResponseHeader>,
         lease: &Lifetime<'_>,
-        simple: &str,
+        simple_text: &str,
     ) -> Vec<u8> {
         self.lease_response(
             header,
             || lease,
-            line(simple),
+            line(simple_text),
             |f| {
                 f.lease("ID", lease.id);
                 f.field("TTL", lease.ttl);
@@ -84,48 +124,35 @@ impl Printer {
         )
     }
 
-    pub(crate) fn time_to_live(&self, r: &LeaseTimeToLiveResponse, with_keys: bool) -> Vec<u8> {
-        let json = || {
-            let keys = (!r.keys.is_empty()).then(|| {
-                r.keys
-                    .iter()
-                    .map(|key| BASE64_STANDARD.encode(key))
-                    .collect()
-            });
-            TimeToLive {
-                id: r.id,
-                ttl: r.ttl,
-                granted_ttl: r.granted_ttl,
-                keys,
-            }
-        };
-        let fields = |f: &mut Fields| {
-            f.lease("ID", r.id);
-            f.field("TTL", r.ttl);
-            f.field("GrantedTTL", r.granted_ttl);
-            r.keys.iter().for_each(|key| f.quoted("Key", key));
-        };
-        self.lease_response(r.header, json, simple_time_to_live(r, with_keys), fields)
+    pub(crate) fn time_to_live(
+        &self,
+        response: &LeaseTimeToLiveResponse,
+        with_keys: bool,
+    ) -> Vec<u8> {
+        self.lease_response(
+            response.header,
+            || TimeToLive::of(response),
+            simple_time_to_live(response, with_keys),
+            |f| time_to_live_fields(response, f),
+        )
     }
 
-    pub(crate) fn leases(&self, r: &LeaseLeasesResponse) -> Vec<u8> {
-        #[derive(Serialize)]
-        struct Leases {
-            leases: Vec<Lease>,
+    pub(crate) fn leases(&self, response: &LeaseLeasesResponse) -> Vec<u8> {
+        let mut simple_text = line(format_args!("found {} leases", response.leases.len()));
+        for lease in &response.leases {
+            simple_text.extend(line(format_args!("{:016x}", lease.id)));
         }
-        #[derive(Serialize)]
-        struct Lease {
-            id: i64,
-        }
-        let ids = || r.leases.iter().map(|lease| lease.id);
-        let json = || Leases {
-            leases: ids().map(|id| Lease { id }).collect(),
-        };
-        let mut simple = line(format_args!("found {} leases", r.leases.len()));
-        simple.extend(ids().flat_map(|id| line(format_args!("{id:016x}"))));
-        self.lease_response(r.header, json, simple, |f| {
-            ids().for_each(|id| f.lease("ID", id))
-        })
+
+        self.lease_response(
+            response.header,
+            || LeasesJson::of(response),
+            simple_text,
+            |f| {
+                for lease in &response.leases {
+                    f.lease("ID", lease.id);
+                }
+            },
+        )
     }
 
     /// Formats a response about leases like etcdctl: its JSON is flat, and its protobuf is only the header.
@@ -133,37 +160,48 @@ impl Printer {
         &self,
         header: Option<ResponseHeader>,
         json: impl FnOnce() -> T,
-        simple: Vec<u8>,
-        fields: impl FnOnce(&mut Fields),
+        simple_text: Vec<u8>,
+        fields: impl FnOnce(&mut FieldWriter),
     ) -> Vec<u8> {
         match self.format {
-            Format::Json => json::line(Flat {
+            OutputFormat::Json => json::line(FlatJson {
                 header,
                 rest: json(),
             })
             .into(),
-            Format::Fields => self.fields(|f| {
+            OutputFormat::Fields => self.fields(|f| {
                 f.header(header);
                 fields(f);
             }),
-            Format::Protobuf => header.unwrap_or_default().encode_to_vec(),
-            Format::Simple | Format::Table => simple,
+            OutputFormat::Protobuf => header.unwrap_or_default().encode_to_vec(),
+            OutputFormat::Simple | OutputFormat::Table => simple_text,
         }
     }
 }
 
-fn simple_time_to_live(r: &LeaseTimeToLiveResponse, with_keys: bool) -> Vec<u8> {
-    if r.granted_ttl == 0 && r.ttl == -1 {
-        return line(format_args!("lease {:016x} already expired", r.id));
+fn time_to_live_fields(response: &LeaseTimeToLiveResponse, f: &mut FieldWriter) {
+    f.lease("ID", response.id);
+    f.field("TTL", response.ttl);
+    f.field("GrantedTTL", response.granted_ttl);
+    for key in &response.keys {
+        f.quoted("Key", key);
     }
+}
+
+fn simple_time_to_live(response: &LeaseTimeToLiveResponse, with_keys: bool) -> Vec<u8> {
+    // Servers report an unknown lease with a TTL of -1.
+    if response.granted_ttl == 0 && response.ttl == -1 {
+        return line(format_args!("lease {:016x} already expired", response.id));
+    }
+
     let mut out = format!(
         "lease {:016x} granted with TTL({}s), remaining({}s)",
-        r.id, r.granted_ttl, r.ttl
+        response.id, response.granted_ttl, response.ttl
     )
     .into_bytes();
     if with_keys {
         out.extend_from_slice(b", attached keys([");
-        out.extend(r.keys.join(&b' '));
+        out.extend(response.keys.join(&b' '));
         out.extend_from_slice(b"])");
     }
     out.push(b'\n');

@@ -4,14 +4,14 @@ use prost::Message as _;
 use serde::Serialize;
 use stentor_proto::etcdserverpb::{Member, MemberAddResponse, MemberListResponse, ResponseHeader};
 
-use super::fields::Fields;
-use super::{Format, Printer, line};
+use super::fields::FieldWriter;
+use super::{OutputFormat, Printer, line};
 use crate::json;
 
 /// A change of the members.
 #[derive(Debug)]
 pub(crate) struct MemberChange {
-    /// Past tense of the operation, up to the word "cluster": `updated in`.
+    /// The words before "cluster" in the message, such as `updated in`.
     pub(crate) done: &'static str,
     pub(crate) id: u64,
     /// The new member, if the response contains one.
@@ -21,17 +21,17 @@ pub(crate) struct MemberChange {
 }
 
 impl Printer {
-    pub(crate) fn members(&self, r: &MemberListResponse) -> Vec<u8> {
+    pub(crate) fn members(&self, response: &MemberListResponse) -> Vec<u8> {
         match self.format {
-            Format::Json => self.members_json(None, r).into(),
-            Format::Fields => self.fields(|f| {
-                f.header(r.header);
-                for member in &r.members {
+            OutputFormat::Json => self.members_json(None, response).into(),
+            OutputFormat::Fields => self.fields(|f| {
+                f.header(response.header);
+                for member in &response.members {
                     member_fields(member, f);
                 }
             }),
-            Format::Protobuf => r.encode_to_vec(),
-            Format::Simple | Format::Table => {
+            OutputFormat::Protobuf => response.encode_to_vec(),
+            OutputFormat::Simple | OutputFormat::Table => {
                 let columns = [
                     "ID",
                     "Status",
@@ -40,7 +40,7 @@ impl Printer {
                     "Client Addrs",
                     "Is Learner",
                 ];
-                self.rows(&columns, r.members.iter().map(member_cells))
+                self.rows(&columns, response.members.iter().map(member_cells))
             }
         }
     }
@@ -52,13 +52,14 @@ impl Printer {
             added,
             members,
         } = change;
+
         match (self.format, added) {
-            (Format::Simple, _) => {
+            (OutputFormat::Simple, _) => {
                 let cluster = members.header.unwrap_or_default().cluster_id;
                 line(format_args!("Member {id:16x} {done} cluster {cluster:16x}"))
             }
-            (Format::Json, _) => self.members_json(added.clone(), members).into(),
-            (Format::Protobuf, Some(_)) => {
+            (OutputFormat::Json, _) => self.members_json(added.clone(), members).into(),
+            (OutputFormat::Protobuf, Some(_)) => {
                 let MemberListResponse { header, members } = members.clone();
                 MemberAddResponse {
                     header,
@@ -68,20 +69,26 @@ impl Printer {
                 .encode_to_vec()
             }
             // Other changes are formatted like a list of members.
-            (Format::Protobuf, None) | (Format::Fields | Format::Table, _) => self.members(members),
+            (OutputFormat::Protobuf, None) | (OutputFormat::Fields | OutputFormat::Table, _) => {
+                self.members(members)
+            }
         }
     }
 
-    fn members_json(&self, member: Option<Member>, r: &MemberListResponse) -> String {
-        let MemberListResponse { header, members } = r.clone();
+    /// Formats the member list, and the added `member` if there is one.
+    fn members_json(&self, member: Option<Member>, response: &MemberListResponse) -> String {
+        let MemberListResponse { header, members } = response.clone();
         let header = header.unwrap_or_default();
         if !self.hex {
+            // `MemberAddResponse` serves for all responses: without `member`, its JSON is that of a plain list.
             return json::line(MemberAddResponse {
                 header: Some(header),
                 member,
                 members,
             });
         }
+
+        // Zero fields are omitted from the JSON, so zeroing the ids in `rest` leaves only their hexadecimal forms.
         let header = HexHeader {
             cluster_id: format!("{:x}", header.cluster_id),
             member_id: format!("{:x}", header.member_id),
@@ -91,19 +98,15 @@ impl Printer {
                 ..header
             },
         };
-        let hex = |member: Member| HexMember {
-            id: format!("{:x}", member.id),
-            rest: Member { id: 0, ..member },
-        };
         json::line(HexMembers {
             header,
-            member: member.map(hex),
-            members: members.into_iter().map(hex).collect(),
+            member: member.map(HexMember::of),
+            members: members.into_iter().map(HexMember::of).collect(),
         })
     }
 }
 
-/// The JSON for `--hex`. Its ids are strings, and those in each `rest` are zero, so that they are omitted.
+/// The JSON for `--hex`, whose ids are hexadecimal strings. The numeric ids in each `rest` are zeroed to omit them.
 #[derive(Serialize)]
 struct HexMembers {
     header: HexHeader,
@@ -129,28 +132,42 @@ struct HexMember {
     rest: Member,
 }
 
-fn member_cells(m: &Member) -> Vec<String> {
+impl HexMember {
+    fn of(member: Member) -> HexMember {
+        HexMember {
+            id: format!("{:x}", member.id),
+            rest: Member { id: 0, ..member },
+        }
+    }
+}
+
+fn member_cells(member: &Member) -> Vec<String> {
     // A member has no name until its first start.
-    let status = if m.name.is_empty() {
+    let status = if member.name.is_empty() {
         "unstarted"
     } else {
         "started"
     };
+
     vec![
-        format!("{:x}", m.id),
+        format!("{:x}", member.id),
         status.to_owned(),
-        m.name.clone(),
-        m.peer_ur_ls.join(","),
-        m.client_ur_ls.join(","),
-        m.is_learner.to_string(),
+        member.name.clone(),
+        member.peer_ur_ls.join(","),
+        member.client_ur_ls.join(","),
+        member.is_learner.to_string(),
     ]
 }
 
-fn member_fields(m: &Member, f: &mut Fields) {
-    f.id("ID", m.id);
-    f.quoted("Name", &m.name);
-    m.peer_ur_ls.iter().for_each(|u| f.quoted("PeerURL", u));
-    m.client_ur_ls.iter().for_each(|u| f.quoted("ClientURL", u));
-    f.field("IsLearner", m.is_learner);
+fn member_fields(member: &Member, f: &mut FieldWriter) {
+    f.id("ID", member.id);
+    f.quoted("Name", &member.name);
+    for url in &member.peer_ur_ls {
+        f.quoted("PeerURL", url);
+    }
+    for url in &member.client_ur_ls {
+        f.quoted("ClientURL", url);
+    }
+    f.field("IsLearner", member.is_learner);
     f.blank();
 }

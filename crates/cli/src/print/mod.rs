@@ -23,8 +23,8 @@ pub(crate) use history::{
 pub(crate) use kv::Show;
 pub(crate) use members::MemberChange;
 pub(crate) use search::search_json;
-pub(crate) use watch::{Mark, event_type};
-pub(crate) use watchers::WatcherList;
+pub(crate) use watch::{FollowMark, event_type};
+pub(crate) use watchers::{WatcherList, WatcherRows};
 
 use std::io::{IsTerminal as _, Write as _};
 
@@ -33,14 +33,14 @@ use prost::Message;
 use serde::Serialize;
 use stentor_proto::etcdserverpb::{LeaseRevokeResponse, ResponseHeader};
 
-use self::fields::Fields;
-use crate::failure::{Exit, Failure, Result};
+use self::fields::FieldWriter;
+use crate::failure::{CliFailure, Exit, Result};
 use crate::json;
-use crate::table::Table;
+use crate::table::TextTable;
 
 /// An output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
+pub(crate) enum OutputFormat {
     Simple,
     Json,
     Fields,
@@ -48,11 +48,12 @@ pub(crate) enum Format {
     Protobuf,
 }
 
-impl Format {
-    pub(crate) fn parse(text: &str) -> Result<Format> {
-        let mut all = Format::value_variants().iter().copied();
-        all.find(|format| format.name() == text)
-            .ok_or(Failure::unsupported("unsupported output format"))
+impl OutputFormat {
+    pub(crate) fn parse(text: &str) -> Result<OutputFormat> {
+        let mut formats = OutputFormat::value_variants().iter().copied();
+        formats
+            .find(|format| format.name() == text)
+            .ok_or(CliFailure::unsupported("unsupported output format"))
     }
 
     pub(crate) fn name(self) -> String {
@@ -63,7 +64,7 @@ impl Format {
 /// Formats responses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Printer {
-    pub(crate) format: Format,
+    pub(crate) format: OutputFormat,
     /// Print keys and values as escaped bytes, and ids in hexadecimal.
     pub(crate) hex: bool,
 }
@@ -71,61 +72,74 @@ pub(crate) struct Printer {
 impl Printer {
     /// Fails if the selected format is `unsupported`. Call this before the operation. Otherwise a write could take
     /// effect although its result can't be printed.
-    pub(crate) fn refuse(&self, unsupported: Format) -> Result<()> {
+    pub(crate) fn refuse_format(&self, unsupported: OutputFormat) -> Result<()> {
         if self.format == unsupported {
             let message = format!("{} not supported as output format", self.format.name());
-            return Err(Failure::unsupported(message));
+            return Err(CliFailure::unsupported(message));
         }
         Ok(())
     }
 
-    /// Like [`refuse`](Self::refuse), for several formats.
-    pub(crate) fn refuse_all(&self, unsupported: &[Format]) -> Result<()> {
-        unsupported
-            .iter()
-            .try_for_each(|format| self.refuse(*format))
+    /// Like [`refuse_format`](Self::refuse_format), for several formats.
+    pub(crate) fn refuse_formats(&self, unsupported: &[OutputFormat]) -> Result<()> {
+        for &format in unsupported {
+            self.refuse_format(format)?;
+        }
+        Ok(())
     }
 
-    /// Refuses all formats but `simple` and `json`, which is what most commands that etcdctl lacks have.
+    /// Refuses all formats but `simple` and `json`. Most of Stentor's own commands support only these two.
     pub(crate) fn require_simple_or_json(&self) -> Result<()> {
-        self.refuse_all(&[Format::Fields, Format::Table, Format::Protobuf])
+        self.refuse_formats(&[
+            OutputFormat::Fields,
+            OutputFormat::Table,
+            OutputFormat::Protobuf,
+        ])
     }
 
-    /// Formats a response whose JSON and protobuf are those of its message.
+    /// Formats a response. JSON and protobuf are derived from the message; `fields` and `simple` produce the other
+    /// formats.
     fn response(
         &self,
         response: &(impl Message + Serialize),
-        fields: impl FnOnce(&mut Fields),
+        fields: impl FnOnce(&mut FieldWriter),
         simple: impl FnOnce() -> Vec<u8>,
     ) -> Vec<u8> {
         match self.format {
-            Format::Json => json::line(response).into(),
-            Format::Fields => self.fields(fields),
-            Format::Protobuf => response.encode_to_vec(),
-            Format::Simple | Format::Table => simple(),
+            OutputFormat::Json => json::line(response).into(),
+            OutputFormat::Fields => self.fields(fields),
+            OutputFormat::Protobuf => response.encode_to_vec(),
+            OutputFormat::Simple | OutputFormat::Table => simple(),
         }
     }
 
-    /// Formats a response that consists only of a header. `done` describes the change.
-    pub(crate) fn change(&self, header: Option<ResponseHeader>, done: impl AsRef<[u8]>) -> Vec<u8> {
-        // All such messages have the same encodings, so this one stands for them.
+    /// Formats a response that consists only of a header. The simple format prints `message` instead.
+    pub(crate) fn change(
+        &self,
+        header: Option<ResponseHeader>,
+        message: impl AsRef<[u8]>,
+    ) -> Vec<u8> {
+        // All header-only responses have the same encoding, so `LeaseRevokeResponse` can stand in for any of them.
         self.response(
             &LeaseRevokeResponse { header },
             |f| f.header(header),
-            || [done.as_ref(), b"\n"].concat(),
+            || [message.as_ref(), b"\n"].concat(),
         )
     }
 
     /// Formats rows as a table, or with commas between their cells.
     fn rows(&self, columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Vec<u8> {
-        if self.format != Format::Table {
+        if self.format != OutputFormat::Table {
             return rows
                 .into_iter()
                 .flat_map(|cells| line(cells.join(", ")))
                 .collect();
         }
-        let mut table = Table::new(columns);
-        rows.into_iter().for_each(|cells| table.row(cells));
+
+        let mut table = TextTable::new(columns);
+        for cells in rows {
+            table.row(cells);
+        }
         table.to_string().into()
     }
 
@@ -145,10 +159,11 @@ fn line(text: impl std::fmt::Display) -> Vec<u8> {
     format!("{text}\n").into_bytes()
 }
 
-/// Formats a number of bytes as the console does, such as `1.5 KiB` or `16 MiB`. The commands that etcdctl has too use
-/// its decimal units instead: see [`crate::go::bytes`].
+/// Formats a number of bytes as the web console does, such as `1.5 KiB` or `16 MiB`. Commands shared with etcdctl use
+/// decimal units instead: see [`crate::go::bytes`].
 pub(crate) fn size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+
     let power = bytes.max(1).ilog(1024);
     let value = bytes as f64 / 1024_u64.pow(power) as f64;
     let rounded = if value < 10.0 {
@@ -159,14 +174,14 @@ pub(crate) fn size(bytes: u64) -> String {
     format!("{rounded} {}", UNITS[power as usize])
 }
 
-/// Returns whether a person reads the output, and not a script that expects exactly that of etcdctl.
-pub(crate) fn is_for_people() -> bool {
+/// Returns whether the output goes to a terminal, rather than to a script that may expect exactly etcdctl's output.
+pub(crate) fn is_output_terminal() -> bool {
     std::io::stdout().is_terminal() && std::io::stderr().is_terminal()
 }
 
-/// Adds a remark to a command of etcdctl, if a person reads its output.
+/// Prints a hint to standard error, but only on a terminal.
 pub(crate) fn hint(text: &str) {
-    if is_for_people() {
+    if is_output_terminal() {
         eprintln!("{text}");
     }
 }
@@ -175,7 +190,9 @@ pub(crate) fn hint(text: &str) {
 pub(crate) fn show(bytes: impl AsRef<[u8]>) -> Result<()> {
     let mut out = std::io::stdout().lock();
     match out.write_all(bytes.as_ref()).and_then(|()| out.flush()) {
-        Err(e) if e.kind() == std::io::ErrorKind::BrokenPipe => Err(Failure::silent(Exit::Error)),
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => {
+            Err(CliFailure::silent(Exit::Error))
+        }
         result => Ok(result?),
     }
 }

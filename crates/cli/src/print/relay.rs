@@ -4,16 +4,18 @@ use serde::Serialize;
 use stentor_proto::relaypb::StatusResponse;
 use stentor_proto::relaypb::status_response::State;
 
-use super::{Format, Printer, size};
+use super::{OutputFormat, Printer, size};
 use crate::json;
 
 impl Printer {
     /// Formats the status of each endpoint.
-    pub(crate) fn relays(&self, all: &[(String, StatusResponse)]) -> String {
-        if self.format == Format::Json {
-            return json::line(Vec::from_iter(all.iter().map(status_json)));
+    pub(crate) fn relays(&self, statuses: &[(String, StatusResponse)]) -> String {
+        if self.format == OutputFormat::Json {
+            return json::line(Vec::from_iter(statuses.iter().map(status_json)));
         }
-        all.iter()
+
+        statuses
+            .iter()
             .map(|(endpoint, status)| status_text(endpoint, status))
             .collect::<Vec<_>>()
             .join("\n")
@@ -26,14 +28,17 @@ fn saved_bytes(status: &StatusResponse) -> u64 {
 }
 
 fn status_text(endpoint: &str, status: &StatusResponse) -> String {
-    let [saved, sent, copied] =
-        [saved_bytes(status), status.sent_bytes, status.copied_bytes].map(size);
-    // Without its source, a relay can't know how many revisions it lacks.
-    let bound = if matches!(status.state(), State::Starting | State::Disconnected) {
+    let saved = size(saved_bytes(status));
+    let sent = size(status.sent_bytes);
+    let copied = size(status.copied_bytes);
+
+    // While a relay isn't connected to its source, the known lag is only a lower bound.
+    let lag_qualifier = if matches!(status.state(), State::Starting | State::Disconnected) {
         "at least "
     } else {
         ""
     };
+
     let lines = [
         ("Endpoint:", endpoint.to_owned()),
         ("State:", status.state().as_str_name().to_lowercase()),
@@ -46,7 +51,7 @@ fn status_text(endpoint: &str, status: &StatusResponse) -> String {
         (
             "Lag:",
             format!(
-                "{bound}{} revisions, {} ms",
+                "{lag_qualifier}{} revisions, {} ms",
                 status.lag_revisions, status.lag_ms
             ),
         ),

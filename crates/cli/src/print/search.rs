@@ -16,18 +16,26 @@ impl Printer {
             let Some(version) = &found.version else {
                 continue;
             };
+
             out += &self.key(version.kv.as_ref().map_or(&[][..], |pair| &pair.key));
             if !found.excerpt.is_empty() {
-                let dots = |is_cut: bool| if is_cut { "…" } else { "" };
-                let before = dots(found.excerpt_offset > 0);
-                let after =
-                    dots(found.excerpt_offset + (found.excerpt.len() as u64) < version.value_bytes);
-                let excerpt = escape::text(&String::from_utf8_lossy(&self.text(&found.excerpt)));
-                out += &format!("  {before}{excerpt}{after}");
+                out += "  ";
+                out += &self.excerpt(found, version.value_bytes);
             }
             out.push('\n');
         }
         out
+    }
+
+    /// Formats the text around a match, with an ellipsis on each side where the value continues.
+    fn excerpt(&self, found: &Match, value_bytes: u64) -> String {
+        let start = found.excerpt_offset;
+        let end = start + found.excerpt.len() as u64;
+        let before = if start > 0 { "…" } else { "" };
+        let after = if end < value_bytes { "…" } else { "" };
+
+        let text = escape::text(&String::from_utf8_lossy(&self.text(&found.excerpt)));
+        format!("{before}{text}{after}")
     }
 }
 
@@ -63,9 +71,9 @@ struct MatchJson<'a> {
     excerpt_offset: u64,
 }
 
-/// Formats the sum of all pages.
-pub(crate) fn search_json(found: &SearchResponse) -> String {
-    let matches = found.matches.iter().map(|found| {
+/// Formats the combined result of all pages.
+pub(crate) fn search_json(response: &SearchResponse) -> String {
+    let matches = response.matches.iter().map(|found| {
         let pair = found
             .version
             .clone()
@@ -79,13 +87,14 @@ pub(crate) fn search_json(found: &SearchResponse) -> String {
             excerpt_offset: found.excerpt_offset,
         }
     });
+
     json::line(SearchJson {
-        header: found.header,
-        revision: found.at.unwrap_or_default().revision,
+        header: response.header,
+        revision: response.at.unwrap_or_default().revision,
         matches: matches.collect(),
-        searched_keys: found.searched_keys,
-        complete: found.next_key.is_empty(),
-        next_key: &found.next_key,
-        restricted: found.restricted,
+        searched_keys: response.searched_keys,
+        complete: response.next_key.is_empty(),
+        next_key: &response.next_key,
+        restricted: response.restricted,
     })
 }

@@ -1,9 +1,9 @@
 //! Formats information about a snapshot file.
 
 use serde::Serialize;
-use stentor_cli::snapshot::Summary;
+use stentor_cli::snapshot::SnapshotSummary;
 
-use super::{Format, Printer};
+use super::{OutputFormat, Printer};
 use crate::{go, json};
 
 #[derive(Serialize)]
@@ -16,33 +16,31 @@ struct SnapshotJson {
 }
 
 impl Printer {
-    pub(crate) fn snapshot(&self, summary: &Summary) -> Vec<u8> {
+    pub(crate) fn snapshot(&self, summary: &SnapshotSummary) -> Vec<u8> {
         let hash = summary.short_hash();
-        let (revision, total_key) = summary
-            .head
-            .as_ref()
-            .map(|head| (head.revision, head.total_keys))
-            .unzip();
+        let revision = summary.head.as_ref().map(|head| head.revision);
+        let total_key = summary.head.as_ref().map(|head| head.total_keys);
+
         match self.format {
-            Format::Json => json::line(SnapshotJson {
+            OutputFormat::Json => json::line(SnapshotJson {
                 hash,
                 revision,
                 total_key,
                 total_size: summary.size,
             })
             .into(),
-            Format::Fields => self.fields(|f| {
+            OutputFormat::Fields => self.fields(|f| {
                 f.field("Hash", hash);
-                f.field("Revision", known(revision));
-                f.field("Keys", known(total_key));
+                f.field("Revision", or_dash(revision));
+                f.field("Keys", or_dash(total_key));
                 f.field("Size", summary.size);
             }),
             _ => self.rows(
                 &["hash", "revision", "total keys", "total size"],
                 [vec![
                     format!("{hash:08x}"),
-                    known(revision),
-                    known(total_key),
+                    or_dash(revision),
+                    or_dash(total_key),
                     go::bytes(summary.size),
                 ]],
             ),
@@ -50,7 +48,7 @@ impl Printer {
     }
 }
 
-/// Formats a value of the snapshot's header, which this version may be unable to read.
-fn known(value: Option<impl ToString>) -> String {
+/// Formats a value of the snapshot's header, or a dash if this version can't read the header.
+fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or("-".to_owned(), |value| value.to_string())
 }

@@ -3,70 +3,72 @@
 use prost::Message as _;
 use stentor_proto::introspectionpb::{PrefixUsage, TopResponse};
 
-use super::{Format, Printer, coverage, size};
+use super::{OutputFormat, Printer, coverage, size};
 use crate::json;
-use crate::table::Table;
+use crate::table::TextTable;
 
 impl Printer {
-    /// `errors` are those of the member's status. Only the formats for people show them.
+    /// Formats the usage by prefix. `errors` come from the member's status, and don't appear in JSON or protobuf.
     pub(crate) fn top(&self, response: &TopResponse, errors: &[String]) -> Vec<u8> {
         let table = match self.format {
-            Format::Json => return json::line(response).into(),
-            Format::Protobuf => return response.encode_to_vec(),
-            Format::Table => self.usage_rows(response).to_string(),
-            Format::Simple | Format::Fields => self.usage_rows(response).plain(&[7]),
+            OutputFormat::Json => return json::line(response).into(),
+            OutputFormat::Protobuf => return response.encode_to_vec(),
+            OutputFormat::Table => self.usage_rows(response).to_string(),
+            OutputFormat::Simple | OutputFormat::Fields => {
+                self.usage_rows(response).without_borders(&[7])
+            }
         };
-        format!("{table}\n{}{}", alarm(errors), notes(response)).into_bytes()
+        format!(
+            "{table}\n{}{}",
+            no_space_alarm_line(errors),
+            notes(response)
+        )
+        .into_bytes()
     }
 
-    fn usage_rows(&self, response: &TopResponse) -> Table {
-        let mut table = Table::new(&[
+    fn usage_rows(&self, response: &TopResponse) -> TextTable {
+        let mut table = TextTable::new(&[
             "size", "current", "history", "keys", "versions", "writes/s", "watchers", "prefix",
         ]);
+
         let mut total = response.total.clone().unwrap_or_default();
         let name = if total.key.is_empty() {
-            String::new()
+            "(total)".to_owned()
         } else {
-            format!(" of {}", self.key(&total.key))
+            format!("(total of {})", self.key(&total.key))
         };
-        // Leases belong to no prefix, but the total of the store must be that of the quota.
+        // Leases belong to no prefix. Add them to the total of the whole store, so that it matches the quota usage.
         let lease_bytes = if total.key.is_empty() {
             response.lease_bytes
         } else {
             0
         };
         total.stored_bytes += lease_bytes;
-        table.row(cells(
-            &total,
-            response.unexplained_bytes,
-            format!("(total{name})"),
-        ));
+        table.row(usage_cells(&total, response.unexplained_bytes, name));
+
         for usage in &response.rows {
-            table.row(cells(usage, 0, self.key(&usage.key)));
+            table.row(usage_cells(usage, 0, self.key(&usage.key)));
         }
         if let Some(others) = &response.others {
-            table.row(cells(others, 0, "(other keys)".to_owned()));
+            table.row(usage_cells(others, 0, "(other keys)".to_owned()));
         }
-        let unexplained = match total.history_estimated || total.bytes_estimated {
-            true => "(missed by the sample, or compacted and not freed yet)",
-            false => "(compacted, and not freed yet)",
-        };
-        for (bytes, name) in [
-            (lease_bytes, "(leases)"),
-            (response.unexplained_bytes, unexplained),
-        ] {
-            if bytes > 0 {
-                let mut row = vec![size(bytes)];
-                row.resize(7, "-".to_owned());
-                row.push(name.to_owned());
-                table.row(row);
-            }
+
+        if lease_bytes > 0 {
+            table.row(size_cells(lease_bytes, "(leases)"));
+        }
+        if response.unexplained_bytes > 0 {
+            let name = if total.history_estimated || total.bytes_estimated {
+                "(missed by the sample, or compacted and not freed yet)"
+            } else {
+                "(compacted, and not freed yet)"
+            };
+            table.row(size_cells(response.unexplained_bytes, name));
         }
         table
     }
 }
 
-fn marked(number: String, estimated: bool) -> String {
+fn mark_if_estimated(number: String, estimated: bool) -> String {
     if estimated {
         format!("~{number}")
     } else {
@@ -74,17 +76,19 @@ fn marked(number: String, estimated: bool) -> String {
     }
 }
 
-fn cells(usage: &PrefixUsage, unexplained_bytes: u64, name: String) -> Vec<String> {
+/// Returns the row of a prefix. `unexplained_bytes` are stored bytes that count as neither current nor history.
+fn usage_cells(usage: &PrefixUsage, unexplained_bytes: u64, name: String) -> Vec<String> {
     let current_bytes = usage
         .stored_bytes
         .saturating_sub(usage.history_bytes + unexplained_bytes);
+
     vec![
-        marked(size(usage.stored_bytes), usage.stored_estimated),
-        marked(size(current_bytes), usage.bytes_estimated),
-        marked(size(usage.history_bytes), usage.history_estimated),
+        mark_if_estimated(size(usage.stored_bytes), usage.stored_estimated),
+        mark_if_estimated(size(current_bytes), usage.bytes_estimated),
+        mark_if_estimated(size(usage.history_bytes), usage.history_estimated),
         usage.keys.to_string(),
         usage.versions.to_string(),
-        marked(
+        mark_if_estimated(
             format!("{:.1}", usage.writes_per_minute as f64 / 60.0),
             usage.writes_estimated,
         ),
@@ -97,11 +101,20 @@ fn cells(usage: &PrefixUsage, unexplained_bytes: u64, name: String) -> Vec<Strin
     ]
 }
 
+/// Returns a row that has only a size and a name.
+fn size_cells(bytes: u64, name: &str) -> Vec<String> {
+    let mut row = vec![size(bytes)];
+    row.resize(7, "-".to_owned());
+    row.push(name.to_owned());
+    row
+}
+
 /// Returns a line if the store refuses writes for lack of space, which may be the case below 100 % of the quota.
-fn alarm(errors: &[String]) -> &'static str {
-    match errors.iter().any(|error| error.contains("alarm:NOSPACE")) {
-        true => "Alarm NOSPACE: the store is full, so puts are refused.\n",
-        false => "",
+fn no_space_alarm_line(errors: &[String]) -> &'static str {
+    if errors.iter().any(|error| error.contains("alarm:NOSPACE")) {
+        "Alarm NOSPACE: the store is full, so puts are refused.\n"
+    } else {
+        ""
     }
 }
 
@@ -115,15 +128,15 @@ fn notes(response: &TopResponse) -> String {
         Some(percent) => format!(" of its quota of {} ({percent} %).", size(quota)),
         None => ", and has no quota.".to_owned(),
     };
-    let freed = marked(size(total.history_bytes), total.history_estimated);
-    out += &format!(
-        " A compaction would free {freed}{}.\n",
-        if total.key.is_empty() {
-            ""
-        } else {
-            " of this prefix"
-        }
-    );
+
+    let freed = mark_if_estimated(size(total.history_bytes), total.history_estimated);
+    let scope = if total.key.is_empty() {
+        ""
+    } else {
+        " of this prefix"
+    };
+    out += &format!(" A compaction would free {freed}{scope}.\n");
+
     if total.bytes_estimated || total.history_estimated {
         out += "Sizes with ~ are estimated from a sample, which can miss large values. --exact reads all of them.\n";
     }
@@ -164,6 +177,7 @@ mod tests {
             stored_estimated: false,
             ..sampled.clone()
         };
+
         let absent = CoveredMember {
             name: "c".into(),
             error: "no response".into(),
@@ -183,8 +197,9 @@ mod tests {
             }),
             ..Default::default()
         };
+
         let text = Printer {
-            format: Format::Simple,
+            format: OutputFormat::Simple,
             hex: false,
         }
         .top(&response, &[]);

@@ -6,7 +6,7 @@ use stentor_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
 
-use super::{Format, Printer, line};
+use super::{OutputFormat, Printer, line};
 use crate::json;
 
 /// Returns `PUT`, `DELETE`, or the number of an event type from a later protocol version.
@@ -24,28 +24,30 @@ pub(crate) fn event_type(event: &Event) -> String {
     rename_all = "lowercase",
     rename_all_fields = "PascalCase"
 )]
-pub(crate) enum Mark {
+pub(crate) enum FollowMark {
     Reset { cause: Option<String> },
     Gap { cause: String },
     Synced { position: String },
 }
 
-impl Mark {
+impl FollowMark {
     pub(crate) fn name(&self) -> &'static str {
         match self {
-            Mark::Reset { .. } => "reset",
-            Mark::Gap { .. } => "gap",
-            Mark::Synced { .. } => "synced",
+            FollowMark::Reset { .. } => "reset",
+            FollowMark::Gap { .. } => "gap",
+            FollowMark::Synced { .. } => "synced",
         }
     }
 }
 
 impl Printer {
-    /// Formats a mark as a response without events, which scripts for etcdctl skip. Only JSON has room for it.
-    pub(crate) fn mark(&self, mark: &Mark, revision: i64) -> String {
-        if self.format != Format::Json {
+    /// Formats a [`FollowMark`] as a response without events, which scripts written for etcdctl skip. Only JSON can
+    /// represent it, so other formats print nothing.
+    pub(crate) fn mark(&self, mark: &FollowMark, revision: i64) -> String {
+        if self.format != OutputFormat::Json {
             return String::new();
         }
+
         json::line(WatchJson {
             header: ResponseHeader {
                 revision,
@@ -58,7 +60,7 @@ impl Printer {
 
     pub(crate) fn watch(&self, response: &WatchResponse) -> Vec<u8> {
         match self.format {
-            Format::Json => json::line(WatchJson {
+            OutputFormat::Json => json::line(WatchJson {
                 header: response.header.unwrap_or_default(),
                 events: &response.events,
                 compact_revision: response.compact_revision,
@@ -67,21 +69,23 @@ impl Printer {
                 mark: None,
             })
             .into(),
-            Format::Fields => self.fields(|f| {
+            OutputFormat::Fields => self.fields(|f| {
                 f.header(response.header);
                 for event in &response.events {
                     f.field("Type", event_type(event));
-                    event.prev_kv.iter().for_each(|kv| f.pair("Prev", kv));
+                    if let Some(kv) = &event.prev_kv {
+                        f.pair("Prev", kv);
+                    }
                     f.pair("", event.kv.as_ref().unwrap_or(&KeyValue::default()));
                 }
             }),
             // Omit the watcher's id, which means nothing outside of this connection.
-            Format::Protobuf => WatchResponse {
+            OutputFormat::Protobuf => WatchResponse {
                 watch_id: 0,
                 ..response.clone()
             }
             .encode_to_vec(),
-            Format::Simple | Format::Table => {
+            OutputFormat::Simple | OutputFormat::Table => {
                 response.events.iter().flat_map(|e| self.event(e)).collect()
             }
         }
@@ -107,5 +111,5 @@ struct WatchJson<'a> {
     canceled: bool,
     created: bool,
     #[serde(flatten)]
-    mark: Option<&'a Mark>,
+    mark: Option<&'a FollowMark>,
 }

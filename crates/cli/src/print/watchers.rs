@@ -6,25 +6,31 @@ mod tests;
 
 use std::collections::HashMap;
 
-use stentor_proto::introspectionpb::{Watcher, WatcherState, WatchersResponse};
+use stentor_proto::introspectionpb::{CoveredMember, Watcher, WatcherState, WatchersResponse};
 use stentor_proto::serialize::state_name;
 use stentor_proto::{KeyInterval, RangeEnd};
 
-use super::{Format, Printer, coverage, size};
-use crate::table::Table;
+use super::{OutputFormat, Printer, coverage, size};
+use crate::table::TextTable;
 use crate::{escape, go};
 
 /// Maximum number of characters of a key in a table.
-const KEY_CHARS: usize = 48;
-const AGENT_CHARS: usize = 24;
+const MAX_KEY_CHARS: usize = 48;
+const MAX_AGENT_CHARS: usize = 24;
 
 /// A list of watchers, with rates since the previous one.
 #[derive(Debug)]
 pub(crate) struct WatcherList {
     response: WatchersResponse,
-    /// True if the rows are streams.
-    streams_only: bool,
+    rows: WatcherRows,
     rates: Option<Rates>,
+}
+
+/// The subject of each row of a [`WatcherList`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum WatcherRows {
+    Watchers,
+    Streams,
 }
 
 /// Identifies a row by its member, its stream and, unless it is a whole stream, its watcher.
@@ -35,112 +41,135 @@ type Rates = HashMap<RowId, [f64; 2]>;
 
 impl WatcherList {
     /// Creates a list without rates.
-    pub(crate) fn first(response: WatchersResponse, streams_only: bool) -> WatcherList {
+    pub(crate) fn first(response: WatchersResponse, rows: WatcherRows) -> WatcherList {
         WatcherList {
             response,
-            streams_only,
+            rows,
             rates: None,
         }
     }
 
-    /// Creates a list with the rates since `last`.
+    /// Creates a list with the rates since `previous`.
     pub(crate) fn next(
         response: WatchersResponse,
-        streams_only: bool,
-        last: Option<WatcherList>,
+        rows: WatcherRows,
+        previous: Option<WatcherList>,
     ) -> WatcherList {
-        let rates = last
-            .map(|last| rates(&last.response, &response))
+        let rates = previous
+            .map(|previous| rates(&previous.response, &response))
             .unwrap_or_default();
         WatcherList {
             response,
-            streams_only,
+            rows,
             rates: Some(rates),
         }
     }
+
+    /// Returns the name of each row's member.
+    fn member_cells(&self) -> impl Iterator<Item = String> {
+        let ids: Vec<_> = match self.rows {
+            WatcherRows::Streams => self
+                .response
+                .streams
+                .iter()
+                .map(|stream| stream.member_id)
+                .collect(),
+            WatcherRows::Watchers => self
+                .response
+                .watchers
+                .iter()
+                .map(|watcher| watcher.member_id)
+                .collect(),
+        };
+
+        ids.into_iter().map(|id| {
+            let member = covered_members(&self.response)
+                .iter()
+                .find(|member| member.id == id);
+            or_dash(&escape::text(member.map_or("", |member| &member.name)))
+        })
+    }
 }
 
-fn rates(last: &WatchersResponse, now: &WatchersResponse) -> Rates {
-    let seconds = now.now_unix_ms.saturating_sub(last.now_unix_ms) as f64 / 1e3;
-    let before: HashMap<_, _> = counters(last).collect();
-    let rates = counters(now).filter_map(|(id, is)| {
-        let was = before.get(&id).filter(|_| seconds > 0.0)?;
-        Some((
-            id,
-            std::array::from_fn(|i| is[i].saturating_sub(was[i]) as f64 / seconds),
-        ))
-    });
-    rates.collect()
+/// Returns the members that were asked for their watchers.
+fn covered_members(response: &WatchersResponse) -> &[CoveredMember] {
+    response
+        .coverage
+        .as_ref()
+        .map_or(&[], |coverage| &coverage.members)
+}
+
+fn rates(previous: &WatchersResponse, current: &WatchersResponse) -> Rates {
+    let mut rates = Rates::new();
+    if current.now_unix_ms <= previous.now_unix_ms {
+        return rates;
+    }
+
+    let seconds = (current.now_unix_ms - previous.now_unix_ms) as f64 / 1e3;
+    let previous_counters: HashMap<_, _> = counters(previous).collect();
+    for (id, [events, bytes]) in counters(current) {
+        if let Some(&[old_events, old_bytes]) = previous_counters.get(&id) {
+            let new_events = events.saturating_sub(old_events) as f64;
+            let new_bytes = bytes.saturating_sub(old_bytes) as f64;
+            rates.insert(id, [new_events / seconds, new_bytes / seconds]);
+        }
+    }
+    rates
 }
 
 /// Returns the events and bytes that each row has sent.
-fn counters(r: &WatchersResponse) -> impl Iterator<Item = (RowId, [u64; 2])> {
-    let watchers = r.watchers.iter().map(|w| {
-        (
-            (w.member_id, w.stream_id, Some(w.watch_id)),
-            [w.events, w.bytes],
-        )
+fn counters(response: &WatchersResponse) -> impl Iterator<Item = (RowId, [u64; 2])> {
+    let watchers = response.watchers.iter().map(|watcher| {
+        let id = (watcher.member_id, watcher.stream_id, Some(watcher.watch_id));
+        (id, [watcher.events, watcher.bytes])
     });
-    watchers.chain(
-        r.streams
-            .iter()
-            .map(|s| ((s.member_id, s.id, None), [s.events, s.bytes])),
-    )
+    let streams = response.streams.iter().map(|stream| {
+        let id = (stream.member_id, stream.id, None);
+        (id, [stream.events, stream.bytes])
+    });
+    watchers.chain(streams)
 }
 
 impl Printer {
     pub(crate) fn watchers(&self, list: &WatcherList) -> Vec<u8> {
-        let r = &list.response;
-        let for_people = || {
-            let (table, left) = self.table(list);
-            let rows = if self.format == Format::Table {
-                table.to_string()
-            } else {
-                format!("\n{}", table.plain(&left))
-            };
-            format!("{}\n{rows}{}", summary(r), notes(list)).into()
+        let response = &list.response;
+        self.response(
+            response,
+            |f| structured::fields(response, f),
+            || self.watchers_text(list).into(),
+        )
+    }
+
+    fn watchers_text(&self, list: &WatcherList) -> String {
+        let (table, left_aligned) = self.table(list);
+        let rows = if self.format == OutputFormat::Table {
+            table.to_string()
+        } else {
+            format!("\n{}", table.without_borders(&left_aligned))
         };
-        self.response(r, |f| structured::fields(r, f), for_people)
+        format!("{}\n{rows}{}", summary(&list.response), notes(list))
     }
 
     /// Returns the rows, and the indexes of the left-aligned columns in plain text.
-    fn table(&self, list: &WatcherList) -> (Table, Vec<usize>) {
-        let options = if list.rates.is_some() { 14 } else { 12 };
-        let (mut table, mut left) = match list.streams_only {
-            true => (stream_rows(list), vec![1, 2, 3]),
-            false => (self.watcher_rows(list), vec![1, 2, 3, 5, 6, options]),
+    fn table(&self, list: &WatcherList) -> (TextTable, Vec<usize>) {
+        // The two rate columns come before the options.
+        let options_column = if list.rates.is_some() { 14 } else { 12 };
+        let (mut table, mut left_aligned) = match list.rows {
+            WatcherRows::Streams => (stream_rows(list), vec![1, 2, 3]),
+            WatcherRows::Watchers => (self.watcher_rows(list), vec![1, 2, 3, 5, 6, options_column]),
         };
-        let r = &list.response;
-        if let Some(members) = r
-            .coverage
-            .as_ref()
-            .map(|all| &all.members)
-            .filter(|members| members.len() > 1)
-        {
-            let ids: Vec<_> = match list.streams_only {
-                true => r.streams.iter().map(|s| s.member_id).collect(),
-                false => r.watchers.iter().map(|w| w.member_id).collect(),
-            };
-            let name = |id| {
-                members
-                    .iter()
-                    .find(|member| member.id == id)
-                    .map_or("", |member| &member.name)
-            };
-            table.prepend_column(
-                "member",
-                ids.into_iter().map(|id| known(&escape::text(name(id)))),
-            );
-            left = left
-                .into_iter()
-                .map(|column| column + 1)
-                .chain([0])
-                .collect();
+
+        if covered_members(&list.response).len() > 1 {
+            table.prepend_column("member", list.member_cells());
+            for column in &mut left_aligned {
+                *column += 1;
+            }
+            left_aligned.push(0);
         }
-        (table, left)
+        (table, left_aligned)
     }
 
-    fn watcher_rows(&self, list: &WatcherList) -> Table {
+    fn watcher_rows(&self, list: &WatcherList) -> TextTable {
         let mut header = vec![
             "stream", "peer", "client", "user", "id", "range", "state", "lag", "behind", "next",
             "events", "bytes",
@@ -149,73 +178,73 @@ impl Printer {
             header.extend(["events/s", "bytes/s"]);
         }
         header.push("options");
-        let mut table = Table::new(&header);
+        let mut table = TextTable::new(&header);
+
         let streams: HashMap<_, _> = list
             .response
             .streams
             .iter()
-            .map(|s| ((s.member_id, s.id), s))
+            .map(|stream| ((stream.member_id, stream.id), stream))
             .collect();
-        for w in &list.response.watchers {
-            let stream = streams.get(&(w.member_id, w.stream_id));
+
+        for watcher in &list.response.watchers {
+            let stream = streams.get(&(watcher.member_id, watcher.stream_id));
             let mut row = vec![
-                w.stream_id.to_string(),
-                known(stream.map_or("", |s| &s.peer)),
-                client(stream.map_or("", |s| &s.user_agent)),
-                user(stream.map_or("", |s| &s.user)),
-                w.watch_id.to_string(),
-                self.range(w),
-                state_name(w.state()).to_owned(),
-                w.lag_revisions.to_string(),
-                behind(
-                    w.lag_ms,
-                    w.state() != WatcherState::Synced && w.behind_since_unix_ms == 0,
+                watcher.stream_id.to_string(),
+                or_dash(stream.map_or("", |stream| &stream.peer)),
+                client_cell(stream.map_or("", |stream| &stream.user_agent)),
+                user_cell(stream.map_or("", |stream| &stream.user)),
+                watcher.watch_id.to_string(),
+                self.range(watcher),
+                state_name(watcher.state()).to_owned(),
+                watcher.lag_revisions.to_string(),
+                time_lag_cell(
+                    watcher.lag_ms,
+                    watcher.state() != WatcherState::Synced && watcher.behind_since_unix_ms == 0,
                 ),
-                w.next_revision.to_string(),
-                w.events.to_string(),
-                size(w.bytes),
+                watcher.next_revision.to_string(),
+                watcher.events.to_string(),
+                size(watcher.bytes),
             ];
             if let Some(rates) = &list.rates {
-                row.extend(rate_cells(rates.get(&(
-                    w.member_id,
-                    w.stream_id,
-                    Some(w.watch_id),
-                ))));
+                let id = (watcher.member_id, watcher.stream_id, Some(watcher.watch_id));
+                row.extend(rate_cells(rates.get(&id)));
             }
-            row.push(known(&options(w).join(",")));
+            row.push(or_dash(&options(watcher).join(",")));
             table.row(row);
         }
         table
     }
 
     /// Formats the range of a watcher.
-    fn range(&self, w: &Watcher) -> String {
-        let key = |key: &[u8]| {
-            cut(
-                if self.hex {
-                    self.key(key)
-                } else {
-                    go::quote(key)
-                },
-                KEY_CHARS,
-            )
-        };
-        let range = KeyInterval::from_wire(w.key.clone(), w.range_end.clone());
+    fn range(&self, watcher: &Watcher) -> String {
+        let range = KeyInterval::from_wire(watcher.key.clone(), watcher.range_end.clone());
         if range == KeyInterval::all() {
             return "all keys".to_owned();
         }
+
+        let start = self.short_key(&watcher.key);
         match range.end() {
-            RangeEnd::Single => key(&w.key),
-            RangeEnd::Unbounded => format!("[{}, ..)", key(&w.key)),
-            RangeEnd::Before(_) if range == KeyInterval::prefix(w.key.clone()) => {
-                format!("{}...", key(&w.key))
+            RangeEnd::Single => start,
+            RangeEnd::Unbounded => format!("[{start}, ..)"),
+            RangeEnd::Before(_) if range == KeyInterval::prefix(watcher.key.clone()) => {
+                format!("{start}...")
             }
-            RangeEnd::Before(end) => format!("[{}, {})", key(&w.key), key(end)),
+            RangeEnd::Before(end) => format!("[{start}, {})", self.short_key(end)),
         }
+    }
+
+    fn short_key(&self, key: &[u8]) -> String {
+        let text = if self.hex {
+            self.key(key)
+        } else {
+            go::quote(key)
+        };
+        truncate(text, MAX_KEY_CHARS)
     }
 }
 
-fn stream_rows(list: &WatcherList) -> Table {
+fn stream_rows(list: &WatcherList) -> TextTable {
     let mut header = vec![
         "stream", "peer", "client", "user", "age", "watchers", "synced", "unsynced", "blocked",
         "lag", "behind", "events", "bytes",
@@ -224,127 +253,130 @@ fn stream_rows(list: &WatcherList) -> Table {
         header.extend(["events/s", "bytes/s"]);
     }
     header.push("held");
-    let mut table = Table::new(&header);
-    for s in &list.response.streams {
+    let mut table = TextTable::new(&header);
+
+    for stream in &list.response.streams {
         let mut row = vec![
-            s.id.to_string(),
-            known(&s.peer),
-            client(&s.user_agent),
-            user(&s.user),
-            age(list.response.now_unix_ms.saturating_sub(s.opened_unix_ms)),
-            s.watchers.to_string(),
-            s.synced.to_string(),
-            s.unsynced.to_string(),
-            s.blocked.to_string(),
-            s.lag_revisions.to_string(),
-            behind(
-                s.lag_ms,
-                s.unsynced + s.blocked > 0 && s.behind_since_unix_ms == 0,
+            stream.id.to_string(),
+            or_dash(&stream.peer),
+            client_cell(&stream.user_agent),
+            user_cell(&stream.user),
+            age(list
+                .response
+                .now_unix_ms
+                .saturating_sub(stream.opened_unix_ms)),
+            stream.watchers.to_string(),
+            stream.synced.to_string(),
+            stream.unsynced.to_string(),
+            stream.blocked.to_string(),
+            stream.lag_revisions.to_string(),
+            time_lag_cell(
+                stream.lag_ms,
+                stream.unsynced + stream.blocked > 0 && stream.behind_since_unix_ms == 0,
             ),
-            s.events.to_string(),
-            size(s.bytes),
+            stream.events.to_string(),
+            size(stream.bytes),
         ];
         if let Some(rates) = &list.rates {
-            row.extend(rate_cells(rates.get(&(s.member_id, s.id, None))));
+            row.extend(rate_cells(rates.get(&(stream.member_id, stream.id, None))));
         }
-        row.push(size(s.held_bytes));
+        row.push(size(stream.held_bytes));
         table.row(row);
     }
     table
 }
 
 /// Returns the totals in one line.
-fn summary(r: &WatchersResponse) -> String {
-    let t = r.totals.unwrap_or_default();
-    let revision = r.header.map_or(0, |h| h.revision);
-    let compacted = if t.compact_revision < 0 {
+fn summary(response: &WatchersResponse) -> String {
+    let totals = response.totals.unwrap_or_default();
+    let revision = response.header.map_or(0, |header| header.revision);
+    let compacted = if totals.compact_revision < 0 {
         String::new()
     } else {
-        format!(", compacted {}", t.compact_revision)
+        format!(", compacted {}", totals.compact_revision)
     };
-    let slowest = match (t.slowest_lag_revisions, t.slowest_lag_ms) {
+    let slowest = match (totals.slowest_lag_revisions, totals.slowest_lag_ms) {
         (0, 0) => "all events sent".to_owned(),
         (revisions, 0) => format!("slowest {revisions} revisions behind"),
         (revisions, ms) => format!("slowest {revisions} revisions and {} behind", age(ms)),
     };
-    let members = r
-        .coverage
-        .as_ref()
-        .map_or(&[][..], |coverage| &coverage.members);
-    let included = members
+
+    let members = covered_members(response);
+    let responding = members
         .iter()
         .filter(|member| member.error.is_empty())
         .count();
-    let (scope, elsewhere) = match included < members.len() {
-        true => (
-            format!("only {included} of {} members: ", members.len()),
-            " there, unknown elsewhere",
-        ),
-        false => (String::new(), ""),
+    let (scope, elsewhere) = if responding < members.len() {
+        let scope = format!("only {responding} of {} members: ", members.len());
+        (scope, " there, unknown elsewhere")
+    } else {
+        (String::new(), "")
     };
+
     format!(
         "revision {revision}{compacted}; {scope}streams {}; watchers {} (synced {}, unsynced {}, blocked {}), \
          matching {}; {slowest}{elsewhere}; {} held",
-        t.streams,
-        t.synced + t.unsynced + t.blocked,
-        t.synced,
-        t.unsynced,
-        t.blocked,
-        t.matching,
-        size(t.held_bytes)
+        totals.streams,
+        totals.synced + totals.unsynced + totals.blocked,
+        totals.synced,
+        totals.unsynced,
+        totals.blocked,
+        totals.matching,
+        size(totals.held_bytes)
     )
 }
 
 /// Returns the lines that say what the rows leave out.
 fn notes(list: &WatcherList) -> String {
-    let r = &list.response;
-    let totals = r.totals.unwrap_or_default();
-    let all = totals.matching;
-    let listed = if list.streams_only {
-        r.streams.iter().map(|s| s.matching).sum()
-    } else {
-        r.watchers.len() as u64
+    let response = &list.response;
+    let totals = response.totals.unwrap_or_default();
+    let matching = totals.matching;
+    let listed = match list.rows {
+        WatcherRows::Streams => response.streams.iter().map(|stream| stream.matching).sum(),
+        WatcherRows::Watchers => response.watchers.len() as u64,
     };
+
     let mut out = String::new();
-    if listed < all {
+    if listed < matching {
         out = format!(
             "Watchers that are not listed: {}. See --limit.\n",
-            all - listed
+            matching - listed
         );
     }
-    out += &coverage::notes(r.coverage.as_ref());
+    out += &coverage::notes(response.coverage.as_ref());
     if totals.synced > 0 {
         out += "Synced means sent: the server can't see what a client has read or applied.\n";
     }
     out
 }
 
-/// Formats the name of a client. Stentor's library adds its own to the user agent.
-fn client(user_agent: &str) -> String {
+/// Formats the name of a client, without the suffix that Stentor's library appends to the user agent.
+fn client_cell(user_agent: &str) -> String {
     let name = user_agent
         .split_once(" stentor-client/")
         .map_or(user_agent, |(name, _)| name);
-    cut(known(&escape::text(name)), AGENT_CHARS)
+    truncate(or_dash(&escape::text(name)), MAX_AGENT_CHARS)
 }
 
-/// Formats the name of a user in full, since those of a fleet often differ only at the end.
-fn user(name: &str) -> String {
-    known(&escape::text(name))
+/// Formats the name of a user in full, since the names in a fleet often differ only at the end.
+fn user_cell(name: &str) -> String {
+    or_dash(&escape::text(name))
 }
 
-fn options(w: &Watcher) -> Vec<&'static str> {
-    let all = [
-        (w.prev_kv, "prev-kv"),
-        (w.progress_notify, "progress-notify"),
-        (w.fragment, "fragment"),
+fn options(watcher: &Watcher) -> Vec<&'static str> {
+    let options = [
+        (watcher.prev_kv, "prev-kv"),
+        (watcher.progress_notify, "progress-notify"),
+        (watcher.fragment, "fragment"),
     ];
-    all.into_iter()
-        .filter_map(|(on, name)| on.then_some(name))
+    options
+        .into_iter()
+        .filter_map(|(is_set, name)| is_set.then_some(name))
         .collect()
 }
 
-/// Formats a lag in time. It is unknown until the server has read the first event that is missing.
-fn behind(ms: u64, is_unknown: bool) -> String {
+/// Formats a watcher's lag in time, which is unknown until the server has read the oldest unsent event.
+fn time_lag_cell(ms: u64, is_unknown: bool) -> String {
     if is_unknown { "?".to_owned() } else { age(ms) }
 }
 
@@ -359,7 +391,7 @@ fn age(ms: u64) -> String {
     }
 }
 
-fn known(text: &str) -> String {
+fn or_dash(text: &str) -> String {
     if text.is_empty() {
         "-".to_owned()
     } else {
@@ -367,8 +399,8 @@ fn known(text: &str) -> String {
     }
 }
 
-fn cut(text: String, chars: usize) -> String {
-    match text.char_indices().nth(chars) {
+fn truncate(text: String, max_chars: usize) -> String {
+    match text.char_indices().nth(max_chars) {
         Some((at, _)) => format!("{}…", &text[..at]),
         None => text,
     }

@@ -2,10 +2,10 @@ use super::*;
 
 fn diff(old: impl AsRef<[u8]>, new: impl AsRef<[u8]>) -> Vec<String> {
     let show = |line| match line {
-        Line::Removed(text) => format!("-{text}"),
-        Line::Added(text) => format!("+{text}"),
-        Line::Context(text) => format!(" {text}"),
-        Line::Note(text) => format!("@{text}"),
+        DiffLine::Removed(text) => format!("-{text}"),
+        DiffLine::Added(text) => format!("+{text}"),
+        DiffLine::Context(text) => format!(" {text}"),
+        DiffLine::Note(text) => format!("@{text}"),
     };
     compare(old.as_ref(), new.as_ref())
         .into_iter()

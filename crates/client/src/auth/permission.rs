@@ -62,7 +62,7 @@ impl Permission {
     }
 
     /// Converts a permission of a response. Returns `None` if it contains no key of the namespace.
-    pub(super) fn read_wire(
+    pub(super) fn from_wire(
         wire: authpb::Permission,
         namespace: &Namespace,
     ) -> Result<Option<Permission>> {
@@ -72,6 +72,7 @@ impl Permission {
             Ok(Type::Readwrite) => Access::ReadWrite,
             Err(_) => return Err(Error::unexpected("a permission of an unknown type")),
         };
+
         let range = namespace.visible(&KeyInterval::from_wire(wire.key, wire.range_end));
         Ok(range.map(|range| Permission {
             range: KeyRange::from_interval(range),
@@ -82,13 +83,14 @@ impl Permission {
 
 impl Access {
     /// Returns the permission of the protocol for a range of the store.
-    pub(super) fn of(self, range: &KeyInterval) -> authpb::Permission {
+    pub(super) fn to_wire(self, range: &KeyInterval) -> authpb::Permission {
         let (key, range_end) = range.to_wire();
         let access = match self {
             Access::Read => Type::Read,
             Access::Write => Type::Write,
             Access::ReadWrite => Type::Readwrite,
         };
+
         authpb::Permission {
             perm_type: access.into(),
             key,
@@ -102,7 +104,7 @@ mod tests {
     use super::*;
 
     fn read_back(permission: &authpb::Permission) -> Permission {
-        Permission::read_wire(permission.clone(), &Namespace::default())
+        Permission::from_wire(permission.clone(), &Namespace::default())
             .unwrap()
             .unwrap()
     }
@@ -116,7 +118,7 @@ mod tests {
                 KeyInterval::from_key("a"),
                 KeyInterval::all(),
             ] {
-                let permission = read_back(&access.of(&interval));
+                let permission = read_back(&access.to_wire(&interval));
                 assert_eq!(
                     permission,
                     Permission {
@@ -144,6 +146,6 @@ mod tests {
             perm_type: 3,
             ..authpb::Permission::default()
         };
-        assert!(Permission::read_wire(unknown, &Namespace::default()).is_err());
+        assert!(Permission::from_wire(unknown, &Namespace::default()).is_err());
     }
 }

@@ -6,7 +6,7 @@ use stentor_proto::etcdserverpb::{
 };
 
 use crate::auth::Permission;
-use crate::transport::{Completed, Purpose, Retry};
+use crate::transport::{Purpose, RetryRule};
 use crate::{Client, ErrorKind, KeyRange, Result};
 
 impl Client {
@@ -26,22 +26,19 @@ impl Client {
     /// user is no administrator and does not have the role.
     pub async fn role_get(&self, name: impl Into<String>) -> Result<Vec<Permission>> {
         let request = AuthRoleGetRequest { role: name.into() };
-        let Completed {
-            response,
-            connection,
-            ..
-        } = self
-            .core
-            .call(Purpose::Call, Retry::Always, request)
-            .await?;
-        let permissions = response
-            .perm
-            .into_iter()
-            .map(|wire| Permission::read_wire(wire, &self.namespace));
-        permissions
-            .filter_map(Result::transpose)
-            .collect::<Result<_>>()
-            .map_err(|error| error.at(&connection.endpoint))
+        let core = &self.core;
+        let completed = core.call(Purpose::Call, RetryRule::Always, request).await?;
+
+        let mut permissions = Vec::new();
+        for wire in completed.response.perm {
+            match Permission::from_wire(wire, &self.namespace) {
+                Ok(Some(permission)) => permissions.push(permission),
+                // The permission covers no key of the namespace.
+                Ok(None) => {}
+                Err(error) => return Err(error.at(&completed.connection.endpoint)),
+            }
+        }
+        Ok(permissions)
     }
 
     /// Returns the names of all roles.
@@ -79,7 +76,7 @@ impl Client {
         for range in self.namespace.range(&permission.range)?.parts() {
             let request = AuthRoleGrantPermissionRequest {
                 name: name.clone(),
-                perm: Some(permission.access.of(&range)),
+                perm: Some(permission.access.to_wire(&range)),
             };
             self.change(request).await?;
         }
@@ -100,6 +97,7 @@ impl Client {
         let role = role.into();
         let mut revoked = false;
         let mut missing = None;
+
         for part in self.namespace.range(&range)?.parts() {
             let (key, range_end) = part.to_wire();
             let request = AuthRoleRevokePermissionRequest {
@@ -114,6 +112,7 @@ impl Client {
                 Err(error) => return Err(error),
             }
         }
+
         match missing {
             Some(error) if !revoked => Err(error),
             _ => Ok(()),

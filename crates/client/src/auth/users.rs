@@ -93,14 +93,12 @@ impl Client {
         name: impl Into<String>,
         password: impl Into<String>,
     ) -> Result<()> {
-        let name = given("name", name.into())?;
-        let password = given("password", password.into())?;
-        self.change(AuthUserAddRequest {
-            name,
-            password,
+        let request = AuthUserAddRequest {
+            name: non_empty("name", name.into())?,
+            password: non_empty("password", password.into())?,
             ..AuthUserAddRequest::default()
-        })
-        .await
+        };
+        self.change(request).await
     }
 
     /// Adds a user that can't log in with a password, only with a client certificate that has the user's name as its
@@ -109,14 +107,12 @@ impl Client {
     /// # Errors
     /// Returns the errors of [`user_add`](Self::user_add).
     pub async fn user_add_without_password(&self, name: impl Into<String>) -> Result<()> {
-        let name = given("name", name.into())?;
-        let options = Some(UserAddOptions { no_password: true });
-        self.change(AuthUserAddRequest {
-            name,
-            options,
+        let request = AuthUserAddRequest {
+            name: non_empty("name", name.into())?,
+            options: Some(UserAddOptions { no_password: true }),
             ..AuthUserAddRequest::default()
-        })
-        .await
+        };
+        self.change(request).await
     }
 
     /// Returns the names of the user's roles.
@@ -158,11 +154,9 @@ impl Client {
         name: impl Into<String>,
         password: impl Into<String>,
     ) -> Result<()> {
-        let name = name.into();
-        let password = given("password", password.into())?;
         let request = AuthUserChangePasswordRequest {
-            name,
-            password,
+            name: name.into(),
+            password: non_empty("password", password.into())?,
             ..AuthUserChangePasswordRequest::default()
         };
         self.change(request).await
@@ -204,9 +198,9 @@ impl Client {
     }
 }
 
-/// Refuses an empty name or password. Servers accept an empty password, although it is useless for a login, and report
-/// an empty name like a missing login.
-fn given(what: &str, text: String) -> Result<String> {
+/// Rejects an empty name or password. Servers would accept an empty password although nobody can log in with it, and
+/// would report an empty name as a missing login.
+fn non_empty(what: &str, text: String) -> Result<String> {
     if text.is_empty() {
         return Err(Error::with(
             ErrorKind::InvalidArgument,

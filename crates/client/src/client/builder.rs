@@ -3,7 +3,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 
@@ -12,8 +12,8 @@ use crate::keyspace::NewestRevision;
 use crate::reason::{BoxError, Reason};
 use crate::transport::runtime::Owner;
 use crate::transport::{
-    Auth, ClientEvent, Core, Dial, DialOptions, EndpointSync, KeepAlive, Lifetime, Metrics,
-    Observer, Pool, PoolOptions, Random, Source, Successors, bounded, user_agent,
+    Auth, ClientEvent, ClientHooks, Core, CredentialSource, Dial, DialOptions, EndpointSync,
+    KeepAlive, Lifetime, Metrics, Pool, PoolOptions, Random, Successors, bounded, user_agent,
 };
 use crate::{Backoff, Client, Endpoint, Error, ErrorKind, Result, Secret};
 
@@ -37,18 +37,19 @@ use crate::{Backoff, Client, Endpoint, Error, ErrorKind, Result, Secret};
 pub struct ClientBuilder {
     endpoints: Vec<String>,
     name: String,
-    pub(crate) credentials: Source,
+    pub(crate) credentials: CredentialSource,
     pub(crate) call_timeout: Option<Duration>,
     try_timeout: Duration,
     pub(crate) waits_for_responses: bool,
     connect_timeout: Duration,
+    /// Interval and timeout of pings.
     keep_alive: (Duration, Duration),
     backoff: Backoff,
     dial: Dial,
     #[cfg(feature = "tls")]
     tls: Option<crate::transport::Tls>,
     seed: Option<u64>,
-    observer: Observer,
+    observer: ClientHooks,
     sync_interval: Option<Duration>,
     monotonic_reads: bool,
     successors: Successors,
@@ -75,7 +76,7 @@ impl Client {
                 .map(|endpoint| endpoint.as_ref().to_owned())
                 .collect(),
             name: String::new(),
-            credentials: Source::None,
+            credentials: CredentialSource::None,
             call_timeout: Some(Duration::from_secs(5)),
             try_timeout: Duration::from_secs(2),
             waits_for_responses: false,
@@ -86,7 +87,7 @@ impl Client {
             #[cfg(feature = "tls")]
             tls: None,
             seed: None,
-            observer: Observer::default(),
+            observer: ClientHooks::default(),
             sync_interval: None,
             monotonic_reads: false,
             successors: Successors::Restored,
@@ -113,7 +114,7 @@ impl ClientBuilder {
 
     /// Logs in as `user`. Ignored by servers with authentication disabled.
     pub fn credentials(mut self, user: impl Into<String>, password: impl Into<String>) -> Self {
-        self.credentials = Source::Fixed(Secret::password(user, password));
+        self.credentials = CredentialSource::Fixed(Secret::password(user, password));
         self
     }
 
@@ -121,7 +122,7 @@ impl ClientBuilder {
     /// [`Unauthenticated`](crate::ErrorKind::Unauthenticated). For a renewable token, use
     /// [`credentials_from`](Self::credentials_from).
     pub fn token(mut self, token: impl Into<String>) -> Self {
-        self.credentials = Source::Fixed(Secret::token(token));
+        self.credentials = CredentialSource::Fixed(Secret::token(token));
         self
     }
 
@@ -153,7 +154,7 @@ impl ClientBuilder {
         F: Fn() -> Fut + Send + Sync + 'static,
         Fut: Future<Output = std::result::Result<Secret, BoxError>> + Send + 'static,
     {
-        self.credentials = Source::Callback(Arc::new(move || Box::pin(credentials())));
+        self.credentials = CredentialSource::Callback(Arc::new(move || Box::pin(credentials())));
         self
     }
 
@@ -270,10 +271,12 @@ impl ClientBuilder {
 
     /// Lets the client move to any cluster that takes the place of its own, such as a restored etcd or an empty store.
     ///
-    /// A client belongs to the cluster that responds first. If only another one responds for 3 s, it moves there by
-    /// default only if that was restored from a backup of its own, which etcd doesn't tell. Otherwise calls and watches
-    /// fail with [`OtherCluster`](crate::ErrorKind::OtherCluster). With this option, a wrong address can send your
-    /// writes to an unrelated cluster. The same rules apply to the cluster of a [saved position](crate::Follow::resume).
+    /// A client belongs to the cluster that responds first. If only another cluster responds for 3 s, the client by
+    /// default moves there only if that cluster was restored from a backup of its own. etcd doesn't report this.
+    /// Otherwise calls and watches fail with [`OtherCluster`](crate::ErrorKind::OtherCluster).
+    ///
+    /// With this option, a wrong address can send your writes to an unrelated cluster. The same rules apply to the
+    /// cluster of a [saved position](crate::Follow::resume).
     ///
     /// Either way, the client never moves to an endpoint that led only to another cluster while its own was serving.
     pub fn accept_replaced_cluster(mut self) -> Self {
@@ -286,8 +289,8 @@ impl ClientBuilder {
     /// outside of any gets a thread of its own. When the runtime shuts down, everything ends
     /// with [`Closed`](crate::ErrorKind::Closed).
     ///
-    /// Use it to share a client between runtimes, or if tasks of the program may block theirs for as long as a lease
-    /// lives. A runtime with one worker thread is enough.
+    /// Use it to share a client between runtimes, or if your tasks may block their runtime long enough for a lease to
+    /// expire. A runtime with one worker thread is enough.
     pub fn runtime(mut self, runtime: Handle) -> Self {
         self.runtime = Some(runtime);
         self
@@ -301,31 +304,33 @@ impl ClientBuilder {
     }
 
     /// Returns the endpoints and the options for connections to them. Reads the TLS files.
-    pub(crate) fn dialling(&self) -> std::result::Result<(Vec<Endpoint>, DialOptions), Fault> {
-        let endpoints = self
-            .endpoints
-            .iter()
-            .map(|e| Endpoint::parse(e))
-            .collect::<std::result::Result<Vec<_>, _>>()?;
+    pub(crate) fn endpoints_and_dial_options(
+        &self,
+    ) -> std::result::Result<(Vec<Endpoint>, DialOptions), Fault> {
+        let mut endpoints = Vec::new();
+        for text in &self.endpoints {
+            endpoints.push(Endpoint::parse(text)?);
+        }
         if endpoints.is_empty() {
             return Err(Fault::NoEndpoint);
         }
+
+        let (ping_interval, ping_timeout) = self.keep_alive;
         let dial = DialOptions {
             dial: self.dial.clone(),
             #[cfg(feature = "tls")]
-            tls: self
-                .tls
-                .clone()
-                .map(crate::transport::TlsConnector::new)
-                .transpose()?
-                .map(Arc::new),
+            tls: match &self.tls {
+                Some(tls) => Some(Arc::new(crate::transport::TlsConnector::new(tls.clone())?)),
+                None => None,
+            },
             connect_timeout: self.connect_timeout,
-            keep_alive: KeepAlive::new(self.keep_alive.0, self.keep_alive.1),
+            keep_alive: KeepAlive::new(ping_interval, ping_timeout),
             observer: self.observer.clone(),
             user_agent: user_agent(&self.name)?,
         };
+
         for endpoint in &endpoints {
-            dial.admit(endpoint)?;
+            dial.check_scheme(endpoint)?;
         }
         Ok((endpoints, dial))
     }
@@ -338,45 +343,38 @@ impl ClientBuilder {
     /// files are invalid; [`Unauthenticated`](crate::ErrorKind::Unauthenticated) if the token is not a valid header
     /// value, and [`InvalidArgument`](crate::ErrorKind::InvalidArgument) if the [name](Self::name) is not.
     pub fn build(self) -> Result<Client> {
-        let (endpoints, dial) = self.dialling().map_err(|fault| Error::from_fault(&fault))?;
+        let (endpoints, dial) = self
+            .endpoints_and_dial_options()
+            .map_err(|fault| Error::from_fault(&fault))?;
         let mut random = Random::seeded(self.seed.unwrap_or_else(Random::seed_of_system));
-        let ClientBuilder {
-            backoff,
-            try_timeout,
-            successors,
-            observer,
-            ..
-        } = self;
         let owner = Owner::new(self.runtime).map_err(|error| {
             Error::with(
                 ErrorKind::Other,
                 Reason::of(error).context("can't start the client's thread"),
             )
         })?;
+
         let options = PoolOptions {
             endpoints,
             dial,
-            backoff,
-            try_timeout,
-            successors,
-            observer: observer.clone(),
+            backoff: self.backoff,
+            try_timeout: self.try_timeout,
+            successors: self.successors,
+            observer: self.observer.clone(),
             owner,
             token: Arc::default(),
         };
         let pool = Pool::new(options, random.fork());
+        let auth = Auth::new(self.credentials, pool.clone(), self.backoff, random.fork())?;
+
         Ok(Client::new(Core {
-            auth: Arc::new(Auth::new(
-                self.credentials,
-                pool.clone(),
-                backoff,
-                random.fork(),
-            )?),
+            auth: Arc::new(auth),
             pool,
-            backoff,
+            backoff: self.backoff,
             call_timeout: self.call_timeout,
             waits_for_responses: self.waits_for_responses,
             random: Arc::new(Mutex::new(random)),
-            observer,
+            observer: self.observer,
             endpoint_sync: Arc::new(EndpointSync::new(self.sync_interval)),
             newest_revision: Arc::new(NewestRevision::new(self.monotonic_reads)),
             pinned: false,
@@ -398,7 +396,7 @@ impl ClientBuilder {
     /// Dropping the future closes its connections.
     pub async fn connect(self) -> Result<Client> {
         let client = self.build()?;
-        client.core.check().await?;
+        client.core.wait_until_connected().await?;
         Ok(client)
     }
 }
@@ -426,6 +424,7 @@ mod tests {
         assert!(text.contains("root") && !text.contains("s3cret"), "{text}");
         let text = format!("{:?}", builder.build().unwrap());
         assert!(text.contains("root") && !text.contains("s3cret"), "{text}");
+
         let builder = Client::builder(["a:1"]).token("s3cret");
         let text = format!("{builder:?}");
         assert!(text.contains("token") && !text.contains("s3cret"), "{text}");

@@ -10,23 +10,24 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
 
-use crate::transport::Activity;
+use crate::transport::LastActivity;
 
-/// Keys that are in use within the program, each with a fair queue. Clones share them.
+/// In-process locks by key. A task *claims* a key to use it exclusively, and waiting tasks are served in order. Clones
+/// share the locks.
 #[derive(Clone, Default)]
-pub(crate) struct Claims(Arc<Mutex<BTreeMap<Bytes, Weak<Queue>>>>);
+pub(crate) struct Claims(Arc<Mutex<BTreeMap<Bytes, Weak<ClaimQueue>>>>);
 
-struct Queue {
-    all: Claims,
+struct ClaimQueue {
+    claims: Claims,
     key: Bytes,
-    head: Arc<tokio::sync::Mutex<()>>,
-    activity: Activity,
+    lock: Arc<tokio::sync::Mutex<()>>,
+    activity: LastActivity,
 }
 
 /// Exclusive use of a key, until it is dropped.
 pub(crate) struct Claim {
-    _head: OwnedMutexGuard<()>,
-    queue: Arc<Queue>,
+    _guard: OwnedMutexGuard<()>,
+    queue: Arc<ClaimQueue>,
 }
 
 impl Claims {
@@ -34,7 +35,7 @@ impl Claims {
     pub(crate) fn try_claim(&self, key: &Bytes) -> Option<Claim> {
         let queue = self.queue(key);
         Some(Claim {
-            _head: queue.head.clone().try_lock_owned().ok()?,
+            _guard: queue.lock.clone().try_lock_owned().ok()?,
             queue,
         })
     }
@@ -43,12 +44,13 @@ impl Claims {
     pub(crate) async fn claim(&self, key: &Bytes) -> Claim {
         let queue = self.queue(key);
         Claim {
-            _head: queue.head.clone().lock_owned().await,
+            _guard: queue.lock.clone().lock_owned().await,
             queue,
         }
     }
 
-    /// Like [`claim`](Self::claim), but gives up if no holder has [advanced](Claim::advance) for `timeout`.
+    /// Like [`claim`](Self::claim), but gives up if no holder has [reported progress](Claim::report_progress) for
+    /// `timeout`.
     pub(crate) async fn claim_unless_stalled(
         &self,
         key: &Bytes,
@@ -57,31 +59,30 @@ impl Claims {
         let mut waiting = pin!(self.claim(key));
         let mut since = Instant::now();
         loop {
-            match timeout_at(since + timeout, &mut waiting).await {
-                Ok(claim) => return Some(claim),
-                Err(_) => {
-                    since = self
-                        .queue(key)
-                        .activity
-                        .last()
-                        .filter(|last| *last > since)?
-                }
+            if let Ok(claim) = timeout_at(since + timeout, &mut waiting).await {
+                return Some(claim);
+            }
+
+            match self.queue(key).activity.last() {
+                Some(progress_at) if progress_at > since => since = progress_at,
+                _ => return None,
             }
         }
     }
 
-    fn queue(&self, key: &Bytes) -> Arc<Queue> {
+    fn queue(&self, key: &Bytes) -> Arc<ClaimQueue> {
         let mut queues = self.0.lock();
         let slot = queues.entry(key.clone()).or_default();
-        let new = || {
-            Arc::new(Queue {
-                all: self.clone(),
-                key: key.clone(),
-                head: Arc::default(),
-                activity: Activity::default(),
-            })
-        };
-        let queue = slot.upgrade().unwrap_or_else(new);
+        if let Some(queue) = slot.upgrade() {
+            return queue;
+        }
+
+        let queue = Arc::new(ClaimQueue {
+            claims: self.clone(),
+            key: key.clone(),
+            lock: Arc::default(),
+            activity: LastActivity::default(),
+        });
         *slot = Arc::downgrade(&queue);
         queue
     }
@@ -89,18 +90,17 @@ impl Claims {
 
 impl Claim {
     /// Tells the waiting tasks that the holder is making progress.
-    pub(crate) fn advance(&self) {
+    pub(crate) fn report_progress(&self) {
         self.queue.activity.record();
     }
 }
 
-impl Drop for Queue {
+impl Drop for ClaimQueue {
     fn drop(&mut self) {
-        let mut queues = self.all.0.lock();
-        // Another thread may have begun a new queue already.
-        if queues
-            .get(&self.key)
-            .is_some_and(|queue| queue.strong_count() == 0)
+        let mut queues = self.claims.0.lock();
+        // Another thread may already have replaced the entry with a new queue, which must stay.
+        if let Some(queue) = queues.get(&self.key)
+            && queue.strong_count() == 0
         {
             queues.remove(&self.key);
         }

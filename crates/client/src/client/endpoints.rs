@@ -20,22 +20,18 @@ impl Client {
     /// Returns the errors of [`ClientBuilder::build`](crate::ClientBuilder::build) for endpoints. The endpoints are
     /// then unchanged.
     pub fn set_endpoints(&self, endpoints: impl IntoIterator<Item: AsRef<str>>) -> Result<()> {
-        let read = |text: &str| {
-            let endpoint = Endpoint::parse(text)?;
-            self.core.pool.admit(&endpoint)?;
-            Ok(endpoint)
-        };
-        let endpoints = endpoints
-            .into_iter()
-            .map(|text| read(text.as_ref()))
-            .collect::<Result<Vec<_>>>()?;
-        if endpoints.is_empty() {
+        let mut admitted = Vec::new();
+        for text in endpoints {
+            admitted.push(self.core.parse_endpoint(text.as_ref())?);
+        }
+        if admitted.is_empty() {
             return Err(Error::with(
                 ErrorKind::InvalidEndpoint,
                 "specify at least one, as HOST:PORT",
             ));
         }
-        self.core.pool.set_endpoints(endpoints);
+
+        self.core.pool.set_endpoints(admitted);
         Ok(())
     }
 

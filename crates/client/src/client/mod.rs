@@ -16,11 +16,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 
 use crate::keyspace::Namespace;
 use crate::reason::Reason;
-use crate::transport::{Core, Purpose, Retry, Unary, bounded, runtime, within};
+use crate::transport::{Core, Purpose, RetryRule, Unary, bounded, runtime, within};
 use crate::watch::{LazyHub, WatchBuilder};
 use crate::{Error, ErrorKind, IntoBytes, KeyRange, Result, Revision};
 
@@ -39,11 +39,11 @@ pub struct Client {
     /// The original settings, for tasks that outlive the call that started them.
     pub(crate) shared_core: Arc<Core>,
     pub(crate) hub: Arc<LazyHub>,
-    /// The keys that collections are updating.
+    /// Lets concurrent `Collection::update` calls for the same key take turns.
     pub(crate) updates: Claims,
     /// The prefix of its keys, which the program doesn't see.
     pub(crate) namespace: Namespace,
-    /// Keys in the store, and the revisions that must have created them for a transaction to write.
+    /// The keys of the locks that must still be held for a transaction to write, each with its creation revision.
     pub(crate) fences: Vec<(Bytes, Revision)>,
 }
 
@@ -175,31 +175,23 @@ impl Client {
         runtime::current()?;
         let core = &self.core;
         within(core.call_timeout, core.lifetime.end_leases()).await;
-        let why = core.why_unavailable();
-        let left = core.lifetime.close();
+
+        // Determine the cause of an outage now, since removing the endpoints discards their health.
+        let cause = core.why_unavailable();
+        let leases_left = core.lifetime.close();
         self.hub.close();
         core.pool.set_endpoints(Vec::new());
-        if left == 0 {
-            return Ok(());
+
+        if leases_left > 0 {
+            return Err(unrevoked_leases_error(leases_left, cause));
         }
-        let text = match left {
-            1 => "1 lease could not be revoked and expires by itself".to_owned(),
-            _ => format!("{left} leases could not be revoked and expire by themselves"),
-        };
-        let reason = match why {
-            Some(why) => Reason::of(why).context(text),
-            None => text.into(),
-        };
-        Err(Error::with_only(ErrorKind::Ambiguous, reason))
+        Ok(())
     }
 
     /// Runs a small call that may be repeated.
     pub(crate) async fn read<Q: Unary>(&self, request: Q) -> Result<Q::Response> {
-        Ok(self
-            .core
-            .call(Purpose::Call, Retry::Always, request)
-            .await?
-            .response)
+        let call = self.core.call(Purpose::Call, RetryRule::Always, request);
+        Ok(call.await?.response)
     }
 
     /// Runs a call that must not be applied twice, and whose response only confirms it.
@@ -207,6 +199,19 @@ impl Client {
     pub(crate) async fn change(&self, request: impl Unary) -> Result<()> {
         self.core.write(request).await.map(drop)
     }
+}
+
+/// Returns the error for leases that a closed client has left behind.
+fn unrevoked_leases_error(leases: usize, cause: Option<Error>) -> Error {
+    let text = match leases {
+        1 => "1 lease could not be revoked and expires by itself".to_owned(),
+        _ => format!("{leases} leases could not be revoked and expire by themselves"),
+    };
+    let reason = match cause {
+        Some(cause) => Reason::of(cause).context(text),
+        None => text.into(),
+    };
+    Error::with_full_message(ErrorKind::Ambiguous, reason)
 }
 
 debug_fields!(Client { core, namespace });

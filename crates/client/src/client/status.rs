@@ -51,18 +51,23 @@ impl Client {
         let counts = self.hub.counts.lock();
         let known = pool.endpoints();
         let health = pool.health();
-        let status = |(index, endpoint)| EndpointStatus {
-            endpoint,
-            problem: health
-                .problem(index)
-                .map(|(t, since)| (t.text().to_owned(), now.duration_since(since))),
-            last_error: health
-                .last_problem(index)
-                .map(|(t, at)| (t.text().to_owned(), now.duration_since(*at))),
-            watch_streams: counts.streams.get(&index).copied().unwrap_or(0),
-        };
+
+        let mut endpoints = Vec::with_capacity(known.len());
+        for (index, endpoint) in known {
+            let current = health.problem(index);
+            let last = health.last_problem(index);
+            endpoints.push(EndpointStatus {
+                endpoint,
+                problem: current
+                    .map(|(problem, since)| (problem.text().to_owned(), now.duration_since(since))),
+                last_error: last
+                    .map(|(problem, at)| (problem.text().to_owned(), now.duration_since(*at))),
+                watch_streams: counts.streams.get(&index).copied().unwrap_or(0),
+            });
+        }
+
         ClientStatus {
-            endpoints: known.into_iter().map(status).collect(),
+            endpoints,
             watch_streams: counts.streams.values().sum(),
             watchers: counts.watchers,
         }

@@ -7,15 +7,15 @@ use async_stream::try_stream;
 use bytes::Bytes;
 use futures_core::{FusedStream, Stream};
 use futures_util::StreamExt;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
-use tonic::{Request, Streaming};
+use tonic::{Request, Status, Streaming};
 
 use crate::cluster::checksum::Checksum;
 use crate::cluster::maintenance::Member;
 use crate::fault::Fault;
-use crate::transport::{Plan, Purpose, Retry, stub};
+use crate::transport::{Plan, Purpose, RetryRule, Tracked, stub};
 use crate::{Endpoint, Error, ErrorKind, Result};
 
 /// Stream of a backup of the store, which etcd calls a snapshot; see [`Member::snapshot`].
@@ -53,17 +53,12 @@ impl Member {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn snapshot(&self) -> Result<Backup> {
-        let send = |channel, head: Request<()>| async move {
-            Ok(stub!(MaintenanceClient<_>, channel)
-                .snapshot(head.map(|()| SnapshotRequest {}))
-                .await?
-                .into_inner())
-        };
         let timeouts = self.core.timeouts().only_for_sending();
-        let plan = Plan::new::<SnapshotRequest>(Purpose::Bulk, Retry::Always, timeouts);
-        let completed = self.core.call_with(plan, send, |_| None).await?;
+        let plan = Plan::new::<SnapshotRequest>(Purpose::Bulk, RetryRule::Always, timeouts);
+        let completed = self.core.call_with(plan, open_snapshot, |_| None).await?;
+
         let endpoint = completed.connection.endpoint;
-        let chunks = Box::pin(verified(completed.response, endpoint.clone()));
+        let chunks = Box::pin(verify_chunks(completed.response, endpoint.clone()));
         Ok(Backup {
             chunks,
             endpoint,
@@ -73,25 +68,42 @@ impl Member {
     }
 }
 
+/// Makes one attempt to start a backup.
+async fn open_snapshot(
+    channel: Tracked,
+    metadata: Request<()>,
+) -> std::result::Result<Streaming<SnapshotResponse>, Status> {
+    let request = metadata.map(|()| SnapshotRequest {});
+    let response = stub!(MaintenanceClient<_>, channel)
+        .snapshot(request)
+        .await?;
+    Ok(response.into_inner())
+}
+
+fn stream_error(status: &Status, endpoint: &Endpoint) -> Error {
+    let fault = Fault::from_status(status, endpoint.as_str());
+    Error::from_fault(&fault).at(endpoint)
+}
+
 /// Yields the chunks, and then an error if some are missing or the checksum is wrong.
-fn verified(
+fn verify_chunks(
     mut chunks: Streaming<SnapshotResponse>,
     endpoint: Endpoint,
 ) -> impl Stream<Item = Result<SnapshotResponse>> {
     try_stream! {
-        let failed = |fault| Error::from_fault(&fault).at(&endpoint);
-        let broken = |status| failed(Fault::from_status(&status, endpoint.as_str()));
-        let mut sum = Checksum::default();
-        let mut is_whole = false;
-        while let Some(chunk) = chunks.message().await.map_err(broken)? {
-            sum.add(&chunk.blob);
-            is_whole = chunk.remaining_bytes == 0;
+        let mut checksum = Checksum::default();
+        let mut is_complete = false;
+        while let Some(chunk) = chunks.message().await.map_err(|status| stream_error(&status, &endpoint))? {
+            checksum.add(&chunk.blob);
+            is_complete = chunk.remaining_bytes == 0;
             yield chunk;
         }
-        if !is_whole {
+
+        if !is_complete {
             let reason = "the snapshot ended before it was whole".into();
-            Err(failed(Fault::Connection { endpoint: endpoint.to_string(), reason }))?;
-        } else if !sum.is_right() {
+            let fault = Fault::Connection { endpoint: endpoint.to_string(), reason };
+            Err(Error::from_fault(&fault).at(&endpoint))?;
+        } else if !checksum.is_valid() {
             let text = "the snapshot doesn't match the SHA-256 checksum at its end";
             Err(Error::with(ErrorKind::Protocol, text).at(&endpoint))?;
         }

@@ -9,20 +9,20 @@ const LENGTH: usize = 32;
 pub(crate) struct Checksum {
     hash: Sha256,
     /// The last bytes so far, at most 32. They are not part of the hash yet.
-    last: Vec<u8>,
+    tail: Vec<u8>,
 }
 
 impl Checksum {
     /// Adds the next chunk, of any length.
     pub(crate) fn add(&mut self, bytes: &[u8]) {
-        self.last.extend_from_slice(bytes);
-        let settled = self.last.len().saturating_sub(LENGTH);
-        self.hash.update(self.last.drain(..settled));
+        self.tail.extend_from_slice(bytes);
+        let hashable_len = self.tail.len().saturating_sub(LENGTH);
+        self.hash.update(self.tail.drain(..hashable_len));
     }
 
     /// Returns whether the checksum is correct.
-    pub(crate) fn is_right(&self) -> bool {
-        self.hash.clone().finalize()[..] == self.last[..]
+    pub(crate) fn is_valid(&self) -> bool {
+        self.hash.clone().finalize()[..] == self.tail[..]
     }
 }
 
@@ -30,24 +30,28 @@ impl Checksum {
 mod tests {
     use super::*;
 
+    fn is_valid(bytes: &[u8], chunk_length: usize) -> bool {
+        let mut sum = Checksum::default();
+        for chunk in bytes.chunks(chunk_length) {
+            sum.add(chunk);
+        }
+        sum.is_valid()
+    }
+
     #[test]
     fn checksums_are_verified_for_any_chunk_boundaries() {
         let body: Vec<u8> = (0..200).collect();
         let whole = [&body[..], &Sha256::digest(&body)[..]].concat();
-        let is_right = |bytes: &[u8], length: usize| {
-            let mut sum = Checksum::default();
-            bytes.chunks(length).for_each(|piece| sum.add(piece));
-            sum.is_right()
-        };
+
         for length in 1..=whole.len() {
-            assert!(is_right(&whole, length), "{length}");
+            assert!(is_valid(&whole, length), "{length}");
             for changed in [0, 100, body.len() - 1, body.len(), whole.len() - 1] {
                 let mut damaged = whole.clone();
                 damaged[changed] ^= 1;
-                assert!(!is_right(&damaged, length), "{length} {changed}");
+                assert!(!is_valid(&damaged, length), "{length} {changed}");
             }
-            assert!(!is_right(&whole[..whole.len() - 1], length) && !is_right(&whole[1..], length));
+            assert!(!is_valid(&whole[..whole.len() - 1], length) && !is_valid(&whole[1..], length));
         }
-        assert!(!is_right(&[], 1));
+        assert!(!is_valid(&[], 1));
     }
 }

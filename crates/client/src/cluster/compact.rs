@@ -1,8 +1,8 @@
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use stentor_proto::etcdserverpb::CompactionRequest;
 
 use crate::awaitable::awaitable;
-use crate::transport::{Purpose, Retry};
+use crate::transport::{Purpose, RetryRule};
 use crate::{Client, ErrorKind, Result, Revision};
 
 /// Compaction request; see [`Client::compact`]. Await it to send it.
@@ -46,19 +46,17 @@ impl Compact {
 
     async fn send(self) -> Result<()> {
         let core = &self.client.core;
-        let timeouts = core.timeouts();
-        let timeouts = if self.request.physical {
-            timeouts.only_for_sending()
-        } else {
-            timeouts
-        };
-        match core
-            .call_within(timeouts, Purpose::Call, Retry::Always, self.request)
-            .await
-        {
-            // Compacted by an earlier attempt, or by another client in the meantime.
+        let mut timeouts = core.timeouts();
+        if self.request.physical {
+            timeouts = timeouts.only_for_sending();
+        }
+
+        let call = core.call_within(timeouts, Purpose::Call, RetryRule::Always, self.request);
+        match call.await {
+            Ok(_) => Ok(()),
+            // An earlier attempt has compacted the revision, or another client has in the meantime.
             Err(error) if error.attempts() > 1 && error.kind() == ErrorKind::Compacted => Ok(()),
-            other => other.map(|_| ()),
+            Err(error) => Err(error),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, MoveLeaderRequest,
@@ -11,7 +11,7 @@ use stentor_proto::etcdserverpb::{
 
 use crate::cluster::MemberId;
 use crate::keyspace::revision;
-use crate::transport::{Core, Purpose, Retry, Unary};
+use crate::transport::{Core, Purpose, RetryRule, Unary};
 use crate::{Client, Endpoint, Result, Revision};
 
 /// Single member of a cluster, for calls about it; see [`Client::member`]. Clones share its connections.
@@ -148,19 +148,17 @@ impl Client {
     /// # Cancel safety
     /// If the future is dropped, the alarm may or may not have been disarmed.
     pub async fn alarm_disarm(&self, alarm: Alarm) -> Result<Vec<Alarm>> {
-        let action = AlarmAction::Deactivate as i32;
-        let member_id = alarm.member.get();
-        self.alarm(AlarmRequest {
-            action,
-            member_id,
+        let request = AlarmRequest {
+            action: AlarmAction::Deactivate as i32,
+            member_id: alarm.member.get(),
             alarm: alarm.kind.to_wire(),
-        })
-        .await
+        };
+        self.alarm(request).await
     }
 
     async fn alarm(&self, request: AlarmRequest) -> Result<Vec<Alarm>> {
         let response = self.read(request).await?;
-        Ok(response.alarms.into_iter().map(Alarm::read).collect())
+        Ok(response.alarms.into_iter().map(Alarm::from_wire).collect())
     }
 }
 
@@ -180,10 +178,10 @@ impl Member {
     pub async fn status(&self) -> Result<MemberStatus> {
         let response = self
             .core
-            .call(Purpose::Call, Retry::Always, StatusRequest {})
+            .call(Purpose::Call, RetryRule::Always, StatusRequest {})
             .await?
             .response;
-        Ok(MemberStatus::read(response))
+        Ok(MemberStatus::from_wire(response))
     }
 
     /// Returns a hash of the member's keys at a revision; [`Revision::ZERO`] for the latest. Members with equal history
@@ -206,9 +204,9 @@ impl Member {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn hash_kv(&self, at: Revision) -> Result<HashKv> {
-        let response = self
-            .call_slow(Retry::Always, HashKvRequest { revision: at.get() })
-            .await?;
+        let request = HashKvRequest { revision: at.get() };
+        let response = self.call_slow(RetryRule::Always, request).await?;
+
         Ok(HashKv {
             hash: response.hash,
             revision: revision(response.hash_revision),
@@ -226,7 +224,7 @@ impl Member {
     /// # Cancel safety
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn defragment(&self) -> Result<()> {
-        self.call_slow(Retry::IfNotApplied, DefragmentRequest {})
+        self.call_slow(RetryRule::IfNotApplied, DefragmentRequest {})
             .await
             .map(drop)
     }
@@ -249,47 +247,50 @@ impl Member {
     /// Runs a call whose work grows with the store. The call timeout limits only the time to reach the member.
     pub(super) async fn call_slow<Q: Unary>(
         &self,
-        retry: Retry,
+        retry: RetryRule,
         request: Q,
     ) -> Result<Q::Response> {
         let timeouts = self.core.timeouts().only_for_sending();
-        Ok(self
+        let call = self
             .core
-            .call_within(timeouts, Purpose::Bulk, retry, request)
-            .await?
-            .response)
+            .call_within(timeouts, Purpose::Bulk, retry, request);
+        Ok(call.await?.response)
     }
 }
 
 impl MemberStatus {
-    fn read(response: StatusResponse) -> MemberStatus {
+    fn from_wire(response: StatusResponse) -> MemberStatus {
         let header = response.header.unwrap_or_default();
-        let size = |bytes: i64| u64::try_from(bytes).unwrap_or(0);
         MemberStatus {
             cluster: header.cluster_id,
             member: MemberId::new(header.member_id),
             version: response.version,
             storage_version: Some(response.storage_version).filter(|version| !version.is_empty()),
             revision: revision(header.revision),
-            db_size: size(response.db_size),
-            db_size_in_use: size(response.db_size_in_use),
-            db_size_quota: Some(size(response.db_size_quota)).filter(|&quota| quota > 0),
+            db_size: size_from_wire(response.db_size),
+            db_size_in_use: size_from_wire(response.db_size_in_use),
+            db_size_quota: Some(size_from_wire(response.db_size_quota)).filter(|&quota| quota > 0),
             leader: (response.leader != 0).then_some(MemberId::new(response.leader)),
             raft_term: response.raft_term,
             raft_index: response.raft_index,
             raft_applied_index: response.raft_applied_index,
             is_learner: response.is_learner,
             errors: response.errors,
-            downgrading_to: response
-                .downgrade_info
-                .filter(|info| info.enabled)
-                .map(|info| info.target_version),
+            downgrading_to: match response.downgrade_info {
+                Some(downgrade) if downgrade.enabled => Some(downgrade.target_version),
+                _ => None,
+            },
         }
     }
 }
 
+/// Converts a size of the protocol, in which it is signed.
+fn size_from_wire(bytes: i64) -> u64 {
+    u64::try_from(bytes).unwrap_or(0)
+}
+
 impl Alarm {
-    fn read(alarm: AlarmMember) -> Alarm {
+    fn from_wire(alarm: AlarmMember) -> Alarm {
         let kind = match AlarmType::try_from(alarm.alarm) {
             Ok(AlarmType::Nospace) => AlarmKind::NoSpace,
             Ok(AlarmType::Corrupt) => AlarmKind::Corrupt,

@@ -111,7 +111,9 @@ impl Client {
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn member_remove(&self, id: MemberId) -> Result<Vec<MemberInfo>> {
         let request = MemberRemoveRequest { id: id.get() };
-        Ok(infos(self.core.write(request).await?.response.members))
+        Ok(members_from_wire(
+            self.core.write(request).await?.response.members,
+        ))
     }
 
     /// Changes the peer URLs of a member. Returns all members.
@@ -131,7 +133,9 @@ impl Client {
             id: id.get(),
             peer_ur_ls,
         };
-        Ok(infos(self.core.write(request).await?.response.members))
+        Ok(members_from_wire(
+            self.core.write(request).await?.response.members,
+        ))
     }
 
     /// Promotes a learner that has caught up to a voting member. Returns all members.
@@ -143,7 +147,9 @@ impl Client {
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn member_promote(&self, id: MemberId) -> Result<Vec<MemberInfo>> {
         let request = MemberPromoteRequest { id: id.get() };
-        Ok(infos(self.core.write(request).await?.response.members))
+        Ok(members_from_wire(
+            self.core.write(request).await?.response.members,
+        ))
     }
 }
 
@@ -158,7 +164,7 @@ impl MemberList {
         let request = MemberListRequest {
             linearizable: self.linearizable,
         };
-        Ok(infos(self.client.read(request).await?.members))
+        Ok(members_from_wire(self.client.read(request).await?.members))
     }
 }
 
@@ -176,27 +182,25 @@ impl MemberAdd {
             connection,
             ..
         } = self.client.core.write(self.request).await?;
+
         let Some(member) = response.member else {
-            return Err(
-                Error::unexpected("the response doesn't contain the added member")
-                    .ambiguous()
-                    .at(&connection.endpoint),
-            );
+            let error = Error::unexpected("the response doesn't contain the added member");
+            return Err(error.ambiguous().at(&connection.endpoint));
         };
         Ok(MemberAdded {
-            member: MemberInfo::read(member),
-            members: infos(response.members),
+            member: MemberInfo::from_wire(member),
+            members: members_from_wire(response.members),
         })
     }
 }
 
-fn infos(members: Vec<Wire>) -> Vec<MemberInfo> {
-    members.into_iter().map(MemberInfo::read).collect()
+fn members_from_wire(members: Vec<Wire>) -> Vec<MemberInfo> {
+    members.into_iter().map(MemberInfo::from_wire).collect()
 }
 
 impl MemberInfo {
     /// Converts the message of the protocol.
-    fn read(member: Wire) -> MemberInfo {
+    fn from_wire(member: Wire) -> MemberInfo {
         MemberInfo {
             id: MemberId(member.id),
             name: member.name,

@@ -8,7 +8,7 @@ use stentor_proto::introspectionpb::{self, TopRequest};
 
 use crate::awaitable::awaitable;
 use crate::cluster::Member;
-use crate::transport::Retry;
+use crate::transport::RetryRule;
 use crate::{IntoBytes, Result};
 
 /// Request for the largest or busiest prefixes; see [`Member::top`]. Await it to send it.
@@ -146,18 +146,25 @@ impl Top {
     }
 
     async fn send(self) -> Result<Usage> {
-        // Even a sample walks all keys.
-        let response = self.member.call_slow(Retry::Always, self.request).await?;
+        // This is a slow call even without `exact`, since the member visits all keys to take its sample.
+        let response = self
+            .member
+            .call_slow(RetryRule::Always, self.request)
+            .await?;
         Ok(Usage {
-            total: PrefixUsage::read(response.total.unwrap_or_default()),
-            rows: response.rows.into_iter().map(PrefixUsage::read).collect(),
+            total: PrefixUsage::from_wire(response.total.unwrap_or_default()),
+            rows: response
+                .rows
+                .into_iter()
+                .map(PrefixUsage::from_wire)
+                .collect(),
             refresh: Duration::from_millis(response.refresh_ms),
         })
     }
 }
 
 impl PrefixUsage {
-    fn read(usage: introspectionpb::PrefixUsage) -> PrefixUsage {
+    fn from_wire(usage: introspectionpb::PrefixUsage) -> PrefixUsage {
         PrefixUsage {
             key: usage.key,
             is_prefix: usage.is_prefix,

@@ -4,11 +4,11 @@ use std::time::Duration;
 use futures_core::future::BoxFuture;
 use futures_util::stream::{self, SelectAll};
 use parking_lot::Mutex;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use tokio::sync::watch;
 
 use crate::controller::Context;
-use crate::controller::related::{Related, Rerun, Trigger};
+use crate::controller::related::{Rerun, StartTrigger, Trigger};
 use crate::coordination::Campaign;
 use crate::reason::BoxError;
 use crate::typed::Collection;
@@ -23,7 +23,7 @@ pub struct Controller<'a, T, S = ()> {
     pub(super) campaign: Option<Campaign>,
     pub(super) on_start: Option<OnStart<'a, T, S>>,
     pub(super) state: Arc<S>,
-    pub(super) related: Vec<Related<'a, T>>,
+    pub(super) related: Vec<StartTrigger<'a, T>>,
     // The mutexes make the type `Sync`. They are never contended.
     pub(super) reruns: Mutex<Reruns<'a>>,
     pub(super) shutdown: Mutex<Shutdown>,
@@ -34,7 +34,7 @@ pub(super) type OnStart<'a, T, S> =
     Box<dyn Fn(Snapshot<Entry<T>>, Context<S>) -> Started<'a> + Send + Sync + 'a>;
 type Started<'a> = BoxFuture<'a, Result<(), BoxError>>;
 
-/// Has an item whenever keys should be run again.
+/// The merged streams of all [triggers](Trigger).
 pub(super) type Reruns<'a> = SelectAll<Trigger<'a>>;
 
 /// Completes when the controller should end.
@@ -70,31 +70,20 @@ impl<'a, T: 'a> Controller<'a, T> {
     /// share it, so parts that they change need a mutex or atomics. Call this before [`on_start`](Self::on_start) if that
     /// needs the state. See the [module](crate::controller#handlers) for an example.
     pub fn with_state<S: 'a>(self, state: S) -> Controller<'a, T, S> {
-        let Controller {
-            collection,
-            concurrency,
-            backoff,
-            campaign,
-            on_start,
-            related,
-            reruns,
-            shutdown,
-            ..
-        } = self;
-        let on_start = on_start.map(|start| -> OnStart<'a, T, S> {
+        let on_start = self.on_start.map(|start| -> OnStart<'a, T, S> {
             Box::new(move |keys, context: Context<S>| start(keys, context.without_state()))
         });
-        let state = Arc::new(state);
+
         Controller {
-            collection,
-            concurrency,
-            backoff,
-            campaign,
+            collection: self.collection,
+            concurrency: self.concurrency,
+            backoff: self.backoff,
+            campaign: self.campaign,
             on_start,
-            state,
-            related,
-            reruns,
-            shutdown,
+            state: Arc::new(state),
+            related: self.related,
+            reruns: self.reruns,
+            shutdown: self.shutdown,
         }
     }
 }

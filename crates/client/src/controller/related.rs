@@ -9,7 +9,7 @@ use futures_core::stream::BoxStream;
 use futures_util::TryStreamExt as _;
 
 use crate::controller::builder::Controller;
-use crate::transport::caught_call;
+use crate::transport::catch_panic_sync;
 use crate::typed::Collection;
 use crate::{DecodeError, Entry, Follow, IntoBytes, KeyRange, KeyValue, Reflector, Result, Update};
 
@@ -19,11 +19,12 @@ pub(super) enum Rerun {
     Keys(Vec<Bytes>),
 }
 
-/// Has an item whenever keys must be run again. An error ends the controller.
+/// A stream that yields whenever keys must be run again. An error ends the controller.
 pub(super) type Trigger<'a> = BoxStream<'a, Result<Rerun>>;
 
-/// Starts a trigger, with the controller's copy of its own keys. It misses nothing after the future has completed.
-pub(super) type Related<'a, T> =
+/// Starts a trigger, given the local copy of the controller's own collection. Once the future has completed, the
+/// trigger misses no change.
+pub(super) type StartTrigger<'a, T> =
     Box<dyn FnOnce(Reflector<Entry<T>>) -> BoxFuture<'a, Result<Trigger<'a>>> + Send + Sync + 'a>;
 
 impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
@@ -39,24 +40,14 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
     ///
     /// The controller keeps a copy of the other collection in memory. If it may have missed a change, it runs all keys.
     pub fn owns<U: Send + Sync + 'static>(self, owned: &Collection<U>) -> Self {
-        // Not decoded, since an invalid value needs a repair too.
+        // The values are not decoded, since an invalid value needs a repair too.
         let updates = Follow::new(&owned.client, KeyRange::all(), |pair| {
             Ok(Entry {
                 pair: pair.detached(),
                 value: (),
             })
         });
-        self.related(updates, |entry, _| {
-            let key = entry.key();
-            let ends = key
-                .iter()
-                .enumerate()
-                .filter(|(_, byte)| **byte == b'/')
-                .map(|(at, _)| at);
-            ends.chain([key.len()])
-                .map(|end| key.slice(..end))
-                .collect()
-        })
+        self.add_related(updates, |entry, _| possible_owners(entry.key()))
     }
 
     /// Runs keys again whenever a key of another collection is created, changed or deleted. The function says which: it
@@ -92,29 +83,36 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
         F: Fn(&Entry<U>, &Reflector<Entry<T>>) -> K + Send + Sync + 'a,
         K: IntoIterator<Item: IntoBytes>,
     {
-        self.related(other.follow(), move |entry, own| {
-            keys(entry, own)
+        self.add_related(other.follow(), move |entry, own_copy| {
+            keys(entry, own_copy)
                 .into_iter()
                 .map(IntoBytes::into_bytes)
                 .collect()
         })
     }
 
-    fn related<U: Send + 'static>(
+    /// Adds a trigger that follows another collection. `affected_keys` maps an entry of that collection to the
+    /// controller's keys that must run again.
+    fn add_related<U: Send + 'static>(
         mut self,
         mut updates: Follow<Decoded<U>>,
-        keys: impl Fn(&Entry<U>, &Reflector<Entry<T>>) -> Vec<Bytes> + Send + Sync + 'a,
+        affected_keys: impl Fn(&Entry<U>, &Reflector<Entry<T>>) -> Vec<Bytes> + Send + Sync + 'a,
     ) -> Self {
-        self.related.push(Box::new(move |own| {
+        self.related.push(Box::new(move |own_copy| {
             Box::pin(async move {
-                let mut other = OtherKeys {
+                // The existing keys cause no reruns, since the controller runs all keys at its start.
+                let mut other = RelatedEntries {
                     entries: HashMap::new(),
                 };
                 updates
-                    .existing(|update| drop(other.apply(update, |_| Vec::new())))
+                    .drain_until_synced(|update| drop(other.apply(update, |_| Vec::new())))
                     .await?;
-                let rerun = move |update| ready(Ok(other.apply(update, |entry| keys(entry, &own))));
-                let trigger: Trigger<'a> = Box::pin(updates.try_filter_map(rerun));
+
+                let reruns = updates.try_filter_map(move |update| {
+                    let rerun = other.apply(update, |entry| affected_keys(entry, &own_copy));
+                    ready(Ok(rerun))
+                });
+                let trigger: Trigger<'a> = Box::pin(reruns);
                 Ok(trigger)
             })
         }));
@@ -122,32 +120,47 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
     }
 }
 
+/// Returns the keys that would own a key: its prefixes that end before a slash, and the key itself.
+fn possible_owners(key: &Bytes) -> Vec<Bytes> {
+    let mut owners = Vec::new();
+    for (index, &byte) in key.iter().enumerate() {
+        if byte == b'/' {
+            owners.push(key.slice(..index));
+        }
+    }
+    owners.push(key.clone());
+    owners
+}
+
+/// Returns whether a put has changed neither the value nor the lease. If a version was skipped, such as an invalid one,
+/// the put counts as a change, since a handler may have seen that version.
+fn is_repeated_put(old: &KeyValue, new: &KeyValue) -> bool {
+    old.version() + 1 == new.version() && old.value() == new.value() && old.lease() == new.lease()
+}
+
 type Decoded<U> = std::result::Result<Entry<U>, DecodeError>;
 
 /// The last good entries of a related collection.
-struct OtherKeys<U> {
+struct RelatedEntries<U> {
     entries: HashMap<Bytes, Entry<U>>,
 }
 
-impl<U> OtherKeys<U> {
-    /// Applies an update, and returns the keys that its old and new entry belong to.
+impl<U> RelatedEntries<U> {
+    /// Applies an update, and returns the controller's keys that are affected by the old or the new entry.
     fn apply(
         &mut self,
         update: Update<Decoded<U>>,
-        keys: impl Fn(&Entry<U>) -> Vec<Bytes>,
+        affected_keys: impl Fn(&Entry<U>) -> Vec<Bytes>,
     ) -> Option<Rerun> {
         let (pair, old) = match update {
             Update::Put(Ok(new)) => {
                 let pair = new.pair.clone();
                 let old = self.entries.remove(pair.key());
                 self.entries.insert(pair.key().clone(), new);
-                // If a version was skipped, such as an invalid one, a handler may have seen that.
-                let is_same = |old: &KeyValue| {
-                    old.version() + 1 == pair.version()
-                        && old.value() == pair.value()
-                        && old.lease() == pair.lease()
-                };
-                if old.as_ref().is_some_and(|old| is_same(&old.pair)) {
+
+                if let Some(old) = &old
+                    && is_repeated_put(&old.pair, &pair)
+                {
                     return None;
                 }
                 (pair, old)
@@ -161,16 +174,18 @@ impl<U> OtherKeys<U> {
                 (pair, old)
             }
             Update::Reset(_) => {
-                // The keys that entries belonged to are all run.
+                // All keys run again, so the old entries are no longer needed to find the affected ones.
                 self.entries.clear();
                 return Some(Rerun::All);
             }
-            // The difference lacks a key that a handler created and somebody else deleted.
+            // Net changes omit a key that a handler created and somebody else deleted within the gap, so any key may
+            // need a repair.
             Update::Gap(_) => return Some(Rerun::All),
             Update::Synced(_) => return None,
         };
+
         let entries = old.iter().chain(self.entries.get(pair.key()));
-        match caught_call(|| entries.flat_map(keys).collect()) {
+        match catch_panic_sync(|| entries.flat_map(affected_keys).collect()) {
             Ok(keys) => Some(Rerun::Keys(keys)),
             Err(error) => {
                 tracing::warn!(%error, "the keys for a related change are unknown, so all are run");

@@ -4,31 +4,32 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use tokio::time::{Instant, sleep};
 
+use crate::controller::Controller;
 use crate::controller::builder::{OnStart, Reruns, Shutdown};
-use crate::controller::related::{Related, Rerun};
-use crate::controller::schedule::{Outcome, Run, Schedule};
-use crate::controller::{Controller, RunResult};
+use crate::controller::related::{Rerun, StartTrigger};
+use crate::controller::schedule::{RunOutcome, Schedule, ScheduledRun};
 use crate::coordination::{self, Campaign};
 use crate::error_policy::ErrorPolicy;
+use crate::keyspace::Namespace;
 use crate::reason::{BoxError, describe};
-use crate::reflector::Changed;
-use crate::transport::{Random, bounded, caught, runtime, sleep_until};
+use crate::reflector::ChangedValues;
+use crate::transport::{Random, bounded, catch_panic, runtime, sleep_until};
 use crate::typed::Collection;
 use crate::{
     Backoff, Client, Entry, Error, ErrorKind, Leadership, Reflector, Result, Snapshot, Subscription,
 };
 
-/// Time in which the copy usually catches up after an election.
+/// Time in which the reflector usually catches up after an election.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 
 /// Says when a key is run again after a successful run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Next(Option<Duration>);
 
-/// Circumstances of a run, and the [state](Controller::with_state) of the program.
+/// Information about the current run, and the controller's [state](Controller::with_state).
 pub struct Context<S = ()> {
     state: Arc<S>,
     failures: u32,
@@ -36,13 +37,14 @@ pub struct Context<S = ()> {
 }
 
 /// Period in which a controller runs: from the start, or from winning an election until the leadership is lost.
-struct Term<T: Send + Sync + 'static> {
-    copy: Reflector<Entry<T>>,
+struct ControllerTerm<T: Send + Sync + 'static> {
+    /// Local copy of the controller's collection.
+    reflector: Reflector<Entry<T>>,
     leadership: Option<coordination::Term>,
 }
 
 /// Schedule and settings of a controller, for all of its terms.
-struct Work<'a, T, S> {
+struct ControllerState<'a, T, S> {
     client: Client,
     schedule: Schedule<Arc<Entry<T>>>,
     backoff: Backoff,
@@ -54,11 +56,11 @@ struct Work<'a, T, S> {
 }
 
 /// Reason for the end of a term.
-enum End {
+enum TermEnd {
     /// The leadership was lost.
-    Lost,
-    /// The controller has ended, after all of its runs.
-    Final(Result<()>),
+    LeadershipLost,
+    /// The controller exits with this result.
+    Exit(Result<()>),
 }
 
 impl Next {
@@ -106,8 +108,8 @@ impl<S> Context<S> {
         }
     }
 
-    /// Returns how often the run has failed since its last success, or how often the function
-    /// [at the start](Controller::on_start) has failed.
+    /// Returns how often this key's run has failed since its last success. In [`on_start`](Controller::on_start),
+    /// returns how often that function has failed.
     pub fn failures(&self) -> u32 {
         self.failures
     }
@@ -192,41 +194,28 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
             let cleanup = &cleanup;
             let namespace = &self.collection.client.namespace.clone();
             let state = &self.state.clone();
-            let execute = |Run {
-                               key,
-                               value,
-                               exists,
-                               failures,
-                           },
-                           leadership| async move {
+
+            self.drive(|run, leadership| {
                 let context = Context {
                     state: Arc::clone(state),
-                    failures,
+                    failures: run.failures,
                     leadership,
                 };
-                let run = async {
-                    match exists {
-                        true => H::clone(handler)(value, context).await.map_err(Into::into),
-                        false => C::clone(cleanup)(value, context)
-                            .await
-                            .map(|()| Next::on_change())
-                            .map_err(Into::into),
-                    }
-                };
-                let outcome = outcome(run, || namespace.text(&key), failures).await;
-                (key, outcome)
-            };
-            self.drive(execute).await
+                execute_run(run, context, handler, cleanup, namespace)
+            })
+            .await
         }
     }
 
-    /// Runs the controller with a function that executes a run.
+    /// Runs one [term](ControllerTerm) after another, until a shutdown or an error. `execute` performs one *run*: a
+    /// call of the handler or the cleanup for one key.
     async fn drive<X, F>(self, execute: X) -> Result<()>
     where
-        X: Fn(Run<Arc<Entry<T>>>, Option<Arc<Leadership>>) -> F,
-        F: Future<Output = (Bytes, Outcome)>,
+        X: Fn(ScheduledRun<Arc<Entry<T>>>, Option<Arc<Leadership>>) -> F,
+        F: Future<Output = (Bytes, RunOutcome)>,
     {
         runtime::current()?;
+
         let Controller {
             collection,
             concurrency,
@@ -238,7 +227,7 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
             reruns,
             shutdown,
         } = self;
-        let mut work = Work {
+        let mut controller = ControllerState {
             client: collection.client.clone(),
             schedule: Schedule::new(concurrency, backoff),
             backoff,
@@ -248,11 +237,12 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
             reruns: reruns.into_inner(),
             shutdown: shutdown.into_inner(),
         };
-        let copy = collection.reflect().start();
+
+        let reflector = collection.reflect().start();
         tokio::select! {
             biased;
-            () = &mut work.shutdown => return Ok(()),
-            started = start_related(related, &copy, &mut work.reruns) => started?,
+            () = &mut controller.shutdown => return Ok(()),
+            started = start_related(related, &reflector, &mut controller.reruns) => started?,
         }
 
         let mut election = campaign
@@ -261,12 +251,13 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
         loop {
             let term = tokio::select! {
                 biased;
-                () = &mut work.shutdown => return Ok(()),
-                error = copy.failed() => return Err(error),
-                term = Term::begin(&copy, election.as_mut()) => term?,
-                error = skip(&mut work.reruns) => return Err(error),
+                () = &mut controller.shutdown => return Ok(()),
+                error = reflector.failed() => return Err(error),
+                term = ControllerTerm::begin(&reflector, election.as_mut()) => term?,
+                error = discard_reruns_until_error(&mut controller.reruns) => return Err(error),
             };
-            if let End::Final(result) = term.run(&mut work, &execute).await {
+
+            if let TermEnd::Exit(result) = term.run(&mut controller, &execute).await {
                 term.resign().await;
                 return result;
             }
@@ -274,20 +265,21 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
     }
 }
 
-/// Waits until no change of a related collection can be missed.
+/// Starts following the related collections. Once this returns, none of their changes can be missed.
 async fn start_related<'a, T: Send + Sync + 'static>(
-    related: Vec<Related<'a, T>>,
-    copy: &Reflector<Entry<T>>,
+    related: Vec<StartTrigger<'a, T>>,
+    reflector: &Reflector<Entry<T>>,
     reruns: &mut Reruns<'a>,
 ) -> Result<()> {
     for start in related {
-        reruns.push(start(copy.clone()).await?);
+        reruns.push(start(reflector.clone()).await?);
     }
     Ok(())
 }
 
-/// Discards reruns until one is an error. Related collections thus stay up to date while another program leads.
-async fn skip(reruns: &mut Reruns<'_>) -> Error {
+/// Discards rerun requests, and completes only if a trigger fails. Polling the triggers keeps the related collections
+/// up to date while another process leads.
+async fn discard_reruns_until_error(reruns: &mut Reruns<'_>) -> Error {
     while let Some(rerun) = reruns.next().await {
         if let Err(error) = rerun {
             return error;
@@ -296,135 +288,142 @@ async fn skip(reruns: &mut Reruns<'_>) -> Error {
     std::future::pending().await
 }
 
-impl<T: Send + Sync + 'static> Term<T> {
-    /// Waits until the copy is complete and, if there is an election, until it is won.
+impl<T: Send + Sync + 'static> ControllerTerm<T> {
+    /// Waits until the reflector has loaded the collection and, if there is an election, until it is won.
     async fn begin(
-        copy: &Reflector<Entry<T>>,
+        reflector: &Reflector<Entry<T>>,
         election: Option<&mut (&Campaign, ErrorPolicy)>,
-    ) -> Result<Term<T>> {
-        copy.ready().await?;
+    ) -> Result<ControllerTerm<T>> {
+        reflector.ready().await?;
         let leadership = match election {
-            Some((campaign, errors)) => Some(campaign.win(errors, || lead(copy, campaign)).await?),
+            Some((campaign, errors)) => Some(
+                campaign
+                    .win(errors, || win_and_catch_up(reflector, campaign))
+                    .await?,
+            ),
             None => None,
         };
-        Ok(Term {
-            copy: copy.clone(),
+        Ok(ControllerTerm {
+            reflector: reflector.clone(),
             leadership,
         })
     }
 
-    /// Runs all keys until the leadership is lost or the controller ends.
-    async fn run<S, X, F>(&self, work: &mut Work<'_, T, S>, execute: &X) -> End
+    /// Calls `execute` for every key, and again whenever the schedule says so, until the leadership is lost or the
+    /// controller exits.
+    async fn run<S, X, F>(&self, controller: &mut ControllerState<'_, T, S>, execute: &X) -> TermEnd
     where
-        X: Fn(Run<Arc<Entry<T>>>, Option<Arc<Leadership>>) -> F,
-        F: Future<Output = (Bytes, Outcome)>,
+        X: Fn(ScheduledRun<Arc<Entry<T>>>, Option<Arc<Leadership>>) -> F,
+        F: Future<Output = (Bytes, RunOutcome)>,
     {
-        let mut lost = std::pin::pin!(self.lost());
+        let mut leadership_lost = std::pin::pin!(self.lost());
         let started = tokio::select! {
             biased;
-            () = &mut lost => return End::Lost,
-            started = self.start(work) => started,
+            () = &mut leadership_lost => return TermEnd::LeadershipLost,
+            started = self.call_on_start(controller) => started,
         };
-        let (content, mut changes) = match started {
+        let (snapshot, mut changes) = match started {
             Ok(started) => started,
             Err(end) => return end,
         };
-        let Work {
+
+        let ControllerState {
             client,
             schedule,
             random,
             reruns,
             shutdown,
             ..
-        } = work;
-        // Every key is run anyway.
-        if let Some(error) = skip(reruns).now_or_never() {
-            return End::Final(Err(error));
+        } = controller;
+        // Every key runs at the start of a term anyway, so drain the rerun requests that are already queued, without
+        // waiting for more.
+        if let Some(error) = discard_reruns_until_error(reruns).now_or_never() {
+            return TermEnd::Exit(Err(error));
         }
-        schedule.begin(
-            content
-                .iter()
-                .map(|entry| (entry.pair().key().clone(), entry.clone())),
-        );
-        let mut runs = FuturesUnordered::new();
-        // Result of the controller, once it has stopped starting runs.
-        let mut ending = (&mut *shutdown).now_or_never().map(Ok);
+        let keys = snapshot
+            .iter()
+            .map(|entry| (entry.key().clone(), entry.clone()));
+        schedule.begin(keys);
+
+        let mut active_runs = FuturesUnordered::new();
+        // A shutdown or an error sets `exit_result`. From then on no new run starts, and the result is returned once
+        // the active runs have finished. A shutdown may have been requested already.
+        let mut exit_result = (&mut *shutdown).now_or_never().map(Ok);
         loop {
-            if ending.is_none() {
+            if exit_result.is_none() {
                 while let Some(run) = schedule.next_run(Instant::now()) {
-                    if schedule.begins_to_loop(&run.key) {
-                        tracing::warn!(
-                            key = client.namespace.text(&run.key),
-                            "a key changes with each of its runs: unless others keep writing it, the handler \
-                             triggers itself, and should write only what differs"
-                        );
+                    if schedule.has_just_reached_loop_limit(&run.key) {
+                        warn_of_loop(&client.namespace, &run.key);
                     }
-                    runs.push(execute(run, self.leadership()));
+                    active_runs.push(execute(run, self.leadership()));
                 }
-            } else if let Some(result) = ending.take_if(|_| runs.is_empty()) {
-                return End::Final(result);
+            } else if active_runs.is_empty()
+                && let Some(result) = exit_result.take()
+            {
+                return TermEnd::Exit(result);
             }
+
             tokio::select! {
                 biased;
-                // Cancels all runs, since another leader may start.
-                () = &mut lost => return ending.map_or(End::Lost, End::Final),
-                () = &mut *shutdown, if ending.is_none() => ending = Some(Ok(())),
-                Some((key, outcome)) = runs.next(), if !runs.is_empty() => {
-                    // The next run may start at once, and should get the newest value.
+                // Returning cancels all runs, since another leader may start.
+                () = &mut leadership_lost => return exit_result.map_or(TermEnd::LeadershipLost, TermEnd::Exit),
+                () = &mut *shutdown, if exit_result.is_none() => exit_result = Some(Ok(())),
+                Some((key, outcome)) = active_runs.next(), if !active_runs.is_empty() => {
+                    // Take pending changes first: the key's next run may start at once, and should get the newest
+                    // value.
                     if let Some(Ok(changed)) = changes.changed().now_or_never() {
-                        apply(schedule, changed);
+                        schedule_changes(schedule, changed);
                     }
                     schedule.finished(&key, outcome, Instant::now(), random);
                 }
-                changed = changes.changed(), if ending.is_none() => match changed {
-                    Ok(changed) => apply(schedule, changed),
-                    Err(error) => ending = Some(Err(error)),
+                changed = changes.changed(), if exit_result.is_none() => match changed {
+                    Ok(changed) => schedule_changes(schedule, changed),
+                    Err(error) => exit_result = Some(Err(error)),
                 },
-                Some(rerun) = reruns.next(), if ending.is_none() => match rerun {
-                    Ok(Rerun::All) => schedule.rerun_all(Instant::now()),
-                    Ok(Rerun::Keys(keys)) => {
-                        for key in &keys {
-                            schedule.rerun(key, Instant::now());
-                        }
-                    }
-                    Err(error) => ending = Some(Err(error)),
+                Some(rerun) = reruns.next(), if exit_result.is_none() => match rerun {
+                    Ok(rerun) => schedule_rerun(schedule, rerun),
+                    Err(error) => exit_result = Some(Err(error)),
                 },
-                () = sleep_until(schedule.wake()), if ending.is_none() => {}
+                () = sleep_until(schedule.wake_at()), if exit_result.is_none() => {}
             }
         }
     }
 
-    /// Calls the program's function for the start until it succeeds. Returns the content that it has seen, and all later
-    /// changes, so that no deletion falls between the function and the first run.
-    async fn start<S>(
+    /// Calls the [`on_start`](Controller::on_start) callback until it succeeds. Returns the snapshot that the callback
+    /// saw and a subscription to all later changes, so that no deletion is missed between the callback and the first
+    /// run.
+    async fn call_on_start<S>(
         &self,
-        work: &mut Work<'_, T, S>,
-    ) -> std::result::Result<(Snapshot<Entry<T>>, Subscription<Entry<T>>), End> {
+        controller: &mut ControllerState<'_, T, S>,
+    ) -> std::result::Result<(Snapshot<Entry<T>>, Subscription<Entry<T>>), TermEnd> {
         let mut failures = 0_u32;
-        let mut pauses = work.backoff.start();
+        let mut retry_delays = controller.backoff.start();
         loop {
-            let (content, changes) = self.copy.subscribe();
-            let Some(on_start) = &work.on_start else {
-                return Ok((content, changes));
+            let (snapshot, changes) = self.reflector.subscribe();
+            let Some(on_start) = &controller.on_start else {
+                return Ok((snapshot, changes));
             };
+
             let context = Context {
-                state: work.state.clone(),
+                state: controller.state.clone(),
                 failures,
                 leadership: self.leadership(),
             };
             // The function is called inside the future, so that a panic before its first `.await` is caught too.
-            let error = match caught(async { on_start(content.clone(), context).await }).await {
-                Ok(Ok(())) => return Ok((content, changes)),
+            let error = match catch_panic(async { on_start(snapshot.clone(), context).await }).await
+            {
+                Ok(Ok(())) => return Ok((snapshot, changes)),
                 Ok(Err(error)) => error,
                 Err(panicked) => panicked.into(),
             };
+
             failures = failures.saturating_add(1);
             tracing::warn!(failures, error = %describe(&*error), "the start of the controller has failed");
             tokio::select! {
                 biased;
-                () = &mut work.shutdown => return Err(End::Final(Ok(()))),
-                error = self.copy.failed() => return Err(End::Final(Err(error))),
-                () = sleep(pauses.after_failure(&mut work.random)) => {}
+                () = &mut controller.shutdown => return Err(TermEnd::Exit(Ok(()))),
+                error = self.reflector.failed() => return Err(TermEnd::Exit(Err(error))),
+                () = sleep(retry_delays.next_delay(&mut controller.random)) => {}
             }
         }
     }
@@ -448,29 +447,35 @@ impl<T: Send + Sync + 'static> Term<T> {
     }
 }
 
-/// Waits until this program leads, and its copy includes everything written before.
-async fn lead<V>(copy: &Reflector<V>, campaign: &Campaign) -> Result<Leadership> {
+/// Wins the election, and waits until the reflector has everything that was written before.
+async fn win_and_catch_up<V>(reflector: &Reflector<V>, campaign: &Campaign) -> Result<Leadership> {
     let leadership = campaign.clone().await?;
-    let proof = leadership.txn().await?;
-    if proof.succeeded {
-        tokio::select! {
-            caught_up = copy.wait_for(proof.revision) => return caught_up.map(|()| leadership),
-            () = compare(copy) => return Ok(leadership),
-            // `Leadership::lost` would start a watch that delays progress notifications; see `compare`.
-            _ = leadership.lease().doubted() => {}
-        }
+
+    // This empty transaction succeeds only while the leadership is held, so its revision includes all writes of the
+    // previous leader.
+    let fenced_txn = leadership.txn().await?;
+    if !fenced_txn.succeeded {
+        return Err(Error::new(ErrorKind::LeaseLost));
     }
-    Err(Error::new(ErrorKind::LeaseLost))
+
+    tokio::select! {
+        caught_up = reflector.wait_for(fenced_txn.revision) => caught_up.map(|()| leadership),
+        () = poll_until_caught_up(reflector) => Ok(leadership),
+        // Check only the lease. `Leadership::lost` would start a watch at the next revision, which can hold up the
+        // progress notification that `wait_for` needs.
+        _ = leadership.lease().doubted() => Err(Error::new(ErrorKind::LeaseLost)),
+    }
 }
 
-/// Waits until the copy has the same keys as the store, in case no progress notification comes. Some servers send
-/// none while a watch of the same stream waits for the next revision, and those of old versions are unreliable.
-async fn compare<V>(copy: &Reflector<V>) {
+/// Periodically compares the reflector with the store, until it has caught up. This is the fallback if no progress
+/// notification arrives: some servers send none while a watcher of the same stream waits for the next revision, and old
+/// versions send unreliable ones.
+async fn poll_until_caught_up<V>(reflector: &Reflector<V>) {
     loop {
         sleep(CATCH_UP_TIME).await;
-        match copy.matches_store().await {
+        match reflector.wait_until_matches_store().await {
             Ok(()) => return,
-            // The copy reports errors that need an operator.
+            // The reflector itself reports errors that need an operator.
             Err(error) => tracing::debug!(
                 error = format_args!("{error:#}"),
                 "the controller can't compare its copy"
@@ -479,11 +484,12 @@ async fn compare<V>(copy: &Reflector<V>) {
     }
 }
 
-fn apply<V>(schedule: &mut Schedule<Arc<V>>, changed: Changed<V>) {
+fn schedule_changes<V>(schedule: &mut Schedule<Arc<V>>, changed: ChangedValues<V>) {
     let now = Instant::now();
     let mut values = Vec::from_iter(changed);
     // Deletions come first, because new keys may depend on their cleanup.
     values.sort_by_key(|(_, value)| value.is_some());
+
     for (key, value) in values {
         match value {
             None => schedule.removed(&key, now),
@@ -492,19 +498,59 @@ fn apply<V>(schedule: &mut Schedule<Arc<V>>, changed: Changed<V>) {
     }
 }
 
-/// Waits for a run, and logs its error.
-async fn outcome(
-    run: impl Future<Output = RunResult>,
-    key: impl FnOnce() -> String,
-    failures: u32,
-) -> Outcome {
-    let error = match caught(run).await {
-        Ok(Ok(Next(None))) => return Outcome::Done,
-        Ok(Ok(Next(Some(pause)))) => return Outcome::Again(pause),
+fn schedule_rerun<V>(schedule: &mut Schedule<Arc<V>>, rerun: Rerun) {
+    match rerun {
+        Rerun::All => schedule.rerun_all(Instant::now()),
+        Rerun::Keys(keys) => {
+            for key in &keys {
+                schedule.rerun(key, Instant::now());
+            }
+        }
+    }
+}
+
+fn warn_of_loop(namespace: &Namespace, key: &Bytes) {
+    tracing::warn!(
+        key = namespace.text(key),
+        "a key changes with each of its runs: unless others keep writing it, the handler \
+         triggers itself, and should write only what differs"
+    );
+}
+
+/// Calls the handler, or the cleanup for a deleted key. Logs errors and panics.
+async fn execute_run<V, S, H, R, E, C, D, F>(
+    run: ScheduledRun<V>,
+    context: Context<S>,
+    handler: &H,
+    cleanup: &C,
+    namespace: &Namespace,
+) -> (Bytes, RunOutcome)
+where
+    H: FnOnce(V, Context<S>) -> R + Clone,
+    R: Future<Output = std::result::Result<Next, E>>,
+    E: Into<BoxError>,
+    C: FnOnce(V, Context<S>) -> D + Clone,
+    D: Future<Output = std::result::Result<(), F>>,
+    F: Into<BoxError>,
+{
+    let call = async {
+        if run.exists {
+            handler.clone()(run.value, context).await.map_err(E::into)
+        } else {
+            cleanup.clone()(run.value, context).await.map_err(F::into)?;
+            Ok(Next::on_change())
+        }
+    };
+
+    let error: BoxError = match catch_panic(call).await {
+        Ok(Ok(Next(None))) => return (run.key, RunOutcome::Done),
+        Ok(Ok(Next(Some(pause)))) => return (run.key, RunOutcome::Again(pause)),
         Ok(Err(error)) => error,
         Err(panicked) => panicked.into(),
     };
+
     let error = describe(&*error);
-    tracing::warn!(key = key(), failures = failures.saturating_add(1), %error, "a run of the controller has failed");
-    Outcome::Failed
+    let failures = run.failures.saturating_add(1);
+    tracing::warn!(key = namespace.text(&run.key), failures, %error, "a run of the controller has failed");
+    (run.key, RunOutcome::Failed)
 }

@@ -1,13 +1,15 @@
-//! Decides which key is run next. Free of I/O, clocks and randomness: time and random numbers are arguments.
+//! Decides which key is run next. A *run* is one call of the handler, or of the cleanup, for one key.
+//!
+//! Free of I/O, clocks and randomness: time and random numbers are arguments.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_proto::bug;
+use stentor_conventions::bug;
 use tokio::time::Instant;
 
-use crate::transport::{Backoff, Pauses, Random};
+use crate::transport::{Backoff, Random, RetryDelays};
 
 /// Minimum time between a failed run and a run caused by a change. Otherwise a handler that changes its own key and then
 /// fails would run in a tight loop.
@@ -21,8 +23,8 @@ const LOOP_RUNS: u32 = 50;
 
 /// Keys with their newest values, and when each is run. `V` is the value of a key.
 pub(super) struct Schedule<V> {
-    keys: BTreeMap<Bytes, Slot<V>>,
-    /// Keys in the phase `Ready` by ticket: the oldest is run first.
+    keys: BTreeMap<Bytes, ScheduledKey<V>>,
+    /// Keys in the phase `Ready`, by ticket. Tickets increase, so the key that became ready first runs first.
     ready: BTreeMap<u64, Bytes>,
     /// Keys in the phase `Waiting`.
     waiting: BTreeSet<(Instant, Bytes)>,
@@ -32,17 +34,17 @@ pub(super) struct Schedule<V> {
     backoff: Backoff,
 }
 
-struct Slot<V> {
+struct ScheduledKey<V> {
     /// Newest value, or the last one before the key was deleted.
     value: V,
     exists: bool,
     /// True if a handler may have seen the key, so that its deletion needs a cleanup.
     handled: bool,
-    phase: Phase,
+    phase: KeyPhase,
     /// Failures since the last success.
     failures: u32,
     /// Delays between retries; `None` without failures.
-    pauses: Option<Box<Pauses>>,
+    retry_delays: Option<Box<RetryDelays>>,
     echo: Echo,
     /// Number of runs in a row that an echo has caused.
     echoed_runs: u32,
@@ -57,13 +59,13 @@ enum Echo {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum KeyPhase {
     /// Waits for a change.
     Idle,
-    /// Waits for a free slot.
+    /// Waits until the concurrency limit allows another run.
     Ready { ticket: u64 },
-    /// Waits until a time. A change ends the wait, but not before `earliest`.
-    Waiting { until: Instant, earliest: Instant },
+    /// Waits until a time. A change shortens the wait to `not_before`.
+    Waiting { until: Instant, not_before: Instant },
     /// Is running.
     Running {
         /// True for a cleanup.
@@ -75,7 +77,7 @@ enum Phase {
 
 /// The source of a key in the schedule.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Found {
+enum KeyOrigin {
     /// The key existed at the beginning of a term, so an earlier process or another leader may have handled it.
     Listed,
     /// The key was created during this term, and no handler has seen it.
@@ -86,7 +88,7 @@ enum Found {
 
 /// A run that must be started now.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Run<V> {
+pub(super) struct ScheduledRun<V> {
     pub(super) key: Bytes,
     pub(super) value: V,
     /// False if the key was deleted and must be cleaned up.
@@ -97,7 +99,7 @@ pub(super) struct Run<V> {
 
 /// Result of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum RunOutcome {
     /// Run again after a change.
     Done,
     /// Run again after this time, or after a change.
@@ -122,45 +124,52 @@ impl<V: Clone> Schedule<V> {
     /// Starts from the complete current content: every key is run. Runs that have not finished count as cancelled. Keys
     /// that were handled before and are missing now are cleaned up first.
     pub(super) fn begin(&mut self, content: impl IntoIterator<Item = (Bytes, V)>) {
-        let mut before = std::mem::take(&mut self.keys);
+        let mut previous_keys = std::mem::take(&mut self.keys);
         self.ready.clear();
         self.waiting.clear();
         self.running = 0;
+
         let content: Vec<_> = content.into_iter().collect();
-        content.iter().for_each(|(key, _)| drop(before.remove(key)));
-        for (key, slot) in before.into_iter().filter(|(_, slot)| slot.handled) {
-            self.insert(key, slot.value, Found::Deleted);
+        for (key, _) in &content {
+            previous_keys.remove(key);
         }
-        content
-            .into_iter()
-            .for_each(|(key, value)| self.insert(key, value, Found::Listed));
+
+        for (key, scheduled) in previous_keys {
+            if scheduled.handled {
+                self.insert(key, scheduled.value, KeyOrigin::Deleted);
+            }
+        }
+        for (key, value) in content {
+            self.insert(key, value, KeyOrigin::Listed);
+        }
     }
 
     /// Records a new key or value.
     pub(super) fn changed(&mut self, key: Bytes, value: V, now: Instant) {
         match self.keys.get_mut(&key) {
-            Some(slot) => {
-                slot.value = value;
-                slot.exists = true;
-                self.wake_up(&key, now);
+            Some(scheduled) => {
+                scheduled.value = value;
+                scheduled.exists = true;
+                self.schedule_after_change(&key, now);
             }
-            None => self.insert(key, value, Found::Created),
+            None => self.insert(key, value, KeyOrigin::Created),
         }
     }
 
     /// Records that a key was deleted.
     pub(super) fn removed(&mut self, key: &Bytes, now: Instant) {
-        let Some(slot) = self.keys.get_mut(key) else {
+        let Some(scheduled) = self.keys.get_mut(key) else {
             return;
         };
-        slot.exists = false;
-        match slot.phase {
-            // No handler has seen it.
-            Phase::Ready { ticket } if !slot.handled => {
+        scheduled.exists = false;
+
+        match scheduled.phase {
+            // No handler has seen the key, so it needs no cleanup.
+            KeyPhase::Ready { ticket } if !scheduled.handled => {
                 self.ready.remove(&ticket);
                 self.keys.remove(key);
             }
-            _ => self.wake_up(key, now),
+            _ => self.schedule_after_change(key, now),
         }
     }
 
@@ -169,148 +178,164 @@ impl<V: Clone> Schedule<V> {
         let keys: Vec<_> = self
             .keys
             .iter()
-            .filter(|(_, slot)| slot.exists)
+            .filter(|(_, scheduled)| scheduled.exists)
             .map(|(key, _)| key.clone())
             .collect();
-        keys.iter().for_each(|key| self.wake_up(key, now));
+
+        for key in &keys {
+            self.schedule_after_change(key, now);
+        }
     }
 
     /// Runs a key again if it exists, as if it had changed.
     pub(super) fn rerun(&mut self, key: &Bytes, now: Instant) {
-        if self.keys.get(key).is_some_and(|slot| slot.exists) {
-            self.wake_up(key, now);
+        if self.keys.get(key).is_some_and(|scheduled| scheduled.exists) {
+            self.schedule_after_change(key, now);
         }
     }
 
-    /// Returns the next run that must be started, or `None` if none is due or all slots are busy.
-    pub(super) fn next_run(&mut self, now: Instant) -> Option<Run<V>> {
+    /// Returns the next run to start, or `None` if none is due or the concurrency limit is reached.
+    pub(super) fn next_run(&mut self, now: Instant) -> Option<ScheduledRun<V>> {
         while self.waiting.first().is_some_and(|(until, _)| *until <= now) {
             let (_, key) = self.waiting.pop_first()?;
             self.make_ready(&key);
         }
+
         if self.running >= self.concurrency {
             return None;
         }
         let (_, key) = self.ready.pop_first()?;
-        let Some(slot) = self.keys.get_mut(&key) else {
+        let Some(scheduled) = self.keys.get_mut(&key) else {
             bug!("{key:?} is ready, but unknown");
             return None;
         };
-        slot.phase = Phase::Running {
-            cleanup: !slot.exists,
+
+        scheduled.phase = KeyPhase::Running {
+            cleanup: !scheduled.exists,
             changed: false,
         };
-        slot.handled = true;
-        slot.echoed_runs = match std::mem::replace(&mut slot.echo, Echo::None) {
-            Echo::Seen => slot.echoed_runs.saturating_add(1),
+        scheduled.handled = true;
+        scheduled.echoed_runs = match std::mem::replace(&mut scheduled.echo, Echo::None) {
+            Echo::Seen => scheduled.echoed_runs.saturating_add(1),
             Echo::None | Echo::PossibleUntil(_) => 0,
         };
         self.running += 1;
-        Some(Run {
-            value: slot.value.clone(),
-            exists: slot.exists,
-            failures: slot.failures,
+
+        Some(ScheduledRun {
+            value: scheduled.value.clone(),
+            exists: scheduled.exists,
+            failures: scheduled.failures,
             key,
         })
     }
 
-    /// Returns whether the current run of a key is the first that looks like part of a loop.
-    pub(super) fn begins_to_loop(&self, key: &Bytes) -> bool {
+    /// Returns whether a key has just had [`LOOP_RUNS`] runs in a row that seem to be caused by its own writes. This is
+    /// true once per streak, so that the warning is logged once.
+    pub(super) fn has_just_reached_loop_limit(&self, key: &Bytes) -> bool {
         self.keys
             .get(key)
-            .is_some_and(|slot| slot.echoed_runs == LOOP_RUNS)
+            .is_some_and(|scheduled| scheduled.echoed_runs == LOOP_RUNS)
     }
 
-    /// Records the end of a run.
+    /// Records the end of a run, and decides when the key runs next.
     pub(super) fn finished(
         &mut self,
         key: &Bytes,
-        outcome: Outcome,
+        outcome: RunOutcome,
         now: Instant,
         random: &mut Random,
     ) {
-        let Some(slot) = self.keys.get_mut(key) else {
+        let Some(scheduled) = self.keys.get_mut(key) else {
             bug!("{key:?} has finished, but is unknown");
             return;
         };
-        let Phase::Running { cleanup, changed } = slot.phase else {
+        let KeyPhase::Running { cleanup, changed } = scheduled.phase else {
             bug!("{key:?} has finished, but was not running");
             return;
         };
+
         self.running -= 1;
-        slot.echo = if changed {
+        scheduled.echo = if changed {
             Echo::Seen
         } else {
             Echo::PossibleUntil(now + ECHO_TIME)
         };
 
-        if outcome == Outcome::Failed {
-            slot.failures = slot.failures.saturating_add(1);
-            let pause = slot
-                .pauses
-                .get_or_insert_with(|| Box::new(self.backoff.start()))
-                .after_failure(random);
-            let earliest = now + pause.min(CHANGE_DELAY);
-            return self.wait(key, if changed { earliest } else { now + pause }, earliest);
+        if outcome == RunOutcome::Failed {
+            scheduled.failures = scheduled.failures.saturating_add(1);
+            let retry_delays = scheduled
+                .retry_delays
+                .get_or_insert_with(|| Box::new(self.backoff.start()));
+            let pause = retry_delays.next_delay(random);
+
+            let not_before = now + pause.min(CHANGE_DELAY);
+            let until = if changed { not_before } else { now + pause };
+            return self.schedule_at(key, until, not_before);
         }
-        slot.failures = 0;
-        slot.pauses = None;
+
+        scheduled.failures = 0;
+        scheduled.retry_delays = None;
         // No handler has seen a key that was created again during its cleanup.
-        slot.handled = !cleanup;
-        match outcome {
-            _ if cleanup && !slot.exists => drop(self.keys.remove(key)),
-            _ if changed => self.make_ready(key),
-            Outcome::Again(pause) => self.wait(key, now + pause, now),
-            Outcome::Done | Outcome::Failed => slot.phase = Phase::Idle,
+        scheduled.handled = !cleanup;
+
+        if cleanup && !scheduled.exists {
+            self.keys.remove(key);
+        } else if changed {
+            self.make_ready(key);
+        } else if let RunOutcome::Again(pause) = outcome {
+            self.schedule_at(key, now + pause, now);
+        } else {
+            scheduled.phase = KeyPhase::Idle;
         }
     }
 
-    /// Returns the time of the next run that waits for one.
-    pub(super) fn wake(&self) -> Option<Instant> {
+    /// Returns the earliest time at which a waiting key is due.
+    pub(super) fn wake_at(&self) -> Option<Instant> {
         self.waiting.first().map(|(until, _)| *until)
     }
 
-    fn insert(&mut self, key: Bytes, value: V, found: Found) {
-        let exists = found != Found::Deleted;
-        let handled = found != Found::Created;
-        let slot = Slot {
+    fn insert(&mut self, key: Bytes, value: V, origin: KeyOrigin) {
+        let exists = origin != KeyOrigin::Deleted;
+        let handled = origin != KeyOrigin::Created;
+        let scheduled = ScheduledKey {
             value,
             exists,
             handled,
-            phase: Phase::Idle,
+            phase: KeyPhase::Idle,
             failures: 0,
-            pauses: None,
+            retry_delays: None,
             echo: Echo::None,
             echoed_runs: 0,
         };
-        self.keys.insert(key.clone(), slot);
+
+        self.keys.insert(key.clone(), scheduled);
         self.make_ready(&key);
     }
 
     /// Runs a key soon, because it has changed.
-    fn wake_up(&mut self, key: &Bytes, now: Instant) {
-        let Some(slot) = self.keys.get_mut(key) else {
+    fn schedule_after_change(&mut self, key: &Bytes, now: Instant) {
+        let Some(scheduled) = self.keys.get_mut(key) else {
             return;
         };
-        if matches!(slot.echo, Echo::PossibleUntil(until) if now <= until) {
-            slot.echo = Echo::Seen;
+        if matches!(scheduled.echo, Echo::PossibleUntil(until) if now <= until) {
+            scheduled.echo = Echo::Seen;
         }
 
-        match slot.phase {
-            Phase::Idle => self.make_ready(key),
-            Phase::Ready { .. } => {}
-            Phase::Running { cleanup, .. } => {
-                slot.phase = Phase::Running {
+        match scheduled.phase {
+            KeyPhase::Idle => self.make_ready(key),
+            KeyPhase::Ready { .. } => {}
+            KeyPhase::Running { cleanup, .. } => {
+                scheduled.phase = KeyPhase::Running {
                     cleanup,
                     changed: true,
                 }
             }
-            Phase::Waiting { until, earliest } => {
+            KeyPhase::Waiting { until, not_before } => {
                 self.waiting.remove(&(until, key.clone()));
-                if earliest <= now {
+                if not_before <= now {
                     self.make_ready(key)
                 } else {
-                    self.wait(key, until.min(earliest), earliest)
+                    self.schedule_at(key, until.min(not_before), not_before)
                 }
             }
         }
@@ -320,17 +345,17 @@ impl<V: Clone> Schedule<V> {
         let ticket = self.next_ticket;
         self.next_ticket += 1;
         self.ready.insert(ticket, key.clone());
-        self.set_phase(key, Phase::Ready { ticket });
+        self.set_phase(key, KeyPhase::Ready { ticket });
     }
 
-    fn wait(&mut self, key: &Bytes, until: Instant, earliest: Instant) {
+    fn schedule_at(&mut self, key: &Bytes, until: Instant, not_before: Instant) {
         self.waiting.insert((until, key.clone()));
-        self.set_phase(key, Phase::Waiting { until, earliest });
+        self.set_phase(key, KeyPhase::Waiting { until, not_before });
     }
 
-    fn set_phase(&mut self, key: &Bytes, phase: Phase) {
-        if let Some(slot) = self.keys.get_mut(key) {
-            slot.phase = phase;
+    fn set_phase(&mut self, key: &Bytes, phase: KeyPhase) {
+        if let Some(scheduled) = self.keys.get_mut(key) {
+            scheduled.phase = phase;
         }
     }
 }
@@ -375,7 +400,7 @@ mod tests {
             ))
         }
 
-        fn finish(&mut self, key: &'static str, outcome: Outcome) {
+        fn finish(&mut self, key: &'static str, outcome: RunOutcome) {
             self.schedule
                 .finished(&key.into(), outcome, self.now, &mut self.random);
         }
@@ -390,13 +415,15 @@ mod tests {
         let mut test = Test::new(2, 1);
         test.change("a", 1);
         assert_eq!(test.start(), run("a", 1, true));
+
         test.change("a", 2);
         test.change("a", 3);
         assert_eq!(test.start(), None, "one run per key");
-        test.finish("a", Outcome::Again(SECOND));
+
+        test.finish("a", RunOutcome::Again(SECOND));
         assert_eq!(test.start(), run("a", 3, true));
-        test.finish("a", Outcome::Done);
-        assert_eq!((test.start(), test.schedule.wake()), (None, None));
+        test.finish("a", RunOutcome::Done);
+        assert_eq!((test.start(), test.schedule.wake_at()), (None, None));
     }
 
     #[test]
@@ -407,8 +434,8 @@ mod tests {
             for value in 0..3 * LOOP_RUNS {
                 test.change("a", value.into());
                 test.start().unwrap();
-                warnings += u32::from(test.schedule.begins_to_loop(&"a".into()));
-                test.finish("a", Outcome::Done);
+                warnings += u32::from(test.schedule.has_just_reached_loop_limit(&"a".into()));
+                test.finish("a", RunOutcome::Done);
                 test.now += delay;
             }
             assert_eq!(warnings, expected);
@@ -425,7 +452,7 @@ mod tests {
             [run("c", 0, true), run("a", 0, true)]
         );
         assert_eq!(test.start(), None);
-        test.finish("a", Outcome::Done);
+        test.finish("a", RunOutcome::Done);
         assert_eq!(test.start(), run("b", 0, true));
     }
 
@@ -441,13 +468,15 @@ mod tests {
             run("a", 1, false),
             "an earlier process may have handled it"
         );
+
         test.change("a", 2);
-        test.finish("a", Outcome::Done);
+        test.finish("a", RunOutcome::Done);
         assert_eq!(test.start(), run("a", 2, true));
+
         test.remove("a");
-        test.finish("a", Outcome::Done);
+        test.finish("a", RunOutcome::Done);
         assert_eq!(test.start(), run("a", 2, false));
-        test.finish("a", Outcome::Done);
+        test.finish("a", RunOutcome::Done);
         assert!(test.start().is_none() && test.schedule.keys.is_empty());
     }
 
@@ -459,8 +488,8 @@ mod tests {
         for failures in 0..40 {
             let next = test.schedule.next_run(test.now).unwrap();
             assert_eq!(next.failures, failures);
-            test.finish("a", Outcome::Failed);
-            let pause = test.schedule.wake().unwrap() - test.now;
+            test.finish("a", RunOutcome::Failed);
+            let pause = test.schedule.wake_at().unwrap() - test.now;
             assert!(
                 failures > 0 || pause.is_zero(),
                 "the first retry is immediate"
@@ -475,13 +504,14 @@ mod tests {
 
         // A change ends the pause, but doesn't lead to a tight loop.
         test.start().unwrap();
-        test.finish("a", Outcome::Failed);
+        test.finish("a", RunOutcome::Failed);
         test.change("a", 2);
-        assert_eq!(test.schedule.wake(), Some(test.now + CHANGE_DELAY));
+        assert_eq!(test.schedule.wake_at(), Some(test.now + CHANGE_DELAY));
         test.now += CHANGE_DELAY;
         assert_eq!(test.start(), run("a", 2, true));
-        test.finish("a", Outcome::Again(SECOND * 7));
-        assert_eq!(test.schedule.wake(), Some(test.now + SECOND * 7));
+
+        test.finish("a", RunOutcome::Again(SECOND * 7));
+        assert_eq!(test.schedule.wake_at(), Some(test.now + SECOND * 7));
         test.change("a", 3);
         assert_eq!(
             test.schedule.next_run(test.now).map(|run| run.failures),
@@ -494,24 +524,22 @@ mod tests {
         let mut test = Test::new(3, 1);
         test.schedule
             .begin(["idle", "late", "gone", "running"].map(|key| (key.into(), 1)));
-        for key in ["idle", "late", "gone"] {
+        for (key, outcome) in [
+            ("idle", RunOutcome::Done),
+            ("late", RunOutcome::Again(SECOND * 60)),
+            ("gone", RunOutcome::Done),
+        ] {
             test.start().unwrap();
-            test.finish(
-                key,
-                if key == "late" {
-                    Outcome::Again(SECOND * 60)
-                } else {
-                    Outcome::Done
-                },
-            );
+            test.finish(key, outcome);
         }
         test.start().unwrap();
+
         test.remove("gone");
         assert_eq!(test.start(), run("gone", 1, false));
-        test.finish("gone", Outcome::Failed);
+        test.finish("gone", RunOutcome::Failed);
         test.start().unwrap();
-        test.finish("gone", Outcome::Failed);
-        let cleanup = test.schedule.wake();
+        test.finish("gone", RunOutcome::Failed);
+        let cleanup = test.schedule.wake_at();
 
         test.schedule.rerun_all(test.now);
         assert_eq!(
@@ -519,11 +547,11 @@ mod tests {
             [run("idle", 1, true), run("late", 1, true)]
         );
         assert_eq!(
-            (test.start(), test.schedule.wake()),
+            (test.start(), test.schedule.wake_at()),
             (None, cleanup),
             "a cleanup doesn't depend on the settings"
         );
-        test.finish("running", Outcome::Done);
+        test.finish("running", RunOutcome::Done);
         assert_eq!(test.start(), run("running", 1, true));
     }
 
@@ -536,6 +564,7 @@ mod tests {
         test.change("d", 1);
         test.start().unwrap();
         test.start().unwrap();
+
         // `a`, `b` and `c` were running. Only `a` still exists.
         test.schedule.begin([("a".into(), 2), ("e".into(), 1)]);
         let runs: Vec<_> = std::iter::from_fn(|| test.start()).collect();
@@ -574,6 +603,7 @@ mod tests {
         for seed in 0..200 {
             random_schedule(seed, &mut reached);
         }
+
         let Reached {
             full,
             changed_during_run,
@@ -617,6 +647,7 @@ mod tests {
         let mut test = Test::new(concurrency, seed);
         let mut draw = Random::seeded(seed ^ 0xabcd);
         let mut keys = BTreeMap::from(KEYS.map(|key| (key, Known::default())));
+
         for value in 1..400 {
             let name = KEYS[draw.next() as usize % KEYS.len()];
             let key = keys.get_mut(name).unwrap();
@@ -652,28 +683,30 @@ mod tests {
                 }
                 _ => {
                     let outcome = match draw.next() % 3 {
-                        0 => Outcome::Done,
-                        1 => Outcome::Again(SECOND),
-                        _ => Outcome::Failed,
+                        0 => RunOutcome::Done,
+                        1 => RunOutcome::Again(SECOND),
+                        _ => RunOutcome::Failed,
                     };
                     if let Some(name) = finish(&mut test, &mut keys, outcome) {
-                        reached.failed += u32::from(outcome == Outcome::Failed);
-                        reached.again += u32::from(matches!(outcome, Outcome::Again(_)));
+                        reached.failed += u32::from(outcome == RunOutcome::Failed);
+                        reached.again += u32::from(matches!(outcome, RunOutcome::Again(_)));
                         reached.cleaned_up += u32::from(!keys[name].seen);
                     }
                 }
             }
         }
+
         // Without further changes, every key is run until its newest state was handled.
         for _ in 0..1000 {
             start(&mut test, &mut keys, concurrency);
-            if finish(&mut test, &mut keys, Outcome::Done).is_none() {
-                let Some(wake) = test.schedule.wake() else {
+            if finish(&mut test, &mut keys, RunOutcome::Done).is_none() {
+                let Some(wake) = test.schedule.wake_at() else {
                     break;
                 };
                 test.now = wake;
             }
         }
+
         for (name, key) in &keys {
             assert!(
                 key.running.is_none() && key.done == key.stored,
@@ -701,6 +734,7 @@ mod tests {
         assert!(key.running.is_none(), "{name} runs twice");
         assert_eq!(state, key.stored, "{name} has another state");
         assert!(exists || key.seen, "{name} has nothing to clean up");
+
         key.running = Some(state);
         key.seen = true;
         assert!(keys.values().filter(|key| key.running.is_some()).count() <= concurrency);
@@ -710,11 +744,11 @@ mod tests {
     fn finish(
         test: &mut Test,
         keys: &mut BTreeMap<&'static str, Known>,
-        outcome: Outcome,
+        outcome: RunOutcome,
     ) -> Option<&'static str> {
         let (name, key) = keys.iter_mut().find(|(_, key)| key.running.is_some())?;
         let state = key.running.take()?;
-        if outcome != Outcome::Failed {
+        if outcome != RunOutcome::Failed {
             key.done = state;
             key.seen = state.is_some();
         }

@@ -10,7 +10,7 @@ use async_stream::stream;
 use bytes::Bytes;
 use futures_core::Stream;
 use futures_util::StreamExt;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 
 use crate::awaitable::awaitable;
 use crate::coordination::queue::{self, Session};
@@ -122,11 +122,8 @@ impl Election {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn leader(&self) -> Result<Option<KeyValue>> {
-        let outcome = self
-            .client
-            .txn()
-            .then(list(self.candidates()).oldest_first().limit(1))
-            .await?;
+        let oldest = list(self.candidates()).oldest_first().limit(1);
+        let outcome = self.client.txn().then(oldest).await?;
         Ok(outcome.pair(0).cloned())
     }
 
@@ -169,14 +166,9 @@ impl Campaign {
     }
 
     async fn run(self) -> Result<Leadership> {
-        let Campaign {
-            election: Election { client, name },
-            value,
-            session,
-        } = self;
-        Ok(Leadership(
-            Ownership::acquire(&client, &name, session, value).await?,
-        ))
+        let Election { client, name } = self.election;
+        let ownership = Ownership::acquire(&client, &name, self.session, self.value).await?;
+        Ok(Leadership(ownership))
     }
 }
 
@@ -189,14 +181,16 @@ impl Leadership {
     /// # Cancel safety
     /// If the future is dropped, the value may or may not have changed.
     pub async fn proclaim(&self, value: impl IntoBytes) -> Result<()> {
-        let value = put(self.key(), value).lease(self.lease());
-        match self.txn().then(value).await?.succeeded {
-            true => Ok(()),
-            false => Err(Error::with(
+        let write = put(self.key(), value).lease(self.lease());
+        let outcome = self.txn().then(write).await?;
+
+        if !outcome.succeeded {
+            return Err(Error::with(
                 ErrorKind::LeaseLost,
                 "this candidate is no longer the leader",
-            )),
+            ));
         }
+        Ok(())
     }
 
     /// Resigns, so that the next candidate leads.
@@ -224,11 +218,13 @@ impl Observation {
 impl Observe {
     async fn start(self) -> Result<Observation> {
         runtime::current()?;
+
         let mut updates = self.0.client.follow(self.0.candidates());
         let mut candidates = Candidates::new();
         updates
-            .existing(|update| apply(&mut candidates, update))
+            .drain_until_synced(|update| update_candidates(&mut candidates, update))
             .await?;
+
         Ok(Observation {
             leaders: Box::pin(leaders(candidates, updates)),
         })
@@ -237,42 +233,46 @@ impl Observe {
 
 type Candidates = BTreeMap<Bytes, KeyValue>;
 
-/// Yields the first of the candidates, and again whenever that pair has changed.
+/// Returns the oldest candidate. Among candidates that one transaction has created, the lowest key wins.
+fn leader_of(candidates: &Candidates) -> Option<KeyValue> {
+    candidates
+        .values()
+        .min_by_key(|pair| pair.create_revision())
+        .cloned()
+}
+
+/// Yields the current leader's pair, and again whenever that pair changes.
 fn leaders(
     mut candidates: Candidates,
     mut updates: Follow,
 ) -> impl Stream<Item = Result<Option<KeyValue>>> {
-    // Among candidates that one transaction has created, the lowest key wins.
-    let first = |candidates: &Candidates| {
-        candidates
-            .values()
-            .min_by_key(|pair| pair.create_revision())
-            .cloned()
-    };
     stream! {
-        let mut leader = first(&candidates);
+        let mut leader = leader_of(&candidates);
         yield Ok(leader.clone());
+
         while let Some(update) = updates.next().await {
             match update {
                 // The whole pair is compared: revisions alone are ambiguous if the store was replaced.
-                Ok(Update::Synced(_)) if first(&candidates) != leader => {
-                    leader = first(&candidates);
+                Ok(Update::Synced(_)) if leader_of(&candidates) != leader => {
+                    leader = leader_of(&candidates);
                     yield Ok(leader.clone());
                 }
-                Ok(update) => apply(&mut candidates, update),
+                Ok(update) => update_candidates(&mut candidates, update),
                 Err(error) => yield Err(error),
             }
         }
     }
 }
 
-fn apply(candidates: &mut Candidates, update: Update) {
+fn update_candidates(candidates: &mut Candidates, update: Update) {
     match update {
         Update::Put(pair) => {
-            drop(candidates.insert(Bytes::copy_from_slice(pair.key()), pair.detached()))
+            candidates.insert(Bytes::copy_from_slice(pair.key()), pair.detached());
         }
-        Update::Delete(pair) => drop(candidates.remove(pair.key())),
-        // The candidates are only looked at after a mark.
+        Update::Delete(pair) => {
+            candidates.remove(pair.key());
+        }
+        // Nobody sees the empty map, since the leader is only determined at `Synced`.
         Update::Reset(_) => candidates.clear(),
         Update::Gap(_) | Update::Synced(_) => {}
     }

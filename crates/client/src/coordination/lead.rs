@@ -11,12 +11,12 @@ use crate::error_policy::ErrorPolicy;
 use crate::reason::{chain, describe};
 use crate::{Client, Error, ErrorKind, Leadership, Result};
 
-/// Maximum time to wait for a resignation. It continues in the background, and `Client::close` waits for it, so both
-/// together take hardly longer than the call timeout.
+/// Maximum time to wait for a resignation. It is short, since the resignation continues in the background, and
+/// `Client::close` then waits up to the call timeout for it.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Leadership that is lent to a function of the program. Logs its beginning and its end. It ends when this is dropped, even
-/// if the program still has references.
+/// One period of leadership, whose beginning and end are logged. Dropping the term ends the leadership, even if the
+/// program still has references to it.
 pub(crate) struct Term {
     client: Client,
     /// Name of the election, for logs.
@@ -66,8 +66,8 @@ impl Campaign {
     /// [ambiguous](Error::may_have_applied), or with [`LeaseLost`](ErrorKind::LeaseLost), this resigns and campaigns
     /// again. That also holds for an error that has one of these among its causes. Other errors are returned.
     ///
-    /// The function's error type may be [`Error`], `anyhow::Error`, `Box<dyn Error + Send + Sync>`, or your own with
-    /// the two conversions that these have.
+    /// The function's error type may be [`Error`], `anyhow::Error`, `Box<dyn Error + Send + Sync>`, or any other that
+    /// implements `From<Error>` and `AsRef<dyn Error + Send + Sync>`.
     ///
     /// # Cancel safety
     /// If the future is dropped, the function is cancelled, and the leadership or candidacy ends in the background.
@@ -80,31 +80,33 @@ impl Campaign {
         W: Fn(Arc<Leadership>) -> F + Send + Sync,
         F: Future<Output = std::result::Result<R, E>> + Send,
         R: Send,
-        // Converting an `anyhow::Error` into a box would hide the type of the error in it.
+        // This is `AsRef` rather than `Into<Box<_>>`, since boxing an `anyhow::Error` would hide the type of the error
+        // inside.
         E: From<Error> + AsRef<dyn StdError + Send + Sync> + Send,
     {
         async move {
             let client = &self.election.client;
-            let mut pauses = client.core.backoff.start();
+            let mut retry_delays = client.core.backoff.start();
             let mut errors = self.error_policy();
+
             loop {
                 let term = self.win(&mut errors, || self.clone().into_future()).await?;
-                let worked = tokio::select! {
+                let result = tokio::select! {
                     biased;
                     () = term.lost() => continue,
-                    worked = work(term.leadership.clone()) => worked,
+                    result = work(term.leadership.clone()) => result,
                 };
                 term.resign().await;
 
-                match worked {
+                match result {
                     Err(error) if may_succeed_later(error.as_ref()) => tracing::warn!(
                         election = client.namespace.text(&self.election.name),
                         error = %describe(error.as_ref()),
                         "campaigning again"
                     ),
-                    worked => return worked,
+                    result => return result,
                 }
-                client.core.back_off(&mut pauses).await;
+                client.core.back_off(&mut retry_delays).await;
             }
         }
     }
@@ -114,7 +116,7 @@ impl Campaign {
         ErrorPolicy::new(format!("campaigning for {election}"))
     }
 
-    /// Repeats an attempt to win the election, until it succeeds or its error must reach the program.
+    /// Calls `attempt` until it wins the election, or fails with an error that must be reported to the program.
     pub(crate) async fn win<F>(
         &self,
         errors: &mut ErrorPolicy,
@@ -124,23 +126,28 @@ impl Campaign {
         F: Future<Output = Result<Leadership>>,
     {
         let core = &self.election.client.core;
-        let mut pauses = core.backoff.start();
+        let mut retry_delays = core.backoff.start();
+
         loop {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             match attempt().await {
                 Ok(leadership) => {
-                    errors.succeeded();
+                    errors.record_success();
                     return Ok(Term::begin(self, leadership));
                 }
-                Err(error) if error.kind() == ErrorKind::LeaseLost && self.session.is_over() => {
+                Err(error)
+                    if error.kind() == ErrorKind::LeaseLost
+                        && self.session.is_given_lease_lost() =>
+                {
                     return Err(error);
                 }
                 Err(error) => {
-                    errors.waited(begun.elapsed());
-                    errors.failed(&error, Instant::now())?;
+                    errors.record_wait(started_at.elapsed());
+                    errors.record_failure(&error, Instant::now())?;
                 }
             }
-            core.back_off(&mut pauses).await;
+
+            core.back_off(&mut retry_delays).await;
         }
     }
 }
@@ -163,14 +170,15 @@ impl Term {
         tracing::warn!(election = self.election, %reason, "leadership lost");
     }
 
-    /// Resigns. If that fails, or no server is available, it ends in the background.
+    /// Resigns. If that fails, or no server is available, the resignation continues in the background.
     pub(crate) async fn resign(self) {
-        let resigned = match self.client.core.is_unavailable() {
-            true => None,
-            false => tokio::time::timeout(RESIGN_TIMEOUT, self.leadership.release())
-                .await
-                .ok(),
+        let resigned = if self.client.core.is_unavailable() {
+            None
+        } else {
+            let release = self.leadership.release();
+            tokio::time::timeout(RESIGN_TIMEOUT, release).await.ok()
         };
+
         match resigned {
             Some(Ok(())) => tracing::info!(election = self.election, "resigned"),
             Some(Err(error)) => {
@@ -195,10 +203,10 @@ impl Drop for Term {
     }
 }
 
-/// Returns whether another call of the program's function may succeed, here or in another program.
+/// Returns whether the leader's work may succeed if it is repeated, by this process or by another leader.
 fn may_succeed_later(error: &(dyn StdError + 'static)) -> bool {
-    let cause = chain(error).find_map(|cause| cause.downcast_ref::<Error>());
-    cause.is_some_and(|error| {
-        error.is_recoverable() || error.may_have_applied() || error.kind() == ErrorKind::LeaseLost
-    })
+    let Some(cause) = chain(error).find_map(|cause| cause.downcast_ref::<Error>()) else {
+        return false;
+    };
+    cause.is_recoverable() || cause.may_have_applied() || cause.kind() == ErrorKind::LeaseLost
 }

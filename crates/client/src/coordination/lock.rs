@@ -4,11 +4,11 @@ use std::ops::Deref;
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 
 use crate::awaitable::awaitable;
 use crate::coordination::queue::Session;
-use crate::coordination::queue_key::Wait;
+use crate::coordination::queue_key::QueueWait;
 use crate::{Client, IntoBytes, Lease, Ownership, Result};
 
 /// Request for a lock; see [`Client::lock`]. Await it to wait until the lock is held, however long that takes; use
@@ -93,21 +93,21 @@ impl Lock {
     /// # Cancel safety
     /// See [`Lock`].
     pub async fn try_lock(self) -> Result<Option<LockGuard>> {
-        let entry = Ownership::enter(
+        let ownership = Ownership::enter(
             &self.client,
             &self.name,
             self.session,
             Bytes::new(),
-            Wait::Never,
+            QueueWait::Never,
         )
         .await?;
-        Ok(entry.map(LockGuard))
+        Ok(ownership.map(LockGuard))
     }
 
     async fn lock(self) -> Result<LockGuard> {
-        Ok(LockGuard(
-            Ownership::acquire(&self.client, &self.name, self.session, Bytes::new()).await?,
-        ))
+        let ownership =
+            Ownership::acquire(&self.client, &self.name, self.session, Bytes::new()).await?;
+        Ok(LockGuard(ownership))
     }
 }
 

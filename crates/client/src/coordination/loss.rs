@@ -24,34 +24,43 @@ pub enum OwnershipLoss {
 
 /// Waits until the key with this creation revision is gone, or its state can't be determined.
 pub(super) async fn key_lost(client: Client, key: Bytes, created: Revision) -> OwnershipLoss {
-    let mut pauses = client.core.backoff.start();
+    let mut retry_delays = client.core.backoff.start();
     loop {
-        match key_replaced_or_deleted(&client, &key, created).await {
+        match wait_until_replaced_or_deleted(&client, &key, created).await {
             Ok(()) => return OwnershipLoss::Deleted,
-            Err(error) if can_retry(&error) => client.core.back_off(&mut pauses).await,
+            Err(error) if can_retry(&error) => client.core.back_off(&mut retry_delays).await,
             Err(error) => return OwnershipLoss::Unknown(error),
         }
     }
 }
 
-async fn key_replaced_or_deleted(client: &Client, key: &Bytes, created: Revision) -> Result<()> {
+async fn wait_until_replaced_or_deleted(
+    client: &Client,
+    key: &Bytes,
+    created: Revision,
+) -> Result<()> {
     let outcome = client.txn().then(get(key)).await?;
     match outcome.pair(0) {
         Some(pair) if pair.create_revision() == created => {
-            key_deleted(client, key.clone(), outcome.revision).await
+            wait_for_deletion(client, key.clone(), outcome.revision).await
         }
         _ => Ok(()),
     }
 }
 
-/// Waits until a key that existed at revision `seen` is deleted.
-pub(super) async fn key_deleted(client: &Client, key: Bytes, seen: Revision) -> Result<()> {
+/// Waits until a key that existed at revision `existed_at` is deleted.
+pub(super) async fn wait_for_deletion(
+    client: &Client,
+    key: Bytes,
+    existed_at: Revision,
+) -> Result<()> {
     let mut changes = client
         .watch(KeyRange::key(key))
-        .after(seen)
+        .after(existed_at)
         .skip_puts()
         .await?
         .into_events();
+
     while let Some(change) = changes.next().await {
         if change?.is_delete() {
             return Ok(());
@@ -60,8 +69,9 @@ pub(super) async fn key_deleted(client: &Client, key: Bytes, seen: Revision) -> 
     Err(Error::closed())
 }
 
-/// Returns whether to check again: the error is temporary, or another check needs no history. etcd before 3.4.20 and
-/// 3.5.7 refuses even read-only transactions while it is out of space.
+/// Returns whether reading and watching the key again may succeed: the error is temporary, or concerns history that a
+/// fresh read doesn't need. `NoSpace` counts too, since etcd before 3.4.20 and 3.5.7 refuses even read-only
+/// transactions while it is out of space.
 pub(super) fn can_retry(error: &Error) -> bool {
     let needs_new_check = matches!(
         error.kind(),

@@ -1,7 +1,7 @@
 //! Ownership of a lock or a leadership.
 
 use bytes::Bytes;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 
 use crate::coordination::loss::key_lost;
 use crate::coordination::queue_key::QueueKey;
@@ -39,12 +39,12 @@ pub struct Ownership {
 }
 
 impl Ownership {
-    /// Returns its key in the store.
+    /// Returns the owner's key in the store.
     pub fn key(&self) -> &Bytes {
         &self.key.key
     }
 
-    /// Returns its lease. If the lease was created for the lock or candidacy, it is revoked with it.
+    /// Returns the key's lease. If the lease was created for the lock or candidacy, it is revoked with it.
     pub fn lease(&self) -> &Lease {
         &self.key.lease
     }
@@ -62,14 +62,15 @@ impl Ownership {
         matches!(self.lease().state(), LeaseState::Alive { .. })
     }
 
-    /// Waits until it is no longer known to be held, and returns the reason. Watches the key while it is polled. The
-    /// future doesn't keep the lock or leadership.
+    /// Waits until the lock or leadership is no longer known to be held, and returns the reason. The future watches the
+    /// key while it is polled, and doesn't keep the lock or leadership alive.
     ///
     /// # Cancel safety
     /// This method is cancel safe.
     pub fn lost(&self) -> impl Future<Output = OwnershipLoss> + Send + use<> {
         let doubted = self.lease().doubted();
         let key_lost = key_lost(self.key.client.clone(), self.key().clone(), self.created);
+
         async move {
             tokio::select! {
                 biased;
@@ -82,13 +83,11 @@ impl Ownership {
         }
     }
 
-    /// Returns a transaction with the condition that it is still held. The transaction uses the
+    /// Returns a transaction with the condition that the lock or leadership is still held. The transaction uses the
     /// [namespace](crate::Client::namespaced) of the lock or election.
     pub fn txn(&self) -> Txn {
-        self.key
-            .client
-            .txn()
-            .when(key(self.key()).create_revision().eq(self.created))
+        let is_held = key(self.key()).create_revision().eq(self.created);
+        self.key.client.txn().when(is_held)
     }
 }
 
@@ -97,8 +96,9 @@ impl<T: Send + Sync + 'static> crate::typed::Collection<T> {
     /// Returns a collection of the same keys that writes only while a lock or leadership is held. The server checks that
     /// in the same transaction, so even a request that was delayed can't overwrite what the next owner has written.
     ///
-    /// Afterwards, its writes and deletions fail with [`LeaseLost`](crate::ErrorKind::LeaseLost). Reads are not checked,
-    /// nor is an update that changes nothing. The collection doesn't keep the lock or leadership. In a controller, use
+    /// Once the lock or leadership is lost, the collection's writes and deletions fail with
+    /// [`LeaseLost`](crate::ErrorKind::LeaseLost). Reads are not checked, nor is an update that changes nothing. The
+    /// collection doesn't keep the lock or leadership alive. In a controller, use
     /// [`Context::fenced`](crate::controller::Context::fenced).
     ///
     /// ```no_run

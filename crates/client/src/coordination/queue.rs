@@ -3,12 +3,12 @@
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use stentor_proto::bug;
+use stentor_conventions::bug;
 use tokio::sync::oneshot;
 use tokio::time::Duration;
 
-use crate::coordination::loss::{can_retry, key_deleted};
-use crate::coordination::queue_key::{QueueKey, Wait};
+use crate::coordination::loss::{can_retry, wait_for_deletion};
+use crate::coordination::queue_key::{JoinedQueue, LeaseOwner, QueueKey, QueueWait};
 use crate::transport::runtime;
 use crate::txn::{get, list};
 use crate::{
@@ -16,12 +16,12 @@ use crate::{
 };
 
 /// Default TTL of leases created for a lock or an election.
-const TTL: Duration = Duration::from_secs(10);
+const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
 /// Lease to which the key is attached.
 #[derive(Clone, Debug)]
 pub(super) struct Session {
-    /// Lease of the program. Without it, one with this TTL is created.
+    /// A lease that the program supplied. Without it, a lease with `ttl` is granted.
     pub(super) given: Option<Lease>,
     pub(super) ttl: Duration,
 }
@@ -30,17 +30,29 @@ impl Default for Session {
     fn default() -> Session {
         Session {
             given: None,
-            ttl: TTL,
+            ttl: DEFAULT_TTL,
         }
     }
 }
 
 impl Session {
-    /// Returns whether no further session can be opened, since the lease that the program supplied is lost.
-    pub(super) fn is_over(&self) -> bool {
+    /// Returns whether the program supplied a lease that is now lost, so that retrying is pointless.
+    pub(super) fn is_given_lease_lost(&self) -> bool {
         self.given
             .as_ref()
             .is_some_and(|lease| matches!(lease.state(), LeaseState::Lost(_)))
+    }
+
+    /// Returns the supplied lease, or else grants one.
+    async fn open(self, client: &Client) -> Result<(Lease, LeaseOwner)> {
+        let Some(lease) = self.given else {
+            return Ok((client.lease(self.ttl).await?, LeaseOwner::QueueKey));
+        };
+
+        match lease.state() {
+            LeaseState::Lost(loss) => Err(lease_lost(loss)),
+            LeaseState::Alive { .. } | LeaseState::Doubtful => Ok((lease, LeaseOwner::Program)),
+        }
     }
 }
 
@@ -53,25 +65,27 @@ impl Ownership {
         session: Session,
         value: Bytes,
     ) -> Result<Ownership> {
-        let Some(entry) = Ownership::enter(client, name, session, value, Wait::ForTurn).await?
+        let Some(ownership) =
+            Ownership::enter(client, name, session, value, QueueWait::ForTurn).await?
         else {
             bug!("stopped waiting in the queue {name:?}");
             return Err(Error::internal());
         };
-        Ok(entry)
+        Ok(ownership)
     }
 
-    /// Like [`acquire`](Self::acquire). With [`Wait::Never`], returns `None` if the queue is not empty.
+    /// Like [`acquire`](Self::acquire). With [`QueueWait::Never`], returns `None` if the queue is not empty.
     pub(super) async fn enter(
         client: &Client,
         name: &Bytes,
         session: Session,
         value: Bytes,
-        wait: Wait,
+        wait: QueueWait,
     ) -> Result<Option<Ownership>> {
         runtime::current()?;
-        let entered = Ownership::enter_open(client, name, session, value, wait).await;
-        // Closing the client revokes the lease, which has different effects on different steps.
+        let entered = Ownership::join_and_wait(client, name, session, value, wait).await;
+
+        // Closing the client revokes the lease, and each step would report that as a different error.
         if client.core.lifetime.is_closing() {
             entered.map_err(|_| Error::closed())
         } else {
@@ -79,47 +93,47 @@ impl Ownership {
         }
     }
 
-    async fn enter_open(
+    async fn join_and_wait(
         client: &Client,
         name: &Bytes,
         session: Session,
         value: Bytes,
-        wait: Wait,
+        wait: QueueWait,
     ) -> Result<Option<Ownership>> {
-        let owns_lease = session.given.is_none();
-        let lease = match session.given {
-            Some(lease) => match lease.state() {
-                LeaseState::Lost(loss) => return Err(lease_lost(loss)),
-                LeaseState::Alive { .. } | LeaseState::Doubtful => lease,
-            },
-            None => client.lease(session.ttl).await?,
-        };
-        let lost = lease.lost();
+        let (lease, lease_owner) = session.open(client).await?;
+        let lease_loss = lease.lost();
+
         let acquire = async {
-            let Some((entry, is_first)) =
-                join(client, name, (lease, owns_lease), value, wait).await?
-            else {
+            let Some(joined) = join(client, name, lease, lease_owner, value, wait).await? else {
                 return Ok(None);
             };
-            if !is_first {
+
+            let ownership = joined.ownership;
+            if !joined.is_first {
                 match wait {
-                    Wait::ForTurn => entry.wait_until_first().await?,
-                    Wait::Never if entry.predecessor().await?.is_some() => return Ok(None),
-                    Wait::Never => {}
+                    QueueWait::ForTurn => ownership.wait_until_first().await?,
+                    QueueWait::Never if ownership.predecessor().await?.is_some() => {
+                        return Ok(None);
+                    }
+                    QueueWait::Never => {}
                 }
             }
-            entry.wait_until_lease_is_alive().await?;
-            Ok(Some(entry))
+
+            ownership.wait_until_lease_is_alive().await?;
+            Ok(Some(ownership))
         };
+
         tokio::select! {
-            // A lease created for this entry is revoked if acquiring fails. The failure is the reason to report.
+            // Poll `acquire` first. If it fails, it revokes a lease that was created for it, and the loss of that lease
+            // would hide the real error.
             biased;
             acquired = acquire => acquired,
-            loss = lost => Err(lease_lost(loss)),
+            loss = lease_loss => Err(lease_lost(loss)),
         }
     }
 
-    /// Deletes the key. If that fails, or the future is dropped, dropping this deletes it in the background.
+    /// Deletes the key. If that fails or is cancelled, the key is deleted in the background when the `Ownership` is
+    /// dropped.
     pub(super) async fn release(&self) -> Result<()> {
         if self.key.delete().await? {
             Ok(())
@@ -130,51 +144,51 @@ impl Ownership {
 
     async fn wait_until_first(&self) -> Result<()> {
         let core = &self.key.client.core;
-        let mut pauses = core.backoff.start();
+        let mut retry_delays = core.backoff.start();
         loop {
-            let step = async {
-                match self.predecessor().await? {
-                    None => Ok(true),
-                    Some((holder, seen)) => key_deleted(&self.key.client, holder, seen)
-                        .await
-                        .map(|()| false),
+            let waited = match self.predecessor().await {
+                Ok(None) => return Ok(()),
+                Ok(Some((key, existed_at))) => {
+                    wait_for_deletion(&self.key.client, key, existed_at).await
                 }
+                Err(error) => Err(error),
             };
-            match step.await {
-                Ok(true) => return Ok(()),
+
+            match waited {
                 // Look again: the predecessor may have been a waiter that gave up, while an older key remains.
-                Ok(false) => pauses.reset(),
+                Ok(()) => retry_delays.reset(),
                 Err(error) if can_retry(&error) => {
                     tracing::debug!(key = ?self.key(), error = format_args!("{error:#}"), "still waiting in the queue");
-                    core.back_off(&mut pauses).await;
+                    core.back_off(&mut retry_delays).await;
                 }
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Returns the key just before this one, and a revision at which it existed.
+    /// Returns the key that directly precedes this client's key in the queue, and a revision at which it existed.
     async fn predecessor(&self) -> Result<Option<(Bytes, Revision)>> {
-        let before = list(self.queue.clone())
+        let previous_key = list(self.queue.clone())
             .created_before(self.created)
             .newest_first()
             .limit(1)
             .keys_only();
+
         // Use one transaction, so that this key is known to exist at the revision at which it has no predecessor.
-        let outcome = self
-            .key
-            .client
+        let client = &self.key.client;
+        let outcome = client
             .txn()
             .then(get(self.key()))
-            .then(before)
+            .then(previous_key)
             .await?;
+
         match outcome.pair(0) {
-            Some(own) if own.create_revision() == self.created => {}
+            Some(own_pair) if own_pair.create_revision() == self.created => {}
             _ => return Err(Error::with(ErrorKind::LeaseLost, "its key was deleted")),
         }
-        Ok(outcome
-            .pair(1)
-            .map(|holder| (holder.key().clone(), outcome.revision)))
+
+        let predecessor = outcome.pair(1);
+        Ok(predecessor.map(|pair| (pair.key().clone(), outcome.revision)))
     }
 
     /// Waits for a renewal if the lease is doubtful: it may have expired since the key was seen.
@@ -191,34 +205,38 @@ impl Ownership {
     }
 }
 
-/// Joins the queue in a background task, which leaves it again if the caller stops waiting. Returns the entry, and
-/// whether it is the first.
+/// Creates this client's key in the queue. That runs in a spawned task, so that the key is deleted again even if the
+/// caller is cancelled.
 async fn join(
     client: &Client,
     name: &Bytes,
-    (lease, owns_lease): (Lease, bool),
+    lease: Lease,
+    lease_owner: LeaseOwner,
     value: Bytes,
-    wait: Wait,
-) -> Result<Option<(Ownership, bool)>> {
+    wait: QueueWait,
+) -> Result<Option<JoinedQueue>> {
     let prefix = prefix(name);
     let key = Bytes::from([&prefix[..], lease.id().to_string().as_bytes()].concat());
     let claimed_name = client.namespace.key(key.clone())?;
-    // Claim the key before creating it. Tasks that share a lease have the same key, and `create` takes over an existing
-    // one, so both would hold the lock.
+
+    // Exclude other tasks of this process before creating the key. Tasks that share a lease use the same key, and
+    // `create` takes over an existing key, so both would believe that they hold the lock.
     let claim = match wait {
-        Wait::ForTurn => lease.claims().claim(&claimed_name).await,
-        Wait::Never => match lease.claims().try_claim(&claimed_name) {
+        QueueWait::ForTurn => lease.claims().claim(&claimed_name).await,
+        QueueWait::Never => match lease.claims().try_claim(&claimed_name) {
             Some(claim) => claim,
             None => return Ok(None),
         },
     };
+
     let (sender, receiver) = oneshot::channel();
-    let key = QueueKey::new(client.clone(), key, (lease, owns_lease), claim);
+    let key = QueueKey::new(client.clone(), key, lease, lease_owner, claim);
     let queue = KeyRange::prefix(prefix);
-    client
-        .core
-        .runtime()
-        .spawn(async move { sender.send(key.create(queue, value, wait).await).ok() });
+    client.core.runtime().spawn(async move {
+        let joined = key.create(queue, value, wait).await;
+        // If the caller has stopped waiting, this drops the key, which deletes it.
+        sender.send(joined).ok();
+    });
     receiver.await.map_err(|_| Error::closed())?
 }
 

@@ -5,17 +5,33 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::client::Claim;
-use crate::coordination::cleanup::{Cleanup, MAX_REQUEST_DELAY};
-use crate::txn::{CompletedTxn, each, get, key, list, put};
+use crate::coordination::cleanup::{KeyDeleter, MAX_REQUEST_DELAY};
+use crate::txn::{CompletedTxn, Txn, each, get, key, list, put};
 use crate::{Client, Error, ErrorKind, KeyRange, KeyValue, Lease, Ownership, Result, Revision};
 
 /// Behaviour if the queue is not empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wait {
+pub(super) enum QueueWait {
     /// Join the queue and wait.
     ForTurn,
     /// Give up.
     Never,
+}
+
+/// The owner of the lease to which a [`QueueKey`] is attached.
+#[derive(Clone, Copy)]
+pub(super) enum LeaseOwner {
+    /// The program has supplied the lease, which outlives the key.
+    Program,
+    /// The lease was created for the key, and is revoked with it.
+    QueueKey,
+}
+
+/// A key that was created in a queue.
+pub(super) struct JoinedQueue {
+    pub(super) ownership: Ownership,
+    /// True if the queue has no older key.
+    pub(super) is_first: bool,
 }
 
 /// A key that is deleted when this is dropped, as soon as a server can be reached, and stays deleted.
@@ -23,18 +39,17 @@ pub(super) struct QueueKey {
     pub(super) client: Client,
     pub(super) key: Bytes,
     pub(super) lease: Lease,
-    /// True if the lease was created for this key, and is revoked with it.
-    owns_lease: bool,
-    /// `None` while it is unknown whether the key was created.
+    lease_owner: LeaseOwner,
+    /// Creation revision of the key; `None` while it is unknown whether the key was created.
     created: Option<Revision>,
-    /// Shared, since a leadership can end while the program still has references to it.
+    /// Behind a mutex, since a leadership can end while the program still has references to it.
     cleanup: Mutex<PendingCleanup>,
 }
 
 /// Work that is left when the key is no longer needed.
 #[derive(Default)]
 struct PendingCleanup {
-    /// `None` once there is nothing left to delete.
+    /// Keeps other tasks of this process from using the key. `None` once there is nothing left to delete.
     claim: Option<Claim>,
     /// A revision at which the key did not exist any more.
     deleted_at: Revision,
@@ -46,7 +61,8 @@ impl QueueKey {
     pub(super) fn new(
         client: Client,
         key: Bytes,
-        (lease, owns_lease): (Lease, bool),
+        lease: Lease,
+        lease_owner: LeaseOwner,
         claim: Claim,
     ) -> QueueKey {
         let cleanup = Mutex::new(PendingCleanup {
@@ -57,104 +73,114 @@ impl QueueKey {
             client,
             key,
             lease,
-            owns_lease,
+            lease_owner,
             created: None,
             cleanup,
         }
     }
 
-    /// Creates the key, unless the queue is occupied and the caller doesn't want to wait. Also returns whether it is the
-    /// first of the queue.
+    /// Creates the key, unless the queue is occupied and the caller doesn't want to wait.
     pub(super) async fn create(
         mut self,
         queue: KeyRange,
         value: Bytes,
-        wait: Wait,
-    ) -> Result<Option<(Ownership, bool)>> {
-        let free = match wait {
-            Wait::ForTurn => key(&self.key).is_missing(),
-            Wait::Never => each(queue.clone()).is_missing(),
+        wait: QueueWait,
+    ) -> Result<Option<JoinedQueue>> {
+        let sent = self.creating_txn(&queue, &value, wait).send_guarded().await;
+
+        let may_arrive_late = match &sent {
+            Ok(completed) => completed.maybe_applied_before,
+            Err(error) => error.may_have_applied(),
         };
-        let oldest = list(queue.clone()).oldest_first().limit(1).keys_only();
-        let txn = self
-            .client
-            .txn()
-            .when(free)
-            .then(put(&self.key, &value).lease(&self.lease))
-            .then(oldest.clone())
-            .or_else(get(&self.key))
-            .or_else(oldest);
-        let sent = txn.send_guarded().await;
-        if sent
-            .as_ref()
-            .map_or_else(Error::may_have_applied, |response| {
-                response.maybe_applied_before
-            })
-        {
-            // The key is missing again after it is deleted, so a delayed request could create it.
+        if may_arrive_late {
+            // An unanswered attempt may still be under way. Once the key is deleted, its condition holds again, and it
+            // would recreate the key.
             self.cleanup.lock().delayed_until = Some(Instant::now() + MAX_REQUEST_DELAY);
         }
+
         let CompletedTxn {
             outcome, endpoint, ..
         } = sent.map_err(lease_lost_if_not_found)?;
         let created = match outcome.pair(0) {
             _ if outcome.succeeded => outcome.revision,
-            // An earlier attempt without a response has created the key, or an earlier holder could not delete it. No
-            // other task has claimed this name.
-            Some(own) => {
-                self.created = Some(own.create_revision());
-                self.take_over(own, value, outcome.revision).await?;
-                own.create_revision()
+            // An earlier attempt without a response created the key, or an earlier holder could not delete it. The
+            // claim guarantees that no other task is using the key.
+            Some(existing) => {
+                self.created = Some(existing.create_revision());
+                self.take_over(existing, value, outcome.revision).await?;
+                existing.create_revision()
             }
-            None if wait == Wait::Never => {
+            None if wait == QueueWait::Never => {
                 self.mark_deleted(outcome.revision);
                 return Ok(None);
             }
             None => {
-                return Err(
-                    Error::unexpected("the response contradicts itself about a key")
-                        .ambiguous()
-                        .at(&endpoint),
-                );
+                let error = Error::unexpected("the response contradicts itself about a key");
+                return Err(error.ambiguous().at(&endpoint));
             }
         };
         self.created = Some(created);
+
         let is_first = outcome
             .pair(1)
             .is_some_and(|oldest| oldest.create_revision() == created);
-        Ok(Some((
-            Ownership {
-                key: self,
-                queue,
-                created,
-            },
+        let ownership = Ownership {
+            key: self,
+            queue,
+            created,
+        };
+        Ok(Some(JoinedQueue {
+            ownership,
             is_first,
-        )))
+        }))
+    }
+
+    /// Returns the transaction that puts the key, or else reads it. In both cases, its second result is the oldest key of
+    /// the queue.
+    fn creating_txn(&self, queue: &KeyRange, value: &Bytes, wait: QueueWait) -> Txn {
+        let is_free = match wait {
+            QueueWait::ForTurn => key(&self.key).is_missing(),
+            QueueWait::Never => each(queue.clone()).is_missing(),
+        };
+        let oldest = list(queue.clone()).oldest_first().limit(1).keys_only();
+
+        self.client
+            .txn()
+            .when(is_free)
+            .then(put(&self.key, value).lease(&self.lease))
+            .then(oldest.clone())
+            .or_else(get(&self.key))
+            .or_else(oldest)
     }
 
     /// Takes over an existing key that was put under the same lease.
-    async fn take_over(&mut self, own: &KeyValue, value: Bytes, seen: Revision) -> Result<()> {
-        if own.lease() != Some(self.lease.id()) {
-            self.mark_deleted(seen);
+    async fn take_over(
+        &mut self,
+        existing: &KeyValue,
+        value: Bytes,
+        read_at: Revision,
+    ) -> Result<()> {
+        if existing.lease() != Some(self.lease.id()) {
+            self.mark_deleted(read_at);
             let text =
                 "somebody has put the key of this lease without the lease: it would never end";
             return Err(Error::with(ErrorKind::Other, text));
         }
-        if *own.value() == value {
+        if *existing.value() == value {
             return Ok(());
         }
-        let unchanged = key(&self.key).create_revision().eq(own.create_revision());
-        self.client
-            .txn()
-            .when(unchanged)
-            .then(put(&self.key, value).lease(&self.lease))
-            .await
-            .map(drop)
+
+        let unchanged = key(&self.key)
+            .create_revision()
+            .eq(existing.create_revision());
+        let write = put(&self.key, value).lease(&self.lease);
+        self.client.txn().when(unchanged).then(write).await?;
+        Ok(())
     }
 
     /// Deletes the key. Returns whether it still existed.
     pub(super) async fn delete(&self) -> Result<bool> {
-        let deletion = self.deletion().try_delete(self.created).await?;
+        let deletion = self.deleter().try_delete(self.created).await?;
         self.mark_deleted(deletion.at);
         Ok(deletion.by_us)
     }
@@ -166,8 +192,8 @@ impl QueueKey {
         pending.deleted_at = deleted_at;
     }
 
-    fn deletion(&self) -> Cleanup {
-        Cleanup {
+    fn deleter(&self) -> KeyDeleter {
+        KeyDeleter {
             client: self.client.clone(),
             key: self.key.clone(),
             lease: self.lease.id(),
@@ -176,40 +202,54 @@ impl QueueKey {
 
     /// Deletes the key in the background, or revokes the lease that was created for it. Further calls have no effect.
     pub(super) fn clean_up(&self) {
+        let pending = std::mem::take(&mut *self.cleanup.lock());
+        match self.lease_owner {
+            LeaseOwner::QueueKey => self.revoke_in_background(pending.claim),
+            LeaseOwner::Program => self.delete_in_background(pending),
+        }
+    }
+
+    fn revoke_in_background(&self, claim: Option<Claim>) {
+        let lease = self.lease.clone();
+        self.client.core.runtime().spawn(async move {
+            // If revoking fails, the lease expires, and the key with it. A delayed request can't recreate the key
+            // without the lease.
+            lease.revoke().await.ok();
+            drop(claim);
+        });
+    }
+
+    /// Deletes the key unless that is done, and then keeps it deleted for as long as a delayed request may recreate it.
+    fn delete_in_background(&self, pending: PendingCleanup) {
         let PendingCleanup {
             claim,
             mut deleted_at,
             delayed_until,
-        } = std::mem::take(&mut *self.cleanup.lock());
-        if self.owns_lease {
-            let lease = self.lease.clone();
-            self.client.core.runtime().spawn(async move {
-                // If it fails, the lease expires, and the key with it. A delayed request fails without the lease.
-                lease.revoke().await.ok();
-                drop(claim);
-            });
-            return;
-        }
-        // While the key exists, delayed requests have no effect.
+        } = pending;
+
+        // Requests that arrived while the key existed had no effect, so only a deadline in the future matters.
         let delayed_until = delayed_until.filter(|until| *until > Instant::now());
         if claim.is_none() && delayed_until.is_none() {
             return;
         }
-        let cleanup = self.deletion();
+
+        let deleter = self.deleter();
         let claims = self.lease.claims().clone();
         let created = self.created;
-        // This future doesn't keep the lease alive. The key disappears with the lease.
+        // The task below stops when the lease is lost, which deletes the key anyway. This future doesn't keep the lease
+        // alive.
         let lease_lost = self.lease.lost();
+
         let delete = async move {
             if let Some(claim) = claim {
-                let Some(deletion) = cleanup.delete(created).await else {
+                let Some(deletion) = deleter.delete(created).await else {
                     return;
                 };
                 deleted_at = deletion.at;
                 drop(claim);
             }
             if let Some(until) = delayed_until {
-                cleanup.keep_deleted(&claims, deleted_at, until).await;
+                deleter.keep_deleted(&claims, deleted_at, until).await;
             }
         };
         self.client.core.runtime().spawn(async move {

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::awaitable::awaitable;
-use crate::coordination::loss::key_deleted;
+use crate::coordination::loss::wait_for_deletion;
 use crate::error_policy::ErrorPolicy;
 use crate::txn::{get, key, put};
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Default TTL of the lease.
-const TTL: Duration = Duration::from_secs(10);
+const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
 /// Request to register a key; see [`Client::register`]. Await it to write the key.
 ///
@@ -40,11 +40,11 @@ pub struct Register {
 #[must_use = "a registration that is dropped ends"]
 pub struct Registration {
     key: Bytes,
-    /// Aborting it drops the lease, which is then revoked.
+    /// Aborting the task drops the lease, which is then revoked.
     task: AbortOnDropHandle<Result<()>>,
     close: oneshot::Sender<()>,
     /// The error that needs an operator, until an attempt succeeds.
-    refusal: watch::Receiver<Option<Error>>,
+    blocking_error: watch::Receiver<Option<Error>>,
 }
 
 impl Client {
@@ -72,7 +72,7 @@ impl Client {
             client: self.clone(),
             key: key.into_bytes(),
             value: value.into_bytes(),
-            ttl: TTL,
+            ttl: DEFAULT_TTL,
         }
     }
 }
@@ -91,18 +91,19 @@ impl Register {
             .put(&self.key, &self.value)
             .lease(&lease)
             .await?;
-        let (close, closed) = oneshot::channel();
-        let (report, refusal) = watch::channel(None);
-        let task = self
-            .client
-            .core
-            .runtime()
-            .spawn(self.clone().keep(lease, written, closed, report));
+
+        let (close, close_requested) = oneshot::channel();
+        let (error_sender, blocking_error) = watch::channel(None);
+        let keep_registered =
+            self.clone()
+                .keep_registered(lease, written, close_requested, error_sender);
+        let task = self.client.core.runtime().spawn(keep_registered);
+
         Ok(Registration {
             key: self.key,
             task: AbortOnDropHandle::new(task),
             close,
-            refusal,
+            blocking_error,
         })
     }
 }
@@ -113,21 +114,23 @@ impl Registration {
         &self.key
     }
 
-    /// Waits until the key can't be kept in the store, because of an error that
-    /// [needs an operator](crate#errors-in-the-background) or because the client was closed. Unless it was, the
-    /// registration keeps trying.
+    /// Waits until the key can't be kept in the store, because of an error that [needs an
+    /// operator](crate#errors-in-the-background) or because the client was closed. In the first case, the registration
+    /// keeps trying.
     ///
     /// # Cancel safety
     /// The future is cancel safe.
     pub async fn failed(&self) -> Error {
-        let mut refusal = self.refusal.clone();
-        let refused = refusal.wait_for(Option::is_some).await.ok();
-        refused
-            .and_then(|error| error.clone())
-            .unwrap_or_else(Error::closed)
+        let mut blocking_error = self.blocking_error.clone();
+        if let Ok(reported) = blocking_error.wait_for(Option::is_some).await
+            && let Some(error) = &*reported
+        {
+            return error.clone();
+        }
+        Error::closed()
     }
 
-    /// Deletes the key, and waits for it.
+    /// Deletes the key, and waits until it is gone.
     ///
     /// # Errors
     /// Returns the errors of [`Lease::revoke`]. The key then exists until the TTL ends at the latest.
@@ -142,60 +145,68 @@ impl Registration {
 }
 
 impl Register {
-    /// Keeps the key in the store until `closed`, or until the client is closed.
-    async fn keep(
+    /// Keeps the key in the store until `close_requested`, or until the client is closed.
+    async fn keep_registered(
         self,
         mut lease: Lease,
-        mut seen: Revision,
-        mut closed: oneshot::Receiver<()>,
-        refusal: watch::Sender<Option<Error>>,
+        mut existed_at: Revision,
+        mut close_requested: oneshot::Receiver<()>,
+        blocking_error: watch::Sender<Option<Error>>,
     ) -> Result<()> {
         let key = self.client.namespace.text(&self.key);
         let mut errors = ErrorPolicy::new(format!("registering {key}"));
-        errors.succeeded();
+        // `start` has written the key, so later errors don't indicate wrong settings.
+        errors.record_success();
 
-        let mut pauses = Backoff::default().start();
+        let mut retry_delays = Backoff::default().start();
         loop {
             let error = tokio::select! {
                 biased;
-                _ = &mut closed => return lease.revoke().await,
-                found = self.restore_when_missing(&mut lease, seen) => match found {
+                _ = &mut close_requested => return lease.revoke().await,
+                restored = self.restore_when_missing(&mut lease, existed_at) => match restored {
                     Ok(revision) => {
-                        seen = revision;
-                        pauses.reset();
-                        errors.succeeded();
-                        refusal.send_replace(None);
+                        existed_at = revision;
+                        retry_delays.reset();
+                        errors.record_success();
+                        blocking_error.send_replace(None);
                         continue;
                     }
                     Err(error) => error,
                 },
             };
+
             if error.kind() == ErrorKind::Closed {
                 return Ok(());
             }
-            if let Err(error) = errors.failed(&error, Instant::now()) {
-                refusal.send_replace(Some(error));
+            if let Err(error) = errors.record_failure(&error, Instant::now()) {
+                blocking_error.send_replace(Some(error));
             }
 
-            // Checks the key without waiting for a change.
-            seen = Revision::ZERO;
+            // Zero makes the next round check the key at once, without waiting for a deletion.
+            existed_at = Revision::ZERO;
             tokio::select! {
                 biased;
-                _ = &mut closed => return lease.revoke().await,
-                () = self.client.core.back_off(&mut pauses) => {}
+                _ = &mut close_requested => return lease.revoke().await,
+                () = self.client.core.back_off(&mut retry_delays) => {}
             }
         }
     }
 
-    /// Waits until the lease is lost or the key is deleted after `seen`, and writes the key again. Returns a revision at
-    /// which it exists. [`Revision::ZERO`] means that the key may be missing now.
-    async fn restore_when_missing(&self, lease: &mut Lease, seen: Revision) -> Result<Revision> {
-        if seen > Revision::ZERO {
+    /// Waits until the lease is lost or the key is deleted after `existed_at`, and writes the key again. If
+    /// `existed_at` is [`Revision::ZERO`], the key may be missing already, and this doesn't wait. Returns a revision at
+    /// which the key exists.
+    async fn restore_when_missing(
+        &self,
+        lease: &mut Lease,
+        existed_at: Revision,
+    ) -> Result<Revision> {
+        if existed_at > Revision::ZERO {
             tokio::select! {
                 _ = lease.lost() => {}
-                deleted = key_deleted(&self.client, self.key.clone(), seen) => deleted?,
+                deleted = wait_for_deletion(&self.client, self.key.clone(), existed_at) => deleted?,
             }
         }
+
         if self.client.core.lifetime.is_closing() {
             return Err(Error::closed());
         }
@@ -204,24 +215,31 @@ impl Register {
             LeaseState::Lost(_) => return Err(Error::closed()),
             LeaseState::Alive { .. } | LeaseState::Doubtful => {}
         }
-        let write = put(&self.key, &self.value).lease(&*lease);
-        let write = self
+
+        self.put_if_missing(lease).await
+    }
+
+    /// Writes the key unless it exists. Returns a revision at which it exists.
+    async fn put_if_missing(&self, lease: &mut Lease) -> Result<Revision> {
+        let txn = self
             .client
             .txn()
             .when(key(&self.key).is_missing())
-            .then(write)
+            .then(put(&self.key, &self.value).lease(&*lease))
             .or_else(get(&self.key));
-        let written = match write.await {
+
+        let written = match txn.await {
             Err(error) if error.kind() == ErrorKind::LeaseNotFound => {
-                // Another client has revoked the lease. Its next renewal would notice that too late.
+                // Another client revoked the lease. Replace it now for the caller's retry, rather than wait for a
+                // renewal to notice.
                 *lease = self.client.lease(lease.ttl()).await?;
                 return Err(error);
             }
             written => written?,
         };
-        if written
-            .pair(0)
-            .is_some_and(|pair| pair.lease() != Some(lease.id()))
+
+        if let Some(existing) = written.pair(0)
+            && existing.lease() != Some(lease.id())
         {
             tracing::warn!(key = ?self.key, "the key has been registered by another program");
         }

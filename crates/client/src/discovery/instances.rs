@@ -8,58 +8,60 @@ use tokio::time::Instant;
 use tonic::transport::Endpoint;
 use tonic::transport::channel::Change;
 
-/// Time without further disappearances after which missing instances are removed. After an outage, leases may expire one
-/// after the other.
-const QUIET: Duration = Duration::from_secs(2);
+/// Missing instances are removed once no other instance has disappeared for this long. After an outage, leases may
+/// expire one after the other.
+const REMOVAL_DELAY: Duration = Duration::from_secs(2);
 
 /// Maximum time until a missing instance is removed.
-const LONGEST: Duration = Duration::from_secs(10);
+const MAX_REMOVAL_DELAY: Duration = Duration::from_secs(10);
 
 /// The value and the endpoint of each registered instance, by its key.
 type Registered<'a> = BTreeMap<&'a Bytes, (&'a Bytes, &'a Endpoint)>;
 
 /// Instances known to a channel.
 #[derive(Default)]
-pub(crate) struct Instances(BTreeMap<Bytes, Known>);
+pub(crate) struct Instances(BTreeMap<Bytes, KnownInstance>);
 
-struct Known {
+struct KnownInstance {
     value: Bytes,
-    /// Time since which it is no longer registered, while others are.
+    /// Time since which the instance is no longer registered, while others are.
     missing_since: Option<Instant>,
 }
 
 impl Instances {
-    /// Returns the changes that lead to the registered instances. Missing ones are removed later: call this again at
-    /// [`removal_due`](Self::removal_due). If none is registered, all known ones are kept.
+    /// Returns the changes that bring the channel in line with the registered instances. Missing instances are removed
+    /// with a delay: call this again at [`removal_due`](Self::removal_due).
     pub(crate) fn update(
         &mut self,
         registered: &Registered<'_>,
         now: Instant,
     ) -> Vec<Change<Bytes, Endpoint>> {
+        // If all registrations are gone, their leases have probably expired in an outage. Keep all known instances.
         if registered.is_empty() {
-            self.0
-                .values_mut()
-                .for_each(|known| known.missing_since = None);
+            for known in self.0.values_mut() {
+                known.missing_since = None;
+            }
             return Vec::new();
         }
+
         let mut changes = Vec::new();
         for (&key, &(value, endpoint)) in registered {
-            let before = self.0.insert(
-                key.clone(),
-                Known {
-                    value: value.clone(),
-                    missing_since: None,
-                },
-            );
-            if before.is_none_or(|before| before.value != value) {
+            let known = KnownInstance {
+                value: value.clone(),
+                missing_since: None,
+            };
+            let previous = self.0.insert(key.clone(), known);
+            if previous.is_none_or(|previous| previous.value != value) {
                 changes.push(Change::Insert(key.clone(), endpoint.clone()));
             }
         }
+
         for (key, known) in &mut self.0 {
             if !registered.contains_key(key) {
                 known.missing_since.get_or_insert(now);
             }
         }
+
         if self.removal_due().is_some_and(|due| due <= now) {
             self.0.retain(|key, known| {
                 let is_missing = known.missing_since.is_some();
@@ -74,8 +76,10 @@ impl Instances {
 
     /// Returns when the missing instances are removed, unless there are further changes.
     pub(crate) fn removal_due(&self) -> Option<Instant> {
-        let missing = || self.0.values().filter_map(|known| known.missing_since);
-        Some((missing().max()? + QUIET).min(missing().min()? + LONGEST))
+        let missing_since = self.0.values().filter_map(|known| known.missing_since);
+        let latest = missing_since.clone().max()?;
+        let earliest = missing_since.min()?;
+        Some((latest + REMOVAL_DELAY).min(earliest + MAX_REMOVAL_DELAY))
     }
 }
 
@@ -108,6 +112,7 @@ mod tests {
                 .iter()
                 .map(|(key, value)| (key, (value, &endpoint)))
                 .collect();
+
             let changes = self.instances.update(&registered, self.now);
             let changes = changes.into_iter().map(|change| match change {
                 Change::Insert(key, _) => format!("+{}", key.escape_ascii()),

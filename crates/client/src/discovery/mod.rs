@@ -42,7 +42,7 @@ use crate::reason::BoxError;
 use crate::transport::sleep_until;
 use crate::{Client, Entry, IntoBytes, KeyRange, KeyValue, Reflector, Result};
 
-/// Number of changes that wait for the next call. An idle channel doesn't apply changes.
+/// Capacity of the queue of endpoint changes. tonic applies them only when the channel is called.
 const QUEUED_CHANGES: usize = 1024;
 
 /// Timeout for connections to instances.
@@ -158,16 +158,18 @@ pub fn endpoint(instance: &KeyValue) -> std::result::Result<Endpoint, BoxError> 
     } else {
         format!("http://{address}")
     };
+
     let endpoint = Endpoint::from_shared(url)?.connect_timeout(CONNECT_TIMEOUT);
     Ok(endpoint
         .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT))
 }
 
-/// Forwards changes of the instances to a channel, until that is dropped.
+/// Forwards changes of the instances to a channel, until the channel is dropped.
 async fn forward(registered: Reflector<Entry<Endpoint>>, channel: Sender<Change<Bytes, Endpoint>>) {
     let (mut current, mut changes) = registered.subscribe();
     let mut instances = Instances::default();
+
     loop {
         let by_key = current
             .iter()
@@ -178,11 +180,18 @@ async fn forward(registered: Reflector<Entry<Endpoint>>, channel: Sender<Change<
                 return;
             }
         }
+
         tokio::select! {
             () = channel.closed() => return,
             () = sleep_until(instances.removal_due()) => {}
-            changed = changes.changed() => if let Err(error) = changed && registered.status().ended {
-                return tracing::warn!(error = format_args!("{error:#}"), "the instances of a service are no longer updated");
+            changed = changes.changed() => {
+                if let Err(error) = changed && registered.status().ended {
+                    tracing::warn!(
+                        error = format_args!("{error:#}"),
+                        "the instances of a service are no longer updated"
+                    );
+                    return;
+                }
             }
         }
         current = registered.snapshot();
@@ -207,20 +216,23 @@ mod tests {
         let store = TestServer::start().await.unwrap();
         store.put("/s/a", "10.0.0.1:80").await.unwrap();
         let instance = store.client().get("/s/a").await.unwrap().unwrap();
+
         // Accepts the connection, and then neither sends nor closes anything.
         let (near, mut far) = tokio::io::duplex(1 << 16);
         far.write_all(&SETTINGS).await.unwrap();
         let mut connection = Some(TokioIo::new(near));
         let connector = tower::service_fn(move |_| {
-            let refused = || std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
-            std::future::ready(connection.take().ok_or_else(refused))
+            let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
+            std::future::ready(connection.take().ok_or(refused))
         });
+
         let channel = endpoint(&instance)
             .unwrap()
             .connect_with_connector(connector)
             .await
             .unwrap();
         let mut client = HealthClient::new(channel);
+
         let call = client.check(HealthCheckRequest::default());
         let response = tokio::time::timeout(Duration::from_secs(3600), call)
             .await

@@ -3,14 +3,14 @@ use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 use futures_util::StreamExt;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 
 use crate::error_policy::ErrorPolicy;
 use crate::feed::Feed;
-use crate::follow::known::Known;
-use crate::follow::list::{List, Opening};
-use crate::follow::task::{Report, Step, Task};
-use crate::follow::update::Details;
+use crate::follow::known::DeliveredKeys;
+use crate::follow::list::{ListInProgress, ListKind};
+use crate::follow::task::{FollowPhase, FollowReport, FollowTask};
+use crate::follow::update::UpdateDetails;
 use crate::{Client, Error, KeyRange, KeyValue, Position, Result, Update};
 
 /// Number of pages or watch responses that are read ahead, so that a slow program rarely lets compaction overtake a list.
@@ -28,13 +28,14 @@ pub struct Follow<V = KeyValue> {
     /// The position from the program's last run. Kept until the task starts.
     saved: Option<Position>,
     prev_kv: bool,
-    reports: Option<Feed<Report>>,
-    updates: std::vec::IntoIter<(Update, Details)>,
-    details: Details,
+    reports: Option<Feed<FollowReport>>,
+    updates: std::vec::IntoIter<(Update, UpdateDetails)>,
+    details: UpdateDetails,
 }
 
 impl Client {
-    /// Follows a range of keys for ever: yields the existing keys, a mark that they are complete, and then every change.
+    /// Follows a range of keys for ever: yields the existing keys, then [`Synced`](Update::Synced), and then every
+    /// change.
     ///
     /// ```no_run
     /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
@@ -67,9 +68,9 @@ impl Client {
     /// # }
     /// ```
     ///
-    /// It waits out any outage. If the server no longer has the missed changes, it yields a [`Gap`](Update::Gap) and then the
-    /// net changes. Where deletes can't be known, as at the start and after a restore, it yields a [`Reset`](Update::Reset)
-    /// and then all keys.
+    /// It waits out any outage. If the server no longer has the missed changes, it yields a [`Gap`](Update::Gap) and
+    /// then the net changes: the last change of each key. Where deletes can't be known, as at the start and after a
+    /// restore, it yields a [`Reset`](Update::Reset) and then all keys.
     ///
     /// For values of your own type, see `Collection::follow`.
     pub fn follow(&self, range: KeyRange) -> Follow {
@@ -91,19 +92,20 @@ impl<V> Follow<V> {
             prev_kv: false,
             reports: None,
             updates: Default::default(),
-            details: Details::NONE,
+            details: UpdateDetails::NONE,
         }
     }
 
     /// Begins with what has changed since a saved position, instead of with all keys. `None` is for the first run.
     ///
-    /// Save the position of a [`Synced`](Update::Synced) after you have handled the updates before it. The program may then
-    /// crash at any moment, and still ends up with the store's keys. Updates since that position can come again; see
-    /// also [`checkpoint`](Self::checkpoint).
+    /// Save the position of a [`Synced`](Update::Synced) after you have handled the updates before it. The program
+    /// may then crash at any moment, and still ends up with the store's keys. Updates since that position can come
+    /// again; see also [`checkpoint`](Self::checkpoint).
     ///
-    /// The position of another range is an [`InvalidArgument`](crate::ErrorKind::InvalidArgument). A cluster that is neither
-    /// the position's nor restored from it is an [`OtherCluster`](crate::ErrorKind::OtherCluster), unless you
-    /// [accept it](crate::ClientBuilder::accept_replaced_cluster).
+    /// A position that was saved for another range fails with [`InvalidArgument`](crate::ErrorKind::InvalidArgument).
+    /// If the cluster is neither the position's cluster nor restored from it, the stream fails with
+    /// [`OtherCluster`](crate::ErrorKind::OtherCluster), unless you [accept
+    /// that](crate::ClientBuilder::accept_replaced_cluster).
     ///
     /// This program needs every change, and so stops if it has missed any:
     ///
@@ -149,15 +151,15 @@ impl<V> Follow<V> {
         StreamExt::next(self).await
     }
 
-    /// Returns a position to save after handling the last update, if that has completed a revision of a backlog.
+    /// While the stream is catching up, returns a position to save if the last update completed a revision.
     ///
-    /// No [`Synced`](Update::Synced) comes until the program has caught up. Save these positions too, and a crash doesn't
-    /// make it start a long backlog again.
+    /// No [`Synced`](Update::Synced) comes until the program has caught up. Save these positions too, so that a
+    /// crash doesn't restart a long backlog.
     pub fn checkpoint(&self) -> Option<&Position> {
         self.details.checkpoint.as_ref()
     }
 
-    /// Requests the pair that each change has replaced, for [`prev`](Self::prev). Call it before the first update.
+    /// Requests the previous pair of each change, for [`prev`](Self::prev). Call it before the first update.
     #[cfg(feature = "raw")]
     pub fn prev_kv(self) -> Self {
         Follow {
@@ -166,24 +168,27 @@ impl<V> Follow<V> {
         }
     }
 
-    /// Returns the pair that the last update has replaced. Listed keys and net changes have none.
+    /// Returns the pair that the last update replaced. Listed keys and net changes have none.
     #[cfg(feature = "raw")]
     pub fn prev(&self) -> &crate::Prev {
         &self.details.prev
     }
 
-    /// Passes on the updates before the first mark.
-    pub(crate) async fn existing(&mut self, mut take: impl FnMut(Update<V>)) -> Result<()> {
+    /// Calls `on_update` for each update before the first [`Synced`](Update::Synced).
+    pub(crate) async fn drain_until_synced(
+        &mut self,
+        mut on_update: impl FnMut(Update<V>),
+    ) -> Result<()> {
         loop {
             match self.next().await.ok_or_else(Error::closed)?? {
                 Update::Synced(_) => return Ok(()),
-                update => take(update),
+                update => on_update(update),
             }
         }
     }
 
     /// Returns the reports of the task, and starts it the first time.
-    pub(crate) fn reports(&mut self) -> &mut Feed<Report> {
+    pub(crate) fn reports(&mut self) -> &mut Feed<FollowReport> {
         self.reports.get_or_insert_with(|| {
             spawn(
                 self.client.clone(),
@@ -195,26 +200,32 @@ impl<V> Follow<V> {
     }
 }
 
-/// Has no type parameter, so that the task is compiled in this crate and not again in each program.
-fn spawn(client: Client, range: KeyRange, prev_kv: bool, saved: Option<Position>) -> Feed<Report> {
+/// Starts the task. This function has no type parameter, so that the task is compiled in this crate and not again in
+/// each program.
+fn spawn(
+    client: Client,
+    range: KeyRange,
+    prev_kv: bool,
+    saved: Option<Position>,
+) -> Feed<FollowReport> {
     let runtime = client.core.runtime().clone();
-    let first = match saved {
-        Some(_) => Step::Identify,
-        None => Step::List(List::new(Opening::Reset(None))),
+    let first_phase = match saved {
+        Some(_) => FollowPhase::Identify,
+        None => FollowPhase::List(ListInProgress::new(ListKind::Reset(None))),
     };
 
     Feed::spawn(&runtime, READ_AHEAD, |output| async move {
-        let known = Known::new(client.namespace.clone(), &range, saved)?;
+        let delivered = DeliveredKeys::new(client.namespace.clone(), &range, saved)?;
         let start = client.namespace.text(range.covering().start());
-        let task = Task {
+        let task = FollowTask {
             client,
             range,
             prev_kv,
-            known,
+            delivered,
             output,
             errors: ErrorPolicy::new(format!("following {start}")),
         };
-        task.run(first).await
+        task.run(first_phase).await
     })
 }
 
@@ -225,19 +236,21 @@ impl<V> Stream for Follow<V> {
         loop {
             if let Some((update, details)) = self.updates.next() {
                 self.details = details;
-                return Poll::Ready(Some(Ok(match update {
+                let converted = match update {
                     Update::Reset(reset) => Update::Reset(reset),
                     Update::Put(pair) => Update::Put((self.convert)(pair)),
                     Update::Delete(pair) => Update::Delete(pair),
                     Update::Gap(gap) => Update::Gap(gap),
                     Update::Synced(position) => Update::Synced(position),
-                })));
+                };
+                return Poll::Ready(Some(Ok(converted)));
             }
+
             match ready!(self.reports().poll_next(cx)?) {
                 None => return Poll::Ready(None),
-                Some(Report::Updates(updates)) => self.updates = updates.into_iter(),
-                Some(Report::Watching(_) | Report::Interrupted { .. }) => {}
-                Some(Report::Failed(error)) => return Poll::Ready(Some(Err(error))),
+                Some(FollowReport::Updates(updates)) => self.updates = updates.into_iter(),
+                Some(FollowReport::Watching(_) | FollowReport::Interrupted { .. }) => {}
+                Some(FollowReport::Failed(error)) => return Poll::Ready(Some(Err(error))),
             }
         }
     }

@@ -5,56 +5,57 @@ use std::ops::Bound;
 
 use stentor_proto::mvccpb;
 
-use crate::follow::position::{Change, digest_of};
+use crate::follow::position::{KeyEffect, digest_of_pair};
 use crate::follow::tracker::Tracker;
-use crate::follow::update::Details;
+use crate::follow::update::UpdateDetails;
 use crate::keyspace::Namespace;
 use crate::kv::ReadPoint;
 use crate::{
     Batch, Error, Gap, KeyRange, KeyValue, Position, Reset, Result, Revision, Update, WatchEvent,
 };
 
-/// The keys that the program has. Each change to them queues an update, so the two can't disagree, wherever a read fails.
-pub(super) struct Known {
+/// The keys that were delivered to the program. Each change to this set also queues an update, so the set matches
+/// the program's state even if a read fails halfway.
+pub(super) struct DeliveredKeys {
     namespace: Namespace,
     /// The range in the store, with the namespace.
     pub(super) range: KeyRange,
-    keys: BTreeMap<Box<[u8]>, Version>,
-    /// True once a reset has ended. Until then, the program may have other keys too.
+    keys: BTreeMap<Box<[u8]>, DeliveredVersion>,
+    /// True if `keys` has every key that the program has, which is the case once a list has finished.
     is_complete: bool,
     pub(super) tracker: Tracker,
-    /// While the program catches up, the revision at which it is in step. It may already have changes up to there, from
-    /// before a crash or from an interrupted gap, so an earlier mark could be false.
-    target: Option<Revision>,
+    /// The revision to reach before the next `Synced`. The program may already have some changes up to this
+    /// revision, from before a crash or from an interrupted gap, so its keys may not match any earlier revision.
+    catch_up_target: Option<Revision>,
     /// Updates that have not been sent yet.
-    pub(super) updates: Vec<(Update, Details)>,
+    pub(super) updates: Vec<(Update, UpdateDetails)>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-struct Version {
+struct DeliveredVersion {
     revision: Revision,
     digest: u64,
 }
 
-impl Known {
+impl DeliveredKeys {
     pub(super) fn new(
         namespace: Namespace,
         range: &KeyRange,
         saved: Option<Position>,
-    ) -> Result<Known> {
+    ) -> Result<DeliveredKeys> {
         let range = namespace.range(range)?;
         let tracker = match saved {
             Some(position) => Tracker::resume(position, &range)?,
             None => Tracker::new(&range, 0),
         };
 
-        Ok(Known {
+        Ok(DeliveredKeys {
             namespace,
             range,
             keys: BTreeMap::new(),
             is_complete: false,
             tracker,
-            target: None,
+            catch_up_target: None,
             updates: Vec::new(),
         })
     }
@@ -69,7 +70,7 @@ impl Known {
     }
 
     fn queue(&mut self, update: Update) {
-        self.updates.push((update, Details::NONE));
+        self.updates.push((update, UpdateDetails::NONE));
     }
 
     pub(super) fn begin_reset(&mut self, cause: Option<Error>, cluster_id: u64) {
@@ -92,105 +93,116 @@ impl Known {
         self.queue(Update::Gap(gap));
     }
 
-    /// Holds back marks until `revision` is reached.
-    pub(super) fn catch_up_with(&mut self, revision: Revision) {
-        self.target = self.target.max(Some(revision));
+    /// Holds back `Synced` until `revision` is reached.
+    pub(super) fn defer_synced_until(&mut self, revision: Revision) {
+        self.catch_up_target = self.catch_up_target.max(Some(revision));
     }
 
-    /// Returns the revision that the program has yet to reach to be in step.
-    pub(super) fn target(&self) -> Option<Revision> {
-        self.target
+    /// Returns the revision that must still be reached before the next `Synced`, if any.
+    pub(super) fn catch_up_target(&self) -> Option<Revision> {
+        self.catch_up_target
             .filter(|target| *target > self.tracker.revision())
     }
 
-    /// Takes the events of whole revisions.
-    pub(super) fn events(&mut self, batch: Batch) {
+    /// Queues the updates for a batch of complete revisions.
+    pub(super) fn apply_batch(&mut self, batch: Batch) {
         let end = batch.revision();
         let mut events = batch.into_iter().peekable();
         while let Some(event) = events.next() {
             let revision = event.revision();
-            self.event(event);
-            if events.peek().is_none_or(|next| next.revision() != revision) {
+            self.apply_event(event);
+
+            let ends_revision = events.peek().is_none_or(|next| next.revision() != revision);
+            if ends_revision {
                 self.reached(revision);
             }
         }
 
-        // The last revisions may only have changed keys between the parts of a segment. No notification repeats them.
+        // The batch can end after its last event: if the range has two intervals, changes between them are filtered
+        // out. No progress notification will report those revisions.
         self.reached(end);
     }
 
-    /// Takes a part of a gap, which doesn't move the position.
-    pub(super) fn net_changes(&mut self, events: Vec<WatchEvent>) {
+    /// Queues the updates for some of a gap's net changes. The position moves only at the end of the gap.
+    pub(super) fn apply_net_changes(&mut self, events: Vec<WatchEvent>) {
         for event in events {
-            self.catch_up_with(event.revision());
-            self.event(event);
+            self.defer_synced_until(event.revision());
+            self.apply_event(event);
         }
     }
 
-    fn event(&mut self, event: WatchEvent) {
+    fn apply_event(&mut self, event: WatchEvent) {
         let key = event.kv().key();
-        let absolute = self.namespace.absolute(key);
+        let absolute_key = self.namespace.absolute(key);
         let revision = event.revision();
-        let details = Details {
+        let details = UpdateDetails {
             prev: event.prev().clone(),
             checkpoint: None,
         };
 
         if event.is_put() {
-            let digest = digest_of(event.kv());
-            // Some of the keys would be of no use for a difference.
+            let digest = digest_of_pair(event.kv());
+            // Only a complete set of keys can be compared with a list later.
             if self.is_complete {
                 self.keys
-                    .insert(key[..].into(), Version { revision, digest });
+                    .insert(key[..].into(), DeliveredVersion { revision, digest });
             }
             self.tracker
-                .record(&absolute, revision, Change::Put(digest));
+                .record(&absolute_key, revision, KeyEffect::Put(digest));
             self.updates.push((Update::Put(event.into_kv()), details));
         } else if event.is_delete() {
             self.keys.remove(&key[..]);
-            self.tracker.record(&absolute, revision, Change::Deleted);
+            self.tracker
+                .record(&absolute_key, revision, KeyEffect::Deleted);
             self.updates
                 .push((Update::Delete(event.into_kv()), details));
         }
     }
 
-    /// Records that no event up to `revision` is missing, and marks that if the program is in step.
+    /// Records that no event up to `revision` is missing. Queues `Synced` if the program has caught up, and
+    /// otherwise attaches a checkpoint to the last update.
     pub(super) fn reached(&mut self, revision: Revision) {
-        let due = self.target.unwrap_or(self.tracker.revision().next());
+        let synced_at = self
+            .catch_up_target
+            .unwrap_or(self.tracker.revision().next());
         self.tracker.reached(revision);
-        if revision >= due {
-            self.mark();
-        } else if self.target.is_some()
+
+        if revision >= synced_at {
+            self.queue_synced();
+        } else if self.catch_up_target.is_some()
             && let Some((_, details)) = self.updates.last_mut()
         {
             details.checkpoint = Some(self.tracker.position());
         }
     }
 
-    pub(super) fn mark(&mut self) {
-        self.target = None;
+    pub(super) fn queue_synced(&mut self) {
+        self.catch_up_target = None;
         self.queue(Update::Synced(self.tracker.position()));
     }
 
-    /// Returns whether the value of a listed key must be fetched. Fails if its revision shows that the store has another
-    /// history, in which equal revisions prove nothing.
+    /// Returns whether a listed key has changed since it was delivered, so that its value must be fetched. Fails if the
+    /// key's revision shows that the store has a different history, in which case revisions can't be compared.
     pub(super) fn is_outdated(&self, listed: &KeyValue) -> Result<bool> {
-        let known = self
+        let delivered_revision = self
             .keys
             .get(&listed.key()[..])
             .map(|version| version.revision);
-        let stored = listed.mod_revision();
-        if known == Some(stored) {
+        let stored_revision = listed.mod_revision();
+        if delivered_revision == Some(stored_revision) {
             return Ok(false);
         }
-        if known > Some(stored) || (self.is_complete && stored <= self.tracker.revision()) {
-            return Err(self.contradicted());
+
+        let went_back = delivered_revision > Some(stored_revision);
+        let change_was_never_seen = self.is_complete && stored_revision <= self.tracker.revision();
+        if went_back || change_was_never_seen {
+            return Err(self.history_mismatch_error());
         }
         Ok(true)
     }
 
     /// Returns the error for a store whose history doesn't fit the updates that were delivered.
-    pub(super) fn contradicted(&self) -> Error {
+    pub(super) fn history_mismatch_error(&self) -> Error {
         let text = match self.tracker.revision() {
             Revision::ZERO => "an earlier reset has not ended".to_owned(),
             revision => format!("the changes up to revision {revision} are not those seen before"),
@@ -198,31 +210,35 @@ impl Known {
         Error::history_reset(self.tracker.cluster_id(), text)
     }
 
-    /// Takes a pair of a list, and passes it on unless the program has it.
-    pub(super) fn found(&mut self, pair: KeyValue) {
-        let version = Version {
+    /// Queues a put for a listed pair, unless the same version was already delivered.
+    pub(super) fn apply_listed_pair(&mut self, pair: KeyValue) {
+        let version = DeliveredVersion {
             revision: pair.mod_revision(),
-            digest: digest_of(&pair),
+            digest: digest_of_pair(&pair),
         };
-        if self.keys.insert(pair.key()[..].into(), version) != Some(version) {
+
+        let previous = self.keys.insert(pair.key()[..].into(), version);
+        if previous != Some(version) {
             self.queue(Update::Put(pair));
         }
     }
 
-    /// Deletes the keys that a page has skipped. It begins `after` a key, and is empty at the end of the list.
+    /// Queues deletes for the delivered keys that a page of a list lacks. The page covers the keys above `after`, up to
+    /// its last key. An empty page covers all remaining keys.
     pub(super) fn delete_missing(&mut self, after: &[u8], page: &[KeyValue], revision: Revision) {
-        let end = page
-            .last()
-            .map_or(Bound::Unbounded, |last| Bound::Included(&last.key()[..]));
-        let covered = self
+        let end = match page.last() {
+            Some(last) => Bound::Included(&last.key()[..]),
+            None => Bound::Unbounded,
+        };
+        let missing: Vec<_> = self
             .keys
             .range::<[u8], _>((Bound::Excluded(after), end))
-            .map(|(key, _)| key);
-        let missing = covered.filter(|key| {
-            page.binary_search_by(|pair| pair.key()[..].cmp(key))
-                .is_err()
-        });
-        for key in missing.cloned().collect::<Vec<_>>() {
+            .map(|(key, _)| key)
+            .filter(|key| !page_contains(page, key))
+            .cloned()
+            .collect();
+
+        for key in missing {
             self.keys.remove(&key);
             let deleted = mvccpb::KeyValue {
                 key: key.into(),
@@ -233,18 +249,25 @@ impl Known {
         }
     }
 
-    /// Ends a list.
-    pub(super) fn listed(&mut self, point: ReadPoint) {
+    /// Moves the position to the revision of a completed list, and queues `Synced`.
+    pub(super) fn finish_list(&mut self, point: ReadPoint) {
         self.tracker = Tracker::new(&self.range, point.cluster.id());
+        // The newest pair stands in for the last event, with which the store's history is checked later.
         let newest = self.keys.iter().max_by_key(|(_, version)| version.revision);
         if let Some((key, version)) = newest {
             let key = self.namespace.absolute(&key.clone().into());
             self.tracker
-                .record(&key, version.revision, Change::Put(version.digest));
+                .record(&key, version.revision, KeyEffect::Put(version.digest));
         }
 
         self.tracker.reached(point.revision);
         self.is_complete = true;
-        self.mark();
+        self.queue_synced();
     }
+}
+
+/// Returns whether a page, which is sorted by key, has this key.
+fn page_contains(page: &[KeyValue], key: &[u8]) -> bool {
+    page.binary_search_by(|pair| pair.key()[..].cmp(key))
+        .is_ok()
 }

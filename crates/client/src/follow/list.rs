@@ -1,136 +1,174 @@
-//! Reads all keys, or how the store differs from the known ones.
+//! Lists a range, and delivers either all keys or their difference from the keys delivered so far.
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 
-use crate::follow::task::Task;
+use crate::follow::task::FollowTask;
 use crate::kv::ReadPoint;
 use crate::{Error, KeyRange, KeyValue, Result, Revision};
 
 /// Maximum number of values that are fetched before they are passed on.
-const FETCHED_VALUES: usize = 100;
+const VALUES_PER_FLUSH: usize = 100;
 
 /// Maximum number of concurrent requests for values.
-const FETCHES: usize = 8;
+const MAX_CONCURRENT_FETCHES: usize = 8;
 
 /// A list in progress. It outlasts outages and compactions, so that even a slow program gets to its end.
-pub(super) struct List {
-    /// Kept until the first page has arrived, which names the cluster, and may show that a gap has to be a reset.
-    opening: Option<Opening>,
+pub(super) struct ListInProgress {
+    /// The kind of list, until it is announced to the program. That waits for the first page, which names the
+    /// cluster, and may show that a gap has to be a reset.
+    unannounced_kind: Option<ListKind>,
+    /// Revision and cluster of the list. The revision is zero until the first page has arrived.
     point: ReadPoint,
     /// The last key that was compared; empty at first.
-    after: Bytes,
+    last_compared_key: Bytes,
 }
 
-/// The update that begins a list, by its cause.
-pub(super) enum Opening {
+/// The update that announces a list, with its cause.
+pub(super) enum ListKind {
     Reset(Option<Error>),
     Gap(Error),
 }
 
-impl List {
-    pub(super) fn new(opening: Opening) -> List {
-        List {
-            opening: Some(opening),
+/// A listed key whose value must be fetched.
+struct OutdatedKey {
+    index_in_page: usize,
+    key: Bytes,
+}
+
+impl ListInProgress {
+    pub(super) fn new(kind: ListKind) -> ListInProgress {
+        ListInProgress {
+            unannounced_kind: Some(kind),
             point: Revision::ZERO.into(),
-            after: Bytes::new(),
+            last_compared_key: Bytes::new(),
         }
     }
 
     /// Starts again at the newest revision. Only the difference from the keys so far is delivered.
     pub(super) fn restart(&mut self) {
         self.point = Revision::ZERO.into();
-        self.after.clear();
+        self.last_compared_key.clear();
     }
 }
 
-impl Task {
-    /// Reads the rest of a list.
-    pub(super) async fn list(&mut self, list: &mut List) -> Result<()> {
-        let is_difference = !matches!(list.opening, Some(Opening::Reset(_)));
+impl FollowTask {
+    /// Reads the remaining pages of a list, and delivers them as updates. After an error, another call continues the
+    /// same list.
+    pub(super) async fn list(&mut self, list: &mut ListInProgress) -> Result<()> {
+        let is_difference = !matches!(list.unannounced_kind, Some(ListKind::Reset(_)));
         if is_difference {
             // Revisions can only be compared within one cluster.
-            list.point.cluster = self.known.tracker.point().cluster;
+            list.point.cluster = self.delivered.tracker.point().cluster;
         }
-        let keys_only = is_difference && self.known.len() > 0;
+
+        // The program may have most values already, so only those that have changed are fetched.
+        let keys_only = is_difference && self.delivered.len() > 0;
         let mut request = self.client.list(self.range.clone());
         if keys_only {
             request = request.keys_only();
         }
-        if !list.after.is_empty() {
-            request = request.after_key(&list.after);
+        if !list.last_compared_key.is_empty() {
+            request = request.after_key(&list.last_compared_key);
         }
+
         let mut pages = request.pages_at(list.point);
         while let Some(page) = pages.next().await {
             let page = page?;
-            if !std::iter::once(&list.after)
-                .chain(page.iter().map(KeyValue::key))
-                .is_sorted_by(|a, b| a < b)
-            {
-                return Err(Error::unexpected(
-                    "the pairs of a list are not in the order of their keys",
-                ));
-            }
-            let mut outdated = Vec::new();
-            for (index, pair) in page.iter().enumerate() {
-                if keys_only && self.known.is_outdated(pair)? {
-                    outdated.push((index, pair.key().clone()));
-                }
-            }
+            check_order(&list.last_compared_key, &page)?;
+            let outdated = if keys_only {
+                self.outdated_keys(&page)?
+            } else {
+                Vec::new()
+            };
+
             if list.point.revision == Revision::ZERO {
-                self.begin(list, (&pages).into());
+                self.announce_list(list, (&pages).into());
             }
-            let Some(last) = page.last().map(|pair| pair.key().clone()) else {
+            let Some(last_key) = page.last().map(|pair| pair.key().clone()) else {
                 continue;
             };
-            self.known
-                .delete_missing(&list.after, &page, list.point.revision);
+
+            self.delivered
+                .delete_missing(&list.last_compared_key, &page, list.point.revision);
             if !keys_only {
-                page.into_iter().for_each(|pair| self.known.found(pair));
+                for pair in page {
+                    self.delivered.apply_listed_pair(pair);
+                }
             }
             self.flush().await?;
-            for keys in outdated.chunks(FETCHED_VALUES) {
-                self.fetch(keys, list.point).await?;
+
+            for keys in outdated.chunks(VALUES_PER_FLUSH) {
+                self.fetch_values(keys, list.point).await?;
             }
-            list.after = last;
+            list.last_compared_key = last_key;
         }
-        self.known
-            .delete_missing(&list.after, &[], list.point.revision);
-        self.known.listed(list.point);
+
+        // Delivered keys beyond the last page no longer exist.
+        self.delivered
+            .delete_missing(&list.last_compared_key, &[], list.point.revision);
+        self.delivered.finish_list(list.point);
         self.flush().await
     }
 
-    /// Takes the point of a list's first page.
-    fn begin(&mut self, list: &mut List, point: ReadPoint) {
+    /// Returns the keys of a page whose values the program doesn't have.
+    fn outdated_keys(&self, page: &[KeyValue]) -> Result<Vec<OutdatedKey>> {
+        let mut outdated = Vec::new();
+        for (index_in_page, pair) in page.iter().enumerate() {
+            if self.delivered.is_outdated(pair)? {
+                let key = pair.key().clone();
+                outdated.push(OutdatedKey { index_in_page, key });
+            }
+        }
+        Ok(outdated)
+    }
+
+    /// Pins a list to the revision of its first page, and queues the `Reset` or `Gap` unless that was done before a
+    /// restart.
+    fn announce_list(&mut self, list: &mut ListInProgress, point: ReadPoint) {
         list.point = point;
-        match list.opening.take() {
-            Some(Opening::Reset(cause)) => self.known.begin_reset(cause, point.cluster.id()),
-            Some(Opening::Gap(cause)) => self.known.begin_gap(cause),
+        match list.unannounced_kind.take() {
+            Some(ListKind::Reset(cause)) => self.delivered.begin_reset(cause, point.cluster.id()),
+            Some(ListKind::Gap(cause)) => self.delivered.begin_gap(cause),
             None => {}
         }
     }
 
-    /// Delivers the values of keys, which come with their indexes in a page. Neighbours share a request.
-    async fn fetch(&mut self, keys: &[(usize, Bytes)], point: ReadPoint) -> Result<()> {
+    /// Delivers the values of keys. Neighbours in a page share a request.
+    async fn fetch_values(&mut self, keys: &[OutdatedKey], point: ReadPoint) -> Result<()> {
         let mut requests = Vec::new();
-        for neighbours in keys.chunk_by(|(a, _), (b, _)| a + 1 == *b) {
+        for neighbours in keys.chunk_by(|a, b| a.index_in_page + 1 == b.index_in_page) {
             let range = match neighbours {
                 [] => continue,
-                [(_, key)] => KeyRange::key(key),
-                [(_, first), .., (_, last)] => {
-                    KeyRange::interval(first, [&last[..], b"\0"].concat())
+                [only] => KeyRange::key(&only.key),
+                [first, .., last] => {
+                    KeyRange::interval(&first.key, [&last.key[..], b"\0"].concat())
                 }
             };
             requests.push(self.client.list(range).pages_at(point).read());
         }
-        let mut responses = stream::iter(requests).buffered(FETCHES);
+
+        let mut responses = stream::iter(requests).buffered(MAX_CONCURRENT_FETCHES);
         while let Some(pairs) = responses.next().await {
-            // Other keys can lie between the two parts of a segment.
-            let pairs = pairs?
-                .into_iter()
-                .filter(|pair| self.range.contains(pair.key()));
-            pairs.for_each(|pair| self.known.found(pair));
+            for pair in pairs? {
+                // If the followed range has two intervals, a request can span the keys between them.
+                if self.range.contains(pair.key()) {
+                    self.delivered.apply_listed_pair(pair);
+                }
+            }
         }
+
         self.flush().await
     }
+}
+
+/// Checks that the keys of a page ascend, and come `after` the previous page.
+fn check_order(after: &Bytes, page: &[KeyValue]) -> Result<()> {
+    let keys = std::iter::once(after).chain(page.iter().map(KeyValue::key));
+    if !keys.is_sorted_by(|a, b| a < b) {
+        return Err(Error::unexpected(
+            "the pairs of a list are not in the order of their keys",
+        ));
+    }
+    Ok(())
 }

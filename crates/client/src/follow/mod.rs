@@ -1,8 +1,11 @@
 //! Follows a range for ever: its keys or what has changed since a position, and then every change.
 //!
-//! A program that crashes has handled updates beyond its saved position. Each of those concerned a key that has changed
-//! since that position, or repeated what the program had. So events and the server's net changes overwrite them all. A list
-//! doesn't name the deleted keys, and is therefore a reset, unless an earlier list of this run shows what the program has.
+//! A program that crashes may have handled updates beyond its saved position. Resuming is still correct: each such
+//! update either changed nothing, or concerned a key that has changed since the position, which the replayed events or
+//! the server's net changes overwrite.
+//!
+//! A list doesn't name deleted keys. It is therefore delivered as a reset, unless an earlier list of the same run shows
+//! which keys the program has.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -25,7 +28,7 @@ mod update;
 
 pub use handle::Follow;
 pub use position::Position;
-pub(crate) use task::Report;
+pub(crate) use task::FollowReport;
 #[cfg(feature = "raw")]
 pub use tracker::{Past, Stored, Tracker};
 pub use update::{Gap, Reset, Update};

@@ -30,12 +30,12 @@ pub(super) struct LastEvent {
     /// Includes the namespace.
     pub(super) key: Bytes,
     pub(super) revision: Revision,
-    pub(super) change: Change,
+    pub(super) change: KeyEffect,
 }
 
 /// The effect of an event on its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum KeyEffect {
     /// The key has the pair with this digest.
     Put(u64),
     /// The key is missing, and existed at the revision before.
@@ -50,9 +50,10 @@ impl Position {
         self.point.revision
     }
 
+    /// Parses `REVISION.CLUSTER.RANGE[.reset | .KEY.REVISION.CHANGE].CHECKSUM`.
     fn parse(text: &str) -> Option<Position> {
         let (text, checksum) = text.rsplit_once('.')?;
-        if hex(checksum)? != digest(text.as_bytes(), &[]) {
+        if parse_hex(checksum)? != digest(text.as_bytes(), &[]) {
             return None;
         }
 
@@ -64,11 +65,11 @@ impl Position {
             [] | ["reset"] => None,
             [key, revision, change] => Some(LastEvent {
                 key: BASE64.decode(key).ok()?.into(),
-                revision: decimal(revision)?,
+                revision: parse_revision(revision)?,
                 change: match change {
-                    "deleted" => Change::Deleted,
-                    "absent" => Change::Absent,
-                    digest => Change::Put(hex(digest)?),
+                    "deleted" => KeyEffect::Deleted,
+                    "absent" => KeyEffect::Absent,
+                    digest => KeyEffect::Put(parse_hex(digest)?),
                 },
             }),
             _ => return None,
@@ -76,21 +77,21 @@ impl Position {
 
         Some(Position {
             point: ReadPoint {
-                revision: decimal(revision)?,
-                cluster: KnownCluster::new(hex(cluster)?),
+                revision: parse_revision(revision)?,
+                cluster: KnownCluster::new(parse_hex(cluster)?),
             },
-            range: hex(range)?,
+            range: parse_hex(range)?,
             last,
             is_in_reset: rest == ["reset"],
         })
     }
 }
 
-fn hex(text: &str) -> Option<u64> {
+fn parse_hex(text: &str) -> Option<u64> {
     u64::from_str_radix(text, 16).ok()
 }
 
-fn decimal(text: &str) -> Option<Revision> {
+fn parse_revision(text: &str) -> Option<Revision> {
     Revision::new(text.parse().ok()?)
 }
 
@@ -124,9 +125,9 @@ impl fmt::Display for LastEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.", BASE64.encode(&self.key), self.revision)?;
         match self.change {
-            Change::Put(digest) => write!(f, "{digest:x}"),
-            Change::Deleted => f.write_str("deleted"),
-            Change::Absent => f.write_str("absent"),
+            KeyEffect::Put(digest) => write!(f, "{digest:x}"),
+            KeyEffect::Deleted => f.write_str("deleted"),
+            KeyEffect::Absent => f.write_str("absent"),
         }
     }
 }
@@ -159,7 +160,8 @@ impl<'de> serde::Deserialize<'de> for Position {
     }
 }
 
-/// Returns a digest of the bounds of a range. Their lengths tell the key `ab` from the keys between `a` and `b`.
+/// Returns a digest of the bounds of a range. It includes their lengths, so that the key `ab` and the interval from `a`
+/// to `b` differ.
 pub(super) fn digest_of_range(range: &KeyRange) -> u64 {
     let mut lengths = Vec::new();
     let mut bounds = Vec::new();
@@ -174,7 +176,7 @@ pub(super) fn digest_of_range(range: &KeyRange) -> u64 {
 }
 
 /// Returns a digest of everything in a pair but its key.
-pub(super) fn digest_of(pair: &KeyValue) -> u64 {
+pub(super) fn digest_of_pair(pair: &KeyValue) -> u64 {
     let lease = pair.lease().map_or(0, LeaseId::get);
     let numbers = [
         pair.create_revision().get(),
@@ -187,8 +189,12 @@ pub(super) fn digest_of(pair: &KeyValue) -> u64 {
 
 /// FNV-1a. Programs save digests, so this can't be the hasher of the standard library, which may change.
 fn digest(first: &[u8], second: &[u8]) -> u64 {
-    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
-    first.iter().chain(second).fold(0xcbf2_9ce4_8422_2325, step)
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x100_0000_01b3;
+
+    first.iter().chain(second).fold(OFFSET_BASIS, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(PRIME)
+    })
 }
 
 #[cfg(test)]

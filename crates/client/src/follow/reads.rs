@@ -16,30 +16,31 @@ use crate::{Client, Error, ErrorKind, KeyRange, Result, Revision, WatchItem};
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads from one cluster. Keys and ranges include the namespace.
-pub(super) struct Reads {
+pub(super) struct PositionReads {
     client: Client,
     cluster: KnownCluster,
 }
 
-impl Reads {
-    pub(super) fn new(client: &Client, cluster: KnownCluster) -> Reads {
+impl PositionReads {
+    pub(super) fn new(client: &Client, cluster: KnownCluster) -> PositionReads {
         let client = Client {
             namespace: Namespace::default(),
             ..client.clone()
         };
-        Reads { client, cluster }
+        PositionReads { client, cluster }
     }
 
     /// Returns the store's newest revision. Only needs the permission to read `range`.
-    pub(super) async fn present(&self, range: &KeyRange) -> Result<ReadPoint> {
+    pub(super) async fn newest_revision(&self, range: &KeyRange) -> Result<ReadPoint> {
         let key = KeyInterval::key(range.covering().start().clone());
-        let mut point = self.at(Revision::ZERO);
+        let mut point = self.read_point(Revision::ZERO);
         point.range(&self.client, &key, count_only()).await?;
         Ok(point)
     }
 
-    /// Returns whether a range has the same pairs at two revisions: as many, and none that was written in between.
-    pub(super) async fn is_same(
+    /// Returns whether a range has the same pairs at two revisions. It does if the counts are equal and no pair at
+    /// `later` was written after `earlier`.
+    pub(super) async fn has_same_pairs(
         &self,
         range: &KeyRange,
         earlier: Revision,
@@ -51,13 +52,15 @@ impl Reads {
             return Ok(false);
         }
 
-        let newer = RangeRequest {
+        let newer_keys_request = RangeRequest {
             min_mod_revision: earlier.next().get(),
             keys_only: true,
             limit: 1,
             ..RangeRequest::default()
         };
-        let written = self.range(range.covering(), later, newer).await?;
+        let written = self
+            .range(range.covering(), later, newer_keys_request)
+            .await?;
         Ok(written.kvs.is_empty())
     }
 
@@ -67,10 +70,12 @@ impl Reads {
         revision: Revision,
         options: RangeRequest,
     ) -> Result<RangeResponse> {
-        self.at(revision).range(&self.client, keys, options).await
+        self.read_point(revision)
+            .range(&self.client, keys, options)
+            .await
     }
 
-    fn at(&self, revision: Revision) -> ReadPoint {
+    fn read_point(&self, revision: Revision) -> ReadPoint {
         ReadPoint {
             revision,
             cluster: self.cluster,
@@ -78,7 +83,7 @@ impl Reads {
     }
 }
 
-impl Past for Reads {
+impl Past for PositionReads {
     type Error = Error;
 
     async fn read(&self, key: &Bytes, at: Revision) -> Result<Stored> {
@@ -95,16 +100,26 @@ impl Past for Reads {
     }
 
     async fn unchanged_until(&self, key: &Bytes, after: Revision) -> Result<Option<Revision>> {
-        let request = self.client.watch(KeyRange::key(key)).after(self.at(after));
-        let first = async {
+        let request = self
+            .client
+            .watch(KeyRange::key(key))
+            .after(self.read_point(after));
+        let first_item = async {
             let mut watch = request.own_stream().progress().await?;
             watch.control().request_progress();
             watch.next().await.transpose()
         };
 
-        match timeout(PROGRESS_TIMEOUT, first).await {
-            Ok(Ok(Some(WatchItem::Progress(revision)))) => Ok(Some(revision)),
-            Ok(Err(error)) if error.kind() != ErrorKind::Compacted => Err(error),
+        let Ok(first_item) = timeout(PROGRESS_TIMEOUT, first_item).await else {
+            return Ok(None);
+        };
+        let first_item = match first_item {
+            Err(error) if error.kind() == ErrorKind::Compacted => return Ok(None),
+            first_item => first_item?,
+        };
+
+        match first_item {
+            Some(WatchItem::Progress(revision)) => Ok(Some(revision)),
             _ => Ok(None),
         }
     }

@@ -1,14 +1,14 @@
 //! The task behind a [`Follow`](crate::Follow), which owns it. It watches, and decides how to recover.
 //!
 //! ```text
-//! position ─► identify ─► catch up ── in step ─► watch
+//! position ─► identify ─► catch up ── in sync ─► watch
 //!                           │  ▲                  │ ▲
 //!            no net changes │  └─── compacted ────┘ │
 //!                           ▼                       │
 //! no position ──────────► list ─────────────────────┘
 //! ```
 //!
-//! Any step that finds another history leads to a list.
+//! If any phase finds that the store has a different history, the task lists the range again.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use stentor_proto::introspectionpb::DescentRequest;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error_policy::ErrorPolicy;
-use crate::feed::Output;
-use crate::follow::known::Known;
-use crate::follow::list::{List, Opening};
-use crate::follow::reads::Reads;
-use crate::follow::update::Details;
+use crate::feed::FeedSender;
+use crate::follow::known::DeliveredKeys;
+use crate::follow::list::{ListInProgress, ListKind};
+use crate::follow::reads::PositionReads;
+use crate::follow::update::UpdateDetails;
 use crate::keyspace::KnownCluster;
 use crate::watch::WatchBuilder;
 use crate::{
@@ -31,20 +31,21 @@ use crate::{
 /// Maximum delay after a failure, and before a list.
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
-/// Time over which followers spread their lists, since one compaction or restore hits a whole fleet. It grows with the
-/// cost of the list.
-const SPREAD: Duration = Duration::from_secs(1);
-const SPREAD_PER_KEY: Duration = Duration::from_micros(200);
+/// Maximum random delay before a list, since one compaction or restore hits a whole fleet at once. It grows by
+/// [`LIST_JITTER_PER_KEY`] for each key.
+const LIST_JITTER: Duration = Duration::from_secs(1);
+const LIST_JITTER_PER_KEY: Duration = Duration::from_micros(200);
 
 /// Silence after which a follower that is catching up requests a progress notification. It doubles with each request.
 const FIRST_SILENCE: Duration = Duration::from_millis(10);
 
-/// Silence after which it also compares the range, which is expensive.
+/// Silence after which a follower that is catching up also checks whether the range has changed at all, which is
+/// expensive.
 const LONG_SILENCE: Duration = Duration::from_secs(2);
 
 /// A message from the task to its handle.
-pub(crate) enum Report {
-    Updates(Vec<(Update, Details)>),
+pub(crate) enum FollowReport {
+    Updates(Vec<(Update, UpdateDetails)>),
     /// Changes arrive as they happen.
     Watching(WatchControl),
     /// Changes have stopped arriving, and will resume without anybody's help.
@@ -56,125 +57,148 @@ pub(crate) enum Report {
     Failed(Error),
 }
 
-pub(super) struct Task {
+pub(super) struct FollowTask {
     pub(super) client: Client,
     pub(super) range: KeyRange,
     pub(super) prev_kv: bool,
-    pub(super) known: Known,
-    pub(super) output: Output<Report>,
+    pub(super) delivered: DeliveredKeys,
+    pub(super) output: FeedSender<FollowReport>,
     pub(super) errors: ErrorPolicy,
 }
 
-/// The next step of the task.
-pub(super) enum Step {
+/// What the task is doing.
+pub(super) enum FollowPhase {
     /// Compares the cluster with that of the saved position.
     Identify,
     /// Delivers events or net changes up to the store's present revision.
     CatchUp,
-    List(List),
+    List(ListInProgress),
     Watch,
     /// Ends the stream.
     Refuse(Error),
 }
 
-impl Task {
+impl FollowTask {
     /// Runs until a permanent error.
-    pub(super) async fn run(mut self, mut step: Step) -> Result<()> {
-        let mut pauses = Backoff::default().longest(LONGEST_PAUSE).start();
+    pub(super) async fn run(mut self, mut phase: FollowPhase) -> Result<()> {
+        let mut retry_delays = Backoff::default().longest(LONGEST_PAUSE).start();
         loop {
-            let before = self.known.tracker.point();
-            let result = match &mut step {
-                Step::Identify => self.identify().await,
-                Step::CatchUp => self.catch_up().await.map(|()| Step::Watch),
-                Step::List(list) => self.list(list).await.map(|()| Step::Watch),
-                Step::Watch => self.watch().await,
-                Step::Refuse(error) => return Err(error.clone()),
+            let point_before = self.delivered.tracker.point();
+            let result = match &mut phase {
+                FollowPhase::Identify => self.check_cluster().await,
+                FollowPhase::CatchUp => self.catch_up().await.map(|()| FollowPhase::Watch),
+                FollowPhase::List(list) => self.list(list).await.map(|()| FollowPhase::Watch),
+                FollowPhase::Watch => self.watch().await,
+                FollowPhase::Refuse(error) => return Err(error.clone()),
             };
-            if self.known.tracker.point() != before {
-                pauses.reset();
+            if self.delivered.tracker.point() != point_before {
+                retry_delays.reset();
             }
 
             match result {
-                Ok(next) => step = next,
+                Ok(next) => phase = next,
                 Err(error) if error.is_final() => {
-                    return self.errors.failed(&error, Instant::now());
+                    return self.errors.record_failure(&error, Instant::now());
                 }
                 Err(error) => {
-                    self.recover(&mut step, error).await?;
-                    let pause = self.client.core.pause(&mut pauses);
+                    self.recover(&mut phase, error).await?;
+                    let pause = self.client.core.next_retry_delay(&mut retry_delays);
                     sleep(self.errors.limit_pause(pause, Instant::now())).await;
                 }
             }
         }
     }
 
-    /// Reports an error, and changes to the cheapest step that may get past it.
-    async fn recover(&mut self, step: &mut Step, error: Error) -> Result<()> {
+    /// Reports an error, and switches to the cheapest phase that may get past it.
+    async fn recover(&mut self, phase: &mut FollowPhase, error: Error) -> Result<()> {
         tracing::debug!(range = ?self.range, error = format_args!("{error:#}"), "following is interrupted");
+
         let cause = error.clone();
-        match (error.kind(), &mut *step) {
-            (ErrorKind::Compacted, Step::Watch) => *step = Step::CatchUp,
-            (ErrorKind::Compacted, Step::List(overtaken)) => overtaken.restart(),
-            (ErrorKind::Compacted | ErrorKind::TooLarge, Step::CatchUp | Step::Watch)
-                if self.known.is_complete() =>
-            {
-                *step = Step::List(List::new(Opening::Gap(cause)));
+        match (error.kind(), &mut *phase) {
+            // Catching up asks for net changes, which the server may have even for compacted revisions.
+            (ErrorKind::Compacted, FollowPhase::Watch) => *phase = FollowPhase::CatchUp,
+            (ErrorKind::Compacted, FollowPhase::List(list)) => list.restart(),
+            // A watch can't deliver the changes, but comparing a list with the delivered keys finds them.
+            (
+                ErrorKind::Compacted | ErrorKind::TooLarge,
+                FollowPhase::CatchUp | FollowPhase::Watch,
+            ) if self.delivered.is_complete() => {
+                *phase = FollowPhase::List(ListInProgress::new(ListKind::Gap(cause)));
             }
-            (ErrorKind::Compacted | ErrorKind::TooLarge, Step::CatchUp | Step::Watch)
+            // The deletes can't be determined, so the program has to start over.
+            (
+                ErrorKind::Compacted | ErrorKind::TooLarge,
+                FollowPhase::CatchUp | FollowPhase::Watch,
+            )
             | (
                 ErrorKind::HistoryReset | ErrorKind::FutureRevision,
-                Step::CatchUp | Step::Watch | Step::List(_),
+                FollowPhase::CatchUp | FollowPhase::Watch | FollowPhase::List(_),
             ) => {
-                *step = Step::List(List::new(Opening::Reset(Some(cause))));
+                *phase = FollowPhase::List(ListInProgress::new(ListKind::Reset(Some(cause))));
             }
-            _ => return self.failed(error).await,
+            _ => return self.report_failure(error).await,
         }
-        self.interrupted(Some(error), Instant::now()).await?;
+        self.report_interruption(Some(error), Instant::now())
+            .await?;
 
-        if let Step::List(_) = step {
-            let keys = u32::try_from(self.known.len()).unwrap_or(u32::MAX);
-            let spread = (SPREAD + SPREAD_PER_KEY * keys).min(LONGEST_PAUSE);
-            sleep(self.client.core.fork_random().below(spread)).await;
+        // Spread out the lists of the many followers that the same event may have hit.
+        if let FollowPhase::List(_) = phase {
+            let key_count = u32::try_from(self.delivered.len()).unwrap_or(u32::MAX);
+            let max_jitter = (LIST_JITTER + LIST_JITTER_PER_KEY * key_count).min(LONGEST_PAUSE);
+            sleep(self.client.core.fork_random().below(max_jitter)).await;
         }
         Ok(())
     }
 
-    /// Refuses a cluster to which the client wouldn't have moved from that of the position. A new client belongs to
-    /// whichever responds first. Later moves are its own decision.
-    async fn identify(&mut self) -> Result<Step> {
-        let any_cluster = Reads::new(&self.client, KnownCluster::default());
-        let found = any_cluster.present(&self.known.range).await?.cluster.id();
-        let saved = self.known.tracker.cluster_id();
-        if saved == 0 {
-            self.known.tracker.set_cluster_id(found);
-            return Ok(Step::CatchUp);
+    /// Checks that the client's cluster is that of the saved position, or an acceptable successor.
+    ///
+    /// A running client checks this whenever its cluster changes. A new client accepts the first cluster that responds,
+    /// so the check is repeated here.
+    async fn check_cluster(&mut self) -> Result<FollowPhase> {
+        let any_cluster = PositionReads::new(&self.client, KnownCluster::default());
+        let current_cluster = any_cluster
+            .newest_revision(&self.delivered.range)
+            .await?
+            .cluster
+            .id();
+        let saved_cluster = self.delivered.tracker.cluster_id();
+        // A position that was made from a bare revision names no cluster.
+        if saved_cluster == 0 {
+            self.delivered.tracker.set_cluster_id(current_cluster);
+            return Ok(FollowPhase::CatchUp);
         }
 
         let pool = &self.client.core.pool;
-        if found == 0 || pool.identity().has_belonged_to(saved) {
-            return Ok(Step::CatchUp);
+        if current_cluster == 0 || pool.identity().has_belonged_to(saved_cluster) {
+            return Ok(FollowPhase::CatchUp);
         }
 
-        let problem = if let Some(endpoint) = pool.endpoint_of(saved).await {
+        let problem = if let Some(endpoint) = pool.endpoint_of(saved_cluster).await {
             format!(
                 "although {endpoint} still leads to the former. Remove the endpoints of the wrong cluster"
             )
-        } else if pool.accepts_any_successor() || self.descends(found, saved).await? {
-            return Ok(Step::CatchUp);
+        } else if pool.accepts_any_successor()
+            || self
+                .was_restored_from(current_cluster, saved_cluster)
+                .await?
+        {
+            return Ok(FollowPhase::CatchUp);
         } else {
             "which isn't known to be restored from it. Check the endpoints. If they are right, start without the position".to_owned()
         };
+
         let text = format!(
-            "the position is of cluster {saved:x}, but the client has reached cluster {found:x}, {problem}"
+            "the position is of cluster {saved_cluster:x}, but the client has reached cluster {current_cluster:x}, {problem}"
         );
-        Ok(Step::Refuse(Error::with_only(
+        Ok(FollowPhase::Refuse(Error::with_full_message(
             ErrorKind::OtherCluster,
             text,
         )))
     }
 
-    /// Returns whether a cluster says that it was restored from another one. etcd doesn't tell.
-    async fn descends(&self, cluster_id: u64, ancestor: u64) -> Result<bool> {
+    /// Asks the cluster whether it was restored from a backup of `ancestor`. etcd can't answer that, which counts as
+    /// no.
+    async fn was_restored_from(&self, cluster_id: u64, ancestor: u64) -> Result<bool> {
         let request = DescentRequest {
             cluster_id,
             ancestors: vec![ancestor],
@@ -186,58 +210,69 @@ impl Task {
         }
     }
 
-    /// Uses a stream of its own: a gap can't be paused on a shared one, and other watchers would hold up its progress.
+    /// Delivers the changes up to the store's present revision.
+    ///
+    /// The watch has its own stream: net changes need backpressure, which a shared stream can't offer, and other
+    /// watchers would hold up its progress notifications.
     async fn catch_up(&mut self) -> Result<()> {
-        let present = self.reads().present(&self.known.range).await?;
-        self.known.catch_up_with(present.revision);
-        if self.known.target().is_none() {
+        let present = self.reads().newest_revision(&self.delivered.range).await?;
+        self.delivered.defer_synced_until(present.revision);
+        if self.delivered.catch_up_target().is_none() {
             return Ok(());
         }
 
-        let mut watch = self.start(self.watch_request().net_changes()).await?;
-        let mut silence = FIRST_SILENCE;
-        while let Some(target) = self.known.target() {
-            if let Ok(item) = timeout(silence, watch.next()).await {
-                self.take(item.ok_or_else(Error::closed)??).await?;
-                silence = FIRST_SILENCE;
-            } else if silence >= LONG_SILENCE && self.has_content_of(target).await {
-                self.known.mark();
+        let mut watch = self.start_watch(self.watch_request().net_changes()).await?;
+        // Unless the range changed at the target revision, no event shows that it was reached. So ask for a progress
+        // notification whenever the watch falls silent.
+        let mut silence_timeout = FIRST_SILENCE;
+        while let Some(target) = self.delivered.catch_up_target() {
+            if let Ok(item) = timeout(silence_timeout, watch.next()).await {
+                let item = item.ok_or_else(Error::closed)??;
+                self.handle_item(item).await?;
+                silence_timeout = FIRST_SILENCE;
+            } else if silence_timeout >= LONG_SILENCE && self.is_unchanged_until(target).await {
+                self.delivered.queue_synced();
             } else {
                 watch.control().request_progress();
-                silence = (silence * 2).min(LONGEST_PAUSE);
+                silence_timeout = (silence_timeout * 2).min(LONGEST_PAUSE);
             }
         }
+
         self.flush().await
     }
 
-    /// Returns whether the range evidently has the same pairs at `target` as at the position. With old versions of etcd and
-    /// with proxies that ignore progress requests, only this shows that the program has caught up.
-    async fn has_content_of(&self, target: Revision) -> bool {
-        let reached = self.known.tracker.revision().max(Revision::FIRST);
+    /// Returns whether the range has the same pairs at `target` as at the position. With old versions of etcd, and with
+    /// proxies that ignore progress requests, nothing else shows that the program has caught up.
+    async fn is_unchanged_until(&self, target: Revision) -> bool {
+        let reached = self.delivered.tracker.revision().max(Revision::FIRST);
         let is_same = self
             .reads()
-            .is_same(&self.known.range, reached, target)
+            .has_same_pairs(&self.delivered.range, reached, target)
             .await;
-        // A failure that matters ends the watch too.
+        // The error can be ignored: a serious failure also ends the watch, which reports it.
         is_same.unwrap_or(false)
     }
 
     /// Delivers changes as they happen, until an error.
-    async fn watch(&mut self) -> Result<Step> {
-        let mut watch = self.start(self.watch_request()).await?;
-        self.errors.succeeded();
+    async fn watch(&mut self) -> Result<FollowPhase> {
+        let mut watch = self.start_watch(self.watch_request()).await?;
+        self.errors.record_success();
 
-        // A program that has missed nothing still waits for its first mark.
-        self.known.reached(self.known.tracker.revision());
+        // If nothing changed since the saved position, the first `Synced` is still due.
+        self.delivered.reached(self.delivered.tracker.revision());
         self.flush().await?;
-        self.output.send(Report::Watching(watch.control())).await?;
+        self.output
+            .send(FollowReport::Watching(watch.control()))
+            .await?;
 
         loop {
             let item = watch.next().await.ok_or_else(Error::closed)??;
             let has_resumed = matches!(item, WatchItem::Resumed { .. });
-            self.take(item).await?;
+            self.handle_item(item).await?;
             if has_resumed {
-                self.output.send(Report::Watching(watch.control())).await?;
+                self.output
+                    .send(FollowReport::Watching(watch.control()))
+                    .await?;
             }
         }
     }
@@ -246,7 +281,7 @@ impl Task {
         let request = self
             .client
             .watch(self.range.clone())
-            .after(self.known.tracker.point())
+            .after(self.delivered.tracker.point())
             .progress()
             .notices();
         if self.prev_kv {
@@ -256,25 +291,30 @@ impl Task {
         }
     }
 
-    async fn start(&self, request: WatchBuilder) -> Result<Watch> {
+    /// Starts a watch, and checks that the store still has the history that the program has seen.
+    async fn start_watch(&self, request: WatchBuilder) -> Result<Watch> {
         match request.await {
             Err(error) if error.kind() != ErrorKind::Compacted => Err(error),
-            // Only now that the watcher exists: if the store is replaced after the check, its stream breaks again. The
-            // difference after a compaction relies on the check too.
-            started => self.check_history().await.and(started),
+            // Check only once the watcher exists: if the store is replaced after the check, the stream breaks, and the
+            // check is repeated. Also check after `Compacted`, since comparing a list with the delivered keys assumes
+            // the same history.
+            started => {
+                self.check_history().await?;
+                started
+            }
         }
     }
 
-    async fn take(&mut self, item: WatchItem) -> Result<()> {
+    async fn handle_item(&mut self, item: WatchItem) -> Result<()> {
         match item {
-            WatchItem::Events(batch) => self.known.events(batch),
-            WatchItem::Progress(revision) => self.known.reached(revision),
-            WatchItem::Gap => self.known.begin_gap(Error::new(ErrorKind::Compacted)),
-            WatchItem::NetChanges(events) => self.known.net_changes(events),
+            WatchItem::Events(batch) => self.delivered.apply_batch(batch),
+            WatchItem::Progress(revision) => self.delivered.reached(revision),
+            WatchItem::Gap => self.delivered.begin_gap(Error::new(ErrorKind::Compacted)),
+            WatchItem::NetChanges(events) => self.delivered.apply_net_changes(events),
             WatchItem::Interrupted(Interruption::Broken { error, since }) => {
-                self.interrupted(Some(error), since.into()).await?;
+                self.report_interruption(Some(error), since.into()).await?;
             }
-            WatchItem::Interrupted(_) => self.interrupted(None, Instant::now()).await?,
+            WatchItem::Interrupted(_) => self.report_interruption(None, Instant::now()).await?,
             WatchItem::Resumed { .. } => self.check_history().await?,
             #[cfg(feature = "raw")]
             WatchItem::Response(_) => {}
@@ -283,35 +323,38 @@ impl Task {
     }
 
     async fn check_history(&self) -> Result<()> {
-        if self.known.tracker.is_part_of(&self.reads()).await? {
+        if self.delivered.tracker.is_part_of(&self.reads()).await? {
             Ok(())
         } else {
-            Err(self.known.contradicted())
+            Err(self.delivered.history_mismatch_error())
         }
     }
 
-    fn reads(&self) -> Reads {
-        Reads::new(&self.client, self.known.tracker.point().cluster)
+    fn reads(&self) -> PositionReads {
+        PositionReads::new(&self.client, self.delivered.tracker.point().cluster)
     }
 
-    async fn failed(&mut self, error: Error) -> Result<()> {
+    /// Reports an error as an interruption, or as a failure if it needs an operator.
+    async fn report_failure(&mut self, error: Error) -> Result<()> {
         let now = Instant::now();
-        match self.errors.failed(&error, now) {
-            Ok(()) => self.interrupted(Some(error), now).await,
-            Err(error) => self.output.send(Report::Failed(error)).await,
+        match self.errors.record_failure(&error, now) {
+            Ok(()) => self.report_interruption(Some(error), now).await,
+            Err(error) => self.output.send(FollowReport::Failed(error)).await,
         }
     }
 
-    async fn interrupted(&self, error: Option<Error>, since: Instant) -> Result<()> {
-        self.output.send(Report::Interrupted { error, since }).await
+    async fn report_interruption(&self, error: Option<Error>, since: Instant) -> Result<()> {
+        self.output
+            .send(FollowReport::Interrupted { error, since })
+            .await
     }
 
     /// Sends the queued updates. Waits while the program is far behind.
     pub(super) async fn flush(&mut self) -> Result<()> {
-        let updates = std::mem::take(&mut self.known.updates);
+        let updates = std::mem::take(&mut self.delivered.updates);
         if updates.is_empty() {
             return Ok(());
         }
-        self.output.send(Report::Updates(updates)).await
+        self.output.send(FollowReport::Updates(updates)).await
     }
 }

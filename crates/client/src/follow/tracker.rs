@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::follow::position::{Change, LastEvent, digest_of, digest_of_range};
+use crate::follow::position::{KeyEffect, LastEvent, digest_of_pair, digest_of_range};
 use crate::keyspace::KnownCluster;
 use crate::kv::ReadPoint;
 use crate::{Error, ErrorKind, KeyRange, KeyValue, Position, Result, Revision};
@@ -46,7 +46,8 @@ pub enum Stored {
 }
 
 impl Tracker {
-    /// Begins a reset. Until it has [reached](Self::reached) a revision, its position is part of no history.
+    /// Creates a tracker for the start of a reset. Until it has [reached](Self::reached) a revision, its position
+    /// matches no store, so resuming there repeats the reset.
     pub fn new(range: &KeyRange, cluster_id: u64) -> Tracker {
         Tracker(Position {
             point: ReadPoint {
@@ -62,14 +63,17 @@ impl Tracker {
     /// Continues after a saved position.
     ///
     /// # Errors
-    /// Returns [`InvalidArgument`](ErrorKind::InvalidArgument) for the position of another range: the follower would never
-    /// learn of the keys that exist in this one.
+    /// Returns [`InvalidArgument`](ErrorKind::InvalidArgument) if the position was saved for another range: the
+    /// follower would never learn of the keys that already exist in `range`.
     pub fn resume(position: Position, range: &KeyRange) -> Result<Tracker> {
         let digest = digest_of_range(range);
-        let last = position.last.as_ref();
-        let is_of_range = [0, digest].contains(&position.range)
-            && last.is_none_or(|last| range.contains(&last.key));
-        if !is_of_range {
+        let digest_fits = position.range == 0 || position.range == digest;
+        // The key is read later, so a forged position could probe keys outside of the range.
+        let key_fits = match &position.last {
+            Some(last) => range.contains(&last.key),
+            None => true,
+        };
+        if !digest_fits || !key_fits {
             return Err(Error::with(
                 ErrorKind::InvalidArgument,
                 "the position is of another range: check the range, or start without the position",
@@ -104,24 +108,25 @@ impl Tracker {
     /// Records a put or a listed pair. Lists and net changes may come in any order.
     #[cfg(feature = "raw")]
     pub fn put(&mut self, pair: &KeyValue) {
-        let change = Change::Put(digest_of(pair));
+        let change = KeyEffect::Put(digest_of_pair(pair));
         self.record(pair.key(), pair.mod_revision(), change);
     }
 
     /// Records a delete.
     #[cfg(feature = "raw")]
     pub fn delete(&mut self, pair: &KeyValue) {
-        self.record(pair.key(), pair.mod_revision(), Change::Deleted);
+        self.record(pair.key(), pair.mod_revision(), KeyEffect::Deleted);
     }
 
-    /// Keeps the newest change that a read can confirm.
-    pub(super) fn record(&mut self, key: &[u8], revision: Revision, change: Change) {
+    /// Remembers the newest change, which [`is_part_of`](Self::is_part_of) later looks for in the store.
+    pub(super) fn record(&mut self, key: &[u8], revision: Revision, change: KeyEffect) {
         match &mut self.0.last {
             Some(last) if last.revision > revision => {}
-            // Only a delete that begins its revision proves that the key existed before.
-            Some(last) if last.revision == revision && change == Change::Deleted => {
+            // Only a delete that is the first change of its revision proves that the key existed before. A later delete
+            // may follow a put in the same transaction, so keep the earlier change, unless the delete undoes it.
+            Some(last) if last.revision == revision && change == KeyEffect::Deleted => {
                 if last.key == key {
-                    last.change = Change::Absent;
+                    last.change = KeyEffect::Absent;
                 }
             }
             last => {
@@ -140,15 +145,17 @@ impl Tracker {
         self.0.is_in_reset = false;
     }
 
-    /// Returns the position for a mark, or for the start of a reset.
+    /// Returns the position to report in a `Synced` or a `Reset`.
     pub fn position(&self) -> Position {
         let mut position = self.0.clone();
         position.last.take_if(|last| last.key.len() > MAX_KEY_BYTES);
         position
     }
 
-    /// Returns false if the updates so far are evidently not part of a store's history. A data directory that went back in
-    /// time keeps its cluster id, and its revision may have passed the position again.
+    /// Checks that the store's history contains the last delivered change. Returns false only if it evidently doesn't.
+    ///
+    /// Ids and revisions can't show this: a data directory that was rolled back keeps its cluster id, and its revision
+    /// may have passed the position again.
     ///
     /// # Errors
     /// Returns the failure of a read.
@@ -156,40 +163,44 @@ impl Tracker {
         let Some(last) = &self.0.last else {
             return Ok(!self.0.is_in_reset);
         };
-        // The position is compacted later than the event's revision. Only within a gap is the event the newer one.
+        // Read at the newer of the two revisions, which is less likely to be compacted. The event is newer than the
+        // position only during a gap.
         let at = self.revision().max(last.revision);
 
         match past.read(&last.key, at).await? {
-            Stored::Pair(pair) => Ok(last.change == Change::Put(digest_of(&pair))),
+            Stored::Pair(pair) => Ok(last.change == KeyEffect::Put(digest_of_pair(&pair))),
             // A deleted key is also missing from a history in which it never existed.
-            Stored::Missing if last.change == Change::Deleted => {
+            Stored::Missing if last.change == KeyEffect::Deleted => {
                 let before = past.read(&last.key, last.revision.previous()).await?;
                 Ok(before != Stored::Missing)
             }
-            Stored::Missing => Ok(last.change == Change::Absent),
-            Stored::Compacted => fits_the_present(last, at, past).await,
+            Stored::Missing => Ok(last.change == KeyEffect::Absent),
+            Stored::Compacted => fits_current_state(last, at, past).await,
         }
     }
 }
 
-/// Returns whether the present state of a key can follow from an event, which was its last one `at` a revision.
-async fn fits_the_present<P: Past>(
+/// Returns whether the current state of a key is consistent with `last` having been its last change up to
+/// `known_until`. This is the fallback if that revision is compacted.
+async fn fits_current_state<P: Past>(
     last: &LastEvent,
-    at: Revision,
+    known_until: Revision,
     past: &P,
 ) -> std::result::Result<bool, P::Error> {
-    if let Stored::Pair(now) = past.read(&last.key, Revision::ZERO).await? {
-        return Ok(now.mod_revision() > at || last.change == Change::Put(digest_of(&now)));
+    if let Stored::Pair(current) = past.read(&last.key, Revision::ZERO).await? {
+        return Ok(current.mod_revision() > known_until
+            || last.change == KeyEffect::Put(digest_of_pair(&current)));
     }
-    if !matches!(last.change, Change::Put(_)) {
+    if !matches!(last.change, KeyEffect::Put(_)) {
         return Ok(true);
     }
 
-    // The key can't be gone without a delete, of which Stentor knows even in compacted revisions.
-    let Some(unchanged) = past.unchanged_until(&last.key, at).await? else {
+    // The key was put and is now missing, so it must have been deleted since. Stentor remembers deletes even in
+    // compacted revisions: if it reports no change and the key is missing anyway, the histories differ.
+    let Some(unchanged_until) = past.unchanged_until(&last.key, known_until).await? else {
         return Ok(true);
     };
-    Ok(past.read(&last.key, unchanged).await? != Stored::Missing)
+    Ok(past.read(&last.key, unchanged_until).await? != Stored::Missing)
 }
 
 #[cfg(test)]
@@ -197,7 +208,7 @@ mod tests {
     use super::*;
     use crate::keyspace::revision;
 
-    fn last_of(changes: &[(&str, i64, Change)]) -> Option<(Bytes, Change)> {
+    fn last_of(changes: &[(&str, i64, KeyEffect)]) -> Option<(Bytes, KeyEffect)> {
         let mut tracker = Tracker::new(&KeyRange::all(), 1);
         for &(key, at, change) in changes {
             tracker.record(key.as_bytes(), revision(at), change);
@@ -207,7 +218,7 @@ mod tests {
 
     #[test]
     fn a_position_has_the_newest_change_that_can_be_checked() {
-        use Change::{Absent, Deleted, Put};
+        use KeyEffect::{Absent, Deleted, Put};
 
         let unordered = [("a", 3, Put(1)), ("b", 5, Deleted), ("c", 4, Put(2))];
         assert_eq!(last_of(&unordered), Some(("b".into(), Deleted)));
@@ -245,7 +256,7 @@ mod tests {
     fn a_forged_position_cannot_probe_a_key_outside_of_its_range() {
         let range = KeyRange::prefix("a");
         let mut forged = Tracker::new(&range, 1);
-        forged.record(b"secret", revision(2), Change::Deleted);
+        forged.record(b"secret", revision(2), KeyEffect::Deleted);
         assert!(Tracker::resume(forged.position(), &range).is_err());
     }
 }

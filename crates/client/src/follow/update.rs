@@ -23,20 +23,20 @@ pub enum Update<V = KeyValue> {
     Gap(Gap),
     /// The updates so far add up to the content of the range at this position. The store may have moved on since.
     ///
-    /// The first one comes when the program has caught up. After that, one follows the changes of each revision, and ends
+    /// It first comes when the program has caught up. After that, it follows the changes of each revision, and ends
     /// each reset and gap. It also comes now and then while only other ranges change.
     Synced(Position),
 }
 
-/// What a [`Follow`](crate::Follow) tells on request about its last update.
-pub(crate) struct Details {
+/// Additional information about an update, which [`Follow`](crate::Follow) provides through its methods.
+pub(crate) struct UpdateDetails {
     #[cfg_attr(not(feature = "raw"), allow(dead_code))]
     pub(super) prev: Prev,
     pub(super) checkpoint: Option<Position>,
 }
 
-impl Details {
-    pub(super) const NONE: Details = Details {
+impl UpdateDetails {
+    pub(super) const NONE: UpdateDetails = UpdateDetails {
         prev: Prev::NotAsked,
         checkpoint: None,
     };
@@ -50,8 +50,9 @@ pub struct Reset {
     /// [`HistoryReset`](crate::ErrorKind::HistoryReset) if the store has another history, or the cause of a [`Gap`] whose
     /// deletes are unknown.
     pub cause: Option<Error>,
-    /// A position that resumes with another reset. Save it before you apply the keys, and the reset is repeated after a
-    /// crash even if its cause no longer shows, as when a store that went back in time has caught up.
+    /// A position that resumes with another reset. Save it before you apply the keys, so that the reset is repeated
+    /// after a crash even if its cause can no longer be detected, for example because a rolled-back store has caught
+    /// up.
     pub position: Position,
 }
 

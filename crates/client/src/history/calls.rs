@@ -2,31 +2,26 @@ use stentor_proto::historypb::{ResolveRequest, ResolveResponse};
 
 use crate::history::Moment;
 use crate::keyspace::{KnownCluster, revision};
-use crate::transport::{Completed, Purpose, Retry, Unary};
+use crate::transport::{Completed, Purpose, RetryRule, Unary};
 use crate::{Client, Error, ErrorKind, Result};
 
-/// Calls of the history service that belong to one read, so that the same cluster must serve all of them.
-pub(super) struct Calls {
+/// The calls that make up one read of the history. Checks that the same cluster serves all of them.
+pub(super) struct HistoryCalls {
     pub(super) client: Client,
     pub(super) cluster: KnownCluster,
 }
 
-impl Calls {
-    pub(super) fn new(client: &Client) -> Calls {
-        Calls {
+impl HistoryCalls {
+    pub(super) fn new(client: &Client) -> HistoryCalls {
+        HistoryCalls {
             client: client.clone(),
             cluster: KnownCluster::default(),
         }
     }
 
     pub(super) async fn resolve(&mut self, at: Option<Moment>) -> Result<ResolveResponse> {
-        self.call(
-            Purpose::Call,
-            ResolveRequest {
-                at: at.map(Moment::to_wire),
-            },
-        )
-        .await
+        let at = at.map(Moment::to_wire);
+        self.call(Purpose::Call, ResolveRequest { at }).await
     }
 
     pub(super) async fn page<Q: Unary + Clone>(&mut self, request: &Q) -> Result<Q::Response> {
@@ -40,9 +35,10 @@ impl Calls {
             connection,
             ..
         } = core
-            .call(purpose, Retry::Always, request)
+            .call(purpose, RetryRule::Always, request)
             .await
-            .map_err(explain)?;
+            .map_err(explain_unsupported)?;
+
         let header = Q::header(&response).unwrap_or_default();
         self.cluster
             .check(header.cluster_id)
@@ -53,10 +49,11 @@ impl Calls {
 }
 
 /// Replaces etcd's complaint about an unknown service.
-fn explain(error: Error) -> Error {
+fn explain_unsupported(error: Error) -> Error {
     if error.kind() != ErrorKind::Unsupported {
         return error;
     }
+
     let text = "this cluster has no history by time: only Stentor has. etcd can read and watch by revision";
-    Error::with_only(ErrorKind::Unsupported, text).instead_of(error)
+    Error::with_full_message(ErrorKind::Unsupported, text).with_origin_of(error)
 }

@@ -36,7 +36,6 @@ pub struct Stamp {
 
 impl Moment {
     pub(super) fn to_wire(self) -> historypb::Moment {
-        let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let at = match self {
             Moment::Now => None,
             Moment::Revision(revision) => Some(At::Revision(revision.get())),
@@ -69,10 +68,11 @@ impl From<Stamp> for Moment {
 
 impl Stamp {
     /// Converts a field that a response must have.
-    pub(super) fn read(stamp: Option<historypb::Stamp>) -> Result<Stamp> {
+    pub(super) fn from_wire(stamp: Option<historypb::Stamp>) -> Result<Stamp> {
         let stamp = stamp.ok_or_else(|| {
             Error::with(ErrorKind::Protocol, "the revision of a moment is missing")
         })?;
+
         Ok(Stamp {
             revision: revision(stamp.revision),
             time: time(stamp.unix_ms),
@@ -81,9 +81,14 @@ impl Stamp {
     }
 }
 
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
 /// Converts milliseconds since 1970, where 0 means unknown.
 pub(super) fn time(unix_ms: u64) -> Option<SystemTime> {
-    UNIX_EPOCH
-        .checked_add(Duration::from_millis(unix_ms))
-        .filter(|_| unix_ms != 0)
+    if unix_ms == 0 {
+        return None;
+    }
+    UNIX_EPOCH.checked_add(Duration::from_millis(unix_ms))
 }

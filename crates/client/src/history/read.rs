@@ -1,10 +1,8 @@
-use stentor_proto::historypb::{
-    self, ChangesRequest, DiffRequest, RangeAtRequest, VersionsRequest,
-};
+use stentor_proto::historypb::{ChangesRequest, DiffRequest, RangeAtRequest, VersionsRequest};
 
-use crate::history::calls::Calls;
-use crate::history::version::without_key;
+use crate::history::calls::HistoryCalls;
 use crate::history::{Difference, History, Moment, Scan, Stamp, Version};
+use crate::keyspace::Namespace;
 use crate::{Error, ErrorKind, IntoBytes, KeyRange, Result, Revision};
 
 impl History {
@@ -17,12 +15,9 @@ impl History {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn resolve(&self, moment: impl Into<Moment>) -> Result<Stamp> {
-        Stamp::read(
-            Calls::new(&self.client)
-                .resolve(Some(moment.into()))
-                .await?
-                .at,
-        )
+        let mut calls = HistoryCalls::new(&self.client);
+        let response = calls.resolve(Some(moment.into())).await?;
+        Stamp::from_wire(response.at)
     }
 
     /// Returns the oldest revision that can be read. It may differ between members.
@@ -33,7 +28,8 @@ impl History {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn oldest(&self) -> Result<Stamp> {
-        Stamp::read(Calls::new(&self.client).resolve(None).await?.oldest)
+        let response = HistoryCalls::new(&self.client).resolve(None).await?;
+        Stamp::from_wire(response.oldest)
     }
 
     /// Reads the kept versions of a key, newest first, including its deletions.
@@ -47,8 +43,9 @@ impl History {
     /// # }
     /// ```
     pub fn versions(&self, key: impl IntoBytes) -> Scan<Version> {
-        let mut calls = Calls::new(&self.client);
+        let mut calls = HistoryCalls::new(&self.client);
         let key = key.into_bytes();
+
         Scan::new(move |keys_only, output| async move {
             let namespace = calls.client.namespace.clone();
             let mut request = VersionsRequest {
@@ -56,22 +53,21 @@ impl History {
                 keys_only,
                 ..VersionsRequest::default()
             };
+
             loop {
                 let page = calls.page(&request).await?;
-                let versions =
-                    read_each(page.versions, |version| Version::read(version, &namespace))?;
-                let last = versions.last().map(|version| version.kv.mod_revision());
+                let versions = convert_each(page.versions, &namespace, Version::from_wire)?;
+                let oldest_revision = versions.last().map(|version| version.kv.mod_revision());
                 output.send(versions).await?;
-                match last {
-                    _ if !page.more => return Ok(()),
-                    Some(last) => request.before_revision = last.get(),
-                    None => {
-                        return Err(Error::with(
-                            ErrorKind::Protocol,
-                            "an empty page that is not the last one",
-                        ));
-                    }
+
+                if !page.more {
+                    return Ok(());
                 }
+                let Some(oldest_revision) = oldest_revision else {
+                    let text = "an empty page that is not the last one";
+                    return Err(Error::with(ErrorKind::Protocol, text));
+                };
+                request.before_revision = oldest_revision.get();
             }
         })
     }
@@ -79,7 +75,8 @@ impl History {
     /// Reads the kept changes of a range that were made after a revision, newest first. Pass [`Revision::ZERO`] for all
     /// of them, and ask [`oldest`](Self::oldest) how far back they go.
     pub fn changes(&self, range: KeyRange, after: Revision) -> Scan<Version> {
-        let mut calls = Calls::new(&self.client);
+        let mut calls = HistoryCalls::new(&self.client);
+
         Scan::new(move |keys_only, output| async move {
             let namespace = calls.client.namespace.clone();
             let (key, range_end) = namespace.to_wire(range.covering())?;
@@ -91,39 +88,35 @@ impl History {
                 newest_first: true,
                 ..Default::default()
             };
-            let read = |change: historypb::Change| {
-                let version = Version::read(change.version.ok_or_else(without_key)?, &namespace)?;
-                Ok(Version {
-                    previous: change.prev_kv.map(|pair| namespace.pair(pair)),
-                    ..version
-                })
-            };
+
             loop {
                 let page = calls.page(&request).await?;
-                let mut changes = read_each(page.changes, read)?;
+                let mut changes = convert_each(page.changes, &namespace, Version::from_change)?;
                 changes.retain(|version| {
                     version.kv.mod_revision() > after && range.contains(version.kv.key())
                 });
                 output.send(changes).await?;
-                match page.next {
-                    _ if !page.more => return Ok(()),
-                    Some(next) if next.revision <= after.get() => return Ok(()),
-                    Some(next) => request.start = Some(next),
-                    None => {
-                        return Err(Error::with(
-                            ErrorKind::Protocol,
-                            "a page without a position",
-                        ));
-                    }
+
+                if !page.more {
+                    return Ok(());
                 }
+                let Some(next) = page.next else {
+                    let text = "a page without a position";
+                    return Err(Error::with(ErrorKind::Protocol, text));
+                };
+                if next.revision <= after.get() {
+                    return Ok(());
+                }
+                request.start = Some(next);
             }
         })
     }
 
     /// Reads the keys of a range as they were at a moment, in key order.
     pub fn list(&self, range: KeyRange, at: impl Into<Moment>) -> Scan<Version> {
-        let mut calls = Calls::new(&self.client);
+        let mut calls = HistoryCalls::new(&self.client);
         let mut at = at.into();
+
         Scan::new(move |keys_only, output| async move {
             let namespace = calls.client.namespace.clone();
             for part in range.parts() {
@@ -134,15 +127,17 @@ impl History {
                     keys_only,
                     ..RangeAtRequest::default()
                 };
+
                 loop {
                     request.at = Some(at.to_wire());
                     let page = calls.page(&request).await?;
-                    at = Stamp::read(page.at)?.into();
-                    output
-                        .send(read_each(page.versions, |version| {
-                            Version::read(version, &namespace)
-                        })?)
-                        .await?;
+                    // Pin later pages to this revision. A relative moment such as `Now` would resolve differently for
+                    // each page.
+                    at = Stamp::from_wire(page.at)?.into();
+
+                    let versions = convert_each(page.versions, &namespace, Version::from_wire)?;
+                    output.send(versions).await?;
+
                     if page.next_key.is_empty() {
                         break;
                     }
@@ -162,9 +157,10 @@ impl History {
         from: impl Into<Moment>,
         to: impl Into<Moment>,
     ) -> Scan<Difference> {
-        let mut calls = Calls::new(&self.client);
+        let mut calls = HistoryCalls::new(&self.client);
         let mut from = from.into();
         let mut to = to.into();
+
         Scan::new(move |keys_only, output| async move {
             let namespace = calls.client.namespace.clone();
             for part in range.parts() {
@@ -175,17 +171,20 @@ impl History {
                     keys_only,
                     ..DiffRequest::default()
                 };
+
                 loop {
                     request.from = Some(from.to_wire());
                     request.to = Some(to.to_wire());
                     let page = calls.page(&request).await?;
-                    from = Stamp::read(page.from)?.into();
-                    to = Stamp::read(page.to)?.into();
-                    output
-                        .send(read_each(page.differences, |item| {
-                            Difference::read(item, &namespace)
-                        })?)
-                        .await?;
+                    // Pin later pages to these revisions. A relative moment such as `Now` would resolve differently for
+                    // each page.
+                    from = Stamp::from_wire(page.from)?.into();
+                    to = Stamp::from_wire(page.to)?.into();
+
+                    let differences =
+                        convert_each(page.differences, &namespace, Difference::from_wire)?;
+                    output.send(differences).await?;
+
                     if page.next_key.is_empty() {
                         break;
                     }
@@ -197,6 +196,14 @@ impl History {
     }
 }
 
-fn read_each<M, T>(messages: Vec<M>, read: impl Fn(M) -> Result<T>) -> Result<Vec<T>> {
-    messages.into_iter().map(read).collect()
+/// Converts the messages of a page.
+fn convert_each<M, T>(
+    messages: Vec<M>,
+    namespace: &Namespace,
+    convert: impl Fn(M, &Namespace) -> Result<T>,
+) -> Result<Vec<T>> {
+    messages
+        .into_iter()
+        .map(|message| convert(message, namespace))
+        .collect()
 }

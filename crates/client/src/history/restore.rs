@@ -1,8 +1,8 @@
 use std::fmt;
 
 use crate::history::{Difference, History, Moment, Stamp};
-use crate::kv::{BATCH, BATCH_BYTES, is_too_much};
-use crate::txn::{self, Op, TxnOutcome};
+use crate::kv::{MAX_TXN_BYTES, MAX_TXN_OPS, exceeds_txn_limits};
+use crate::txn::{self, TxnOutcome};
 use crate::{Client, Error, ErrorKind, KeyRange, KeyValue, Result, Revision};
 
 /// The writes that put a range back as it was; see [`History::plan_restore`]. Nothing is written until it is
@@ -24,8 +24,8 @@ pub struct RestorePlan {
 const OVERHEAD_BYTES: usize = 64;
 
 impl History {
-    /// Finds the writes that put a range back as it was at a moment. The plan holds the current and the old values of
-    /// all keys that differ in memory.
+    /// Finds the writes that put a range back as it was at a moment. For each key that differs, the plan keeps the
+    /// current and the old value in memory.
     ///
     /// Keys that are attached to a lease, now or at that moment, are [skipped](RestorePlan::skipped). They stand for
     /// running programs: restoring them would register programs that have ended, or take locks from their owners.
@@ -45,16 +45,13 @@ impl History {
         if !target.is_reliable {
             return Err(Error::new(ErrorKind::UnreliableTime));
         }
+
         let base = self.resolve(Moment::Now).await?;
-        let (skipped, changes) = self
-            .diff(range, base, target)
-            .read_all()
-            .await?
-            .into_iter()
-            .partition(has_lease);
-        let client = self.client.clone();
+        let differences = self.diff(range, base, target).read_all().await?;
+        let (skipped, changes) = differences.into_iter().partition(has_lease);
+
         Ok(RestorePlan {
-            client,
+            client: self.client.clone(),
             base,
             target,
             changes,
@@ -118,21 +115,24 @@ impl RestorePlan {
     /// # Cancel safety
     /// If the future is dropped, the transaction in progress may or may not be applied.
     pub async fn apply(&mut self) -> Result<Revision> {
-        let mut limit = usize::MAX;
+        // The first attempt takes as many changes as fit, so that the restore is atomic if the server allows it.
+        let mut max_changes = usize::MAX;
         while self.applied < self.changes.len() {
-            let rest = &self.changes[self.applied..];
-            let step = &rest[..fitting(rest, limit)];
-            match self.write(step).await {
+            let remaining = &self.changes[self.applied..];
+            let batch = &remaining[..batch_len(remaining, max_changes)];
+
+            match self.write_batch(batch).await {
                 Ok(outcome) if outcome.succeeded => {
-                    self.applied += step.len();
+                    self.applied += batch.len();
                     self.revision = outcome.revision;
                 }
-                Ok(outcome) => return Err(conflict(step, &outcome)),
-                Err(error) if step.len() > 1 && is_too_much(error.kind()) => {
-                    limit = if step.len() > BATCH {
-                        BATCH
+                Ok(outcome) => return Err(conflict_error(batch, &outcome)),
+                // Fall back on the default limit of servers, and then keep halving.
+                Err(error) if batch.len() > 1 && exceeds_txn_limits(error.kind()) => {
+                    max_changes = if batch.len() > MAX_TXN_OPS {
+                        MAX_TXN_OPS
                     } else {
-                        step.len() / 2
+                        batch.len() / 2
                     };
                 }
                 Err(error) => return Err(error),
@@ -142,22 +142,18 @@ impl RestorePlan {
     }
 
     /// Writes changes if none of their keys has changed. Otherwise, reads the revisions of the keys.
-    async fn write(&self, step: &[Difference]) -> Result<TxnOutcome> {
-        let unchanged = |change: &Difference| {
-            txn::key(change.key())
-                .mod_revision()
-                .eq(expected_revision(change))
-        };
-        let write = |change: &Difference| match change.after() {
-            Some(version) => Op::from(txn::put(change.key(), version.kv.value())),
-            None => Op::from(txn::delete(change.key())),
-        };
-        let read = |change: &Difference| txn::list(KeyRange::key(change.key())).keys_only();
-        let request = self.client.txn().when_all(step.iter().map(unchanged));
-        request
-            .then_all(step.iter().map(write))
-            .or_else_all(step.iter().map(read))
-            .await
+    async fn write_batch(&self, batch: &[Difference]) -> Result<TxnOutcome> {
+        let mut request = self.client.txn();
+        for change in batch {
+            let key = change.key();
+            request = request.when(txn::key(key).mod_revision().eq(expected_revision(change)));
+            request = match change.after() {
+                Some(version) => request.then(txn::put(key, version.kv.value())),
+                None => request.then(txn::delete(key)),
+            };
+            request = request.or_else(txn::list(KeyRange::key(key)).keys_only());
+        }
+        request.await
     }
 }
 
@@ -177,27 +173,44 @@ fn expected_revision(change: &Difference) -> Revision {
 }
 
 /// Returns how many of the first changes fit into one transaction, at least one.
-fn fitting(changes: &[Difference], limit: usize) -> usize {
+fn batch_len(changes: &[Difference], max_changes: usize) -> usize {
     let mut bytes = 0;
-    let fits = |change: &&Difference| {
-        // The key is part of the condition and of both branches.
-        bytes += OVERHEAD_BYTES
-            + 3 * change.key().len()
-            + change.after().map_or(0, |after| after.kv.value().len());
-        bytes <= BATCH_BYTES
-    };
-    changes.iter().take(limit).take_while(fits).count().max(1)
+    let mut count = 0;
+    for change in changes.iter().take(max_changes) {
+        bytes += bytes_in_txn(change);
+        if bytes > MAX_TXN_BYTES {
+            break;
+        }
+        count += 1;
+    }
+    count.max(1)
+}
+
+/// Returns an upper bound of the bytes that a change adds to a transaction.
+fn bytes_in_txn(change: &Difference) -> usize {
+    // The key is part of the condition and of both branches.
+    let key_bytes = 3 * change.key().len();
+    let value_bytes = change.after().map_or(0, |after| after.kv.value().len());
+    OVERHEAD_BYTES + key_bytes + value_bytes
 }
 
 /// Creates the error for a transaction whose condition has failed.
-fn conflict(step: &[Difference], outcome: &TxnOutcome) -> Error {
-    let changed = step.iter().zip(&outcome.results).find(|(change, now)| {
-        now.pair().map_or(Revision::ZERO, KeyValue::mod_revision) != expected_revision(change)
-    });
-    let key = changed.map_or("a key".to_owned(), |(change, _)| {
-        format!("\"{}\"", change.key().escape_ascii())
-    });
-    Error::with_only(
+fn conflict_error(batch: &[Difference], outcome: &TxnOutcome) -> Error {
+    let changed = batch
+        .iter()
+        .zip(&outcome.results)
+        .find(|(change, current)| {
+            current
+                .pair()
+                .map_or(Revision::ZERO, KeyValue::mod_revision)
+                != expected_revision(change)
+        });
+    let key = match changed {
+        Some((change, _)) => format!("\"{}\"", change.key().escape_ascii()),
+        None => "a key".to_owned(),
+    };
+
+    Error::with_full_message(
         ErrorKind::Conflict,
         format!("{key} was changed after the restore was planned"),
     )

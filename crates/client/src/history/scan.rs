@@ -3,10 +3,10 @@ use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 use futures_util::{StreamExt, TryStreamExt as _};
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 
 use crate::Result;
-use crate::feed::{Feed, Output};
+use crate::feed::{Feed, FeedSender};
 use crate::transport::runtime;
 
 /// Stream of the results of a read of [`History`](super::History). Use it as a [`Stream`], or call
@@ -17,30 +17,28 @@ use crate::transport::runtime;
 #[must_use = "nothing is read until an item is requested"]
 pub struct Scan<T> {
     /// Starts the read; `None` once it was called.
-    start: Option<Start<T>>,
+    start: Option<SpawnScan<T>>,
     keys_only: bool,
     pages: Option<Feed<Vec<T>>>,
     page: std::vec::IntoIter<T>,
 }
 
-/// The argument says whether values are left out.
-type Start<T> = Box<dyn FnOnce(bool) -> Result<Feed<Vec<T>>> + Send + Sync>;
+/// Spawns the task of a scan. The argument says whether values are left out.
+type SpawnScan<T> = Box<dyn FnOnce(bool) -> Result<Feed<Vec<T>>> + Send + Sync>;
 
 impl<T> Scan<T> {
     /// Creates a scan of the pages that `read` sends. Its first argument says whether values are left out.
     pub(super) fn new<F>(
-        read: impl FnOnce(bool, Output<Vec<T>>) -> F + Send + Sync + 'static,
+        read: impl FnOnce(bool, FeedSender<Vec<T>>) -> F + Send + Sync + 'static,
     ) -> Scan<T>
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {
-        let start = Box::new(|keys_only| {
-            Ok(Feed::spawn(&runtime::current()?, 1, |output| {
-                read(keys_only, output)
-            }))
-        });
         Scan {
-            start: Some(start),
+            start: Some(Box::new(|keys_only| {
+                let runtime = runtime::current()?;
+                Ok(Feed::spawn(&runtime, 1, |output| read(keys_only, output)))
+            })),
             keys_only: false,
             pages: None,
             page: Vec::new().into_iter(),
@@ -82,10 +80,12 @@ impl<T> Stream for Scan<T> {
         if let Some(start) = self.start.take() {
             self.pages = Some(start(self.keys_only)?);
         }
+
         loop {
             if let Some(item) = self.page.next() {
                 return Poll::Ready(Some(Ok(item)));
             }
+
             let Some(pages) = &mut self.pages else {
                 return Poll::Ready(None);
             };

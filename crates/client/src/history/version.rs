@@ -48,9 +48,9 @@ pub enum Difference {
 }
 
 impl Version {
-    pub(super) fn read(version: historypb::Version, namespace: &Namespace) -> Result<Version> {
+    pub(super) fn from_wire(version: historypb::Version, namespace: &Namespace) -> Result<Version> {
         Ok(Version {
-            kv: namespace.pair(version.kv.ok_or_else(without_key)?),
+            kv: namespace.pair(version.kv.ok_or_else(missing_key_error)?),
             deleted: version.deleted,
             time: time(version.unix_ms),
             value_bytes: version.value_bytes,
@@ -58,36 +58,44 @@ impl Version {
             previous: None,
         })
     }
+
+    /// Converts a change, including the pair that it replaced.
+    pub(super) fn from_change(change: historypb::Change, namespace: &Namespace) -> Result<Version> {
+        let version = change.version.ok_or_else(missing_key_error)?;
+        let mut version = Version::from_wire(version, namespace)?;
+        version.previous = change.prev_kv.map(|pair| namespace.pair(pair));
+        Ok(version)
+    }
 }
 
 impl Difference {
-    pub(super) fn read(
+    pub(super) fn from_wire(
         difference: historypb::Difference,
         namespace: &Namespace,
     ) -> Result<Difference> {
-        let read = |version| Version::read(version, namespace);
         Ok(match (difference.before, difference.after) {
-            (None, Some(after)) => Difference::Added(read(after)?),
+            (None, Some(after)) => Difference::Added(Version::from_wire(after, namespace)?),
             (Some(before), Some(after)) => Difference::Changed {
-                before: read(before)?,
-                after: read(after)?,
+                before: Version::from_wire(before, namespace)?,
+                after: Version::from_wire(after, namespace)?,
             },
             (Some(before), None) => Difference::Removed {
-                before: read(before)?,
-                deletion: difference.deletion.map(read).transpose()?,
+                before: Version::from_wire(before, namespace)?,
+                deletion: match difference.deletion {
+                    Some(deletion) => Some(Version::from_wire(deletion, namespace)?),
+                    None => None,
+                },
             },
-            (None, None) => return Err(without_key()),
+            (None, None) => return Err(missing_key_error()),
         })
     }
 
     /// Returns the key.
     pub fn key(&self) -> &Bytes {
-        let (Difference::Added(version)
-        | Difference::Changed { after: version, .. }
-        | Difference::Removed {
-            before: version, ..
-        }) = self;
-        version.kv.key()
+        match self {
+            Difference::Added(after) | Difference::Changed { after, .. } => after.kv.key(),
+            Difference::Removed { before, .. } => before.kv.key(),
+        }
     }
 
     /// Returns the version at the first moment, or `None` if the key was added.
@@ -115,6 +123,6 @@ impl Difference {
     }
 }
 
-pub(super) fn without_key() -> Error {
+fn missing_key_error() -> Error {
     Error::with(ErrorKind::Protocol, "a change without a key")
 }

@@ -1,9 +1,9 @@
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 
 use crate::awaitable::awaitable;
 use crate::keyspace::revision;
-use crate::transport::{Completed, Purpose, Retry};
+use crate::transport::{Completed, Purpose, RetryRule};
 use crate::txn::{PutOp, delete_range, put};
 use crate::{Client, Deleted, Error, IntoBytes, KeyRange, KeyValue, LeaseId, Result, Revision};
 
@@ -148,30 +148,36 @@ impl Get {
         let namespace = &self.client.namespace;
         let core = &self.client.core;
         self.request.key = namespace.key(self.request.key)?;
-        let minimum = core.newest_revision.get();
+
+        // If monotonic reads are enabled, the response must not be older than anything that the client has seen.
+        // Otherwise this minimum is zero.
+        let min_revision = core.newest_revision.get();
         loop {
             let Completed {
                 response,
                 connection,
                 ..
             } = core
-                .call(Purpose::Call, Retry::Always, self.request.clone())
+                .call(Purpose::Call, RetryRule::Always, self.request.clone())
                 .await?;
+
             let header = response.header.unwrap_or_default();
-            let at = revision(header.revision);
-            if at >= minimum {
-                core.newest_revision.observe(at);
-                return Ok(response
-                    .kvs
-                    .into_iter()
-                    .next()
-                    .map(|pair| namespace.pair(pair)));
+            let store_revision = revision(header.revision);
+            if store_revision >= min_revision {
+                core.newest_revision.observe(store_revision);
+                let pair = response.kvs.into_iter().next();
+                return Ok(pair.map(|pair| namespace.pair(pair)));
             }
+
+            // A linearizable read can only be behind if the store has lost history.
             if !self.request.serializable {
-                core.newest_revision.reset(at);
-                let text = format!("the store is at revision {at}, but was at {minimum} before");
+                core.newest_revision.reset(store_revision);
+                let text = format!(
+                    "the store is at revision {store_revision}, but was at {min_revision} before"
+                );
                 return Err(Error::history_reset(header.cluster_id, text).at(&connection.endpoint));
             }
+
             // The member is behind. Read again, linearizably.
             self.request.serializable = false;
         }
@@ -221,6 +227,7 @@ impl PutPrev {
         let Put { client, op } = self.0;
         let request = client.namespace.put(op)?;
         let response = client.core.write(request).await?.response;
+
         let revision = revision(response.header.unwrap_or_default().revision);
         client.core.newest_revision.observe(revision);
         Ok(Written {
@@ -243,27 +250,28 @@ impl Delete {
             range,
             prev_kv,
         } = self;
+
         if let [part] = &range.parts()[..] {
             let (key, range_end) = client.namespace.to_wire(part)?;
-            let response = client
-                .core
-                .write(DeleteRangeRequest {
-                    key,
-                    range_end,
-                    prev_kv,
-                })
-                .await?
-                .response;
+            let request = DeleteRangeRequest {
+                key,
+                range_end,
+                prev_kv,
+            };
+            let response = client.core.write(request).await?.response;
+
             let deleted = client.namespace.deleted(response);
             client.core.newest_revision.observe(deleted.revision);
             return Ok(deleted);
         }
+
         // A segment consists of two intervals. A transaction deletes them atomically.
-        let step = delete_range(range);
-        let outcome = client
-            .txn()
-            .then(if prev_kv { step.prev_kv() } else { step })
-            .await?;
+        let mut step = delete_range(range);
+        if prev_kv {
+            step = step.prev_kv();
+        }
+        let outcome = client.txn().then(step).await?;
+
         outcome.into_deleted().ok_or_else(|| {
             Error::unexpected("the response doesn't match a delete request").ambiguous()
         })

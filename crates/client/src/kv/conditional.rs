@@ -1,12 +1,12 @@
 //! Writes that are applied only if their key has not changed.
 
 use bytes::Bytes;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use tokio::time::Instant;
 
 use crate::awaitable::awaitable;
-use crate::transport::within;
-use crate::txn::{CompletedTxn, PutOp, Txn, delete, get, key, put};
+use crate::transport::{RetryRule, within};
+use crate::txn::{PutOp, Txn, delete, get, key, put};
 use crate::{Client, Error, ErrorKind, IntoBytes, KeyValue, LeaseId, Result, Revision};
 
 /// Result of a conditional write.
@@ -35,7 +35,8 @@ pub struct ConditionalPut {
     key: Bytes,
     value: Bytes,
     write: PutOp,
-    retry: bool,
+    retry: RetryRule,
+    /// True if no other client puts this value.
     unique: bool,
 }
 
@@ -52,7 +53,7 @@ pub struct ConditionalDelete {
     client: Client,
     key: Bytes,
     known: Revision,
-    retry: bool,
+    retry: RetryRule,
 }
 
 impl Client {
@@ -106,7 +107,7 @@ impl Client {
             write: put(&key, &value),
             key,
             value,
-            retry: false,
+            retry: RetryRule::IfNotApplied,
             unique: false,
         }
     }
@@ -117,7 +118,7 @@ impl Client {
             client: self.clone(),
             key: key.into_bytes(),
             known,
-            retry: false,
+            retry: RetryRule::IfNotApplied,
         }
     }
 }
@@ -138,7 +139,7 @@ impl ConditionalPut {
     /// A write that creates a key is never repeated, since it could take effect a second time after the key is deleted.
     /// Instead, the key is read and its value decides.
     pub fn retry_guarded(mut self) -> Self {
-        self.retry = true;
+        self.retry = RetryRule::Guarded;
         self
     }
 
@@ -151,7 +152,7 @@ impl ConditionalPut {
     }
 
     async fn send(self) -> Result<Swap> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let guard = key(&self.key).mod_revision().eq(self.known);
         let txn = self
             .client
@@ -159,27 +160,35 @@ impl ConditionalPut {
             .when(guard)
             .then(self.write)
             .or_else(get(&self.key));
-        let decide = |now: &Option<KeyValue>| match now {
-            Some(now) if self.unique && *now.value() == self.value => {
-                Some(Swap::Done(now.mod_revision()))
-            }
-            _ => None,
+
+        // A create is not retried, since it could take effect a second time after the key is deleted.
+        let is_create = self.known == Revision::ZERO;
+        let retry = if is_create {
+            RetryRule::IfNotApplied
+        } else {
+            self.retry
         };
-        let creates = self.known == Revision::ZERO;
-        match swap(txn, self.retry && !creates, decide).await {
-            // A create is not retried. The key is read instead, if there is time left.
-            Err(error) if error.may_have_applied() && creates && self.retry && self.unique => {
-                let left = self
-                    .client
-                    .core
-                    .call_timeout
-                    .map(|timeout| timeout.saturating_sub(begun.elapsed()));
-                let now = within(left, self.client.get(&self.key).into_future()).await;
-                now.and_then(Result::ok)
-                    .and_then(|now| decide(&now))
-                    .ok_or(error)
-            }
-            swapped => swapped,
+        let unique_value = self.unique.then_some(&self.value);
+        let error = match send_conditional(txn, retry, |current| {
+            recognize_put(current, unique_value)
+        })
+        .await
+        {
+            Ok(swapped) => return Ok(swapped),
+            Err(error) => error,
+        };
+
+        let can_read_back = is_create && self.retry == RetryRule::Guarded && self.unique;
+        if !error.may_have_applied() || !can_read_back {
+            return Err(error);
+        }
+
+        // Find out whether the create was applied by reading the key, within the rest of the call timeout.
+        let call_timeout = self.client.core.call_timeout;
+        let time_left = call_timeout.map(|timeout| timeout.saturating_sub(started_at.elapsed()));
+        match within(time_left, self.client.get(&self.key).into_future()).await {
+            Some(Ok(current)) => recognize_put(current.as_ref(), unique_value).ok_or(error),
+            Some(Err(_)) | None => Err(error),
         }
     }
 }
@@ -188,7 +197,7 @@ impl ConditionalDelete {
     /// Retries the deletion when no response arrives; see [`ConditionalPut::retry_guarded`]. If a retry finds the key
     /// missing, the call fails with [`Ambiguous`](ErrorKind::Ambiguous), because another client may have deleted it.
     pub fn retry_guarded(mut self) -> Self {
-        self.retry = true;
+        self.retry = RetryRule::Guarded;
         self
     }
 
@@ -200,6 +209,7 @@ impl ConditionalDelete {
                 "a key that does not exist cannot be removed",
             ));
         }
+
         let guard = key(&self.key).mod_revision().eq(known);
         let txn = self
             .client
@@ -207,39 +217,55 @@ impl ConditionalDelete {
             .when(guard)
             .then(delete(&self.key))
             .or_else(get(self.key));
-        swap(txn, self.retry, |now| match now {
-            // The key has existed since before, so no attempt has deleted it or can still do so.
-            Some(now) if now.create_revision() <= known => Some(Swap::Lost(Some(now.clone()))),
+
+        send_conditional(txn, self.retry, |current| match current {
+            // The key has existed without interruption since `known`, so no attempt deleted it. Its revision has
+            // changed, so no delayed attempt can.
+            Some(current) if current.create_revision() <= known => {
+                Some(Swap::Lost(Some(current.clone())))
+            }
             _ => None,
         })
         .await
     }
 }
 
-/// Runs the transaction. `decide` derives the result of an earlier attempt from the current pair.
-async fn swap(
+/// Returns the result of a put if the current pair has its unique value, which proves that the put was applied.
+fn recognize_put(current: Option<&KeyValue>, unique_value: Option<&Bytes>) -> Option<Swap> {
+    match (current, unique_value) {
+        (Some(current), Some(value)) if current.value() == value => {
+            Some(Swap::Done(current.mod_revision()))
+        }
+        _ => None,
+    }
+}
+
+/// Sends a conditional write whose failure branch reads the key.
+///
+/// If the condition fails after an attempt without a response, that attempt may itself have changed the key.
+/// `resolve_ambiguity` then gets the current pair, and returns the result if the pair proves one.
+async fn send_conditional(
     txn: Txn,
-    retry: bool,
-    decide: impl FnOnce(&Option<KeyValue>) -> Option<Swap>,
+    retry: RetryRule,
+    resolve_ambiguity: impl FnOnce(Option<&KeyValue>) -> Option<Swap>,
 ) -> Result<Swap> {
-    let CompletedTxn {
-        outcome,
-        maybe_applied_before,
-        endpoint,
-    } = if retry {
+    let completed = if retry == RetryRule::Guarded {
         txn.send_guarded().await?
     } else {
         txn.send_once().await?
     };
-    if outcome.succeeded {
-        return Ok(Swap::Done(outcome.revision));
+    if completed.outcome.succeeded {
+        return Ok(Swap::Done(completed.outcome.revision));
     }
-    let now = outcome.pair(0).cloned();
-    if !maybe_applied_before {
-        return Ok(Swap::Lost(now));
+
+    let current = completed.outcome.pair(0);
+    if !completed.maybe_applied_before {
+        return Ok(Swap::Lost(current.cloned()));
     }
+
     let text = "the key was changed, by an attempt without a response or by another client";
-    decide(&now).ok_or_else(|| Error::with(ErrorKind::Ambiguous, text).at(&endpoint))
+    resolve_ambiguity(current)
+        .ok_or_else(|| Error::with(ErrorKind::Ambiguous, text).at(&completed.endpoint))
 }
 
 awaitable!(ConditionalPut::send -> Swap);

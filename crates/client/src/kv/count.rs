@@ -1,4 +1,4 @@
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use stentor_proto::etcdserverpb::RangeRequest;
 
 use crate::awaitable::awaitable;
@@ -44,6 +44,7 @@ impl Count {
             count_only: true,
             ..RangeRequest::default()
         };
+
         ReadPoint::with_retries(self.at, async |mut point| {
             let mut count = 0;
             for part in self.range.parts() {

@@ -1,4 +1,4 @@
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::etcdserverpb::range_request::SortOrder;
 
@@ -98,7 +98,7 @@ impl ListBuilder {
     ///
     /// let all = KeyRange::prefix("/log/");
     /// let first = client.list(all.clone()).limit(50).await?;
-    /// if let Some(last) = first.pairs().last().filter(|_| first.has_more()) {
+    /// if first.has_more() && let Some(last) = first.pairs().last() {
     ///     // At the same revision, so that no pair is missed or repeated.
     ///     let second = client.list(all).after_key(last.key()).at(first.revision()).limit(50).await?;
     /// }
@@ -139,15 +139,14 @@ impl ListBuilder {
             sort_order: SortOrder::Descend as i32,
             ..request.clone()
         };
+
         ReadPoint::with_retries(self.at, async |mut point| {
             let mut last = None;
             for part in self.options.parts() {
-                last = point
-                    .range(client, &part, options.clone())
-                    .await?
-                    .kvs
-                    .pop()
-                    .or(last);
+                let mut response = point.range(client, &part, options.clone()).await?;
+                if let Some(pair) = response.kvs.pop() {
+                    last = Some(pair);
+                }
             }
             Ok(last.map(|pair| client.namespace.pair(pair)))
         })
@@ -155,8 +154,10 @@ impl ListBuilder {
     }
 
     async fn read(self) -> Result<Listing> {
-        let read = |point| Pages::new(self.options.clone(), point).read();
-        ReadPoint::with_retries(self.at, read).await
+        ReadPoint::with_retries(self.at, |point| {
+            Pages::new(self.options.clone(), point).read()
+        })
+        .await
     }
 }
 

@@ -25,6 +25,6 @@ pub use list::ListBuilder;
 pub use pages::Pages;
 pub use put_all::PutAll;
 #[cfg(feature = "history")]
-pub(crate) use put_all::{BATCH, BATCH_BYTES, is_too_much};
+pub(crate) use put_all::{MAX_TXN_BYTES, MAX_TXN_OPS, exceeds_txn_limits};
 pub use read_point::ReadPoint;
 pub use stentor_proto::kv::{Deleted, Listing};

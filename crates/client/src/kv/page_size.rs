@@ -8,7 +8,7 @@ const FIRST_PAGE_ENTRIES: usize = 100;
 /// Maximum number of pairs on a page from a nearby server.
 const PAGE_ENTRIES: usize = 1000;
 
-/// Target size of such a page.
+/// Target size of a page from a nearby server.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// Time in which a gigabit link carries [`PAGE_BYTES`].
@@ -24,6 +24,7 @@ pub(super) struct PageSize {
     pair_bytes: Option<usize>,
     /// Time of the fastest page, which is an upper bound of the round trip.
     fastest: Duration,
+    /// Factor by which pages are currently larger than those from a nearby server.
     scale: u32,
 }
 
@@ -39,25 +40,28 @@ impl PageSize {
     /// Returns the number of pairs to request next, given the caller's maximum.
     pub(super) fn entries(&self, max_entries: Option<usize>) -> usize {
         let scale = self.scale as usize;
-        let fitting = match self.pair_bytes {
+        let entries_by_size = match self.pair_bytes {
             Some(bytes) => scale * PAGE_BYTES / bytes.max(1),
             None => FIRST_PAGE_ENTRIES,
         };
-        fitting.min(max_entries.unwrap_or(scale * PAGE_ENTRIES))
+        entries_by_size.min(max_entries.unwrap_or(scale * PAGE_ENTRIES))
     }
 
     /// Records that a page has arrived.
     pub(super) fn record(&mut self, pairs: usize, bytes: usize, took: Duration) {
         let is_first = self.pair_bytes.is_none();
-        self.pair_bytes = bytes.checked_div(pairs).or(self.pair_bytes);
+        if let Some(average) = bytes.checked_div(pairs) {
+            self.pair_bytes = Some(average);
+        }
         self.fastest = self.fastest.min(took);
         if is_first {
-            // A single page doesn't tell a long link from a narrow one.
+            // One page doesn't show whether its time was due to latency or to bandwidth.
             return;
         }
 
-        let link_has_room = self.fastest >= 2 * self.scale * PAGE_TIME;
-        if took < self.fastest * 3 / 2 && link_has_room {
+        // Double the size while pages take hardly longer than a round trip, and halve it when they take much longer.
+        let round_trip_dominates = self.fastest >= 2 * self.scale * PAGE_TIME;
+        if took < self.fastest * 3 / 2 && round_trip_dominates {
             self.scale = (2 * self.scale).min(MAX_SCALE);
         } else if took > self.fastest * 4 {
             self.scale = self.scale.div_ceil(2);

@@ -10,15 +10,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_core::{FusedStream, Stream};
 use futures_util::StreamExt;
+use stentor_conventions::debug_fields;
+use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
-use stentor_proto::{KeyInterval, debug_fields};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
 use crate::kv::page_size::PageSize;
 use crate::kv::read_point::ReadPoint;
-use crate::transport::{Completed, Plan, Purpose, Retry, grpc, runtime};
+use crate::transport::{Completed, Plan, Purpose, RetryRule, grpc, runtime};
 use crate::{Client, Error, ErrorKind, KeyRange, KeyValue, Listing, Result, Revision};
 
 /// Stream of the pages of a list; see [`ListBuilder::pages`](crate::request::ListBuilder::pages). Use it as a
@@ -58,25 +59,28 @@ impl ListOptions {
     /// revision.
     pub(super) fn parts(&self) -> Vec<KeyInterval> {
         let parts = self.range.parts();
-        let Some(last) = &self.after else {
+        let Some(after_key) = &self.after else {
             return parts;
         };
-        let next = next_key(last);
-        let rest = parts.into_iter().filter(|part| !part.ends_before(&next));
-        let rest: Vec<_> = rest
-            .map(|part| {
-                if part.start() <= last {
-                    after(last, &part)
-                } else {
-                    part
-                }
-            })
-            .collect();
-        if rest.is_empty() {
-            vec![KeyInterval::interval(next.clone(), next)]
-        } else {
-            rest
+
+        let first_key = next_key(after_key);
+        let mut remaining = Vec::new();
+        for part in parts {
+            if part.ends_before(&first_key) {
+                continue;
+            }
+            if part.start() <= after_key {
+                remaining.push(interval_after(after_key, &part));
+            } else {
+                remaining.push(part);
+            }
         }
+
+        // Nothing is left to read, but reading an empty interval still yields the list's revision.
+        if remaining.is_empty() {
+            remaining.push(KeyInterval::interval(first_key.clone(), first_key));
+        }
+        remaining
     }
 }
 
@@ -88,11 +92,11 @@ struct PageRequest {
     entries: usize,
 }
 
-/// A response, and the time that it has taken.
+/// A response, and the time that it took.
 type PageResult = Result<(Completed<RangeResponse>, Duration)>;
 
 /// Factor by which the page shrinks with each retry, in case the previous one was too large for the server.
-const FEWER: usize = 10;
+const RETRY_SHRINK_FACTOR: usize = 10;
 
 impl Pages {
     pub(super) fn new(options: ListOptions, point: ReadPoint) -> Pages {
@@ -132,10 +136,11 @@ impl Pages {
         let mut pairs = Vec::new();
         while let Some(request) = self.next_request() {
             let completed = request.send().await;
-            if let Some(page) = self.accept(completed) {
+            if let Some(page) = self.handle_result(completed) {
                 pairs.extend(page?);
             }
         }
+
         Ok(Listing::new(
             pairs,
             self.point.revision,
@@ -146,14 +151,14 @@ impl Pages {
 
     /// Returns the next request, or `None` at the end.
     fn next_request(&self) -> Option<PageRequest> {
+        let part = self.rest.front()?.clone();
         let options = RangeRequest {
             revision: self.point.revision.get(),
             ..self.options.request.clone()
         };
-        let client = self.options.client.clone();
-        let part = self.rest.front()?.clone();
+
         Some(PageRequest {
-            client,
+            client: self.options.client.clone(),
             part,
             options,
             entries: self.next_entries(),
@@ -167,13 +172,14 @@ impl Pages {
     }
 
     /// Processes a response and returns its page, or `None` if the request must be repeated.
-    fn accept(&mut self, result: PageResult) -> Option<Result<Vec<KeyValue>>> {
+    fn handle_result(&mut self, result: PageResult) -> Option<Result<Vec<KeyValue>>> {
         let client = &self.options.client;
         let entries = self.next_entries();
         let (completed, took) = match result {
             Ok((completed, took)) => (Ok(completed), took),
             Err(error) => (Err(error), Duration::ZERO),
         };
+
         let response = match self.point.check(client, completed) {
             // Some servers and proxies have a limit for the size of responses.
             Err(error) if error.kind() == ErrorKind::TooLarge && entries > 1 => {
@@ -186,6 +192,7 @@ impl Pages {
             }
             Ok(response) => response,
         };
+
         let bytes: usize = response
             .kvs
             .iter()
@@ -193,26 +200,34 @@ impl Pages {
             .sum();
         self.size.record(response.kvs.len(), bytes, took);
 
-        let mut pairs = client.namespace.pairs(response.kvs);
+        Some(self.advance(response))
+    }
+
+    /// Moves past a page, and returns its pairs as far as the limit allows.
+    fn advance(&mut self, response: RangeResponse) -> Result<Vec<KeyValue>> {
+        let mut pairs = self.options.client.namespace.pairs(response.kvs);
+
         let part = self.rest.pop_front();
         if response.more {
             let (Some(part), Some(last)) = (part, pairs.last()) else {
                 self.rest.clear();
-                return Some(Err(Error::with(
+                return Err(Error::with(
                     ErrorKind::Protocol,
                     "an empty page that is not the last one",
-                )));
+                ));
             };
-            self.rest.push_front(after(last.key(), &part));
+            self.rest.push_front(interval_after(last.key(), &part));
         }
-        // If the limit is reached at the end of a part, one pair of the next shows whether there are more.
+
+        // If the limit is reached exactly at the end of an interval, `has_more` stays false for now. The next request
+        // then fetches one pair of the following interval, only to find out whether there are more.
         self.has_more = pairs.len() + usize::from(response.more) > self.options.limit;
         pairs.truncate(self.options.limit);
         self.options.limit -= pairs.len();
         if self.has_more {
             self.rest.clear();
         }
-        Some(Ok(pairs))
+        Ok(pairs)
     }
 }
 
@@ -224,37 +239,40 @@ impl PageRequest {
             range_end,
             ..self.options
         };
-        let tries = AtomicU32::new(0);
-        let send = |channel, head| {
-            let fewer = FEWER.saturating_pow(tries.fetch_add(1, Ordering::Relaxed));
-            let limit = i64::try_from((self.entries / fewer).max(1)).unwrap_or(i64::MAX);
-            grpc::unary(
-                channel,
-                head,
-                Arc::new(RangeRequest {
-                    limit,
-                    ..request.clone()
-                }),
-            )
-        };
-        let core = &self.client.core;
-        let _turn = core.turn(Purpose::Bulk, core.call_timeout).await?;
-        let timeouts = core.timeouts().for_page();
 
-        let begun = Instant::now();
+        let core = &self.client.core;
+        let _turn = core.wait_for_turn(Purpose::Bulk, core.call_timeout).await?;
+        let plan =
+            Plan::new::<RangeRequest>(Purpose::Bulk, RetryRule::Always, core.timeouts().for_page());
+
+        let attempts = AtomicU32::new(0);
+        let started_at = Instant::now();
         let completed = core
             .call_with(
-                Plan::new::<RangeRequest>(Purpose::Bulk, Retry::Always, timeouts),
-                send,
+                plan,
+                |channel, metadata| {
+                    let retries = attempts.fetch_add(1, Ordering::Relaxed);
+                    let request = RangeRequest {
+                        limit: page_limit(self.entries, retries),
+                        ..request.clone()
+                    };
+                    grpc::unary(channel, metadata, Arc::new(request))
+                },
                 |page| page.header,
             )
             .await?;
-        Ok((completed, begun.elapsed()))
+        Ok((completed, started_at.elapsed()))
     }
 }
 
+/// Returns the number of pairs to request in an attempt; see [`RETRY_SHRINK_FACTOR`].
+fn page_limit(entries: usize, retries: u32) -> i64 {
+    let shrunk = entries / RETRY_SHRINK_FACTOR.saturating_pow(retries);
+    i64::try_from(shrunk.max(1)).unwrap_or(i64::MAX)
+}
+
 /// Returns the rest of `part` after `key`.
-fn after(key: &Bytes, part: &KeyInterval) -> KeyInterval {
+fn interval_after(key: &Bytes, part: &KeyInterval) -> KeyInterval {
     let (_, range_end) = part.to_wire();
     KeyInterval::from_wire(next_key(key), range_end)
 }
@@ -271,21 +289,26 @@ impl Stream for Pages {
         loop {
             let mut task = match self.pending.take() {
                 Some(task) => task,
-                None => match (self.next_request(), runtime::current()) {
-                    (None, _) => return Poll::Ready(None),
-                    (Some(request), Ok(runtime)) => {
-                        AbortOnDropHandle::new(runtime.spawn(request.send().in_current_span()))
-                    }
-                    (Some(_), Err(error)) => return Poll::Ready(self.accept(Err(error))),
-                },
+                None => {
+                    let Some(request) = self.next_request() else {
+                        return Poll::Ready(None);
+                    };
+                    let runtime = match runtime::current() {
+                        Ok(runtime) => runtime,
+                        Err(error) => return Poll::Ready(self.handle_result(Err(error))),
+                    };
+                    AbortOnDropHandle::new(runtime.spawn(request.send().in_current_span()))
+                }
             };
+
             let Poll::Ready(completed) = Pin::new(&mut task).poll(cx) else {
                 self.pending = Some(task);
                 return Poll::Pending;
             };
-            // The runtime of the task has shut down.
+
+            // Joining fails if the runtime of the task has shut down.
             let completed = completed.unwrap_or_else(|_| Err(Error::closed()));
-            if let Some(page) = self.accept(completed) {
+            if let Some(page) = self.handle_result(completed) {
                 return Poll::Ready(Some(page));
             }
         }

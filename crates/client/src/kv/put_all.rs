@@ -25,10 +25,10 @@ pub struct PutAll {
 }
 
 /// Default limit of servers for operations in one transaction.
-pub(crate) const BATCH: usize = 128;
+pub(crate) const MAX_TXN_OPS: usize = 128;
 
 /// Maximum size of the keys and values in one transaction. The default limit of servers is 1.5 MiB.
-pub(crate) const BATCH_BYTES: usize = 1 << 20;
+pub(crate) const MAX_TXN_BYTES: usize = 1 << 20;
 
 impl Client {
     /// Puts any number of pairs in order, in as few transactions as possible. This is **not atomic**: other clients may
@@ -54,7 +54,7 @@ impl Client {
             client: self.clone(),
             pairs,
             lease: None,
-            batch: BATCH,
+            batch: MAX_TXN_OPS,
         }
     }
 }
@@ -74,21 +74,28 @@ impl PutAll {
 
     async fn send(self) -> Result<Revision> {
         let mut rest = self.pairs.as_slice();
-        let mut batch = self.batch;
+        let mut max_pairs = self.batch;
         let mut revision = Revision::ZERO;
+
         while !rest.is_empty() {
-            let (now, later) = rest.split_at(fitting(rest, batch));
-            let steps = now.iter().map(|(key, value)| {
+            let (batch, after_batch) = rest.split_at(batch_len(rest, max_pairs));
+            let steps = batch.iter().map(|(key, value)| {
                 let step = put(key, value);
                 match self.lease {
                     Some(lease) => step.lease(lease),
                     None => step,
                 }
             });
+
             match self.client.txn().then_all(steps).await {
-                Ok(outcome) => (revision, rest) = (outcome.revision, later),
+                Ok(outcome) => {
+                    revision = outcome.revision;
+                    rest = after_batch;
+                }
                 // The server has a lower limit, and refused the whole transaction.
-                Err(error) if now.len() > 1 && is_too_much(error.kind()) => batch = now.len() / 2,
+                Err(error) if batch.len() > 1 && exceeds_txn_limits(error.kind()) => {
+                    max_pairs = batch.len() / 2
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -97,19 +104,21 @@ impl PutAll {
 }
 
 /// Returns whether a smaller transaction may succeed.
-pub(crate) fn is_too_much(kind: ErrorKind) -> bool {
+pub(crate) fn exceeds_txn_limits(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::TooManyOps | ErrorKind::TooLarge)
 }
 
 /// Returns how many of the first pairs fit into one transaction, at least one. A transaction can put a key only once.
-fn fitting(pairs: &[(Bytes, Bytes)], batch: usize) -> usize {
+fn batch_len(pairs: &[(Bytes, Bytes)], max_pairs: usize) -> usize {
     let mut keys = std::collections::HashSet::new();
     let mut bytes = 0;
-    let fits = |(key, value): &&(Bytes, Bytes)| {
+    for (key, value) in pairs.iter().take(max_pairs) {
         bytes += key.len() + value.len();
-        bytes <= BATCH_BYTES && keys.insert(key.clone())
-    };
-    pairs.iter().take(batch).take_while(fits).count().max(1)
+        if bytes > MAX_TXN_BYTES || !keys.insert(key) {
+            break;
+        }
+    }
+    keys.len().max(1)
 }
 
 awaitable!(PutAll::send -> Revision);
@@ -136,17 +145,21 @@ mod tests {
     #[test]
     fn batches_respect_the_servers_transaction_limit() {
         let small = [pair("a", 1), pair("b", 1), pair("c", 1)];
-        assert_eq!(fitting(&small, 2), 2);
-        assert_eq!(fitting(&small, 9), 3);
+        assert_eq!(batch_len(&small, 2), 2);
+        assert_eq!(batch_len(&small, 9), 3);
+
         let large = [
-            pair("a", BATCH_BYTES / 2),
-            pair("b", BATCH_BYTES / 2),
+            pair("a", MAX_TXN_BYTES / 2),
+            pair("b", MAX_TXN_BYTES / 2),
             pair("c", 1),
         ];
-        assert_eq!(fitting(&large, 9), 1, "their keys take space too");
-        assert_eq!(fitting(&[pair("a", 2 * BATCH_BYTES), pair("b", 1)], 9), 1);
+        assert_eq!(batch_len(&large, 9), 1, "their keys take space too");
         assert_eq!(
-            fitting(&[pair("a", 1), pair("b", 1), pair("a", 2)], 9),
+            batch_len(&[pair("a", 2 * MAX_TXN_BYTES), pair("b", 1)], 9),
+            1
+        );
+        assert_eq!(
+            batch_len(&[pair("a", 1), pair("b", 1), pair("a", 2)], 9),
             2,
             "a transaction can put a key only once"
         );

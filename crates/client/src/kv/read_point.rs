@@ -4,7 +4,7 @@ use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use crate::keyspace::{KnownCluster, revision};
-use crate::transport::{Completed, Purpose, Retry};
+use crate::transport::{Completed, Purpose, RetryRule};
 use crate::{Client, Error, ErrorKind, Listing, Pages, Result, Revision};
 
 /// Point in the history of a store: a revision, and the cluster to which it belongs. A [`Revision`] alone converts to a
@@ -64,11 +64,11 @@ impl From<&Pages> for ReadPoint {
 }
 
 /// Maximum number of restarts after compaction has removed the revision in use.
-const RESTARTS: usize = 5;
+const MAX_RESTARTS: usize = 5;
 
 impl ReadPoint {
-    /// Runs a read that consists of several requests. If compaction has removed its revision, starts again at a newer
-    /// one, unless the program has requested this revision.
+    /// Runs a read that consists of several requests. If compaction removes its revision, starts again at a newer one,
+    /// unless the caller asked for a specific `revision`.
     pub(crate) async fn with_retries<T, F>(
         revision: Revision,
         read: impl Fn(ReadPoint) -> F,
@@ -76,10 +76,10 @@ impl ReadPoint {
     where
         F: Future<Output = Result<T>>,
     {
-        for _ in 0..RESTARTS {
+        let may_restart = revision == Revision::ZERO;
+        for _ in 0..MAX_RESTARTS {
             match read(revision.into()).await {
-                Err(error)
-                    if revision == Revision::ZERO && error.kind() == ErrorKind::Compacted => {}
+                Err(error) if may_restart && error.kind() == ErrorKind::Compacted => {}
                 other => return other,
             }
         }
@@ -100,14 +100,16 @@ impl ReadPoint {
             revision: self.revision.get(),
             ..options
         };
+
         let completed = client
             .core
-            .call(Purpose::Call, Retry::Always, request)
+            .call(Purpose::Call, RetryRule::Always, request)
             .await;
         self.check(client, completed)
     }
 
-    /// Returns the response if it comes from the same history as the previous ones.
+    /// Checks that a response comes from the same history as the previous ones. The first response fixes the cluster,
+    /// and the revision unless one was given.
     pub(crate) fn check(
         &mut self,
         client: &Client,
@@ -117,28 +119,32 @@ impl ReadPoint {
             response,
             connection,
             ..
-        } = completed.map_err(|error| self.explain(error))?;
+        } = completed.map_err(|error| self.explain_future_revision(error))?;
+
         let header = response.header.unwrap_or_default();
         self.cluster
             .check(header.cluster_id)
             .map_err(|error| error.at(&connection.endpoint))?;
-        let at = revision(header.revision);
-        client.core.newest_revision.observe(at);
+
+        let store_revision = revision(header.revision);
+        client.core.newest_revision.observe(store_revision);
         if self.revision == Revision::ZERO {
-            self.revision = at;
+            self.revision = store_revision;
         }
         Ok(response)
     }
 
-    /// Converts the error if the store doesn't know the revision of an earlier response: it was replaced.
-    fn explain(&self, error: Error) -> Error {
+    /// Turns `FutureRevision` into `HistoryReset` if the revision came from an earlier response: a store that no longer
+    /// has it must have been replaced.
+    fn explain_future_revision(&self, error: Error) -> Error {
         if error.kind() != ErrorKind::FutureRevision || !self.cluster.is_known() {
             return error;
         }
+
         let text = format!(
             "the store has not reached revision {}, of which it was read",
             self.revision
         );
-        Error::history_reset(0, text).instead_of(error)
+        Error::history_reset(0, text).with_origin_of(error)
     }
 }

@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
-    LeaseTimeToLiveRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
 use crate::awaitable::awaitable;
 use crate::transport::{
-    Completed, Core, Plan, Purpose, Retry, Timeouts, bounded, require_leader, stub,
+    Completed, Core, Plan, Purpose, RetryRule, Timeouts, Tracked, bounded, require_leader, stub,
 };
 use crate::{Client, Error, LeaseId, Result};
 
@@ -123,7 +123,12 @@ impl Client {
     pub async fn lease_renew(&self, lease: impl Into<LeaseId>) -> Result<Option<Duration>> {
         let core = &self.core;
         let renewed = core.renew(lease.into(), core.timeouts()).await?;
-        Ok((!renewed.ttl.is_zero()).then_some(renewed.ttl))
+
+        if renewed.ttl.is_zero() {
+            Ok(None)
+        } else {
+            Ok(Some(renewed.ttl))
+        }
     }
 
     /// Returns the remaining time of a lease, or `None` if it doesn't exist.
@@ -163,41 +168,34 @@ impl LeaseGrant {
     }
 
     async fn send(self) -> Result<Granted> {
-        Ok(self.grant().await?.0)
+        let (granted, _sent) = self.grant().await?;
+        Ok(granted)
     }
 
     /// Grants the lease. Also returns when the successful request was sent.
     pub(super) async fn grant(self) -> Result<(Granted, Instant)> {
+        // A lease that is granted twice is harmless, since the unused one expires. But with a given id, the retry would
+        // fail because of the first attempt.
         let retry = if self.request.id == 0 {
-            Retry::Always
+            RetryRule::Always
         } else {
-            Retry::IfNotApplied
+            RetryRule::IfNotApplied
         };
-        let Completed {
-            response,
-            connection,
-            sent,
-            ..
-        } = self
-            .client
-            .core
-            .call(Purpose::Lease, retry, self.request)
-            .await?;
-        let id = LeaseId::new(response.id).ok_or_else(|| {
-            let error = Error::unexpected("the granted lease has no ID").at(&connection.endpoint);
-            if retry == Retry::Always {
+        let core = &self.client.core;
+        let completed = core.call(Purpose::Lease, retry, self.request).await?;
+
+        let Some(id) = LeaseId::new(completed.response.id) else {
+            let endpoint = &completed.connection.endpoint;
+            let error = Error::unexpected("the granted lease has no ID").at(endpoint);
+            return Err(if retry == RetryRule::Always {
                 error
             } else {
                 error.ambiguous()
-            }
-        })?;
-        Ok((
-            Granted {
-                id,
-                ttl: from_seconds(response.ttl),
-            },
-            sent,
-        ))
+            });
+        };
+
+        let ttl = from_seconds(completed.response.ttl);
+        Ok((Granted { id, ttl }, completed.sent))
     }
 }
 
@@ -210,10 +208,16 @@ impl TimeToLive {
 
     async fn send(self) -> Result<Option<LeaseInfo>> {
         let response = self.client.read(self.request).await?;
-        // A missing lease has a TTL of -1. The remaining time of an expiring one can be negative.
-        let (Some(id), true) = (LeaseId::new(response.id), response.granted_ttl > 0) else {
+
+        let Some(id) = LeaseId::new(response.id) else {
             return Ok(None);
         };
+        // The remaining time doesn't show whether the lease exists: it is -1 for a missing lease, but can be negative for
+        // an expiring lease too.
+        if response.granted_ttl <= 0 {
+            return Ok(None);
+        }
+
         let namespace = &self.client.namespace;
         Ok(Some(LeaseInfo {
             id,
@@ -237,26 +241,18 @@ pub(super) struct Renewed {
 }
 
 impl Core {
-    /// Renews a lease, with a stream that contains a single request. It can therefore go to any member, and the
-    /// response can't belong to another request.
+    /// Renews a lease. Each renewal has its own stream, so it can go to any member, and its response can't be confused
+    /// with that of another request.
     pub(super) async fn renew(&self, lease: LeaseId, timeouts: Timeouts) -> Result<Renewed> {
-        let request = LeaseKeepAliveRequest { id: lease.get() };
-        let send = |channel, head: Request<()>| async move {
-            let mut requests = head.map(|()| tokio_stream::once(request));
-            require_leader(&mut requests);
-            let mut responses = stub!(LeaseClient<_>, channel)
-                .lease_keep_alive(requests)
-                .await?
-                .into_inner();
-            responses
-                .message()
-                .await?
-                .ok_or_else(|| Status::internal("the server ended the stream of renewals"))
-        };
-        let plan = Plan::new::<LeaseKeepAliveRequest>(Purpose::Lease, Retry::Always, timeouts);
+        let plan = Plan::new::<LeaseKeepAliveRequest>(Purpose::Lease, RetryRule::Always, timeouts);
         let Completed { response, sent, .. } = self
-            .call_with(plan, send, |response| response.header)
+            .call_with(
+                plan,
+                |channel, metadata| renew_once(channel, metadata, lease),
+                |response| response.header,
+            )
             .await?;
+
         Ok(Renewed {
             ttl: from_seconds(response.ttl),
             sent,
@@ -265,16 +261,34 @@ impl Core {
 
     pub(super) async fn revoke(&self, lease: LeaseId) -> Result<()> {
         let request = LeaseRevokeRequest { id: lease.get() };
-        self.call(Purpose::Lease, Retry::IfNotApplied, request)
-            .await
-            .map(drop)
+        self.call(Purpose::Lease, RetryRule::IfNotApplied, request)
+            .await?;
+        Ok(())
     }
+}
+
+/// Makes one attempt to renew a lease.
+async fn renew_once(
+    channel: Tracked,
+    metadata: Request<()>,
+    lease: LeaseId,
+) -> std::result::Result<LeaseKeepAliveResponse, Status> {
+    let request = LeaseKeepAliveRequest { id: lease.get() };
+    let mut requests = metadata.map(|()| tokio_stream::once(request));
+    require_leader(&mut requests);
+
+    let mut responses = stub!(LeaseClient<_>, channel)
+        .lease_keep_alive(requests)
+        .await?
+        .into_inner();
+    let response = responses.message().await?;
+    response.ok_or_else(|| Status::internal("the server ended the stream of renewals"))
 }
 
 /// Converts a TTL to seconds, rounded up.
 fn whole_seconds(ttl: Duration) -> i64 {
-    let begun = u64::from(ttl.subsec_nanos() > 0);
-    i64::try_from(ttl.as_secs().saturating_add(begun)).unwrap_or(i64::MAX)
+    let partial_second = u64::from(ttl.subsec_nanos() > 0);
+    i64::try_from(ttl.as_secs().saturating_add(partial_second)).unwrap_or(i64::MAX)
 }
 
 /// Converts seconds from a response.

@@ -25,9 +25,9 @@ use crate::{Client, Error, ErrorKind, Granted, LeaseId, LeaseLoss, LeaseState, R
 /// If another client revokes the lease, [`state`](Self::state) reports this only after the next renewal.
 #[derive(Clone)]
 #[must_use = "a lease that is dropped is revoked"]
-pub struct Lease(Arc<Inner>);
+pub struct Lease(Arc<SharedLease>);
 
-struct Inner {
+struct SharedLease {
     granted: Granted,
     client: Client,
     keeper: KeeperHandle,
@@ -85,9 +85,11 @@ impl LeaseBuilder {
         // Closing the client waits for the grant, to revoke the lease.
         let guard = self.client.core.lifetime.add_lease()?;
         let (granted, sent) = self.grant.grant().await?;
+
         let (task, keeper) = Keeper::new(self.client.shared_core.clone(), granted, sent, guard);
         self.client.core.runtime().spawn(task.run());
-        Ok(Lease(Arc::new(Inner {
+
+        Ok(Lease(Arc::new(SharedLease {
             granted,
             client: self.client,
             keeper,
@@ -107,7 +109,7 @@ impl Lease {
         self.0.granted.ttl
     }
 
-    /// Returns the names that this program holds under the lease.
+    /// Returns the claims with which the tasks of this process take turns on the lock keys of this lease.
     pub(crate) fn claims(&self) -> &Claims {
         &self.0.claims
     }
@@ -148,17 +150,20 @@ impl Lease {
     pub fn changes(&self) -> impl FusedStream<Item = LeaseState> + Send + Sync + Unpin + use<> {
         let mut validity = self.0.keeper.validity.clone();
         let mut last = None;
+
         Box::pin(async_stream::stream! {
             loop {
                 validity.mark_unchanged();
                 let state = state(&validity);
-                if last.replace(state) != Some(state) {
+                if last != Some(state) {
+                    last = Some(state);
                     yield state;
                 }
                 if let LeaseState::Lost(_) = state {
                     break;
                 }
-                // If the keeper has ended, the next state says so.
+
+                // This fails if the renewal task has ended, which the next iteration reports as `Lost`.
                 validity.changed().await.ok();
             }
         })
@@ -176,8 +181,10 @@ impl Lease {
         let mut changes = self.changes();
         async move {
             loop {
-                if let LeaseState::Lost(loss) = changes.next().await.unwrap_or(CLOSED) {
-                    return loss;
+                match changes.next().await {
+                    Some(LeaseState::Lost(loss)) => return loss,
+                    Some(_) => {}
+                    None => return LeaseLoss::Closed,
                 }
             }
         }
@@ -207,25 +214,22 @@ impl Lease {
     pub async fn revoke(&self) -> Result<()> {
         runtime::current()?;
         self.0.keeper.revoke_requested.send_replace(true);
-        let loss = within(self.0.client.core.call_timeout, self.lost())
-            .await
-            .ok_or_else(|| {
-                Error::with(
-                    ErrorKind::Ambiguous,
-                    "the lease was not revoked in time, but is no longer renewed",
-                )
-            })?;
-        match loss {
-            LeaseLoss::Closed => Err(Error::closed()),
-            LeaseLoss::Gone | LeaseLoss::Revoked => Ok(()),
+
+        match within(self.0.client.core.call_timeout, self.lost()).await {
+            Some(LeaseLoss::Gone | LeaseLoss::Revoked) => Ok(()),
+            Some(LeaseLoss::Closed) => Err(Error::closed()),
+            None => Err(Error::with(
+                ErrorKind::Ambiguous,
+                "the lease was not revoked in time, but is no longer renewed",
+            )),
         }
     }
 }
 
-/// State of a lease whose keeper is gone.
+/// State of a lease whose renewal task is gone.
 const CLOSED: LeaseState = LeaseState::Lost(LeaseLoss::Closed);
 
-/// Derives the current state. The channel is closed if no keeper runs any more.
+/// Derives the current state. The channel is closed once the renewal task has ended.
 fn state(validity: &watch::Receiver<Validity>) -> LeaseState {
     let closed = validity.has_changed().is_err();
     match validity.borrow().state(Instant::now()) {

@@ -43,25 +43,26 @@ pub(super) struct Validity {
     /// Time until which the server certainly keeps the lease: counted from when the renewal was sent, which is before
     /// the server restarted its timer.
     valid_until: Instant,
-    phase: Phase,
+    phase: LeasePhase,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
-    Kept,
+enum LeasePhase {
+    Renewing,
     /// The lease is being revoked and may be gone at any moment.
-    Ending,
+    Revoking,
     Lost(LeaseLoss),
 }
 
 /// State of the renewals of one lease.
 #[derive(Debug)]
-pub(super) struct Renewal {
+pub(super) struct RenewalSchedule {
     ttl: Duration,
     validity: Validity,
     /// Time of the next renewal.
     due: Instant,
-    under_way: bool,
+    /// True while a renewal waits for its response.
+    is_in_flight: bool,
     /// True if subscribers know that the lease may have expired.
     doubt_reported: bool,
     random: Random,
@@ -72,41 +73,42 @@ pub(super) struct Renewal {
 pub(super) struct Tick {
     /// Send a renewal.
     pub(super) send: bool,
-    /// Report that the state has changed.
+    /// Notify the lease's handles that it may have expired.
     pub(super) report_doubt: bool,
 }
 
 impl Validity {
     pub(super) fn state(&self, now: Instant) -> LeaseState {
         match self.phase {
-            Phase::Lost(loss) => LeaseState::Lost(loss),
-            Phase::Kept if now < self.valid_until => LeaseState::Alive {
+            LeasePhase::Lost(loss) => LeaseState::Lost(loss),
+            LeasePhase::Renewing if now < self.valid_until => LeaseState::Alive {
                 valid_until: self.valid_until.into_std(),
             },
-            Phase::Kept | Phase::Ending => LeaseState::Doubtful,
+            LeasePhase::Renewing | LeasePhase::Revoking => LeaseState::Doubtful,
         }
     }
 
     pub(super) fn is_lost(&self) -> bool {
-        matches!(self.phase, Phase::Lost(_))
+        matches!(self.phase, LeasePhase::Lost(_))
     }
 }
 
-impl Renewal {
+impl RenewalSchedule {
     /// Creates the state of a new lease. `sent` is the time at which the grant was requested.
-    pub(super) fn new(ttl: Duration, sent: Instant, random: Random) -> Renewal {
+    pub(super) fn new(ttl: Duration, sent: Instant, random: Random) -> RenewalSchedule {
         let validity = Validity {
             valid_until: sent + ttl,
-            phase: Phase::Kept,
+            phase: LeasePhase::Renewing,
         };
-        let mut renewal = Renewal {
+        let mut renewal = RenewalSchedule {
             ttl,
             validity,
             due: sent,
-            under_way: false,
+            is_in_flight: false,
             doubt_reported: false,
             random,
         };
+
         renewal.due = sent + renewal.interval();
         renewal
     }
@@ -116,37 +118,42 @@ impl Renewal {
     }
 
     /// Returns when [`tick`](Self::tick) must be called next, or `None` if that is unnecessary.
-    pub(super) fn wake(&self) -> Option<Instant> {
-        if self.validity.phase != Phase::Kept {
+    pub(super) fn wake_at(&self) -> Option<Instant> {
+        if self.validity.phase != LeasePhase::Renewing {
             return None;
         }
-        let due = (!self.under_way).then_some(self.due);
+
+        let due = (!self.is_in_flight).then_some(self.due);
         let doubt = (!self.doubt_reported).then_some(self.validity.valid_until);
         due.into_iter().chain(doubt).min()
     }
 
     /// Returns the actions that are due.
     pub(super) fn tick(&mut self, now: Instant) -> Tick {
-        if self.validity.phase != Phase::Kept {
+        if self.validity.phase != LeasePhase::Renewing {
             return Tick::default();
         }
-        let send = !self.under_way && self.due <= now;
-        self.under_way |= send;
+
+        let send = !self.is_in_flight && self.due <= now;
+        self.is_in_flight |= send;
+
         let report_doubt = !self.doubt_reported && self.validity.valid_until <= now;
         self.doubt_reported |= report_doubt;
+
         Tick { send, report_doubt }
     }
 
     /// Records the response to a renewal. A TTL of zero means that the lease doesn't exist.
-    pub(super) fn confirmed(&mut self, sent: Instant, ttl: Duration) {
-        self.under_way = false;
-        if self.validity.phase != Phase::Kept {
+    pub(super) fn record_response(&mut self, sent: Instant, ttl: Duration) {
+        self.is_in_flight = false;
+        if self.validity.phase != LeasePhase::Renewing {
             return;
         }
         if ttl.is_zero() {
-            self.validity.phase = Phase::Lost(LeaseLoss::Gone);
+            self.validity.phase = LeasePhase::Lost(LeaseLoss::Gone);
             return;
         }
+
         self.ttl = ttl;
         self.validity.valid_until = self.validity.valid_until.max(sent + ttl);
         self.doubt_reported = false;
@@ -155,21 +162,21 @@ impl Renewal {
 
     /// Records a failed renewal. The next one follows after the pause.
     pub(super) fn failed(&mut self, now: Instant, pause: Duration) {
-        self.under_way = false;
+        self.is_in_flight = false;
         self.due = now + pause.min(self.ttl / 3);
     }
 
     /// Stops renewals before the lease is revoked.
-    pub(super) fn ending(&mut self) {
-        if self.validity.phase == Phase::Kept {
-            self.validity.phase = Phase::Ending;
+    pub(super) fn begin_revoking(&mut self) {
+        if self.validity.phase == LeasePhase::Renewing {
+            self.validity.phase = LeasePhase::Revoking;
         }
     }
 
     /// Records the loss. The first reason is kept.
-    pub(super) fn lost(&mut self, loss: LeaseLoss) {
+    pub(super) fn record_loss(&mut self, loss: LeaseLoss) {
         if !self.validity.is_lost() {
-            self.validity.phase = Phase::Lost(loss);
+            self.validity.phase = LeasePhase::Lost(loss);
         }
     }
 
@@ -190,11 +197,11 @@ mod tests {
         Duration::from_secs(n)
     }
 
-    fn granted(sent: Instant) -> Renewal {
-        Renewal::new(TTL, sent, Random::seeded(5))
+    fn granted(sent: Instant) -> RenewalSchedule {
+        RenewalSchedule::new(TTL, sent, Random::seeded(5))
     }
 
-    fn alive(renewal: &Renewal, now: Instant) -> bool {
+    fn alive(renewal: &RenewalSchedule, now: Instant) -> bool {
         matches!(renewal.validity().state(now), LeaseState::Alive { .. })
     }
 
@@ -202,12 +209,13 @@ mod tests {
     fn leases_are_renewed_after_a_third_of_the_ttl() {
         let start = Instant::now();
         let mut renewal = granted(start);
-        let due = renewal.wake().unwrap();
+        let due = renewal.wake_at().unwrap();
         assert!(
             due > start + seconds(9) && due <= start + seconds(10),
             "{:?}",
             due - start
         );
+
         assert_eq!(renewal.tick(due - seconds(1)), Tick::default());
         assert_eq!(
             renewal.tick(due),
@@ -222,16 +230,18 @@ mod tests {
             "a renewal is already in flight"
         );
         assert_eq!(
-            renewal.wake(),
+            renewal.wake_at(),
             Some(start + TTL),
             "the lease becomes doubtful at that time"
         );
-        renewal.confirmed(due, TTL);
-        let next = renewal.wake().unwrap();
+
+        renewal.record_response(due, TTL);
+        let next = renewal.wake_at().unwrap();
         assert!(next > due + seconds(9) && next <= due + seconds(10));
+
         // Two leases granted in the same second are renewed at different times.
-        let other = Renewal::new(TTL, start, Random::seeded(6));
-        assert_ne!(other.wake().unwrap(), due);
+        let other = RenewalSchedule::new(TTL, start, Random::seeded(6));
+        assert_ne!(other.wake_at().unwrap(), due);
     }
 
     #[test]
@@ -248,12 +258,14 @@ mod tests {
             !alive(&renewal, start + TTL),
             "the lease may expire exactly at its deadline"
         );
+
         renewal.tick(start + seconds(10));
         // The response took 15 s. The TTL counts from when the renewal was sent.
-        renewal.confirmed(start + seconds(10), TTL);
+        renewal.record_response(start + seconds(10), TTL);
         assert!(alive(&renewal, start + seconds(39)) && !alive(&renewal, start + seconds(40)));
+
         // The response to an older renewal doesn't shorten the lease.
-        renewal.confirmed(start + seconds(5), TTL);
+        renewal.record_response(start + seconds(5), TTL);
         assert!(alive(&renewal, start + seconds(39)));
     }
 
@@ -261,16 +273,18 @@ mod tests {
     fn an_unconfirmed_lease_becomes_doubtful_and_reports_it_once() {
         let start = Instant::now();
         let mut renewal = granted(start);
-        let mut now = renewal.wake().unwrap();
+        let mut now = renewal.wake_at().unwrap();
         assert!(renewal.tick(now).send);
         renewal.failed(now, seconds(100));
         assert_eq!(
-            renewal.wake(),
+            renewal.wake_at(),
             Some(now + seconds(10)),
             "no pause is longer than the interval"
         );
+
         renewal.failed(now, Duration::ZERO);
         assert!(renewal.tick(now).send && alive(&renewal, now));
+
         now = start + TTL;
         assert_eq!(
             renewal.tick(now),
@@ -282,12 +296,13 @@ mod tests {
         assert_eq!(renewal.validity().state(now), LeaseState::Doubtful);
         assert_eq!(renewal.tick(now + seconds(1)), Tick::default());
         assert_eq!(
-            renewal.wake(),
+            renewal.wake_at(),
             None,
             "nothing to do until the renewal is confirmed"
         );
+
         // The lease was alive throughout.
-        renewal.confirmed(now, TTL);
+        renewal.record_response(now, TTL);
         assert!(alive(&renewal, now + seconds(29)));
         assert_eq!(
             renewal.tick(now + TTL),
@@ -303,7 +318,7 @@ mod tests {
         let start = Instant::now();
         let mut renewal = granted(start);
         renewal.tick(start + seconds(10));
-        renewal.confirmed(start + seconds(10), TTL);
+        renewal.record_response(start + seconds(10), TTL);
         // A program that was suspended for long sees the doubt immediately, even if the task has not run yet.
         assert_eq!(
             renewal.validity().state(start + seconds(3600)),
@@ -316,19 +331,20 @@ mod tests {
         let start = Instant::now();
         let mut renewal = granted(start);
         renewal.tick(start + seconds(10));
-        renewal.confirmed(start + seconds(10), Duration::ZERO);
+        renewal.record_response(start + seconds(10), Duration::ZERO);
         assert_eq!(
             renewal.validity().state(start + seconds(10)),
             LeaseState::Lost(LeaseLoss::Gone)
         );
-        renewal.confirmed(start + seconds(11), TTL);
-        renewal.lost(LeaseLoss::Revoked);
+
+        renewal.record_response(start + seconds(11), TTL);
+        renewal.record_loss(LeaseLoss::Revoked);
         assert_eq!(
             renewal.validity().state(start + seconds(11)),
             LeaseState::Lost(LeaseLoss::Gone)
         );
         assert_eq!(
-            (renewal.wake(), renewal.tick(start + TTL)),
+            (renewal.wake_at(), renewal.tick(start + TTL)),
             (None, Tick::default())
         );
     }
@@ -338,18 +354,20 @@ mod tests {
         let start = Instant::now();
         let mut renewal = granted(start);
         renewal.tick(start + seconds(10));
-        renewal.ending();
+        renewal.begin_revoking();
         assert_eq!(
             renewal.validity().state(start + seconds(10)),
             LeaseState::Doubtful
         );
-        renewal.confirmed(start + seconds(10), TTL);
+
+        renewal.record_response(start + seconds(10), TTL);
         assert_eq!(
             renewal.validity().state(start + seconds(10)),
             LeaseState::Doubtful
         );
-        assert_eq!(renewal.wake(), None);
-        renewal.lost(LeaseLoss::Revoked);
+        assert_eq!(renewal.wake_at(), None);
+
+        renewal.record_loss(LeaseLoss::Revoked);
         assert_eq!(
             renewal.validity().state(start),
             LeaseState::Lost(LeaseLoss::Revoked)

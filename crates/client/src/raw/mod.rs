@@ -36,8 +36,8 @@ use tracing::Instrument as _;
 
 use crate::transport::grpc::{self, AnyRequest};
 use crate::transport::{
-    DialHistory, Dialed, HEAD_START, NO_LIMIT, Secret, SecretKind, Source, first_of, header, spans,
-    unusable, within,
+    CredentialSource, DialHistory, DialOptions, Dialed, HEAD_START, NO_LIMIT, Secret, SecretKind,
+    first_of, header, spans, unusable, within,
 };
 use crate::{ClientBuilder, Endpoint};
 
@@ -135,7 +135,7 @@ impl Client {
         let response = self
             .exchange(Q::PATH, request.encoded_len(), Arc::new(request))
             .await?;
-        grpc::decode(response).map_err(|status| self.error(&status))
+        grpc::decode(response).map_err(|status| self.classify_status(&status))
     }
 
     /// Fetches `/metrics` over this connection, within the call timeout. Without TLS, etcd serves only gRPC on it.
@@ -143,23 +143,23 @@ impl Client {
     /// # Errors
     /// See [`Error`]. A response with another HTTP status than 200 is an [`Error::Server`].
     pub async fn metrics(&self) -> Result<Bytes> {
-        let fetch = async {
-            let mut request = http::Request::new(tonic::body::Body::empty());
-            *request.uri_mut() = http::Uri::from_static("/metrics");
-            let response = self.opened.channel.clone().oneshot(request).await;
-            let response = response.map_err(|error| Status::from_error(error.into()))?;
-            if response.status() != http::StatusCode::OK {
-                return Err(Status::unknown(format!(
-                    "/metrics has the status {}",
-                    response.status()
-                )));
-            }
-            let body = Limited::new(response.into_body(), self.max_response_bytes)
-                .collect()
-                .await;
-            Ok(body.map_err(Status::from_error)?.to_bytes())
-        };
-        self.in_time(fetch).await
+        self.await_within_timeout(self.fetch_metrics()).await
+    }
+
+    async fn fetch_metrics(&self) -> std::result::Result<Bytes, Status> {
+        let mut request = http::Request::new(tonic::body::Body::empty());
+        *request.uri_mut() = http::Uri::from_static("/metrics");
+
+        let response = self.opened.channel.clone().oneshot(request).await;
+        let response = response.map_err(|error| Status::from_error(error.into()))?;
+        let status = response.status();
+        if status != http::StatusCode::OK {
+            return Err(Status::unknown(format!("/metrics has the status {status}")));
+        }
+
+        let body = Limited::new(response.into_body(), self.max_response_bytes);
+        let collected = body.collect().await.map_err(Status::from_error)?;
+        Ok(collected.to_bytes())
     }
 
     fn exchange(
@@ -175,52 +175,61 @@ impl Client {
                     "trying to send message larger than max ({bytes} vs. {limit})"
                 )));
             }
-            let mut head = self.request(());
+
+            let mut metadata = self.request(());
             if let Some(timeout) = self.call_timeout {
-                head.set_timeout(timeout);
+                metadata.set_timeout(timeout);
             }
+
             let channel = (&self.opened.channel).into();
-            self.in_time(grpc::exchange(
-                channel,
-                path,
-                head,
-                request,
-                self.max_response_bytes,
-            ))
-            .await
+            let response =
+                grpc::exchange(channel, path, metadata, request, self.max_response_bytes);
+            self.await_within_timeout(response).await
         })
     }
 
     /// Connects to the first endpoint that responds. If one is slow, the next is tried in parallel.
     fn open(builder: &ClientBuilder) -> BoxFuture<'_, Result<Client>> {
         Box::pin(async move {
-            let (endpoints, dial) = builder.dialling()?;
-            let dial = &dial;
-            let open = |endpoint: Endpoint| async move {
-                let history = Arc::<DialHistory>::default();
-                let opened = dial
-                    .open(&endpoint, Purpose::Bulk, &history)
-                    .instrument(spans::dial(&endpoint))
-                    .await?;
-                Ok(Client {
-                    endpoint,
-                    opened: Arc::new(opened),
-                    call_timeout: builder
-                        .call_timeout
-                        .filter(|_| !builder.waits_for_responses),
-                    token: None,
-                    max_request_bytes: NO_LIMIT,
-                    max_response_bytes: NO_LIMIT,
-                })
+            let (endpoints, dial) = builder.endpoints_and_dial_options()?;
+            let call_timeout = if builder.waits_for_responses {
+                None
+            } else {
+                builder.call_timeout
             };
-            first_of(endpoints, HEAD_START, open)
+
+            let opened = first_of(endpoints, HEAD_START, |endpoint| {
+                Client::open_endpoint(endpoint, &dial, call_timeout)
+            });
+            opened
                 .await
                 .map_err(|failure| failure.unwrap_or(Error::NoEndpoint))
         })
     }
 
+    async fn open_endpoint(
+        endpoint: Endpoint,
+        dial: &DialOptions,
+        call_timeout: Option<Duration>,
+    ) -> Result<Client> {
+        let history = Arc::<DialHistory>::default();
+        let opened = dial
+            .open(&endpoint, Purpose::Bulk, &history)
+            .instrument(spans::dial(&endpoint))
+            .await?;
+
+        Ok(Client {
+            endpoint,
+            opened: Arc::new(opened),
+            call_timeout,
+            token: None,
+            max_request_bytes: NO_LIMIT,
+            max_response_bytes: NO_LIMIT,
+        })
+    }
+
     /// Returns the token for calls; `None` without credentials, or if the server has authentication disabled.
-    async fn log_in(&self, source: &Source) -> Result<Option<MetadataValue<Ascii>>> {
+    async fn log_in(&self, source: &CredentialSource) -> Result<Option<MetadataValue<Ascii>>> {
         let token = match source.secret().await? {
             None => return Ok(None),
             Some(Secret(SecretKind::Token(token))) => token,
@@ -232,6 +241,7 @@ impl Client {
                 response => response?.token,
             },
         };
+
         header(&token).map(Some).ok_or_else(unusable)
     }
 
@@ -244,17 +254,18 @@ impl Client {
         request
     }
 
-    async fn in_time<T>(
+    async fn await_within_timeout<T>(
         &self,
         response: impl Future<Output = std::result::Result<T, Status>>,
     ) -> Result<T> {
-        within(self.call_timeout, response)
-            .await
-            .ok_or(Error::DeadlineExceeded)?
-            .map_err(|status| self.error(&status))
+        match within(self.call_timeout, response).await {
+            Some(Ok(response)) => Ok(response),
+            Some(Err(status)) => Err(self.classify_status(&status)),
+            None => Err(Error::DeadlineExceeded),
+        }
     }
 
-    fn error(&self, status: &Status) -> Error {
+    fn classify_status(&self, status: &Status) -> Error {
         self.opened.state.fault(status)
     }
 }

@@ -6,7 +6,7 @@ use tonic::{Request, Streaming};
 
 use crate::Endpoint;
 use crate::fault::Fault;
-use crate::transport::{Connection, Pool, Purpose, Unary, WriteCount, require_leader, stub};
+use crate::transport::{Pool, PooledConnection, Purpose, Unary, WriteCount, require_leader, stub};
 
 /// A gRPC connection to a healthy endpoint, for proxies that forward calls with the credentials of their callers.
 ///
@@ -15,7 +15,7 @@ use crate::transport::{Connection, Pool, Purpose, Unary, WriteCount, require_lea
 pub struct PooledChannel {
     /// Sends requests to the endpoint.
     pub channel: Channel,
-    connection: Connection,
+    connection: PooledConnection,
     pool: Pool,
     /// Writes on the connection before it was handed out.
     writes: WriteCount,
@@ -59,13 +59,11 @@ impl crate::Client {
         let connection = self.core.pool.connection(Purpose::PacedWatch, None).await;
 
         let mut request = Request::new(tokio_stream::iter(requests));
-        token.sign(&mut request);
+        token.attach_to(&mut request);
         require_leader(&mut request);
 
-        match stub!(WatchClient<_>, connection.channel.clone())
-            .watch(request)
-            .await
-        {
+        let mut stub = stub!(WatchClient<_>, connection.channel.clone());
+        match stub.watch(request).await {
             Ok(response) => Ok(response.into_inner()),
             Err(status) => Err(connection.state.fault(&status)),
         }
@@ -96,14 +94,14 @@ impl PooledChannel {
 
     /// Records that the endpoint has responded to a call.
     pub fn succeeded(&self) {
-        self.pool.succeeded(&self.connection);
+        self.pool.mark_healthy(&self.connection);
     }
 
-    /// Classifies the failure of a call, and stops using the endpoint if it is the cause. A passed deadline is no sign
-    /// of that, since the caller may have set a short one.
+    /// Classifies the failure of a call, and stops using the endpoint if it is the cause. An exceeded deadline doesn't
+    /// count against the endpoint, since the caller may have set a short one.
     pub fn failed(&self, status: &tonic::Status) -> Fault {
         let fault = self.connection.state.fault(status);
-        self.pool.report(&self.connection, &fault);
+        self.pool.report_fault(&self.connection, &fault);
         fault
     }
 }

@@ -28,11 +28,9 @@ impl Client {
         &self,
         request: RangeRequest,
     ) -> Result<Responses<RangeStreamResponse>> {
-        self.responses(
-            stub!(KvClient<_>, self.opened.channel.clone())
-                .range_stream(self.request(request))
-                .await,
-        )
+        let mut stub = stub!(KvClient<_>, self.opened.channel.clone());
+        let opened = stub.range_stream(self.request(request)).await;
+        self.responses(opened)
     }
 
     /// Fetches a snapshot of the whole store. There is no deadline. The last chunk is the SHA-256 of the others.
@@ -40,12 +38,9 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn snapshot(&self) -> Result<Responses<SnapshotResponse>> {
-        let request = self.request(SnapshotRequest {});
-        self.responses(
-            stub!(MaintenanceClient<_>, self.opened.channel.clone())
-                .snapshot(request)
-                .await,
-        )
+        let mut stub = stub!(MaintenanceClient<_>, self.opened.channel.clone());
+        let opened = stub.snapshot(self.request(SnapshotRequest {})).await;
+        self.responses(opened)
     }
 
     /// Renews a lease, within the call timeout. A TTL of 0 means that the lease doesn't exist any more.
@@ -55,12 +50,10 @@ impl Client {
     pub async fn renew(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
         let request = self.request(tokio_stream::once(LeaseKeepAliveRequest { id }));
         let mut stub = stub!(LeaseClient<_>, self.opened.channel.clone());
-        let response = self.in_time(async {
-            stub.lease_keep_alive(request)
-                .await?
-                .into_inner()
-                .message()
-                .await
+
+        let response = self.await_within_timeout(async {
+            let mut responses = stub.lease_keep_alive(request).await?.into_inner();
+            responses.message().await
         });
         response.await?.ok_or_else(|| Error::Connection {
             endpoint: self.endpoint.to_string(),
@@ -74,7 +67,9 @@ impl Client {
     ) -> Result<Responses<T>> {
         Ok(Responses {
             client: self.clone(),
-            stream: opened.map_err(|status| self.error(&status))?.into_inner(),
+            stream: opened
+                .map_err(|status| self.classify_status(&status))?
+                .into_inner(),
         })
     }
 }
@@ -88,6 +83,6 @@ impl<T> Responses<T> {
         self.stream
             .message()
             .await
-            .map_err(|status| self.client.error(&status))
+            .map_err(|status| self.client.classify_status(&status))
     }
 }

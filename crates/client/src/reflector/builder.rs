@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 
 use crate::reason::BoxError;
 use crate::{Client, DecodeError, Entry, KeyRange, KeyValue, Reflector};
@@ -11,6 +11,7 @@ pub struct ReflectBuilder<V = KeyValue> {
     pub(super) client: Client,
     pub(super) range: KeyRange,
     pub(super) decode: Arc<dyn Fn(KeyValue) -> Result<V, DecodeError> + Send + Sync>,
+    /// Returns the pair from which a value was decoded.
     pub(super) pair: fn(&V) -> &KeyValue,
 }
 
@@ -31,8 +32,8 @@ impl Client {
     /// services.wait_for(written).await?;
     /// assert!(services.get("/svc/b").is_some());
     ///
-    /// let (there_is, mut changes) = services.subscribe();
-    /// println!("{} services as of revision {}", there_is.len(), there_is.revision());
+    /// let (existing, mut changes) = services.subscribe();
+    /// println!("{} services as of revision {}", existing.len(), existing.revision());
     /// loop {
     ///     for (key, service) in changes.changed().await? {
     ///         println!("{key:?} is now {service:?}");
@@ -69,8 +70,8 @@ impl<V: Send + Sync + 'static> ReflectBuilder<V> {
     /// let limits = client.reflect(KeyRange::prefix("/limit/"));
     /// let limits = limits.decode(|pair| pair.value_str().unwrap_or_default().parse::<u32>()).start();
     /// limits.ready().await?;
-    /// let most = limits.get("/limit/connections").map_or(100, |limit| *limit.value());
-    /// # let _ = most;
+    /// let max_connections = limits.get("/limit/connections").map_or(100, |limit| *limit.value());
+    /// # let _ = max_connections;
     /// # Ok(())
     /// # }
     /// ```
@@ -80,11 +81,12 @@ impl<V: Send + Sync + 'static> ReflectBuilder<V> {
         E: Into<BoxError>,
         F: Fn(&KeyValue) -> Result<T, E> + Send + Sync + 'static,
     {
-        let decode = move |pair| Entry::decode(pair, |pair| decode(pair).map_err(Into::into));
         ReflectBuilder {
             client: self.client,
             range: self.range,
-            decode: Arc::new(decode),
+            decode: Arc::new(move |pair| {
+                Entry::decode(pair, |pair| decode(pair).map_err(Into::into))
+            }),
             pair: Entry::pair,
         }
     }

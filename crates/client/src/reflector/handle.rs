@@ -1,13 +1,13 @@
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::reflector::ReflectBuilder;
 use crate::reflector::shared::SharedCopy;
-use crate::reflector::task::Task;
+use crate::reflector::task::ReflectorTask;
 use crate::{DecodeError, Error, KeyValue, ReflectorStatus, Result, Revision, Snapshot};
 
 /// In-memory copy of a range of keys, in key order; see [`Client::reflect`](crate::Client::reflect).
@@ -38,11 +38,9 @@ impl<V> Reflector<V> {
         V: Send + Sync + 'static,
     {
         let shared = Arc::new(SharedCopy::new(options.pair));
-        let task = options
-            .client
-            .core
-            .runtime()
-            .spawn(Task::new(options.clone(), shared.clone()).run());
+        let task = ReflectorTask::new(options.clone(), shared.clone());
+        let task = options.client.core.runtime().spawn(task.run());
+
         Reflector(Arc::new(Owner {
             options,
             shared,
@@ -68,7 +66,9 @@ impl<V> Reflector<V> {
     /// # Cancel safety
     /// The future is cancel safe.
     pub async fn ready(&self) -> Result<()> {
-        self.shared().until(|state, _| state.is_complete()).await
+        self.shared()
+            .wait_until_true(|state, _| state.is_complete())
+            .await
     }
 
     /// Waits until the copy includes everything up to a revision, for example the revision of a write. Meanwhile, the
@@ -88,7 +88,7 @@ impl<V> Reflector<V> {
     pub async fn wait_for(&self, revision: Revision) -> Result<()> {
         let _waiting = self.shared().add_waiter();
         self.shared()
-            .until(|state, _| state.is_complete() && state.revision >= revision)
+            .wait_until_true(|state, _| state.is_complete() && state.revision >= revision)
             .await
     }
 
@@ -98,7 +98,9 @@ impl<V> Reflector<V> {
     /// # Cancel safety
     /// The future is cancel safe.
     pub async fn failed(&self) -> Error {
-        self.shared().find(|state| state.refusal().cloned()).await
+        self.shared()
+            .wait_for_some(|state| state.blocking_error().cloned())
+            .await
     }
 
     /// Returns one key from the copy.
@@ -108,17 +110,15 @@ impl<V> Reflector<V> {
 
     /// Waits until the copy is at least as new as the store is now. Unlike [`wait_for`](Self::wait_for), it reads all keys
     /// from the server, without their values, and needs no progress notification.
-    pub(crate) async fn matches_store(&self) -> Result<()> {
-        let now = self
-            .options()
-            .client
-            .list(self.options().range.clone())
-            .keys_only()
-            .await?;
+    pub(crate) async fn wait_until_matches_store(&self) -> Result<()> {
+        let ReflectBuilder { client, range, .. } = self.options();
+        let listing = client.list(range.clone()).keys_only().await?;
+
         self.shared()
-            .until(|state, store| {
+            .wait_until_true(|state, store| {
                 state.is_complete()
-                    && (store.revision() >= now.revision() || store.has_same(now.pairs()))
+                    && (store.revision() >= listing.revision()
+                        || store.has_same_revisions(listing.pairs()))
             })
             .await
     }
@@ -133,10 +133,10 @@ impl<V> Reflector<V> {
         let prefix = prefix.as_ref();
         let store = self.shared().read();
         let from = prefix..;
-        let below = store
+        let matching = store
             .range(&from)
             .take_while(|value| (store.pair)(value).key().starts_with(prefix));
-        below.cloned().collect()
+        matching.cloned().collect()
     }
 
     /// Returns a snapshot of the copy. It shares the values, and copies only a pointer for each.

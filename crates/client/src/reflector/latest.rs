@@ -1,9 +1,9 @@
-//! The latest value of one key, in a channel of tokio.
+//! The latest value of one key, in a tokio watch channel.
 
 use std::pin::Pin;
 use std::sync::Arc;
 
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use tokio::sync::watch;
 
 use crate::reason::BoxError;
@@ -83,45 +83,53 @@ impl<V: Send + Sync + 'static> Latest<V> {
         runtime::current()?;
         let copy = self.copy.start();
         copy.ready().await?;
-        let now = copy.snapshot();
-        if let Some(error) = now.invalid().first().filter(|_| !self.allow_invalid) {
+
+        let snapshot = copy.snapshot();
+        if !self.allow_invalid
+            && let Some(error) = snapshot.invalid().first()
+        {
             return Err(error.clone().into());
         }
 
-        let (sender, receiver) = watch::channel(Ok(now.iter().next().cloned()));
+        let (sender, receiver) = watch::channel(Ok(snapshot.iter().next().cloned()));
         let runtime = copy.options().client.core.runtime().clone();
         runtime.spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
-                () = forward(&copy, &sender) => {}
+                () = forward_changes(&copy, &sender) => {}
             }
         });
         Ok(receiver)
     }
 }
 
-type Current<V> = Result<Option<Arc<V>>>;
+type LatestValue<V> = Result<Option<Arc<V>>>;
 
 /// Keeps a channel up to date until the copy has ended.
-async fn forward<V>(copy: &Reflector<V>, sender: &watch::Sender<Current<V>>) {
+async fn forward_changes<V>(copy: &Reflector<V>, sender: &watch::Sender<LatestValue<V>>) {
     loop {
         let sent = sender.borrow().clone();
-        let next = copy.shared().find(|state| {
-            let current = match state.refusal() {
+        let next_value = copy.shared().wait_for_some(|state| {
+            let current = match state.blocking_error() {
                 Some(error) if error.kind() != ErrorKind::Closed => Err(error.clone()),
                 _ => Ok(copy.snapshot().iter().next().cloned()),
             };
-            (state.ended.is_some() || !is_same(&current, &sent)).then_some(current)
+            let ends_wait = state.ended.is_some() || !is_same(&current, &sent);
+            ends_wait.then_some(current)
         });
 
-        let current = next.await;
-        if is_same(&current, &sent) || sender.send(current).is_err() {
+        let current = next_value.await;
+        if is_same(&current, &sent) {
+            // The wait ended without a change, so the reflector has ended.
+            return;
+        }
+        if sender.send(current).is_err() {
             return;
         }
     }
 }
 
-fn is_same<V>(one: &Current<V>, other: &Current<V>) -> bool {
+fn is_same<V>(one: &LatestValue<V>, other: &LatestValue<V>) -> bool {
     match (one, other) {
         (Ok(one), Ok(other)) => one.as_ref().map(Arc::as_ptr) == other.as_ref().map(Arc::as_ptr),
         (Err(one), Err(other)) => one.kind() == other.kind(),

@@ -28,5 +28,5 @@ pub use handle::Reflector;
 pub use latest::Latest;
 pub use snapshot::Snapshot;
 pub use status::ReflectorStatus;
-pub(crate) use store::Changed;
+pub(crate) use store::ChangedValues;
 pub use subscription::Subscription;

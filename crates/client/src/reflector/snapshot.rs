@@ -45,12 +45,13 @@ impl<V> Snapshot<V> {
     /// Returns whether a key exists, even if its value can't be decoded.
     pub fn contains_key(&self, key: impl AsRef<[u8]>) -> bool {
         let key = key.as_ref();
-        let is_invalid = || {
-            self.invalid
-                .binary_search_by(|error| error.pair().key().as_ref().cmp(key))
-                .is_ok()
-        };
-        self.get(key).is_some() || is_invalid()
+        self.get(key).is_some() || self.has_invalid_value(key)
+    }
+
+    fn has_invalid_value(&self, key: &[u8]) -> bool {
+        self.invalid
+            .binary_search_by(|error| error.pair().key().as_ref().cmp(key))
+            .is_ok()
     }
 
     /// Returns the errors of keys with a value that can't be decoded, in key order. These keys exist, even those without

@@ -34,9 +34,9 @@ pub(super) struct SyncState {
     pub(super) lists: u64,
     out_of_sync_since: Option<Instant>,
     /// The error that needs an operator, until an attempt succeeds.
-    refusal: Option<Error>,
+    blocking_error: Option<Error>,
     /// Number of attempts that have ended in such an error.
-    pub(super) refusals: u64,
+    pub(super) blocking_error_count: u64,
     pub(super) last_error: Option<Error>,
     pub(super) ended: Option<Error>,
 }
@@ -57,32 +57,34 @@ impl SyncState {
     /// Records a complete list.
     pub(super) fn listed(&mut self) {
         self.lists += 1;
-        self.refusal = None;
+        self.blocking_error = None;
     }
 
     /// Records that changes arrive as they happen.
     pub(super) fn watching(&mut self) {
         self.out_of_sync_since = None;
-        self.refusal = None;
+        self.blocking_error = None;
     }
 
     /// Records that updates stopped arriving at `since`, and will resume by themselves.
     pub(super) fn interrupted(&mut self, error: Option<Error>, since: Instant) {
         self.out_of_sync_since.get_or_insert(since);
-        self.last_error = error.or(self.last_error.take());
+        if error.is_some() {
+            self.last_error = error;
+        }
     }
 
     /// Records an error that needs an operator.
     pub(super) fn failed(&mut self, error: Error, now: Instant) {
         self.out_of_sync_since.get_or_insert(now);
-        self.refusal = Some(error.clone());
-        self.refusals += 1;
+        self.blocking_error = Some(error.clone());
+        self.blocking_error_count += 1;
         self.last_error = Some(error);
     }
 
     /// Returns the error that callers waiting for the copy should receive: the reflector has ended, or needs an operator.
-    pub(super) fn refusal(&self) -> Option<&Error> {
-        self.ended.as_ref().or(self.refusal.as_ref())
+    pub(super) fn blocking_error(&self) -> Option<&Error> {
+        self.ended.as_ref().or(self.blocking_error.as_ref())
     }
 
     pub(super) fn status(&self, now: Instant) -> ReflectorStatus {

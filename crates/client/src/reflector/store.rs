@@ -1,4 +1,4 @@
-//! The copy, and what its subscribers have yet to take. Free of I/O.
+//! The local copy of a range, and the changes that its subscribers have not taken yet. Free of I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeBounds};
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::{DecodeError, Error, KeyValue, Result, Revision, Snapshot};
 
 /// Content of a range at one revision.
-pub(super) struct Store<V> {
+pub(super) struct ReflectorStore<V> {
     /// The last good value of each key.
     values: BTreeMap<Bytes, Arc<V>>,
     /// Keys whose current value can't be decoded.
@@ -26,7 +26,7 @@ pub(super) struct Store<V> {
 pub(super) type SubscriberId = u64;
 
 /// Effect of an update on the copy.
-pub(super) enum Op<V> {
+pub(super) enum StagedChange<V> {
     Put(V),
     Invalid(DecodeError),
     Delete(Bytes),
@@ -34,17 +34,17 @@ pub(super) enum Op<V> {
 
 #[derive(Default)]
 struct Subscriber {
-    /// Keys that have changed, and whether the subscriber has them. Bounded by its keys plus those of the copy.
+    /// Keys that changed since the subscriber last took its changes, each with whether the subscriber had the key then.
     changed: BTreeMap<Bytes, bool>,
     waker: Option<Waker>,
 }
 
 /// The current values of the keys that have changed for a subscriber; `None` for deleted keys.
-pub(crate) type Changed<V> = BTreeMap<Bytes, Option<Arc<V>>>;
+pub(crate) type ChangedValues<V> = BTreeMap<Bytes, Option<Arc<V>>>;
 
-impl<V> Store<V> {
-    pub(super) fn new(pair: fn(&V) -> &KeyValue) -> Store<V> {
-        Store {
+impl<V> ReflectorStore<V> {
+    pub(super) fn new(pair: fn(&V) -> &KeyValue) -> ReflectorStore<V> {
+        ReflectorStore {
             values: BTreeMap::new(),
             invalid: BTreeMap::new(),
             pair,
@@ -55,45 +55,56 @@ impl<V> Store<V> {
         }
     }
 
-    /// Moves the copy to a revision, which is a lower one if the store went back in time.
-    pub(super) fn apply(&mut self, ops: Vec<Op<V>>, revision: Revision) {
+    /// Applies changes, and sets the copy's revision. The revision decreases if the store was rolled back.
+    pub(super) fn apply(&mut self, changes: Vec<StagedChange<V>>, revision: Revision) {
         self.revision = revision;
-        for op in ops {
-            match op {
-                Op::Put(value) => {
-                    self.set((self.pair)(&value).key().clone(), Some(Arc::new(value)))
+        for change in changes {
+            match change {
+                StagedChange::Put(value) => {
+                    let key = (self.pair)(&value).key().clone();
+                    self.set(key, Some(Arc::new(value)));
                 }
-                Op::Invalid(error) => drop(self.invalid.insert(error.pair().key().clone(), error)),
-                Op::Delete(key) => self.set(key, None),
+                StagedChange::Invalid(error) => {
+                    self.invalid.insert(error.pair().key().clone(), error);
+                }
+                StagedChange::Delete(key) => self.set(key, None),
             }
         }
-        self.wake();
+
+        self.wake_subscribers();
     }
 
+    /// Sets or removes the value of a key, and records the change for each subscriber.
     fn set(&mut self, key: Bytes, value: Option<Arc<V>>) {
         self.invalid.remove(&key);
-        // Inserting alone would keep the old key, which shares its memory with the old value.
+        // Remove first: `insert` would keep the old key, whose buffer also holds the old value.
         let existed = self.values.remove(&key).is_some();
+
         for subscriber in self.subscribers.values_mut() {
-            let has_key = *subscriber.changed.entry(key.clone()).or_insert(existed);
-            if !has_key && value.is_none() {
+            let subscriber_has_key = *subscriber.changed.entry(key.clone()).or_insert(existed);
+            if !subscriber_has_key && value.is_none() {
+                // The key came and went before the subscriber saw it.
                 subscriber.changed.remove(&key);
             }
         }
-        self.values.extend(value.map(|value| (key, value)));
+
+        if let Some(value) = value {
+            self.values.insert(key, value);
+        }
     }
 
     /// Ends all subscriptions, after the changes that they have not taken yet.
     pub(super) fn end(&mut self, error: Error) {
         self.ended.get_or_insert(error);
-        self.wake();
+        self.wake_subscribers();
     }
 
-    fn wake(&mut self) {
-        self.subscribers
-            .values_mut()
-            .filter_map(|subscriber| subscriber.waker.take())
-            .for_each(Waker::wake);
+    fn wake_subscribers(&mut self) {
+        for subscriber in self.subscribers.values_mut() {
+            if let Some(waker) = subscriber.waker.take() {
+                waker.wake();
+            }
+        }
     }
 
     /// Returns the current content, and collects all later changes.
@@ -108,20 +119,22 @@ impl<V> Store<V> {
         self.subscribers.remove(&id);
     }
 
+    /// Takes the changes that have accumulated for a subscriber.
     pub(super) fn poll_take(
         &mut self,
         id: SubscriberId,
         cx: &Context<'_>,
-    ) -> Poll<Result<Changed<V>>> {
+    ) -> Poll<Result<ChangedValues<V>>> {
         let subscriber = self.subscribers.entry(id).or_default();
         let changed = std::mem::take(&mut subscriber.changed);
         if changed.is_empty() {
             subscriber.waker = Some(cx.waker().clone());
-            return self
-                .ended
-                .clone()
-                .map_or(Poll::Pending, |error| Poll::Ready(Err(error)));
+            return match &self.ended {
+                Some(error) => Poll::Ready(Err(error.clone())),
+                None => Poll::Pending,
+            };
         }
+
         let values = changed
             .keys()
             .map(|key| (key.clone(), self.get(key).cloned()))
@@ -164,7 +177,8 @@ impl<V> Store<V> {
     ) -> impl Iterator<Item = &'a Arc<V>> {
         let start = range.start_bound().map(AsRef::as_ref);
         let end = range.end_bound().map(AsRef::as_ref);
-        // The map would panic if it got both bounds of an inverted range.
+
+        // `BTreeMap::range` panics if the start is above the end, so the end is checked separately.
         let from = self.values.range::<[u8], _>((start, Bound::Unbounded));
         from.take_while(move |(key, _)| {
             RangeBounds::<[u8]>::contains(&(Bound::Unbounded, end), &key[..])
@@ -173,25 +187,26 @@ impl<V> Store<V> {
     }
 
     /// Returns whether the copy has exactly these pairs. Compares their revisions instead of their values.
-    pub(super) fn has_same(&self, pairs: &[KeyValue]) -> bool {
-        let without_value = self
+    pub(super) fn has_same_revisions(&self, pairs: &[KeyValue]) -> bool {
+        let never_valid_count = self
             .invalid
             .keys()
             .filter(|key| self.get(key).is_none())
             .count();
-        self.len() + without_value == pairs.len()
-            && pairs.iter().all(|pair| {
-                self.current(pair.key()).map(KeyValue::mod_revision) == Some(pair.mod_revision())
-            })
+
+        if self.len() + never_valid_count != pairs.len() {
+            return false;
+        }
+
+        pairs.iter().all(|pair| {
+            self.current(pair.key())
+                .is_some_and(|copied| copied.mod_revision() == pair.mod_revision())
+        })
     }
 
     pub(super) fn snapshot(&self) -> Snapshot<V> {
         let entries = self.values.values().cloned().collect();
-        Snapshot::new(
-            entries,
-            self.invalid.values().cloned().collect(),
-            self.revision,
-            self.pair,
-        )
+        let invalid = self.invalid.values().cloned().collect();
+        Snapshot::new(entries, invalid, self.revision, self.pair)
     }
 }

@@ -3,7 +3,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 
 use crate::reflector::store::SubscriberId;
 use crate::{KeyValue, Reflector, Result, Snapshot};
@@ -16,8 +16,8 @@ use crate::{KeyValue, Reflector, Result, Snapshot};
 pub struct Subscription<V = KeyValue> {
     id: SubscriberId,
     reflector: Reflector<V>,
-    /// The reflector's number of refusals when the last one was returned.
-    refusals: u64,
+    /// The reflector's error count when this subscription last returned an error, so that each error is returned once.
+    errors_seen: u64,
 }
 
 impl<V> Reflector<V> {
@@ -25,14 +25,12 @@ impl<V> Reflector<V> {
     /// snapshot is empty and the first change contains everything.
     pub fn subscribe(&self) -> (Snapshot<V>, Subscription<V>) {
         let (id, snapshot) = self.shared().write().subscribe();
-        (
-            snapshot,
-            Subscription {
-                id,
-                reflector: self.clone(),
-                refusals: 0,
-            },
-        )
+        let subscription = Subscription {
+            id,
+            reflector: self.clone(),
+            errors_seen: 0,
+        };
+        (snapshot, subscription)
     }
 }
 
@@ -48,16 +46,18 @@ impl<V> Subscription<V> {
     /// This method is cancel safe.
     pub async fn changed(&mut self) -> Result<BTreeMap<Bytes, Option<Arc<V>>>> {
         let shared = self.reflector.shared();
-        let refused = shared.find(|state| {
-            let error = state.refusal()?;
-            (state.refusals > self.refusals).then(|| (state.refusals, error.clone()))
+        let new_error = shared.wait_for_some(|state| match state.blocking_error() {
+            Some(error) if state.blocking_error_count > self.errors_seen => {
+                Some((state.blocking_error_count, error.clone()))
+            }
+            _ => None,
         });
 
         tokio::select! {
             biased;
             changed = poll_fn(|cx| shared.write().poll_take(self.id, cx)) => changed,
-            (refusals, error) = refused => {
-                self.refusals = refusals;
+            (blocking_error_count, error) = new_error => {
+                self.errors_seen = blocking_error_count;
                 Err(error)
             }
         }

@@ -8,7 +8,7 @@ use stentor_proto::mvccpb;
 
 use crate::keyspace::{Namespace, revision};
 use crate::reflector::status::SyncState;
-use crate::reflector::store::{Op, Store};
+use crate::reflector::store::{ReflectorStore, StagedChange};
 use crate::transport::Random;
 use crate::{DecodeError, Error, ErrorKind, KeyValue};
 
@@ -24,35 +24,37 @@ fn pair(key: impl Into<Bytes>, mod_revision: i64) -> KeyValue {
 #[test]
 fn the_copy_and_its_subscribers_follow_the_store() {
     let mut random = Random::seeded(1);
-    let mut store = Store::<KeyValue>::new(|pair| pair);
+    let mut store = ReflectorStore::<KeyValue>::new(|pair| pair);
     let mut stored = BTreeMap::new();
     let mut good = BTreeMap::new();
     let mut subscribers =
         [1, 30, 2500].map(|interval| (interval, store.subscribe().0, BTreeMap::new()));
+
     for at in 1..=10_000 {
         let pair = pair((random.next() % 20).to_string(), at);
         let key = pair.key().clone();
         stored.insert(key.clone(), pair.clone());
         let op = match random.next() % 4 {
-            0 => Op::Invalid(DecodeError::new(pair, "nonsense".into())),
+            0 => StagedChange::Invalid(DecodeError::new(pair, "nonsense".into())),
             1 => {
                 stored.remove(&key);
                 good.remove(&key);
-                Op::Delete(key)
+                StagedChange::Delete(key)
             }
             _ => {
                 good.insert(key, pair.clone());
-                Op::Put(pair)
+                StagedChange::Put(pair)
             }
         };
         store.apply(vec![op], revision(at));
+
         let snapshot = store.snapshot();
         assert!(snapshot.iter().map(|pair| &**pair).eq(good.values()));
         let invalid = stored
             .values()
             .filter(|pair| good.get(pair.key()) != Some(pair));
         assert!(snapshot.invalid().iter().map(DecodeError::pair).eq(invalid));
-        assert!(store.has_same(&Vec::from_iter(stored.values().cloned())));
+        assert!(store.has_same_revisions(&Vec::from_iter(stored.values().cloned())));
 
         for (_, id, has) in subscribers
             .iter_mut()
@@ -76,10 +78,10 @@ fn the_copy_and_its_subscribers_follow_the_store() {
 
 #[test]
 fn ranges_select_the_keys_between_their_bounds() {
-    let mut store = Store::<KeyValue>::new(|pair| pair);
+    let mut store = ReflectorStore::<KeyValue>::new(|pair| pair);
     store.apply(
         ["a", "b", "b/1", "c"]
-            .map(|key| Op::Put(pair(key, 1)))
+            .map(|key| StagedChange::Put(pair(key, 1)))
             .into(),
         revision(1),
     );
@@ -90,14 +92,17 @@ fn ranges_select_the_keys_between_their_bounds() {
             .collect::<Vec<_>>()
             .join(" ")
     };
+
     assert_eq!(keys((Included("b"), Excluded("c"))), "b b/1");
     assert_eq!(keys((Excluded("b"), Included("c"))), "b/1 c");
     assert_eq!(keys((Unbounded, Included("b"))), "a b");
     assert_eq!(keys((Excluded("b"), Unbounded)), "b/1 c");
     assert_eq!(keys((Included("aa"), Included("aa"))), "");
+
     // An inverted range, for which a map would panic.
     assert_eq!(keys((Included("c"), Excluded("b"))), "");
     assert_eq!(keys((Excluded("b"), Excluded("b"))), "");
+
     assert_eq!(store.snapshot().get("b").unwrap().key_str(), Some("b"));
     assert!(store.snapshot().get("bb").is_none());
 }
@@ -107,18 +112,19 @@ fn permission_errors_are_reported_until_they_are_resolved() {
     let now = tokio::time::Instant::now();
     let mut state = SyncState::new(now);
     assert!(
-        state.refusal().is_none(),
+        state.blocking_error().is_none(),
         "the reflector has only just started"
     );
     for passes in [ErrorKind::Unavailable, ErrorKind::Busy] {
         state.interrupted(Some(Error::new(passes)), now);
-        assert!(state.refusal().is_none());
+        assert!(state.blocking_error().is_none());
     }
+
     let later = now + Duration::from_secs(5);
     state.failed(Error::new(ErrorKind::PermissionDenied), later);
     state.interrupted(None, later);
     assert_eq!(
-        state.refusal().map(Error::kind),
+        state.blocking_error().map(Error::kind),
         Some(ErrorKind::PermissionDenied)
     );
     assert_eq!(
@@ -126,9 +132,14 @@ fn permission_errors_are_reported_until_they_are_resolved() {
         Some(Duration::from_secs(5)),
         "since the first problem"
     );
+
     state.listed();
-    assert!(state.refusal().is_none());
+    assert!(state.blocking_error().is_none());
     assert!(state.status(later).last_error.is_some() && state.status(later).lists == 1);
+
     state.ended = Some(Error::closed());
-    assert_eq!(state.refusal().map(Error::kind), Some(ErrorKind::Closed));
+    assert_eq!(
+        state.blocking_error().map(Error::kind),
+        Some(ErrorKind::Closed)
+    );
 }

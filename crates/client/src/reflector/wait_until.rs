@@ -32,16 +32,19 @@ impl<V> Reflector<V> {
     ) -> Result<Snapshot<V>> {
         let shared = self.shared();
         self.ready().await?;
+
         loop {
-            // The state is published after the content. If that changes in between, it is checked again.
-            let checked = shared.with_state(|state| (state.revision, state.lists));
+            // Read the state first, since it is published after the content. A change in between then causes another check.
+            let checked_version = shared.with_state(|state| (state.revision, state.lists));
             let content = self.snapshot();
+
             // No lock is held here, so the condition may use the copy.
             if condition(&content) {
                 return Ok(content);
             }
+
             shared
-                .until(|state, _| (state.revision, state.lists) != checked)
+                .wait_until_true(|state, _| (state.revision, state.lists) != checked_version)
                 .await?;
         }
     }

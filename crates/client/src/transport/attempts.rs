@@ -1,5 +1,7 @@
-//! The attempts of one call. One that fails is retried; one that is silent goes on, and is reported to the pool,
-//! which decides whether it gets a *hedge*: a second attempt beside the first.
+//! Retries and hedges the attempts of one call.
+//!
+//! A failed attempt is retried. An attempt that is *silent*, meaning that it has received no data for a while, keeps
+//! running. The pool then decides whether the call gets a *hedge*: a second attempt in parallel with the first.
 
 use std::any::Any;
 use std::future::poll_fn;
@@ -15,64 +17,76 @@ use tonic::{Request, Status};
 use tracing::{Instrument as _, Span};
 
 use crate::Error;
-use crate::fault::{Fault, OUTDATED_PAUSE, Reaction};
+use crate::fault::{Fault, OUTDATED_AUTH_DELAY, Reaction};
 use crate::transport::connection::Tracked;
 use crate::transport::pool::{HEDGE_COOLDOWN, Silence};
 use crate::transport::token::Token;
 use crate::transport::{
-    Activity, Completed, Connection, Core, Counter, Limit, Pauses, Plan, Retry, WriteCount,
-    require_leader, runtime, spans,
+    Completed, Core, Counter, LastActivity, Limit, Plan, PooledConnection, RetryDelays, RetryRule,
+    WriteCount, require_leader, runtime, spans,
 };
 
-/// Minimum delay before a busy server is called again. A silent call waits as long before it asks again to hedge.
+/// Minimum delay before a busy server is called again. It is also the interval at which a silent call asks for a hedge.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Maximum time before the deadline of a call in which the endpoints are checked.
+/// How long before its deadline, at the most, a silent call has the endpoints checked, so that its error can name the
+/// cause.
 const CHECK_TIME: Duration = Duration::from_millis(500);
 
 /// Maximum number of pending attempts of a call.
-const MAX_OPEN: usize = 3;
+const MAX_PENDING_ATTEMPTS: usize = 3;
 
 /// The response of any method. Its type is erased, so that the retries are compiled only once.
 pub(super) type AnyResponse = Box<dyn Any + Send>;
 
-type Outcome = Result<(Option<ResponseHeader>, AnyResponse), Status>;
+type AttemptResult = Result<(Option<ResponseHeader>, AnyResponse), Status>;
 
 /// Sends one attempt over a channel, with the given metadata.
 pub(super) type SendAttempt<'a> =
-    dyn Fn(Tracked, Request<()>) -> BoxFuture<'static, Outcome> + Sync + 'a;
+    dyn Fn(Tracked, Request<()>) -> BoxFuture<'static, AttemptResult> + Sync + 'a;
 
 /// An attempt that was sent.
 #[derive(Clone)]
-struct Sent {
-    connection: Connection,
+struct SentAttempt {
+    connection: PooledConnection,
     at: Instant,
-    /// Number of its token.
+    /// [`Token::number`] of the token that the attempt carried.
     token: u64,
-    /// Writes on the connection before this attempt.
+    /// Number of socket writes on the connection before this attempt. If it stays the same, the request was never sent.
     writes: WriteCount,
 }
 
+/// An attempt that waits for its response.
+struct PendingAttempt {
+    sent: SentAttempt,
+    outcome: BoxFuture<'static, AttemptResult>,
+}
+
 /// State of a call across its attempts.
-struct Call<'a> {
+struct RetryingCall<'a> {
     core: &'a Core,
     plan: Plan,
     /// Start of the timeout.
-    begun: Instant,
+    timeout_start: Instant,
     /// Pending attempts, oldest first.
-    open: Vec<(Sent, BoxFuture<'static, Outcome>)>,
-    last: Option<Sent>,
-    /// Failure whose pause lasts until the deadline.
+    pending: Vec<PendingAttempt>,
+    /// The newest attempt, even if it has ended.
+    newest_attempt: Option<SentAttempt>,
+    /// The last failure, if no retry fits before the deadline. The call then reports this failure instead of a timeout.
     last_fault: Option<Fault>,
-    activity: Activity,
-    pauses: Pauses,
-    count: u32,
-    hedged: u32,
-    avoid: Option<usize>,
+    activity: LastActivity,
+    retry_delays: RetryDelays,
+    /// Number of attempts so far.
+    attempt_count: u32,
+    /// Number of hedges so far.
+    hedge_count: u32,
+    /// Endpoint that the next attempt should avoid.
+    avoided_endpoint: Option<usize>,
     /// Number of the last refused token.
-    refused: Option<u64>,
-    refreshed: bool,
-    /// True if a write ended without a response.
+    refused_token: Option<u64>,
+    /// True if the token was replaced after a refusal, which happens only once.
+    token_replaced: bool,
+    /// True if an attempt of a write ended without a response, so that the server may have applied it.
     maybe_applied: bool,
     span: Span,
 }
@@ -85,24 +99,25 @@ pub(super) fn run<'a>(
 ) -> BoxFuture<'a, Result<Completed<AnyResponse>, Error>> {
     Box::pin(async move {
         runtime::current()?;
-        core.lifetime.check()?;
+        core.lifetime.check_open()?;
         core.endpoint_sync.start(core);
         core.observer.count(Counter::Calls, 1);
+
         let span = spans::call(plan.request);
-        let mut call = Call {
+        let mut call = RetryingCall {
             core,
             plan,
-            begun: Instant::now(),
-            open: Vec::with_capacity(1),
-            last: None,
+            timeout_start: Instant::now(),
+            pending: Vec::with_capacity(1),
+            newest_attempt: None,
             last_fault: None,
-            activity: Activity::default(),
-            pauses: core.backoff.start(),
-            count: 0,
-            hedged: 0,
-            avoid: None,
-            refused: None,
-            refreshed: false,
+            activity: LastActivity::default(),
+            retry_delays: core.backoff.start(),
+            attempt_count: 0,
+            hedge_count: 0,
+            avoided_endpoint: None,
+            refused_token: None,
+            token_replaced: false,
             maybe_applied: false,
             span: span.clone(),
         };
@@ -110,24 +125,27 @@ pub(super) fn run<'a>(
     })
 }
 
-impl<'a> Call<'a> {
+impl<'a> RetryingCall<'a> {
+    /// Drives the call. Each iteration handles one of three events: an attempt ends, the next attempt is ready to be
+    /// sent, or the timer for silence and the deadline fires.
     async fn run(&mut self, send: &SendAttempt<'_>) -> Result<Completed<AnyResponse>, Error> {
-        let mut next = pin!(self.prepare(Duration::ZERO).fuse());
+        let mut next_attempt = pin!(self.prepare_attempt(Duration::ZERO).fuse());
         loop {
             let wake_at = self.wake_at();
-            // Responses come first: one that arrives together with the deadline must not make a write ambiguous.
+            // Responses come first: a response that arrives together with the deadline must not make a write ambiguous.
             let (sent, fault) = tokio::select! {
                 biased;
-                (sent, outcome) = first_outcome(&mut self.open) => match self.accept(&sent, outcome) {
+                (sent, outcome) = first_outcome(&mut self.pending) => match self.check_outcome(&sent, outcome) {
                     Ok(completed) => return Ok(completed),
                     Err(fault) => (Some(sent), fault),
                 },
-                prepared = &mut next => match prepared {
-                    // A write that is sent now would only become ambiguous.
-                    Ok(_) if self.is_overdue() => return Err(self.timed_out()),
+                prepared = &mut next_attempt => match prepared {
+                    // Don't send past the deadline: a write would time out with an unknown outcome.
+                    Ok(_) if self.is_overdue() => return Err(self.timeout_error()),
                     Ok((token, connection)) => {
-                        if !self.open.is_empty() && self.core.pool.is_behind_proxy() {
-                            // The proxy may choose the silent member again, but hardly twice in a row.
+                        if !self.pending.is_empty() && self.core.pool.is_behind_proxy() {
+                            // Send the hedge twice. The proxy may pick the silent member again, but is unlikely to do
+                            // so twice in a row.
                             self.send(send, &token, connection.clone());
                         }
                         self.send(send, &token, connection);
@@ -137,113 +155,126 @@ impl<'a> Call<'a> {
                 },
                 () = sleep_until(wake_at) => {
                     if self.is_overdue() {
-                        return Err(self.timed_out());
+                        return Err(self.timeout_error());
                     }
-                    self.suspect_if_late();
-                    if next.is_terminated() && self.starts_hedge() {
-                        next.set(self.prepare(Duration::ZERO).fuse());
+                    self.check_endpoints_if_late();
+                    if next_attempt.is_terminated() && self.try_start_hedge() {
+                        next_attempt.set(self.prepare_attempt(Duration::ZERO).fuse());
                     }
                     continue;
                 }
             };
-            let pause = self.failed(sent.as_ref(), fault)?;
-            let is_superseded = sent
-                .zip(self.open.last())
-                .is_some_and(|(failed, (open, _))| open.at > failed.at);
-            if !is_superseded {
-                next.set(self.prepare(pause).fuse());
+
+            let pause = self.handle_failure(sent.as_ref(), fault)?;
+            if !self.has_newer_attempt_than(sent) {
+                next_attempt.set(self.prepare_attempt(pause).fuse());
             }
         }
     }
 
+    /// Returns whether a hedge was sent after a failed attempt and is still pending, so that no retry is needed.
+    fn has_newer_attempt_than(&self, failed: Option<SentAttempt>) -> bool {
+        match (failed, self.pending.last()) {
+            (Some(failed), Some(newest)) => newest.sent.at > failed.at,
+            _ => false,
+        }
+    }
+
     /// Obtains the token and the connection for an attempt, after a pause.
-    fn prepare(
+    fn prepare_attempt(
         &self,
         pause: Duration,
-    ) -> impl Future<Output = Result<(Token, Connection), Fault>> + use<'a> {
-        let Call {
-            core,
-            refused,
-            avoid,
-            plan: Plan { purpose, .. },
-            ..
-        } = *self;
+    ) -> impl Future<Output = Result<(Token, PooledConnection), Fault>> + use<'a> {
+        let core = self.core;
+        let refused_token = self.refused_token;
+        let avoided_endpoint = self.avoided_endpoint;
+        let purpose = self.plan.purpose;
+
         async move {
             if !pause.is_zero() {
                 sleep(pause).await;
             }
-            // Subscribes before connecting, or it could miss the failure that this very attempt causes.
-            let mut distrust = core.pool.distrust();
+
+            // Subscribe before connecting, or the failure that this very attempt causes could be missed.
+            let mut trust_failures = core.pool.trust_failures();
             let prepared = async {
-                let token = core.auth.token(refused).await?;
-                let connection = match core.pinned {
-                    true => core.pool.first(purpose).await?,
-                    false => core.pool.connection(purpose, avoid).await,
+                let token = core.auth.token(refused_token).await?;
+                let connection = if core.pinned {
+                    core.pool.connect_to_first(purpose).await?
+                } else {
+                    core.pool.connection(purpose, avoided_endpoint).await
                 };
                 Ok((token, connection))
             };
+
             tokio::select! {
                 biased;
                 prepared = prepared => match prepared {
-                    // The only member that the call is about.
+                    // The call is about a single member, so there is no other endpoint to try.
                     Err(Fault::Tls { .. }) => Err(Fault::Untrusted),
                     prepared => prepared,
                 },
-                Ok(()) = distrust.changed() => Err(Fault::Untrusted),
+                Ok(()) = trust_failures.changed() => Err(Fault::Untrusted),
                 () = core.pool.owner().ended() => Err(Fault::Closed),
             }
         }
     }
 
-    fn send(&mut self, send: &SendAttempt<'_>, token: &Token, connection: Connection) {
+    /// Sends an attempt, and adds it to the pending attempts.
+    fn send(&mut self, send: &SendAttempt<'_>, token: &Token, connection: PooledConnection) {
         let writes = connection.state.writes();
-        let sent = Sent {
+        let sent = SentAttempt {
             connection,
             at: Instant::now(),
             token: token.number,
             writes,
         };
-        let mut head = Request::new(());
-        token.sign(&mut head);
-        if !self.open.is_empty() {
-            require_leader(&mut head);
+
+        let mut metadata = Request::new(());
+        token.attach_to(&mut metadata);
+        let is_hedge = !self.pending.is_empty();
+        if is_hedge {
+            require_leader(&mut metadata);
         }
-        if let (Some(deadline), Limit::Whole) = (self.deadline(), self.plan.timeouts.limit) {
-            head.set_timeout(deadline - sent.at);
+        if self.plan.timeouts.limit == Limit::Whole
+            && let Some(deadline) = self.deadline()
+        {
+            metadata.set_timeout(deadline - sent.at);
         }
-        self.count += 1;
-        self.core
-            .observer
-            .count(Counter::Retries, u64::from(self.count > 1));
-        if self.open.len() == MAX_OPEN {
-            // A busy server responds to the oldest one first.
+
+        self.attempt_count += 1;
+        if self.attempt_count > 1 {
+            self.core.observer.count(Counter::Retries, 1);
+        }
+
+        if self.pending.len() == MAX_PENDING_ATTEMPTS {
             self.maybe_applied = self.may_have_applied();
-            drop(self.open.remove(1));
+            // Abandon the second oldest attempt. The oldest is worth more, since a busy server responds to it first.
+            drop(self.pending.remove(1));
         }
-        let outcome = send(self.activity.track(&sent.connection.channel), head);
-        self.last = Some(sent.clone());
-        self.open.push((sent, outcome));
+
+        let outcome = send(self.activity.track(&sent.connection.channel), metadata);
+        self.newest_attempt = Some(sent.clone());
+        self.pending.push(PendingAttempt { sent, outcome });
     }
 
     /// Returns the response of an attempt, unless it has failed or comes from another cluster.
-    fn accept(&self, sent: &Sent, outcome: Outcome) -> Result<Completed<AnyResponse>, Fault> {
+    fn check_outcome(
+        &self,
+        sent: &SentAttempt,
+        outcome: AttemptResult,
+    ) -> Result<Completed<AnyResponse>, Fault> {
         let connection = sent.connection.clone();
         let (header, response) =
             outcome.map_err(|status| connection.state.fault_since(sent.writes, &status))?;
-        // Identified first, or an endpoint of another cluster would count as recovered.
+
+        // Identify the member first, or an endpoint of another cluster would count as recovered.
         if !self.core.pinned {
             self.core.pool.identify(&connection, header)?;
         }
-        self.core.pool.succeeded(&connection);
-        let now = Instant::now();
-        let is_prompt = now < sent.at + self.plan.timeouts.silence;
-        match self.open.first() {
-            Some((other, _)) if other.at < sent.at && is_prompt => {
-                self.core.pool.health().was_lost(connection.purpose, now)
-            }
-            Some(_) if !is_prompt => self.core.pool.health().was_slow(connection.purpose, now),
-            _ => {}
-        }
+        self.core.pool.mark_healthy(&connection);
+        self.report_hedge_outcome(sent);
+
         Ok(Completed {
             response,
             connection,
@@ -252,12 +283,32 @@ impl<'a> Call<'a> {
         })
     }
 
+    /// If several attempts have competed, tells the pool whether the silent one was lost or the server is merely slow.
+    fn report_hedge_outcome(&self, winner: &SentAttempt) {
+        let Some(oldest_pending) = self.pending.first() else {
+            return;
+        };
+
+        let now = Instant::now();
+        let purpose = winner.connection.purpose;
+        let is_prompt = now < winner.at + self.plan.timeouts.silence;
+        if !is_prompt {
+            self.core.pool.health().record_slow_server(purpose, now);
+        } else if oldest_pending.sent.at < winner.at {
+            self.core.pool.health().record_lost_call(purpose, now);
+        }
+    }
+
+    /// Returns when the call times out, or `None` if no time limit applies at the moment.
     fn deadline(&self) -> Option<Instant> {
         let start = match self.plan.timeouts.limit {
-            Limit::Sending if !self.open.is_empty() => return None,
-            // A response that breaks off again and again must not keep the call alive.
-            Limit::Silence if !self.open.is_empty() => self.activity.last().unwrap_or(self.begun),
-            _ => self.begun,
+            Limit::Sending if !self.pending.is_empty() => return None,
+            // Data extends the deadline only while an attempt is pending. Otherwise, responses that keep breaking off
+            // would keep the call alive for ever.
+            Limit::Silence if !self.pending.is_empty() => {
+                self.activity.last().unwrap_or(self.timeout_start)
+            }
+            _ => self.timeout_start,
         };
         Some(start + self.plan.timeouts.call?)
     }
@@ -267,120 +318,106 @@ impl<'a> Call<'a> {
             .is_some_and(|deadline| deadline <= Instant::now())
     }
 
-    /// Returns since when a response has been expected in vain, and the connection of the newest attempt.
-    fn silence(&self) -> Option<(Instant, &Connection)> {
-        let (sent, _) = self
-            .open
-            .last()
-            .filter(|_| self.plan.timeouts.limit != Limit::Sending)?;
-        Some((
-            self.activity
-                .last()
-                .map_or(sent.at, |last| last.max(sent.at)),
-            &sent.connection,
-        ))
+    /// Returns the time since which the newest attempt has received nothing, and its connection. Returns `None` if no
+    /// attempt is pending, or if the response may take any time.
+    fn silent_since(&self) -> Option<(Instant, &PooledConnection)> {
+        if self.plan.timeouts.limit == Limit::Sending {
+            return None;
+        }
+
+        let newest = &self.pending.last()?.sent;
+        let since = match self.activity.last() {
+            Some(last_data) => last_data.max(newest.at),
+            None => newest.at,
+        };
+        Some((since, &newest.connection))
     }
 
-    /// Returns when the response counts as late. That is early enough to find out why before the deadline.
+    /// Returns when the response counts as late: after the silence timeout, but early enough to check the endpoints
+    /// before the deadline.
     fn late_at(&self) -> Option<Instant> {
-        let (since, _) = self.silence()?;
-        let silent = since + self.plan.timeouts.silence;
-        let last_chance = |deadline: Instant| deadline - ((deadline - since) / 4).min(CHECK_TIME);
-        Some(self.deadline().map_or(silent, last_chance).min(silent))
+        let (since, _) = self.silent_since()?;
+        let silent_at = since + self.plan.timeouts.silence;
+        let Some(deadline) = self.deadline() else {
+            return Some(silent_at);
+        };
+
+        let time_for_check = ((deadline - since) / 4).min(CHECK_TIME);
+        Some(silent_at.min(deadline - time_for_check))
     }
 
+    /// Returns when to look at the deadline and the silence of the call again.
     fn wake_at(&self) -> Instant {
         let now = Instant::now();
-        let check = match self.late_at() {
+        let next_check = match self.late_at() {
             Some(late) if late > now => late,
             Some(_) => now + BUSY_PAUSE,
             None => now + HEDGE_COOLDOWN,
         };
-        self.deadline()
-            .map_or(check, |deadline| deadline.min(check))
-    }
 
-    fn suspect_if_late(&self) {
-        if let Some((_, connection)) = self
-            .silence()
-            .filter(|_| self.late_at() <= Some(Instant::now()))
-        {
-            self.core.pool.suspect(Some(connection));
+        match self.deadline() {
+            Some(deadline) => deadline.min(next_check),
+            None => next_check,
         }
     }
 
-    /// Decides whether to add an attempt to the silent ones.
-    fn starts_hedge(&mut self) -> bool {
-        let Some((since, connection)) = self.silence() else {
+    fn check_endpoints_if_late(&self) {
+        if let Some((_, connection)) = self.silent_since()
+            && self.late_at().is_some_and(|late| late <= Instant::now())
+        {
+            self.core.pool.check_endpoints(Some(connection));
+        }
+    }
+
+    /// Asks the pool whether this silent call may hedge. If so, steers the next attempt away from the silent
+    /// connection.
+    fn try_start_hedge(&mut self) -> bool {
+        if self.plan.retry == RetryRule::IfNotApplied {
+            return false;
+        }
+        let Some((since, connection)) = self.silent_since() else {
             return false;
         };
+
         let silence = Silence {
             purpose: self.plan.purpose,
             since,
             timeout: self.plan.timeouts.silence,
-            hedges: self.hedged,
+            hedges: self.hedge_count,
             has_failed: connection.has_failed(),
         };
-        if self.plan.retry == Retry::IfNotApplied
-            || !self
-                .core
-                .pool
-                .health()
-                .admits_hedge(&silence, Instant::now())
-        {
+        let pool = &self.core.pool;
+        if !pool.health().try_admit_hedge(&silence, Instant::now()) {
             return false;
         }
+
         // A new connection to the same address may lead to another member.
-        self.core.pool.discard(connection);
-        self.avoid = Some(connection.index);
-        self.hedged += 1;
+        pool.discard(connection);
+        self.avoided_endpoint = Some(connection.index);
+        self.hedge_count += 1;
         true
     }
 
     /// Decides whether to retry after a failure. Returns the delay before the retry, or the final error.
-    fn failed(&mut self, sent: Option<&Sent>, fault: Fault) -> Result<Duration, Error> {
-        let core = self.core;
-        let reaction = fault.reaction();
+    fn handle_failure(
+        &mut self,
+        sent: Option<&SentAttempt>,
+        fault: Fault,
+    ) -> Result<Duration, Error> {
         if let Some(sent) = sent {
-            core.pool.report(&sent.connection, &fault);
-            self.maybe_applied |= self.plan.retry != Retry::Always && fault.may_have_applied();
-            // A member that is cut off fails the attempt after the deadline, but another one may respond.
-            if self.plan.timeouts.limit != Limit::Whole && (self.count as usize) < core.pool.len() {
-                self.begun += match self.plan.timeouts.limit {
-                    Limit::Silence => self
-                        .activity
-                        .last()
-                        .map_or(Duration::ZERO, |last| last - sent.at),
-                    _ => sent.at.elapsed(),
-                };
-            }
+            self.core.pool.report_fault(&sent.connection, &fault);
+            self.maybe_applied |= self.plan.retry != RetryRule::Always && fault.may_have_applied();
+            self.extend_deadline(sent);
         }
-        // Checked before the reaction, which says whether a retry could succeed, but not whether it is safe.
-        if (self.maybe_applied && self.plan.retry == Retry::IfNotApplied) || self.is_overdue() {
-            return Err(self.error(sent, &fault));
+
+        // The reaction to a fault says whether a retry could succeed, but not whether it is safe.
+        let is_unsafe = self.maybe_applied && self.plan.retry == RetryRule::IfNotApplied;
+        if is_unsafe || self.is_overdue() {
+            return Err(self.final_error(sent, &fault));
         }
-        let token = sent.map(|sent| sent.token);
-        let pause = match reaction {
-            // The program's source has no other token yet.
-            Reaction::RetryWithNewToken if self.refreshed && self.refused == token => {
-                return Err(self.error(sent, &fault).temporary());
-            }
-            Reaction::RetryWithNewToken if !self.refreshed && core.auth.has_credentials() => {
-                self.refreshed = true;
-                self.refused = token;
-                Duration::ZERO
-            }
-            Reaction::RetryWhenAuthSettles if core.auth.can_catch_up() => {
-                self.refused = token.or(self.refused);
-                core.pause(&mut self.pauses).max(OUTDATED_PAUSE)
-            }
-            Reaction::RetryElsewhere(_) => {
-                self.avoid = sent.map(|sent| sent.connection.index);
-                core.pause(&mut self.pauses)
-            }
-            Reaction::RetryLater => core.pause(&mut self.pauses).max(BUSY_PAUSE) * 2,
-            _ => return Err(self.error(sent, &fault)),
-        };
+        let pause = self.prepare_retry(sent, &fault)?;
+
+        // If no retry fits before the deadline, this fault explains the timeout.
         let is_last = self
             .deadline()
             .is_some_and(|deadline| deadline <= Instant::now() + pause);
@@ -388,71 +425,134 @@ impl<'a> Call<'a> {
         Ok(pause)
     }
 
-    /// Returns whether an attempt without a response may have changed data.
-    fn may_have_applied(&self) -> bool {
-        self.maybe_applied || (self.plan.retry != Retry::Always && !self.open.is_empty())
-    }
+    /// Postpones the deadline by the part of a failed attempt that the timeout doesn't cover, as long as there are
+    /// untried endpoints. A partitioned member may fail an attempt only after the deadline, although another member
+    /// would respond.
+    fn extend_deadline(&mut self, failed: &SentAttempt) {
+        let limit = self.plan.timeouts.limit;
+        if limit == Limit::Whole || self.attempt_count as usize >= self.core.pool.len() {
+            return;
+        }
 
-    fn timed_out(&self) -> Error {
-        match &self.last_fault {
-            Some(fault) => self.error(self.last.as_ref(), fault),
-            None => self.error(
-                self.open.last().map(|(sent, _)| sent),
-                &Fault::DeadlineExceeded,
-            ),
+        if limit == Limit::Sending {
+            self.timeout_start += failed.at.elapsed();
+        } else if let Some(last_data) = self.activity.last() {
+            self.timeout_start += last_data - failed.at;
         }
     }
 
-    fn error(&self, sent: Option<&Sent>, fault: &Fault) -> Error {
-        let mut error = Error::from_fault(fault);
-        match (sent, fault) {
-            // The call waited in vain for an endpoint or a token. The reason for that is more specific.
-            (None, Fault::DeadlineExceeded | Fault::Untrusted) => {
-                error = self.core.why_unavailable().unwrap_or(error)
+    /// Records which token or endpoint the next attempt should avoid, and returns the delay before that attempt. Fails if
+    /// no retry can get past the fault.
+    fn prepare_retry(
+        &mut self,
+        sent: Option<&SentAttempt>,
+        fault: &Fault,
+    ) -> Result<Duration, Error> {
+        let core = self.core;
+        let token = sent.map(|sent| sent.token);
+
+        let pause = match fault.reaction() {
+            // The same token was refused twice: the credentials callback has not supplied a new token yet.
+            Reaction::RetryWithNewToken if self.token_replaced && self.refused_token == token => {
+                return Err(self.final_error(sent, fault).temporary());
             }
-            (Some(_), Fault::DeadlineExceeded)
-                if self
-                    .activity
-                    .last()
-                    .is_some_and(|last| last.elapsed() < CHECK_TIME)
-                    && !self.open.is_empty() =>
+            Reaction::RetryWithNewToken
+                if !self.token_replaced && core.auth.can_replace_token() =>
             {
-                error = error.with_findings(Some(
-                    "the response was still arriving: raise the call timeout".into(),
-                ));
+                self.token_replaced = true;
+                self.refused_token = token;
+                Duration::ZERO
             }
-            // The cause is probably not at the endpoint of the last attempt.
+            Reaction::RetryWhenAuthSettles if core.auth.can_retry_outdated_auth() => {
+                self.refused_token = token.or(self.refused_token);
+                core.next_retry_delay(&mut self.retry_delays)
+                    .max(OUTDATED_AUTH_DELAY)
+            }
+            Reaction::RetryElsewhere(_) => {
+                self.avoided_endpoint = sent.map(|sent| sent.connection.index);
+                core.next_retry_delay(&mut self.retry_delays)
+            }
+            Reaction::RetryLater => {
+                core.next_retry_delay(&mut self.retry_delays)
+                    .max(BUSY_PAUSE)
+                    * 2
+            }
+            _ => return Err(self.final_error(sent, fault)),
+        };
+        Ok(pause)
+    }
+
+    /// Returns whether an attempt without a response may have changed data.
+    fn may_have_applied(&self) -> bool {
+        self.maybe_applied || (self.plan.retry != RetryRule::Always && !self.pending.is_empty())
+    }
+
+    fn timeout_error(&self) -> Error {
+        match &self.last_fault {
+            Some(fault) => self.final_error(self.newest_attempt.as_ref(), fault),
+            None => {
+                let newest = self.pending.last().map(|attempt| &attempt.sent);
+                self.final_error(newest, &Fault::DeadlineExceeded)
+            }
+        }
+    }
+
+    /// Returns the error for a fault, with what the client knows about its cause.
+    fn explain(&self, sent: Option<&SentAttempt>, fault: &Fault) -> Error {
+        let error = Error::from_fault(fault);
+        match (sent, fault) {
+            // The call never got a connection or a token. Report why, which says more than a timeout.
+            (None, Fault::DeadlineExceeded | Fault::Untrusted) => {
+                self.core.why_unavailable().unwrap_or(error)
+            }
+            (Some(_), Fault::DeadlineExceeded) if self.is_receiving() => {
+                let advice = "the response was still arriving: raise the call timeout";
+                error.with_findings(Some(advice.into()))
+            }
+            // The cause may lie with any member, so report the state of all endpoints.
             (Some(sent), Fault::DeadlineExceeded | Fault::Etcd(_) | Fault::Dropped)
                 if matches!(fault.reaction(), Reaction::RetryElsewhere(_)) =>
             {
-                error = error.with_findings(self.core.pool.findings(Some(sent.at)));
+                error.with_findings(self.core.pool.findings(Some(sent.at)))
             }
-            _ => {}
+            _ => error,
         }
+    }
+
+    /// Returns whether a pending attempt has just received data.
+    fn is_receiving(&self) -> bool {
+        let last_data = self.activity.last();
+        !self.pending.is_empty() && last_data.is_some_and(|at| at.elapsed() < CHECK_TIME)
+    }
+
+    /// Returns the final error of the call.
+    fn final_error(&self, sent: Option<&SentAttempt>, fault: &Fault) -> Error {
+        let mut error = self.explain(sent, fault);
+
         if self.may_have_applied() {
             error = error.ambiguous();
         }
         if let Some(sent) = sent {
             error = error.at(&sent.connection.endpoint);
         }
-        error.after(self.count)
+        error.with_attempts(self.attempt_count)
     }
 }
 
-impl Drop for Call<'_> {
+impl Drop for RetryingCall<'_> {
     fn drop(&mut self) {
-        if let Some(sent) = &self.last {
-            spans::called(&self.span, &sent.connection.endpoint, self.count);
+        if let Some(sent) = &self.newest_attempt {
+            spans::called(&self.span, &sent.connection.endpoint, self.attempt_count);
         }
     }
 }
 
 /// Waits for the end of any attempt, and removes it. Cancel safe.
-async fn first_outcome(open: &mut Vec<(Sent, BoxFuture<'static, Outcome>)>) -> (Sent, Outcome) {
+async fn first_outcome(pending: &mut Vec<PendingAttempt>) -> (SentAttempt, AttemptResult) {
     poll_fn(|context| {
-        for index in 0..open.len() {
-            if let Poll::Ready(outcome) = open[index].1.poll_unpin(context) {
-                return Poll::Ready((open.remove(index).0, outcome));
+        for index in 0..pending.len() {
+            if let Poll::Ready(outcome) = pending[index].outcome.poll_unpin(context) {
+                return Poll::Ready((pending.remove(index).sent, outcome));
             }
         }
         Poll::Pending

@@ -3,49 +3,51 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
+use stentor_conventions::debug_fields;
+use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::AuthenticateRequest;
-use stentor_proto::{EtcdError, debug_fields};
 use tokio::time::Instant;
+use tonic::metadata::{Ascii, MetadataValue};
 
 use crate::fault::{Fault, Reaction};
 use crate::reason::Reason;
 use crate::transport::credentials::{SecretKind, SecretSource};
-use crate::transport::renewal::{Expiry, Renewal, Usage};
-use crate::transport::single_flight::SingleFlight;
+use crate::transport::renewal::{Expiry, RenewalUrgency, TokenUsage};
+use crate::transport::single_flight::{Fetch, SingleFlight};
 use crate::transport::token::{Token, header, unusable};
-use crate::transport::{Pauses, Pool, Purpose, Random, caught};
+use crate::transport::{Pool, PooledConnection, Purpose, Random, RetryDelays, catch_panic};
 use crate::{Backoff, Error, ErrorKind, Secret};
 
 /// The client's credentials and its current token. Shared with the clients of single members.
 pub(crate) struct Auth {
     login: Arc<Login>,
-    /// Waiting callers share one fetch and its failure. Callers with a good token don't wait.
+    /// Callers that need a new token share one fetch, and its failure. Callers with a valid token don't wait.
     fetch: SingleFlight<Token>,
-    usage: Mutex<Usage>,
+    usage: Mutex<TokenUsage>,
 }
 
 /// Fetches tokens.
 struct Login {
-    source: Source,
+    source: CredentialSource,
     /// Endpoints for logging in, and the newest token. Some members, such as learners, refuse logins.
     pool: Pool,
-    failures: Mutex<Failures>,
+    failures: Mutex<LoginFailures>,
 }
 
 /// Recent login failures.
-struct Failures {
-    newest: Option<Fault>,
-    pauses: Pauses,
+struct LoginFailures {
+    last_fault: Option<Fault>,
+    retry_delays: RetryDelays,
     random: Random,
     /// Next time a login may be tried, so that a failing source is not overloaded and no account is locked.
     retry_at: Option<Instant>,
-    /// Password that the source has not replaced yet after the server refused it, and when to try it again.
-    outdated: Option<(String, Instant)>,
+    /// A password that the server refused but the callback still returns, and the earliest time to try it again.
+    refused_password: Option<(String, Instant)>,
 }
 
 /// Source of the secret.
 #[derive(Clone)]
-pub(crate) enum Source {
+pub(crate) enum CredentialSource {
     None,
     Fixed(Secret),
     Callback(Arc<SecretSource>),
@@ -54,12 +56,12 @@ pub(crate) enum Source {
 impl Auth {
     /// Fails if the token is not a valid header value.
     pub(crate) fn new(
-        source: Source,
+        source: CredentialSource,
         pool: Pool,
         backoff: Backoff,
         random: Random,
     ) -> Result<Auth, Error> {
-        if let Source::Fixed(Secret(SecretKind::Token(text))) = &source
+        if let CredentialSource::Fixed(Secret(SecretKind::Token(text))) = &source
             && header(text).is_none()
         {
             return Err(Error::with(
@@ -67,18 +69,20 @@ impl Auth {
                 "the token contains characters that are not allowed in a header",
             ));
         }
-        let failures = Failures {
-            newest: None,
-            pauses: backoff.start(),
+
+        let failures = LoginFailures {
+            last_fault: None,
+            retry_delays: backoff.start(),
             random,
             retry_at: None,
-            outdated: None,
+            refused_password: None,
         };
         let login = Login {
             source,
             pool,
             failures: Mutex::new(failures),
         };
+
         Ok(Auth {
             login: Arc::new(login),
             fetch: SingleFlight::default(),
@@ -87,38 +91,40 @@ impl Auth {
     }
 
     /// Returns whether a refused request may succeed with a new token.
-    pub(crate) fn has_credentials(&self) -> bool {
+    pub(crate) fn can_replace_token(&self) -> bool {
         matches!(
             self.login.source,
-            Source::Fixed(Secret(SecretKind::Password { .. })) | Source::Callback(_)
+            CredentialSource::Fixed(Secret(SecretKind::Password { .. }))
+                | CredentialSource::Callback(_)
         )
     }
 
-    /// Returns whether a request refused because of outdated credentials may succeed later. A fixed token never does.
-    pub(crate) fn can_catch_up(&self) -> bool {
+    /// Returns whether a request may succeed later that was refused because users or roles have changed since its token
+    /// was issued. With a fixed token, it never does.
+    pub(crate) fn can_retry_outdated_auth(&self) -> bool {
         !matches!(
             self.login.source,
-            Source::Fixed(Secret(SecretKind::Token(_)))
+            CredentialSource::Fixed(Secret(SecretKind::Token(_)))
         )
     }
 
     /// Returns the reason why no token is available, if there is one.
     pub(crate) fn why_unavailable(&self) -> Option<Error> {
-        let failure = || {
-            self.login
-                .failures
-                .lock()
-                .newest
-                .as_ref()
-                .map(Error::from_fault)
-        };
-        self.login.pool.why_unavailable().or_else(failure)
+        if let Some(error) = self.login.pool.why_unavailable() {
+            return Some(error);
+        }
+
+        let failures = self.login.failures.lock();
+        failures.last_fault.as_ref().map(Error::from_fault)
     }
 
-    /// Returns the token to send. Fetches the first one, and a new one if the newest is `refused` or about to expire.
-    /// Callers must report each refusal: a fetch may fail, or return the same token while the source has no newer one.
+    /// Returns the token to send. Fetches a token if there is none yet, if the current one is about to expire, or if
+    /// its [number](Token::number) is `refused`.
+    ///
+    /// Callers must pass `refused` after every refusal: a fetch may fail, or return the same token while the
+    /// credentials callback has no newer one.
     pub(crate) async fn token(&self, refused: Option<u64>) -> Result<Token, Fault> {
-        if matches!(self.login.source, Source::None) {
+        if matches!(self.login.source, CredentialSource::None) {
             return Ok(Token {
                 value: None,
                 number: 0,
@@ -126,43 +132,70 @@ impl Auth {
                 login: None,
             });
         }
-        let is_good = |known: &Token| refused.is_none_or(|refused| refused < known.number);
-        if let Some(known) = self.login.pool.token().filter(is_good) {
-            return Ok(self.renewed(known).await);
+
+        if let Some(current) = self.login.pool.token()
+            && current.is_newer_than(refused)
+        {
+            return Ok(self.renew_if_expiring(current).await);
         }
-        let fetch = self
-            .fetch
-            .get(is_good, &self.login.pool.owner().handle, || {
-                self.login.clone().fetch()
-            });
+
+        let fetch = self.fetch_newer_than(refused);
         let fetched = fetch.wait().await.ok_or(Fault::Closed)?;
-        self.usage.lock().fetched(fetched.is_ok());
+        match fetched {
+            Ok(_) => self.usage.lock().fetch_succeeded(),
+            Err(_) => self.usage.lock().fetch_failed(),
+        }
         fetched
     }
 
-    /// Returns the token, or a new one if it has probably expired. If that can't be fetched, the server decides.
-    async fn renewed(&self, known: Token) -> Token {
-        let renewal = if self.has_credentials() {
-            self.usage.lock().renewal(known.expiry)
+    /// Joins the current fetch, or starts one unless the last fetch has returned a newer token than this number.
+    fn fetch_newer_than(&self, number: Option<u64>) -> Fetch<Token> {
+        let runtime = &self.login.pool.owner().handle;
+        self.fetch.get(
+            |token| token.is_newer_than(number),
+            runtime,
+            || self.login.clone().fetch(),
+        )
+    }
+
+    /// Returns `current`, or a new token if `current` has probably expired. If the fetch fails, returns `current`
+    /// anyway, since the server may still accept it.
+    async fn renew_if_expiring(&self, current: Token) -> Token {
+        let urgency = if self.can_replace_token() {
+            self.usage.lock().renewal_urgency(current.expiry)
         } else {
-            Renewal::NotYet
+            RenewalUrgency::NotYet
         };
-        if renewal == Renewal::NotYet {
-            return known;
+        if urgency == RenewalUrgency::NotYet {
+            return current;
         }
-        let is_newer = |fetched: &Token| known.number < fetched.number;
-        let fetch = self
-            .fetch
-            .get(is_newer, &self.login.pool.owner().handle, || {
-                self.login.clone().fetch()
-            });
-        if renewal == Renewal::Soon {
+
+        let fetch = self.fetch_newer_than(Some(current.number));
+        if urgency == RenewalUrgency::Soon {
             // The fetch continues in the background.
-            return known;
+            return current;
         }
-        let fetched = fetch.wait().await.and_then(Result::ok).filter(is_newer);
-        self.usage.lock().fetched(fetched.is_some());
-        fetched.unwrap_or(known)
+
+        match fetch.wait().await {
+            Some(Ok(fetched)) if fetched.number > current.number => {
+                self.usage.lock().fetch_succeeded();
+                fetched
+            }
+            _ => {
+                self.usage.lock().fetch_failed();
+                current
+            }
+        }
+    }
+}
+
+impl LoginFailures {
+    /// Returns whether the server has refused this password so recently that it shouldn't be tried again yet.
+    fn was_recently_refused(&self, password: &str) -> bool {
+        match &self.refused_password {
+            Some((outdated, retry_at)) => outdated == password && Instant::now() < *retry_at,
+            None => false,
+        }
     }
 }
 
@@ -173,156 +206,178 @@ impl Login {
         if let Some(retry_at) = retry_at {
             tokio::time::sleep_until(retry_at).await;
         }
-        let before = self.pool.token().map(|known| known.number);
+
+        let previous_number = self.pool.token().map(|current| current.number);
         let fetched = self.fetch_now().await;
+
         let failures = &mut *self.failures.lock();
-        failures.newest = match &fetched {
-            Ok(token) if Some(token.number) == before => Some(Fault::Credentials {
-                reason: STALE.into(),
+        failures.last_fault = match &fetched {
+            Ok(token) if Some(token.number) == previous_number => Some(Fault::Credentials {
+                reason: TOKEN_UNCHANGED.into(),
             }),
             Ok(_) => None,
             Err(fault) => Some(fault.clone()),
         };
-        if failures.newest.is_some() {
-            let pause = failures.pauses.after_failure(&mut failures.random);
+
+        if failures.last_fault.is_some() {
+            let pause = failures.retry_delays.next_delay(&mut failures.random);
             failures.retry_at = Some(Instant::now() + pause);
         } else {
-            failures.pauses.reset();
+            failures.retry_delays.reset();
         }
         fetched
     }
 
     async fn fetch_now(&self) -> Result<Token, Fault> {
-        // Error to report while the source has not responded.
-        let silent = || Fault::Credentials {
-            reason: "the credentials source has not responded yet".into(),
-        };
-        self.failures.lock().newest.get_or_insert_with(silent);
-        let secret = self.source.secret().await?;
-        self.failures.lock().newest = None;
-        let mut login = None;
-        let (value, expiry) = match secret {
-            None => (None, Expiry::Unknown),
-            Some(Secret(SecretKind::Token(text))) => {
-                let value = Some(header(&text).ok_or_else(unusable)?);
-                if let Some(refused) = self.pool.token().filter(|known| known.value == value) {
-                    // An equal token counts as refused, too.
-                    return Ok(refused);
-                }
-                (value, Expiry::of_jwt(&text, SystemTime::now()))
-            }
+        match self.secret().await? {
+            None => Ok(self.publish(None, Expiry::Unknown, None)),
+            Some(Secret(SecretKind::Token(text))) => self.use_token(&text),
             Some(Secret(SecretKind::Password { user, password })) => {
-                match self.log_in(&user, &password).await? {
-                    None => (None, Expiry::Unknown),
-                    Some(token) => {
-                        let value = header(&token).ok_or(Fault::Protocol(
-                            "the token contains characters that are not allowed in a header",
-                        ))?;
-                        login = Some(Arc::new(AuthenticateRequest {
-                            name: user,
-                            password,
-                        }));
-                        (Some(value), Expiry::of_issued(&token))
-                    }
-                }
+                self.use_password(user, password).await
             }
+        }
+    }
+
+    /// Asks the credential source for the current password or token.
+    async fn secret(&self) -> Result<Option<Secret>, Fault> {
+        // Record a provisional failure, which calls report if they time out while the callback is still running.
+        self.failures
+            .lock()
+            .last_fault
+            .get_or_insert_with(|| Fault::Credentials {
+                reason: "the credentials source has not responded yet".into(),
+            });
+
+        let secret = self.source.secret().await?;
+        self.failures.lock().last_fault = None;
+        Ok(secret)
+    }
+
+    /// Publishes a token that the program supplied.
+    fn use_token(&self, text: &str) -> Result<Token, Fault> {
+        let value = Some(header(text).ok_or_else(unusable)?);
+        if let Some(current) = self.pool.token()
+            && current.value == value
+        {
+            // An unchanged token keeps its number, so that callers can tell that it is the refused token again.
+            return Ok(current);
+        }
+
+        let expiry = Expiry::of_jwt(text, SystemTime::now());
+        Ok(self.publish(value, expiry, None))
+    }
+
+    /// Logs in, and publishes the token that the server issues.
+    async fn use_password(&self, user: String, password: String) -> Result<Token, Fault> {
+        let Some(issued) = self.log_in(&user, &password).await? else {
+            // The server has authentication disabled.
+            return Ok(self.publish(None, Expiry::Unknown, None));
         };
-        let number = self.pool.token().map_or(1, |known| known.number + 1);
+
+        let value = header(&issued).ok_or(Fault::Protocol(
+            "the token contains characters that are not allowed in a header",
+        ))?;
+        let login = Arc::new(AuthenticateRequest {
+            name: user,
+            password,
+        });
+        Ok(self.publish(Some(value), Expiry::of_issued(&issued), Some(login)))
+    }
+
+    /// Gives a token the next number, and makes it the client's newest.
+    fn publish(
+        &self,
+        value: Option<MetadataValue<Ascii>>,
+        expiry: Expiry,
+        login: Option<Arc<AuthenticateRequest>>,
+    ) -> Token {
+        let number = self.pool.token().map_or(1, |current| current.number + 1);
         let token = Token {
             value,
             number,
             expiry,
             login,
         };
+
         self.pool.set_token(token.clone());
-        Ok(token)
+        token
     }
 
-    /// Exchanges a password for a token. A refused password is a permanent error, unless the server accepted another
-    /// one of the same source before: then the password has probably changed, and the source does not know yet.
+    /// Exchanges a password for a token.
+    ///
+    /// A refused password is a permanent error, unless it comes from a callback whose credentials have worked before.
+    /// In that case the password was probably rotated, and the callback will soon return the new one.
     async fn log_in(&self, user: &str, password: &str) -> Result<Option<String>, Fault> {
-        let is_outdated = |(outdated, retry_at): &(String, Instant)| {
-            outdated == password && Instant::now() < *retry_at
-        };
-        if self
-            .failures
-            .lock()
-            .outdated
-            .as_ref()
-            .is_some_and(is_outdated)
-        {
+        if self.failures.lock().was_recently_refused(password) {
             return Err(Fault::OutdatedPassword);
         }
+
         let refused = match log_in(&self.pool, user, password).await {
             Err(refused @ Fault::Etcd(EtcdError::AuthFailed)) => refused,
             other => return other,
         };
-        let was_accepted = self.pool.token().is_some_and(|known| known.value.is_some());
-        if !was_accepted || !matches!(self.source, Source::Callback(_)) {
+
+        let was_accepted = self
+            .pool
+            .token()
+            .is_some_and(|current| current.value.is_some());
+        if !was_accepted || !matches!(self.source, CredentialSource::Callback(_)) {
             return Err(refused);
         }
-        self.failures.lock().outdated = Some((
-            password.to_owned(),
-            Instant::now() + OUTDATED_PASSWORD_PAUSE,
-        ));
+
+        let retry_at = Instant::now() + OUTDATED_PASSWORD_PAUSE;
+        self.failures.lock().refused_password = Some((password.to_owned(), retry_at));
         Err(Fault::OutdatedPassword)
     }
 }
 
-const STALE: &str = "their source still gives the previous token";
+const TOKEN_UNCHANGED: &str = "their source still gives the previous token";
 
 /// Time until a refused password is tried again. Failed logins are expensive for the server, and it may lock the user.
 const OUTDATED_PASSWORD_PAUSE: Duration = Duration::from_secs(10);
 
-/// Maximum time for the program's source of secrets. Calls end earlier, at their own deadline.
+/// Timeout of the credentials callback. Calls that wait for it may reach their own deadline earlier.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Source {
+impl CredentialSource {
     pub(crate) async fn secret(&self) -> Result<Option<Secret>, Fault> {
-        match self {
-            Source::None => Ok(None),
-            Source::Fixed(secret) => Ok(Some(secret.clone())),
-            Source::Callback(credentials) => {
-                let asked =
-                    tokio::time::timeout(SOURCE_TIMEOUT, caught(async { credentials().await }));
-                let reason = match asked.await {
-                    Ok(Ok(Ok(secret))) => return Ok(Some(secret)),
-                    Ok(Ok(Err(error))) => Reason::of(error),
-                    Ok(Err(panicked)) => format!("their source {panicked}").into(),
-                    Err(_) => format!(
-                        "the credentials source has not responded within {SOURCE_TIMEOUT:?}"
-                    )
-                    .into(),
-                };
-                Err(Fault::Credentials { reason })
-            }
-        }
+        let callback = match self {
+            CredentialSource::None => return Ok(None),
+            CredentialSource::Fixed(secret) => return Ok(Some(secret.clone())),
+            CredentialSource::Callback(callback) => callback,
+        };
+
+        let response =
+            tokio::time::timeout(SOURCE_TIMEOUT, catch_panic(async { callback().await }));
+        let Ok(outcome) = response.await else {
+            let reason =
+                format!("the credentials source has not responded within {SOURCE_TIMEOUT:?}")
+                    .into();
+            return Err(Fault::Credentials { reason });
+        };
+
+        let reason = match outcome {
+            Ok(Ok(secret)) => return Ok(Some(secret)),
+            Ok(Err(error)) => Reason::of(error),
+            Err(panicked) => format!("their source {panicked}").into(),
+        };
+        Err(Fault::Credentials { reason })
     }
 }
 
 /// Exchanges a password for a token. Returns `None` if the server has authentication disabled.
 async fn log_in(pool: &Pool, user: &str, password: &str) -> Result<Option<String>, Fault> {
     let mut avoid = None;
-    let mut limit = pool.try_timeout();
+    let mut timeout = pool.try_timeout();
     loop {
         let connection = pool.connection(Purpose::Call, avoid).await;
         let request = AuthenticateRequest {
             name: user.to_owned(),
             password: password.to_owned(),
         };
-        let response = tokio::time::timeout(limit, connection.send(None, request))
-            .await
-            .unwrap_or_else(|_| {
-                // A busy server takes long to hash a password.
-                limit = pool.longer_timeout(limit);
-                Err(Fault::DeadlineExceeded)
-            });
-        let response = response.and_then(|response| {
-            pool.identify(&connection, response.header)
-                .map(|()| response)
-        });
-        let token = match response {
-            Ok(response) => Some(response.token),
+
+        let token = match authenticate(pool, &connection, request, &mut timeout).await {
+            Ok(token) => Some(token),
             Err(Fault::Etcd(EtcdError::AuthNotEnabled)) => None,
             Err(fault) => {
                 // Only an unreachable endpoint is a reason to try another one. A wrong password is wrong everywhere,
@@ -330,26 +385,45 @@ async fn log_in(pool: &Pool, user: &str, password: &str) -> Result<Option<String
                 let Reaction::RetryElsewhere(Some(problem)) = fault.reaction() else {
                     return Err(fault);
                 };
-                pool.failed(&connection, problem);
+                pool.mark_failed(&connection, problem);
                 avoid = Some(connection.index);
                 continue;
             }
         };
-        pool.succeeded(&connection);
+
+        pool.mark_healthy(&connection);
         return Ok(token);
     }
+}
+
+/// Sends one login request, and returns the token. If the request times out, raises `timeout` for the next one.
+async fn authenticate(
+    pool: &Pool,
+    connection: &PooledConnection,
+    request: AuthenticateRequest,
+    timeout: &mut Duration,
+) -> Result<String, Fault> {
+    let Ok(response) = tokio::time::timeout(*timeout, connection.send(None, request)).await else {
+        // A busy server takes long to hash a password.
+        *timeout = pool.longer_timeout(*timeout);
+        return Err(Fault::DeadlineExceeded);
+    };
+
+    let response = response?;
+    pool.identify(connection, response.header)?;
+    Ok(response.token)
 }
 
 debug_fields!(Auth {
     source: login.source
 });
 
-impl fmt::Debug for Source {
+impl fmt::Debug for CredentialSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Source::None => f.write_str("none"),
-            Source::Fixed(secret) => secret.fmt(f),
-            Source::Callback(_) => f.write_str("callback"),
+            CredentialSource::None => f.write_str("none"),
+            CredentialSource::Fixed(secret) => secret.fmt(f),
+            CredentialSource::Callback(_) => f.write_str("callback"),
         }
     }
 }

@@ -48,8 +48,8 @@ impl Backoff {
         self
     }
 
-    pub(crate) fn start(self) -> Pauses {
-        // The crate would take jitter and time from the system. Without its jitter, simulations are reproducible.
+    pub(crate) fn start(self) -> RetryDelays {
+        // The `backoff` crate would take jitter and time from the system, and simulations wouldn't be reproducible.
         let bounds = ExponentialBackoffBuilder::new()
             .with_initial_interval(self.first)
             .with_max_interval(self.longest.max(self.first))
@@ -57,7 +57,8 @@ impl Backoff {
             .with_randomization_factor(0.0)
             .with_max_elapsed_time(None)
             .build();
-        Pauses {
+
+        RetryDelays {
             bounds,
             longest: self.longest.max(self.first),
             failures: 0,
@@ -67,20 +68,21 @@ impl Backoff {
 
 /// Delays between successive attempts.
 #[derive(Debug)]
-pub(crate) struct Pauses {
+pub(crate) struct RetryDelays {
     bounds: ExponentialBackoff,
     longest: Duration,
-    /// Since the start or the last reset.
+    /// Number of failures since the start or the last reset.
     failures: u32,
 }
 
-impl Pauses {
+impl RetryDelays {
     /// Returns the delay after a failure.
-    pub(crate) fn after_failure(&mut self, random: &mut Random) -> Duration {
+    pub(crate) fn next_delay(&mut self, random: &mut Random) -> Duration {
         self.failures = self.failures.saturating_add(1);
         if self.failures == 1 {
             return Duration::ZERO;
         }
+
         let bound = self.bounds.next_backoff().unwrap_or(self.longest);
         random.below(bound)
     }
@@ -101,11 +103,12 @@ mod tests {
         let mut random = Random::seeded(1);
         let mut largest = [Duration::ZERO; 10];
         for _ in 0..500 {
-            let mut pauses = Backoff::default().start();
+            let mut retry_delays = Backoff::default().start();
             for slot in &mut largest {
-                *slot = (*slot).max(pauses.after_failure(&mut random));
+                *slot = (*slot).max(retry_delays.next_delay(&mut random));
             }
         }
+
         let bounds_ms = [0, 20, 40, 80, 160, 320, 640, 1000, 1000, 1000];
         for (largest, bound) in largest
             .into_iter()
@@ -123,15 +126,18 @@ mod tests {
     fn reset_restarts_the_delays_and_seeds_are_reproducible() {
         let run = || {
             let mut random = Random::seeded(7);
-            let mut pauses = Backoff::default().start();
-            let before: Vec<_> = (0..8).map(|_| pauses.after_failure(&mut random)).collect();
-            pauses.reset();
+            let mut retry_delays = Backoff::default().start();
+            let before: Vec<_> = (0..8)
+                .map(|_| retry_delays.next_delay(&mut random))
+                .collect();
+            retry_delays.reset();
             (
                 before,
-                pauses.after_failure(&mut random),
-                pauses.after_failure(&mut random),
+                retry_delays.next_delay(&mut random),
+                retry_delays.next_delay(&mut random),
             )
         };
+
         assert_eq!(run(), run());
         assert_eq!(run().1, Duration::ZERO);
         assert!(run().2 <= Duration::from_millis(20));

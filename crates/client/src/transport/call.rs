@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_core::future::BoxFuture;
 use parking_lot::Mutex;
+use stentor_conventions::{bug, debug_fields};
 use stentor_proto::etcdserverpb::ResponseHeader;
-use stentor_proto::{bug, debug_fields};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::{Request, Status};
@@ -15,10 +15,10 @@ use tonic::{Request, Status};
 use crate::keyspace::NewestRevision;
 use crate::transport::attempts::{self, AnyResponse, SendAttempt};
 use crate::transport::connection::Tracked;
-use crate::transport::in_flight::InFlight;
+use crate::transport::in_flight::CallLimits;
 use crate::transport::{
-    Auth, Connection, EndpointSync, Lifetime, Observer, Pauses, Pool, Purpose, Random, Unary, grpc,
-    runtime, within,
+    Auth, ClientHooks, EndpointSync, Lifetime, Pool, PooledConnection, Purpose, Random,
+    RetryDelays, Unary, grpc, runtime, within,
 };
 use crate::{Backoff, Error, ErrorKind, Result};
 
@@ -32,19 +32,19 @@ pub(crate) struct Core {
     /// True if no attempt has a time limit once it is sent.
     pub(crate) waits_for_responses: bool,
     pub(crate) random: Arc<Mutex<Random>>,
-    pub(crate) observer: Observer,
+    pub(crate) observer: ClientHooks,
     pub(crate) endpoint_sync: Arc<EndpointSync>,
     /// Newest revision that the client has seen, for monotonic reads.
     pub(crate) newest_revision: Arc<NewestRevision>,
     /// True for calls about a single member, which are sent even if it is unhealthy.
     pub(crate) pinned: bool,
     pub(crate) lifetime: Lifetime,
-    pub(crate) in_flight: Arc<InFlight>,
+    pub(crate) in_flight: Arc<CallLimits>,
 }
 
 /// Determines whether a call may be repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Retry {
+pub(crate) enum RetryRule {
     /// The call is idempotent: it changes nothing, or has the same effect if it is sent twice.
     Always,
     /// Retried only if it is certain that the previous attempt was not applied.
@@ -75,7 +75,8 @@ pub(crate) enum Limit {
 }
 
 impl Timeouts {
-    /// Limits only silence. The program has not chosen the size of a page, so a slow link must not make it fail.
+    /// Applies the timeout only to silence. The program doesn't choose the size of a page, so a slow link must not
+    /// make the call fail.
     pub(crate) fn for_page(self) -> Timeouts {
         if self.limit == Limit::Whole {
             Timeouts {
@@ -103,13 +104,13 @@ pub(crate) struct Plan {
     /// Type of the request, for the span.
     pub(super) request: &'static str,
     pub(super) purpose: Purpose,
-    pub(super) retry: Retry,
+    pub(super) retry: RetryRule,
     pub(super) timeouts: Timeouts,
 }
 
 impl Plan {
     /// Plans a call with a request of type `Q`.
-    pub(crate) fn new<Q>(purpose: Purpose, retry: Retry, timeouts: Timeouts) -> Plan {
+    pub(crate) fn new<Q>(purpose: Purpose, retry: RetryRule, timeouts: Timeouts) -> Plan {
         Plan {
             request: type_name::<Q>(),
             purpose,
@@ -122,34 +123,36 @@ impl Plan {
 /// A successful call: its response, and how it was obtained.
 pub(crate) struct Completed<R> {
     pub(crate) response: R,
-    pub(crate) connection: Connection,
+    pub(crate) connection: PooledConnection,
     /// Time at which the successful attempt was sent.
     pub(crate) sent: Instant,
     /// True if another attempt without a response may have been applied. Only for guarded calls.
     pub(crate) maybe_applied_before: bool,
 }
 
-/// Bytes of a request for which a call waits once more before it counts as silent. Buffers hide the progress of uploads.
+/// The silence timeout of a call is granted once more for each multiple of this size in its request, since socket
+/// buffers hide the progress of an upload.
 const BYTES_PER_TIMEOUT: usize = 64 << 10;
 
 impl Core {
-    /// Waits for a turn, and runs a unary call with the client's timeout.
+    /// Waits until the limit on concurrent calls admits another one, and runs a unary call with the client's timeout.
     ///
     /// If the future is dropped, a write may or may not have been applied.
     pub(crate) async fn call<Q: Unary>(
         &self,
         purpose: Purpose,
-        retry: Retry,
+        retry: RetryRule,
         request: Q,
     ) -> Result<Completed<Q::Response>> {
-        let _turn = self.turn(purpose, self.call_timeout).await?;
+        let _turn = self.wait_for_turn(purpose, self.call_timeout).await?;
         self.call_within(self.timeouts(), purpose, retry, request)
             .await
     }
 
     /// Runs a [`call`](Self::call) that must not be applied twice.
     pub(crate) async fn write<Q: Unary>(&self, request: Q) -> Result<Completed<Q::Response>> {
-        self.call(Purpose::Call, Retry::IfNotApplied, request).await
+        self.call(Purpose::Call, RetryRule::IfNotApplied, request)
+            .await
     }
 
     /// Like [`call`](Self::call), with a separate deadline, and without queueing.
@@ -157,13 +160,17 @@ impl Core {
         &self,
         mut timeouts: Timeouts,
         purpose: Purpose,
-        retry: Retry,
+        retry: RetryRule,
         request: Q,
     ) -> impl Future<Output = Result<Completed<Q::Response>>> {
         timeouts.silence *= 1 + (request.encoded_len() / BYTES_PER_TIMEOUT) as u32;
+
         let request = Arc::new(request);
-        let send = move |channel, head| grpc::unary(channel, head, request.clone());
-        self.call_with(Plan::new::<Q>(purpose, retry, timeouts), send, Q::header)
+        self.call_with(
+            Plan::new::<Q>(purpose, retry, timeouts),
+            move |channel, metadata| grpc::unary(channel, metadata, request.clone()),
+            Q::header,
+        )
     }
 
     /// Runs a call whose attempts are made by `send`, which receives a channel and the metadata of the request.
@@ -176,21 +183,23 @@ impl Core {
     where
         F: Future<Output = std::result::Result<A, Status>> + Send + 'static,
     {
-        let send: &SendAttempt<'_> = &|channel, head| {
-            let response = send(channel, head);
+        // Erase the type of the response, so that the retries are compiled only once.
+        let send: &SendAttempt<'_> = &|channel, metadata| {
+            let response = send(channel, metadata);
             Box::pin(async move {
-                response
-                    .await
-                    .map(|response| (header(&response), Box::new(response) as AnyResponse))
+                let response = response.await?;
+                Ok((header(&response), Box::new(response) as AnyResponse))
             })
         };
+
         let Completed {
             response,
             connection,
             sent,
             maybe_applied_before,
         } = attempts::run(self, plan, send).await?;
-        let response = *response.downcast().map_err(|_| mistyped(plan))?;
+
+        let response = *response.downcast().map_err(|_| wrong_response_type(plan))?;
         Ok(Completed {
             response,
             connection,
@@ -218,36 +227,40 @@ impl Core {
     }
 
     /// Waits until an etcd-compatible server has responded and accepted the credentials.
-    pub(crate) fn check(&self) -> BoxFuture<'_, Result<()>> {
+    pub(crate) fn wait_until_connected(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             runtime::current()?;
-            self.lifetime.check()?;
+            self.lifetime.check_open()?;
             self.endpoint_sync.start(self);
-            let checked = async {
+
+            let reach_server = async {
                 self.auth
                     .token(None)
                     .await
                     .map_err(|fault| Error::from_fault(&fault))?;
-                self.pool.reached().await;
+                self.pool.wait_until_reachable().await;
                 Ok(())
             };
-            let mut distrust = self.pool.distrust();
+
+            let mut trust_failures = self.pool.trust_failures();
             let checked = tokio::select! {
                 biased;
-                checked = within(self.call_timeout, checked) => checked,
-                Ok(()) = distrust.changed() => None,
+                checked = within(self.call_timeout, reach_server) => checked,
+                Ok(()) = trust_failures.changed() => None,
             };
-            checked.unwrap_or_else(|| {
-                Err(self
-                    .why_unavailable()
-                    .unwrap_or_else(|| Error::new(ErrorKind::DeadlineExceeded)))
-            })
+            checked.unwrap_or_else(|| Err(self.timeout_error()))
         })
     }
 
     /// Returns the reason why no call can succeed, if there is one.
     pub(crate) fn why_unavailable(&self) -> Option<Error> {
         self.auth.why_unavailable()
+    }
+
+    /// Returns the error for a wait that has timed out: the reason why no call can succeed, if one is known.
+    pub(crate) fn timeout_error(&self) -> Error {
+        self.why_unavailable()
+            .unwrap_or_else(|| Error::new(ErrorKind::DeadlineExceeded))
     }
 
     /// Returns the default time limits.
@@ -268,17 +281,17 @@ impl Core {
         self.random.lock().fork()
     }
 
-    pub(crate) fn pause(&self, pauses: &mut Pauses) -> Duration {
-        pauses.after_failure(&mut self.random.lock())
+    pub(crate) fn next_retry_delay(&self, retry_delays: &mut RetryDelays) -> Duration {
+        retry_delays.next_delay(&mut self.random.lock())
     }
 
-    /// Waits for the next of the pauses.
-    pub(crate) fn back_off(&self, pauses: &mut Pauses) -> Sleep {
-        sleep(self.pause(pauses))
+    /// Sleeps for the next retry delay.
+    pub(crate) fn back_off(&self, retry_delays: &mut RetryDelays) -> Sleep {
+        sleep(self.next_retry_delay(retry_delays))
     }
 }
 
-fn mistyped(plan: Plan) -> Error {
+fn wrong_response_type(plan: Plan) -> Error {
     bug!("the response to {} has another type", plan.request);
     Error::internal()
 }

@@ -20,7 +20,7 @@ pub(crate) async fn sleep_until(due: Option<Instant>) {
     }
 }
 
-/// Runs a future for at most `timeout`, if there is one. Returns `None` if that passed first.
+/// Runs a future with an optional timeout. Returns `None` if it times out.
 pub(crate) async fn within<T>(
     timeout: Option<Duration>,
     future: impl Future<Output = T>,

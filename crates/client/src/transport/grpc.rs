@@ -29,20 +29,21 @@ macro_rules! stub {
 }
 pub(crate) use stub;
 
-/// Asks a member without a leader to refuse or end a stream. It would otherwise deliver nothing, and say nothing.
+/// Asks a member without a leader to refuse or end the call. A stream would otherwise stay open without delivering
+/// anything.
 pub(crate) fn require_leader<T>(request: &mut Request<T>) {
     request
         .metadata_mut()
         .insert("hasleader", MetadataValue::from_static("true"));
 }
 
-/// Sends a request, and decodes the response. `head` has the metadata.
+/// Sends a request with the given metadata, and decodes the response.
 pub(crate) async fn unary<Q: Unary>(
     channel: Tracked,
-    head: Request<()>,
+    metadata: Request<()>,
     request: Arc<Q>,
 ) -> Result<Q::Response, Status> {
-    decode(exchange(channel, Q::PATH, head, request, NO_LIMIT).await?)
+    decode(exchange(channel, Q::PATH, metadata, request, NO_LIMIT).await?)
 }
 
 /// Decodes the response of an [`exchange`].
@@ -54,7 +55,7 @@ pub(crate) fn decode<A: Message + Default>(response: Bytes) -> Result<A, Status>
 pub(crate) fn exchange(
     channel: Tracked,
     path: &'static str,
-    head: Request<()>,
+    metadata: Request<()>,
     request: Arc<dyn AnyRequest>,
     max_response_bytes: usize,
 ) -> BoxFuture<'static, Result<Bytes, Status>> {
@@ -63,12 +64,10 @@ pub(crate) fn exchange(
         grpc.ready()
             .await
             .map_err(|error| Status::unknown(format!("{NOT_READY}: {error}")))?;
+
+        let path = PathAndQuery::from_static(path);
         let response = grpc
-            .unary(
-                head.map(|()| request),
-                PathAndQuery::from_static(path),
-                AnyCodec,
-            )
+            .unary(metadata.map(|()| request), path, AnyCodec)
             .await?;
         Ok(response.into_inner())
     })

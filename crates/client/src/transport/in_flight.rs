@@ -8,11 +8,11 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use crate::transport::{Core, Purpose, runtime};
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, Result};
 
 /// Calls in progress of a client and its clones.
 #[derive(Debug)]
-pub(crate) struct InFlight {
+pub(crate) struct CallLimits {
     calls: Semaphore,
     lists: Semaphore,
     leases: Semaphore,
@@ -21,68 +21,68 @@ pub(crate) struct InFlight {
 
 /// Maximum number of small calls in progress. It must be small enough that a busy server completes all of them within
 /// the timeout of a call, and large enough to hide the latency of a distant one.
-const CALLS: usize = 1024;
+const MAX_CALLS: usize = 1024;
 
 /// Maximum number of list requests in progress. Each one can return a megabyte.
-const LISTS: usize = 128;
+const MAX_LISTS: usize = 128;
 
 /// Maximum number of watches that are being started. Each one takes two calls.
-const WATCHES: usize = 128;
+const MAX_STARTING_WATCHES: usize = 128;
 
-impl Default for InFlight {
-    fn default() -> InFlight {
-        let [calls, leases] = [CALLS; 2].map(Semaphore::new);
-        InFlight {
-            calls,
-            lists: Semaphore::new(LISTS),
-            leases,
-            watches: Semaphore::new(WATCHES),
+impl Default for CallLimits {
+    fn default() -> CallLimits {
+        CallLimits {
+            calls: Semaphore::new(MAX_CALLS),
+            lists: Semaphore::new(MAX_LISTS),
+            leases: Semaphore::new(MAX_CALLS),
+            watches: Semaphore::new(MAX_STARTING_WATCHES),
         }
     }
 }
 
 impl Core {
-    /// Waits for a turn to make a call, which ends when the result is dropped. The caller's timeout starts afterwards.
+    /// Waits until the limit on concurrent calls for this purpose admits another one. The caller holds the permit
+    /// during its call, and starts its own timeout only once it has the permit.
     ///
     /// # Errors
     /// Fails after `timeout` if the queue doesn't move because no server is available.
-    pub(crate) fn turn(
+    pub(crate) fn wait_for_turn(
         &self,
         purpose: Purpose,
         timeout: Option<Duration>,
     ) -> BoxFuture<'_, Result<SemaphorePermit<'_>>> {
-        Box::pin(self.queue(purpose, timeout))
+        Box::pin(self.acquire_permit(purpose, timeout))
     }
 
-    async fn queue(
+    async fn acquire_permit(
         &self,
         purpose: Purpose,
         timeout: Option<Duration>,
     ) -> Result<SemaphorePermit<'_>> {
         runtime::current()?;
-        let queue = match purpose {
+
+        let semaphore = match purpose {
             Purpose::Call | Purpose::Waiting | Purpose::Upload => &self.in_flight.calls,
             Purpose::Bulk | Purpose::Relayed => &self.in_flight.lists,
             Purpose::Lease => &self.in_flight.leases,
             Purpose::Watch | Purpose::PacedWatch => &self.in_flight.watches,
         };
-        // The semaphores are never closed.
-        let closed = |_| Error::closed();
+
         let Some(timeout) = timeout else {
-            return queue.acquire().await.map_err(closed);
+            // This doesn't fail, since the semaphores are never closed.
+            return semaphore.acquire().await.map_err(|_| Error::closed());
         };
-        let mut turn = pin!(queue.acquire());
-        let begun = Instant::now();
+
+        let mut turn = pin!(semaphore.acquire());
+        let started_at = Instant::now();
         loop {
             let waited = tokio::time::timeout(timeout, &mut turn).await;
-            // The calls ahead may have made room by timing out.
-            if begun.elapsed() >= timeout && self.is_unavailable() {
-                return Err(self
-                    .why_unavailable()
-                    .unwrap_or_else(|| Error::new(ErrorKind::DeadlineExceeded)));
+            // Check even if a permit was acquired: the calls ahead may have released theirs by timing out.
+            if started_at.elapsed() >= timeout && self.is_unavailable() {
+                return Err(self.timeout_error());
             }
             if let Ok(turn) = waited {
-                return turn.map_err(closed);
+                return turn.map_err(|_| Error::closed());
             }
         }
     }

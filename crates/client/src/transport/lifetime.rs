@@ -1,4 +1,4 @@
-//! Closing of a client: which of its leases must be revoked first.
+//! Tracks whether a client is closed, and which leases it must revoke before it is.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,7 +27,7 @@ pub(crate) type LeaseGuard = TaskTrackerToken;
 impl Lifetime {
     /// Registers a lease that is about to be granted.
     pub(crate) fn add_lease(&self) -> Result<LeaseGuard> {
-        // Counted before the check, so that a client that is closed at the same time waits for it.
+        // Count the lease before the check, so that a client that is closed at the same time waits for it.
         let guard = self.leases.token();
         if self.is_closing() {
             Err(Error::closed())
@@ -38,11 +38,12 @@ impl Lifetime {
 
     /// Records that a lease could not be revoked, and may exist until its TTL ends.
     pub(crate) fn not_revoked(&self) {
-        self.not_revoked
-            .fetch_add(self.is_closing().into(), Ordering::Relaxed);
+        if self.is_closing() {
+            self.not_revoked.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
-    /// Refuses new leases, has all others revoked, and waits until none is left that still can be.
+    /// Refuses new leases, asks for all others to be revoked, and waits until each revocation has succeeded or failed.
     pub(crate) async fn end_leases(&self) {
         self.closing.cancel();
         self.leases.close();
@@ -51,9 +52,9 @@ impl Lifetime {
 
     /// Refuses all further calls. Returns the number of leases that may still exist.
     pub(crate) fn close(&self) -> usize {
-        let left = self.leases.len() + self.not_revoked.load(Ordering::Relaxed);
+        let remaining_leases = self.leases.len() + self.not_revoked.load(Ordering::Relaxed);
         self.closed.cancel();
-        left
+        remaining_leases
     }
 
     pub(crate) fn is_closing(&self) -> bool {
@@ -61,7 +62,7 @@ impl Lifetime {
     }
 
     /// Returns an error if the client is closed.
-    pub(crate) fn check(&self) -> Result<()> {
+    pub(crate) fn check_open(&self) -> Result<()> {
         if self.closed.is_cancelled() {
             Err(Error::closed())
         } else {
@@ -88,15 +89,17 @@ mod tests {
         let first = lifetime.add_lease().unwrap();
         let second = lifetime.add_lease().unwrap();
         assert!(!lifetime.is_closing());
+
         assert!(lifetime.end_leases().now_or_never().is_none());
         lifetime.closing().await;
         assert_eq!(lifetime.add_lease().unwrap_err().kind(), ErrorKind::Closed);
-        assert!(lifetime.check().is_ok(), "leases are revoked by calls");
+        assert!(lifetime.check_open().is_ok(), "leases are revoked by calls");
+
         drop(first);
         lifetime.not_revoked();
         drop(second);
         lifetime.end_leases().await;
         assert_eq!(lifetime.close(), 1);
-        assert!(lifetime.check().is_err());
+        assert!(lifetime.check_open().is_err());
     }
 }

@@ -117,15 +117,16 @@ methods! {
 mod tests {
     use super::*;
 
+    /// Returns the last part of a path in lower case, since Rust spells `HashKVRequest` as `HashKvRequest`.
+    fn name(path: &str) -> String {
+        path.rsplit('.').next().unwrap().to_lowercase()
+    }
+
     #[test]
     fn all_methods_match_the_protocol() {
-        // Rust spells `HashKVRequest` as `HashKvRequest`.
-        let name = |path: &str| path.rsplit('.').next().unwrap().to_lowercase();
+        let descriptors = prost_types::FileDescriptorSet::decode(stentor_proto::FILE_DESCRIPTORS);
         let mut declared = Vec::new();
-        for file in prost_types::FileDescriptorSet::decode(stentor_proto::FILE_DESCRIPTORS)
-            .unwrap()
-            .file
-        {
+        for file in descriptors.unwrap().file {
             for service in &file.service {
                 for method in service
                     .method
@@ -137,6 +138,7 @@ mod tests {
                 }
             }
         }
+
         for &(path, request, response) in METHODS {
             assert!(
                 declared.contains(&(path.to_owned(), name(request), name(response))),

@@ -41,10 +41,10 @@ pub(crate) mod spans;
 mod sync;
 mod token;
 
-pub(crate) use auth::{Auth, Source};
+pub(crate) use auth::{Auth, CredentialSource};
 pub use backoff::Backoff;
-pub(crate) use backoff::Pauses;
-pub(crate) use call::{Completed, Core, Limit, Plan, Retry, Timeouts};
+pub(crate) use backoff::RetryDelays;
+pub(crate) use call::{Completed, Core, Limit, Plan, RetryRule, Timeouts};
 #[cfg(feature = "raw")]
 pub use connection::CONNECTION_WINDOW_BYTES;
 pub use connection::Purpose;
@@ -53,7 +53,7 @@ pub use connection::Tls;
 #[cfg(feature = "tls")]
 pub(crate) use connection::TlsConnector;
 pub(crate) use connection::{
-    Activity, Connection, Dial, DialOptions, KeepAlive, WriteCount, user_agent,
+    Dial, DialOptions, KeepAlive, LastActivity, PooledConnection, Tracked, WriteCount, user_agent,
 };
 #[cfg(feature = "raw")]
 pub(crate) use connection::{DialHistory, Dialed};
@@ -64,9 +64,9 @@ pub(crate) use duration::{bounded, sleep_until, within};
 pub(crate) use grpc::{NO_LIMIT, require_leader, stub};
 pub(crate) use lifetime::{LeaseGuard, Lifetime};
 pub use methods::Unary;
-pub(crate) use observe::Observer;
+pub(crate) use observe::ClientHooks;
 pub use observe::{ClientEvent, Counter, Metrics};
-pub(crate) use panics::{caught, caught_call};
+pub(crate) use panics::{catch_panic, catch_panic_sync};
 pub(crate) use pool::{Pool, PoolOptions, Successors};
 #[cfg(feature = "raw")]
 pub(crate) use race::{HEAD_START, first_of};

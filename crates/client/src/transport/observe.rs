@@ -158,13 +158,13 @@ type Hook = dyn Fn(&ClientEvent) + Send + Sync;
 
 /// Hooks of the program. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct Observer {
+pub(crate) struct ClientHooks {
     pub(crate) hook: Option<Arc<Hook>>,
     pub(crate) metrics: Option<Arc<dyn Metrics>>,
     has_warned: Arc<AtomicBool>,
 }
 
-impl Observer {
+impl ClientHooks {
     /// Warns that the version of a member has known watch bugs. Only the first such member is reported.
     pub(crate) fn warn_of_flaw(
         &self,
@@ -172,16 +172,16 @@ impl Observer {
         version: &impl fmt::Display,
         flaw: &'static str,
     ) {
-        if !self.has_warned.swap(true, Ordering::Relaxed) {
-            tracing::warn!(%endpoint, %version, "the server's version has known watch bugs: {flaw}");
-            let endpoint = endpoint.clone();
-            let version = version.to_string();
-            self.emit(|| ClientEvent::FlawedServer {
-                endpoint,
-                version,
-                flaw,
-            });
+        if self.has_warned.swap(true, Ordering::Relaxed) {
+            return;
         }
+
+        tracing::warn!(%endpoint, %version, "the server's version has known watch bugs: {flaw}");
+        self.emit(|| ClientEvent::FlawedServer {
+            endpoint: endpoint.clone(),
+            version: version.to_string(),
+            flaw,
+        });
     }
 
     /// Reports an event, which is only constructed if a hook is installed.
@@ -192,7 +192,9 @@ impl Observer {
     }
 
     pub(crate) fn count(&self, counter: Counter, by: u64) {
-        if let Some(metrics) = self.metrics.as_ref().filter(|_| by > 0) {
+        if by > 0
+            && let Some(metrics) = &self.metrics
+        {
             metrics.add(counter, by);
         }
     }

@@ -11,23 +11,25 @@ use futures_util::FutureExt as _;
 pub(crate) struct Panicked(String);
 
 /// Runs a callback of the program.
-pub(crate) async fn caught<T>(code: impl Future<Output = T>) -> Result<T, Panicked> {
+pub(crate) async fn catch_panic<T>(code: impl Future<Output = T>) -> Result<T, Panicked> {
     // The future contains no state of the client and is only dropped after a panic.
     AssertUnwindSafe(code)
         .catch_unwind()
         .await
-        .map_err(panicked)
+        .map_err(describe_panic)
 }
 
-/// Like [`caught`], for a callback that is not asynchronous.
-pub(crate) fn caught_call<T>(code: impl FnOnce() -> T) -> Result<T, Panicked> {
-    catch_unwind(AssertUnwindSafe(code)).map_err(panicked)
+/// Like [`catch_panic`], for a callback that is not asynchronous.
+pub(crate) fn catch_panic_sync<T>(code: impl FnOnce() -> T) -> Result<T, Panicked> {
+    catch_unwind(AssertUnwindSafe(code)).map_err(describe_panic)
 }
 
-fn panicked(payload: Box<dyn Any + Send>) -> Panicked {
-    let text = payload
-        .downcast_ref::<&str>()
-        .copied()
-        .or(payload.downcast_ref().map(String::as_str));
-    Panicked(text.unwrap_or("without a text").to_owned())
+fn describe_panic(payload: Box<dyn Any + Send>) -> Panicked {
+    if let Some(text) = payload.downcast_ref::<&str>() {
+        Panicked((*text).to_owned())
+    } else if let Some(text) = payload.downcast_ref::<String>() {
+        Panicked(text.clone())
+    } else {
+        Panicked("without a text".to_owned())
+    }
 }

@@ -17,40 +17,45 @@ pub(crate) async fn first_of<C, T, E, F>(
 where
     F: Future<Output = Result<T, E>>,
 {
-    let mut waiting = candidates.into_iter();
-    let mut begun = Vec::new();
-    let mut failure = None;
+    let mut untried = candidates.into_iter();
+    let mut running = Vec::new();
+    let mut last_error = None;
+
     loop {
-        begun.extend(waiting.next().map(|candidate| Box::pin(attempt(candidate))));
-        if begun.is_empty() {
-            return Err(failure);
+        if let Some(candidate) = untried.next() {
+            running.push(Box::pin(attempt(candidate)));
         }
+        if running.is_empty() {
+            return Err(last_error);
+        }
+
         let (index, error) = tokio::select! {
             biased;
-            (tried, index, _) = select_all(&mut begun) => match tried {
+            (result, index, _) = select_all(&mut running) => match result {
                 Ok(success) => return Ok(success),
                 Err(error) => (index, error),
             },
-            () = tokio::time::sleep(head_start), if waiting.len() > 0 => continue,
+            () = tokio::time::sleep(head_start), if untried.len() > 0 => continue,
         };
-        begun.remove(index);
-        failure = Some(error);
+
+        running.remove(index);
+        last_error = Some(error);
     }
 }
 
-/// Starts an attempt up to `times` times, each after a head start, and returns the outcome of the first one that ends.
+/// Starts up to `max_attempts` attempts, one every `head_start`, and returns the outcome of the first one that ends.
 pub(crate) async fn staggered<F: Future>(
-    times: usize,
+    max_attempts: usize,
     head_start: Duration,
     attempt: impl Fn() -> F,
 ) -> F::Output {
-    let mut begun = Vec::new();
+    let mut running = Vec::new();
     loop {
-        begun.push(Box::pin(attempt()));
-        let has_more = begun.len() < times;
+        running.push(Box::pin(attempt()));
+        let has_more = running.len() < max_attempts;
         tokio::select! {
             biased;
-            (outcome, ..) = select_all(&mut begun) => return outcome,
+            (outcome, ..) = select_all(&mut running) => return outcome,
             () = tokio::time::sleep(head_start), if has_more => {}
         }
     }

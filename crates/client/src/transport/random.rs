@@ -36,6 +36,7 @@ impl Random {
 
     /// Returns a random duration below `bound`.
     pub(crate) fn below(&mut self, bound: Duration) -> Duration {
+        // 53 random bits fill the mantissa of a fraction in [0, 1).
         let share = (self.next() >> 11) as f64 / (1_u64 << 53) as f64;
         bound.mul_f64(share)
     }

@@ -21,7 +21,7 @@ pub(super) enum Expiry {
 
 /// Urgency of replacing a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Renewal {
+pub(super) enum RenewalUrgency {
     NotYet,
     /// The token can be used until the new one has arrived.
     Soon,
@@ -44,24 +44,27 @@ impl Expiry {
     /// Returns the expiry of a JWT. Returns `Unknown` for other tokens, and for a JWT that has already expired, since
     /// the clocks of client and server probably differ then.
     pub(super) fn of_jwt(token: &str, now: SystemTime) -> Expiry {
-        let left = exp_claim(token).and_then(|expiry| expiry.duration_since(now).ok());
-        let expires_at = left.and_then(|left| Instant::now().checked_add(left));
-        match (left, expires_at) {
+        if let Some(expiry) = exp_claim(token)
+            && let Ok(time_left) = expiry.duration_since(now)
+            && let Some(expires_at) = Instant::now().checked_add(time_left)
+        {
             // Leave a fifth of the time for the renewal.
-            (Some(left), Some(expires_at)) => Expiry::Until {
-                renew_at: expires_at - left / 5,
+            let renew_at = expires_at - time_left / 5;
+            Expiry::Until {
+                renew_at,
                 expires_at,
-            },
-            _ => Expiry::Unknown,
+            }
+        } else {
+            Expiry::Unknown
         }
     }
 
-    fn renewal(self, now: Instant, last_use: Instant) -> Renewal {
+    fn renewal_urgency(self, now: Instant, last_use: Instant) -> RenewalUrgency {
         match self {
-            Expiry::Until { expires_at, .. } if now >= expires_at => Renewal::Now,
-            Expiry::Until { renew_at, .. } if now >= renew_at => Renewal::Soon,
-            Expiry::Unused(ttl) if now >= last_use + ttl => Renewal::Now,
-            _ => Renewal::NotYet,
+            Expiry::Until { expires_at, .. } if now >= expires_at => RenewalUrgency::Now,
+            Expiry::Until { renew_at, .. } if now >= renew_at => RenewalUrgency::Soon,
+            Expiry::Unused(ttl) if now >= last_use + ttl => RenewalUrgency::Now,
+            _ => RenewalUrgency::NotYet,
         }
     }
 }
@@ -69,15 +72,19 @@ impl Expiry {
 /// Returns the time in the claim `exp` of a JWT. The client does not verify the token, since only its server relies on
 /// it.
 fn exp_claim(token: &str) -> Option<SystemTime> {
-    let (_, claims) = token.rsplit_once('.')?.0.split_once('.')?;
-    let claims = String::from_utf8(URL_SAFE_NO_PAD.decode(claims).ok()?).ok()?;
-    SystemTime::UNIX_EPOCH
-        .checked_add(Duration::try_from_secs_f64(number(&claims, "\"exp\"")?).ok()?)
+    let (signed, _signature) = token.rsplit_once('.')?;
+    let (_header, claims) = signed.split_once('.')?;
+    let claims = URL_SAFE_NO_PAD.decode(claims).ok()?;
+    let claims = String::from_utf8(claims).ok()?;
+
+    let seconds = json_number(&claims, "\"exp\"")?;
+    let since_epoch = Duration::try_from_secs_f64(seconds).ok()?;
+    SystemTime::UNIX_EPOCH.checked_add(since_epoch)
 }
 
 /// Returns the number after a name in a JSON text. The text is not parsed, which would need a library: a wrong result
 /// would only lead to a renewal at the wrong time.
-fn number(json: &str, name: &str) -> Option<f64> {
+fn json_number(json: &str, name: &str) -> Option<f64> {
     let (_, value) = json.split_once(name)?;
     let value = value.trim_start().strip_prefix(':')?.trim_start();
     let end = value.find([',', '}']).unwrap_or(value.len());
@@ -86,7 +93,7 @@ fn number(json: &str, name: &str) -> Option<f64> {
 
 /// When the current token was used and renewed.
 #[derive(Debug, Default)]
-pub(super) struct Usage {
+pub(super) struct TokenUsage {
     last_use: Option<Instant>,
     /// Earliest time of the next renewal, because the last one may have failed.
     renew_after: Option<Instant>,
@@ -95,28 +102,35 @@ pub(super) struct Usage {
 /// Minimum interval between renewals of tokens that no server has refused.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
-impl Usage {
+impl TokenUsage {
     /// Returns whether to renew a token before it is used.
-    pub(super) fn renewal(&mut self, expiry: Expiry) -> Renewal {
+    pub(super) fn renewal_urgency(&mut self, expiry: Expiry) -> RenewalUrgency {
         let now = Instant::now();
         let renewal = match self.renew_after {
-            Some(after) if now < after => Renewal::NotYet,
-            _ => expiry.renewal(now, self.last_use.unwrap_or(now)),
+            Some(after) if now < after => RenewalUrgency::NotYet,
+            _ => expiry.renewal_urgency(now, self.last_use.unwrap_or(now)),
         };
+
         match renewal {
-            Renewal::NotYet => self.last_use = Some(now),
-            Renewal::Soon => self.renew_after = Some(now + RENEWAL_INTERVAL),
-            // Unchanged, so that all callers wait for the same fetch.
-            Renewal::Now => {}
+            RenewalUrgency::NotYet => self.last_use = Some(now),
+            RenewalUrgency::Soon => self.renew_after = Some(now + RENEWAL_INTERVAL),
+            // Nothing is recorded, so that all callers wait for the same fetch.
+            RenewalUrgency::Now => {}
         }
         renewal
     }
 
-    /// Records the end of a fetch that callers have waited for.
-    pub(super) fn fetched(&mut self, successfully: bool) {
+    /// Records the success of a fetch that callers have waited for.
+    pub(super) fn fetch_succeeded(&mut self) {
+        self.last_use = Some(Instant::now());
+        self.renew_after = None;
+    }
+
+    /// Records the failure of a fetch that callers have waited for, which postpones the next renewal.
+    pub(super) fn fetch_failed(&mut self) {
         let now = Instant::now();
         self.last_use = Some(now);
-        self.renew_after = (!successfully).then(|| now + RENEWAL_INTERVAL);
+        self.renew_after = Some(now + RENEWAL_INTERVAL);
     }
 }
 
@@ -135,13 +149,13 @@ mod tests {
         let start = Instant::now();
         let after = Duration::from_secs;
         for (seconds, renewal) in [
-            (0, Renewal::NotYet),
-            (79, Renewal::NotYet),
-            (80, Renewal::Soon),
-            (100, Renewal::Now),
+            (0, RenewalUrgency::NotYet),
+            (79, RenewalUrgency::NotYet),
+            (80, RenewalUrgency::Soon),
+            (100, RenewalUrgency::Now),
         ] {
             assert_eq!(
-                expiry.renewal(start + after(seconds), start),
+                expiry.renewal_urgency(start + after(seconds), start),
                 renewal,
                 "after {seconds} s"
             );
@@ -171,16 +185,16 @@ mod tests {
         let expiry = Expiry::of_issued("abcdefghijklmnop.17");
         let last_use = Instant::now();
         assert_eq!(
-            expiry.renewal(last_use + UNUSED_TTL / 2, last_use),
-            Renewal::NotYet
+            expiry.renewal_urgency(last_use + UNUSED_TTL / 2, last_use),
+            RenewalUrgency::NotYet
         );
         assert_eq!(
-            expiry.renewal(last_use + UNUSED_TTL, last_use),
-            Renewal::Now
+            expiry.renewal_urgency(last_use + UNUSED_TTL, last_use),
+            RenewalUrgency::Now
         );
         assert_eq!(
-            expiry.renewal(last_use + UNUSED_TTL, last_use + UNUSED_TTL / 2),
-            Renewal::NotYet
+            expiry.renewal_urgency(last_use + UNUSED_TTL, last_use + UNUSED_TTL / 2),
+            RenewalUrgency::NotYet
         );
     }
 }

@@ -14,14 +14,17 @@ pub(crate) struct Owner {
 }
 
 impl Owner {
-    /// Uses the chosen runtime, or else the caller's, or else a thread that ends with the last clone.
+    /// Uses the `chosen` runtime, or else the caller's. If there is neither, starts a runtime on its own thread, which
+    /// ends when the last clone is dropped.
     pub(crate) fn new(chosen: Option<Handle>) -> std::io::Result<Owner> {
         let (sender, alive) = watch::channel(());
         let until_unused = async move { sender.closed().await };
+
         if let Some(handle) = chosen.or_else(|| Handle::try_current().ok()) {
             handle.spawn(until_unused);
             return Ok(Owner { handle, alive });
         }
+
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         std::thread::Builder::new()

@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 
 use crate::fault::Fault;
 
-/// Value fetched on demand, once at a time. Dropping this cancels the fetch.
+/// A value that is fetched on demand, with at most one fetch running. Dropping it cancels the fetch.
 pub(crate) struct SingleFlight<T>(Mutex<Flight<T>>);
 
 struct Flight<T> {
@@ -21,8 +21,8 @@ struct Flight<T> {
 pub(crate) struct Fetch<T>(watch::Receiver<Option<Result<T, Fault>>>);
 
 impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
-    /// Returns the last value if it `is_valid`; otherwise the result of the current fetch, or of a new one by `fetch`,
-    /// which runs on the given runtime.
+    /// Returns the fetch in progress, or the last fetch if its value `is_valid`. Otherwise spawns `fetch` on the
+    /// runtime.
     pub(crate) fn get<F>(
         &self,
         is_valid: impl FnOnce(&T) -> bool,
@@ -33,17 +33,21 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
         F: Future<Output = Result<T, Fault>> + Send + 'static,
     {
         let flight = &mut *self.0.lock();
+
         // `is_pending` comes first: in the other order, a fetch that ends in between would look like a failed one.
         if let Some(fetch) = &flight.fetch
             && (fetch.is_pending() || fetch.value().as_ref().is_some_and(is_valid))
         {
             return fetch.clone();
         }
+
         let (sender, receiver) = watch::channel(None);
         let result = fetch();
         let task = async move {
             sender.send_replace(Some(result.await));
         };
+
+        // The set keeps finished tasks until they are joined.
         while flight.task.try_join_next().is_some() {}
         flight.task.spawn_on(task, runtime);
         flight.fetch.insert(Fetch(receiver)).clone()
@@ -61,12 +65,12 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
     /// Discards the last value if it `is_obsolete`. Returns false if it has been replaced, or is being replaced.
     pub(crate) fn discard(&self, is_obsolete: impl FnOnce(&T) -> bool) -> bool {
         let fetch = &mut self.0.lock().fetch;
-        let is_newer = |fetch: &Fetch<T>| {
-            fetch.is_pending() || fetch.value().is_some_and(|value| !is_obsolete(&value))
-        };
-        if fetch.as_ref().is_some_and(is_newer) {
+        if let Some(last) = fetch
+            && (last.is_pending() || last.value().is_some_and(|value| !is_obsolete(&value)))
+        {
             return false;
         }
+
         *fetch = None;
         true
     }
@@ -85,6 +89,7 @@ impl<T: Clone> Fetch<T> {
 
     /// Returns whether the result is still outstanding.
     fn is_pending(&self) -> bool {
+        // `has_changed` fails once the sender is gone, which detects an aborted task.
         self.0.has_changed().is_ok() && self.0.borrow().is_none()
     }
 }

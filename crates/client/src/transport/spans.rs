@@ -9,8 +9,11 @@ use crate::{Endpoint, KeyRange, Revision};
 
 /// Creates the span of a unary call with all its attempts. `request` is the path of a type.
 pub(crate) fn call(request: &'static str) -> Span {
-    let request = || request.rsplit_once("::").map_or(request, |(_, name)| name);
-    tracing::debug_span!(target: "stentor_client", "call", request = request(), endpoint = Empty, tries = Empty)
+    tracing::debug_span!(target: "stentor_client", "call", request = without_module(request), endpoint = Empty, tries = Empty)
+}
+
+fn without_module(path: &str) -> &str {
+    path.rsplit_once("::").map_or(path, |(_, name)| name)
 }
 
 /// Records the end of a call with the endpoint of its last attempt.

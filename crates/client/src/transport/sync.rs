@@ -7,30 +7,28 @@ use parking_lot::Mutex;
 use stentor_proto::etcdserverpb::MemberListRequest;
 use tokio::task::JoinSet;
 
-use crate::transport::{Core, Purpose, Retry};
+use crate::endpoint::InvalidEndpoint;
+use crate::transport::{Core, Purpose, RetryRule};
 use crate::{Endpoint, Error, ErrorKind, Result};
 
 impl Core {
     pub(crate) async fn sync_endpoints(&self) -> Result<()> {
         let request = MemberListRequest { linearizable: true };
-        let members = self
-            .call(Purpose::Call, Retry::Always, request)
-            .await?
-            .response
-            .members;
+        let completed = self.call(Purpose::Call, RetryRule::Always, request).await?;
+        let members = completed.response.members;
+
         // A member that has not started has no name yet.
         let serving = members
             .iter()
             .filter(|member| !member.is_learner && !member.name.is_empty());
         let mut endpoints = Vec::new();
         for url in serving.flat_map(|member| &member.client_ur_ls) {
-            match Endpoint::parse(url)
-                .and_then(|endpoint| self.pool.admit(&endpoint).map(|()| endpoint))
-            {
+            match self.parse_endpoint(url) {
                 Ok(endpoint) => endpoints.push(endpoint),
                 Err(error) => tracing::debug!(%error, "a member's address is left out"),
             }
         }
+
         if endpoints.is_empty() {
             return Err(Error::with(
                 ErrorKind::InvalidEndpoint,
@@ -39,6 +37,16 @@ impl Core {
         }
         self.pool.replace_endpoints(endpoints);
         Ok(())
+    }
+
+    /// Parses an address, and checks that it matches the TLS settings.
+    pub(crate) fn parse_endpoint(
+        &self,
+        url: &str,
+    ) -> std::result::Result<Endpoint, InvalidEndpoint> {
+        let endpoint = Endpoint::parse(url)?;
+        self.pool.check_scheme(&endpoint)?;
+        Ok(endpoint)
     }
 }
 
@@ -62,6 +70,7 @@ impl EndpointSync {
         let Some(interval) = self.sync_interval else {
             return;
         };
+
         let mut task = self.task.lock();
         if task.is_empty() {
             // The task must not keep itself alive, so its core has a separate `EndpointSync`. A sync may take until the
@@ -80,6 +89,7 @@ async fn sync_periodically(core: Core, interval: Duration) {
     loop {
         let pause = core.fork_random().around(interval);
         tokio::time::sleep(pause).await;
+
         match core.sync_endpoints().await {
             Err(error) if error.kind() == ErrorKind::Closed => return,
             Err(error) => tracing::debug!(

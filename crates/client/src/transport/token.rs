@@ -13,16 +13,22 @@ use crate::transport::renewal::Expiry;
 pub(crate) struct Token {
     /// `None` if the server has authentication disabled.
     pub(super) value: Option<MetadataValue<Ascii>>,
-    /// Number of the fetched token; 0 if the client has no credentials.
+    /// Sequence number, which grows with each new token of the client; 0 if the client has no credentials. Callers use
+    /// it to say which token was refused.
     pub(crate) number: u64,
     pub(super) expiry: Expiry,
-    /// The request for which the server has issued it.
+    /// The login request that obtained the token.
     pub(super) login: Option<Arc<AuthenticateRequest>>,
 }
 
 impl Token {
+    /// Returns whether this token was fetched after the token with this number, if there is one.
+    pub(super) fn is_newer_than(&self, number: Option<u64>) -> bool {
+        number.is_none_or(|number| number < self.number)
+    }
+
     /// Adds the token to a request.
-    pub(crate) fn sign<T>(&self, request: &mut tonic::Request<T>) {
+    pub(crate) fn attach_to<T>(&self, request: &mut tonic::Request<T>) {
         if let Some(value) = &self.value {
             request.metadata_mut().insert("token", value.clone());
         }
@@ -36,6 +42,7 @@ pub(crate) fn header(token: &str) -> Option<MetadataValue<Ascii>> {
     Some(value)
 }
 
+/// Returns the fault for a token that [`header`] can't convert.
 pub(crate) fn unusable() -> Fault {
     Fault::Credentials {
         reason: "the token contains characters that are not allowed in a header".into(),

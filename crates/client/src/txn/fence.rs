@@ -1,4 +1,5 @@
-//! Wraps a transaction in the conditions of a fenced client, so that their failure is distinct from that of its own.
+//! A *fenced* client writes only while it holds certain locks. Its transactions are nested in an outer transaction that
+//! checks those locks, so that a lost lock can be told from a failed condition of the inner transaction.
 
 use bytes::Bytes;
 use stentor_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse, request_op, response_op};
@@ -12,6 +13,7 @@ pub(super) fn wrap(request: TxnRequest, fences: &[(Bytes, Revision)]) -> Result<
         .iter()
         .map(|(name, created)| key(name).create_revision().eq(*created));
     let mut outer = Namespace::default().txn(&nested().when_all(held))?;
+
     outer.success.push(RequestOp {
         request: Some(request_op::Request::RequestTxn(request)),
     });

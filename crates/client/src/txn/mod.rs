@@ -41,7 +41,7 @@ mod fence;
 #[cfg(feature = "stm")]
 pub(crate) mod stm;
 
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 
 pub use stentor_proto::kv::{
     Comparable, Compare, DeleteOp, GetOp, ListOp, Nested, Op, OpResult, Operand, PutOp, Subject,
@@ -49,7 +49,7 @@ pub use stentor_proto::kv::{
 };
 
 use crate::awaitable::awaitable;
-use crate::transport::{Completed, Connection, Purpose, Retry};
+use crate::transport::{Completed, Purpose, RetryRule};
 use crate::{Client, Endpoint, Error, ErrorKind, Result};
 
 /// Transaction; see [`Client::txn`]. Await it to send it.
@@ -163,33 +163,36 @@ impl Txn {
     /// Sends the transaction. It is retried only if it was certainly not applied, or changes no data.
     pub(crate) async fn send_once(self) -> Result<CompletedTxn> {
         let retry = if self.body.writes() {
-            Retry::IfNotApplied
+            RetryRule::IfNotApplied
         } else {
-            Retry::Always
+            RetryRule::Always
         };
-        self.send_as(retry).await
+        self.send_with_retry_rule(retry).await
     }
 
     /// Like [`send_once`](Self::send_once), but also retries a write without a response. Its conditions must guarantee
     /// that at most one attempt is applied.
     pub(crate) async fn send_guarded(self) -> Result<CompletedTxn> {
-        self.send_as(Retry::Guarded).await
+        self.send_with_retry_rule(RetryRule::Guarded).await
     }
 
-    async fn send_as(self, retry: Retry) -> Result<CompletedTxn> {
+    async fn send_with_retry_rule(self, retry: RetryRule) -> Result<CompletedTxn> {
         let namespace = &self.client.namespace;
         let mut request = namespace.txn(&self.body)?;
+        // A fenced client may write only while it holds its locks, which an outer transaction checks.
         let is_fenced = !self.client.fences.is_empty() && self.body.writes();
         if is_fenced {
             request = fence::wrap(request, &self.client.fences)?;
         }
-        let completed = self.client.core.call(Purpose::Call, retry, request).await?;
+
         let Completed {
             response,
-            connection: Connection { endpoint, .. },
+            connection,
             maybe_applied_before,
             ..
-        } = completed;
+        } = self.client.core.call(Purpose::Call, retry, request).await?;
+        let endpoint = connection.endpoint;
+
         if is_fenced && !response.succeeded {
             let lost =
                 Error::with(ErrorKind::LeaseLost, "the fenced write was refused").at(&endpoint);
@@ -199,6 +202,7 @@ impl Txn {
                 lost
             });
         }
+
         let response = if is_fenced {
             fence::unwrap(response)
         } else {
@@ -209,12 +213,13 @@ impl Txn {
             let error =
                 Error::unexpected("the response doesn't match the operations of the transaction")
                     .at(&endpoint);
-            return Err(if retry == Retry::Always {
+            return Err(if retry == RetryRule::Always {
                 error
             } else {
                 error.ambiguous()
             });
         };
+
         self.client.core.newest_revision.observe(outcome.revision);
         Ok(CompletedTxn {
             outcome,

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 
 use crate::client::Claim;
 use crate::reason::{BoxError, Reason, describe};
@@ -33,6 +33,15 @@ pub struct Collection<T> {
 enum LossyUpdates {
     Refuse,
     Allow,
+}
+
+/// Result of one run of an update.
+struct UpdatedValue<T> {
+    /// The pair that the run has read.
+    stored: Option<KeyValue>,
+    /// The bytes that the run puts; `None` if nothing has changed.
+    written: Option<Bytes>,
+    value: T,
 }
 
 impl Client {
@@ -110,18 +119,21 @@ impl<T: Send + Sync + 'static> Collection<T> {
     pub async fn put(&self, key: impl IntoBytes, value: &T) -> Result<Revision> {
         let key = key.into_bytes();
         let value = self.encode(value)?;
-        // Only transactions are fenced.
-        match (self.client.fences.as_slice(), self.lease) {
-            ([], None) => self.client.put(key, value).await,
-            ([], Some(lease)) => self.client.put(key, value).lease(lease).await,
-            (_, None) => Ok(self.client.txn().then(put(key, value)).await?.revision),
-            (_, Some(lease)) => Ok(self
-                .client
-                .txn()
-                .then(put(key, value).lease(lease))
-                .await?
-                .revision),
+
+        if self.client.fences.is_empty() {
+            return match self.lease {
+                Some(lease) => self.client.put(key, value).lease(lease).await,
+                None => self.client.put(key, value).await,
+            };
         }
+
+        // Only transactions check the locks of a fenced collection.
+        let write = match self.lease {
+            Some(lease) => put(key, value).lease(lease),
+            None => put(key, value),
+        };
+        let outcome = self.client.txn().then(write).await?;
+        Ok(outcome.revision)
     }
 
     /// Creates a key. Returns the revision, or `None` if the key exists already.
@@ -132,13 +144,10 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// # Cancel safety
     /// If the future is dropped, the key may or may not have been created.
     pub async fn create(&self, key: impl IntoBytes, value: &T) -> Result<Option<Revision>> {
-        self.swap(
-            key.into_bytes(),
-            self.encode(value)?,
-            Revision::ZERO,
-            self.lease,
-        )
-        .await
+        let key = key.into_bytes();
+        let value = self.encode(value)?;
+        self.put_if_unchanged(key, value, Revision::ZERO, self.lease)
+            .await
     }
 
     /// Replaces the value of a key if it has not changed since `entry` was read. Returns the revision, or `None` if the
@@ -163,18 +172,16 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// If the future is dropped, the write may or may not have been applied.
     pub async fn replace(&self, entry: &Entry<T>, value: &T) -> Result<Option<Revision>> {
         let pair = &entry.pair;
-        let lease = self.lease.or(entry.pair.lease());
         self.check_round_trip(pair)?;
-        self.swap(
-            pair.key().clone(),
-            self.encode(value)?,
-            pair.mod_revision(),
-            lease,
-        )
-        .await
+
+        let key = pair.key().clone();
+        let value = self.encode(value)?;
+        let lease = self.lease.or(pair.lease());
+        self.put_if_unchanged(key, value, pair.mod_revision(), lease)
+            .await
     }
 
-    async fn swap(
+    async fn put_if_unchanged(
         &self,
         key: Bytes,
         value: Bytes,
@@ -186,6 +193,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
             Some(lease) => write.lease(lease).await?,
             None => write.await?,
         };
+
         Ok(match swapped {
             Swap::Done(revision) => Some(revision),
             Swap::Lost(_) => None,
@@ -240,13 +248,15 @@ impl<T: Send + Sync + 'static> Collection<T> {
         T: PartialEq,
     {
         let key = key.into_bytes();
-        let missing = || Error::with(ErrorKind::KeyNotFound, key.escape_ascii().to_string());
-        let change = move |value: Option<T>| {
-            let mut value = value.ok_or_else(missing)?;
+        self.read_modify_write(key.clone(), |value| {
+            let Some(mut value) = value else {
+                let key = key.escape_ascii().to_string();
+                return Err(Error::with(ErrorKind::KeyNotFound, key));
+            };
             change(&mut value);
             Ok(value)
-        };
-        self.write(key.clone(), change).await
+        })
+        .await
     }
 
     /// Like [`update`](Self::update), and creates the key if it doesn't exist. The function gets the current value, or
@@ -274,12 +284,12 @@ impl<T: Send + Sync + 'static> Collection<T> {
     where
         T: PartialEq,
     {
-        self.write(key.into_bytes(), move |value| Ok(change(value)))
+        self.read_modify_write(key.into_bytes(), move |value| Ok(change(value)))
             .await
     }
 
     /// Writes the value that the function returns for the current one, if the value or the lease is different.
-    async fn write(
+    async fn read_modify_write(
         &self,
         key: Bytes,
         change: impl FnMut(Option<T>) -> Result<T> + Send,
@@ -288,8 +298,33 @@ impl<T: Send + Sync + 'static> Collection<T> {
         T: PartialEq,
     {
         runtime::current()?;
-        // If n updates raced, they would need up to n² attempts. Turns only save that work, so an update goes ahead if its
-        // queue stalls: timeouts would otherwise add up in an outage, and a future that isn't polled would block the key.
+        let turn = self.wait_for_turn(&key).await;
+
+        // The future of each run calls `change`, and the mutex lets them all borrow it. It is never contended.
+        let change = Mutex::new(change);
+        let committed = self
+            .client
+            .stm(|transaction| self.run_update(transaction, &key, turn.as_ref(), &change))
+            .await?;
+
+        let UpdatedValue {
+            stored,
+            written,
+            value,
+        } = committed.value;
+        let mut pair = stored.unwrap_or_else(|| KeyValue::missing(key, committed.revision));
+        if let Some(bytes) = written {
+            pair = pair.replaced(bytes, self.lease, committed.revision);
+        }
+        Ok(Entry { pair, value })
+    }
+
+    /// Waits until this client's earlier updates of the key have finished. If n updates raced, they would need up to n²
+    /// attempts.
+    ///
+    /// Taking turns is only an optimization, so if the queue stalls, this returns `None` and the update proceeds.
+    /// Otherwise timeouts would add up in an outage, and a future that isn't polled would block the key.
+    async fn wait_for_turn(&self, key: &Bytes) -> Option<Claim> {
         let Client {
             core,
             namespace,
@@ -297,56 +332,87 @@ impl<T: Send + Sync + 'static> Collection<T> {
             ..
         } = &self.client;
         let timeout = core.call_timeout.unwrap_or(core.pool.try_timeout());
-        let turn = &updates
-            .claim_unless_stalled(&namespace.absolute(&key), timeout)
-            .await;
-        let change = Mutex::new(change);
-        let run = |transaction: Transaction| {
-            let key = key.clone();
-            let change = &change;
-            async move {
-                let pair = transaction.stored(&key).await?;
-                turn.iter().for_each(Claim::advance);
-                let current = || {
-                    pair.clone()
-                        .map(|pair| self.decode(pair).map(Entry::into_value))
-                        .transpose()
-                };
-                let value = change.lock()(current()?)?;
-                let old_lease = pair.as_ref().and_then(KeyValue::lease);
-                let lease = self.lease.or(old_lease);
-                // Equal values can have different encodings, as hash maps do, and the reverse, as with skipped fields.
-                // `PartialEq` alone is not enough, since it may compare only an id.
-                let encoded = self.encode(&value)?;
-                let is_same = |old: T| {
-                    self.encode(&old).is_ok_and(|it| {
-                        it == encoded || (old == value && is_reordered(&it, &encoded))
-                    })
-                };
-                let is_unchanged = current()?.is_some_and(is_same);
-                let after = match &pair {
-                    Some(_) if is_unchanged && lease == old_lease => {
-                        return Ok((pair, None, value));
-                    }
-                    Some(stored) if is_unchanged => stored.value().clone(),
-                    Some(stored) => self.check_round_trip(stored).map(|()| encoded)?,
-                    None => encoded,
-                };
-                match lease {
-                    Some(lease) => transaction.put_with_lease(key, &after, lease),
-                    None => transaction.put(key, &after),
-                }
-                Ok((pair, Some(after), value))
-            }
+        updates
+            .claim_unless_stalled(&namespace.absolute(key), timeout)
+            .await
+    }
+
+    /// Runs an update once: reads the key, calls the function, and puts the result unless nothing has changed.
+    async fn run_update(
+        &self,
+        transaction: Transaction,
+        key: &Bytes,
+        turn: Option<&Claim>,
+        change: &Mutex<impl FnMut(Option<T>) -> Result<T>>,
+    ) -> Result<UpdatedValue<T>>
+    where
+        T: PartialEq,
+    {
+        let stored = transaction.stored(key).await?;
+        if let Some(turn) = turn {
+            turn.report_progress();
+        }
+
+        let current = match &stored {
+            Some(pair) => Some(self.decode(pair.clone())?.into_value()),
+            None => None,
         };
-        let committed = self.client.stm(run).await?;
-        let (pair, written, value) = committed.value;
-        let pair = pair.unwrap_or_else(|| KeyValue::missing(key, committed.revision));
-        let pair = match written {
-            Some(bytes) => pair.replaced(bytes, self.lease, committed.revision),
-            None => pair,
+        let value = change.lock()(current)?;
+
+        let lease = self.lease.or(stored.as_ref().and_then(KeyValue::lease));
+        let written = self.bytes_to_put(stored.as_ref(), &value, lease)?;
+        match (&written, lease) {
+            (Some(bytes), Some(lease)) => transaction.put_with_lease(key, bytes, lease),
+            (Some(bytes), None) => transaction.put(key, bytes),
+            (None, _) => {}
+        }
+
+        Ok(UpdatedValue {
+            stored,
+            written,
+            value,
+        })
+    }
+
+    /// Returns the bytes that give a key this value and lease, or `None` if the key has both already.
+    fn bytes_to_put(
+        &self,
+        stored: Option<&KeyValue>,
+        value: &T,
+        lease: Option<LeaseId>,
+    ) -> Result<Option<Bytes>>
+    where
+        T: PartialEq,
+    {
+        let encoded = self.encode(value)?;
+        let Some(stored) = stored else {
+            return Ok(Some(encoded));
         };
-        Ok(Entry { pair, value })
+
+        if !self.has_value(stored, value, &encoded)? {
+            self.check_round_trip(stored)?;
+            Ok(Some(encoded))
+        } else if stored.lease() == lease {
+            Ok(None)
+        } else {
+            // Only the lease changes. Putting the stored bytes again can't lose any part of them.
+            Ok(Some(stored.value().clone()))
+        }
+    }
+
+    /// Returns whether the stored pair already holds `value`, whose encoding is `encoded`.
+    fn has_value(&self, stored: &KeyValue, value: &T, encoded: &Bytes) -> Result<bool>
+    where
+        T: PartialEq,
+    {
+        let old = self.decode(stored.clone())?.into_value();
+        let Ok(old_encoded) = self.encode(&old) else {
+            return Ok(false);
+        };
+
+        // Comparing bytes alone would miss equal hash maps, whose order varies. `PartialEq` alone could be wrong both
+        // ways: it may include fields that aren't encoded, or compare only an id.
+        Ok(old_encoded == *encoded || (old == *value && is_reordered(&old_encoded, encoded)))
     }
 
     /// Deletes a key. Returns whether it existed.
@@ -360,14 +426,12 @@ impl<T: Send + Sync + 'static> Collection<T> {
         if self.client.fences.is_empty() {
             return Ok(self.client.delete(key).await?.count > 0);
         }
+
+        // Only transactions check the locks of a fenced collection.
         let name = key.into_bytes();
-        Ok(self
-            .client
-            .txn()
-            .when(self::key(&name).exists())
-            .then(delete(name))
-            .await?
-            .succeeded)
+        let exists = self::key(&name).exists();
+        let outcome = self.client.txn().when(exists).then(delete(name)).await?;
+        Ok(outcome.succeeded)
     }
 
     /// Deletes a key if it has not changed since `entry` was read. Returns whether it was deleted.
@@ -396,6 +460,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
     pub async fn list(&self) -> Result<Snapshot<Entry<T>>> {
         let list = self.client.list(KeyRange::all()).await?;
         let revision = list.revision();
+
         let mut entries = Vec::with_capacity(list.pairs().len());
         let mut invalid = Vec::new();
         for pair in list {
@@ -404,6 +469,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
                 Err(error) => invalid.push(error),
             }
         }
+
         Ok(Snapshot::new(entries, invalid, revision, Entry::pair))
     }
 
@@ -429,9 +495,9 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// ```
     pub fn follow(&self) -> Follow<std::result::Result<Entry<T>, DecodeError>> {
         let codec = self.codec.clone();
-        let decode =
-            move |pair: KeyValue| Entry::decode(pair.detached(), |pair| codec.decode(pair.value()));
-        Follow::new(&self.client, KeyRange::all(), decode)
+        Follow::new(&self.client, KeyRange::all(), move |pair| {
+            Entry::decode(pair.detached(), |pair| codec.decode(pair.value()))
+        })
     }
 
     /// Maintains a local copy of all keys; see [`Client::reflect`]. If a new value can't be decoded, the copy keeps the

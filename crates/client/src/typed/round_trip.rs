@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::IgnoredAny;
 
-/// Depth below which values are compared as text, to protect the stack. serde_json decodes no deeper.
+/// Values that are nested deeper than this are compared as text, to protect the stack. serde_json has the same limit.
 const MAX_DEPTH: usize = 128;
 
 /// A part of a stored value that isn't kept, by its path. Values are left out, since they may be secrets.
@@ -22,15 +22,15 @@ pub(super) enum Loss {
 
 /// A JSON value, regardless of how it is spelled.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Value<'a> {
-    Object(BTreeMap<String, Value<'a>>),
-    Array(Vec<Value<'a>>),
+enum ExactJson<'a> {
+    Object(BTreeMap<String, ExactJson<'a>>),
+    Array(Vec<ExactJson<'a>>),
     String(String),
     Number(Decimal),
     Other(&'a [u8]),
 }
 
-/// An exact number.
+/// An exact number: `digits` times ten to the power of `exponent`.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Decimal {
     is_negative: bool,
@@ -41,7 +41,7 @@ struct Decimal {
 
 /// Checks that the kept text has everything that the stored one has. It may have more fields.
 pub(super) fn check(stored: &[u8], kept: &[u8]) -> Result<(), Loss> {
-    compare(&Value::parse(stored, 0), &Value::parse(kept, 0), "")
+    compare(&ExactJson::parse(stored, 0), &ExactJson::parse(kept, 0), "")
 }
 
 /// Returns whether two texts differ only in spelling, and in the order of their fields and elements.
@@ -49,29 +49,21 @@ pub(super) fn is_reordered(one: &[u8], other: &[u8]) -> bool {
     check(one, other).is_ok() && check(other, one).is_ok()
 }
 
-fn compare(stored: &Value<'_>, kept: &Value<'_>, path: &str) -> Result<(), Loss> {
+/// Checks that `kept` has everything that `stored` has. `path` locates both within the document, for the error.
+fn compare(stored: &ExactJson<'_>, kept: &ExactJson<'_>, path: &str) -> Result<(), Loss> {
+    if stored == kept {
+        return Ok(());
+    }
+
     match (stored, kept) {
-        _ if stored == kept => Ok(()),
-        (Value::Object(fields), Value::Object(kept_fields)) => {
-            for (name, field) in fields {
-                let path = format!("{path}.{name}");
-                match kept_fields.get(name) {
-                    Some(kept_field) => compare(field, kept_field, &path)?,
-                    None => return Err(Loss::Dropped(path)),
-                }
-            }
-            Ok(())
+        (ExactJson::Object(fields), ExactJson::Object(kept_fields)) => {
+            compare_fields(fields, kept_fields, path)
         }
-        (Value::Array(elements), Value::Array(kept_elements))
+        (ExactJson::Array(elements), ExactJson::Array(kept_elements))
             if elements.len() == kept_elements.len() =>
         {
-            let mut pairs = elements.iter().zip(kept_elements).enumerate();
-            let in_order = pairs.try_for_each(|(at, (stored, kept))| {
-                compare(stored, kept, &format!("{path}[{at}]"))
-            });
-
-            match in_order {
-                // A hash set doesn't even keep the order in which it wrote its elements itself.
+            match compare_in_order(elements, kept_elements, path) {
+                // The array may be a hash set, whose order changes with each round trip.
                 Err(_) if is_kept_in_any_order(stored, kept) => Ok(()),
                 in_order => in_order,
             }
@@ -81,54 +73,82 @@ fn compare(stored: &Value<'_>, kept: &Value<'_>, path: &str) -> Result<(), Loss>
     }
 }
 
-fn is_kept_in_any_order(stored: &Value<'_>, kept: &Value<'_>) -> bool {
-    let mut names = BTreeSet::new();
-    stored.collect_names(&mut names);
-    stored.sorted(&names) == kept.sorted(&names)
+fn compare_fields(
+    stored: &BTreeMap<String, ExactJson<'_>>,
+    kept: &BTreeMap<String, ExactJson<'_>>,
+    path: &str,
+) -> Result<(), Loss> {
+    for (name, field) in stored {
+        let path = format!("{path}.{name}");
+        match kept.get(name) {
+            Some(kept_field) => compare(field, kept_field, &path)?,
+            None => return Err(Loss::Dropped(path)),
+        }
+    }
+    Ok(())
 }
 
-impl<'a> Value<'a> {
-    fn parse(text: &'a [u8], depth: usize) -> Value<'a> {
+fn compare_in_order(
+    stored: &[ExactJson<'_>],
+    kept: &[ExactJson<'_>],
+    path: &str,
+) -> Result<(), Loss> {
+    for (index, (stored, kept)) in stored.iter().zip(kept).enumerate() {
+        compare(stored, kept, &format!("{path}[{index}]"))?;
+    }
+    Ok(())
+}
+
+/// Returns whether two values are equal, apart from the order of arrays and from fields that only `kept` has.
+fn is_kept_in_any_order(stored: &ExactJson<'_>, kept: &ExactJson<'_>) -> bool {
+    let mut names = BTreeSet::new();
+    stored.collect_names(&mut names);
+    stored.normalized(&names) == kept.normalized(&names)
+}
+
+impl<'a> ExactJson<'a> {
+    fn parse(text: &'a [u8], depth: usize) -> ExactJson<'a> {
         let text = text.trim_ascii();
+        if depth > MAX_DEPTH {
+            return ExactJson::Other(text);
+        }
+
         let parsed = match text {
-            _ if depth > MAX_DEPTH => None,
-            [b'{', content @ .., b'}'] => Value::parse_object(content, depth + 1),
-            [b'[', content @ .., b']'] => Value::parse_array(content, depth + 1),
-            [b'"', ..] => serde_json::from_slice(text).ok().map(Value::String),
-            [b'-' | b'0'..=b'9', ..] => Decimal::parse(text).map(Value::Number),
+            [b'{', content @ .., b'}'] => ExactJson::parse_object(content, depth + 1),
+            [b'[', content @ .., b']'] => ExactJson::parse_array(content, depth + 1),
+            [b'"', ..] => serde_json::from_slice(text).ok().map(ExactJson::String),
+            [b'-' | b'0'..=b'9', ..] => Decimal::parse(text).map(ExactJson::Number),
             _ => None,
         };
-        parsed.unwrap_or(Value::Other(text))
+        parsed.unwrap_or(ExactJson::Other(text))
     }
 
-    fn parse_object(content: &'a [u8], depth: usize) -> Option<Value<'a>> {
+    fn parse_object(content: &'a [u8], depth: usize) -> Option<ExactJson<'a>> {
         let mut fields = BTreeMap::new();
-        for [name, value] in parts(content)?.as_chunks().0 {
-            fields.insert(
-                serde_json::from_slice(name).ok()?,
-                Value::parse(value, depth),
-            );
+        for [name, value] in split_values(content)?.as_chunks().0 {
+            let name = serde_json::from_slice(name).ok()?;
+            fields.insert(name, ExactJson::parse(value, depth));
         }
-        Some(Value::Object(fields))
+        Some(ExactJson::Object(fields))
     }
 
-    fn parse_array(content: &'a [u8], depth: usize) -> Option<Value<'a>> {
-        let elements = parts(content)?.into_iter();
-        Some(Value::Array(
-            elements.map(|text| Value::parse(text, depth)).collect(),
+    fn parse_array(content: &'a [u8], depth: usize) -> Option<ExactJson<'a>> {
+        let elements = split_values(content)?.into_iter();
+        Some(ExactJson::Array(
+            elements.map(|text| ExactJson::parse(text, depth)).collect(),
         ))
     }
 
     /// Adds the names of the fields at any depth.
     fn collect_names<'s>(&'s self, names: &mut BTreeSet<&'s String>) {
         match self {
-            Value::Object(fields) => {
+            ExactJson::Object(fields) => {
                 for (name, field) in fields {
                     names.insert(name);
                     field.collect_names(names);
                 }
             }
-            Value::Array(elements) => {
+            ExactJson::Array(elements) => {
                 for element in elements {
                     element.collect_names(names);
                 }
@@ -138,20 +158,23 @@ impl<'a> Value<'a> {
     }
 
     /// Returns a copy that has only the fields with these names, and whose arrays are sorted.
-    fn sorted(&self, names: &BTreeSet<&String>) -> Value<'a> {
+    fn normalized(&self, names: &BTreeSet<&String>) -> ExactJson<'a> {
         match self {
-            Value::Object(fields) => {
+            ExactJson::Object(fields) => {
                 let named = fields.iter().filter(|(name, _)| names.contains(name));
-                Value::Object(
+                ExactJson::Object(
                     named
-                        .map(|(name, field)| (name.clone(), field.sorted(names)))
+                        .map(|(name, field)| (name.clone(), field.normalized(names)))
                         .collect(),
                 )
             }
-            Value::Array(elements) => {
-                let mut sorted: Vec<_> = elements.iter().map(|it| it.sorted(names)).collect();
+            ExactJson::Array(elements) => {
+                let mut sorted: Vec<_> = elements
+                    .iter()
+                    .map(|element| element.normalized(names))
+                    .collect();
                 sorted.sort();
-                Value::Array(sorted)
+                ExactJson::Array(sorted)
             }
             other => other.clone(),
         }
@@ -165,13 +188,14 @@ impl Decimal {
         let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
 
         let all_digits = [whole, fraction].concat();
-        let padded = all_digits.trim_start_matches(['-', '0']);
-        let digits = padded.trim_end_matches('0');
+        let with_trailing_zeros = all_digits.trim_start_matches(['-', '0']);
+        let digits = with_trailing_zeros.trim_end_matches('0');
         if digits.is_empty() {
             return Some(Decimal::default());
         }
 
-        let shift = (padded.len() - digits.len()) as i64 - fraction.len() as i64;
+        // Each trailing zero that was removed raises the exponent, and each digit of the fraction lowers it.
+        let shift = (with_trailing_zeros.len() - digits.len()) as i64 - fraction.len() as i64;
         Some(Decimal {
             is_negative: text.starts_with('-'),
             digits: digits.to_owned(),
@@ -181,19 +205,18 @@ impl Decimal {
 }
 
 /// Splits values that are separated by commas or colons.
-fn parts(text: &[u8]) -> Option<Vec<&[u8]>> {
+fn split_values(text: &[u8]) -> Option<Vec<&[u8]>> {
     let mut parts = Vec::new();
     let mut rest = text.trim_ascii();
     while !rest.is_empty() {
+        // Let serde_json find the end of the next value.
         let mut values = serde_json::Deserializer::from_slice(rest).into_iter::<IgnoredAny>();
         values.next()?.ok()?;
         let (part, after) = rest.split_at_checked(values.byte_offset())?;
         parts.push(part);
-        rest = after
-            .trim_ascii_start()
-            .get(1..)
-            .unwrap_or_default()
-            .trim_ascii_start();
+
+        let after_separator = after.trim_ascii_start().get(1..).unwrap_or_default();
+        rest = after_separator.trim_ascii_start();
     }
     Some(parts)
 }

@@ -12,22 +12,22 @@ use crate::{Batch, Endpoint, Error, Interruption, Revision, WatchItem};
 
 /// Handle to the buffer, shared by the watch, which takes items, and its group, which adds them.
 #[derive(Clone, Debug)]
-pub(crate) struct Buffer(Arc<Mutex<Inner>>);
+pub(crate) struct WatchBuffer(Arc<Mutex<WatchBufferState>>);
 
 #[derive(Debug, Default)]
-struct Inner {
-    queue: VecDeque<Entry>,
+struct WatchBufferState {
+    queue: VecDeque<BufferedItem>,
     /// Total size of the queued batches.
     bytes: usize,
-    limit: usize,
-    /// Number of queued notices.
+    max_bytes: usize,
+    /// Number of queued notices: items that report an interruption or a resumption, and raw responses without events.
     notices: usize,
     /// True between an interruption and the notice that it ended.
     is_interrupted: bool,
     optional_items: OptionalItems,
-    stage: Stage,
+    stage: WatchStage,
     /// Set while the group has paused the watcher. The watcher resumes when at most this many bytes are left.
-    paused_until: Option<usize>,
+    resume_at_bytes: Option<usize>,
     /// True if the watch was dropped.
     abandoned: bool,
     /// Last revision that the program has taken completely.
@@ -45,7 +45,7 @@ pub(crate) struct OptionalItems {
 }
 
 #[derive(Debug, Default, PartialEq)]
-enum Stage {
+enum WatchStage {
     /// The server has not confirmed the watcher yet.
     #[default]
     Starting,
@@ -54,9 +54,10 @@ enum Stage {
 }
 
 #[derive(Debug)]
-enum Entry {
+enum BufferedItem {
+    /// Events, and their size in bytes.
     Batch(Batch, usize),
-    /// A part of a gap, and its size.
+    /// The start of a [gap](crate::Gap) or some of its net changes, and their size in bytes.
     Gap(WatchItem, usize),
     Progress(Revision),
     Notice(WatchItem),
@@ -65,21 +66,21 @@ enum Entry {
 }
 
 /// Number of queued notices beyond which repeated ones are dropped.
-const NOTICES: usize = 16;
+const MAX_NOTICES: usize = 16;
 
-/// Result of [`Buffer::poll_next`].
+/// Result of [`WatchBuffer::poll_next`].
 pub(crate) struct Taken {
     pub(crate) item: Option<Result<WatchItem, Error>>,
     /// True if the buffer has room again for a paused watcher, so that its group must be notified.
     pub(crate) drained: bool,
 }
 
-impl Buffer {
-    pub(crate) fn new(limit: usize, optional_items: OptionalItems) -> Buffer {
-        Buffer(Arc::new(Mutex::new(Inner {
-            limit,
+impl WatchBuffer {
+    pub(crate) fn new(max_bytes: usize, optional_items: OptionalItems) -> WatchBuffer {
+        WatchBuffer(Arc::new(Mutex::new(WatchBufferState {
+            max_bytes,
             optional_items,
-            ..Inner::default()
+            ..WatchBufferState::default()
         })))
     }
 
@@ -87,8 +88,8 @@ impl Buffer {
 
     /// Returns whether `bytes` more bytes fit. An empty buffer accepts any number, since a revision can't be divided.
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
-        let inner = self.0.lock();
-        inner.bytes == 0 || inner.bytes + bytes <= inner.limit
+        let state = self.0.lock();
+        state.bytes == 0 || state.bytes + bytes <= state.max_bytes
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -97,38 +98,40 @@ impl Buffer {
 
     /// Ready when the buffer isn't full.
     pub(crate) fn poll_room(&self, cx: &Context<'_>) -> Poll<()> {
-        let mut inner = self.0.lock();
-        if !inner.is_full() {
+        let mut state = self.0.lock();
+        if !state.is_full() {
             return Poll::Ready(());
         }
-        inner.stream_waker = Some(cx.waker().clone());
+
+        state.stream_waker = Some(cx.waker().clone());
         Poll::Pending
     }
 
     pub(crate) fn push(&self, batch: Batch, bytes: usize) {
-        self.push_entry(Entry::Batch(batch, bytes), bytes);
+        self.push_entry(BufferedItem::Batch(batch, bytes), bytes);
     }
 
     pub(crate) fn push_gap(&self, part: WatchItem, bytes: usize) {
-        self.push_entry(Entry::Gap(part, bytes), bytes);
+        self.push_entry(BufferedItem::Gap(part, bytes), bytes);
     }
 
-    fn push_entry(&self, entry: Entry, bytes: usize) {
-        let mut inner = self.0.lock();
-        if !inner.abandoned {
-            inner.bytes += bytes;
+    fn push_entry(&self, entry: BufferedItem, bytes: usize) {
+        let mut state = self.0.lock();
+        if !state.abandoned {
+            state.bytes += bytes;
         }
-        inner.put(entry);
+        state.enqueue(entry);
     }
 
     /// Records that the queue has received everything up to `revision`.
     pub(crate) fn progress(&self, revision: Revision) {
-        let mut inner = self.0.lock();
+        let mut state = self.0.lock();
+
         // A newer progress notification replaces an older one.
-        if let Some(Entry::Progress(last)) = inner.queue.back_mut() {
+        if let Some(BufferedItem::Progress(last)) = state.queue.back_mut() {
             *last = revision;
         } else {
-            inner.put(Entry::Progress(revision));
+            state.enqueue(BufferedItem::Progress(revision));
         }
     }
 
@@ -138,66 +141,73 @@ impl Buffer {
     }
 
     pub(crate) fn created(&self) {
-        let mut inner = self.0.lock();
-        if inner.stage == Stage::Starting {
-            inner.stage = Stage::Running;
-            inner.wake();
+        let mut state = self.0.lock();
+        if state.stage == WatchStage::Starting {
+            state.stage = WatchStage::Running;
+            state.wake();
         }
     }
 
     pub(crate) fn interrupted(&self, why: Interruption) {
-        self.0.lock().notice(WatchItem::Interrupted(why));
+        self.0.lock().push_notice(WatchItem::Interrupted(why));
     }
 
     pub(crate) fn resumed(&self, endpoint: Endpoint, gap: Duration) {
-        self.0.lock().notice(WatchItem::Resumed { endpoint, gap });
+        self.0
+            .lock()
+            .push_notice(WatchItem::Resumed { endpoint, gap });
     }
 
-    /// Adds a message of the server. One with events follows their batch, and is limited by that; others are limited
-    /// like notices.
+    /// Queues a raw server response. A response with events follows the batch of the same events, so the byte limit
+    /// bounds both. Responses without events count towards [`MAX_NOTICES`], except that a cancellation is never
+    /// dropped.
     pub(crate) fn response(&self, response: WatchResponse) {
-        let mut inner = self.0.lock();
-        if !response.events.is_empty() || response.canceled || inner.notices < NOTICES {
-            inner.notices += usize::from(response.events.is_empty());
-            inner.put(Entry::Response(Box::new(response)));
+        let mut state = self.0.lock();
+        let is_notice = response.events.is_empty();
+
+        if !is_notice || response.canceled || state.notices < MAX_NOTICES {
+            state.notices += usize::from(is_notice);
+            state.enqueue(BufferedItem::Response(Box::new(response)));
         }
     }
 
     /// Adds the last item: an error, or the end requested by the program.
     pub(crate) fn end(&self, error: Option<Error>) {
-        let mut inner = self.0.lock();
-        if inner.stage != Stage::Ended {
-            inner.stage = Stage::Ended;
-            inner.put(Entry::End(error));
+        let mut state = self.0.lock();
+        if state.stage != WatchStage::Ended {
+            state.stage = WatchStage::Ended;
+            state.enqueue(BufferedItem::End(error));
         }
     }
 
-    /// Requests a notification when there is room again. Returns false if the buffer is already empty.
+    /// Arranges for [`Taken::drained`] to be set once there is room again. Returns false if the buffer is already
+    /// empty.
     pub(crate) fn pause(&self) -> bool {
-        let mut inner = self.0.lock();
-        let half = inner.limit / 2;
-        inner.paused_until = match inner.bytes {
+        let mut state = self.0.lock();
+        let half = state.max_bytes / 2;
+        state.resume_at_bytes = match state.bytes {
             0 => None,
             bytes if bytes > half => Some(half),
-            // A response that doesn't fit beside other items is accepted by an empty buffer.
+            // The response didn't fit although half of the buffer is free. Wait for an empty buffer, which accepts any
+            // size.
             _ => Some(0),
         };
-        inner.paused_until.is_some()
+        state.resume_at_bytes.is_some()
     }
 
     /// Returns whether the program still holds the watch.
     pub(crate) fn is_wanted(&self) -> bool {
-        let inner = self.0.lock();
-        !inner.abandoned && inner.stage != Stage::Ended
+        let state = self.0.lock();
+        !state.abandoned && state.stage != WatchStage::Ended
     }
 
     // The watch's side.
 
     pub(crate) fn abandon(&self) {
-        let mut inner = self.0.lock();
-        inner.abandoned = true;
-        inner.queue.clear();
-        inner.bytes = 0;
+        let mut state = self.0.lock();
+        state.abandoned = true;
+        state.queue.clear();
+        state.bytes = 0;
     }
 
     pub(crate) fn position(&self) -> Option<Revision> {
@@ -206,68 +216,80 @@ impl Buffer {
 
     /// Ready when the server has confirmed the watcher, or when the watch has ended before that.
     pub(crate) fn poll_created(&self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
-        let mut inner = self.0.lock();
-        match inner.stage {
-            Stage::Running => return Poll::Ready(Ok(())),
-            Stage::Ended => {
-                let error = inner.queue.iter().find_map(|entry| match entry {
-                    Entry::End(error) => Some(error.clone()),
-                    _ => None,
-                });
-                return Poll::Ready(Err(error.flatten().unwrap_or_else(Error::closed)));
-            }
-            Stage::Starting => {}
+        let mut state = self.0.lock();
+        match state.stage {
+            WatchStage::Running => return Poll::Ready(Ok(())),
+            WatchStage::Ended => return Poll::Ready(Err(state.cause_of_end())),
+            WatchStage::Starting => {}
         }
-        inner.listen(cx);
+
+        state.register_waker(cx);
         Poll::Pending
     }
 
+    /// Takes the next item for the program, and advances the position past it.
     pub(crate) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Taken> {
-        let mut inner = self.0.lock();
+        let mut state = self.0.lock();
+
         let item = loop {
-            let Some(entry) = inner.queue.pop_front() else {
-                inner.listen(cx);
+            let Some(entry) = state.queue.pop_front() else {
+                state.register_waker(cx);
                 return Poll::Pending;
             };
             match entry {
-                Entry::Batch(batch, bytes) => {
-                    inner.release(bytes);
-                    inner.position = inner.position.max(Some(batch.revision()));
+                BufferedItem::Batch(batch, bytes) => {
+                    state.release(bytes);
+                    state.position = state.position.max(Some(batch.revision()));
                     break Some(Ok(WatchItem::Events(batch)));
                 }
-                Entry::Gap(part, bytes) => {
-                    inner.release(bytes);
+                BufferedItem::Gap(part, bytes) => {
+                    state.release(bytes);
                     break Some(Ok(part));
                 }
-                Entry::Progress(revision) => {
-                    inner.position = inner.position.max(Some(revision));
-                    if inner.optional_items.progress {
+                BufferedItem::Progress(revision) => {
+                    state.position = state.position.max(Some(revision));
+                    if state.optional_items.progress {
                         break Some(Ok(WatchItem::Progress(revision)));
                     }
                 }
-                Entry::Notice(notice) => {
-                    inner.notices -= 1;
+                BufferedItem::Notice(notice) => {
+                    state.notices -= 1;
                     break Some(Ok(notice));
                 }
-                Entry::Response(response) => {
-                    inner.notices -= usize::from(response.events.is_empty());
+                BufferedItem::Response(response) => {
+                    state.notices -= usize::from(response.events.is_empty());
                     #[cfg(feature = "raw")]
                     break Some(Ok(WatchItem::Response(response)));
                 }
-                Entry::End(error) => break error.map(Err),
+                BufferedItem::End(error) => break error.map(Err),
             }
         };
-        let bytes = inner.bytes;
-        let drained = inner.paused_until.take_if(|left| bytes <= *left).is_some();
+
+        let bytes = state.bytes;
+        let drained = state
+            .resume_at_bytes
+            .take_if(|threshold| bytes <= *threshold)
+            .is_some();
         Poll::Ready(Taken { item, drained })
     }
 }
 
-impl Inner {
+impl WatchBufferState {
     fn is_full(&self) -> bool {
-        self.bytes >= self.limit
+        self.bytes >= self.max_bytes
     }
 
+    /// Returns the queued error that ends the watch, or `Closed` if there is none.
+    fn cause_of_end(&self) -> Error {
+        for entry in &self.queue {
+            if let BufferedItem::End(Some(error)) = entry {
+                return error.clone();
+            }
+        }
+        Error::closed()
+    }
+
+    /// Frees space, and wakes a stream that is waiting for it.
     fn release(&mut self, bytes: usize) {
         self.bytes -= bytes;
         if let Some(stream) = self.stream_waker.take() {
@@ -275,46 +297,45 @@ impl Inner {
         }
     }
 
-    fn put(&mut self, entry: Entry) {
+    fn enqueue(&mut self, entry: BufferedItem) {
         if !self.abandoned {
             self.queue.push_back(entry);
             self.wake();
         }
     }
 
-    fn notice(&mut self, notice: WatchItem) {
-        let resumes = matches!(notice, WatchItem::Resumed { .. });
+    fn push_notice(&mut self, notice: WatchItem) {
+        let is_resumption = matches!(notice, WatchItem::Resumed { .. });
         // Every reported interruption must be followed by a notice of its end.
-        let fits = if resumes {
+        let should_queue = if is_resumption {
             self.is_interrupted
         } else {
-            self.notices < NOTICES || self.ends_with_events()
+            self.notices < MAX_NOTICES || self.ends_with_events()
         };
-        if self.optional_items.notices && fits && !self.abandoned {
-            self.is_interrupted = !resumes;
+
+        if self.optional_items.notices && should_queue && !self.abandoned {
+            self.is_interrupted = !is_resumption;
             self.notices += 1;
-            self.put(Entry::Notice(notice));
+            self.enqueue(BufferedItem::Notice(notice));
         }
     }
 
-    /// Returns whether events were queued after the last notice. An interruption is then reported in any case, so that the
-    /// program can check that the store still has them. The limit on events bounds these notices.
+    /// Returns whether events were queued after the last notice.
+    ///
+    /// An interruption after events is always reported, so that the program can check that the store still has
+    /// those events. The byte limit on events also bounds the number of such notices.
     fn ends_with_events(&self) -> bool {
-        matches!(
-            self.queue
-                .iter()
-                .rfind(|entry| !matches!(entry, Entry::Progress(_))),
-            Some(Entry::Batch(..) | Entry::Gap(..))
-        )
+        let last = self
+            .queue
+            .iter()
+            .rfind(|entry| !matches!(entry, BufferedItem::Progress(_)));
+        matches!(last, Some(BufferedItem::Batch(..) | BufferedItem::Gap(..)))
     }
 
-    fn listen(&mut self, cx: &Context<'_>) {
-        if !self
-            .waker
-            .as_ref()
-            .is_some_and(|waker| waker.will_wake(cx.waker()))
-        {
-            self.waker = Some(cx.waker().clone());
+    fn register_waker(&mut self, cx: &Context<'_>) {
+        match &self.waker {
+            Some(waker) if waker.will_wake(cx.waker()) => {}
+            _ => self.waker = Some(cx.waker().clone()),
         }
     }
 
@@ -334,7 +355,7 @@ mod tests {
         Batch::new(Vec::new(), Revision::new(revision).unwrap())
     }
 
-    fn take(buffer: &Buffer) -> Option<Taken> {
+    fn take(buffer: &WatchBuffer) -> Option<Taken> {
         match buffer.poll_next(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(taken) => Some(taken),
             Poll::Pending => None,
@@ -343,17 +364,19 @@ mod tests {
 
     #[test]
     fn a_full_buffer_pauses_until_it_is_half_empty() {
-        let buffer = Buffer::new(100, OptionalItems::default());
+        let buffer = WatchBuffer::new(100, OptionalItems::default());
         assert!(
             buffer.has_room(500),
             "a revision that is larger than an empty buffer has to go through"
         );
+
         for revision in 1..=5 {
             assert!(buffer.has_room(20));
             buffer.push(batch(revision), 20);
         }
         assert!(!buffer.has_room(1));
         assert!(buffer.pause());
+
         let drained: Vec<_> = (0..5).map(|_| take(&buffer).unwrap().drained).collect();
         assert_eq!(drained, [false, false, true, false, false]);
         assert!(
@@ -365,7 +388,7 @@ mod tests {
 
     #[test]
     fn oversized_responses_wait_for_an_empty_buffer() {
-        let buffer = Buffer::new(100, OptionalItems::default());
+        let buffer = WatchBuffer::new(100, OptionalItems::default());
         buffer.push(batch(1), 20);
         buffer.push(batch(2), 20);
         assert!(!buffer.has_room(70));
@@ -377,7 +400,7 @@ mod tests {
 
     #[test]
     fn progress_advances_the_position_and_only_the_latest_is_queued() {
-        let buffer = Buffer::new(
+        let buffer = WatchBuffer::new(
             100,
             OptionalItems {
                 progress: true,
@@ -386,10 +409,12 @@ mod tests {
         );
         buffer.set_start(Revision::new(3).unwrap());
         assert_eq!(buffer.position(), Revision::new(3));
+
         for revision in 4..9 {
             buffer.progress(Revision::new(revision).unwrap());
         }
         buffer.interrupted(Interruption::SlowConsumer);
+
         assert!(
             matches!(take(&buffer).unwrap().item, Some(Ok(WatchItem::Progress(r))) if r.get() == 8)
         );
@@ -399,7 +424,7 @@ mod tests {
 
     #[test]
     fn unread_notices_are_bounded() {
-        let buffer = Buffer::new(
+        let buffer = WatchBuffer::new(
             100,
             OptionalItems {
                 progress: false,
@@ -410,33 +435,35 @@ mod tests {
             buffer.interrupted(Interruption::SlowConsumer);
         }
         buffer.end(None);
+
         let items = std::iter::from_fn(|| take(&buffer).and_then(|taken| taken.item)).count();
-        assert_eq!(items, NOTICES);
+        assert_eq!(items, MAX_NOTICES);
     }
 
     #[test]
     fn every_reported_interruption_is_followed_by_its_end() {
-        let buffer = Buffer::new(
+        let buffer = WatchBuffer::new(
             100,
             OptionalItems {
                 progress: false,
                 notices: true,
             },
         );
-        for _ in 0..NOTICES {
+        for _ in 0..MAX_NOTICES {
             buffer.interrupted(Interruption::SlowConsumer);
             buffer.resumed(Endpoint::parse("a:1").unwrap(), Duration::ZERO);
         }
         buffer.interrupted(Interruption::SlowConsumer);
+
         let notices: Vec<_> = std::iter::from_fn(|| take(&buffer)?.item)
             .map(|item| matches!(item, Ok(WatchItem::Interrupted(_))))
             .collect();
-        assert_eq!(notices, [true, false].repeat(NOTICES / 2));
+        assert_eq!(notices, [true, false].repeat(MAX_NOTICES / 2));
     }
 
     #[test]
     fn an_interruption_between_events_is_always_reported() {
-        let buffer = Buffer::new(
+        let buffer = WatchBuffer::new(
             100,
             OptionalItems {
                 progress: false,
@@ -448,16 +475,18 @@ mod tests {
             buffer.interrupted(Interruption::Moved);
             buffer.resumed(Endpoint::parse("a:1").unwrap(), Duration::ZERO);
         }
+
         assert_eq!(std::iter::from_fn(|| take(&buffer)?.item).count(), 150);
     }
 
     #[test]
     fn the_end_is_delivered_once_after_all_events() {
-        let buffer = Buffer::new(100, OptionalItems::default());
+        let buffer = WatchBuffer::new(100, OptionalItems::default());
         buffer.created();
         buffer.push(batch(1), 1);
         buffer.end(Some(Error::new(ErrorKind::Cancelled)));
         buffer.end(Some(Error::closed()));
+
         assert!(matches!(
             take(&buffer).unwrap().item,
             Some(Ok(WatchItem::Events(_)))
@@ -470,9 +499,10 @@ mod tests {
 
     #[test]
     fn a_watcher_that_never_started_reports_the_reason() {
-        let buffer = Buffer::new(100, OptionalItems::default());
+        let buffer = WatchBuffer::new(100, OptionalItems::default());
         let mut cx = Context::from_waker(Waker::noop());
         assert!(buffer.poll_created(&mut cx).is_pending());
+
         buffer.end(Some(Error::new(ErrorKind::PermissionDenied)));
         let Poll::Ready(Err(error)) = buffer.poll_created(&mut cx) else {
             panic!("not ready")

@@ -1,12 +1,12 @@
 use std::time::Duration;
 
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 
 use crate::awaitable::awaitable;
 use crate::kv::ReadPoint;
 use crate::transport::{Purpose, runtime};
-use crate::watch::buffer::{Buffer, OptionalItems};
-use crate::watch::resume::{Spec, Start, Watcher};
+use crate::watch::buffer::{OptionalItems, WatchBuffer};
+use crate::watch::resume::{Spec, StartPoint, Watcher};
 use crate::{Client, Error, ErrorKind, KeyRange, Result, Revision, Watch};
 
 /// Watch request; see [`Client::watch`]. Await it to start the watch.
@@ -36,7 +36,7 @@ impl WatchBuilder {
     pub(crate) fn new(client: &Client, range: KeyRange) -> WatchBuilder {
         WatchBuilder {
             client: client.clone(),
-            spec: Spec::new(range, Start::Now),
+            spec: Spec::new(range, StartPoint::Now),
             buffer_bytes: BUFFER_BYTES,
             optional_items: OptionalItems::default(),
             ready_timeout: client.core.call_timeout,
@@ -46,7 +46,7 @@ impl WatchBuilder {
     /// Starts at a revision, which may be in the future. By default, the watch starts after the current revision of the
     /// store. See also [`after`](Self::after).
     pub fn from(mut self, revision: Revision) -> Self {
-        self.spec.start = Start::From(revision);
+        self.spec.start = StartPoint::From(revision);
         self
     }
 
@@ -74,7 +74,7 @@ impl WatchBuilder {
     /// history, undetected. If that can happen between two runs of the program, use [`Client::follow`].
     pub fn after(mut self, seen: impl Into<ReadPoint>) -> Self {
         let ReadPoint { revision, cluster } = seen.into();
-        self.spec.start = Start::After(revision);
+        self.spec.start = StartPoint::After(revision);
         self.spec.cluster = cluster;
         self
     }
@@ -158,8 +158,8 @@ impl WatchBuilder {
         self.own_stream()
     }
 
-    /// Like [`backpressure`](Self::backpressure), with a window that fills a distant link. Use it for one watch at a
-    /// time: a few that aren't read would block the client's other watches.
+    /// Like [`backpressure`](Self::backpressure), with a flow-control window that is large enough for a high-latency
+    /// link. Use it for one watch at a time: a few that aren't read would block the client's other watches.
     #[cfg(feature = "raw")]
     #[doc(hidden)]
     pub fn backpressure_with_large_window(mut self) -> Self {
@@ -167,8 +167,8 @@ impl WatchBuilder {
         self.own_stream()
     }
 
-    /// Asks for net changes where events are compacted. This needs backpressure, since a gap that didn't fit into the buffer
-    /// would start again for ever.
+    /// Asks for net changes, which are the last change of each key, in place of compacted events. This implies
+    /// backpressure: net changes that overflowed the buffer would be requested from their start again, for ever.
     pub(crate) fn net_changes(mut self) -> Self {
         self.spec.net_changes = true;
         self.backpressure()
@@ -181,9 +181,9 @@ impl WatchBuilder {
         self
     }
 
-    /// Sets the maximum time until the server confirms the watch; the call timeout by default. It has no effect after
-    /// that, and starts when it is the turn of this watch if there are hundreds of others to start. With `None`, the
-    /// watch waits for a server as it does after an interruption, even if TLS fails.
+    /// Sets the maximum time until the server confirms the watch; the call timeout by default. If hundreds of watches
+    /// start at once, they queue, and the time in the queue doesn't count. With `None`, the watch waits for a server
+    /// indefinitely, as it does after an interruption, even if TLS fails.
     pub fn ready_timeout(mut self, timeout: impl Into<Option<Duration>>) -> Self {
         self.ready_timeout = timeout.into();
         self
@@ -204,12 +204,14 @@ impl WatchBuilder {
         self.spec.responses = true;
         self.spec.fragment = false;
         self.spec.own_stream = true;
-        let mut distrust = self.client.core.pool.distrust();
-        let watch = self.add(self.spec_in_namespace()?)?;
+
+        let mut trust_failures = self.client.core.pool.trust_failures();
+        let watch = self.add_to_hub(self.spec_in_namespace()?)?;
+
         tokio::select! {
             biased;
             _ = watch.created() => Ok(watch),
-            Ok(()) = distrust.changed() => Err(self.unconfirmed()),
+            Ok(()) = trust_failures.changed() => Err(self.unconfirmed_error()),
         }
     }
 
@@ -221,8 +223,8 @@ impl WatchBuilder {
     }
 
     /// Hands the watcher to the hub.
-    fn add(&self, spec: Spec) -> Result<Watch> {
-        let buffer = Buffer::new(self.buffer_bytes, self.optional_items);
+    fn add_to_hub(&self, spec: Spec) -> Result<Watch> {
+        let buffer = WatchBuffer::new(self.buffer_bytes, self.optional_items);
         Ok(Watch::start(
             self.client.hub.get()?,
             Watcher::new(spec, buffer),
@@ -231,32 +233,43 @@ impl WatchBuilder {
         ))
     }
 
-    fn unconfirmed(&self) -> Error {
-        let silence = || Error::with(ErrorKind::Unavailable, "no server has confirmed the watch");
-        self.client.core.why_unavailable().unwrap_or_else(silence)
+    fn unconfirmed_error(&self) -> Error {
+        match self.client.core.why_unavailable() {
+            Some(cause) => cause,
+            None => Error::with(ErrorKind::Unavailable, "no server has confirmed the watch"),
+        }
     }
 
     async fn start(self) -> Result<Watch> {
         runtime::current()?;
         let spec = self.spec_in_namespace()?;
-        // Not for a watch without a timeout: it would delay others for as long as no server is available.
+
+        // Only so many watches may be starting at once. A watch without a timeout is exempt, since it would hold its
+        // permit for as long as no server is available.
         let _turn = match self.ready_timeout {
-            Some(timeout) => Some(self.client.core.turn(Purpose::Watch, Some(timeout)).await?),
+            Some(timeout) => Some(
+                self.client
+                    .core
+                    .wait_for_turn(Purpose::Watch, Some(timeout))
+                    .await?,
+            ),
             None => None,
         };
-        let mut distrust = self.client.core.pool.distrust();
-        let watch = self.add(spec)?;
+
+        let mut trust_failures = self.client.core.pool.trust_failures();
+        let watch = self.add_to_hub(spec)?;
         let Some(timeout) = self.ready_timeout else {
             watch.created().await?;
             return Ok(watch);
         };
+
         tokio::select! {
             biased;
             created = watch.created() => return created.map(|()| watch),
-            Ok(()) = distrust.changed() => {}
+            Ok(()) = trust_failures.changed() => {}
             () = tokio::time::sleep(timeout) => {}
         }
-        Err(self.unconfirmed())
+        Err(self.unconfirmed_error())
     }
 }
 

@@ -4,10 +4,10 @@ use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 use futures_util::StreamExt;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 
-use crate::watch::buffer::Buffer;
-use crate::watch::hub::{Command, HubHandle, WeakHubHandle};
+use crate::watch::buffer::WatchBuffer;
+use crate::watch::hub::{HubCommand, HubHandle, WeakHubHandle};
 use crate::watch::resume::{Watcher, WatcherId};
 use crate::{KeyRange, Result, Revision, WatchEvent, WatchItem};
 
@@ -27,7 +27,7 @@ pub struct Watch {
     range: KeyRange,
     /// Length of the namespace prefix in bytes.
     prefix_len: usize,
-    buffer: Buffer,
+    buffer: WatchBuffer,
     hub: HubHandle,
     ended: bool,
 }
@@ -37,7 +37,7 @@ pub struct Watch {
 #[derive(Clone)]
 pub struct WatchControl {
     id: WatcherId,
-    buffer: Buffer,
+    buffer: WatchBuffer,
     hub: WeakHubHandle,
 }
 
@@ -131,14 +131,14 @@ impl WatchControl {
     /// Ends the watch. Events that were already received can still be taken; then the stream ends without an error.
     pub fn cancel(&self) {
         self.buffer.end(None);
-        self.hub.send(Command::Remove(self.id));
+        self.hub.send(HubCommand::Remove(self.id));
     }
 
     /// Requests a progress notification from the server, without waiting for it. It advances the position, and is
     /// yielded as [`WatchItem::Progress`] if [`progress`](crate::request::WatchBuilder::progress) is enabled. Has no
     /// effect with etcd before 3.4.25 and 3.5.8, which may send progress notifications ahead of earlier events.
     pub fn request_progress(&self) {
-        self.hub.send(Command::RequestProgress(self.id));
+        self.hub.send(HubCommand::RequestProgress(self.id));
     }
 
     /// Like [`Watch::position`]. It includes the whole batch, even if events are taken one by one.
@@ -149,9 +149,10 @@ impl WatchControl {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        // The order matters: a watcher that is moving between two groups is in neither of them.
+        // Abandon the buffer first. The command misses a watcher that is moving between two groups, but the hub checks
+        // the buffer before it assigns a watcher.
         self.buffer.abandon();
-        self.hub.send(Command::Remove(self.id));
+        self.hub.send(HubCommand::Remove(self.id));
     }
 }
 
@@ -162,10 +163,12 @@ impl Stream for Watch {
         if self.ended {
             return Poll::Ready(None);
         }
+
         let taken = ready!(self.buffer.poll_next(cx));
         if taken.drained {
-            self.hub.send(Command::Drained(self.id));
+            self.hub.send(HubCommand::Drained(self.id));
         }
+
         self.ended = !matches!(taken.item, Some(Ok(_)));
         Poll::Ready(taken.item).map_ok(|item| item.without(self.prefix_len))
     }
@@ -189,6 +192,7 @@ impl Stream for WatchEvents {
             if let Some(event) = self.batch.next() {
                 return Poll::Ready(Some(Ok(event)));
             }
+
             match ready!(self.watch.poll_next_unpin(cx)?) {
                 Some(WatchItem::Events(batch)) => self.batch = batch.into_iter(),
                 Some(_) => {}

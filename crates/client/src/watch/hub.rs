@@ -1,7 +1,9 @@
 //! The task that drives all watch streams of a client.
 //!
-//! It owns the tasks that open and read streams, read the store and fetch tokens, so they end with it. It ends with the
-//! client and its last watch. If it ends earlier, all watches end with `Closed`.
+//! The hub assigns watchers to *groups*, each of which shares one gRPC stream. It owns the tasks that open and read
+//! streams, read the store and fetch tokens, so they end with the hub.
+//!
+//! The hub ends when the client and its last watch are dropped. If it ends earlier, all watches end with `Closed`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -10,21 +12,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use stentor_conventions::bug;
 use stentor_proto::EtcdError;
-use stentor_proto::bug;
 use stentor_proto::etcdserverpb::{RangeRequest, StatusRequest};
 use tokio::sync::mpsc;
 use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::Instant;
 
-use crate::fault::{Fault, OUTDATED_PAUSE, Reaction};
+use crate::fault::{Fault, OUTDATED_AUTH_DELAY, Reaction};
 use crate::keyspace::revision;
-use crate::transport::{Activity, Connection, Core, Purpose, Random, Retry, sleep_until};
+use crate::transport::{
+    Core, LastActivity, PooledConnection, Purpose, Random, RetryRule, sleep_until,
+};
+use crate::watch::buffer::WatchBuffer;
 use crate::watch::group_driver::{GroupDriver, StreamTask};
 use crate::watch::resume::{
-    Action, Distance, GroupOptions, ServerVersion, Watcher, WatcherGroup, WatcherId,
+    Action, GroupOptions, ServerVersion, StartDistance, Watcher, WatcherGroup, WatcherId,
 };
-use crate::watch::stream::{self, Report};
+use crate::watch::stream::{self, StreamSetup, TaskReport};
 use crate::{Error, ErrorKind, Result, Revision};
 
 /// Maximum number of watchers per stream. They share its throughput, and its failures.
@@ -34,18 +39,18 @@ const WATCHERS_PER_GROUP: usize = 256;
 const VERSION_TRIES: usize = 3;
 
 /// Capacity of the queue of stream reports. When it is full, streams are not read, which applies backpressure.
-const REPORTS: usize = 64;
+const REPORT_QUEUE_CAPACITY: usize = 64;
 
 /// Sends the commands of watches to the hub.
 #[derive(Clone, Debug)]
 pub(crate) struct HubHandle {
-    commands: mpsc::UnboundedSender<Command>,
+    commands: mpsc::UnboundedSender<HubCommand>,
     ids: Arc<AtomicU64>,
 }
 
 /// A handle that does not keep the hub alive.
 #[derive(Clone, Debug)]
-pub(crate) struct WeakHubHandle(mpsc::WeakUnboundedSender<Command>);
+pub(crate) struct WeakHubHandle(mpsc::WeakUnboundedSender<HubCommand>);
 
 /// Numbers of open streams and watches of a client.
 #[derive(Debug, Default)]
@@ -57,9 +62,10 @@ pub(crate) struct Counts {
 
 /// Command from the program.
 #[derive(Debug)]
-pub(super) enum Command {
+pub(super) enum HubCommand {
     Add(WatcherId, Box<Watcher>),
     Remove(WatcherId),
+    /// The buffer of this paused watcher has room again.
     Drained(WatcherId),
     RequestProgress(WatcherId),
     Close,
@@ -67,14 +73,59 @@ pub(super) enum Command {
 
 type GroupId = u64;
 
+/// A report of a task, with the group that has started the task.
+struct GroupReport {
+    group: GroupId,
+    /// Identifies the stream; see [`GroupDriver::epoch`].
+    epoch: u64,
+    report: TaskReport,
+}
+
+/// Sends the reports of one task to the hub.
+struct GroupReporter {
+    sender: mpsc::Sender<GroupReport>,
+    group: GroupId,
+    epoch: u64,
+}
+
+impl GroupReporter {
+    fn new(sender: &mpsc::Sender<GroupReport>, group: GroupId, epoch: u64) -> GroupReporter {
+        GroupReporter {
+            sender: sender.clone(),
+            group,
+            epoch,
+        }
+    }
+
+    /// Waits for room in the queue. Fails if the hub has ended.
+    fn send(
+        &self,
+        report: TaskReport,
+    ) -> impl Future<Output = std::result::Result<(), mpsc::error::SendError<GroupReport>>> {
+        self.sender.send(GroupReport {
+            group: self.group,
+            epoch: self.epoch,
+            report,
+        })
+    }
+}
+
+/// The tokens with which a refused watcher may try again.
+#[derive(Clone, Copy, PartialEq)]
+enum AcceptedToken {
+    Any,
+    /// Any token but the one that was refused.
+    Different,
+}
+
 struct Hub {
     core: Arc<Core>,
     counts: Arc<Mutex<Counts>>,
     options: GroupOptions,
     random: Random,
-    commands: mpsc::UnboundedReceiver<Command>,
-    reports: mpsc::Receiver<(GroupId, u64, Report)>,
-    reporter: mpsc::Sender<(GroupId, u64, Report)>,
+    commands: mpsc::UnboundedReceiver<HubCommand>,
+    reports: mpsc::Receiver<GroupReport>,
+    reporter: mpsc::Sender<GroupReport>,
     /// Watchers that wait for a new token, by the task that fetches it.
     awaiting_token: HashMap<task::Id, (WatcherId, Box<Watcher>)>,
     token_fetches: JoinSet<Result<u64>>,
@@ -82,6 +133,7 @@ struct Hub {
     groups: BTreeMap<GroupId, GroupDriver>,
     groups_created: GroupId,
     group_of: HashMap<WatcherId, GroupId>,
+    /// Highest sequence number among the authentication tokens seen so far.
     newest_token: u64,
     tasks: JoinSet<()>,
     /// Notifies the hub when different endpoints become usable.
@@ -93,16 +145,16 @@ impl HubHandle {
     pub(crate) fn start(core: Arc<Core>, counts: Arc<Mutex<Counts>>) -> HubHandle {
         let runtime = core.runtime().clone();
         let (commands, received) = mpsc::unbounded_channel();
-        let (reporter, reports) = mpsc::channel(REPORTS);
+        let (reporter, reports) = mpsc::channel(REPORT_QUEUE_CAPACITY);
         let options = GroupOptions {
             backoff: core.backoff,
             progress: Default::default(),
-            has_credentials: core.auth.has_credentials(),
-            can_catch_up: core.auth.can_catch_up(),
+            can_replace_token: core.auth.can_replace_token(),
+            can_retry_outdated_auth: core.auth.can_retry_outdated_auth(),
         };
-        let endpoints = core.pool.changes();
+
         let hub = Hub {
-            endpoints,
+            endpoints: core.pool.changes(),
             random: core.fork_random(),
             core,
             counts,
@@ -119,6 +171,7 @@ impl HubHandle {
             tasks: JoinSet::new(),
         };
         runtime.spawn(hub.run());
+
         HubHandle {
             commands,
             ids: Arc::default(),
@@ -129,18 +182,16 @@ impl HubHandle {
     pub(crate) fn add(&self, watcher: Watcher) -> WatcherId {
         let id = self.ids.fetch_add(1, Ordering::Relaxed);
         let buffer = watcher.buffer.clone();
-        if self
-            .commands
-            .send(Command::Add(id, Box::new(watcher)))
-            .is_err()
-        {
+
+        let command = HubCommand::Add(id, Box::new(watcher));
+        if self.commands.send(command).is_err() {
             buffer.end(Some(Error::closed()));
         }
         id
     }
 
     /// Sends a command. If the hub has ended, so have all watchers, and it has no effect.
-    pub(super) fn send(&self, command: Command) {
+    pub(super) fn send(&self, command: HubCommand) {
         self.commands.send(command).ok();
     }
 
@@ -155,7 +206,7 @@ impl HubHandle {
 }
 
 impl WeakHubHandle {
-    pub(super) fn send(&self, command: Command) {
+    pub(super) fn send(&self, command: HubCommand) {
         if let Some(commands) = self.0.upgrade() {
             commands.send(command).ok();
         }
@@ -170,18 +221,19 @@ impl Hub {
                 .values()
                 .filter_map(|driver| driver.group.wake_at())
                 .min();
+
             tokio::select! {
-                // The order is fixed for reproducible simulations. Responses come last, since there is always another
-                // one.
+                // The order is fixed for reproducible simulations. Reports come last, since busy streams would starve
+                // the other branches.
                 biased;
                 command = self.commands.recv() => match command {
-                    Some(Command::Close) | None => return,
-                    Some(Command::Add(id, watcher)) => self.assign(id, *watcher),
-                    Some(Command::Remove(id)) => self.remove(id),
-                    Some(Command::Drained(id)) => self.in_group_of(id, |group, now| group.drained(id, now)),
-                    Some(Command::RequestProgress(id)) => self.in_group_of(id, WatcherGroup::request_progress),
+                    Some(HubCommand::Close) | None => return,
+                    Some(HubCommand::Add(id, watcher)) => self.assign(id, *watcher),
+                    Some(HubCommand::Remove(id)) => self.remove(id),
+                    Some(HubCommand::Drained(id)) => self.update_group_of(id, |group, now| group.drained(id, now)),
+                    Some(HubCommand::RequestProgress(id)) => self.update_group_of(id, WatcherGroup::request_progress),
                 },
-                Some(fetched) = self.token_fetches.join_next_with_id() => self.rejoin(fetched),
+                Some(fetched) = self.token_fetches.join_next_with_id() => self.reassign_with_new_token(fetched),
                 Some(ended) = self.tasks.join_next() => {
                     // A panic must not be ignored: the end of the task's stream would go unnoticed.
                     if let Err(error) = ended && error.is_panic() {
@@ -191,13 +243,15 @@ impl Hub {
                 }
                 () = sleep_until(wake_at) => self.tick(),
                 Ok(()) = self.endpoints.changed() => self.endpoints_changed(),
-                Some((group, epoch, report)) = self.reports.recv() => self.handle_report(group, epoch, report),
+                Some(GroupReport { group, epoch, report }) = self.reports.recv() => {
+                    self.handle_report(group, epoch, report);
+                }
             }
         }
     }
 
-    /// Changes the group of a watcher, if it has one.
-    fn in_group_of(&mut self, id: WatcherId, change: impl FnOnce(&mut WatcherGroup, Instant)) {
+    /// Applies `change` to the group that contains a watcher, and executes the resulting actions.
+    fn update_group_of(&mut self, id: WatcherId, change: impl FnOnce(&mut WatcherGroup, Instant)) {
         if let Some(&group) = self.group_of.get(&id)
             && let Some(driver) = self.groups.get_mut(&group)
         {
@@ -211,83 +265,88 @@ impl Hub {
             return;
         };
         self.counts.lock().watchers = self.group_of.len();
+
         if let Some(driver) = self.groups.get_mut(&group) {
             driver.group.remove(id);
             self.run_actions(group);
         }
     }
 
-    /// Assigns a watcher to a group of the same kind with free capacity and the newest token, or to a new group.
+    /// Assigns a watcher to an existing group that it [can join](can_join), or else to a new group.
     fn assign(&mut self, id: WatcherId, watcher: Watcher) {
         if !watcher.buffer.is_wanted() {
             return;
         }
-        let distance = watcher.distance;
-        let newest_token = self.newest_token;
-        let fits = |driver: &GroupDriver| {
-            driver.group.len() < WATCHERS_PER_GROUP
-                && driver.distance == distance
-                && distance != Distance::Alone
-                && driver.token.is_none_or(|token| token >= newest_token)
-        };
-        // The oldest group with room, so that others can become empty.
-        let fitting = self.groups.iter_mut().find(|(_, driver)| fits(driver));
+
+        // Take the oldest group that fits, so that newer groups can become empty.
+        let fitting = self
+            .groups
+            .iter_mut()
+            .find(|(_, driver)| can_join(driver, watcher.distance, self.newest_token));
         let (group, driver) = match fitting {
             Some((group, driver)) => (*group, driver),
-            None => self.new_group(distance),
+            None => self.new_group(watcher.distance),
         };
+
         driver.group.add(id, watcher, Instant::now());
         self.group_of.insert(id, group);
         self.counts.lock().watchers = self.group_of.len();
         self.run_actions(group);
     }
 
-    fn new_group(&mut self, distance: Distance) -> (GroupId, &mut GroupDriver) {
+    fn new_group(&mut self, distance: StartDistance) -> (GroupId, &mut GroupDriver) {
         self.groups_created += 1;
+        let id = self.groups_created;
+
         let group = WatcherGroup::new(self.options, self.random.fork());
         let driver = GroupDriver::new(group, distance);
-        (
-            self.groups_created,
-            self.groups.entry(self.groups_created).or_insert(driver),
-        )
+        (id, self.groups.entry(id).or_insert(driver))
     }
 
     /// Moves half of a group's watchers to a new group. One of them causes a response above the message size limit, and
     /// the error doesn't say which one; splitting isolates it.
     fn split_group(&mut self, id: GroupId, now: Instant) {
-        let Some(driver) = self
-            .groups
-            .get_mut(&id)
-            .filter(|driver| driver.group.len() > 1)
-        else {
+        let Some(driver) = self.groups.get_mut(&id) else {
             return;
         };
+        if driver.group.len() <= 1 {
+            return;
+        }
+
         let leaving = driver.group.split();
         let distance = driver.distance;
-        let interrupted = driver.interrupted;
+        let interrupted_since = driver.interrupted_since;
         let ids: Vec<_> = leaving.keys().copied().collect();
+
         let (group, driver) = self.new_group(distance);
-        driver.interrupted = interrupted;
-        leaving
-            .into_iter()
-            .for_each(|(id, watcher)| driver.group.add(id, watcher, now));
+        driver.interrupted_since = interrupted_since;
+        for (id, watcher) in leaving {
+            driver.group.add(id, watcher, now);
+        }
+
         self.group_of.extend(ids.into_iter().map(|id| (id, group)));
         self.run_actions(group);
     }
 
     /// Assigns a watcher to a group again, now that a new token was fetched for it.
-    fn rejoin(&mut self, fetched: std::result::Result<(task::Id, Result<u64>), JoinError>) {
-        // Joining fails if the task has panicked, or the runtime is shutting down.
-        let (task, token) = fetched.unwrap_or_else(|error| {
-            (
-                error.id(),
-                Err(Error::with(ErrorKind::Closed, error.to_string())),
-            )
-        });
+    fn reassign_with_new_token(
+        &mut self,
+        fetched: std::result::Result<(task::Id, Result<u64>), JoinError>,
+    ) {
+        let (task, token) = match fetched {
+            Ok(completed) => completed,
+            // The task has panicked, or the runtime is shutting down.
+            Err(error) => {
+                let closed = Error::with(ErrorKind::Closed, error.to_string());
+                (error.id(), Err(closed))
+            }
+        };
+
         let Some((id, watcher)) = self.awaiting_token.remove(&task) else {
             bug!("no watcher waits for the token of task {task}");
             return;
         };
+
         match token {
             Ok(number) => {
                 self.newest_token = self.newest_token.max(number);
@@ -297,13 +356,19 @@ impl Hub {
         }
     }
 
+    /// Returns the groups that meet a condition, oldest first.
+    fn groups_where(&self, condition: impl Fn(&GroupDriver) -> bool) -> Vec<GroupId> {
+        self.groups
+            .iter()
+            .filter(|(_, driver)| condition(driver))
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
     fn tick(&mut self) {
         let now = Instant::now();
-        let due = self
-            .groups
-            .iter()
-            .filter(|(_, driver)| driver.group.wake_at().is_some_and(|at| at <= now));
-        let due: Vec<_> = due.map(|(id, _)| *id).collect();
+        let due = self.groups_where(|driver| driver.group.wake_at().is_some_and(|at| at <= now));
+
         for id in due {
             if let Some(driver) = self.groups.get_mut(&id) {
                 driver.tick(&self.core, now);
@@ -314,18 +379,14 @@ impl Hub {
 
     /// Handles endpoints that were added, removed or have recovered.
     fn endpoints_changed(&mut self) {
-        let gone = |driver: &GroupDriver| {
+        let pool = &self.core.pool;
+        let on_removed_endpoints = self.groups_where(|driver| {
             driver
                 .endpoint()
-                .is_some_and(|index| !self.core.pool.has(index))
-        };
-        let stranded: Vec<_> = self
-            .groups
-            .iter()
-            .filter(|(_, driver)| gone(driver))
-            .map(|(id, _)| *id)
-            .collect();
-        for id in stranded {
+                .is_some_and(|index| !pool.has_endpoint(index))
+        });
+
+        for id in on_removed_endpoints {
             self.move_stream(id);
         }
     }
@@ -335,16 +396,16 @@ impl Hub {
         let Some(driver) = self.groups.get_mut(&id) else {
             return;
         };
-        if driver.group.move_stream(Instant::now()) {
-            let why = "the endpoint is not one of the client's any more";
-            tracing::debug!(why, watchers = driver.group.len(), "moving watch stream");
-            driver.report_interruption(
-                &self.core,
-                &Error::with(ErrorKind::Unavailable, why),
-                Instant::now(),
-            );
-            self.run_actions(id);
+        if !driver.group.move_stream(Instant::now()) {
+            return;
         }
+
+        let why = "the endpoint is not one of the client's any more";
+        tracing::debug!(why, watchers = driver.group.len(), "moving watch stream");
+        let reason = Error::with(ErrorKind::Unavailable, why);
+        driver.report_interruption(&self.core, &reason, Instant::now());
+
+        self.run_actions(id);
     }
 
     /// Counts the open streams by endpoint.
@@ -357,59 +418,51 @@ impl Hub {
     }
 
     /// Handles a report of a group's task.
-    fn handle_report(&mut self, id: GroupId, epoch: u64, report: Report) {
+    fn handle_report(&mut self, id: GroupId, epoch: u64, report: TaskReport) {
         let Some(driver) = self.groups.get_mut(&id) else {
             return;
         };
         let now = Instant::now();
-        // Reads are identified by their number, and may outlive the stream.
-        let late = driver.epoch != epoch || driver.stream.is_none();
+        let is_of_closed_stream = driver.epoch != epoch || driver.stream.is_none();
+
         match report {
-            Report::Read {
-                number,
-                found: Ok((current, cluster)),
-            } => {
-                driver.group.read_done(number, current, cluster, now);
-            }
-            Report::Read {
-                number,
-                found: Err(error),
-            } => driver.group.read_failed(number, &error, now),
+            // Reads are identified by their number, and may outlive the stream.
+            TaskReport::Read { number, found } => match found {
+                Ok((current, cluster)) => driver
+                    .group
+                    .handle_read_result(number, current, cluster, now),
+                Err(error) => driver.group.handle_read_failure(number, &error, now),
+            },
             // Ids of watchers are per stream, so a response of the previous stream could reach the wrong watcher.
-            _ if late => return,
-            // The group may contain watchers that were refused because of this token.
-            Report::Opened(opened) if opened.token < self.newest_token => {
+            _ if is_of_closed_stream => return,
+            // The stream was opened with an old token, and the group may contain watchers that were refused with that
+            // token. Start over with the newest token.
+            TaskReport::Opened(opened) if opened.token < self.newest_token => {
                 driver.close();
-                return self.open(id);
+                return self.open_stream(id);
             }
-            Report::Opened(opened) => {
+            TaskReport::Opened(opened) => {
                 self.newest_token = self.newest_token.max(opened.token);
-                let stranded = !self.core.pool.has(opened.connection.index);
+                let endpoint_was_removed = !self.core.pool.has_endpoint(opened.connection.index);
                 driver.opened(&self.core, opened, now);
                 self.count_streams();
-                if stranded {
+
+                // The endpoint may have been removed while the stream was opening.
+                if endpoint_was_removed {
                     self.endpoints_changed();
                 }
             }
-            Report::Version(version) => {
-                driver.group.version(version);
-                if let (Some(version), Some(connection)) = (version, driver.connection())
-                    && let Some(flaw) = version.flaw()
-                {
-                    self.core
-                        .observer
-                        .warn_of_flaw(&connection.endpoint, &version, flaw);
-                }
-            }
-            Report::Response(response) => driver.received(&self.core, response, now),
-            Report::Broke(fault) => {
-                driver.broke(&self.core, &fault, now);
+            TaskReport::Version(version) => driver.version_received(&self.core, version),
+            TaskReport::Response(response) => driver.received(&self.core, response, now),
+            TaskReport::Broke(fault) => {
+                driver.handle_break(&self.core, &fault, now);
                 if matches!(fault, Fault::TooLarge(_)) {
                     self.split_group(id, now);
                 }
                 self.count_streams();
             }
         }
+
         self.run_actions(id);
     }
 
@@ -423,25 +476,18 @@ impl Hub {
                 }
                 return;
             };
+
             match action {
-                Action::Open => self.open(id),
+                Action::Open => self.open_stream(id),
                 Action::Close => {
                     // Avoid the endpoint of the closed stream.
-                    driver.avoid = driver.endpoint().or(driver.avoid);
+                    driver.avoided_endpoint = driver.endpoint().or(driver.avoided_endpoint);
                     driver.close();
                     self.count_streams();
                 }
-                Action::Send(request) => match &driver.stream {
-                    // If the stream has ended, its task reports that.
-                    Some(stream) => drop(stream.requests.send(request)),
-                    None => {
-                        bug!("no stream for the request {request:?}");
-                        let now = Instant::now();
-                        driver.group.broke(Error::internal(), now, now);
-                    }
-                },
+                Action::Send(request) => driver.send(request),
                 Action::RequestVersion => self.request_version(id),
-                Action::Read { number, key } => self.read(id, number, key),
+                Action::Read { number, key } => self.spawn_revision_read(id, number, key),
                 Action::Refused {
                     id: watcher_id,
                     watcher,
@@ -461,32 +507,34 @@ impl Hub {
         }
     }
 
-    fn open(&mut self, id: GroupId) {
+    /// Spawns the task that opens and reads a new stream for a group.
+    fn open_stream(&mut self, id: GroupId) {
         let Some(driver) = self.groups.get_mut(&id) else {
             bug!("opening a stream for group {id}, which does not exist");
             return;
         };
         driver.epoch += 1;
-        let epoch = driver.epoch;
+
         let (requests, queue) = mpsc::unbounded_channel();
+        let activity = LastActivity::default();
+        let backpressure = driver.group.backpressure();
+        let setup = StreamSetup {
+            avoided_endpoint: driver.avoided_endpoint,
+            refused_token: driver.refused_token,
+            requests: queue,
+            activity: activity.clone(),
+            purpose: backpressure.map_or(Purpose::Watch, |(_, purpose)| purpose),
+            backpressure: backpressure.map(|(buffer, _)| buffer.clone()),
+        };
+
         let core = self.core.clone();
-        let reporter = self.reporter.clone();
-        let avoid = driver.avoid;
-        let refused = driver.refused;
-        let activity = Activity::default();
-        let tracked = activity.clone();
-        let backpressure = driver
-            .group
-            .backpressure()
-            .map(|(buffer, purpose)| (buffer.clone(), purpose));
+        let reporter = GroupReporter::new(&self.reporter, id, driver.epoch);
         let task = self.tasks.spawn(async move {
-            let report = |report| reporter.send((id, epoch, report));
-            if let Err(fault) =
-                stream::run(&core, avoid, refused, queue, &tracked, backpressure, report).await
-            {
-                report(Report::Broke(fault)).await.ok();
+            if let Err(fault) = stream::run(&core, setup, |report| reporter.send(report)).await {
+                reporter.send(TaskReport::Broke(fault)).await.ok();
             }
         });
+
         driver.stream = Some(StreamTask {
             requests,
             task,
@@ -498,33 +546,28 @@ impl Hub {
     /// Requests the version of the stream's member.
     fn request_version(&mut self, id: GroupId) {
         let driver = self.groups.get(&id);
-        let Some((epoch, connection)) =
-            driver.and_then(|driver| Some((driver.epoch, driver.connection()?.clone())))
-        else {
+        let connection = driver.and_then(GroupDriver::connection).cloned();
+        let (Some(driver), Some(connection)) = (driver, connection) else {
             // Progress notifications would be ignored as long as the version is unknown.
             bug!("the version is requested, but group {id} has no open stream");
             return;
         };
+
         let core = self.core.clone();
-        let reporter = self.reporter.clone();
+        let reporter = GroupReporter::new(&self.reporter, id, driver.epoch);
         self.tasks.spawn(async move {
             let version = fetch_version(&core, &connection).await;
-            reporter
-                .send((id, epoch, Report::Version(version)))
-                .await
-                .ok();
+            reporter.send(TaskReport::Version(version)).await.ok();
         });
     }
 
-    fn read(&mut self, id: GroupId, number: u64, key: Bytes) {
+    fn spawn_revision_read(&mut self, id: GroupId, number: u64, key: Bytes) {
         let core = self.core.clone();
-        let reporter = self.reporter.clone();
+        // The epoch doesn't matter, since a read belongs to no stream.
+        let reporter = GroupReporter::new(&self.reporter, id, 0);
         self.tasks.spawn(async move {
             let found = read_store_revision(&core, key).await;
-            reporter
-                .send((id, 0, Report::Read { number, found }))
-                .await
-                .ok();
+            reporter.send(TaskReport::Read { number, found }).await.ok();
         });
     }
 
@@ -533,36 +576,23 @@ impl Hub {
         &mut self,
         id: WatcherId,
         watcher: Box<Watcher>,
-        why: &Error,
-        refused: Option<u64>,
+        cause: &Error,
+        refused_token: Option<u64>,
         pause: Duration,
     ) {
+        // An invalid token must be replaced. A denied permission may have nothing to do with the token, so the watcher
+        // retries even with the same token, rather than wait for a new one that may never come.
+        let accepted = if watcher.token_replaced && cause.kind() == ErrorKind::Unauthenticated {
+            AcceptedToken::Different
+        } else {
+            AcceptedToken::Any
+        };
+
         let core = self.core.clone();
         let buffer = watcher.buffer.clone();
-        // A denied permission may not be caused by the token, so the same token can be used to find out.
-        let needs_another = watcher.refreshed && why.kind() == ErrorKind::Unauthenticated;
         let task = self.token_fetches.spawn(async move {
             tokio::time::sleep(pause).await;
-            let mut pauses = core.backoff.start();
-            loop {
-                match core.auth.token(refused).await {
-                    // The program's source has no other token yet.
-                    Ok(token) if needs_another && Some(token.number) == refused => {}
-                    Ok(token) => return Ok(token.number),
-                    Err(fault) => {
-                        let error = Error::from_fault(&fault);
-                        if !error.is_recoverable()
-                            && fault.reaction() != Reaction::RetryWhenAuthSettles
-                        {
-                            return Err(error);
-                        }
-                    }
-                }
-                if !buffer.is_wanted() {
-                    return Err(Error::closed());
-                }
-                core.back_off(&mut pauses).await;
-            }
+            wait_for_token(&core, refused_token, accepted, &buffer).await
         });
         self.awaiting_token.insert(task.id(), (id, watcher));
     }
@@ -571,44 +601,85 @@ impl Hub {
 impl Drop for Hub {
     fn drop(&mut self) {
         *self.counts.lock() = Default::default();
+
         let closed = Error::closed();
         for driver in self.groups.values_mut() {
             driver.group.end_all(&closed);
         }
-        self.awaiting_token
-            .values()
-            .for_each(|(_, watcher)| watcher.buffer.end(Some(closed.clone())));
-        // Watchers that were added, but not processed yet.
+        for (_, watcher) in self.awaiting_token.values() {
+            watcher.buffer.end(Some(closed.clone()));
+        }
+
+        // The queue may still hold watchers that were added, but not assigned yet.
         self.commands.close();
         while let Ok(command) = self.commands.try_recv() {
-            if let Command::Add(_, watcher) = command {
+            if let HubCommand::Add(_, watcher) = command {
                 watcher.buffer.end(Some(closed.clone()));
             }
         }
     }
 }
 
+/// Returns whether a watcher at this distance may join a group.
+fn can_join(driver: &GroupDriver, distance: StartDistance, newest_token: u64) -> bool {
+    driver.group.len() < WATCHERS_PER_GROUP
+        && driver.distance == distance
+        && distance != StartDistance::Alone
+        && driver.token.is_none_or(|token| token >= newest_token)
+}
+
+/// Waits for a token with which a refused watcher can try again, and returns the token's sequence number. Gives up
+/// after a permanent error, or when the watch is dropped.
+async fn wait_for_token(
+    core: &Core,
+    refused_token: Option<u64>,
+    accepted: AcceptedToken,
+    buffer: &WatchBuffer,
+) -> Result<u64> {
+    let mut retry_delays = core.backoff.start();
+    loop {
+        match core.auth.token(refused_token).await {
+            // The credentials callback still returns the refused token. Ask it again after a delay.
+            Ok(token)
+                if accepted == AcceptedToken::Different && Some(token.number) == refused_token => {}
+            Ok(token) => return Ok(token.number),
+            Err(fault) => {
+                let error = Error::from_fault(&fault);
+                if !error.is_recoverable() && fault.reaction() != Reaction::RetryWhenAuthSettles {
+                    return Err(error);
+                }
+            }
+        }
+
+        if !buffer.is_wanted() {
+            return Err(Error::closed());
+        }
+        core.back_off(&mut retry_delays).await;
+    }
+}
+
 /// Returns the version of a member, if it reports one.
-async fn fetch_version(core: &Core, connection: &Connection) -> Option<ServerVersion> {
-    let mut refused = None;
+async fn fetch_version(core: &Core, connection: &PooledConnection) -> Option<ServerVersion> {
+    let mut refused_token = None;
     for _ in 0..VERSION_TRIES {
-        let token = core.auth.token(refused).await.ok()?;
+        let token = core.auth.token(refused_token).await.ok()?;
         let response = connection.send(Some(&token), StatusRequest {});
         let Ok(response) = tokio::time::timeout(core.pool.try_timeout(), response).await else {
             continue;
         };
+
         match response {
             Ok(status) => return ServerVersion::parse(&status.version),
             Err(Fault::Etcd(EtcdError::PermissionDenied)) => {
                 return Some(ServerVersion::HIDDEN_FROM_USERS);
             }
             Err(fault) => match fault.reaction() {
-                Reaction::RetryWithNewToken if core.auth.has_credentials() => {
-                    refused = Some(token.number)
+                Reaction::RetryWithNewToken if core.auth.can_replace_token() => {
+                    refused_token = Some(token.number)
                 }
-                Reaction::RetryWhenAuthSettles if core.auth.can_catch_up() => {
-                    refused = Some(token.number);
-                    tokio::time::sleep(OUTDATED_PAUSE).await;
+                Reaction::RetryWhenAuthSettles if core.auth.can_retry_outdated_auth() => {
+                    refused_token = Some(token.number);
+                    tokio::time::sleep(OUTDATED_AUTH_DELAY).await;
                 }
                 _ => return None,
             },
@@ -624,10 +695,12 @@ async fn read_store_revision(core: &Core, key: Bytes) -> Result<(Revision, u64)>
         count_only: true,
         ..RangeRequest::default()
     };
+
     // All watchers of a stream wait for this read, so it doesn't queue behind the program's calls.
     let completed = core
-        .call_within(core.timeouts(), Purpose::Call, Retry::Always, request)
+        .call_within(core.timeouts(), Purpose::Call, RetryRule::Always, request)
         .await?;
+
     let header = completed.response.header.unwrap_or_default();
     Ok((revision(header.revision), header.cluster_id))
 }

@@ -104,9 +104,8 @@ impl Batch {
 
     /// Returns the events grouped by revision. The events of a revision were applied atomically.
     pub fn revisions(&self) -> impl Iterator<Item = (Revision, &[WatchEvent])> {
-        let same = |a: &WatchEvent, b: &WatchEvent| a.revision() == b.revision();
         self.events
-            .chunk_by(same)
+            .chunk_by(|a, b| a.revision() == b.revision())
             .filter_map(|events| Some((events.first()?.revision(), events)))
     }
 }

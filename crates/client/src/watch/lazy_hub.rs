@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::transport::Core;
-use crate::watch::hub::{Command, Counts, HubHandle};
+use crate::watch::hub::{Counts, HubCommand, HubHandle};
 use crate::{Error, Result};
 
 /// The hub of a client and its clones, started on demand.
@@ -48,7 +48,7 @@ impl LazyHub {
     pub(crate) fn close(&self) {
         if let HubState::Running(hub) = std::mem::replace(&mut *self.state.lock(), HubState::Closed)
         {
-            hub.send(Command::Close);
+            hub.send(HubCommand::Close);
         }
     }
 }

@@ -10,79 +10,94 @@ use tonic::Request;
 
 use crate::Revision;
 use crate::fault::Fault;
-use crate::transport::{Activity, Connection, Core, Purpose, require_leader, stub};
-use crate::watch::buffer::Buffer;
+use crate::transport::{Core, LastActivity, PooledConnection, Purpose, require_leader, stub};
+use crate::watch::buffer::WatchBuffer;
 use crate::watch::resume::ServerVersion;
 
 /// An open stream.
-pub(crate) struct Opened {
-    pub(crate) connection: Connection,
-    /// Number of the token with which it was opened.
+pub(crate) struct StreamOpened {
+    pub(crate) connection: PooledConnection,
+    /// Sequence number of the authentication token with which the stream was opened.
     pub(crate) token: u64,
 }
 
 /// Report from a stream task.
-pub(crate) enum Report {
-    Opened(Opened),
+pub(crate) enum TaskReport {
+    Opened(StreamOpened),
     Response(WatchResponse),
     Broke(Fault),
     Version(Option<ServerVersion>),
     Read {
         number: u64,
+        /// The store's revision and the cluster id.
         found: crate::error::Result<(Revision, u64)>,
     },
 }
 
-/// Opens a stream and reports responses until it fails or the receiver is dropped. The request channel needs room for
-/// two requests per watcher. After events, the stream waits for room in `backpressure`.
+/// Everything that a task needs to open and read a stream.
+pub(crate) struct StreamSetup {
+    /// Endpoint where the previous stream ended.
+    pub(crate) avoided_endpoint: Option<usize>,
+    /// Sequence number of an authentication token that a server refused.
+    pub(crate) refused_token: Option<u64>,
+    pub(crate) requests: mpsc::UnboundedReceiver<WatchRequest>,
+    pub(crate) activity: LastActivity,
+    pub(crate) purpose: Purpose,
+    /// After a response with events, the stream waits for room in this buffer.
+    pub(crate) backpressure: Option<WatchBuffer>,
+}
+
+/// Opens a stream and reports its responses, until the stream or `report` fails.
 pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
     core: &Core,
-    avoid: Option<usize>,
-    refused: Option<u64>,
-    requests: mpsc::UnboundedReceiver<WatchRequest>,
-    activity: &Activity,
-    backpressure: Option<(Buffer, Purpose)>,
-    report: impl Fn(Report) -> Fut,
+    setup: StreamSetup,
+    report: impl Fn(TaskReport) -> Fut,
 ) -> Result<(), Fault> {
-    let token = core
-        .pool
-        .unless_replaced(core.auth.token(refused))
+    let pool = &core.pool;
+    let token = pool
+        .unless_cluster_replaced(core.auth.token(setup.refused_token))
         .await??;
-    let purpose = backpressure
-        .as_ref()
-        .map_or(Purpose::Watch, |(_, purpose)| *purpose);
-    let connection = core
-        .pool
-        .unless_replaced(core.pool.connection(purpose, avoid))
+    let connection = pool
+        .unless_cluster_replaced(pool.connection(setup.purpose, setup.avoided_endpoint))
         .await?;
-    let called = connection.clone();
-    let fault = |status| called.state.fault(&status);
-    let mut request = Request::new(UnboundedReceiverStream::new(requests));
-    token.sign(&mut request);
+
+    let mut request = Request::new(UnboundedReceiverStream::new(setup.requests));
+    token.attach_to(&mut request);
     require_leader(&mut request);
-    let mut stub = stub!(WatchClient<_>, activity.track(&connection.channel));
-    // Reported before the response, because a server may send nothing, not even headers, before it receives a request.
-    if report(Report::Opened(Opened {
-        connection,
+    let mut stub = stub!(WatchClient<_>, setup.activity.track(&connection.channel));
+
+    // Report the stream as open before the call returns. A server may send nothing, not even headers, until it has
+    // received a request.
+    let opened = StreamOpened {
+        connection: connection.clone(),
         token: token.number,
-    }))
-    .await
-    .is_err()
-    {
+    };
+    if report(TaskReport::Opened(opened)).await.is_err() {
         return Ok(());
     }
-    let mut responses = stub.watch(request).await.map_err(fault)?.into_inner();
-    while let Some(response) = responses.message().await.map_err(fault)? {
+
+    let state = &connection.state;
+    let mut responses = stub
+        .watch(request)
+        .await
+        .map_err(|status| state.fault(&status))?
+        .into_inner();
+    while let Some(response) = responses
+        .message()
+        .await
+        .map_err(|status| state.fault(&status))?
+    {
         let has_events = !response.events.is_empty();
-        if report(Report::Response(response)).await.is_err() {
+        if report(TaskReport::Response(response)).await.is_err() {
             return Ok(());
         }
-        if has_events && let Some((buffer, _)) = &backpressure {
+        if has_events && let Some(buffer) = &setup.backpressure {
             poll_fn(|cx| buffer.poll_room(cx)).await;
         }
     }
+
     Err(Fault::Connection {
-        endpoint: called.endpoint.to_string(),
+        endpoint: connection.endpoint.to_string(),
         reason: "the server ended the stream".into(),
     })
 }

@@ -11,25 +11,22 @@ const TTL: Duration = Duration::from_secs(60);
 async fn cancelled_grants_leave_only_expiring_leases() {
     let server = TestServer::start().await;
     let client = server.client();
+
     let (lease, drops) =
         dropped_everywhere(|| client.lease(Duration::from_secs(10)), nothing()).await;
     let lease = lease.unwrap();
     assert!(drops >= 1, "{drops}");
+
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(
         client.lease_list().await.unwrap(),
         [lease.id()],
         "only the lease with a handle may remain"
     );
+
     // The lease is still being revoked although the caller is gone.
-    assert_eq!(
-        soon(polled(1, lease.revoke()))
-            .await
-            .map(|revoked| revoked.is_ok()),
-        None
-    );
-    let ended = async || client.lease_list().await.unwrap().is_empty();
-    while !soon(ended()).await {
+    assert!(soon(polled(1, lease.revoke())).await.is_none());
+    while !soon(client.lease_list()).await.unwrap().is_empty() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }

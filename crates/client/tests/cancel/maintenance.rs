@@ -14,6 +14,7 @@ async fn reading_a_snapshot_is_cancel_safe() {
         .put_all((0..40).map(|n| (format!("/{n}"), vec![b'x'; 32 << 10])))
         .await
         .unwrap();
+
     let mut snapshot = client.member("pipe:1").unwrap().snapshot().await.unwrap();
     let mut bytes = 0;
     let mut drops = 0;
@@ -28,6 +29,7 @@ async fn reading_a_snapshot_is_cancel_safe() {
             }
         }
     }
+
     assert!(bytes > 1 << 20 && drops >= 1, "{bytes} {drops}");
 }
 

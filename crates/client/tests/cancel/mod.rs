@@ -69,12 +69,14 @@ async fn watch_next_is_cancel_safe() {
     let server = TestServer::start().await;
     let client = server.client();
     let mut watch = client.watch(KeyRange::prefix("k")).await.unwrap();
+
     let mut revisions = Vec::new();
     let mut drops = 0;
     for n in 0..50 {
         if n == 25 {
             server.network.cut();
         }
+
         // Dropped after it is woken once or twice.
         let key = format!("k{n}");
         let (mut taken, last) =
@@ -95,6 +97,7 @@ async fn watch_next_is_cancel_safe() {
             taken = soon(polled(2, watch.next())).await;
         }
     }
+
     assert_eq!(revisions, (2..=51).collect::<Vec<_>>());
     assert!(drops >= 25, "{drops}");
 }
@@ -123,6 +126,7 @@ async fn cancelled_writes_are_atomic() {
             .unwrap()
             .map(|kv| kv.value_str().unwrap().to_owned())
     };
+
     server.put("a", "old").await;
     let is_either = async || {
         let found = value("a").await;
@@ -131,6 +135,7 @@ async fn cancelled_writes_are_atomic() {
     let (put, drops) = dropped_everywhere(|| client.put("a", "new"), is_either).await;
     assert!(put.is_ok() && drops >= 1, "{drops}");
     assert_eq!(value("a").await.as_deref(), Some("new"));
+
     // A conditional write is applied at most once.
     let revision = server.revision();
     let once = async || {
@@ -143,9 +148,11 @@ async fn cancelled_writes_are_atomic() {
         (value("b").await.as_deref(), server.revision() - revision),
         (Some("1"), 1)
     );
+
     let (deleted, drops) = dropped_everywhere(|| client.delete("b"), nothing()).await;
     assert!(deleted.is_ok() && drops >= 1, "{drops}");
     assert_eq!(value("b").await, None);
+
     assert!(
         client
             .status()
@@ -162,6 +169,7 @@ async fn cancelled_conditional_writes_are_applied_at_most_once() {
     let server = TestServer::start().await;
     let client = server.client();
     let known = server.put("a", "old").await;
+
     let (replaced, drops) =
         dropped_everywhere(|| client.replace("a", "new", known), nothing()).await;
     let now = client.get("a").await.unwrap().unwrap();
@@ -172,6 +180,7 @@ async fn cancelled_conditional_writes_are_applied_at_most_once() {
         Swap::Lost(found) => assert_eq!(found.as_ref(), Some(&now)),
     }
     assert!(drops >= 1, "{drops}");
+
     let (removed, drops) = dropped_everywhere(
         || client.delete_unchanged("a", now.mod_revision()),
         nothing(),
@@ -191,6 +200,7 @@ async fn cancelled_compactions_are_atomic() {
     let client = server.client();
     let old = server.put("a", "old").await;
     let new = server.put("a", "new").await;
+
     let is_compacted = async || match client.get("a").at(old).await {
         Ok(pair) => {
             assert_eq!(pair.unwrap().value_str(), Some("old"));
@@ -204,6 +214,7 @@ async fn cancelled_compactions_are_atomic() {
     let is_either = async || {
         is_compacted().await;
     };
+
     let (compacted, drops) = dropped_everywhere(|| client.compact(new).physical(), is_either).await;
     // A dropped call may have compacted the history.
     let is_done = compacted
@@ -211,6 +222,7 @@ async fn cancelled_compactions_are_atomic() {
         .err()
         .is_none_or(|error| error.kind() == ErrorKind::Compacted);
     assert!(is_done && drops >= 1, "{compacted:?} {drops}");
+
     assert!(is_compacted().await);
     assert_eq!(
         client.get("a").await.unwrap().unwrap().value_str(),
@@ -225,8 +237,10 @@ async fn reads_and_pages_are_cancel_safe() {
         server.put(&format!("k{n:02}"), "v").await;
     }
     let client = server.client();
+
     let (read, drops) = dropped_everywhere(|| client.get("k00"), nothing()).await;
     assert!(read.unwrap().is_some() && drops >= 1, "{drops}");
+
     let (list, drops) = dropped_everywhere(
         || client.list(KeyRange::prefix("k")).page_entries(10),
         nothing(),
@@ -234,6 +248,7 @@ async fn reads_and_pages_are_cancel_safe() {
     .await;
     assert!(drops >= 1, "{drops}");
     assert_eq!(list.unwrap().pairs().len(), 25);
+
     let mut pages = client.list(KeyRange::prefix("k")).page_entries(10).pages();
     let mut keys = Vec::new();
     let mut times = 1;
@@ -251,12 +266,14 @@ async fn reads_and_pages_are_cancel_safe() {
             Some(None) => break,
             None => drops += 1,
         }
+
         times += 1;
         if !keys.is_empty() {
             // This key is newer than the list, so the list must not contain it.
             server.put("k99", "v").await;
         }
     }
+
     assert_eq!(
         keys,
         (0..25).map(|n| format!("k{n:02}")).collect::<Vec<_>>()
@@ -289,6 +306,7 @@ async fn transactions_are_never_seen_in_part() {
             .map(|pair| pair.value_str().unwrap().parse::<usize>().unwrap())
             .collect()
     };
+
     let mut runs = 0;
     let write = || {
         runs += 1;
@@ -304,6 +322,7 @@ async fn transactions_are_never_seen_in_part() {
             "{values:?}"
         );
     };
+
     let (written, drops) = dropped_everywhere(write, both).await;
     assert!(written.is_ok() && drops >= 1, "{drops}");
     assert_eq!(values("t/").await, [drops + 1; 2]);
@@ -317,6 +336,7 @@ async fn transactions_are_never_seen_in_part() {
             Ok(())
         })
     };
+
     let (counted, drops) = dropped_everywhere(count, nothing()).await;
     assert!(counted.is_ok() && drops >= 2, "{drops}");
     let [counted] = values("s/").await[..] else {
@@ -333,6 +353,7 @@ async fn cancelled_bulk_puts_write_a_prefix_of_the_pairs() {
     let server = TestServer::start().await;
     let client = server.client();
     let pairs: Vec<_> = (0..50).map(|n| (format!("p/{n:02}"), "v")).collect();
+
     let found = async || {
         let list = client
             .list(KeyRange::prefix("p/"))
@@ -351,6 +372,7 @@ async fn cancelled_bulk_puts_write_a_prefix_of_the_pairs() {
     let in_order = async || {
         found().await;
     };
+
     let (put, drops) =
         dropped_everywhere(|| client.put_all(pairs.clone()).batch(10), in_order).await;
     assert!(put.is_ok() && drops >= 5, "{drops}");
@@ -369,6 +391,7 @@ async fn cancelled_election_calls_are_safe() {
             .unwrap()
             .map(|leader| leader.value_str().unwrap().to_owned())
     };
+
     let leads = soon(election.campaign("me")).await.unwrap();
     let is_either = async || {
         let leader = leader().await;

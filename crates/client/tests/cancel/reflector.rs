@@ -33,6 +33,7 @@ async fn subscriptions_are_cancel_safe() {
     let copy = client.reflect(KeyRange::prefix("k")).start();
     copy.ready().await.unwrap();
     let (_, mut changes) = copy.subscribe();
+
     let mut revisions = Vec::new();
     let mut drops = 0;
     for n in 0..50 {
@@ -58,6 +59,7 @@ async fn subscriptions_are_cancel_safe() {
             taken = soon(polled(2, changes.changed())).await;
         }
     }
+
     assert_eq!(revisions, (2..=51).collect::<Vec<_>>());
     assert!(drops >= 25, "{drops}");
 }

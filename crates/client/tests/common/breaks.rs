@@ -94,7 +94,7 @@ async fn inject(
     match fault {
         Fault::Cut => {
             write(fixture, random).await?;
-            fixture.links.iter().for_each(|link| link.cut());
+            cut_all(fixture);
         }
         Fault::CutWithin => {
             for link in &fixture.links {
@@ -104,15 +104,16 @@ async fn inject(
             while fixture.links.iter().all(|link| link.will_cut()) {
                 write(fixture, random).await?;
             }
-            fixture.links.iter().for_each(|link| link.heal());
+            for link in &fixture.links {
+                link.heal();
+            }
         }
         Fault::Slow => {
-            fixture
-                .links
-                .iter()
-                .for_each(|link| link.set(Mode::Slow(Duration::from_millis(20))));
+            for link in &fixture.links {
+                link.set(Mode::Slow(Duration::from_millis(20)));
+            }
             write(fixture, random).await?;
-            fixture.links.iter().for_each(|link| link.cut());
+            cut_all(fixture);
             write(fixture, random).await?;
         }
         Fault::Refused => {
@@ -132,15 +133,23 @@ async fn inject(
     Ok(())
 }
 
+fn cut_all(fixture: &Fixture<impl Server>) {
+    for link in &fixture.links {
+        link.cut();
+    }
+}
+
 async fn watches_survive_faults(mut fixture: Fixture<impl Server>) -> Result<()> {
     let random = &mut StdRng::seed_from_u64(seed(1).wrapping_add(fixture.server.release()?));
     let from = write(&mut fixture, random).await?;
     let mut readers = watch_all(&fixture, from).await?;
+
     for round in 0..ROUNDS {
         let fault = FAULTS[round % FAULTS.len()];
         let resumed: Vec<_> = readers.iter().map(Reader::resumes).collect();
         inject(&mut fixture, fault, random).await?;
         fixture.reconnect();
+
         let last = write(&mut fixture, random).await?;
         let history = fixture.history(last).await?;
         for (reader, before) in readers.iter_mut().zip(resumed) {
@@ -153,6 +162,7 @@ async fn watches_survive_faults(mut fixture: Fixture<impl Server>) -> Result<()>
             reader.check(&history)?;
         }
     }
+
     let resumes: u64 = readers.iter().map(Reader::resumes).sum();
     ensure!(
         resumes >= (readers.len() * ROUNDS / 2) as u64,

@@ -16,6 +16,7 @@ async fn compaction_ends_watches(mut fixture: Fixture<impl Server>) -> Result<()
     behind
         .until("the first event", |progress| progress.revision >= begin)
         .await?;
+
     let mut compacted = 0;
     fixture.disconnect().await?;
     for value in ["2", "3", "4"] {
@@ -23,12 +24,14 @@ async fn compaction_ends_watches(mut fixture: Fixture<impl Server>) -> Result<()
     }
     fixture.compact(compacted).await?;
     fixture.reconnect();
+
     let error = behind.end().await?;
     assert_eq!(
         (error.kind(), error.compact_revision()),
         (ErrorKind::Compacted, Some(at(compacted))),
         "{error}"
     );
+
     // Starting a watch with a compacted revision fails as well. etcd confirms the watcher first.
     let early = match fixture.client.watch(KeyRange::key("/a")).from(at(2)).await {
         Ok(mut watch) => within("the end", watch.next())
@@ -43,6 +46,7 @@ async fn compaction_ends_watches(mut fixture: Fixture<impl Server>) -> Result<()
         (ErrorKind::Compacted, Some(at(compacted))),
         "{early}"
     );
+
     // Recovery: list the keys and continue from there.
     let list = within("the list", async {
         fixture.client.list(KeyRange::key("/a")).await
@@ -55,6 +59,7 @@ async fn compaction_ends_watches(mut fixture: Fixture<impl Server>) -> Result<()
             .collect::<Vec<_>>(),
         [Some("4")]
     );
+
     let mut again = fixture
         .watch(KeyRange::key("/a"), list.revision().get())
         .await?;
@@ -77,9 +82,11 @@ async fn idle_watches_survive_compactions(mut fixture: Fixture<impl Server>) -> 
         .await?;
     let control = watch.control();
     let mut reader = Reader::new(watch, last - 1);
+
     for number in 0..50 {
         last = fixture.put("/busy", &number.to_string()).await?;
     }
+
     // Progress isn't reported while a watcher catches up, nor trusted until the server's version is known.
     let asked = async {
         while control
@@ -91,12 +98,14 @@ async fn idle_watches_survive_compactions(mut fixture: Fixture<impl Server>) -> 
         }
     };
     within("a progress notification", asked).await?;
+
     fixture.disconnect().await?;
     fixture.compact(last).await?;
     fixture.reconnect();
     reader
         .until("a resume", |progress| progress.resumes > 0)
         .await?;
+
     fixture.put("/quiet", "2").await?;
     let end = fixture.put("/quiet", "3").await?;
     reader
@@ -131,34 +140,15 @@ async fn a_restore_ends_watches(mut fixture: Fixture<impl Server>) -> Result<()>
 async fn interrupted_revisions_are_repeated(mut fixture: Fixture<impl Server>) -> Result<()> {
     let mut last = 0;
     for round in 0..2 {
-        let put = |number: usize| {
-            let key = format!("/big/{number:02}").into();
-            let put = PutRequest {
-                key,
-                value: vec![b'0' + round; 30_000].into(),
-                ..PutRequest::default()
-            };
-            RequestOp {
-                request: Some(request_op::Request::RequestPut(put)),
-            }
-        };
-        let request = TxnRequest {
-            success: (0..40).map(put).collect(),
-            ..TxnRequest::default()
-        };
-        last = fixture
-            .kv
-            .txn(request)
-            .await?
-            .into_inner()
-            .header
-            .context("no header")?
-            .revision;
+        let response = fixture.kv.txn(large_txn(b'0' + round)).await?.into_inner();
+        last = response.header.context("no header")?.revision;
     }
+
     for bytes in [400_000, 1_300_000, 2_200_000] {
         for link in &fixture.links {
             link.cut_after(bytes);
         }
+
         let mut reader = fixture.watch(KeyRange::prefix("/big/"), 1).await?;
         reader
             .until("all of it", |progress| progress.revision >= last)
@@ -168,9 +158,28 @@ async fn interrupted_revisions_are_repeated(mut fixture: Fixture<impl Server>) -
             "the connection was not reset after {bytes} bytes"
         );
         reader.check(&fixture.history(last).await?)?;
-        fixture.links.iter().for_each(|link| link.heal());
+
+        for link in &fixture.links {
+            link.heal();
+        }
     }
     Ok(())
+}
+
+/// Returns a transaction that fills 40 keys with 30,000 copies of a byte each.
+fn large_txn(byte: u8) -> TxnRequest {
+    let mut txn = TxnRequest::default();
+    for number in 0..40 {
+        let put = PutRequest {
+            key: format!("/big/{number:02}").into(),
+            value: vec![byte; 30_000].into(),
+            ..PutRequest::default()
+        };
+        txn.success.push(RequestOp {
+            request: Some(request_op::Request::RequestPut(put)),
+        });
+    }
+    txn
 }
 
 /// Pings detect a half-open connection, and the client opens another one.

@@ -167,12 +167,14 @@ impl<S: Server> Fixture<S> {
         let create = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(all)),
         };
+
         let mut watch =
             WatchClient::new(self.server.channel()).max_decoding_message_size(usize::MAX);
         let mut responses = watch
             .watch(tokio_stream::once(create).chain(tokio_stream::pending()))
             .await?
             .into_inner();
+
         let mut events: Vec<ComparedEvent> = Vec::new();
         while events.last().is_none_or(|event| event.revision < last) {
             let response = within("the history", responses.message())

@@ -35,6 +35,7 @@ async fn waiters_acquire_the_lock_in_order(mut fixture: Fixture<impl Server>) ->
         [format!("/l/{:x}", guard.lease().id().get())]
     );
     assert_eq!(*guard.key(), format!("/l/{}", guard.lease().id()));
+
     let mut waiters = Vec::new();
     for count in [2, 3] {
         waiters.push(tokio::spawn(
@@ -49,6 +50,7 @@ async fn waiters_acquire_the_lock_in_order(mut fixture: Fixture<impl Server>) ->
         "the lock is held through a restart"
     );
     assert!(guard.is_held() && !waiters.iter().any(|waiter| waiter.is_finished()));
+
     let mut fence = guard.fence();
     guard.unlock().await?;
     for waiter in waiters {
@@ -64,6 +66,7 @@ async fn waiters_acquire_the_lock_in_order(mut fixture: Fixture<impl Server>) ->
         guard.unlock().await?;
     }
     assert!(first.list(KeyRange::prefix("/l")).await?.pairs().is_empty());
+
     // Locks with a common prefix are independent.
     let _long = within("the lock", first.lock("/locks/ab")).await??;
     let _short = first
@@ -83,10 +86,12 @@ async fn a_failed_try_lock_leaves_no_key(mut fixture: Fixture<impl Server>) -> R
         .try_lock()
         .await?
         .context("it is free")?;
+
     let before = fixture.revision().await?;
     assert!(other.lock("/l").lease(&lease).try_lock().await?.is_none());
     assert!(other.lock("/l").try_lock().await?.is_none());
     assert_eq!(fixture.revision().await?, before);
+
     guard.unlock().await?;
     let guard = other
         .lock("/l")
@@ -106,6 +111,7 @@ async fn deleting_the_key_loses_the_lock(mut fixture: Fixture<impl Server>) -> R
     let guard = within("the lock", fixture.client.lock("/l")).await??;
     let key = String::from_utf8(guard.key().to_vec())?;
     let lost = tokio::spawn(guard.lost());
+
     // The lock must be held for longer than the history of its creation is kept.
     let written = fixture.put("/x", "1").await?;
     fixture.compact(written).await?;
@@ -114,6 +120,7 @@ async fn deleting_the_key_loses_the_lock(mut fixture: Fixture<impl Server>) -> R
         within("the loss", lost).await??,
         OwnershipLoss::Deleted
     ));
+
     // A manually created key with the same name is not the lock.
     fixture.put(&key, "").await?;
     assert!(matches!(

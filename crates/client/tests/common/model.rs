@@ -270,7 +270,8 @@ impl Run {
         match next.await.expect("an update").unwrap().unwrap() {
             Update::Reset(reset) => self.begin_reset(reset),
             Update::Put(pair) => {
-                let (key, value) = (pair.key().clone(), pair.value().clone());
+                let key = pair.key().clone();
+                let value = pair.value().clone();
                 self.map
                     .insert(key.clone(), (value.clone(), pair.mod_revision()));
                 self.record((key, Some(value)));

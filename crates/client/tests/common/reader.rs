@@ -33,6 +33,7 @@ impl Reader {
         let events = Arc::new(Mutex::new(Vec::new()));
         let (report, progress) = watch::channel(Progress::default());
         let range = watch.range().clone();
+
         let seen = events.clone();
         let reading = tokio::spawn(async move {
             let mut error = None;
@@ -53,9 +54,11 @@ impl Reader {
                     Err(end) => error = Some(end),
                 }
             }
+
             report.send_modify(|progress| progress.ended = true);
             error
         });
+
         Reader {
             range,
             after,

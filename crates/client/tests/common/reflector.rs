@@ -165,6 +165,7 @@ async fn late_subscribers_receive_a_snapshot_and_all_changes(
     assert!(snapshot.is_empty() && snapshot.revision() == Revision::ZERO);
     fixture.reconnect();
     within("the list", copy.ready()).await??;
+
     let mut subscribers = vec![(contents(&snapshot), early)];
     let mut newest = 0;
     for n in 0..200 {
@@ -179,6 +180,7 @@ async fn late_subscribers_receive_a_snapshot_and_all_changes(
             subscribers.push((contents(&snapshot), changes));
         }
     }
+
     within("the copy", copy.wait_for(at(newest))).await??;
     let now = contents(&copy.snapshot());
     for (mut has, mut changes) in subscribers {

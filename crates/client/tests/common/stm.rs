@@ -36,6 +36,7 @@ async fn concurrent_counters_and_transfers_are_consistent(
     client
         .put_all([("a", "100"), ("b", "100"), ("c", "100")])
         .await?;
+
     let mut running = tokio::task::JoinSet::new();
     for (from, to) in [("a", "b"), ("b", "c"), ("c", "a"), ("b", "a"), ("a", "c")] {
         // Two of them share a client.
@@ -52,11 +53,13 @@ async fn concurrent_counters_and_transfers_are_consistent(
             attempts
         });
     }
+
     let attempts: u32 = running.join_all().await.into_iter().sum();
     assert!(
         attempts > 100,
         "no transactions have conflicted: {attempts}"
     );
+
     assert_eq!(client.get("n").await?.unwrap().value_str(), Some("100"));
     let all = client.stm(async |t: Transaction| {
         Ok(number(&t, "a").await? + number(&t, "b").await? + number(&t, "c").await?)

@@ -110,22 +110,17 @@ async fn closing_a_client_can_be_interrupted_and_repeated() {
     let server = TestServer::start().await;
     let client = server.client();
     let _lease = client.lease(TTL).await.unwrap();
+
     server.network.refuse_connections(true);
     server.network.cut();
     tokio::time::timeout(Duration::from_secs(1), client.close())
         .await
         .unwrap_err();
     failed(client.lease(TTL).await, ErrorKind::Closed);
+
     server.network.refuse_connections(false);
     client.get("a").await.unwrap();
     soon(client.close()).await.unwrap();
-    assert!(
-        server
-            .other_network()
-            .client()
-            .lease_list()
-            .await
-            .unwrap()
-            .is_empty()
-    );
+    let observer = server.other_network().client();
+    assert!(observer.lease_list().await.unwrap().is_empty());
 }

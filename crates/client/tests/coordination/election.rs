@@ -126,6 +126,7 @@ async fn an_existing_candidacy_takes_the_new_value() {
     let client = server.client();
     let lease = client.lease(Duration::from_secs(30)).await.unwrap();
     let election = client.election("/lead");
+
     // A key of an earlier candidacy may remain, if the program kept its lease or another client uses the same lease.
     client
         .put(format!("/lead/{}", lease.id()), "before")
@@ -144,6 +145,7 @@ async fn an_existing_candidacy_takes_the_new_value() {
         .build()
         .unwrap();
     let lease = client.lease(Duration::from_secs(30)).await.unwrap();
+
     let before = server.revision();
     server.network.drop_responses(true);
     let campaign = tokio::spawn(
@@ -154,6 +156,7 @@ async fn an_existing_candidacy_takes_the_new_value() {
             .into_future(),
     );
     server.lose_response(before).await;
+
     let leads = soon(campaign).await.unwrap().unwrap();
     assert_eq!(
         (leads.fence().get(), server.revision()),
@@ -166,6 +169,7 @@ async fn lead_campaigns_again_until_its_function_succeeds() {
     let server = TestServer::start().await;
     let one = server.client();
     let two = server.other_network().client();
+
     let calls = AtomicUsize::new(0);
     let work = one
         .election("/lead")
@@ -188,6 +192,7 @@ async fn lead_campaigns_again_until_its_function_succeeds() {
                 _ => Ok(leadership.txn().await?.succeeded),
             }
         });
+
     assert!(soon(work).await.unwrap());
     assert_eq!(calls.into_inner(), 3);
     assert_eq!(
@@ -202,6 +207,7 @@ async fn lead_campaigns_again_until_its_function_succeeds() {
         .campaign("one")
         .lead(async |_| one.get("").await.map(drop));
     failed(soon(work).await, ErrorKind::InvalidArgument);
+
     one.close().await.unwrap();
     let work = one.election("/lead").campaign("one").lead(async |_| Ok(()));
     failed(soon(work).await, ErrorKind::Closed);
@@ -228,6 +234,7 @@ async fn lead_resigns_although_a_task_keeps_the_leadership() {
     let client = server.client();
     let election = client.election("/lead");
     let lease = client.lease(Duration::from_secs(10)).await.unwrap();
+
     for campaign in [
         election.campaign("one"),
         election.campaign("one").lease(&lease),
@@ -250,12 +257,14 @@ async fn lead_resigns_although_a_task_keeps_the_leadership() {
             ended = work => panic!("{ended:?}"),
             leadership = soon(kept.recv()) => leadership.unwrap(),
         };
+
         let third = soon(campaign).await.unwrap();
         assert!(third.txn().await.unwrap().succeeded);
         for old in [first, second] {
             assert!(!old.txn().await.unwrap().succeeded);
             drop(old);
         }
+
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert!(
             third.txn().await.unwrap().succeeded,

@@ -95,11 +95,13 @@ async fn a_guard_dropped_during_an_outage_releases_the_lock_later() {
     let client = server.client();
     let lease = client.lease(TTL).await.unwrap();
     let guard = soon(client.lock("/l").lease(&lease)).await.unwrap();
+
     server.network.refuse_connections(true);
     server.network.cut();
     failed(guard.unlock().await, ErrorKind::Unavailable);
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(keys(&server, "/l/").await.len(), 1);
+
     // Meanwhile, the lock is not free for the same lease either.
     assert!(
         soon(client.lock("/l").lease(&lease).try_lock())
@@ -107,6 +109,7 @@ async fn a_guard_dropped_during_an_outage_releases_the_lock_later() {
             .unwrap()
             .is_none()
     );
+
     server.network.refuse_connections(false);
     queued(&server, "/l/", 0).await;
     soon(client.lock("/l").lease(&lease))
@@ -164,6 +167,7 @@ async fn a_lost_response_does_not_lose_the_place_in_the_queue() {
         .build()
         .unwrap();
     let lease = client.lease(TTL).await.unwrap();
+
     for tried in [false, true] {
         let before = server.revision();
         server.network.drop_responses(true);
@@ -178,6 +182,7 @@ async fn a_lost_response_does_not_lose_the_place_in_the_queue() {
             }
         });
         server.lose_response(before).await;
+
         let guard = soon(taken).await.unwrap().unwrap();
         assert_eq!(guard.fence(), Revision::new(before + 1).unwrap());
         assert_eq!(server.revision(), before + 1);
@@ -234,11 +239,13 @@ async fn unconfirmed_keys_are_read_before_deletion() {
         }
     });
     let client = client.build().unwrap();
+
     let lease = client.lease(TTL).await.unwrap();
     failed(
         soon(client.lock("/l").lease(&lease)).await,
         ErrorKind::Ambiguous,
     );
+
     let conditions = soon(deleted.recv()).await.unwrap();
     assert_eq!(conditions.len(), 1);
     assert_eq!(
@@ -253,6 +260,7 @@ async fn tasks_with_the_same_lease_exclude_each_other() {
     let client = server.client();
     let lease = client.lease(TTL).await.unwrap();
     let guard = soon(client.lock("/l").lease(&lease)).await.unwrap();
+
     assert!(
         soon(client.lock("/l").lease(&lease).try_lock())
             .await
@@ -260,17 +268,21 @@ async fn tasks_with_the_same_lease_exclude_each_other() {
             .is_none()
     );
     let waiting = tokio::spawn(client.lock("/l").lease(&lease).into_future());
+
     // A lock with the same name in another namespace is independent.
     let elsewhere = soon(client.namespaced("/n").lock("/l").lease(&lease))
         .await
         .unwrap();
     assert_eq!(keys(&server, "/n/l/").await.len(), 1);
+
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert!(!waiting.is_finished());
+
     let fence = guard.fence();
     guard.unlock().await.unwrap();
     let guard = soon(waiting).await.unwrap().unwrap();
     assert!(guard.fence() > fence);
+
     assert!(
         elsewhere
             .txn()
@@ -332,6 +344,7 @@ async fn waiting_survives_disconnects_and_compaction() {
     queued(&server, "/l/", 2).await;
     let waiting = tokio::spawn(server.client().lock("/l").ttl(TTL).into_future());
     queued(&server, "/l/", 3).await;
+
     server.network.refuse_connections(true);
     server.network.cut();
     // The predecessor disappears, and the history of its deletion is compacted.
@@ -339,10 +352,12 @@ async fn waiting_survives_disconnects_and_compaction() {
     queued(&server, "/l/", 2).await;
     let written = other.put("/x", "1").await.unwrap();
     other.compact(written).await.unwrap();
+
     tokio::time::sleep(TTL / 2).await;
     server.network.refuse_connections(false);
     tokio::time::sleep(TTL).await;
     assert!(!waiting.is_finished(), "the holder is still before it");
+
     guard.unlock().await.unwrap();
     soon(waiting)
         .await
@@ -373,11 +388,13 @@ async fn keys_of_other_leases_are_not_taken_over() {
 async fn a_doubtful_lease_holds_no_lock() {
     let server = TestServer::start().await;
     let lease = server.client().lease(TTL).await.unwrap();
+
     server.network.refuse_connections(true);
     server.network.cut();
     let ending = lease.clone();
     let ending = tokio::spawn(async move { ending.revoke().await });
     until(|| lease.state() == LeaseState::Doubtful).await;
+
     // A client with a working connection requests the lock while the server still keeps the lease.
     let waiting = tokio::spawn(
         server
@@ -390,6 +407,7 @@ async fn a_doubtful_lease_holds_no_lock() {
     queued(&server, "/l/", 1).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(!waiting.is_finished());
+
     server.network.refuse_connections(false);
     failed(soon(waiting).await.unwrap(), ErrorKind::LeaseLost);
     soon(ending).await.unwrap().unwrap();
@@ -400,41 +418,52 @@ async fn a_doubtful_lease_holds_no_lock() {
 async fn locks_survive_two_thirds_of_their_ttl_minus_the_time_to_reconnect() {
     const TTL: Duration = Duration::from_secs(10);
     let server = TestServer::start().await;
-    let losses = async |outage: Duration, is_silent: bool| {
-        let mut losses = 0;
-        for step in 0..17 {
-            let [broken, healed] = [server.other_network(), server.other_network()];
-            let start = Instant::now() + Duration::from_millis(200) * (step + 1);
-            let network = broken.clone();
-            let dial = move |_| {
-                std::future::ready(
-                    if Instant::now() < start + outage {
-                        &network
-                    } else {
-                        &healed
-                    }
-                    .dial(),
-                )
-            };
-            let client = server
-                .builder()
-                .connector(dial)
-                .seed(step.into())
-                .build()
-                .unwrap();
-            let guard = client.lock("/l").ttl(TTL).await.unwrap();
-            assert!(tokio::time::timeout_at(start, guard.lost()).await.is_err());
-            if is_silent {
-                broken.set(Mode::Held)
-            } else {
-                broken.disconnect()
-            }
-            losses += u32::from(tokio::time::timeout(2 * TTL, guard.lost()).await.is_ok());
-            client.close().await.unwrap();
+
+    let outage = TTL * 2 / 3 - Duration::from_secs(1);
+    assert_eq!(
+        count_losses(&server, TTL, outage, Outage::Refusing).await,
+        0
+    );
+
+    let outage = TTL * 2 / 3 - Duration::from_secs(3);
+    assert_eq!(count_losses(&server, TTL, outage, Outage::Silent).await, 0);
+
+    let outage = TTL * 3 / 4;
+    assert!(count_losses(&server, TTL, outage, Outage::Refusing).await > 0);
+}
+
+/// The way in which a network fails.
+#[derive(Clone, Copy)]
+enum Outage {
+    Refusing,
+    Silent,
+}
+
+/// Begins an outage at 17 different times after a lock was acquired, and returns how often the lock was lost.
+async fn count_losses(server: &TestServer, ttl: Duration, length: Duration, outage: Outage) -> u32 {
+    let mut losses = 0;
+    for step in 0..17 {
+        let broken = server.other_network();
+        let healed = server.other_network();
+        let start = Instant::now() + Duration::from_millis(200) * (step + 1);
+
+        let network = broken.clone();
+        let builder = server.builder().connector(move |_| {
+            let is_over = Instant::now() >= start + length;
+            let network = if is_over { &healed } else { &network };
+            std::future::ready(network.dial())
+        });
+        let client = builder.seed(step.into()).build().unwrap();
+
+        let guard = client.lock("/l").ttl(ttl).await.unwrap();
+        assert!(tokio::time::timeout_at(start, guard.lost()).await.is_err());
+
+        match outage {
+            Outage::Refusing => broken.disconnect(),
+            Outage::Silent => broken.set(Mode::Held),
         }
-        losses
-    };
-    assert_eq!(losses(TTL * 2 / 3 - Duration::from_secs(1), false).await, 0);
-    assert_eq!(losses(TTL * 2 / 3 - Duration::from_secs(3), true).await, 0);
-    assert!(losses(TTL * 3 / 4, false).await > 0);
+        losses += u32::from(tokio::time::timeout(2 * ttl, guard.lost()).await.is_ok());
+        client.close().await.unwrap();
+    }
+    losses
 }

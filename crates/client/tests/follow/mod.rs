@@ -114,12 +114,14 @@ async fn a_store_that_went_back_in_time_is_a_reset_if_that_is_evident() {
         let new = TestServer::of_cluster(1).await;
         play(&old, "a=1").await;
         play(&new, &format!("a=1 {instead}")).await;
+
         let mut follow = old.client().follow(KeyRange::interval("a", "z"));
         assert_eq!(next(&mut follow).await, "start a=1");
         for step in seen.split(' ') {
             play(&old, step).await;
             assert_eq!(next(&mut follow).await, step);
         }
+
         old.network.disconnect();
         old.network.join(new.port());
         assert_eq!(
@@ -174,10 +176,12 @@ async fn a_long_list_survives_outages_and_compaction_without_repeating_keys() {
     const KEYS: usize = 20_000;
     let server = TestServer::start().await;
     server.client().put_all(numbered(KEYS)).await.unwrap();
+
     for (meanwhile, others) in [("z=1 -z", &[][..]), ("-00000 compact", &["-00000"])] {
         let mut follow = server.client().follow(KeyRange::all());
         assert!(matches!(follow.next().await, Some(Ok(Update::Reset(_)))));
         assert!(matches!(follow.next().await, Some(Ok(Update::Put(_)))));
+
         server.network.disconnect();
         play(&server, meanwhile).await;
         let outage = async {
@@ -185,6 +189,7 @@ async fn a_long_list_survives_outages_and_compaction_without_repeating_keys() {
             server.network.join(server.port());
         };
         let ((seen, _), ()) = tokio::join!(until_mark(&mut follow), outage);
+
         let (puts, rest): (Vec<_>, Vec<_>) =
             seen.into_iter().partition(|update| update.contains('='));
         assert!(
@@ -220,13 +225,16 @@ async fn refusals_are_reported_and_lose_nothing() {
     let refuses = is_refused.clone();
     let (route, _listener) =
         server.proxy(move |path| path.ends_with("/Range") && refuses.load(Ordering::Relaxed));
+
     play(&server, "a=1").await;
     let client = route.client();
     let mut follow = client.follow(KeyRange::all());
     assert_eq!(next(&mut follow).await, "start a=1");
+
     is_refused.store(true, Ordering::Relaxed);
     route.cut();
     failed(soon(follow.next()).await.unwrap(), ErrorKind::Other);
+
     let written = server.put("a", "2").await;
     is_refused.store(false, Ordering::Relaxed);
     let update = loop {
@@ -235,6 +243,7 @@ async fn refusals_are_reported_and_lose_nothing() {
         }
     };
     assert!(matches!(update, Update::Put(pair) if pair.mod_revision() == written));
+
     drop(follow);
     until(|| client.status().watchers == 0).await;
 }

@@ -17,9 +17,9 @@ pub(crate) use stentor_harness::in_process::until;
 use stentor_harness::in_process::{Disks, Setup, TestCluster, TestMember};
 use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_server::config::Config;
-use stentor_server::ops::metrics::Metrics;
+use stentor_server::ops::metrics::MemberMetrics;
 use stentor_state::snapshot::{RestoreOptions, restore};
-use stentor_transport::{Admitted, App, Interceptor, MemoryPort, Server};
+use stentor_transport::{Admitted, App, Interceptor, MemoryPort, TransportServer};
 use tokio::io::DuplexStream;
 use tokio_util::sync::CancellationToken;
 
@@ -204,13 +204,13 @@ impl TestServer {
 
 /// A port with its own server, which serves until it is dropped.
 pub(crate) struct TestListener {
-    server: Server,
+    server: TransportServer,
     port: MemoryPort,
 }
 
 impl TestListener {
-    fn open(config: &Config, metrics: &Metrics, app: App) -> TestListener {
-        let server = Server::new(
+    fn open(config: &Config, metrics: &MemberMetrics, app: App) -> TestListener {
+        let server = TransportServer::new(
             config.client_transport(),
             metrics.transport.clone(),
             CancellationToken::new(),
@@ -236,7 +236,7 @@ impl TestListener {
             axum::Router::new().route("/{*call}", handler).into(),
             axum::Router::new(),
         );
-        TestListener::open(&config, &Metrics::new(config.metrics), app)
+        TestListener::open(&config, &MemberMetrics::new(config.metrics), app)
     }
 
     pub(crate) fn port(&self) -> MemoryPort {
@@ -283,4 +283,13 @@ pub(crate) fn soon<T>(future: impl IntoFuture<Output = T>) -> impl Future<Output
             Err(_) => panic!("timed out at {caller}"),
         }
     }
+}
+
+/// Returns a runtime with a paused clock, for tests that decide when a runtime begins and ends.
+pub(crate) fn paused_runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .start_paused(true)
+        .build()
+        .unwrap()
 }

@@ -47,6 +47,7 @@ async fn a_small_restore_is_one_revision_and_can_be_undone() {
         ),
         (good, broken, broken.get())
     );
+
     assert_eq!(plan.apply().await.unwrap(), broken.next());
     assert_eq!(stored(&client).await, ["changed=1", "deleted=1", "same=1"]);
     assert_eq!(
@@ -80,6 +81,7 @@ async fn restores_use_as_few_transactions_as_the_server_allows() {
         let client = server.client();
         let good = client.put_all(numbered(keys, value)).await.unwrap();
         client.delete_range(KeyRange::all()).await.unwrap();
+
         let mut plan = client
             .history()
             .plan_restore(KeyRange::all(), good)
@@ -91,6 +93,7 @@ async fn restores_use_as_few_transactions_as_the_server_allows() {
             transactions,
             "{keys} keys, limit {max_ops}"
         );
+
         let left = client
             .history()
             .diff(KeyRange::all(), good, Moment::Now)
@@ -120,6 +123,7 @@ async fn concurrent_changes_are_never_overwritten() {
             .await
             .unwrap();
         server.delete("deleted").await;
+
         let mut plan = client
             .history()
             .plan_restore(KeyRange::all(), good)
@@ -129,6 +133,7 @@ async fn concurrent_changes_are_never_overwritten() {
             Some(value) => server.put(key, value).await,
             None => server.delete(key).await,
         };
+
         let error = plan.apply().await.unwrap_err();
         assert_eq!(
             error.to_string(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use stentor_client::{Client, ErrorKind, KeyRange, Result};
 
-use crate::harness::TestServer;
+use crate::harness::{TestServer, paused_runtime};
 
 /// Returns the error of a future that is polled outside of a runtime.
 #[track_caller]
@@ -55,12 +55,7 @@ fn calls_outside_of_a_runtime_return_closed() {
     assert_eq!(at_once(client.sync_endpoints()), ErrorKind::Closed);
 
     // Within a runtime, the same client works, and only lacks a server.
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .start_paused(true)
-        .build()
-        .unwrap();
-    let error = runtime
+    let error = paused_runtime()
         .block_on(client.watch(KeyRange::all()).into_future())
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);

@@ -164,9 +164,11 @@ async fn call_spans_contain_the_endpoint() {
     // No server listens on the first address.
     let client = server.by_address(&["a:1", "b:1"]).build().unwrap();
     let (listener, _listening) = listen();
+
     for _ in 0..2 {
         client.get("key").await.unwrap();
     }
+
     assert!(listener.of("call").iter().all(|call| call.closed));
     for call in listener.of("call") {
         assert_eq!(
@@ -187,6 +189,7 @@ async fn a_watch_has_one_span() {
     let server = TestServer::start().await;
     let client = server.client();
     let (listener, _listening) = listen();
+
     let mut watch = client
         .watch(KeyRange::prefix("a/"))
         .notices()
@@ -195,10 +198,12 @@ async fn a_watch_has_one_span() {
     let begun = listener.only("watch");
     assert_eq!(begun.fields["range"], "[\"a/\", \"a0\")");
     assert_eq!(begun.events, ["the watch is served from 2"]);
+
     server.put("a/1", "secret").await;
     watch.next().await.unwrap().unwrap();
     server.network.cut();
     while !matches!(watch.next().await, Some(Ok(WatchItem::Resumed { .. }))) {}
+
     let resumed = listener.only("watch");
     let events = [
         "the watch is served from 2",
@@ -207,6 +212,7 @@ async fn a_watch_has_one_span() {
     ];
     assert_eq!(resumed.events, events);
     assert!(!resumed.closed);
+
     drop(watch);
     drop(client);
     // Waits until the client's task has dropped the watcher.

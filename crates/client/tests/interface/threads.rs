@@ -130,6 +130,7 @@ fn public_types_are_send_and_sync() {
         UsageOrder,
         PrefixUsage,
     ];
+
     {
         use stentor_client::history::{
             Difference, History, Moment, RestorePlan, Scan, Stamp, Version,
@@ -144,6 +145,7 @@ fn public_types_are_send_and_sync() {
             Version
         ];
     }
+
     #[cfg(feature = "tls")]
     shared![Tls];
     #[cfg(feature = "raw")]
@@ -184,9 +186,11 @@ fn futures_are_moved(
 ) {
     let revision = Revision::FIRST;
     let id = lease.id();
+
     moved(Client::connect(["a:1"]));
     moved(builder.connect());
     moved(client.sync_endpoints());
+
     moved(client.get("a"));
     moved(client.put("a", "1"));
     moved(client.put("a", "1").prev_kv());
@@ -198,6 +202,7 @@ fn futures_are_moved(
     moved(client.delete_unchanged("a", revision));
     moved(client.txn());
     moved(client.stm(|t| async move { t.get("a").await }));
+
     moved(client.list(KeyRange::key("a")));
     moved(client.list(KeyRange::key("a")).last());
     moved(client.count(KeyRange::key("a")));
@@ -205,6 +210,7 @@ fn futures_are_moved(
     moved(client.watch(KeyRange::key("a")));
     moved(client.close());
     moved(client.latest("a"));
+
     moved(client.lease(Duration::from_secs(1)));
     moved(client.lease_grant(Duration::from_secs(1)));
     moved(client.lease_renew(id));
@@ -215,13 +221,16 @@ fn futures_are_moved(
     moved(lease.doubted());
     moved(lease.revoke());
     moved(futures_util::StreamExt::count(lease.changes()));
+
     moved(client.lock("a"));
     moved(client.lock("a").try_lock());
     moved(client.election("a").campaign("me"));
     moved(Box::leak(Box::new(client.election("a"))).leader());
     moved(client.election("a").observe());
+
     moved(client.alarm_list());
     moved(client.alarm_disarm(alarm));
+
     moved(client.auth_enable());
     moved(client.auth_disable());
     moved(client.auth_status());
@@ -239,11 +248,13 @@ fn futures_are_moved(
     moved(client.role_delete("b"));
     moved(client.role_grant_permission("b", Permission::read(KeyRange::key("k"))));
     moved(client.role_revoke_permission("b", KeyRange::key("k")));
+
     moved(client.member_list());
     moved(client.member_add(["a:1"]));
     moved(client.member_remove(MemberId::new(1)));
     moved(client.member_update(MemberId::new(1), ["a:1"]));
     moved(client.member_promote(MemberId::new(1)));
+
     moved(member.status());
     moved(member.hash_kv(revision));
     moved(member.defragment());
@@ -336,6 +347,7 @@ fn typed_futures_are_moved(
 ) {
     use stentor_client::controller::{Context, Controller, Next};
     use stentor_client::typed::{Codec, Collection, Json};
+
     shared![
         Context,
         Controller<'_, u32>,
@@ -347,6 +359,7 @@ fn typed_futures_are_moved(
         Register,
         Registration
     ];
+
     let numbers: &'static Collection<u32> = Box::leak(Box::new(client.json("/numbers/")));
     moved(numbers.get("a"));
     moved(numbers.put("a", &1));
@@ -357,6 +370,7 @@ fn typed_futures_are_moved(
     moved(numbers.delete_unchanged(entry));
     moved(numbers.list());
     moved(numbers.latest("a"));
+
     moved(copy.wait_until(|pairs| pairs.is_empty()));
     moved(client.register("a", "1"));
     moved(registration.close());
@@ -364,6 +378,7 @@ fn typed_futures_are_moved(
         leadership.txn().await?;
         numbers.put("a", &1).await
     }));
+
     let controller = numbers
         .controller()
         .while_leading(&client.election("a"))

@@ -61,6 +61,7 @@ async fn first_and_last_return_the_ends_of_a_list() {
             .map(|pair| pair.key_str().unwrap().to_owned())
             .collect::<Vec<_>>()
     };
+
     assert_eq!(first(1).await, ["/t"]);
     assert_eq!(first(2).await, ["/t", "/t/1"]);
     assert_eq!(first(4).await, ["/t", "/t/1", "/t/2", "/t/3"]);
@@ -70,11 +71,13 @@ async fn first_and_last_return_the_ends_of_a_list() {
         name(client.list(segment.clone()).last().await.unwrap().as_ref()),
         Some("/t/3")
     );
+
     client.delete_range(KeyRange::prefix("/t/")).await.unwrap();
     assert_eq!(
         name(client.list(segment.clone()).last().await.unwrap().as_ref()),
         Some("/t")
     );
+
     let before = client
         .namespaced("/")
         .list(KeyRange::segment("t"))
@@ -87,6 +90,7 @@ async fn first_and_last_return_the_ends_of_a_list() {
         before.map(|pair| (pair.key().clone(), pair.value().len())),
         Some(("t/3".into(), 0))
     );
+
     assert_eq!(
         client.list(KeyRange::key("/none")).last().await.unwrap(),
         None
@@ -142,22 +146,24 @@ async fn pages_of_large_values_are_small_enough_to_arrive_in_time() {
             }
             .encode_to_vec());
         }
+
         let request: RangeRequest = asked.message();
         asked_for.lock().unwrap().push(request.limit);
         if request.limit > 20 {
             // The page is larger than the connection can transfer within one attempt.
             return Err(End::Never);
         }
+
         let keys = (0..40)
             .map(|n| format!("k{n:03}"))
             .filter(|key| key.as_bytes() >= &request.key[..]);
-        let value = vec![b'v'; VALUE_BYTES];
-        let pair = |key: String| KeyValue {
-            key: key.into(),
-            value: value.clone().into(),
-            ..KeyValue::default()
-        };
-        let mut kvs: Vec<_> = keys.map(pair).collect();
+        let mut kvs: Vec<_> = keys
+            .map(|key| KeyValue {
+                key: key.into(),
+                value: vec![b'v'; VALUE_BYTES].into(),
+                ..KeyValue::default()
+            })
+            .collect();
         let more = kvs.len() > request.limit as usize;
         kvs.truncate(request.limit as usize);
         Ok(RangeResponse {
@@ -168,6 +174,7 @@ async fn pages_of_large_values_are_small_enough_to_arrive_in_time() {
         .encode_to_vec())
     });
     let client = client.build().unwrap();
+
     let listed = client.list(KeyRange::prefix("k")).await.unwrap();
     assert_eq!(listed.pairs().len(), 40);
     assert!(
@@ -192,6 +199,7 @@ async fn pages_shrink_after_exceeding_the_message_limit() {
                 "grpc: trying to send message larger than max (9 vs. 4)",
             ));
         }
+
         let keys = (0..400)
             .map(|n| format!("k{n:03}"))
             .filter(|key| key.as_bytes() >= &request.key[..]);
@@ -211,15 +219,9 @@ async fn pages_shrink_after_exceeding_the_message_limit() {
         .encode_to_vec())
     });
     let client = client.build().unwrap();
-    assert_eq!(
-        client
-            .list(KeyRange::prefix("k"))
-            .await
-            .unwrap()
-            .pairs()
-            .len(),
-        400
-    );
+
+    let listed = client.list(KeyRange::prefix("k")).await.unwrap();
+    assert_eq!(listed.pairs().len(), 400);
     assert_eq!(*limits.lock().unwrap(), [100, 1000, 500, 250, 250]);
 }
 
@@ -237,6 +239,7 @@ async fn lists_can_begin_after_a_key() {
     for key in ["/t", "/t-0", "/t/1", "/t/2", "/t/3", "/u"] {
         client.put(key, "").await.unwrap();
     }
+
     for (after, rest) in [
         ("/", &["/t", "/t/1", "/t/2", "/t/3"][..]),
         ("/t", &["/t/1", "/t/2", "/t/3"]),
@@ -257,28 +260,16 @@ async fn lists_can_begin_after_a_key() {
             server.revision(),
             "an empty list has a revision too"
         );
+
         let last = list.last().await.unwrap();
         assert_eq!(last.as_ref().and_then(Pair::key_str), rest.last().copied());
     }
-    assert!(
-        client
-            .list(KeyRange::key("/t"))
-            .after_key("/t")
-            .await
-            .unwrap()
-            .pairs()
-            .is_empty()
-    );
-    assert_eq!(
-        client
-            .list(KeyRange::key("/t"))
-            .after_key("/a")
-            .await
-            .unwrap()
-            .pairs()
-            .len(),
-        1
-    );
+
+    let single = client.list(KeyRange::key("/t"));
+    let after_itself = single.clone().after_key("/t").await.unwrap();
+    assert!(after_itself.pairs().is_empty());
+    let after_earlier_key = single.after_key("/a").await.unwrap();
+    assert_eq!(after_earlier_key.pairs().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -289,6 +280,7 @@ async fn a_limited_list_says_whether_there_is_more() {
         .put_all(["a", "a/1", "a/2", "b"].map(|key| (key, "")))
         .await
         .unwrap();
+
     for (segment, limit, pairs, has_more) in [
         ("a", 1, 1, true),
         ("a", 2, 2, true),

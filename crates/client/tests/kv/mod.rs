@@ -19,6 +19,7 @@ async fn keys_and_values_accept_common_types() {
     let text = "/a".to_owned();
     let bytes = b"/a".to_vec();
     let shared = Bytes::from_static(b"/a");
+
     client.put(&text, &bytes).await.unwrap();
     client.put(&bytes, &shared).await.unwrap();
     client.put(&shared, &text).await.unwrap();
@@ -27,6 +28,7 @@ async fn keys_and_values_accept_common_types() {
         client.put(key, *b"/a").await.unwrap();
     }
     assert_eq!(client.get(&text).await.unwrap().unwrap().version(), 6);
+
     // Ranges are made of the same types.
     for range in [
         KeyRange::key(&text),
@@ -38,29 +40,19 @@ async fn keys_and_values_accept_common_types() {
     }
     let range = KeyRange::interval(&text, text.clone() + "/");
     assert_eq!(client.list(range.clone()).await.unwrap().pairs().len(), 1);
+
     let same = key(&text).value().eq(&shared);
-    assert!(
-        client
-            .txn()
-            .when(same)
-            .then(get(&bytes))
-            .then(delete(&text))
-            .await
-            .unwrap()
-            .succeeded
-    );
-    let create = async |t: Transaction| {
+    let txn = client.txn().when(same).then(get(&bytes));
+    assert!(txn.then(delete(&text)).await.unwrap().succeeded);
+
+    let create = client.stm(async |t: Transaction| {
         t.put(&text, &shared);
         Ok(())
-    };
-    let created = client.stm(create).prefetch([&text]).await.unwrap();
-    assert!(matches!(
-        client
-            .replace(&text, &text, created.revision)
-            .await
-            .unwrap(),
-        Swap::Done(_)
-    ));
+    });
+    let created = create.prefetch([&text]).await.unwrap();
+    let replaced = client.replace(&text, &text, created.revision).await;
+    assert!(matches!(replaced.unwrap(), Swap::Done(_)));
+
     let leader = client.election(&text).campaign(&text).await.unwrap();
     leader.proclaim(&shared).await.unwrap();
     assert!(
@@ -92,6 +84,7 @@ async fn put_can_return_the_previous_pair() {
 async fn put_can_keep_the_value_or_lease() {
     let server = TestServer::start().await;
     let client = server.client();
+
     let lease = LeaseId::new(7).unwrap();
     failed(
         client.put("/a", "1").lease(lease).await,
@@ -105,11 +98,13 @@ async fn put_can_keep_the_value_or_lease() {
         client.put("/a", "1").ignore_lease().await,
         ErrorKind::KeyNotFound,
     );
+
     client.put("/a", "1").await.unwrap();
     // The client omits the value, since the server would refuse the request.
     client.put("/a", "2").ignore_value().await.unwrap();
     let pair = client.get("/a").await.unwrap().unwrap();
     assert_eq!((pair.value_str(), pair.version()), (Some("1"), 2));
+
     client.put("/a", "3").ignore_lease().await.unwrap();
     assert_eq!(
         client.get("/a").await.unwrap().unwrap().value_str(),
@@ -167,6 +162,7 @@ async fn empty_intervals_affect_no_keys() {
             .put_all([("a", "1"), ("b", "1"), ("c", "1")])
             .await
             .unwrap();
+
         // The last two ends have a special meaning in the protocol.
         for end in ["a", "", "\0"] {
             let range = &KeyRange::interval("b", end);
@@ -189,6 +185,7 @@ async fn empty_intervals_affect_no_keys() {
                 ErrorKind::InvalidArgument,
             );
         }
+
         for same in ["b", "\0"] {
             let range = &KeyRange::interval(same, same);
             assert_eq!(client.delete_range(range.clone()).await.unwrap().count, 0);
@@ -201,6 +198,7 @@ async fn empty_intervals_affect_no_keys() {
                     .unwrap()
                     .succeeded
             );
+
             let listed = client.list(range.clone()).await.unwrap();
             assert_eq!(
                 (listed.pairs().len(), listed.revision()),
@@ -212,15 +210,9 @@ async fn empty_intervals_affect_no_keys() {
                 ErrorKind::InvalidArgument,
             );
         }
-        assert_eq!(
-            client
-                .list(KeyRange::from_key("a"))
-                .await
-                .unwrap()
-                .pairs()
-                .len(),
-            3
-        );
+
+        let left = client.list(KeyRange::from_key("a")).await.unwrap();
+        assert_eq!(left.pairs().len(), 3);
     }
 }
 
@@ -266,6 +258,7 @@ async fn put_all_uses_the_minimum_number_of_transactions() {
         client.put_all(Vec::<(&str, &str)>::new()).await.unwrap(),
         Revision::ZERO
     );
+
     let before = server.revision();
     let pairs = (0..200).map(|n| (format!("/n/{n:03}"), n.to_string()));
     let revision = client.put_all(pairs).await.unwrap();
@@ -294,6 +287,7 @@ async fn put_all_uses_the_minimum_number_of_transactions() {
         client.get("/x").await.unwrap().unwrap().value_str(),
         Some("2")
     );
+
     failed(
         client.put_all([("/z", "1"), ("", "1")]).batch(1).await,
         ErrorKind::InvalidArgument,

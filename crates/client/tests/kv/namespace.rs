@@ -35,6 +35,7 @@ async fn ranges_stay_within_the_namespace() {
     let server = TestServer::start().await;
     let tenant = tenants(&server).await.namespaced("/t/");
     let list = async |range: KeyRange| tenant.list(range).page_entries(2).await.unwrap();
+
     assert_eq!(
         keys(&list(KeyRange::all()).await),
         ["a", "a-b", "a/x", "b", "\u{ff}"]
@@ -58,6 +59,7 @@ async fn ranges_stay_within_the_namespace() {
     );
     assert_eq!(keys(&list(KeyRange::interval("b", "b")).await), [""; 0]);
     assert_eq!(keys(&list(KeyRange::key("b")).await), ["b"]);
+
     for range in [
         KeyRange::key(""),
         KeyRange::from_key(""),
@@ -65,6 +67,7 @@ async fn ranges_stay_within_the_namespace() {
     ] {
         failed(tenant.list(range).await, ErrorKind::InvalidArgument);
     }
+
     assert_eq!(
         keys(&tenant.namespaced("a/").list(KeyRange::all()).await.unwrap()),
         ["x"]
@@ -163,10 +166,12 @@ async fn watches_stay_within_the_namespace_and_remove_the_prefix() {
         .unwrap();
     assert_eq!(*watch.range(), KeyRange::from_key("a/"));
     let mut events = watch.into_events();
+
     client.put("/t/a", "below the range").await.unwrap();
     client.put("/t/b", "2").await.unwrap();
     client.put("/u/a", "above the namespace").await.unwrap();
     client.delete("/t/b").await.unwrap();
+
     let put = events.next().await.unwrap().unwrap();
     assert_eq!(
         (put.kind(), put.kv().key_str()),
@@ -179,11 +184,13 @@ async fn watches_stay_within_the_namespace_and_remove_the_prefix() {
         (prev.key_str(), prev.value_str()),
         (Some("b"), Some("/t/b"))
     );
+
     let deleted = events.next().await.unwrap().unwrap();
     assert_eq!(
         (deleted.kind(), deleted.kv().key_str()),
         (EventKind::Delete, Some("b"))
     );
+
     failed(
         tenant.watch(KeyRange::key("")).await,
         ErrorKind::InvalidArgument,

@@ -47,6 +47,7 @@ async fn one_branch_runs_and_returns_ordered_results() {
         .then(list(KeyRange::prefix("/")).limit(2))
         .await
         .unwrap();
+
     assert_eq!(revision, created.revision.next());
     assert_eq!(results[0].pair().unwrap().value_str(), Some("1"));
     assert_eq!(results[1..3], [OpResult::Put(None), OpResult::Put(None)]);
@@ -112,6 +113,7 @@ async fn transactions_nest() {
     let server = TestServer::start().await;
     let client = server.client();
     client.put("/a", "1").await.unwrap();
+
     let inner = nested()
         .when(key("/a").value().eq("1"))
         .then(put("/inner", "yes"))
@@ -123,6 +125,7 @@ async fn transactions_nest() {
         .then(get("/inner"))
         .await
         .unwrap();
+
     let [OpResult::Txn(inner), OpResult::Get(Some(pair))] = &outcome.results[..] else {
         panic!("{outcome:?}")
     };
@@ -131,6 +134,7 @@ async fn transactions_nest() {
         (Some("yes"), outcome.revision)
     );
     assert!(inner.succeeded && inner.revision == outcome.revision);
+
     let [OpResult::Put(None), OpResult::Txn(innermost)] = &inner.results[..] else {
         panic!("{inner:?}")
     };
@@ -145,6 +149,7 @@ async fn segments_have_a_single_result() {
     for name in ["/t", "/t/1", "/t/2", "/t-x", "/t0"] {
         client.put(name, name).await.unwrap();
     }
+
     let segment = || KeyRange::segment("/t");
     let outcome = client
         .txn()
@@ -155,6 +160,7 @@ async fn segments_have_a_single_result() {
         .then(get("/t-x"))
         .await
         .unwrap();
+
     let keys = |step: usize| {
         outcome.results[step]
             .pairs()
@@ -172,6 +178,7 @@ async fn segments_have_a_single_result() {
         outcome.results[2],
         OpResult::List { more: false, .. }
     ));
+
     assert!(matches!(
         outcome.results[3],
         OpResult::Delete { count: 3, .. }
@@ -184,6 +191,7 @@ async fn segments_have_a_single_result() {
 async fn server_errors_have_kinds() {
     let server = TestServer::start().await;
     let client = server.client();
+
     let puts = (0..129).map(|n| put(format!("/{n}"), "x"));
     failed(client.txn().then_all(puts).await, ErrorKind::TooManyOps);
     let conditions = (0..129).map(|n| key(format!("/{n}")).exists());
@@ -191,6 +199,7 @@ async fn server_errors_have_kinds() {
         client.txn().when_all(conditions).await,
         ErrorKind::TooManyOps,
     );
+
     failed(
         client
             .txn()
@@ -202,6 +211,7 @@ async fn server_errors_have_kinds() {
         client.txn().then(put("", "1")).await,
         ErrorKind::InvalidArgument,
     );
+
     let future = Revision::new(1000).unwrap();
     failed(
         client.txn().then(get("/a").at(future)).await,
@@ -258,6 +268,7 @@ async fn lists_can_be_sorted_by_creation() {
         created.push(client.put(name, "1").await.unwrap());
     }
     client.put("/q/c", "2").await.unwrap();
+
     let names = async |step| {
         let outcome = client.txn().then(step).await.unwrap();
         let pairs = outcome.results[0].pairs().iter();
@@ -267,6 +278,7 @@ async fn lists_can_be_sorted_by_creation() {
             .concat()
     };
     let all = || list(KeyRange::prefix("/q/"));
+
     assert_eq!(names(all()).await, "abc");
     assert_eq!(names(all().oldest_first()).await, "cab");
     assert_eq!(names(all().newest_first().limit(2)).await, "ba");
@@ -280,6 +292,7 @@ async fn lists_can_be_sorted_by_creation() {
         "",
         "the server would treat 0 as no limit"
     );
+
     failed(
         client
             .txn()

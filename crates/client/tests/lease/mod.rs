@@ -4,7 +4,7 @@ use futures_util::StreamExt as _;
 use stentor_client::{Client, ErrorKind, KeyRange, Lease, LeaseId, LeaseLoss, LeaseState};
 use tokio::time::Instant;
 
-use crate::harness::{TestServer, failed, over, soon};
+use crate::harness::{TestServer, failed, over, paused_runtime, soon};
 
 const TTL: Duration = Duration::from_secs(30);
 
@@ -130,6 +130,7 @@ async fn external_revocation_is_noticed_at_the_next_renewal() {
     let server = TestServer::start().await;
     let client = server.client();
     let lease = with_key(&client).await;
+
     let mut changes = lease.changes();
     let Some(LeaseState::Alive { valid_until: first }) = changes.next().await else {
         panic!("{lease:?}")
@@ -141,6 +142,7 @@ async fn external_revocation_is_noticed_at_the_next_renewal() {
         panic!("{lease:?}")
     };
     assert!(second > first + Duration::from_secs(8));
+
     client.lease_revoke(&lease).await.unwrap();
     let begun = Instant::now();
     assert_eq!(
@@ -234,22 +236,16 @@ async fn renewals_use_a_separate_connection() {
 
 #[test]
 fn leases_end_with_their_runtime() {
-    let runtime = || {
-        tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .start_paused(true)
-            .build()
-            .unwrap()
-    };
-    let first = runtime();
+    let first = paused_runtime();
     let lease = first.block_on(async {
         let server = TestServer::start().await;
         server.client().lease(TTL).await.unwrap()
     });
+
     drop(first);
     assert_eq!(lease.state(), LeaseState::Lost(LeaseLoss::Closed));
     assert_eq!(lease.remaining(), Duration::ZERO);
-    runtime().block_on(async {
+    paused_runtime().block_on(async {
         assert_eq!(lease.lost().await, LeaseLoss::Closed);
         assert_eq!(
             lease.changes().next().await,
@@ -281,6 +277,7 @@ async fn leases_can_be_managed_manually() {
     client.put("/u", "1").lease(id).await.unwrap();
     client.put_all([("/t/a", "1")]).lease(id).await.unwrap();
     pass(Duration::from_secs(10)).await;
+
     let left = client.lease_time_to_live(id).keys().await.unwrap().unwrap();
     assert_eq!((left.id, left.granted, left.keys.len()), (id, TTL, 3));
     assert!(
@@ -292,6 +289,7 @@ async fn leases_can_be_managed_manually() {
         [""; 0],
         "the keys were not requested"
     );
+
     let seen = client
         .namespaced("/t/")
         .lease_time_to_live(id)
@@ -325,6 +323,7 @@ fn a_separate_runtime_renews_leases() {
     let runtime = |builder: &mut tokio::runtime::Builder| builder.enable_all().build().unwrap();
     let own = runtime(tokio::runtime::Builder::new_multi_thread().worker_threads(1));
     let programs = runtime(&mut tokio::runtime::Builder::new_current_thread());
+
     let server = own.block_on(TestServer::start());
     let client = server
         .builder()
@@ -334,6 +333,7 @@ fn a_separate_runtime_renews_leases() {
     let lease = programs
         .block_on(client.lease(Duration::from_secs(5)).into_future())
         .unwrap();
+
     let mut changes = lease.changes();
     let renewed = async {
         let mut first = None;

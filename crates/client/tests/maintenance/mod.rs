@@ -38,9 +38,11 @@ async fn hashes_are_computed_at_a_revision() {
     let server = TestServer::start().await;
     let client = server.client();
     let member = client.member("pipe:1").unwrap();
+
     let first = client.put("/a", "1").await.unwrap();
     let hash = member.hash_kv(Revision::ZERO).await.unwrap();
     assert_eq!((hash.revision, hash.compacted), (first, None));
+
     let second = client.put("/a", "2").await.unwrap();
     assert_eq!(
         member.hash_kv(first).await.unwrap(),
@@ -48,6 +50,7 @@ async fn hashes_are_computed_at_a_revision() {
         "history does not change"
     );
     assert_ne!(member.hash_kv(second).await.unwrap().hash, hash.hash);
+
     client.compact(second).await.unwrap();
     assert_eq!(
         member.hash_kv(second).await.unwrap().compacted,
@@ -109,6 +112,7 @@ async fn snapshots_with_a_wrong_hash_end_with_an_error() {
         .encode_to_vec())
     });
     let member = client.build().unwrap().member("a:1").unwrap();
+
     // Reads a snapshot with a valid checksum.
     let server = TestServer::start().await;
     server.put("/a", "1").await;
@@ -122,6 +126,7 @@ async fn snapshots_with_a_wrong_hash_end_with_an_error() {
     while let Some(chunk) = snapshot.next().await {
         bytes.lock().unwrap().extend_from_slice(&chunk.unwrap());
     }
+
     let download = async || {
         let mut snapshot = member.snapshot().await.unwrap();
         let chunk = snapshot.next().await.unwrap().unwrap();
@@ -131,6 +136,7 @@ async fn snapshots_with_a_wrong_hash_end_with_an_error() {
         end
     };
     assert!(download().await.is_none());
+
     bytes.lock().unwrap()[100] ^= 1;
     let error = download().await.unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Protocol, "{error}");
@@ -201,11 +207,13 @@ async fn unlimited_calls_fail_if_no_member_is_reachable() {
         let client = client.build().unwrap();
         let member = client.member("a:1").unwrap();
         soon(call.call(&client, &member)).await.unwrap();
+
         server.network.refuse_connections(refused);
         silent.store(!refused, Ordering::Relaxed);
         server.network.cut();
         // Lets the client notice the closed connection. Otherwise it would be reopened within the next call.
         tokio::time::sleep(Duration::from_millis(1)).await;
+
         let begun = Instant::now();
         // Tests both an open connection and a new handle without one.
         for member in [member, client.member("a:1").unwrap()] {
@@ -235,6 +243,7 @@ async fn alarms_can_be_listed_and_disarmed() {
     let server = TestServer::with_flags(&["--quota-backend-bytes", "100000"]).await;
     let client = server.client();
     assert_eq!(client.alarm_list().await.unwrap(), []);
+
     let filled = async {
         loop {
             if let Err(error) = client.put("/a", vec![b'x'; 30_000]).await {
@@ -246,6 +255,7 @@ async fn alarms_can_be_listed_and_disarmed() {
         .await
         .unwrap();
     assert_eq!(error.kind(), ErrorKind::NoSpace);
+
     let alarms = client.alarm_list().await.unwrap();
     assert_eq!(
         alarms.iter().map(|alarm| alarm.kind).collect::<Vec<_>>(),
@@ -261,6 +271,7 @@ async fn members_are_listed() {
     let client = server.client();
     let members = client.member_list().await.unwrap();
     assert_eq!(members, client.member_list().serializable().await.unwrap());
+
     let [member] = &members[..] else {
         panic!("{members:?}")
     };
@@ -272,16 +283,8 @@ async fn members_are_listed() {
             .all(|url| url.starts_with("http://"))
             && !member.client_urls.is_empty()
     );
-    assert_eq!(
-        member.id,
-        client
-            .member("pipe:1")
-            .unwrap()
-            .status()
-            .await
-            .unwrap()
-            .member
-    );
+    let status = client.member("pipe:1").unwrap().status().await.unwrap();
+    assert_eq!(member.id, status.member);
 
     // A learner that never starts doesn't affect the voter.
     let added = client
@@ -293,11 +296,13 @@ async fn members_are_listed() {
         added.member.is_learner && added.members.len() == 2,
         "{added:?}"
     );
+
     let refused = client.member_promote(added.member.id).await.unwrap_err();
     assert!(
         refused.to_string().contains("in sync with leader"),
         "{refused}"
     );
+
     let moved = client
         .member_update(added.member.id, ["http://127.0.0.1:4380"])
         .await
@@ -308,6 +313,7 @@ async fn members_are_listed() {
             .any(|member| member.peer_urls == ["http://127.0.0.1:4380"]),
         "{moved:?}"
     );
+
     assert_eq!(
         client.member_remove(added.member.id).await.unwrap(),
         members

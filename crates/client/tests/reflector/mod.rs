@@ -11,7 +11,7 @@ use std::time::Duration;
 use stentor_client::{ErrorKind, KeyRange, KeyValue, Reflector, Revision, Subscription};
 
 use crate::common::reflector::{apply, contents, next_changes, pairs, shape, text};
-use crate::harness::{Route, TestServer, failed, refusing_server, soon, until};
+use crate::harness::{Route, TestServer, failed, paused_runtime, refusing_server, soon, until};
 
 #[tokio::test(start_paused = true)]
 async fn reflector_reads_match_the_store() {
@@ -71,10 +71,8 @@ async fn reflector_reads_match_the_store() {
 
 #[tokio::test(start_paused = true)]
 async fn a_replaced_store_is_merged_as_a_difference() {
-    let (old, new) = (
-        TestServer::of_cluster(1).await,
-        TestServer::of_cluster(2).await,
-    );
+    let old = TestServer::of_cluster(1).await;
+    let new = TestServer::of_cluster(2).await;
     let network = old.other_network();
     for n in 0..10 {
         old.put("gone", &n.to_string()).await;
@@ -82,6 +80,7 @@ async fn a_replaced_store_is_merged_as_a_difference() {
     old.put("other", "1").await;
     new.put("other", "2").await;
     let newest = new.put("new", "1").await;
+
     let copy = network
         .builder()
         .accept_replaced_cluster()
@@ -91,6 +90,7 @@ async fn a_replaced_store_is_merged_as_a_difference() {
         .start();
     soon(copy.ready()).await.unwrap();
     let (_, mut changes) = copy.subscribe();
+
     network.disconnect();
     network.join(new.port());
     let difference = next_changes(&mut changes).await;
@@ -104,6 +104,7 @@ async fn a_replaced_store_is_merged_as_a_difference() {
         copy.status().last_error.unwrap().kind(),
         ErrorKind::HistoryReset
     );
+
     // Updates continue on the new server.
     let written = new.put("new", "2").await;
     let next = next_changes(&mut changes).await;
@@ -126,6 +127,7 @@ async fn slow_subscribers_receive_a_difference_and_delay_nobody() {
     let (snapshot, mut slow) = copy.subscribe();
     let (_, mut quick) = copy.subscribe();
     let mut has = contents(&snapshot);
+
     for n in 0..50 {
         let written = member.put(&format!("{:02}", n % 10), &n.to_string()).await;
         let next = next_changes(&mut quick).await;
@@ -135,10 +137,12 @@ async fn slow_subscribers_receive_a_difference_and_delay_nobody() {
     next_changes(&mut quick).await;
     let written = member.put("00", "last").await;
     soon(copy.wait_for(written)).await.unwrap();
+
     let difference = next_changes(&mut slow).await;
     assert_eq!(difference.len(), 11);
     apply(&mut has, &difference);
     assert_eq!(has, contents(&copy.snapshot()));
+
     // Later changes are delivered individually again.
     member.put("00", "and on").await;
     assert_eq!(shape(&next_changes(&mut slow).await), ["+00"]);
@@ -158,9 +162,11 @@ async fn the_reflector_converges_after_random_faults() {
                 .wrapping_add(1_442_695_040_888_963_407);
             (random >> 33) % bound
         };
+
         let member = TestServer::of_cluster(1).await;
         let network = member.other_network();
         let copy = network.client().reflect(KeyRange::all()).start();
+
         let mut subscribers: Vec<(BTreeMap<String, String>, Subscription)> = Vec::new();
         let mut newest = member.put("first", "").await;
         let mut compacted = Revision::ZERO;
@@ -195,6 +201,7 @@ async fn the_reflector_converges_after_random_faults() {
                 }
             }
         }
+
         network.join(member.port());
         soon(copy.wait_for(newest)).await.unwrap();
         let list = member
@@ -205,12 +212,14 @@ async fn the_reflector_converges_after_random_faults() {
             .unwrap();
         let now: BTreeMap<_, _> = list.into_iter().map(|pair| text(&pair)).collect();
         assert_eq!(contents(&copy.snapshot()), now, "seed {seed}");
+
         for (mut has, mut changes) in subscribers {
             take_what_waits(&mut has, &mut changes).await;
             assert_eq!(has, now, "seed {seed}");
         }
         lists += copy.status().lists;
     }
+
     assert!(lists > 12 && breaks > 0, "{lists} lists, {breaks} breaks");
 }
 
@@ -226,9 +235,6 @@ async fn invalid_values_are_reported_and_replace_nothing() {
     let member = TestServer::of_cluster(1).await;
     member.put("a", "1").await;
     member.put("b", "nonsense").await;
-    let parse = |pair: &KeyValue| -> Result<u32, ParseIntError> {
-        pair.value_str().unwrap_or_default().parse()
-    };
     let copy = member
         .other_network()
         .client()
@@ -236,6 +242,7 @@ async fn invalid_values_are_reported_and_replace_nothing() {
         .decode(parse)
         .start();
     soon(copy.ready()).await.unwrap();
+
     assert_eq!(copy.get("a").map(|entry| **entry), Some(1));
     assert!(copy.get("b").is_none());
     assert_eq!((copy.len(), copy.status().invalid), (1, 1));
@@ -253,6 +260,7 @@ async fn invalid_values_are_reported_and_replace_nothing() {
             .map(|entry| entry.map(|entry| **entry))
             .collect::<Vec<_>>()
     };
+
     member.put("b", "2").await;
     assert_eq!(next().await, [Some(2)]);
     soon(copy.wait_for(member.put("b", "nonsense again").await))
@@ -274,6 +282,10 @@ async fn invalid_values_are_reported_and_replace_nothing() {
     assert!(copy.invalid().is_empty() && copy.status().invalid == 0);
 }
 
+fn parse(pair: &KeyValue) -> Result<u32, ParseIntError> {
+    pair.value_str().unwrap_or_default().parse()
+}
+
 #[tokio::test(start_paused = true)]
 async fn refusals_are_reported_and_retried() {
     let (denies, calls) = refusing_server("7", "etcdserver: permission denied");
@@ -281,6 +293,7 @@ async fn refusals_are_reported_and_retried() {
     member.put("a", "1").await;
     let network = Route::to(denies.port());
     let copy = network.client().reflect(KeyRange::all()).start();
+
     for error in [
         soon(copy.ready()).await,
         soon(copy.wait_for(Revision::FIRST)).await,
@@ -293,6 +306,7 @@ async fn refusals_are_reported_and_retried() {
         status.last_error.unwrap().kind(),
         ErrorKind::PermissionDenied
     );
+
     // During a quiet period the server is asked again with increasing intervals.
     let (_, mut changes) = copy.subscribe();
     let before = calls.load(Ordering::Relaxed);
@@ -305,6 +319,7 @@ async fn refusals_are_reported_and_retried() {
         (20..200).contains(&asked),
         "asked {asked} times in ten minutes"
     );
+
     network.disconnect();
     network.join(member.port());
     until(|| copy.get("a").is_some()).await;
@@ -332,6 +347,7 @@ async fn permanent_errors_end_the_reflector() {
             ErrorKind::InvalidArgument,
         ),
     ];
+
     for (copy, kind) in copies {
         let (_, mut changes) = copy.subscribe();
         assert_eq!(soon(copy.ready()).await.unwrap_err().kind(), kind);
@@ -395,15 +411,14 @@ async fn the_status_says_why_a_reflector_is_not_ready() {
 async fn a_followed_key_keeps_its_last_good_value() {
     let member = TestServer::of_cluster(1).await;
     let client = member.other_network().client();
-    let parse = |pair: &KeyValue| -> Result<u32, ParseIntError> {
-        pair.value_str().unwrap_or_default().parse()
-    };
     let follow = client.latest("limit").decode(parse);
+
     member.put("limit", "1O").await;
     assert_eq!(
         follow.clone().await.unwrap_err().kind(),
         ErrorKind::InvalidValue
     );
+
     let mut limit = follow.clone().allow_invalid().await.unwrap();
     assert!(matches!(*limit.borrow(), Ok(None)));
     member.put("limit", "10").await;
@@ -425,6 +440,7 @@ async fn a_followed_key_keeps_its_last_good_value() {
                 .map(|entry| *entry.value()),
         )
     };
+
     member.put("limits", "1").await;
     member.put("limit", "1").await;
     assert_eq!(next().await, Some(Some(1)));
@@ -435,6 +451,7 @@ async fn a_followed_key_keeps_its_last_good_value() {
     assert_eq!(next().await, Some(None));
     member.put("limit", "3").await;
     assert_eq!(next().await, Some(Some(3)));
+
     soon(client.close()).await.unwrap();
     assert_eq!(next().await, None);
     assert_eq!(
@@ -482,14 +499,7 @@ async fn the_task_ends_with_the_last_handle() {
 
 #[test]
 fn waiting_ends_when_the_runtime_is_gone() {
-    let runtime = || {
-        tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .start_paused(true)
-            .build()
-            .unwrap()
-    };
-    let first = runtime();
+    let first = paused_runtime();
     let (copy, outside) = first.block_on(async {
         let client = Route::default().client();
         (
@@ -497,9 +507,10 @@ fn waiting_ends_when_the_runtime_is_gone() {
             client.reflect(KeyRange::all()),
         )
     });
+
     drop(first);
     let outside = outside.start();
-    runtime().block_on(async {
+    paused_runtime().block_on(async {
         assert_eq!(
             soon(copy.ready()).await.unwrap_err().kind(),
             ErrorKind::Closed
@@ -515,6 +526,7 @@ fn waiting_ends_when_the_runtime_is_gone() {
 async fn callers_can_wait_for_a_condition() {
     let member = TestServer::of_cluster(1).await;
     let copy = member.client().reflect(KeyRange::prefix("/a/")).start();
+
     // The condition may use the copy.
     let waiting = copy.wait_until(|pairs| pairs.len() == 2 && copy.get("/a/2").is_some());
     let writing = async {
@@ -529,6 +541,7 @@ async fn callers_can_wait_for_a_condition() {
         contents(&met.unwrap()),
         pairs([("/a/1", "1"), ("/a/2", "1")])
     );
+
     // A condition that already holds.
     assert_eq!(
         soon(copy.wait_until(|pairs| pairs.len() == 3))

@@ -33,12 +33,14 @@ fn client(new_is_behind: bool) -> Client {
             revision: 5,
             ..ResponseHeader::default()
         });
+
         match asked.path.rsplit('/').next().unwrap() {
             "Range" => {
                 let request: RangeRequest = asked.message();
                 if new_is_behind && cluster_id == NEW && request.revision > 0 {
                     return Err(EtcdError::FutureRev.into());
                 }
+
                 let mut kvs = Vec::new();
                 let mut more = false;
                 if !request.count_only {
@@ -76,6 +78,7 @@ fn client(new_is_behind: bool) -> Client {
             .encode_to_vec()),
         }
     });
+
     builder.accept_replaced_cluster().build().unwrap()
 }
 

@@ -35,6 +35,7 @@ async fn disturbed(
         .put_all([("a", "1"), ("b", "1"), ("w", "1")])
         .await
         .unwrap();
+
     let runs = AtomicU32::new(0);
     let seen = std::sync::Mutex::new(Vec::new());
     let runs = &runs;
@@ -50,6 +51,7 @@ async fn disturbed(
         t.put(writes, "3");
         Ok(())
     });
+
     let committed = committed.await.unwrap();
     assert_eq!(
         (committed.attempts, stored(server, writes).await),
@@ -105,10 +107,12 @@ async fn a_run_sees_its_own_writes() {
         .await
         .unwrap();
     let id = lease.id();
+
     let committed = client.stm(|t| async move {
         t.put("a", "2");
         t.rollback();
         assert_eq!(t.get("a").await?.unwrap(), "1");
+
         t.put_with_lease("a", "3", id);
         t.delete("b");
         assert_eq!(
@@ -117,11 +121,13 @@ async fn a_run_sees_its_own_writes() {
         );
         let before = t.stored("b").await?.unwrap();
         assert_eq!((before.key_str(), before.version()), (Some("b"), 1));
+
         t.delete("c");
         t.put("c", "4");
         Ok(t)
     });
     let committed = committed.await.unwrap();
+
     let pairs = client.list(KeyRange::all()).await.unwrap();
     let rows: Vec<_> = pairs
         .into_iter()
@@ -138,6 +144,7 @@ async fn a_run_sees_its_own_writes() {
         (committed.revision.get(), committed.attempts),
         (server.revision(), 1)
     );
+
     // Handles that remain after the end have no effect.
     let late = committed.value;
     failed(late.get("a").await, ErrorKind::Closed);
@@ -213,10 +220,10 @@ async fn unnecessary_calls_are_avoided() {
 #[tokio::test(start_paused = true)]
 async fn transactions_give_up_after_the_maximum_number_of_attempts() {
     let server = TestServer::start().await;
-    let runs = AtomicU32::new(0);
-    let hand = server.other_network().client();
-    let (runs, hand) = (&runs, &hand);
+    let runs = &AtomicU32::new(0);
+    let hand = &server.other_network().client();
     let client = server.client();
+
     let hopeless = client.stm(|t| async move {
         number(&t, "a").await?;
         let run = runs.fetch_add(1, Ordering::Relaxed);
@@ -224,6 +231,7 @@ async fn transactions_give_up_after_the_maximum_number_of_attempts() {
         t.put("b", "1");
         Ok(())
     });
+
     let error: Error = hopeless.attempts(7).await.unwrap_err();
     assert_eq!(
         (error.kind(), error.attempts(), error.is_retryable()),

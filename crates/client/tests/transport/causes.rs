@@ -11,15 +11,14 @@ use crate::harness::{Route, TestListener, over};
 
 #[tokio::test(start_paused = true)]
 async fn errors_of_connections_are_kept_and_reported_once() {
-    let refuse = |_| {
-        std::future::ready(Err::<tokio::io::DuplexStream, _>(
-            io::ErrorKind::PermissionDenied.into(),
-        ))
-    };
     let client = Client::builder(["a:1", "b:1"])
-        .connector(refuse)
+        .connector(|_| {
+            let refused = io::ErrorKind::PermissionDenied.into();
+            std::future::ready(Err::<tokio::io::DuplexStream, _>(refused))
+        })
         .build()
         .unwrap();
+
     let error = client.get("k").await.unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -30,6 +29,7 @@ async fn errors_of_connections_are_kept_and_reported_once() {
             .ends_with("a:1: permission denied; cannot reach b:1: permission denied"),
         "{error:#}"
     );
+
     let source = error
         .source()
         .and_then(|source| source.downcast_ref::<io::Error>());
@@ -47,6 +47,7 @@ async fn calls_without_a_quorum_say_which_endpoints_respond() {
     for other in cluster.others(leader) {
         cluster.kill(other).await;
     }
+
     let listener = TestListener::of_member(&cluster, leader);
     let client = || {
         over([
@@ -57,6 +58,7 @@ async fn calls_without_a_quorum_say_which_endpoints_respond() {
         .build()
         .unwrap()
     };
+
     // The first write still finds a leader.
     let errors = [
         client().put("k", "v").await.unwrap_err(),
@@ -68,6 +70,7 @@ async fn calls_without_a_quorum_say_which_endpoints_respond() {
             .await
             .unwrap_err(),
     ];
+
     assert_eq!(errors[0].kind(), ErrorKind::Ambiguous, "{}", errors[0]);
     for error in errors.map(|error| error.to_string()) {
         for part in [

@@ -67,6 +67,7 @@ async fn a_waiting_watch_names_a_cluster_that_appears_at_a_failed_endpoint() {
     let own = TestServer::start().await;
     let other = foreign().await;
     other.network.disconnect();
+
     let (report, reasons) = std::sync::mpsc::channel();
     let builder = over([own.network.clone(), other.network.clone()]).on_event(move |event| {
         if let ClientEvent::EndpointDown { reason, .. } = event {
@@ -79,17 +80,14 @@ async fn a_waiting_watch_names_a_cluster_that_appears_at_a_failed_endpoint() {
         .watch(KeyRange::all())
         .await
         .unwrap();
+
     own.network.disconnect();
     sleep(Duration::from_secs(60)).await;
     other.network.join(other.port());
     sleep(Duration::from_secs(60)).await;
-    assert!(
-        reasons
-            .try_iter()
-            .last()
-            .unwrap()
-            .contains("belongs to cluster")
-    );
+    let last_reason = reasons.try_iter().last().unwrap();
+    assert!(last_reason.contains("belongs to cluster"));
+
     sleep(Duration::from_secs(60)).await;
     assert_eq!(reasons.try_iter().next(), None);
 }
@@ -146,6 +144,7 @@ async fn an_unrelated_cluster_at_the_same_address_is_an_error_unless_it_is_accep
     let own = TestServer::start().await;
     let other = foreign().await;
     let (_, like_etcd) = other.proxy(|path| path.starts_with("/stentor."));
+
     for (port, why) in [
         (other.port(), "no record"),
         (like_etcd.port(), "only Stentor"),
@@ -165,6 +164,7 @@ async fn an_unrelated_cluster_at_the_same_address_is_an_error_unless_it_is_accep
             .await
             .unwrap();
         let mut watch = client.watch(KeyRange::all()).await.unwrap();
+
         let before = other.revision();
         network.join(port);
         network.cut();
@@ -177,6 +177,7 @@ async fn an_unrelated_cluster_at_the_same_address_is_an_error_unless_it_is_accep
                 .all(|it| error.to_string().contains(it)),
             "{error}"
         );
+
         soon(accepting.put("k", "")).await.unwrap();
         assert_eq!(other.revision(), before + 1);
 

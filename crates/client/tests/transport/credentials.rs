@@ -152,6 +152,7 @@ fn refused(gate: &Arc<Gate>, refuses: Refuses) -> stentor_client::ClientBuilder 
         revision: 5,
         ..ResponseHeader::default()
     });
+
     scripted::client(move |asked| match gate.respond(&asked) {
         Err(refusal) if refuses == Refuses::Calls => Err(refusal),
         _ if asked.path.ends_with("/Range") => Ok(RangeResponse {
@@ -167,7 +168,8 @@ fn refused(gate: &Arc<Gate>, refuses: Refuses) -> stentor_client::ClientBuilder 
                 ..WatchResponse::default()
             };
             if let (Err(_), Refuses::Watchers(error)) = (checked, refuses) {
-                (response.canceled, response.watch_id) = (true, -1);
+                response.canceled = true;
+                response.watch_id = -1;
                 response.cancel_reason = error.text().to_owned();
             }
             Ok(scripted::frames([response]))
@@ -195,6 +197,7 @@ async fn watches_and_reflectors_wait_for_a_new_token() {
                 .ready_timeout(None)
                 .into_future(),
         );
+
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert!(
             !watch.is_finished() && !copy.status().ended,
@@ -206,6 +209,7 @@ async fn watches_and_reflectors_wait_for_a_new_token() {
             (10..300).contains(&asked),
             "{refuses:?}: asked {asked} times in a minute"
         );
+
         vault.put(Secret::token("jwt-2"));
         drop(soon(watch).await.unwrap().unwrap());
         until(|| copy.status().out_of_sync.is_none()).await;
@@ -302,13 +306,15 @@ async fn a_jwt_is_replaced_before_it_expires() {
 async fn an_idle_client_logs_in_before_its_next_call() {
     let gate = Gate::new("secret", "t-1");
     let refusals = Arc::new(AtomicU64::new(0));
-    let (server, counted) = (gate.clone(), refusals.clone());
+    let server = gate.clone();
+    let counted = refusals.clone();
     let client = scripted::client(move |asked| {
         let response = server.respond(&asked);
         counted.fetch_add(response.is_err().into(), Ordering::Relaxed);
         response
     });
     let client = client.credentials("me", "secret").build().unwrap();
+
     for _ in 0..10 {
         assert_eq!(get(&client).await, Ok(()));
         tokio::time::sleep(Duration::from_secs(200)).await;
@@ -318,6 +324,7 @@ async fn an_idle_client_logs_in_before_its_next_call() {
         1,
         "the token is in use"
     );
+
     tokio::time::sleep(Duration::from_secs(200)).await;
     *gate.token.lock().unwrap() = "t-2".into();
     let mut calls = JoinSet::new();
@@ -416,17 +423,10 @@ async fn waiting_calls_share_the_failure_of_a_source() {
     const CALLS: u64 = 1000;
     let gate = Gate::new("good", "t-1");
     let vault = Vault::default();
-    let all = async |client: Client| {
-        let mut calls = JoinSet::new();
-        for _ in 0..CALLS {
-            let client = client.clone();
-            calls.spawn(async move { get(&client).await.unwrap_err() });
-        }
-        calls.join_all().await
-    };
+
     let mistaken = client(&gate).credentials("me", "bad").build().unwrap();
     assert_eq!(
-        all(mistaken).await,
+        errors_of_calls(mistaken, CALLS).await,
         vec![ErrorKind::Unauthenticated; CALLS as usize]
     );
     assert_eq!(
@@ -434,20 +434,33 @@ async fn waiting_calls_share_the_failure_of_a_source() {
         1,
         "further logins could lock the account"
     );
+
     let sealed = with_vault(client(&gate), &vault);
     assert_eq!(
-        all(sealed).await,
+        errors_of_calls(sealed, CALLS).await,
         vec![ErrorKind::Unavailable; CALLS as usize]
     );
     let asked = vault.asked.load(Ordering::Relaxed);
     assert!(asked < 50, "asked {asked} times in 5 s");
 }
 
+/// Makes many calls at once, all of which must fail.
+async fn errors_of_calls(client: Client, count: u64) -> Vec<ErrorKind> {
+    let mut calls = JoinSet::new();
+    for _ in 0..count {
+        let client = client.clone();
+        calls.spawn(async move { get(&client).await.unwrap_err() });
+    }
+    calls.join_all().await
+}
+
 /// Users may change while a request is in progress, possibly several times.
 #[tokio::test(start_paused = true)]
 async fn calls_refused_as_outdated_are_retried_after_a_pause() {
-    let (refusals, logins) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-    let (left, counted) = (refusals.clone(), logins.clone());
+    let refusals = Arc::new(AtomicU64::new(0));
+    let logins = Arc::new(AtomicU64::new(0));
+    let left = refusals.clone();
+    let counted = logins.clone();
     let server = move |asked: Asked| {
         if asked.path.ends_with("/Authenticate") {
             let token = counted.fetch_add(1, Ordering::Relaxed).to_string();
@@ -464,12 +477,14 @@ async fn calls_refused_as_outdated_are_retried_after_a_pause() {
             Err(_) => Ok(Vec::new()),
         }
     };
+
     // A client that is authenticated by its certificate has no token.
     let certified = scripted::client(server.clone()).build().unwrap();
     let named = scripted::client(server.clone())
         .credentials("me", "secret")
         .build()
         .unwrap();
+
     for (client, due) in [(certified, 0), (named, 4)] {
         refusals.store(3, Ordering::Relaxed);
         let begun = Instant::now();
@@ -485,6 +500,7 @@ async fn calls_refused_as_outdated_are_retried_after_a_pause() {
             "each time with a fresh token"
         );
     }
+
     // A token can also expire without being used.
     refusals.store(1, Ordering::Relaxed);
     let fixed = scripted::client(server).token("jwt").build().unwrap();
@@ -504,6 +520,7 @@ async fn learners_accept_the_tokens_of_other_members() {
         }
     });
     let client = client.credentials("me", "secret").build().unwrap();
+
     let learner = client.member("b:1").unwrap();
     learner.status().await.unwrap();
     assert_eq!(get(&client).await, Ok(()));
@@ -512,6 +529,7 @@ async fn learners_accept_the_tokens_of_other_members() {
         1,
         "it is the same token"
     );
+
     // Both clients notice that the token has expired.
     *gate.token.lock().unwrap() = "t-2".into();
     learner.status().await.unwrap();
@@ -548,6 +566,7 @@ async fn status_requests_are_authenticated() {
         }
     });
     let client = client.credentials("me", "secret").build().unwrap();
+
     assert_eq!(get(&client).await, Err(ErrorKind::Unavailable));
     assert_eq!(
         reads.load(Ordering::Relaxed),

@@ -88,6 +88,7 @@ async fn huge_timeouts_mean_no_limit() {
         .keep_alive(forever, forever)
         .sync_endpoints_every(forever);
     let client = soon(builder.connect()).await.unwrap();
+
     let mut events = client
         .watch(KeyRange::key("k"))
         .ready_timeout(forever)
@@ -100,6 +101,7 @@ async fn huge_timeouts_mean_no_limit() {
     soon(client.member("pipe:1").unwrap().hash_kv(Revision::ZERO))
         .await
         .unwrap();
+
     // Failed calls are retried, the first time without a delay.
     server.network.cut();
     assert!(soon(client.get("k")).await.unwrap().is_some());
@@ -128,11 +130,13 @@ async fn calls_and_watches_move_to_new_endpoints() {
     client.put("k", "1").await.unwrap();
     assert_eq!(next(&mut events).await, "1");
     assert_eq!(streams(&client), [("a:1".to_owned(), 1)]);
+
     client.set_endpoints(["b:1"]).unwrap();
     until(|| streams(&client) == [("b:1".to_owned(), 1)]).await;
     server.shut("a:1").await;
     client.put("k", "2").await.unwrap();
     assert_eq!(next(&mut events).await, "2");
+
     let why = notices.next().await.unwrap().unwrap();
     assert!(
         matches!(why, WatchItem::Interrupted(Interruption::Moved)),
@@ -143,6 +147,7 @@ async fn calls_and_watches_move_to_new_endpoints() {
         matches!(&back, WatchItem::Resumed { endpoint, .. } if endpoint.as_str() == "b:1"),
         "{back:?}"
     );
+
     assert!(told.saw(|e| matches!(e, ClientEvent::WatchInterrupted { watchers: 2, .. })));
     assert!(told.saw(
         |e| matches!(e, ClientEvent::WatchResumed { endpoint, .. } if endpoint.as_str() == "b:1")
@@ -250,6 +255,7 @@ async fn outages_are_visible_in_status_events_and_counters() {
             .iter()
             .all(|e| e.problem.is_none() && e.last_error.is_none())
     );
+
     server.shut("a:1").await;
     until(|| client.status().endpoints[0].problem.is_some()).await;
     assert_eq!(client.status().watch_streams, 0);
@@ -259,12 +265,14 @@ async fn outages_are_visible_in_status_events_and_counters() {
         since >= Duration::from_secs(1) && !reason.is_empty(),
         "{reason} {since:?}"
     );
+
     server.open("a:1");
     until(|| client.status().watch_streams == 1).await;
     client.put("k", "1").await.unwrap();
     assert_eq!(next(&mut events).await, "1");
     let again = client.status().endpoints.remove(0);
     assert!(again.problem.is_none() && again.last_error.is_some());
+
     let kinds = told.events.lock().unwrap().clone();
     for (what, seen) in [
         (
@@ -292,6 +300,7 @@ async fn outages_are_visible_in_status_events_and_counters() {
     }
     assert_eq!(told.count(Counter::Resumes), 1);
     assert!(told.count(Counter::Calls) > 0 && told.count(Counter::Reconnects) > 0);
+
     drop(events);
     until(|| client.status().watchers == 0).await;
 }
@@ -337,10 +346,12 @@ async fn a_proxy_without_a_backend_is_avoided_until_it_recovers() {
         .on_event(move |event| events.lock().unwrap().push(event.clone()))
         .build()
         .unwrap();
+
     failed(client.put("k", "1").await, ErrorKind::Ambiguous);
     // The client doesn't send this call, so its outcome is known.
     failed(client.put("k", "2").await, ErrorKind::Unavailable);
     failed(client.put("k", "3").await, ErrorKind::Unavailable);
+
     has_member.store(true, Ordering::Relaxed);
     client.get("k").await.unwrap();
     let mut events = told.events.lock().unwrap();
@@ -365,18 +376,17 @@ async fn a_client_that_waits_for_responses_tries_another_endpoint_after_a_slow_f
             }
             .encode_to_vec());
         }
+
         // The endpoint that is asked first always fails.
-        let fails = *cut_off
-            .lock()
-            .unwrap()
-            .get_or_insert_with(|| asked.endpoint.clone())
-            == asked.endpoint;
-        if fails {
+        let mut cut_off = cut_off.lock().unwrap();
+        let first = cut_off.get_or_insert_with(|| asked.endpoint.clone());
+        if *first == asked.endpoint {
             Err(EtcdError::Timeout.into())
         } else {
             Ok(RangeResponse::default().encode_to_vec())
         }
     });
+
     let client = client
         .call_timeout(Duration::from_secs(5))
         .wait_for_responses()

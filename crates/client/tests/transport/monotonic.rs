@@ -41,6 +41,7 @@ impl Store {
                     ..ResponseHeader::default()
                 })
             };
+
             if asked.path.ends_with("/Put") {
                 let revision = store.newest.fetch_add(1, Ordering::Relaxed) + 1;
                 return Ok(PutResponse {
@@ -55,14 +56,14 @@ impl Store {
             if asked.path.ends_with("/Status") {
                 return Ok(StatusResponse::default().encode_to_vec());
             }
+
             store.reads.fetch_add(1, Ordering::Relaxed);
             let request: RangeRequest = asked.message();
             let at = if request.serializable {
-                &store.behind
+                store.behind.load(Ordering::Relaxed)
             } else {
-                &store.newest
-            }
-            .load(Ordering::Relaxed);
+                store.newest.load(Ordering::Relaxed)
+            };
             let kv = mvccpb::KeyValue {
                 key: request.key,
                 value: at.to_string().into(),
@@ -75,13 +76,13 @@ impl Store {
             }
             .encode_to_vec())
         });
-        if monotonic {
+
+        let builder = if monotonic {
             builder.monotonic_reads()
         } else {
             builder
-        }
-        .build()
-        .unwrap()
+        };
+        builder.build().unwrap()
     }
 
     fn confirmation(&self) -> WatchResponse {

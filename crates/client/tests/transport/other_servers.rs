@@ -44,6 +44,7 @@ async fn a_silent_endpoint_hardly_delays_the_first_call() {
                 };
                 async { connected }
             });
+
         let begun = Instant::now();
         let client = builder.build().unwrap();
         client.put("k", "v").await.unwrap();
@@ -60,7 +61,6 @@ async fn a_silent_endpoint_hardly_delays_the_first_call() {
 
 #[tokio::test(start_paused = true)]
 async fn connect_errors_identify_other_servers() {
-    let refusing = |end: End| scripted::client(move |_| Err(end));
     for (builder, kind, says) in [
         (
             that_sends(&[21, 3, 3, 0, 2, 2, 50]),
@@ -83,12 +83,12 @@ async fn connect_errors_identify_other_servers() {
             "accepts connections, but does not respond",
         ),
         (
-            refusing(End::Status(12, "unknown service")),
+            that_refuses(End::Status(12, "unknown service")),
             ErrorKind::Unavailable,
             "a:1 does not serve clients of etcd",
         ),
         (
-            refusing(End::Http(404)),
+            that_refuses(End::Http(404)),
             ErrorKind::Unavailable,
             "a:1 does not serve clients of etcd",
         ),
@@ -99,6 +99,10 @@ async fn connect_errors_identify_other_servers() {
             "{says}: {error}"
         );
     }
+}
+
+fn that_refuses(end: End) -> ClientBuilder {
+    scripted::client(move |_| Err(end))
 }
 
 #[tokio::test(start_paused = true)]

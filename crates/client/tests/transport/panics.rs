@@ -76,21 +76,14 @@ async fn a_panic_of_a_decoder_is_an_invalid_value() {
     let member = TestServer::start().await;
     member.put("a", "1").await;
     member.put("b", "1,2").await;
-    let second = |pair: &KeyValue| -> Result<String, Infallible> {
-        Ok(pair
-            .value_str()
-            .unwrap()
-            .split(',')
-            .nth(1)
-            .expect("a second number")
-            .to_owned())
-    };
+
     let copy = member
         .client()
         .reflect(KeyRange::all())
-        .decode(second)
+        .decode(second_number)
         .start();
     soon(copy.ready()).await.unwrap();
+
     assert_eq!(
         copy.get("b").map(|entry| entry.value().clone()),
         Some("2".to_owned())
@@ -99,6 +92,12 @@ async fn a_panic_of_a_decoder_is_an_invalid_value() {
         copy.invalid()[0].to_string(),
         "invalid value of a: the decoder panicked: a second number"
     );
+}
+
+/// Panics for a value without a comma.
+fn second_number(pair: &KeyValue) -> Result<String, Infallible> {
+    let mut numbers = pair.value_str().unwrap().split(',');
+    Ok(numbers.nth(1).expect("a second number").to_owned())
 }
 
 #[tokio::test(start_paused = true)]

@@ -28,13 +28,16 @@ async fn serve(
         pings.push(Vec::new());
         pings.len() - 1
     };
+
     pipe.read_exact(&mut [0; PREFACE]).await?;
     pipe.write_all(&frame(SETTINGS, 0, &[])).await?;
+
     loop {
         let mut head = [0; 9];
         pipe.read_exact(&mut head).await?;
         let mut body = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
         pipe.read_exact(&mut body).await?;
+
         match (head[3], head[4]) {
             (SETTINGS, 0) => pipe.write_all(&frame(SETTINGS, 1, &[])).await?,
             (PING, 0) => {
@@ -44,6 +47,7 @@ async fn serve(
                     pings.push(began.elapsed());
                     pings.len()
                 };
+
                 if seen == 2 {
                     let mut gone = 1_u32.to_be_bytes().to_vec();
                     gone.extend(ENHANCE_YOUR_CALM.to_be_bytes());

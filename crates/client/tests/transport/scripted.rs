@@ -102,55 +102,70 @@ async fn serve(
     while let Some(Ok((request, respond))) = connection.accept().await {
         let script = script.clone();
         let turn = turn.clone();
-        tokio::spawn(async move {
-            let process = async |asked| {
-                let time = turn.lock().await;
-                if !time.is_zero() {
-                    tokio::time::sleep(*time).await;
-                }
-                script(asked)
-            };
-            let (head, mut stream) = request.into_parts();
-            let mut reply = Reply {
-                respond,
-                begun: None,
-            };
-            let token = head
-                .headers
-                .get("token")
-                .map(|token| token.to_str().unwrap().to_owned());
-            let endpoint = head.uri.authority().unwrap().to_string();
-            let path = head.uri.path().to_owned();
-            let asked = |body| Asked {
-                endpoint: endpoint.clone(),
-                path: path.clone(),
-                token: token.clone(),
-                body,
-            };
-            let is_watch = head.uri.path().ends_with("/Watch");
-            let mut body = BytesMut::new();
-            while let Some(Ok(part)) = stream.data().await {
-                stream.flow_control().release_capacity(part.len()).unwrap();
-                body.extend_from_slice(&part);
-                while let Some(request) = is_watch.then(|| split_frame(&mut body)).flatten() {
-                    match process(asked(request)).await {
-                        Ok(messages) => reply.send(messages),
-                        Err(end) => return reply.end(end),
-                    }
-                }
-            }
-            if !is_watch {
-                match process(asked(body.freeze())).await {
-                    Ok(message) => {
-                        reply.send(frame(&message));
-                        reply.end(End::Status(0, ""));
-                    }
-                    Err(End::Never) => std::future::pending().await,
-                    Err(end) => reply.end(end),
-                }
-            }
-        });
+        let reply = Reply {
+            respond,
+            begun: None,
+        };
+        tokio::spawn(async move { serve_call(request, reply, &turn, &*script).await });
     }
+}
+
+/// Responds to each message of a watch stream, or to the whole body of another call.
+async fn serve_call(
+    request: http::Request<h2::RecvStream>,
+    mut reply: Reply,
+    turn: &Mutex<Duration>,
+    script: &(dyn Fn(Asked) -> Response + Send + Sync),
+) {
+    let (head, mut stream) = request.into_parts();
+    let is_watch = head.uri.path().ends_with("/Watch");
+
+    let mut body = BytesMut::new();
+    while let Some(Ok(part)) = stream.data().await {
+        stream.flow_control().release_capacity(part.len()).unwrap();
+        body.extend_from_slice(&part);
+
+        while is_watch && let Some(request) = split_frame(&mut body) {
+            match process(asked(&head, request), turn, script).await {
+                Ok(messages) => reply.send(messages),
+                Err(end) => return reply.end(end),
+            }
+        }
+    }
+
+    if !is_watch {
+        match process(asked(&head, body.freeze()), turn, script).await {
+            Ok(message) => {
+                reply.send(frame(&message));
+                reply.end(End::Status(0, ""));
+            }
+            Err(End::Never) => std::future::pending().await,
+            Err(end) => reply.end(end),
+        }
+    }
+}
+
+fn asked(head: &http::request::Parts, body: Bytes) -> Asked {
+    let token = head.headers.get("token");
+    Asked {
+        endpoint: head.uri.authority().unwrap().to_string(),
+        path: head.uri.path().to_owned(),
+        token: token.map(|token| token.to_str().unwrap().to_owned()),
+        body,
+    }
+}
+
+/// Runs the script for one request at a time. Each takes the time in `turn`.
+async fn process(
+    asked: Asked,
+    turn: &Mutex<Duration>,
+    script: &(dyn Fn(Asked) -> Response + Send + Sync),
+) -> Response {
+    let time = turn.lock().await;
+    if !time.is_zero() {
+        tokio::time::sleep(*time).await;
+    }
+    script(asked)
 }
 
 /// Body sent to the client.

@@ -65,18 +65,21 @@ async fn a_single_call_can_have_its_own_timeout() {
     let server = TestServer::start().await;
     let client = server.builder().call_timeout(None).build().unwrap();
     client.put("k", "v").await.unwrap();
+
     server.network.drop_responses(true);
     let hurried = client.namespaced("n/").with_call_timeout(SHORT);
     let begun = Instant::now();
     failed(hurried.put("k", "v").await, ErrorKind::Ambiguous);
     failed(hurried.get("k").await, ErrorKind::DeadlineExceeded);
     assert_eq!(begun.elapsed(), SHORT * 2);
+
     server.network.drop_responses(false);
     server.network.cut();
     assert!(
         client.get("n/k").await.unwrap().is_some(),
         "it has the same keys, and was written"
     );
+
     // The short timeout has no effect on running watches and leases.
     let mut watch = hurried
         .watch(KeyRange::key("k"))
@@ -84,10 +87,12 @@ async fn a_single_call_can_have_its_own_timeout() {
         .unwrap()
         .into_events();
     let lease = hurried.lease(Duration::from_secs(10)).await.unwrap();
+
     server.network.refuse_connections(true);
     server.network.cut();
     tokio::time::sleep(SHORT * 10).await;
     server.network.refuse_connections(false);
+
     hurried
         .with_call_timeout(None)
         .put("k", "new")
@@ -116,9 +121,11 @@ async fn writes_are_not_sent_on_closed_connections() {
     for _ in 0..3 {
         client.put("k", "v").await.unwrap();
     }
+
     is_silent.store(true, Ordering::Relaxed);
     server.network.cut();
     until(|| server.network.connections() == 0).await;
+
     let mut lost = 0;
     for _ in 0..100 {
         if let Err(error) = client.put("k", "v").await {

@@ -17,6 +17,7 @@ async fn large_values_arrive_over_a_slow_link() {
     let value = "v".repeat(1_000_000);
     server.put("k", &value).await;
     let client = server.client();
+
     // 3 Mbit/s.
     server.network.set(Mode::Throttled(375_000));
     assert_eq!(
@@ -34,12 +35,14 @@ async fn large_values_arrive_over_a_slow_link() {
     soon(client.reflect(KeyRange::all()).start().ready())
         .await
         .unwrap();
+
     let mut watch = client.watch(KeyRange::all()).notices().await.unwrap();
     server.put("k", &value).await;
     assert!(matches!(
         soon(watch.next()).await,
         Some(Ok(WatchItem::Events(_)))
     ));
+
     let error = client.get("k").await.unwrap_err();
     assert!(
         error.attempts() == 1 && error.to_string().contains("still arriving"),
@@ -79,6 +82,7 @@ async fn a_busy_server_gets_few_additional_requests() {
                     .unwrap()
             },
         ));
+
         let client = Route::to(busy.port())
             .client()
             .with_call_timeout(Duration::from_secs(30));

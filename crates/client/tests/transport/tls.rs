@@ -48,10 +48,12 @@ fn acceptor(server: &Identity, clients: Option<&Authority>, shown: &Shown) -> Wr
             builder.with_client_cert_verifier(verifier)
         }
     };
+
     let key = PrivateKeyDer::from_pem_slice(server.key.as_bytes()).unwrap();
     let mut config = builder.with_single_cert(chain(server), key).unwrap();
     config.alpn_protocols = vec![b"h2".to_vec()];
     let acceptor = TlsAcceptor::from(Arc::new(config));
+
     let shown = shown.clone();
     Arc::new(move |mut member| {
         let (client, pipe) = tokio::io::duplex(64 << 10);
@@ -60,6 +62,7 @@ fn acceptor(server: &Identity, clients: Option<&Authority>, shown: &Shown) -> Wr
         tokio::spawn(async move {
             let mut stream = accepting.await?;
             assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
+
             let certificate = stream
                 .get_ref()
                 .1
@@ -141,6 +144,7 @@ async fn servers_signed_by_the_authority_are_trusted() {
 #[tokio::test(start_paused = true)]
 async fn servers_with_another_authority_or_name_are_refused() {
     let scene = Scene::new(None).await;
+
     let error = scene
         .connect(Tls::new().ca_pem(Authority::new().pem))
         .await
@@ -156,11 +160,13 @@ async fn servers_with_another_authority_or_name_are_refused() {
             .is_some_and(|source| source.is::<rustls::Error>()),
         "{error:?}"
     );
+
     let error = scene
         .call(scene.trust().server_name("b"))
         .await
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Tls, "{error:#}");
+
     // The address doesn't match the name in the certificate.
     scene.server.open_with(
         "10.0.0.1:1",
@@ -179,15 +185,14 @@ async fn servers_with_another_authority_or_name_are_refused() {
 #[tokio::test(start_paused = true)]
 async fn directly_trusted_certificates_are_accepted() {
     let scene = Scene::new(None).await;
-    let (own, expired) = (
-        Identity::self_signed_with_ca_flag(&["a"], 2200),
-        Identity::self_signed_with_ca_flag(&["a"], 2001),
-    );
+    let own = Identity::self_signed_with_ca_flag(&["a"], 2200);
+    let expired = Identity::self_signed_with_ca_flag(&["a"], 2001);
     for (address, server) in [("a:1", &own), ("b:1", &own), ("a:2", &expired)] {
         scene
             .server
             .open_with(address, acceptor(server, None, &scene.shown));
     }
+
     let connect = async |address: &str, trusted: &Identity| {
         let tls = Tls::new().ca_pem(trusted.certificate.clone());
         scene
@@ -199,6 +204,7 @@ async fn directly_trusted_certificates_are_accepted() {
             .map(|_| ())
             .map_err(|error| format!("{error:#}"))
     };
+
     connect("a:1", &own).await.unwrap();
     let error = connect("b:1", &own).await.unwrap_err();
     assert!(error.contains("not valid for name"), "{error:#}");
@@ -223,6 +229,7 @@ async fn p521_keys_need_aws_lc() {
     scene
         .server
         .open_with("a:1", acceptor(&server, None, &scene.shown));
+
     let with = |provider: CryptoProvider| {
         Tls::new()
             .ca_pem(server.certificate.clone())
@@ -232,6 +239,7 @@ async fn p521_keys_need_aws_lc() {
         .connect(with(cryptography::default_provider()))
         .await
         .unwrap();
+
     let error = scene
         .connect(with(ring::default_provider()))
         .await
@@ -273,12 +281,14 @@ async fn tls_errors_are_reported_immediately() {
             &scene.shown,
         ),
     );
+
     let servers = |endpoints: &[&str]| {
         scene
             .server
             .by_address(endpoints)
             .tls(scene.trust().server_name("b"))
     };
+
     for endpoints in [
         &["a:1"][..],
         &["plain:1"],
@@ -308,24 +318,28 @@ async fn tls_errors_are_reported_immediately() {
                 .await,
             ErrorKind::Tls,
         );
+
         let member = servers(endpoints)
             .build()
             .unwrap()
             .member(endpoints[0])
             .unwrap();
         failed(member.status().await, ErrorKind::Tls);
+
         assert!(
             begun.elapsed() < Duration::from_secs(1),
             "{endpoints:?}: {:?}",
             begun.elapsed()
         );
     }
+
     // The client doesn't use TLS, but the server does.
     let begun = Instant::now();
     failed(
         scene.server.by_address(&["a:1"]).connect().await,
         ErrorKind::Tls,
     );
+
     // An endpoint that is only unreachable may return.
     assert!(begun.elapsed() < Duration::from_secs(1));
     failed(
@@ -369,12 +383,14 @@ async fn accepting_any_certificate_connects() {
 async fn client_certificates_are_required_and_verified() {
     let clients = Authority::new();
     let scene = Scene::new(Some(&clients)).await;
+
     let me = clients.sign("me", &[]);
     scene
         .call(scene.trust().identity_pem(&me.certificate, &me.key))
         .await
         .unwrap();
     assert_eq!(*scene.shown.lock().unwrap(), chain(&me));
+
     let stranger = Authority::new().sign("me", &[]);
     for tls in [
         scene.trust(),
@@ -473,10 +489,12 @@ async fn an_explicit_provider_takes_precedence() {
 async fn raw_connections_use_the_same_tls_settings() {
     use stentor_client::raw;
     use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
+
     let clients = Authority::new();
     let scene = Scene::new(Some(&clients)).await;
     let connect =
         |tls: Tls| raw::Client::connect_with(scene.server.by_address(&["https://a:1"]).tls(tls));
+
     let me = clients.sign("me", &[]);
     let known = connect(scene.trust().identity_pem(me.certificate, me.key))
         .await
@@ -487,18 +505,21 @@ async fn raw_connections_use_the_same_tls_settings() {
         ..PutRequest::default()
     };
     known.call(put).await.unwrap();
-    let get = || RangeRequest {
+    let get = RangeRequest {
         key: "k".into(),
         ..RangeRequest::default()
     };
-    assert_eq!(known.call(get()).await.unwrap().kvs[0].value, "v");
+    assert_eq!(known.call(get).await.unwrap().kvs[0].value, "v");
+
     let error = connect(Tls::new().ca_pem(Authority::new().pem))
         .await
         .unwrap_err();
     assert!(matches!(error, raw::Error::Tls { .. }), "{error:#}");
+
     // The server refuses the client certificate after the handshake.
     let error = connect(scene.trust()).await.unwrap_err();
     assert!(matches!(error, raw::Error::Tls { .. }), "{error:#}");
+
     let error = connect(Tls::new().ca_file("/nonexistent/ca.pem"))
         .await
         .unwrap_err();
@@ -519,6 +540,7 @@ fn invalid_tls_settings_are_refused_when_building() {
             .unwrap_err()
     };
     let trusting = || Tls::new().ca_pem(authority.pem.clone());
+
     for (tls, word) in [
         (Tls::new(), "no trusted CA"),
         (Tls::new().ca_pem("nothing"), "no certificate"),
@@ -542,6 +564,7 @@ fn invalid_tls_settings_are_refused_when_building() {
         assert_eq!(error.kind(), ErrorKind::Tls);
         assert!(format!("{error:#}").contains(word), "{word}: {error:#}");
     }
+
     let missing = build(Tls::new().ca_file("/nonexistent/ca.pem"));
     assert!(
         missing

@@ -78,6 +78,7 @@ impl Front {
         let proxy = self.clone().proxy();
         let slow = Route::default();
         slow.set(Mode::Slow(Duration::from_millis(100)));
+
         Client::builder(&endpoints[..count]).connector(move |endpoint| {
             std::future::ready(match self.topology {
                 Topology::ThreeEndpoints => self.dial(
@@ -154,6 +155,7 @@ async fn cell(topology: Topology, fault: Fault, writes: Option<Duration>, victim
         routes,
         turn: AtomicUsize::new(0),
     });
+
     let client = front.clone().builder().seed(1).build().unwrap();
     let lock = client.lock("lock").ttl(TTL).await.unwrap();
     let mut watch = client.watch(KeyRange::key("k")).notices().await.unwrap();
@@ -173,6 +175,7 @@ async fn cell(topology: Topology, fault: Fault, writes: Option<Duration>, victim
     front.inject(&mut cluster, victim, fault).await;
     let begun = Instant::now();
     let mut was_hit = false;
+
     let dns = async {
         sleep(Duration::from_secs(3)).await;
         if topology == Topology::OneName {
@@ -197,6 +200,7 @@ async fn cell(topology: Topology, fault: Fault, writes: Option<Duration>, victim
             .unwrap();
         println!("  watch and reflector: {:?}", begun.elapsed());
     };
+
     let limit = if topology == Topology::Http2Proxy {
         WATCH_RECOVERS_BEHIND_PROXY
     } else {
@@ -225,19 +229,15 @@ async fn cell(topology: Topology, fault: Fault, writes: Option<Duration>, victim
     } else {
         cluster.members()
     };
+    let fault = if fault == Fault::SilentLoss {
+        Fault::Freeze
+    } else {
+        fault
+    };
     for member in rest {
-        front
-            .inject(
-                &mut cluster,
-                member,
-                if fault == Fault::SilentLoss {
-                    Fault::Freeze
-                } else {
-                    fault
-                },
-            )
-            .await;
+        front.inject(&mut cluster, member, fault).await;
     }
+
     let reported = async {
         assert!(client.get("k").await.unwrap_err().is_retryable());
         lock.lost().await;
@@ -290,10 +290,12 @@ async fn writes_leave_a_proxy_whose_member_is_silent() {
         })
         .proxy()
     });
+
     let client = over(proxies.each_ref().map(|proxy| Route::to(proxy.port())))
         .build()
         .unwrap();
     client.put("k", "").await.unwrap();
+
     let mut failures = 0;
     for upstream in upstreams {
         upstream.set(Mode::Held);

@@ -16,6 +16,7 @@ async fn members_report_the_user_agent_of_watches() {
     for client in [named, member.client()] {
         watches.push(soon(client.watch(KeyRange::key("k"))).await.unwrap());
     }
+
     let network = member.other_network();
     let connector = tower::service_fn(move |_: Uri| {
         let dialled = network.dial();
@@ -30,6 +31,7 @@ async fn members_report_the_user_agent_of_watches() {
         .await
         .unwrap()
         .into_inner();
+
     let mut agents: Vec<_> = response
         .streams
         .iter()

@@ -21,12 +21,9 @@ async fn told(version: &'static str) -> Vec<String> {
     let (told, mut events) = tokio::sync::mpsc::unbounded_channel();
     let counted = asked.clone();
     let ids = AtomicI64::new(0);
+
     let builder = scripted::client(move |call| {
-        let header = Some(ResponseHeader {
-            cluster_id: 7,
-            revision: 5,
-            ..ResponseHeader::default()
-        });
+        let header = header(5);
         if call.path.ends_with("/Watch") {
             let watch_id = ids.fetch_add(1, Ordering::Relaxed);
             return Ok(scripted::frames([WatchResponse {
@@ -43,6 +40,7 @@ async fn told(version: &'static str) -> Vec<String> {
             }
             .encode_to_vec());
         }
+
         assert!(call.path.ends_with("/Status"), "{}", call.path);
         counted.fetch_add(1, Ordering::Relaxed);
         Ok(StatusResponse {
@@ -53,6 +51,7 @@ async fn told(version: &'static str) -> Vec<String> {
         }
         .encode_to_vec())
     });
+
     let client = builder
         .on_event(move |event| drop(told.send(event.clone())))
         .build()
@@ -63,6 +62,7 @@ async fn told(version: &'static str) -> Vec<String> {
     // Lets the client receive the responses before it is closed.
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     drop(client);
+
     let mut found = Vec::new();
     while let Ok(event) = events.try_recv() {
         if let ClientEvent::FlawedServer {
@@ -75,6 +75,14 @@ async fn told(version: &'static str) -> Vec<String> {
         }
     }
     found
+}
+
+fn header(revision: i64) -> Option<ResponseHeader> {
+    Some(ResponseHeader {
+        cluster_id: 7,
+        revision,
+        ..ResponseHeader::default()
+    })
 }
 
 /// Creates more watches than fit on one stream.
@@ -109,13 +117,6 @@ async fn versions_with_known_bugs_are_reported_once() {
 async fn failed_version_requests_are_retried() {
     let asked = AtomicU64::new(0);
     let client = scripted::client(move |call| {
-        let header = |revision| {
-            Some(ResponseHeader {
-                cluster_id: 7,
-                revision,
-                ..ResponseHeader::default()
-            })
-        };
         if call.path.ends_with("/Watch") {
             let request: WatchRequest = call.message();
             let response = match request.request_union {
@@ -140,6 +141,7 @@ async fn failed_version_requests_are_retried() {
             };
             return Ok(scripted::frames([response]));
         }
+
         if call.path.ends_with("/Range") {
             return Ok(RangeResponse {
                 header: header(5),
@@ -147,6 +149,7 @@ async fn failed_version_requests_are_retried() {
             }
             .encode_to_vec());
         }
+
         if asked.fetch_add(1, Ordering::Relaxed) == 0 {
             return Err(End::Status(7, "not by this way"));
         }
@@ -157,6 +160,7 @@ async fn failed_version_requests_are_retried() {
         }
         .encode_to_vec())
     });
+
     let mut watch = soon(client.build().unwrap().watch(KeyRange::key("k")).progress())
         .await
         .unwrap();

@@ -85,6 +85,7 @@ async fn controllers_start_although_a_comparison_fails() {
     let proxy = Proxy::new(&server, &[]);
     let other = proxy.client.election("/other").campaign("").await.unwrap();
     let election = proxy.client.election("/leader");
+
     let mut tasks = tokio::task::JoinSet::new();
     let outage = async {
         elected(&server.other_network().client().election("/leader")).await;
@@ -95,6 +96,7 @@ async fn controllers_start_although_a_comparison_fails() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         proxy.refuse(&[]);
     };
+
     let controller = proxy
         .client
         .json("/jobs/")
@@ -172,6 +174,7 @@ async fn related_keys_run_the_keys_that_they_belong_to() {
     for key in ["a", "ab", "c"] {
         server.put(&format!("/jobs/{key}"), "1").await;
     }
+
     let (ran, mut runs) = tokio::sync::mpsc::unbounded_channel();
     let controller = client
         .json::<u32>("/jobs/")
@@ -189,6 +192,7 @@ async fn related_keys_run_the_keys_that_they_belong_to() {
         ran.send(job.key_str().unwrap().to_owned())?;
         Ok(Next::on_change())
     };
+
     let script = async {
         let mut expect = async |keys: &[&str]| {
             for key in keys {
@@ -196,9 +200,11 @@ async fn related_keys_run_the_keys_that_they_belong_to() {
             }
         };
         expect(&["a", "ab", "c"]).await;
+
         server.put("/parts/nobody", "1").await;
         server.put("/parts/ab/0/x", "1").await;
         expect(&["ab"]).await;
+
         server.put("/reports/1", r#""a""#).await;
         expect(&["a"]).await;
         server.put("/reports/1", r#""c""#).await;
@@ -206,6 +212,7 @@ async fn related_keys_run_the_keys_that_they_belong_to() {
         server.delete("/reports/1").await;
         expect(&["c"]).await;
     };
+
     tokio::select! {
         ended = controller.run(handler) => panic!("{ended:?}"),
         () = script => {}

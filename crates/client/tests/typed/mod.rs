@@ -39,6 +39,7 @@ async fn values_are_written_and_read_below_the_prefix() {
     assert!(jobs.get("a").await.unwrap().is_none());
     let created = jobs.create("a", &job("tar", 1)).await.unwrap().unwrap();
     assert_eq!(jobs.create("a", &job("other", 1)).await.unwrap(), None);
+
     let read = jobs.get("a").await.unwrap().unwrap();
     assert_eq!(
         (read.pair().key_str(), read.pair().mod_revision()),
@@ -48,6 +49,7 @@ async fn values_are_written_and_read_below_the_prefix() {
         (read.command.as_str(), read.value()),
         ("tar", &job("tar", 1))
     );
+
     let raw = server
         .other_network()
         .client()
@@ -89,11 +91,13 @@ async fn concurrent_updates_are_not_lost() {
         (missing.kind(), &*missing.to_string()),
         (ErrorKind::KeyNotFound, "key not found: a")
     );
+
     let lease = lease(&server).await;
     all.with_lease(lease)
         .put("a", &job("tar", 0))
         .await
         .unwrap();
+
     let clients: Vec<_> = (0..8)
         .map(|_| {
             let jobs = jobs(&server);
@@ -107,6 +111,7 @@ async fn concurrent_updates_are_not_lost() {
     for client in clients {
         soon(client).await.unwrap();
     }
+
     let updated = all.get("a").await.unwrap().unwrap();
     assert_eq!(
         (
@@ -141,6 +146,7 @@ async fn values_are_updated_or_inserted() {
         }
         counters.get("a").await.unwrap().unwrap()
     };
+
     let lease = lease(&server).await;
     let counters = server.client().json::<u32>("/count/").with_lease(lease);
     let inserted = counters
@@ -309,6 +315,7 @@ async fn fenced_writes_end_with_the_leadership() {
         .campaign("")
         .await
         .unwrap();
+
     let jobs = jobs(&server).fenced(&leadership);
     jobs.put("a", &job("tar", 0)).await.unwrap();
     assert!(jobs.delete("a").await.unwrap() && !jobs.delete("a").await.unwrap());
@@ -320,6 +327,7 @@ async fn fenced_writes_end_with_the_leadership() {
     let lost = server
         .delete(&format!("/other/{}", leadership.key().escape_ascii()))
         .await;
+
     let new = job("late", 2);
     failed(jobs.put("a", &new).await, ErrorKind::LeaseLost);
     failed(jobs.create("b", &new).await, ErrorKind::LeaseLost);
@@ -334,6 +342,7 @@ async fn fenced_writes_end_with_the_leadership() {
     );
     failed(jobs.delete("a").await, ErrorKind::LeaseLost);
     failed(jobs.delete_unchanged(&read).await, ErrorKind::LeaseLost);
+
     assert_eq!(
         (
             server.revision(),

@@ -29,6 +29,7 @@ async fn each_update_of_a_key_runs_once() {
     // The queue takes many call timeouts.
     server.network.set(Mode::Slow(Duration::from_millis(50)));
     let client = server.client();
+
     let runs = AtomicU32::new(0);
     let count = |count: &mut u32| {
         runs.fetch_add(1, Ordering::Relaxed);
@@ -46,6 +47,7 @@ async fn each_update_of_a_key_runs_once() {
     )
     .await
     .unwrap();
+
     assert_eq!(runs.into_inner(), 200);
     assert_eq!(client.get("/a/n").await.unwrap().unwrap().value(), "200");
 }

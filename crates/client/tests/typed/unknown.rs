@@ -29,6 +29,7 @@ async fn an_unknown_field_is_neither_inherited_nor_dropped_unasked() {
     ] {
         let written = server.put("/o", ALICE).await;
         let read = owners.get("o").await.unwrap().unwrap();
+
         for error in [
             owners
                 .update("o", |owner| *owner = new.clone())

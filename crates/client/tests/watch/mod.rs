@@ -136,14 +136,21 @@ async fn thousands_of_lists_and_watches_can_be_started_at_once() {
         _ => Ok(Vec::new()),
     });
     let client = client.build().unwrap();
-    let range = |n| KeyRange::key(format!("k{n}"));
+
     let begun = Instant::now();
+    let ranges = (0..2000).map(|n| KeyRange::key(format!("k{n}")));
     let mut lists = JoinSet::new();
+    for range in ranges.clone() {
+        lists.spawn(client.list(range).into_future());
+    }
+    let listed = soon(lists.join_all()).await;
+
     let mut watches = JoinSet::new();
-    (0..2000).for_each(|n| drop(lists.spawn(client.list(range(n)).into_future())));
-    let listed: Vec<_> = soon(lists.join_all()).await;
-    (0..2000).for_each(|n| drop(watches.spawn(client.watch(range(n)).into_future())));
+    for range in ranges {
+        watches.spawn(client.watch(range).into_future());
+    }
     let watched = soon(watches.join_all()).await;
+
     let failures = listed.iter().filter_map(|list| list.as_ref().err());
     let failures: Vec<_> = failures
         .chain(watched.iter().filter_map(|watch| watch.as_ref().err()))
@@ -197,6 +204,7 @@ async fn a_stream_without_a_final_status_counts_as_interrupted() {
         .notices()
         .await
         .unwrap();
+
     watch.control().request_progress();
     let items = taken(&mut watch).await;
     let [
@@ -211,13 +219,6 @@ async fn a_stream_without_a_final_status_counts_as_interrupted() {
 /// Several runtimes may share a client, for example in the tests of a program.
 #[test]
 fn watches_end_with_the_runtime_that_owns_the_client_and_no_other() {
-    let runtime = || {
-        tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build()
-            .unwrap()
-    };
     let client = member(|request, _| match request {
         RequestUnion::CreateRequest(_) => created(),
         _ => Ok(Vec::new()),
@@ -228,17 +229,27 @@ fn watches_end_with_the_runtime_that_owns_the_client_and_no_other() {
         .call_timeout(None)
         .build()
         .unwrap();
+
     let mut first = runtime()
         .block_on(client.watch(KeyRange::key("k")).into_future())
         .unwrap();
     runtime().block_on(client.get("k").into_future()).unwrap();
     assert_eq!(client.status().watchers, 1);
+
     drop(owner);
     runtime().block_on(async {
         failed(first.next().await.unwrap(), ErrorKind::Closed);
         failed(client.watch(KeyRange::key("k")).await, ErrorKind::Closed);
         failed(client.get("k").await, ErrorKind::Closed);
     });
+}
+
+fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -263,11 +274,13 @@ async fn watches_survive_long_read_failures() {
         .notices()
         .await
         .unwrap();
+
     watch.control().request_progress();
     let [Ok(WatchItem::Interrupted(_))] = &taken(&mut watch).await[..] else {
         panic!("it goes on without a read")
     };
     assert!(timeout(QUIET * 10, watch.next()).await.is_err());
+
     is_spoilt.store(false, Ordering::Relaxed);
     let [Ok(WatchItem::Resumed { .. })] = &taken(&mut watch).await[..] else {
         panic!("it waits for a read")
@@ -319,6 +332,7 @@ async fn unprocessed_creates_are_sent_again() {
         }
     });
     let client = client.credentials("me", "secret").build().unwrap();
+
     drop(client.watch(KeyRange::key("k")).await.unwrap());
     client.put("k", "v").await.unwrap();
 }
@@ -343,6 +357,7 @@ async fn an_oversized_revision_ends_only_its_watcher() {
             _ => Ok(Vec::new()),
         });
         let client = client.build().unwrap();
+
         let mut watches = Vec::new();
         for n in 0..9 {
             watches.push(
@@ -354,6 +369,7 @@ async fn an_oversized_revision_ends_only_its_watcher() {
             );
         }
         assert_eq!(client.status().watch_streams, 1);
+
         watches[1].control().request_progress();
         for (n, watch) in watches.iter_mut().enumerate() {
             let items = taken(watch).await;
@@ -382,6 +398,7 @@ async fn future_watchers_do_not_block_progress_of_others() {
         .await
         .unwrap()
         .into_events();
+
     server.put("later", "too early").await;
     let written = server.put("other", "v").await;
     // The server sends progress notifications only every ten minutes by default.
@@ -394,6 +411,7 @@ async fn future_watchers_do_not_block_progress_of_others() {
         matches!(notification, WatchItem::Progress(at) if at == written),
         "{notification:?}"
     );
+
     server.put("other", "v").await;
     let due = server.put("later", "due").await;
     assert_eq!(soon(later.next()).await.unwrap().unwrap().revision(), due);
@@ -413,16 +431,19 @@ async fn watchers_with_a_refused_token_move_to_a_new_stream() {
         _ => Ok(Vec::new()),
     });
     let client = client.credentials("me", "secret").build().unwrap();
+
     let mut first = client.watch(KeyRange::key("a")).notices().await.unwrap();
     good.store(2, Ordering::Relaxed);
     let mut second = client.watch(KeyRange::key("b")).notices().await.unwrap();
     assert_eq!(client.status().watch_streams, 2);
+
     // The token is refreshed only once; a second refusal is final.
     good.store(100, Ordering::Relaxed);
     failed(
         client.watch(KeyRange::key("c")).await,
         ErrorKind::PermissionDenied,
     );
+
     for watch in [&mut first, &mut second] {
         let items = taken(watch).await;
         assert!(
@@ -454,14 +475,9 @@ async fn watchers_refused_as_outdated_are_created_again() {
         } else {
             client
         };
-        drop(
-            client
-                .build()
-                .unwrap()
-                .watch(KeyRange::key("a"))
-                .await
-                .unwrap(),
-        );
+        let client = client.build().unwrap();
+
+        drop(client.watch(KeyRange::key("a")).await.unwrap());
         let due = if with_password { [1, 2, 3, 4] } else { [0; 4] };
         assert_eq!(*seen.lock().unwrap(), due);
     }
@@ -495,8 +511,10 @@ async fn watches_wait_for_a_token() {
         _ => other(&asked),
     });
     let client = client.credentials("me", "secret").build().unwrap();
+
     let _watch = client.watch(KeyRange::key("a")).await.unwrap();
     assert_eq!(logins.load(Ordering::Relaxed), 7);
+
     // A pending watch ends with the others.
     let waiting = tokio::spawn(
         client
@@ -568,6 +586,7 @@ async fn progress_is_trusted_if_the_version_is_hidden() {
             _ => other(&asked),
         });
         let client = client.credentials("me", "secret").build().unwrap();
+
         let mut watch = client.watch(KeyRange::key("k")).progress().await.unwrap();
         let notification = soon(watch.next()).await.unwrap().unwrap();
         assert!(
@@ -588,6 +607,7 @@ async fn refusals_affect_only_their_own_watcher() {
     });
     let client = client.build().unwrap();
     let mut watch = client.watch(KeyRange::key("k")).notices().await.unwrap();
+
     failed(
         client.watch(KeyRange::key("denied")).await,
         ErrorKind::PermissionDenied,

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 
 /// A call to the database.
-pub type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, DatabaseError>> + Send + 'a>>;
+pub type DatabaseCall<'a, T> = Pin<Box<dyn Future<Output = Result<T, DatabaseError>> + Send + 'a>>;
 
 /// The tables of one cluster: the head, the rows, the members' heartbeats and messages, and the chunks of snapshots.
 ///
@@ -27,7 +27,7 @@ pub type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, DatabaseError>> + S
 /// - Only [`Database::create`] creates missing tables or a missing head, since a backup may be about to be restored.
 pub trait Database: Send + Sync {
     /// Stores a member's heartbeat, may append a row, and reads the new rows. This is the only frequent call.
-    fn exchange(&self, exchange: Exchange) -> Call<'_, Response>;
+    fn exchange(&self, exchange: Exchange) -> DatabaseCall<'_, Response>;
 
     /// Returns the position of the last row that was [announced](Append::notifies_peers). A hint only prompts a read:
     /// it may be lost, late or forged.
@@ -39,7 +39,7 @@ pub trait Database: Send + Sync {
         &self,
         member: u64,
         outgoing: BTreeMap<u64, Vec<u8>>,
-    ) -> Call<'_, Vec<Bytes>>;
+    ) -> DatabaseCall<'_, Vec<Bytes>>;
 
     /// Returns a signal that messages wait for the member that makes the exchanges. It usually fires at once, and at
     /// the latest with the next exchange that lists the members.
@@ -51,68 +51,69 @@ pub trait Database: Send + Sync {
     }
 
     /// Removes the heartbeat and the messages of a member.
-    fn forget(&self, member: u64) -> Call<'_, ()>;
+    fn forget(&self, member: u64) -> DatabaseCall<'_, ()>;
 
-    /// Creates a head with this label at [`Place::default`], unless there is a head, a row, a chunk or a heartbeat.
-    fn create(&self, label: Bytes) -> Call<'_, ()>;
+    /// Creates a head with this label at [`JournalPlace::default`], unless there is a head, a row, a chunk or a
+    /// heartbeat.
+    fn create(&self, label: Bytes) -> DatabaseCall<'_, ()>;
 
     /// Deletes the head, and all rows, heartbeats, messages and chunks.
-    fn delete(&self) -> Call<'_, ()>;
+    fn delete(&self) -> DatabaseCall<'_, ()>;
 
     /// Sets [`Head::is_lost`], if the head has this label.
-    fn mark_lost(&self, label: Bytes) -> Call<'_, ()>;
+    fn mark_lost(&self, label: Bytes) -> DatabaseCall<'_, ()>;
 
     /// Sets [`Head::disagreements`] to `new`, if it is `old` and the head has this label. Returns whether it did.
-    fn swap_disagreements(&self, label: Bytes, old: Bytes, new: Bytes) -> Call<'_, bool>;
+    fn swap_disagreements(&self, label: Bytes, old: Bytes, new: Bytes) -> DatabaseCall<'_, bool>;
 
-    /// If the head has the label `old`: gives it the label `new`, clears [`Head::is_lost`] and
-    /// [`Head::disagreements`], and appends `batch`. Returns whether it did.
-    fn reopen(&self, old: Bytes, new: Bytes, batch: Batch) -> Call<'_, bool>;
+    /// If the head has the label `old`, replaces that label with `new`, clears [`Head::is_lost`] and
+    /// [`Head::disagreements`], and appends `batch`. Returns whether the label matched.
+    fn reopen(&self, old: Bytes, new: Bytes, batch: RowBatch) -> DatabaseCall<'_, bool>;
 
     /// Makes snapshot `id` the head's *draft*, the only one that can be published. It replaces any earlier draft.
-    fn start_snapshot(&self, id: u64) -> Call<'_, ()>;
+    fn start_snapshot(&self, id: u64) -> DatabaseCall<'_, ()>;
 
     /// Stores a chunk of a snapshot. Chunks are numbered from 0, have at most a few megabytes, and are written once.
-    fn write_chunk(&self, id: u64, number: u32, data: Bytes) -> Call<'_, ()>;
+    fn write_chunk(&self, id: u64, number: u32, data: Bytes) -> DatabaseCall<'_, ()>;
 
     /// Returns a chunk of a snapshot, if it exists.
-    fn read_chunk(&self, id: u64, number: u32) -> Call<'_, Option<Bytes>>;
+    fn read_chunk(&self, id: u64, number: u32) -> DatabaseCall<'_, Option<Bytes>>;
 
     /// Sets [`Head::snapshot`], and returns whether it did. All of this must be true:
     ///
-    /// - The snapshot is the draft, and the number of its stored chunks is [`Snapshot::chunks`].
+    /// - The snapshot is the draft, and the number of its stored chunks is [`JournalSnapshot::chunks`].
     /// - Its place is the end of the journal, or that of a row.
     /// - The head has no snapshot, or one with a lower position.
-    fn publish_snapshot(&self, snapshot: Snapshot) -> Call<'_, bool>;
+    fn publish_snapshot(&self, snapshot: JournalSnapshot) -> DatabaseCall<'_, bool>;
 
     /// Deletes a limited amount of obsolete data, and returns whether there may be more. Obsolete data is:
     ///
     /// - rows whose position is at most `through`, and below that of the head's snapshot. The oldest ones go first.
     /// - chunks that belong neither to the head's snapshot nor to its draft. The head must not be read earlier than the
     ///   chunks.
-    fn trim(&self, through: u64) -> Call<'_, bool>;
+    fn trim(&self, through: u64) -> DatabaseCall<'_, bool>;
 }
 
-/// A position in the journal, with the checksum of all rows up to it. Two journals that have the same place have the
-/// same rows up to there.
+/// A *place* is a position in the journal together with the checksum of all rows up to that position. Two journals that
+/// contain the same place have identical rows up to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct JournalPlace {
     /// Number of rows so far. The first row has position 1.
     pub position: u64,
-    /// Checksum of these rows and their order; below [`Place::MODULUS`].
+    /// Checksum of these rows and their order; below [`JournalPlace::MODULUS`].
     pub checksum: u64,
 }
 
-impl Place {
-    /// The prime 2<sup>61</sup> - 1. With it, [`Place::next`] needs only signed 64-bit integers.
+impl JournalPlace {
+    /// The prime 2<sup>61</sup> - 1. With it, [`JournalPlace::next`] needs only signed 64-bit integers.
     pub const MODULUS: u64 = (1 << 61) - 1;
 
     /// Returns the place of the next row: `position + 1`, and `(checksum * 3 + digest) % MODULUS`.
     #[must_use]
-    pub fn next(self, digest: u64) -> Place {
-        let checksum =
-            (self.checksum % Place::MODULUS * 3 + digest % Place::MODULUS) % Place::MODULUS;
-        Place {
+    pub fn next(self, digest: u64) -> JournalPlace {
+        let checksum = (self.checksum % JournalPlace::MODULUS * 3 + digest % JournalPlace::MODULUS)
+            % JournalPlace::MODULUS;
+        JournalPlace {
             position: self.position.saturating_add(1),
             checksum,
         }
@@ -121,8 +122,8 @@ impl Place {
 
 /// The content of a new row.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Batch {
-    /// Argument of [`Place::next`]; below [`Place::MODULUS`]. It isn't stored.
+pub struct RowBatch {
+    /// Argument of [`JournalPlace::next`]; below [`JournalPlace::MODULUS`]. It isn't stored.
     pub digest: u64,
     /// Usually at most a megabyte, plus one entry.
     pub data: Bytes,
@@ -132,36 +133,36 @@ pub struct Batch {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     /// End of the journal after this row.
-    pub place: Place,
-    /// [`Batch::data`].
+    pub place: JournalPlace,
+    /// [`RowBatch::data`].
     pub data: Bytes,
 }
 
-/// The state of a journal. Appends lock it, so positions have no gaps.
+/// The record that holds the current state of a journal. Each append locks this record, so positions have no gaps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Head {
     /// Identifies the journal. A few dozen bytes.
     pub label: Bytes,
     /// Place of the last row.
-    pub end: Place,
+    pub end: JournalPlace,
     /// True if a running member has found that confirmed rows are missing.
     pub is_lost: bool,
     /// Encoded [`Disagreements`](crate::Disagreements). Usually empty.
     pub disagreements: Bytes,
     /// The snapshot that was published last.
-    pub snapshot: Option<Snapshot>,
+    pub snapshot: Option<JournalSnapshot>,
 }
 
 /// The state after a row, stored in chunks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Snapshot {
+pub struct JournalSnapshot {
     /// Id of its chunks.
     pub id: u64,
     /// Place of the last row that it contains.
-    pub place: Place,
+    pub place: JournalPlace,
     /// Number of chunks.
     pub chunks: u32,
-    /// An encoded [`Summary`](crate::Summary), a few dozen bytes long.
+    /// An encoded [`JournalSnapshotSummary`](crate::JournalSnapshotSummary), a few dozen bytes long.
     pub summary: Bytes,
 }
 
@@ -182,8 +183,8 @@ pub struct Heartbeat {
 ///    [`Append::server`] is this server; and the head isn't marked as lost.
 /// 3. It reads the head, the rows and the heartbeats.
 ///
-/// The sequence number is a fencing token. A delayed exchange can't append once a later one was confirmed, and no
-/// exchange appends to a database that has lost the previous one.
+/// The sequence number is a fencing token. A delayed exchange can't append after a later exchange was confirmed, and no
+/// exchange can append to a database that lost the member's previous exchange.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Exchange {
     /// Id of the calling member.
@@ -210,7 +211,7 @@ pub struct Append {
     /// The row is appended only if the call reaches this [server](Response::server).
     pub server: u64,
     /// Content of the row.
-    pub batch: Batch,
+    pub batch: RowBatch,
     /// Sends a [hint](Database::hints) once the row is committed. The response needn't wait for that.
     pub notifies_peers: bool,
 }
@@ -229,7 +230,8 @@ pub struct Response {
     pub has_appended: bool,
     /// The first stored rows after [`Exchange::after`], in order, without the one that was appended.
     pub rows: Vec<Row>,
-    /// All heartbeats if [`Exchange::lists_members`] was set, in any order. The caller's own may be missing or old.
+    /// All heartbeats if [`Exchange::lists_members`] was set, in any order. The caller's heartbeat may be missing or
+    /// stale.
     pub heartbeats: Vec<Heartbeat>,
 }
 
@@ -238,14 +240,17 @@ pub struct Response {
 #[error("{kind}: {cause}")]
 pub struct DatabaseError {
     /// Kind of the failure.
-    pub kind: ErrorKind,
+    pub kind: DatabaseErrorKind,
     /// Error of the database or the network.
     pub cause: Arc<dyn Error + Send + Sync>,
 }
 
 impl DatabaseError {
     /// Creates an error from a message or another error.
-    pub fn new(kind: ErrorKind, cause: impl Into<Box<dyn Error + Send + Sync>>) -> DatabaseError {
+    pub fn new(
+        kind: DatabaseErrorKind,
+        cause: impl Into<Box<dyn Error + Send + Sync>>,
+    ) -> DatabaseError {
         DatabaseError {
             kind,
             cause: cause.into().into(),
@@ -255,7 +260,7 @@ impl DatabaseError {
 
 /// Kind of a [`DatabaseError`]. A running member retries after all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ErrorKind {
+pub enum DatabaseErrorKind {
     /// There is no connection, or the call has timed out.
     #[error("the database is unreachable")]
     Unreachable,
@@ -285,9 +290,12 @@ pub enum ErrorKind {
     Other,
 }
 
-impl ErrorKind {
-    /// Returns true if only an operator can help. A member that is starting then gives up.
+impl DatabaseErrorKind {
+    /// Returns true if the error persists until an operator intervenes. A starting member gives up after such an error.
     pub fn needs_operator(self) -> bool {
-        matches!(self, ErrorKind::Refused | ErrorKind::NotDurable)
+        matches!(
+            self,
+            DatabaseErrorKind::Refused | DatabaseErrorKind::NotDurable
+        )
     }
 }

@@ -1,41 +1,42 @@
-//! Caches with which a member has tried to start, although the journal lacks some of their rows.
+//! Records of members that tried to start with a *cache* (their local store) containing rows that the journal lacks.
 //!
-//! Either the database has lost those rows, or they were written to a copy of it. Only an operator can know, so the
-//! [head](crate::Head::disagreements) keeps the question until it is decided.
+//! Either the database lost those rows, or they were written to a copy of the database, in which case the cache is
+//! *foreign*. Only an operator can tell which, so the [head](crate::Head::disagreements) records the disagreement until
+//! an operator decides.
 
 use std::fmt;
 
 use bytes::Bytes;
 use prost::Message;
 
-use crate::{Cursor, Fault, Label};
+use crate::{JournalFault, Label, RowCursor};
 
-/// Number of foreign caches that the head remembers, since each append rewrites it. A cache that was forgotten before
-/// its member has replaced it must be declared foreign again.
+/// Maximum number of foreign caches listed in the head, which must stay small because each append rewrites it. If a
+/// cache drops off the list before its member replaces it, the operator must declare it foreign again.
 const MAX_FOREIGN: usize = 16;
 
-/// A cache that the journal doesn't continue.
+/// A member's cache that contains changes which the journal lacks.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Disagreement {
-    /// Identifies what clients could observe of the cache. So a decision also covers copies of it, but not its later
-    /// changes.
+    /// Fingerprint of the cache's client-visible contents. A decision therefore also covers copies of the cache, but no
+    /// longer applies once the cache changes.
     #[prost(fixed64, tag = "1")]
     pub cache: u64,
-    /// Name of the first member that has reported it.
+    /// Name of the first member that reported the disagreement.
     #[prost(string, tag = "2")]
     pub member: String,
     /// The cache's [generation](Label::generation).
     #[prost(uint64, tag = "3")]
     pub generation: u64,
-    /// True once other members were seen to run. Until then, keeping the cluster stopped may still prevent revisions
-    /// from being used twice.
+    /// True once other members were seen running despite the disagreement. Until then, keeping the cluster stopped may
+    /// still prevent revisions from being used twice.
     #[prost(bool, tag = "4")]
     pub has_cluster_continued: bool,
 }
 
 impl Disagreement {
     /// Describes the cache of `member`, which has applied the journal `label` up to `cursor`.
-    pub fn new(member: &str, label: Label, cursor: Cursor) -> Disagreement {
+    pub fn new(member: &str, label: Label, cursor: RowCursor) -> Disagreement {
         Disagreement {
             cache: cursor.observable.checksum ^ label.generation,
             member: member.to_owned(),
@@ -76,9 +77,9 @@ impl Disagreements {
     /// Decodes disagreements.
     ///
     /// # Errors
-    /// Returns [`Fault::DamagedHead`] if the bytes are something else.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Disagreements, Fault> {
-        Disagreements::decode(bytes).map_err(|_| Fault::DamagedHead)
+    /// Returns [`JournalFault::DamagedHead`] if the bytes are something else.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Disagreements, JournalFault> {
+        Disagreements::decode(bytes).map_err(|_| JournalFault::DamagedHead)
     }
 
     /// Returns whether a cache waits for a decision.
@@ -110,7 +111,7 @@ impl Disagreements {
         }
     }
 
-    /// Settles the disagreement of a cache, if it is open: its changes were never made in this journal.
+    /// Resolves the open disagreement of `cache`, if any, by declaring that its changes never belonged to this journal.
     pub fn declare_foreign(&mut self, cache: u64) {
         if !self.is_open(cache) {
             return;

@@ -5,14 +5,14 @@
 //! | bytes | content |
 //! |---|---|
 //! | 1 | version of the format |
-//! | 8 | number that no other batch has, big endian |
-//! | rest | [`Content`] |
-//! | 4 | CRC-32C of all before, big endian |
+//! | 8 | nonce, unique to the batch, big endian |
+//! | rest | [`RowContent`] |
+//! | 4 | CRC-32C of all preceding bytes, big endian |
 
 use bytes::{BufMut, Bytes};
 use prost::Message;
 
-use crate::{Batch, Fault, Place, Row};
+use crate::{JournalFault, JournalPlace, Row, RowBatch};
 
 /// Version of the format of rows.
 const VERSION: u8 = 1;
@@ -48,25 +48,25 @@ impl Label {
     /// Decodes a label.
     ///
     /// # Errors
-    /// Returns [`Fault::DamagedHead`] if the bytes aren't a label.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Label, Fault> {
-        Label::decode(bytes)
-            .ok()
-            .filter(|label| label.generation != 0)
-            .ok_or(Fault::DamagedHead)
+    /// Returns [`JournalFault::DamagedHead`] if the bytes aren't a label.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Label, JournalFault> {
+        match Label::decode(bytes) {
+            Ok(label) if label.generation != 0 => Ok(label),
+            _ => Err(JournalFault::DamagedHead),
+        }
     }
 }
 
-/// Properties of a [snapshot](crate::Snapshot::summary) that members need without reading it.
+/// Properties of a [snapshot](crate::JournalSnapshot::summary) that members need without reading it.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct Summary {
-    /// Index of its last entry.
+pub struct JournalSnapshotSummary {
+    /// Index of the last entry in the snapshot.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// [`Cursor::bytes`](crate::Cursor::bytes) after its last row.
+    /// [`RowCursor::bytes`](crate::RowCursor::bytes) after the last row in the snapshot.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
-    /// True if it is a backup whose revisions must be bumped.
+    /// True if the snapshot is a backup whose revisions must be bumped.
     #[prost(bool, tag = "3")]
     pub needs_bump: bool,
     /// The snapshot's cluster version. A member that doesn't support this version refuses the snapshot.
@@ -92,22 +92,22 @@ pub struct PeerMessage {
     pub payload: Bytes,
 }
 
-/// A claim to begin a term. It takes effect only if that term follows the current one.
+/// A member's bid to start a new term. It takes effect only if `term` directly follows the current term.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Claim {
     #[prost(uint64, tag = "1")]
     pub(crate) term: u64,
-    /// Missing if the leader resigns.
+    /// Leader of the new term, or `None` if the current leader resigns without a successor.
     #[prost(fixed64, optional, tag = "2")]
     pub(crate) leader: Option<u64>,
 }
 
 /// The content of a row. Tag 5 is reserved.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub(crate) struct Content {
+pub(crate) struct RowContent {
     #[prost(fixed64, tag = "1")]
     pub(crate) author: u64,
-    /// Sequence number of the exchange that has appended the row.
+    /// Sequence number of the exchange that appended the row.
     #[prost(uint64, tag = "2")]
     pub(crate) sequence: u64,
     /// The claim takes effect before the entries, so they belong to the new term.
@@ -120,51 +120,54 @@ pub(crate) struct Content {
     pub(crate) is_bookkeeping: bool,
 }
 
-impl Content {
-    pub(crate) fn to_batch(&self) -> Batch {
+impl RowContent {
+    /// Encodes the content, framed as described in the module documentation.
+    pub(crate) fn to_batch(&self) -> RowBatch {
         let nonce = self.author.wrapping_add(self.sequence);
         let mut data = Vec::with_capacity(HEADER_BYTES + self.encoded_len() + CRC_BYTES);
         data.put_u8(VERSION);
         data.put_u64(nonce);
         self.encode_raw(&mut data);
+
         let crc = crc32c::crc32c(&data);
         data.put_u32(crc);
-        Batch {
+
+        RowBatch {
             digest: digest(nonce, crc),
             data: data.into(),
         }
     }
 
-    /// Decodes a row that has passed [`digest_of`].
-    pub(crate) fn of(row: &Row) -> Result<Content, Fault> {
+    /// Decodes a row whose CRC was already checked by [`digest_of`].
+    pub(crate) fn from_row(row: &Row) -> Result<RowContent, JournalFault> {
         let position = row.place.position;
-        let end = row.data.len().saturating_sub(CRC_BYTES);
+        let content_end = row.data.len().saturating_sub(CRC_BYTES);
         match row.data.first() {
-            Some(&VERSION) if end >= HEADER_BYTES => {
-                Content::decode(row.data.slice(HEADER_BYTES..end))
-                    .map_err(|_| Fault::DamagedRow { position })
+            Some(&VERSION) if content_end >= HEADER_BYTES => {
+                RowContent::decode(row.data.slice(HEADER_BYTES..content_end))
+                    .map_err(|_| JournalFault::DamagedRow { position })
             }
-            Some(&version) if version > VERSION => Err(Fault::TooNew { position }),
-            _ => Err(Fault::DamagedRow { position }),
+            Some(&version) if version > VERSION => Err(JournalFault::TooNew { position }),
+            _ => Err(JournalFault::DamagedRow { position }),
         }
     }
 }
 
-impl Batch {
-    /// Returns the batch that a row with this data was made of, or `None` if the data is damaged.
-    pub fn from_data(data: Bytes) -> Option<Batch> {
-        Some(Batch {
+impl RowBatch {
+    /// Reconstructs the batch from a stored row's data. Returns `None` if the data is damaged.
+    pub fn from_data(data: Bytes) -> Option<RowBatch> {
+        Some(RowBatch {
             digest: digest_of(&data)?,
             data,
         })
     }
 
     /// Returns a batch with one entry, for [`Database::reopen`](crate::Database::reopen). `author` is a random id.
-    pub fn of_entry(author: u64, entry: Bytes) -> Batch {
-        Content {
+    pub fn of_entry(author: u64, entry: Bytes) -> RowBatch {
+        RowContent {
             author,
             entries: vec![entry],
-            ..Content::default()
+            ..RowContent::default()
         }
         .to_batch()
     }
@@ -175,23 +178,25 @@ pub(crate) fn digest_of(data: &[u8]) -> Option<u64> {
     let (framed, crc) = data.split_last_chunk::<CRC_BYTES>()?;
     let crc = u32::from_be_bytes(*crc);
     let nonce = framed.get(1..)?.first_chunk()?;
+
     (crc32c::crc32c(framed) == crc).then(|| digest(u64::from_be_bytes(*nonce), crc))
 }
 
+/// Combines a row's nonce and CRC into 61 bits. The shift puts the CRC into the top 32 of them.
 fn digest(nonce: u64, crc: u32) -> u64 {
-    (nonce ^ (u64::from(crc) << 29)) % Place::MODULUS
+    (nonce ^ (u64::from(crc) << 29)) % JournalPlace::MODULUS
 }
 
 /// The [status](crate::Heartbeat::status) in a member's heartbeat.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct MemberStatus {
-    /// Number of exchanges that found the member's position in the journal. Peers watch it increase.
+    /// Number of exchanges that verified the member's place in the journal. Peers take an increase as a sign of life.
     #[prost(uint64, tag = "1")]
     pub(crate) beats: u64,
     /// Peers consider the member inactive if `beats` doesn't change for this many milliseconds.
     #[prost(uint64, tag = "2")]
     pub(crate) timeout_ms: u64,
-    /// The last server on which the member has found all the rows that it has applied, if any.
+    /// The last database server on which the member found all the rows that it had applied, if any.
     #[prost(fixed64, optional, tag = "3")]
     pub(crate) verified_server: Option<u64>,
     /// True if the member is about to stop.

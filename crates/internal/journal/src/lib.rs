@@ -12,7 +12,7 @@
 //!
 //! ```
 //! use std::time::Duration;
-//! use stentor_journal::{Cursor, Database, Label, Options, Protocol};
+//! use stentor_journal::{RowCursor, Database, Label, ProtocolOptions, Protocol};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -22,8 +22,8 @@
 //!
 //! let election_timeout = Duration::from_secs(1);
 //! let heartbeat_interval = Duration::from_millis(100);
-//! let options = Options { member: 1, election_timeout, heartbeat_interval, is_bookkeeping: |_| false };
-//! let mut protocol = Protocol::new(options, label, Cursor::default());
+//! let options = ProtocolOptions { member: 1, election_timeout, heartbeat_interval, is_bookkeeping: |_| false };
+//! let mut protocol = Protocol::new(options, label, RowCursor::default());
 //! protocol.propose("hello".into());
 //! let now = Duration::ZERO;
 //! let mut applied = Vec::new();
@@ -45,10 +45,10 @@ mod prefix;
 mod protocol;
 
 pub use database::{
-    Append, Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Head, Heartbeat, Place,
-    Response, Row, Snapshot,
+    Append, Database, DatabaseCall, DatabaseError, DatabaseErrorKind, Exchange, Head, Heartbeat,
+    JournalPlace, JournalSnapshot, Response, Row, RowBatch,
 };
 pub use disagreements::{Disagreement, Disagreements};
-pub use format::{Label, PeerMessage, Summary};
-pub use prefix::{Fault, verify};
-pub use protocol::{Committed, Cursor, Options, Peer, Protocol, Ready};
+pub use format::{JournalSnapshotSummary, Label, PeerMessage};
+pub use prefix::{JournalFault, verify};
+pub use protocol::{CommittedRow, Peer, Protocol, ProtocolOptions, Ready, RowCursor};

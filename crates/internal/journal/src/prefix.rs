@@ -1,16 +1,16 @@
 //! Checks that the rows which a member has applied are a prefix of the journal.
 
 use crate::format::digest_of;
-use crate::{Label, Place, Response, Row};
+use crate::{JournalPlace, Label, Response, Row};
 
 /// Reason why a member can't continue with a journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
-    /// The journal has this label now: it is that of another cluster, or of a later generation.
+pub enum JournalFault {
+    /// The journal now has the given label, which belongs to another cluster or to a later generation.
     #[error("the journal was replaced by another one")]
     Replaced(Label),
-    /// The journal lacks rows that were confirmed. A running member must [mark](crate::Database::mark_lost) it, and a
-    /// starting one must store a [`Disagreement`](crate::Disagreement).
+    /// The journal lacks rows that were confirmed. A running member must [mark it as lost](crate::Database::mark_lost).
+    /// A starting member must store a [`Disagreement`](crate::Disagreement) instead.
     #[error(
         "this member has applied row {known}, which the database doesn't have: its journal ends with row {end}"
     )]
@@ -22,8 +22,8 @@ pub enum Fault {
         /// Position of the journal's last row.
         end: u64,
     },
-    /// The journal lacks rows, but only [bookkeeping](crate::Options::is_bookkeeping). The member must rebuild its
-    /// cache.
+    /// The journal lacks rows, but only [bookkeeping](crate::ProtocolOptions::is_bookkeeping). The member must rebuild
+    /// its cache.
     #[error(
         "the journal lacks rows that this member has applied, but none that clients could observe"
     )]
@@ -52,33 +52,44 @@ pub enum Fault {
 /// that place. Returns false if the response can't tell, because the next row is missing or damaged.
 ///
 /// # Errors
-/// Returns a [`Fault`] if the journal lacks the place, was replaced, or is marked as lost.
-pub fn verify(label: Label, place: Place, response: &Response) -> Result<bool, Fault> {
+/// Returns a [`JournalFault`] if the journal lacks the place, was replaced, or is marked as lost.
+pub fn verify(
+    label: Label,
+    place: JournalPlace,
+    response: &Response,
+) -> Result<bool, JournalFault> {
     let head = &response.head;
-    let found = Label::from_bytes(&head.label)?;
-    if found.cluster_id != label.cluster_id || found.generation > label.generation {
-        return Err(Fault::Replaced(found));
+    let head_label = Label::from_bytes(&head.label)?;
+    if head_label.cluster_id != label.cluster_id || head_label.generation > label.generation {
+        return Err(JournalFault::Replaced(head_label));
     }
-    let has_place = match response.rows.first() {
+
+    let has_place = if head_label.generation < label.generation {
         // A backup from before an accepted loss was restored.
-        _ if found.generation < label.generation => Some(false),
-        _ if head.end.position <= place.position => Some(head.end == place),
-        Some(row) => follows(place, row),
-        None => None,
+        Some(false)
+    } else if head.end.position <= place.position {
+        Some(head.end == place)
+    } else {
+        // The checksum of the next row depends on all rows before it.
+        response.rows.first().and_then(|next| follows(place, next))
     };
-    match has_place {
-        Some(false) => Err(Fault::Lost {
-            label: found,
+
+    if has_place == Some(false) {
+        return Err(JournalFault::Lost {
+            label: head_label,
             known: place.position,
             end: head.end.position,
-        }),
-        _ if head.is_lost => Err(Fault::MarkedLost),
-        _ => Ok(has_place.is_some()),
+        });
     }
+    if head.is_lost {
+        return Err(JournalFault::MarkedLost);
+    }
+    Ok(has_place == Some(true))
 }
 
-/// Returns whether a row was appended at `place`, or `None` if it has another position or is damaged.
-pub(crate) fn follows(place: Place, row: &Row) -> Option<bool> {
+/// Returns whether the checksum of `row` shows that it was appended directly after `place`. Returns `None` if the row
+/// is damaged or isn't at the next position.
+pub(crate) fn follows(place: JournalPlace, row: &Row) -> Option<bool> {
     let expected = place.next(digest_of(&row.data)?);
     (expected.position == row.place.position).then_some(expected == row.place)
 }

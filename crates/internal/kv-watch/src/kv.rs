@@ -6,7 +6,7 @@ use axum::Router;
 use axum::routing::post;
 use futures::{StreamExt as _, TryStreamExt as _};
 use prost::Message;
-use stentor_mvcc::internal::{Encoder, txn};
+use stentor_mvcc::internal::{TwoPassEncoder, txn};
 use stentor_mvcc::{Error, check};
 use stentor_node::{
     Compactor, Consistency, Growth, LocalState, Reads, RequestKind, SMALL_BYTES, Writes,
@@ -18,10 +18,10 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_proto::grpc::framing;
 use stentor_proto::storagepb::log_entry::Op;
-use stentor_state::auth::Request as Access;
-use stentor_state::{Caller, View};
+use stentor_state::auth::AccessRequest;
+use stentor_state::{Caller, StateView};
 use stentor_transport::MemoryAccount;
-use stentor_transport::timeline::{self, Step};
+use stentor_transport::timeline::{self, CallStep};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -67,6 +67,7 @@ impl KvService {
                 })
             }};
         }
+
         Router::new()
             .route("/etcdserverpb.KV/Range", method!(range))
             .route("/etcdserverpb.KV/RangeStream", method!(range_stream))
@@ -85,26 +86,25 @@ impl KvService {
         timeline::set_key(&request.key);
         check::range(&request)?;
         self.local.metrics.mvcc.range.inc();
-        let asked = Instant::now();
+
+        let received_at = Instant::now();
         let view = self
             .reads
             .read(Consistency::from_serializable(request.serializable))
             .await?;
-        let begun = Instant::now();
-        let evaluate = move |local: &LocalState, view: &View| {
-            view.authorize(&caller, &Access::Range(&request))?;
-            Encoder::range(view, &request, &local.header_without_revision())
-        };
-        let response = self.read(account, view, evaluate).await;
-        let ended = Instant::now();
-        self.local
-            .metrics
-            .requests
-            .range_read(response.is_ok(), ended - begun);
-        self.local
-            .metrics
-            .requests
-            .completed(RequestKind::Range, response.is_ok(), ended - asked);
+
+        let started_at = Instant::now();
+        let response = self
+            .read(account, view, move |local, view| {
+                view.authorize(&caller, &AccessRequest::Range(&request))?;
+                TwoPassEncoder::range(view, &request, &local.header_without_revision())
+            })
+            .await;
+        let ended_at = Instant::now();
+
+        let metrics = &self.local.metrics.requests;
+        metrics.range_read(response.is_ok(), ended_at - started_at);
+        metrics.completed(RequestKind::Range, response.is_ok(), ended_at - received_at);
         response
     }
 
@@ -118,12 +118,14 @@ impl KvService {
         check::range(&request)?;
         range_stream::check(&request)?;
         self.local.metrics.mvcc.range.inc();
+
         let view = self
             .reads
             .read(Consistency::from_serializable(request.serializable))
             .await?;
-        view.authorize(&caller, &Access::Range(&request))?;
-        let _step = timeline::enter(Step::Read);
+        view.authorize(&caller, &AccessRequest::Range(&request))?;
+
+        let _step = timeline::enter(CallStep::Read);
         range_stream::chunks(&self.local, self.responder(account), request, view).await
     }
 
@@ -157,36 +159,37 @@ impl KvService {
         if let Some(compare) = request.compare.first() {
             timeline::set_key(&compare.key);
         }
+
         self.writes.check_space(Growth::Txn(&request)).await?;
         self.reads
             .inline(|| check::txn(&request, self.local.settings.max_txn_ops))
             .await?;
         self.reads
-            .authorize(&caller, &Access::Txn(&request))
+            .authorize(&caller, &AccessRequest::Txn(&request))
             .await?;
+
         if !txn::is_read_only(&request) {
             return self.write(&caller, account, Op::Txn(request)).await;
         }
-        let begun = Instant::now();
+
+        let started_at = Instant::now();
         let consistency = Consistency::from_serializable(txn::is_serializable(&request));
-        let evaluate = move |local: &LocalState, view: &View| {
-            view.authorize(&caller, &Access::Txn(&request))?;
-            let response = view.txn_deferred(&request)?;
-            local.metrics.count_txn(response.known());
-            Ok(Encoder::deferred(
-                response,
-                &local.header_without_revision(),
-            ))
-        };
+        // The block catches the errors of both steps, so that the metrics count them.
         let response = async {
-            self.read(account, self.reads.read(consistency).await?, evaluate)
-                .await
+            self.read(
+                account,
+                self.reads.read(consistency).await?,
+                move |local, view| evaluate_read_only(&request, &caller, local, view),
+            )
+            .await
         }
         .await;
-        self.local.metrics.requests.completed(
+
+        let metrics = &self.local.metrics.requests;
+        metrics.completed(
             RequestKind::ReadonlyTxn,
             response.is_ok(),
-            begun.elapsed(),
+            started_at.elapsed(),
         );
         response
     }
@@ -201,8 +204,9 @@ impl KvService {
         let response = CompactionResponse {
             header: Some(self.local.header(revision)),
         };
+
         let mut framed = Vec::new();
-        // A vector takes all data.
+        // Encoding into a vector can't run out of room.
         let _ = framing::append(&mut framed, |to| response.encode(to));
         Ok(futures::stream::iter([Ok(framed.into())]).boxed())
     }
@@ -215,27 +219,34 @@ impl KvService {
         }
     }
 
-    /// Evaluates a read, on a thread if that takes long, and responds.
+    /// Evaluates a read and responds. It is first tried on the async thread, and repeated on a blocking thread if it
+    /// takes too long.
     async fn read(
         &self,
         account: MemoryAccount,
-        view: View,
-        evaluate: impl Fn(&LocalState, &View) -> Result<Encoder, Error> + Send + Sync + 'static,
+        view: StateView,
+        evaluate: impl Fn(&LocalState, &StateView) -> Result<TwoPassEncoder, Error>
+        + Send
+        + Sync
+        + 'static,
     ) -> Result<Slices, Status> {
-        let _step = timeline::enter(Step::Read);
-        let quick = self.reads.inline(|| evaluate(&self.local, &view)).await;
-        // The view would delay compaction. One that is taken later can only be newer.
+        let _step = timeline::enter(CallStep::Read);
+        let inline_result = self.reads.inline(|| evaluate(&self.local, &view)).await;
+        // Holding the view would delay compaction while the read waits. A retry takes a new view, which is at least as
+        // recent.
         drop(view);
-        let encoder = match unless_too_long(quick)? {
+
+        let encoder = match unless_too_long(inline_result)? {
             Some(encoder) => encoder,
             None => {
                 let local = self.local.clone();
-                let evaluate = move || evaluate(&local, &local.view());
-                Box::pin(self.reads.admission().run(SMALL_BYTES, evaluate))
+                let admission = self.reads.admission();
+                Box::pin(admission.run(SMALL_BYTES, move || evaluate(&local, &local.view())))
                     .await?
                     .map_err(store_status)?
             }
         };
+
         self.responder(account).respond(encoder).await
     }
 
@@ -250,16 +261,39 @@ impl KvService {
         let encoder = applied
             .encode(&self.local.header_without_revision())
             .map_err(store_status)?;
-        let after_write = |status: Status| match status.code() {
-            // The response was evicted, or gRPC can't carry it. This code would imply that nothing was written.
-            Code::ResourceExhausted => EtcdError::Timeout.into(),
-            _ => status,
-        };
+
         let slices = self
             .responder(account)
             .respond(encoder)
             .await
-            .map_err(after_write)?;
-        Ok(slices.map_err(after_write).boxed())
+            .map_err(status_after_write)?;
+        Ok(slices.map_err(status_after_write).boxed())
+    }
+}
+
+/// Checks the permissions for a transaction that only reads, and evaluates it.
+fn evaluate_read_only(
+    request: &TxnRequest,
+    caller: &Caller,
+    local: &LocalState,
+    view: &StateView,
+) -> Result<TwoPassEncoder, Error> {
+    view.authorize(caller, &AccessRequest::Txn(request))?;
+
+    let response = view.txn_deferred(request)?;
+    local.metrics.count_txn(response.known());
+    Ok(TwoPassEncoder::deferred(
+        response,
+        &local.header_without_revision(),
+    ))
+}
+
+/// Returns the status for a write that was applied, but whose response can't be sent.
+fn status_after_write(status: Status) -> Status {
+    match status.code() {
+        // The response was evicted, or is too large for gRPC. `ResourceExhausted` would imply that nothing was written,
+        // while a timeout leaves the outcome open.
+        Code::ResourceExhausted => EtcdError::Timeout.into(),
+        _ => status,
     }
 }

@@ -17,11 +17,11 @@ const OTHER: &str = "other";
 #[derive(Debug)]
 pub struct ClientMetrics {
     family: Family<[(&'static str, String); 2], Counter>,
-    known: RwLock<Vec<Client>>,
+    known: RwLock<Vec<VersionCounters>>,
 }
 
 #[derive(Debug)]
-struct Client {
+struct VersionCounters {
     version: String,
     unary: Counter,
     streams: Counter,
@@ -40,41 +40,57 @@ impl ClientMetrics {
         }
     }
 
-    /// Counts a request. `version` is the version that the client has sent.
+    /// Counts a request. `version` is the API version that the client sent.
     pub fn received(&self, kind: MethodKind, version: Option<&str>) {
-        let version = version.map_or(
-            "unknown",
-            |version| if is_version(version) { version } else { OTHER },
-        );
-        {
-            let known = self.known.read();
-            let is_full = known.len() >= MAX_CLIENT_VERSIONS;
-            if count_known(&known, kind, version) || is_full && count_known(&known, kind, OTHER) {
-                return;
-            }
+        let version = match version {
+            None => "unknown",
+            Some(version) if is_version(version) => version,
+            Some(_) => OTHER,
+        };
+
+        if !self.count_with_existing_label(kind, version) {
+            self.count_with_new_label(kind, version);
         }
+    }
+
+    /// Counts a request under the shared lock. Returns false if it needs a new label.
+    fn count_with_existing_label(&self, kind: MethodKind, version: &str) -> bool {
+        let known = self.known.read();
+        if count_if_known(&known, kind, version) {
+            return true;
+        }
+
+        let is_full = known.len() >= MAX_CLIENT_VERSIONS;
+        is_full && count_if_known(&known, kind, OTHER)
+    }
+
+    fn count_with_new_label(&self, kind: MethodKind, version: &str) {
         let mut known = self.known.write();
         let version = if known.len() < MAX_CLIENT_VERSIONS {
             version
         } else {
             OTHER
         };
+
         // The version may have been added by another request in the meantime.
-        if !count_known(&known, kind, version) {
-            let counter = |kind: &str| {
-                let labels = [
-                    ("type", kind.to_owned()),
-                    ("client_api_version", version.to_owned()),
-                ];
-                self.family.get_or_create_owned(&labels)
-            };
-            known.push(Client {
-                version: version.to_owned(),
-                unary: counter("unary"),
-                streams: counter("stream"),
-            });
-            count_known(&known, kind, version);
+        if count_if_known(&known, kind, version) {
+            return;
         }
+
+        known.push(VersionCounters {
+            version: version.to_owned(),
+            unary: self.counter("unary", version),
+            streams: self.counter("stream", version),
+        });
+        count_if_known(&known, kind, version);
+    }
+
+    fn counter(&self, kind: &str, version: &str) -> Counter {
+        let labels = [
+            ("type", kind.to_owned()),
+            ("client_api_version", version.to_owned()),
+        ];
+        self.family.get_or_create_owned(&labels)
     }
 }
 
@@ -87,14 +103,15 @@ fn is_version(text: &str) -> bool {
 }
 
 /// Counts a request if the version of its client is known already. Returns whether it is.
-fn count_known(known: &[Client], kind: MethodKind, version: &str) -> bool {
-    let Some(client) = known.iter().find(|client| client.version == version) else {
+fn count_if_known(known: &[VersionCounters], kind: MethodKind, version: &str) -> bool {
+    let Some(counters) = known.iter().find(|counters| counters.version == version) else {
         return false;
     };
+
     let counter = if kind == MethodKind::Unary {
-        &client.unary
+        &counters.unary
     } else {
-        &client.streams
+        &counters.streams
     };
     counter.inc();
     true
@@ -115,17 +132,16 @@ mod tests {
         }
         metrics.received(MethodKind::BidiStream, Some("3.7"));
         metrics.received(MethodKind::Unary, None);
+
         let mut text = String::new();
         encode(&mut text, &registry).unwrap();
-        let has = |line: &str| text.lines().any(|found| found == line);
-        assert!(
-            has(r#"etcd_server_client_requests_total{type="stream",client_api_version="3.7"} 1"#),
-            "{text}"
-        );
-        assert!(
-            has(r#"etcd_server_client_requests_total{type="unary",client_api_version="other"} 81"#),
-            "{text}"
-        );
+        for expected in [
+            r#"etcd_server_client_requests_total{type="stream",client_api_version="3.7"} 1"#,
+            r#"etcd_server_client_requests_total{type="unary",client_api_version="other"} 81"#,
+        ] {
+            assert!(text.lines().any(|line| line == expected), "{text}");
+        }
+
         let series = text
             .lines()
             .filter(|line| line.starts_with("etcd_server_client_requests_total{"))

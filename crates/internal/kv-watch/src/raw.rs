@@ -9,7 +9,7 @@ use http_body_util::{BodyExt, StreamBody};
 use prost::Message;
 use stentor_proto::grpc::framing;
 use stentor_state::Caller;
-use stentor_transport::{MemoryAccount, interrupted};
+use stentor_transport::{MemoryAccount, body_error_status};
 use tonic::{Code, Status};
 
 use super::caller;
@@ -22,22 +22,26 @@ pub(crate) async fn serve<M: Message + Default>(
 ) -> Response<Body> {
     let caller = caller(request.extensions());
     let account = request.extensions_mut().remove().unwrap_or_default();
+
     let slices = async { handle(caller, account, read_message(request.into_body()).await?).await };
     respond(slices.await.map(|slices| StreamBody::new(frames(slices))))
 }
 
-/// Returns the slices, and then the status of the call.
+/// Converts slices to the frames of a response body, followed by the status of the call.
 fn frames(slices: Slices) -> impl Stream<Item = Result<Frame<Bytes>, h2::Error>> {
     stream::unfold(Some(slices), async |slices| {
         let mut slices = slices?;
-        Some(match slices.next().await.transpose() {
-            Ok(Some(slice)) => (Ok(Frame::data(slice)), Some(slices)),
-            // Clients ignore a status in the middle of a message, but report this reset with the same code.
-            Err(status) if status.code() == Code::ResourceExhausted => {
-                (Err(h2::Reason::ENHANCE_YOUR_CALM.into()), None)
+        let last_frame = match slices.next().await {
+            Some(Ok(slice)) => return Some((Ok(Frame::data(slice)), Some(slices))),
+            // Reset the HTTP/2 stream. Clients ignore trailers in the middle of a message, but they report this reset
+            // as `ResourceExhausted`.
+            Some(Err(status)) if status.code() == Code::ResourceExhausted => {
+                Err(h2::Reason::ENHANCE_YOUR_CALM.into())
             }
-            ended => (Ok(trailers(ended.err())), None),
-        })
+            Some(Err(status)) => Ok(trailers(Some(status))),
+            None => Ok(trailers(None)),
+        };
+        Some((last_frame, None))
     })
     .fuse()
 }
@@ -64,10 +68,10 @@ pub(crate) fn respond(
 async fn read_message<M: Message + Default>(mut body: Body) -> Result<M, Status> {
     let mut framed = Bytes::new();
     while let Some(frame) = body.frame().await {
-        framed = frame
-            .map_err(|error| interrupted(error.into()))?
-            .into_data()
-            .unwrap_or(framed);
+        let frame = frame.map_err(|error| body_error_status(error.into()))?;
+        if let Ok(data) = frame.into_data() {
+            framed = data;
+        }
     }
     take_message(&mut framed)
 }

@@ -5,7 +5,7 @@
 //! client that has its response can therefore renew its new lease or use its new token at once.
 
 use stentor_proto::storagepb::{AuthChange, Login, auth_change::Change, log_entry::Op};
-use stentor_state::Store;
+use stentor_state::StateStore;
 use tokio::sync::watch;
 
 /// A change of the replicated state that other parts of the member react to.
@@ -60,7 +60,7 @@ impl Effect<'_> {
 /// A part of the member that reacts to effects.
 pub(crate) trait Subscriber: Send + Sync {
     /// Reacts to an effect, which `store` already contains. All writes wait meanwhile, so this must not block.
-    fn notify(&self, effect: Effect<'_>, store: &Store);
+    fn notify(&self, effect: Effect<'_>, store: &StateStore);
 }
 
 /// A subscriber that wakes tasks, which then read the store themselves.
@@ -84,7 +84,7 @@ impl Signal {
 }
 
 impl Subscriber for Signal {
-    fn notify(&self, effect: Effect<'_>, _: &Store) {
+    fn notify(&self, effect: Effect<'_>, _: &StateStore) {
         if (self.is_relevant)(effect) {
             self.changed.send_replace(());
         }

@@ -19,7 +19,7 @@
 
 // Parameters and basic types.
 mod effects; // Notifications about applied entries.
-mod environment; // Clock, randomness, threads and connections.
+mod environment; // What a simulation replaces: clock, randomness, threads and connections.
 mod error;
 pub mod failpoints;
 mod metrics;
@@ -28,31 +28,30 @@ mod wait;
 
 // What a member has before it talks to its log.
 mod admission; // Quota, backpressure, and fairness between clients.
-mod cluster; // Creating, joining and rejoining a cluster.
-mod local; // The state that all handles and tasks share.
+mod bootstrap; // Creates, joins or rejoins a cluster, before the member starts.
+mod local_state; // The state that all handles and tasks share.
 mod maintenance; // Hashes, snapshots and defragmentation.
-mod storage;
+mod storage; // Where the store and the log are kept, and how they are opened.
 
 // The two ends of the log, whether that is Raft or a journal.
 mod apply; // Applies committed entries to the store.
-mod backend; // What Raft and the journal both offer.
 mod integrity; // Checksums, corruption checks and scrubbing.
+mod log_backend; // What Raft and the journal both offer.
 mod propose; // Queues an entry, and waits until it is applied.
 mod read_barrier; // Holds linearizable reads until the store is current.
 
 // The handles of a `Node`.
 mod auth; // Logins, tokens, users and roles.
+mod grpc_status; // Errors as gRPC statuses.
 mod history; // Compaction, and the archive.
 mod leadership;
 mod leases;
 mod membership; // Membership changes, and monitoring of the other members.
 mod reads;
-mod status; // Errors as gRPC statuses.
 mod writes;
 
 // The whole member.
 mod node;
-mod open; // Opens the store and the log.
 mod replication; // The drivers of Raft and of the journal.
 mod start; // Wires everything together, and lists the tasks and locks.
 
@@ -65,40 +64,41 @@ pub mod journal {
 }
 
 pub use admission::{
-    Backlog, Backpressure, Delivery, FADE, FairThreads, FanOut, Growth, Holdings, Lateness,
-    LowDiskSpace, MAX_BACKLOG_BYTES, MEDIUM_BYTES, ReadAdmission, SMALL_BYTES, Share, Shortage,
-    SlowReader, SlowReaders, TICK,
+    BacklogReport, Backpressure, Delivery, FADE, FairThreads, FanOut, Growth, Holdings, Lateness,
+    LowDiskSpace, MAX_BACKLOG_BYTES, MEDIUM_BYTES, ReadAdmission, ResponseMemory, SMALL_BYTES,
+    Shortage, SlowReader, SlowReaders, TICK,
 };
-pub use auth::{Accounts, Attempt, KeyError, LoginClient, LoginThrottle, Outcome, TokenError};
 #[cfg(feature = "jwt")]
-pub use auth::{Jwt, JwtError};
-pub use cluster::{
+pub use auth::Jwt;
+pub use auth::{Accounts, LoginAttempt, LoginClient, LoginOutcome, LoginThrottle, TokenError};
+pub use bootstrap::{
     BEFORE_FIRST, JoinError, Joined, KeptLog, Rejoin, RejoinError, Remembered, RestoredError,
     begin_restored, create_or_join, ensure_cluster, ensure_new, ensure_no_majority, join,
     without_data,
 };
 pub use environment::{DialFuture, Dialer, Environment, PeerIo, Stopping, Target, Worker, Workers};
-pub use error::{Damage, Halt, ProposeError};
+#[cfg(feature = "jwt")]
+pub use error::JwtError;
+pub use error::{Damage, Halt, KeyError, ProposeError, StartError};
+pub use grpc_status::store_status;
 pub use history::{Compactor, History};
 pub use integrity::{InitialCheckError, Integrity};
 pub use leadership::{FAILOVER_TIME, LeaderWatch, Leadership};
 pub use leases::{Granted, Leases};
-pub use local::{LocalState, SourceStatus};
-pub use maintenance::{Maintenance, Snapshot};
+pub use local_state::{LocalState, SourceStatus};
+pub use maintenance::{Maintenance, OutgoingSnapshot};
 pub use membership::{MAX_ASK_BYTES, MemberProgress, Membership, QueryHandler};
 pub use metrics::{
-    CorruptionMetrics, DiskMetrics, FollowerMetrics, Handles, LeaseMetrics, LoginMetrics, Metrics,
-    MvccMetrics, NetworkMetrics, PeerLabel, PeersLabels, RequestKind, RequestMetrics,
-    ServerMetrics,
+    CorruptionMetrics, DiskMetrics, FollowerMetrics, LeaseMetrics, LoginMetrics,
+    MetricsBySubsystem, MvccMetrics, NetworkMetrics, NodeMetrics, PeerLabel, PeersLabels,
+    RequestKind, RequestMetrics, ServerMetrics,
 };
 pub use node::Node;
-pub use open::{StartError, diagnose};
 pub use reads::{Consistency, Reads};
 pub use replication::raft::peer_service;
-pub use settings::{AutoCompaction, CorruptionChecks, Memory, Quota, Settings, TokenKind};
+pub use settings::{AutoCompaction, CorruptionChecks, MemorySizes, NodeSettings, Quota, TokenKind};
 #[cfg(feature = "jwt")]
-pub use settings::{JwtSettings, Key};
+pub use settings::{JwtKey, JwtSettings};
 pub use start::Tasks;
-pub use status::store_status;
-pub use storage::{Disks, Received, Storage};
+pub use storage::{Disks, Received, Storage, diagnose};
 pub use writes::Writes;

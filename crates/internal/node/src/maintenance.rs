@@ -15,16 +15,16 @@ use tokio::time::Instant;
 use tracing::info;
 
 use crate::admission::FairThreads;
-use crate::local::LocalState;
+use crate::local_state::LocalState;
 
 /// Maximum number of concurrent calls that read the whole store, for each kind of call.
 const MAX_SCANS: usize = 4;
 
 /// Bytes of a snapshot (about 0.1 ms) that are hashed before the thread yields the CPU.
-const HASHED_AT_ONCE: usize = 128 << 10;
+const HASH_BYTES_PER_YIELD: usize = 128 << 10;
 
 /// A snapshot that is being read, followed by its SHA-256.
-pub struct Snapshot {
+pub struct OutgoingSnapshot {
     reader: SnapshotReader,
     /// `None` once the hash was returned.
     trailer: Option<Trailer>,
@@ -33,18 +33,19 @@ pub struct Snapshot {
     begun: Instant,
 }
 
-impl Snapshot {
+impl OutgoingSnapshot {
     /// Returns an estimate of the bytes that remain before the hash. It is 0 only if there are none.
     pub fn remaining_bytes(&self) -> u64 {
         self.reader.remaining_bytes()
     }
 
-    /// Returns the memory in bytes that holds what was read ahead.
+    /// Returns the size in bytes of the data that was read ahead.
     pub fn buffered_bytes(&self) -> usize {
         self.reader.buffered_bytes()
     }
 
-    /// Lets compaction go on without waiting for the snapshot, and returns what it keeps instead. Call this at most once.
+    /// Lets compaction go on without waiting for the snapshot, and returns the history and key index that the snapshot
+    /// pins instead. Call this at most once.
     pub fn detach(&mut self) -> Footprint {
         self.reader.detach()
     }
@@ -54,27 +55,30 @@ impl Snapshot {
     /// # Errors
     /// Returns an error if the store can't be read, and `Stopped` if the member is stopping.
     pub fn next_chunk(
-        self,
+        mut self,
         max_bytes: usize,
-    ) -> BoxFuture<'static, Result<(Snapshot, Option<Bytes>), Error>> {
+    ) -> BoxFuture<'static, Result<(OutgoingSnapshot, Option<Bytes>), Error>> {
         Box::pin(async move {
             let threads = self.threads.clone();
             let workers = self.local.environment.workers;
-            let mut snapshot = self;
-            let read = move || snapshot.read(max_bytes).map(|chunk| (snapshot, chunk));
-            threads.run(workers, read).await?
+            threads
+                .run(workers, move || {
+                    let chunk = self.read(max_bytes)?;
+                    Ok((self, chunk))
+                })
+                .await?
         })
     }
 
     fn read(&mut self, max_bytes: usize) -> Result<Option<Bytes>, Error> {
-        let (Some(chunk), Some(trailer)) = (self.reader.next_chunk(max_bytes)?, &mut self.trailer)
-        else {
-            return Ok(self
-                .trailer
-                .take()
-                .map(|trailer| Bytes::copy_from_slice(&trailer.finish())));
+        let chunk = self.reader.next_chunk(max_bytes)?;
+        let (Some(chunk), Some(trailer)) = (chunk, &mut self.trailer) else {
+            // The data has ended. Return the hash as the last chunk, and `None` from then on.
+            let trailer = self.trailer.take();
+            return Ok(trailer.map(|trailer| Bytes::copy_from_slice(&trailer.finish())));
         };
-        for piece in chunk.chunks(HASHED_AT_ONCE) {
+
+        for piece in chunk.chunks(HASH_BYTES_PER_YIELD) {
             // Writers may be waiting for this CPU.
             std::thread::yield_now();
             trailer.update(piece);
@@ -144,34 +148,38 @@ impl Maintenance {
             }
             Err(error) => return Err(error),
         };
+
         Ok(HashKvResponse {
             hash,
             compact_revision: compacted.map_or(-1, Revision::get),
         })
     }
 
-    /// Computes a hash, unless the future is dropped. A client that gives up and tries again would otherwise occupy all
-    /// threads for minutes, and keep compactions waiting.
+    /// Computes a hash, and abandons the work if this future is dropped. A client that gives up and tries
+    /// again would otherwise occupy all threads for minutes, and keep compactions waiting.
     async fn hash(&self, hashed: Hashed) -> Result<KvHash, Error> {
         let store = self.local.store.clone();
         let metrics = &self.local.metrics.mvcc;
         let histogram = if hashed == Hashed::Engine {
-            &metrics.hash_duration
+            metrics.hash_duration.clone()
         } else {
-            &metrics.hash_rev_duration
+            metrics.hash_rev_duration.clone()
         };
-        let histogram = histogram.clone();
-        let caller = Arc::new(());
-        let waiting = Arc::downgrade(&caller);
-        let hash = move || {
-            // The view is taken only when it is this call's turn, so that waiting calls don't hold one.
-            let view = store.view();
-            let begun = Instant::now();
-            hash_while(&view, hashed, &|| waiting.strong_count() > 0)
-                .inspect(|_| histogram.observe(begun.elapsed().as_secs_f64()))
-        };
+
+        // This future holds the only strong reference, so the thread can tell that the future was dropped.
+        let alive = Arc::new(());
+        let weak_alive = Arc::downgrade(&alive);
+
         self.hashes
-            .run(self.local.environment.workers, hash)
+            .run(self.local.environment.workers, move || {
+                // The view is taken only when it is this call's turn, so that waiting calls don't hold one.
+                let view = store.view();
+                let begun = Instant::now();
+                let hash = hash_while(&view, hashed, &|| weak_alive.strong_count() > 0)?;
+
+                histogram.observe(begun.elapsed().as_secs_f64());
+                Ok(hash)
+            })
             .await?
     }
 
@@ -179,7 +187,10 @@ impl Maintenance {
     ///
     /// # Errors
     /// Returns the errors of [`Maintenance::hash_engine`].
-    pub fn snapshot(&self, version: &'static str) -> BoxFuture<'_, Result<Snapshot, Error>> {
+    pub fn snapshot(
+        &self,
+        version: &'static str,
+    ) -> BoxFuture<'_, Result<OutgoingSnapshot, Error>> {
         Box::pin(async move {
             let begun = Instant::now();
             let local = self.local.clone();
@@ -188,7 +199,8 @@ impl Maintenance {
                 .snapshots
                 .run(local.environment.workers, move || store.snapshot(version))
                 .await??;
-            Ok(Snapshot {
+
+            Ok(OutgoingSnapshot {
                 reader,
                 trailer: Some(Trailer::default()),
                 threads: self.snapshots.clone(),
@@ -205,25 +217,29 @@ impl Maintenance {
     pub fn defragment(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             let local = self.local.clone();
-            // The work continues if the client disconnects, so it does its own reporting.
-            let defragment = move || {
-                let begun = Instant::now();
-                let _running = GaugeGuard::increment(&local.metrics.disk.defrag_inflight);
-                info!("defragmentation started");
-                local.store.defragment()?;
-                info!("defragmentation finished");
-                local
-                    .metrics
-                    .disk
-                    .backend_defrag_duration
-                    .observe(begun.elapsed().as_secs_f64());
-                Ok(())
-            };
             self.defragmentations
-                .run(self.local.environment.workers, defragment)
+                .run(self.local.environment.workers, move || {
+                    defragment_and_report(&local)
+                })
                 .await?
         })
     }
+}
+
+/// Defragments the store. This continues if the client disconnects, so it writes the log lines and metrics itself.
+fn defragment_and_report(local: &LocalState) -> Result<(), Error> {
+    let metrics = &local.metrics.disk;
+    let begun = Instant::now();
+    let _running = GaugeGuard::increment(&metrics.defrag_inflight);
+    info!("defragmentation started");
+
+    local.store.defragment()?;
+
+    info!("defragmentation finished");
+    metrics
+        .backend_defrag_duration
+        .observe(begun.elapsed().as_secs_f64());
+    Ok(())
 }
 
 #[cfg(test)]
@@ -234,7 +250,7 @@ mod tests {
     use crate::environment::{Environment, Workers};
     use crate::metrics::tests::metrics;
     use crate::node::Node;
-    use crate::settings::Settings;
+    use crate::settings::NodeSettings;
     use crate::storage::Disks;
 
     fn maintenance(stop: &CancellationToken) -> Arc<Maintenance> {
@@ -245,7 +261,7 @@ mod tests {
         };
         Node::start(
             storage,
-            &Settings::default(),
+            &NodeSettings::default(),
             environment,
             metrics().1,
             None,

@@ -8,18 +8,18 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use stentor_mvcc::{Commit, Observer, Record};
 use stentor_proto::storagepb::Identity;
-use stentor_state::{Store, View};
+use stentor_state::{StateStore, StateView};
 
 use crate::auth::Accounts;
-use crate::backend::Handle;
 use crate::history::{Compactor, History};
 use crate::integrity::{Checker, InitialCheckError, Integrity};
 use crate::leadership::Leadership;
 use crate::leases::Leases;
-use crate::local::LocalState;
+use crate::local_state::LocalState;
+use crate::log_backend::Handle;
 use crate::maintenance::Maintenance;
 use crate::membership::Membership;
-use crate::metrics::Metrics;
+use crate::metrics::NodeMetrics;
 use crate::reads::Reads;
 use crate::writes::Writes;
 
@@ -59,17 +59,17 @@ pub struct Node {
 
 impl Node {
     /// Returns the store. Write to it only through [`Writes`].
-    pub fn store(&self) -> &Arc<Store> {
+    pub fn store(&self) -> &Arc<StateStore> {
         &self.local.store
     }
 
     /// Returns the current state of this member, which may lag behind the cluster; see [`Reads::read`].
-    pub fn view(&self) -> View {
+    pub fn view(&self) -> StateView {
         self.local.view()
     }
 
-    /// Returns the peer URLs of the other members. Once the known ones were read, it asks those members for more, since
-    /// this one may have missed how a member was added.
+    /// Returns the peer URLs of the other members. After the known URLs, the stream asks those members for
+    /// more, since a member may have been added while this one was offline.
     pub fn peer_urls(&self) -> BoxStream<'static, String> {
         self.replication.backend.clone().peer_urls()
     }
@@ -92,40 +92,51 @@ impl Node {
     /// Measures the gauges that are not updated with each change.
     pub fn measure(&self) {
         let metrics = &self.local.metrics;
+        let running_reads = self.reads.admission().running();
         metrics
             .mvcc
             .db_open_read_transactions
-            .set(self.reads.admission().running() as i64);
+            .set(running_reads as i64);
+
         let view = self.local.view();
+        self.measure_cluster(&view);
+        self.measure_store(&view);
+    }
+
+    /// Measures the alarms, the members and the version of the cluster.
+    fn measure_cluster(&self, view: &StateView) {
+        let metrics = &self.local.metrics;
         metrics.corruption.set_alarms(view.all_alarms());
+
         let members = view
             .members()
             .iter()
             .map(|member| (member.id, self.replication.backend.is_active(member.id)));
         metrics.network.set_members(self.local.id(), members);
+
+        let is_learner = self.local.is_learner();
+        metrics.server.is_learner.set(is_learner.into());
+        metrics.server.cluster_version.set(view.version().into());
+    }
+
+    /// Measures the content and the size of the store, and whether it can be written.
+    fn measure_store(&self, view: &StateView) {
+        let metrics = &self.local.metrics;
+        let compacted = view.compacted().map_or(-1, |revision| revision.get());
         metrics.mvcc.keys.set(view.keys() as i64);
         metrics.mvcc.current_revision.set(view.revision().get());
-        metrics
-            .mvcc
-            .compact_revision
-            .set(view.compacted().map_or(-1, |revision| revision.get()));
-        // Alerts divide this by the quota.
+        metrics.mvcc.compact_revision.set(compacted);
+
+        // Alerts divide these sizes by the quota, so both show the bytes that count against it.
         let used = view.used_bytes();
+        let left = i64::try_from(self.local.settings.quota.left(used)).unwrap_or(i64::MAX);
         metrics.mvcc.db_total_size_in_bytes.set(used as i64);
         metrics.mvcc.db_total_size_in_use_in_bytes.set(used as i64);
-        metrics
-            .server
-            .quota_bytes_left
-            .set(i64::try_from(self.local.settings.quota.left(used)).unwrap_or(i64::MAX));
-        metrics.server.cluster_version.set(view.version().into());
-        metrics
-            .server
-            .is_learner
-            .set(self.local.is_learner().into());
-        metrics
-            .server
-            .disk_unwritable
-            .set(self.writes.blocker().is_some().into());
+        metrics.server.quota_bytes_left.set(left);
+
+        let is_unwritable = self.writes.blocker().is_some();
+        metrics.server.disk_unwritable.set(is_unwritable.into());
+
         // If the size can't be read, the gauge keeps its value.
         if let Ok(sizes) = self.local.store.sizes() {
             metrics.disk.store_file_bytes.set(sizes.total as i64);
@@ -134,19 +145,18 @@ impl Node {
 }
 
 /// Counts the bytes written by puts.
-pub(crate) struct PutBytes(pub(crate) Metrics);
+pub(crate) struct PutBytes(pub(crate) NodeMetrics);
 
 impl Observer for PutBytes {
     fn committed(&self, commit: &Commit) {
-        let put: u64 = commit
+        let put_bytes: u64 = commit
             .records
             .iter()
             .filter(|record| !record.is_delete())
             .map(Record::logical_bytes)
             .sum();
-        self.0
-            .mvcc
-            .total_put_size_in_bytes
-            .inc_by(i64::try_from(put).unwrap_or(i64::MAX));
+
+        let total = &self.0.mvcc.total_put_size_in_bytes;
+        total.inc_by(i64::try_from(put_bytes).unwrap_or(i64::MAX));
     }
 }

@@ -14,27 +14,27 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use stentor_proto::EtcdError;
-use stentor_transport::timeline::{self, Step};
+use stentor_transport::timeline::{self, CallStep};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::metrics::Metrics;
+use crate::metrics::NodeMetrics;
 
 /// Maximum number of reads queued for the driver. Beyond it, reads wait before they enter the queue.
-const QUEUE: usize = 4_096;
+const MAX_QUEUED_READS: usize = 4_096;
 
 /// The acknowledged writes that a read must see.
 #[derive(Debug)]
-pub(crate) enum Scope {
+pub(crate) enum BarrierScope {
     All,
-    /// Those that revoke one of these leases. Only for a leader that has applied all earlier terms.
+    /// The writes that revoke one of these leases. Only a leader that has applied all earlier terms may use this.
     RevocationsOf(Vec<i64>),
 }
 
 /// A read that waits at the barrier.
 #[derive(Debug)]
 pub(crate) struct Waiter {
-    pub(crate) scope: Scope,
+    pub(crate) scope: BarrierScope,
     passed: oneshot::Sender<()>,
 }
 
@@ -51,7 +51,7 @@ pub(crate) struct Barrier {
     alone: Arc<AtomicBool>,
     queue: mpsc::Sender<Waiter>,
     time_limit: Duration,
-    metrics: Metrics,
+    metrics: NodeMetrics,
 }
 
 impl Barrier {
@@ -61,18 +61,19 @@ impl Barrier {
     /// # Errors
     /// Returns `Timeout` if there is no leader for too long, and `Stopped` if the member is stopping.
     pub(crate) async fn pass(&self) -> Result<(), EtcdError> {
-        self.pass_for(Scope::All).await
+        self.pass_for(BarrierScope::All).await
     }
 
     /// Like [`Barrier::pass`], but may return before writes outside `scope` are applied.
-    pub(crate) async fn pass_for(&self, scope: Scope) -> Result<(), EtcdError> {
+    pub(crate) async fn pass_for(&self, scope: BarrierScope) -> Result<(), EtcdError> {
         if self.is_alone() {
             return Ok(());
         }
+
         let passed = timeout(self.time_limit, self.wait(scope))
             .await
-            .map_err(|_| EtcdError::Timeout)
-            .flatten();
+            .unwrap_or(Err(EtcdError::Timeout));
+
         if let Err(error) = passed {
             match error {
                 EtcdError::Timeout => self.metrics.server.slow_read_indexes.inc(),
@@ -90,11 +91,12 @@ impl Barrier {
         if self.is_alone() {
             return Ok(());
         }
-        self.wait(Scope::All).await
+        self.wait(BarrierScope::All).await
     }
 
-    async fn wait(&self, scope: Scope) -> Result<(), EtcdError> {
-        let _step = timeline::enter(Step::ReadBarrier);
+    async fn wait(&self, scope: BarrierScope) -> Result<(), EtcdError> {
+        let _step = timeline::enter(CallStep::ReadBarrier);
+
         let (sender, passed) = oneshot::channel();
         let waiter = Waiter {
             scope,
@@ -104,6 +106,7 @@ impl Barrier {
             .send(waiter)
             .await
             .map_err(|_| EtcdError::Stopped)?;
+
         passed.await.map_err(|_| EtcdError::Stopped)
     }
 
@@ -115,14 +118,14 @@ impl Barrier {
 }
 
 /// The driver's side of the barrier.
-pub(crate) struct Reads {
+pub(crate) struct WaitingReads {
     /// True if this member is the only one, leads, and has applied everything that it had acknowledged before.
     pub(crate) alone: Arc<AtomicBool>,
     pub(crate) queue: mpsc::Receiver<Waiter>,
     pub(crate) rounds: Rounds,
 }
 
-impl Reads {
+impl WaitingReads {
     /// Adds all queued reads to the next round.
     pub(crate) fn gather(&mut self) {
         while let Ok(read) = self.queue.try_recv() {
@@ -139,23 +142,23 @@ impl Reads {
     }
 }
 
-pub(crate) fn channel(time_limit: Duration, metrics: Metrics) -> (Reads, Barrier) {
-    let (sender, queue) = mpsc::channel(QUEUE);
+/// Creates both sides of a barrier.
+pub(crate) fn channel(time_limit: Duration, metrics: NodeMetrics) -> (WaitingReads, Barrier) {
+    let (sender, queue) = mpsc::channel(MAX_QUEUED_READS);
     let alone = Arc::new(AtomicBool::new(false));
+
     let barrier = Barrier {
         alone: alone.clone(),
         queue: sender,
         time_limit,
         metrics,
     };
-    (
-        Reads {
-            alone,
-            queue,
-            rounds: Rounds::new(),
-        },
-        barrier,
-    )
+    let reads = WaitingReads {
+        alone,
+        queue,
+        rounds: Rounds::new(),
+    };
+    (reads, barrier)
 }
 
 /// Groups linearizable reads into rounds, each of which asks the leader once for the commit index. Generic, so that
@@ -165,10 +168,11 @@ pub(crate) struct Rounds<R = Waiter> {
     /// Reads that wait for the next round.
     waiting: Vec<R>,
     /// Round that waits for the leader's response.
-    asked: Option<Round<R>>,
-    last: u64,
+    in_flight: Option<Round<R>>,
+    /// Number of the last round that was begun.
+    last_number: u64,
     /// Reads by the index that must be applied first.
-    known: BTreeMap<u64, Vec<R>>,
+    confirmed: BTreeMap<u64, Vec<R>>,
 }
 
 #[derive(Debug)]
@@ -184,9 +188,9 @@ impl<R> Rounds<R> {
     pub(crate) fn new() -> Rounds<R> {
         Rounds {
             waiting: Vec::new(),
-            asked: None,
-            last: 0,
-            known: BTreeMap::new(),
+            in_flight: None,
+            last_number: 0,
+            confirmed: BTreeMap::new(),
         }
     }
 
@@ -197,27 +201,29 @@ impl<R> Rounds<R> {
 
     /// Returns whether reads wait for a round that can begin now.
     pub(crate) fn is_due(&self) -> bool {
-        self.asked.is_none() && !self.waiting.is_empty()
+        self.in_flight.is_none() && !self.waiting.is_empty()
     }
 
     /// Returns the number of the round to request now, if one is due or its request seems to be lost.
     pub(crate) fn next(&mut self) -> Option<u64> {
-        if let Some(round) = &mut self.asked {
-            return std::mem::take(&mut round.is_lost).then_some(round.number);
+        if let Some(round) = &mut self.in_flight {
+            let is_lost = std::mem::take(&mut round.is_lost);
+            return is_lost.then_some(round.number);
         }
         if !self.is_due() {
             return None;
         }
+
         // Each round has a new number, so that a late response to an abandoned one can't serve later reads.
-        self.last += 1;
+        self.last_number += 1;
         let reads = std::mem::take(&mut self.waiting);
-        self.asked = Some(Round {
-            number: self.last,
+        self.in_flight = Some(Round {
+            number: self.last_number,
             reads,
             ticks: 0,
             is_lost: false,
         });
-        Some(self.last)
+        Some(self.last_number)
     }
 
     /// Records the leader's response to a round, whose reads then wait until the entry at `index` is applied. Responses
@@ -228,11 +234,14 @@ impl<R> Rounds<R> {
 
     /// Like [`Rounds::confirm`], with an index for each read.
     pub(crate) fn confirm_each(&mut self, number: u64, index_for: impl Fn(&R) -> u64) {
-        let Some(round) = self.asked.take_if(|round| round.number == number) else {
+        let Some(round) = self.in_flight.take_if(|round| round.number == number) else {
             return;
         };
         for read in round.reads {
-            self.known.entry(index_for(&read)).or_default().push(read);
+            self.confirmed
+                .entry(index_for(&read))
+                .or_default()
+                .push(read);
         }
     }
 
@@ -240,7 +249,7 @@ impl<R> Rounds<R> {
     /// A response to any of the requests is valid, since the reads had arrived before the first one. With a new number,
     /// no round would ever end on a network where every response takes that long.
     pub(crate) fn tick(&mut self, timeout_ticks: u32) {
-        if let Some(round) = &mut self.asked {
+        if let Some(round) = &mut self.in_flight {
             round.ticks += 1;
             if round.ticks >= timeout_ticks {
                 round.ticks = 0;
@@ -251,32 +260,30 @@ impl<R> Rounds<R> {
 
     /// Abandons the current round. Its reads wait for the next one.
     pub(crate) fn give_up(&mut self) {
-        if let Some(round) = self.asked.take() {
+        if let Some(round) = self.in_flight.take() {
             self.waiting.extend(round.reads);
         }
     }
 
     /// Returns the first entry that a read waits for.
     pub(crate) fn awaited(&self) -> Option<u64> {
-        self.known.keys().next().copied()
+        self.confirmed.keys().next().copied()
     }
 
     /// Removes and returns the reads that may be served once the entry at `applied` is applied.
     pub(crate) fn served(&mut self, applied: u64) -> Vec<R> {
-        let later = self.known.split_off(&applied.saturating_add(1));
-        std::mem::replace(&mut self.known, later)
-            .into_values()
-            .flatten()
-            .collect()
+        let later = self.confirmed.split_off(&applied.saturating_add(1));
+        let served = std::mem::replace(&mut self.confirmed, later);
+        served.into_values().flatten().collect()
     }
 
     /// Drops reads that are no longer wanted, because their callers have gone.
     pub(crate) fn retain(&mut self, mut is_wanted: impl FnMut(&R) -> bool) {
         self.waiting.retain(&mut is_wanted);
-        if let Some(round) = &mut self.asked {
+        if let Some(round) = &mut self.in_flight {
             round.reads.retain(&mut is_wanted);
         }
-        self.known.retain(|_, reads| {
+        self.confirmed.retain(|_, reads| {
             reads.retain(&mut is_wanted);
             !reads.is_empty()
         });

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use stentor_proto::EtcdError;
-use stentor_state::auth::Request;
-use stentor_state::{Caller, View};
+use stentor_state::auth::AccessRequest;
+use stentor_state::{Caller, StateView};
 
 use crate::admission::{InlineTurns, LowDiskSpace, ReadAdmission, SlowReaders};
 use crate::error::ProposeError;
 use crate::integrity::Integrity;
-use crate::local::LocalState;
+use crate::local_state::LocalState;
 use crate::read_barrier::Barrier;
 
 /// Determines which writes a read sees.
@@ -48,12 +48,8 @@ impl Reads {
         integrity: Arc<Integrity>,
         barrier: Barrier,
     ) -> Reads {
-        let LocalState {
-            settings,
-            environment,
-            ..
-        } = &*local;
-        let admission = ReadAdmission::new(environment.workers, settings.memory.read_bytes);
+        let admission =
+            ReadAdmission::new(local.environment.workers, local.settings.memory.read_bytes);
         Reads {
             local,
             integrity,
@@ -74,15 +70,20 @@ impl Reads {
         &self.slow_readers
     }
 
-    /// Evicts slow readers whenever others need what they keep. Run this for as long as the member serves clients.
+    /// Evicts slow readers whenever the memory or space that they hold runs short. Run this for as long as the member
+    /// serves clients.
     pub async fn evict_slow_readers(self: Arc<Self>, disk: LowDiskSpace) {
+        let store = &self.local.store;
+        let settings = &self.local.settings;
+        let workers = self.local.environment.workers;
         self.slow_readers
-            .run(&self.local, &self.admission, disk)
+            .run(store, settings, workers, &self.admission, disk)
             .await;
     }
 
-    /// Runs a short read or check on the async thread, and charges its [work](stentor_mvcc::internal::work) to the current
-    /// connection. If the connection is in debt, the call waits for its turn first. Cancel safe.
+    /// Runs a short read or check on the async thread, and charges its [work](stentor_mvcc::internal::work)
+    /// to the current connection. If earlier requests of that connection were expensive, the call first waits
+    /// for its turn. Cancel safe.
     ///
     /// Ranges and transactions fail with `Canceled` if they turn out to be long. Repeat them in [`ReadAdmission::run`].
     /// Streams of responses must use that as well: here they would hold their turn while their client isn't reading.
@@ -95,10 +96,11 @@ impl Reads {
     /// # Errors
     /// Returns `NotSupportedForLearner`, `Timeout` or `Stopped` if a linearizable read is not possible, and
     /// [`Halt::Damaged`](crate::Halt::Damaged) for any read of damaged data.
-    pub async fn read(&self, consistency: Consistency) -> Result<View, ProposeError> {
+    pub async fn read(&self, consistency: Consistency) -> Result<StateView, ProposeError> {
         if consistency == Consistency::Linearizable {
             self.catch_up().await?;
         }
+
         // Check and take the view only after the barrier. An earlier view would lack the writes that the barrier waited
         // for, and damage may have been found in the meantime.
         self.integrity.check()?;
@@ -120,16 +122,15 @@ impl Reads {
     /// so it catches up before it refuses a request. Cancel safe.
     ///
     /// # Errors
-    /// Returns the errors of [`View::authorize`] and [`Reads::read`].
+    /// Returns the errors of [`StateView::authorize`] and [`Reads::read`].
     pub async fn authorize(
         &self,
         caller: &Caller,
-        request: &Request<'_>,
+        request: &AccessRequest<'_>,
     ) -> Result<(), ProposeError> {
         if self.local.view().authorize(caller, request).is_err() {
-            self.read(Consistency::Linearizable)
-                .await?
-                .authorize(caller, request)?;
+            let current = self.read(Consistency::Linearizable).await?;
+            current.authorize(caller, request)?;
         }
         Ok(())
     }

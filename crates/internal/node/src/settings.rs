@@ -11,7 +11,7 @@ const REQUEST_TIME: Duration = Duration::from_secs(5);
 
 /// Settings of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct NodeSettings {
     /// Name of this member.
     pub name: String,
     /// Client URLs announced to the cluster, unchanged.
@@ -28,7 +28,8 @@ pub struct Settings {
     pub member_id: Option<u64>,
     /// Makes this member a cluster of its own, although it was one of several.
     pub force_new_cluster: bool,
-    /// Highest cluster version that this member supports. Only tests set another one than the program's.
+    /// Highest cluster version that this member supports. Only tests set a different one than that of this
+    /// release.
     pub supported_version: u32,
     /// Refuses membership changes that endanger the majority.
     pub strict_reconfig_check: bool,
@@ -57,7 +58,7 @@ pub struct Settings {
     /// Longest time that a write waits for watchers or for compaction; zero turns backpressure off.
     pub max_backpressure_wait: Duration,
     /// Sizes of caches and buffers.
-    pub memory: Memory,
+    pub memory: MemorySizes,
     /// Maximum size of the tombstones that compaction keeps, in bytes.
     pub kept_tombstone_bytes: usize,
     /// Retention of history.
@@ -88,7 +89,7 @@ pub struct Settings {
     pub unsafe_no_fsync: bool,
 }
 
-impl Settings {
+impl NodeSettings {
     /// Returns the election timeout in heartbeat intervals.
     pub(crate) fn election_ticks(&self) -> usize {
         let ticks = self.election_timeout.as_millis() / self.heartbeat_interval.as_millis().max(1);
@@ -146,7 +147,7 @@ impl Settings {
 
 /// The sizes of a member's caches and buffers, in bytes; see docs/design/memory.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Memory {
+pub struct MemorySizes {
     /// Budget for requests, and for responses that clients haven't read yet.
     pub buffer_bytes: usize,
     /// Budget for the pairs that large responses have read and not sent yet.
@@ -157,12 +158,12 @@ pub struct Memory {
     pub unit_bytes: usize,
 }
 
-impl Memory {
+impl MemorySizes {
     /// Divides the memory of a member. What is left is for the key index, watchers and connections.
-    pub fn of(bytes: usize) -> Memory {
+    pub fn of(bytes: usize) -> MemorySizes {
         // A unit must have room for a few of the largest writes.
         let unit_bytes = (bytes / 512).max(4 << 20);
-        Memory {
+        MemorySizes {
             buffer_bytes: bytes / 3,
             read_bytes: bytes / 6,
             cache_bytes: bytes / 40,
@@ -232,9 +233,9 @@ pub struct JwtSettings {
     /// Name of the algorithm, such as `RS256`.
     pub sign_method: String,
     /// The public key as PEM. Tokens are verified with it.
-    pub public_key: Option<Key>,
+    pub public_key: Option<JwtKey>,
     /// The private key as PEM, or the shared secret for HMAC. Without it, tokens are only verified.
-    pub private_key: Option<Key>,
+    pub private_key: Option<JwtKey>,
     /// Lifetime of a token.
     pub ttl: Duration,
     /// Name that tokens must have in their claim `aud`. Without it, the claim is ignored.
@@ -244,10 +245,10 @@ pub struct JwtSettings {
 /// Content of a key file. Hidden in debug output.
 #[cfg(feature = "jwt")]
 #[derive(Clone, PartialEq, Eq)]
-pub struct Key(pub Vec<u8>);
+pub struct JwtKey(pub Vec<u8>);
 
 #[cfg(feature = "jwt")]
-impl std::fmt::Debug for Key {
+impl std::fmt::Debug for JwtKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Key")
     }
@@ -258,11 +259,11 @@ mod tests {
     use super::*;
 
     /// etcd's defaults.
-    impl Default for Settings {
-        fn default() -> Settings {
+    impl Default for NodeSettings {
+        fn default() -> NodeSettings {
             let url = |text: &str| vec![Url::parse(text).unwrap()];
             let peer_urls = url("http://localhost:2380");
-            Settings {
+            NodeSettings {
                 name: "default".to_owned(),
                 advertise_client_urls: url("http://localhost:2379"),
                 initial_advertise_peer_urls: peer_urls.clone(),
@@ -284,7 +285,7 @@ mod tests {
                 max_txn_ops: 128,
                 max_request_bytes: 3 << 19,
                 max_backpressure_wait: Duration::from_secs(1),
-                memory: Memory::of(4 << 30),
+                memory: MemorySizes::of(4 << 30),
                 kept_tombstone_bytes: 4 << 20,
                 auto_compaction: AutoCompaction::Off,
                 history_retention: None,

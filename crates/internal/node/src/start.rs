@@ -57,42 +57,43 @@
 //! The applier notifies its subscribers (`effects.rs`) after the store has released its locks. No lock is held
 //! while a caller waits for the store, except for the first two, which only their own operations take.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use futures::FutureExt;
+use stentor_mvcc::history::ArchiveDisk;
+use stentor_proto::storagepb::Identity;
 use stentor_raft::{RaftStatus, Role};
-use stentor_state::Store;
+use stentor_state::StateStore;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::Backpressure;
 use crate::apply::flush;
 use crate::auth::{Accounts, Passwords, Tokens};
-use crate::backend::Handle;
-use crate::cluster::{self, Joined};
+use crate::bootstrap::{AccessNotice, Joined};
+use crate::effects::{Signal, Subscriber};
 use crate::environment::{Environment, Worker, Workers};
-use crate::error::{Damage, Halt};
+use crate::error::{Damage, Halt, StartError};
 use crate::history::{Compactor, History};
-use crate::integrity::{Checker, FaultDetector, Integrity, Mark, scrub};
+use crate::integrity::{Checker, ChecksumMark, FaultDetector, Integrity, scrub};
 use crate::leadership::Leadership;
 use crate::leases::{Leases, Lessor};
-use crate::local::{Clock, LocalState, Progress, WriteHealth};
+use crate::local_state::LocalState;
+use crate::log_backend::Handle;
 use crate::maintenance::Maintenance;
-use crate::membership::Membership;
-use crate::metrics::Metrics;
+use crate::membership::{Membership, VersionNotice};
+use crate::metrics::NodeMetrics;
 use crate::node::{Node, PutBytes};
-use crate::open::{Opened, StartError, open};
 use crate::reads::Reads;
 use crate::replication::journal::Attached;
 use crate::replication::raft::MeasuredDisk;
-use crate::replication::{self, Parts, Replication, Task};
-use crate::settings::Settings;
-use crate::storage::{Received, Storage};
+use crate::replication::{self, DriverDependencies, NamedTask, Replication};
+use crate::settings::NodeSettings;
+use crate::storage::{OpenedStorage, Received, Storage, open};
 use crate::writes::Writes;
 
 /// The background tasks of a [`Node`]. They end when the token that it was started with is cancelled.
 pub struct Tasks {
-    store: Arc<Store>,
+    store: Arc<StateStore>,
     /// Writes all accepted proposals to the log, then ends.
     driver: Worker,
     /// Applies all entries that the driver has committed, then ends.
@@ -129,7 +130,39 @@ impl Tasks {
 }
 
 /// Creates the driver of Raft or of a journal.
-type Join = Box<dyn FnOnce(Parts) -> Result<Replication, Halt>>;
+type Join = Box<dyn FnOnce(DriverDependencies) -> Result<Replication, Halt>>;
+
+/// The subscribers that the applier shares with the handles of a [`Node`]. They are created first, since the applier
+/// must exist before any handle.
+struct SharedSubscribers {
+    lessor: Arc<Lessor>,
+    tokens: Arc<Tokens>,
+    compacted: Arc<Signal>,
+    accounts_changed: Arc<Signal>,
+}
+
+impl SharedSubscribers {
+    fn new(local: &LocalState) -> Result<SharedSubscribers, StartError> {
+        Ok(SharedSubscribers {
+            lessor: Arc::new(Lessor::new(local.metrics.clone())),
+            tokens: Arc::new(Tokens::new(&local.settings.tokens)?),
+            compacted: Arc::new(Compactor::signal()),
+            accounts_changed: Arc::new(Accounts::signal()),
+        })
+    }
+
+    /// Returns these subscribers and the ones that only write log lines, in the order in which they are notified.
+    fn with_notices(&self, store: &StateStore) -> Vec<Arc<dyn Subscriber>> {
+        vec![
+            self.lessor.clone(),
+            self.tokens.clone(),
+            self.compacted.clone(),
+            self.accounts_changed.clone(),
+            Arc::new(AccessNotice),
+            Arc::new(VersionNotice(store.version().into())),
+        ]
+    }
+}
 
 impl Node {
     /// Opens the store and the log, and starts the background tasks, which run until `stop`. A member that is a cluster
@@ -139,36 +172,20 @@ impl Node {
     /// Returns [`StartError::Damaged`] if the store or the log is damaged or missing, or if they don't belong together.
     /// Returns another [`StartError`] if they can't be opened, or if a thread can't be started.
     pub fn start(
-        storage: Storage,
-        settings: &Settings,
+        mut storage: Storage,
+        settings: &NodeSettings,
         environment: Environment,
-        metrics: Metrics,
+        metrics: NodeMetrics,
         joined: Option<&Joined>,
         stop: &CancellationToken,
     ) -> Result<(Arc<Node>, Tasks), StartError> {
-        let log = Arc::new(MeasuredDisk {
-            disk: storage.log.clone(),
+        storage.log = Arc::new(MeasuredDisk {
+            disk: storage.log,
             metrics: metrics.clone(),
         });
-        let (store, log, identity) = open(
-            &Storage {
-                log,
-                ..storage.clone()
-            },
-            settings,
-            joined,
-            &environment,
-        )?;
-        let Storage {
-            received, archive, ..
-        } = storage;
-        let opened = Opened {
-            store,
-            identity,
-            received,
-            archive,
-        };
-        let join: Join = Box::new(|parts| replication::raft::join(parts, log));
+        let (opened, log) = open(&storage, settings, joined, &environment)?;
+
+        let join: Join = Box::new(|dependencies| replication::raft::join(dependencies, log));
         Node::assemble(opened, settings, environment, metrics, stop, join)
     }
 
@@ -178,94 +195,49 @@ impl Node {
     /// Returns a [`StartError`] if the archive or the keys for tokens can't be used, or if a thread can't be started.
     pub fn start_on_journal(
         attached: Attached,
-        settings: &Settings,
+        settings: &NodeSettings,
         environment: Environment,
-        metrics: Metrics,
+        metrics: NodeMetrics,
         stop: &CancellationToken,
     ) -> Result<(Arc<Node>, Tasks), StartError> {
         let Attached { opened, origin } = attached;
-        let join: Join = Box::new(|parts| Ok(replication::journal::join(parts, origin)));
+        let join: Join =
+            Box::new(|dependencies| Ok(replication::journal::join(dependencies, origin)));
         Node::assemble(opened, settings, environment, metrics, stop, join)
     }
 
+    /// Connects the opened data to its log, builds the handles, and starts the tasks.
     fn assemble(
-        Opened {
-            store,
-            identity,
-            received,
-            archive,
-        }: Opened,
-        settings: &Settings,
+        opened: OpenedStorage,
+        settings: &NodeSettings,
         environment: Environment,
-        metrics: Metrics,
+        metrics: NodeMetrics,
         stop: &CancellationToken,
         join: Join,
     ) -> Result<(Arc<Node>, Tasks), StartError> {
-        let clock = Arc::new(Clock::new(environment.wall_unix_ms.clone()));
-        let cluster_time = clock.clone();
-        let environment = Environment {
-            wall_unix_ms: Arc::new(move || cluster_time.unix_ms()),
-            ..environment
-        };
-        let detector = FaultDetector::new(identity.member_id, settings.election_ticks());
-        let applied = Mark {
-            index: store.view().applied().index,
-            checksum: store.view().checksum(),
-        };
-        let integrity = Arc::new(Integrity::new(detector, applied, &metrics.corruption));
-        let reporting = integrity.clone();
-        store.on_damage(move |error| reporting.report(Damage::Store(error.clone())));
-        metrics.corruption.last_repair.set(
-            identity
-                .repair
-                .map_or(0, |repair| repair.time_unix_ms / 1000) as i64,
-        );
-        let lessor = Arc::new(Lessor::new(metrics.clone()));
-        let tokens = Arc::new(Tokens::new(&settings.tokens)?);
-        let [compacted, accounts_changed] = [Compactor::signal(), Accounts::signal()].map(Arc::new);
+        let integrity = monitor_integrity(&opened.store, &opened.identity, settings, &metrics);
         let (status_sender, raft_status) = watch::channel(RaftStatus {
             term: 0,
             leader: None,
             role: Role::Follower,
         });
-        let local = Arc::new(LocalState {
-            store,
-            identity,
-            settings: settings.clone(),
+        let local = Arc::new(LocalState::new(
+            opened.store,
+            opened.identity,
+            settings.clone(),
             environment,
             metrics,
-            clock,
             raft_status,
-            progress: Box::new(Progress::new(applied.index)),
-            health: WriteHealth::default(),
-            lineage_status: watch::Sender::default(),
-            removed: CancellationToken::new(),
-            source: OnceLock::new(),
-            is_hung: watch::Sender::default(),
-            is_cluster_stalled: watch::Sender::default(),
-            lacks_source: watch::Sender::default(),
-            backpressure: Backpressure::new(settings.max_backpressure_wait),
-        });
-        let LocalState {
-            store,
-            environment,
-            metrics,
-            ..
-        } = &*local;
-        let parts = Parts {
+        ));
+        let subscribers = SharedSubscribers::new(&local)?;
+
+        let dependencies = DriverDependencies {
             local: local.clone(),
             integrity: integrity.clone(),
             raft_status: status_sender,
-            received: received.clone(),
-            subscribers: vec![
-                lessor.clone(),
-                tokens.clone(),
-                compacted.clone(),
-                accounts_changed.clone(),
-                Arc::new(cluster::AccessNotice),
-                Arc::new(cluster::VersionNotice(store.version().into())),
-            ],
-            blocking_monitor: environment.workers.blocking_monitor()?,
+            received: opened.received.clone(),
+            subscribers: subscribers.with_notices(&local.store),
+            blocking_monitor: local.environment.workers.blocking_monitor()?,
             stop: stop.clone(),
         };
         let Replication {
@@ -273,16 +245,42 @@ impl Node {
             driver,
             applier,
             tasks,
-        } = join(parts)?;
+        } = join(dependencies)?;
+
         let raft_status = *local.raft_status.borrow();
         if raft_status.role == Role::Leader {
             // A single member has applied everything that was committed.
-            lessor.promote(raft_status.term, || store.view(), settings.election_timeout);
+            subscribers.lessor.promote(
+                raft_status.term,
+                || local.view(),
+                settings.election_timeout,
+            );
         }
-        let put_bytes = Arc::new(PutBytes(metrics.clone()));
-        store.observe(&put_bytes);
-        metrics.server.set_id(identity.member_id);
-        let passwords = Passwords::new(settings.bcrypt_cost, environment, metrics.logins.clone());
+
+        let node = Node::with_handles(local, integrity, handle, subscribers, opened.archive)?;
+
+        let running = Tasks {
+            store: node.store().clone(),
+            // The applier is a task although it blocks on the disk: docs/design/decisions/0006 explains why.
+            driver: Workers::Tasks.spawn("log", driver)?,
+            applier: Workers::Tasks.spawn("apply", applier.run(stop.clone()))?,
+            others: node.spawn_others(tasks(node.clone()), opened.received, stop)?,
+        };
+        Ok((node, running))
+    }
+
+    /// Builds each handle after the handles that it uses.
+    fn with_handles(
+        local: Arc<LocalState>,
+        integrity: Arc<Integrity>,
+        handle: Handle,
+        subscribers: SharedSubscribers,
+        archive: Arc<dyn ArchiveDisk>,
+    ) -> Result<Arc<Node>, StartError> {
+        let put_bytes = Arc::new(PutBytes(local.metrics.clone()));
+        local.store.observe(&put_bytes);
+        local.metrics.server.set_id(local.id());
+
         let reads = Arc::new(Reads::new(
             local.clone(),
             integrity.clone(),
@@ -293,6 +291,7 @@ impl Node {
             reads.clone(),
             handle.proposer.clone(),
         ));
+
         let maintenance = Arc::new(Maintenance::new(local.clone()));
         let checker = Arc::new(Checker {
             local: local.clone(),
@@ -301,64 +300,101 @@ impl Node {
             replication: handle.clone(),
         });
         let leadership = Arc::new(Leadership::new(local.clone(), checker.clone(), &handle));
-        let node = Arc::new(Node {
-            leases: Arc::new(Leases::new(local.clone(), writes.clone(), lessor, &handle)),
-            accounts: Arc::new(Accounts {
-                local: local.clone(),
-                reads: reads.clone(),
-                writes: writes.clone(),
-                passwords,
-                tokens,
-                changed: accounts_changed,
-            }),
-            membership: Arc::new(Membership::new(
-                local.clone(),
-                reads.clone(),
-                writes.clone(),
-                leadership.clone(),
-                &handle,
-            )),
-            compactor: Arc::new(Compactor::new(local.clone(), writes.clone(), compacted)),
-            history: Arc::new(
-                History::new(local.clone(), reads.clone(), archive).map_err(StartError::Archive)?,
-            ),
-            maintenance,
-            checker,
+
+        let leases = Leases::new(local.clone(), writes.clone(), subscribers.lessor, &handle);
+        let accounts = Accounts {
             local: local.clone(),
+            reads: reads.clone(),
+            writes: writes.clone(),
+            passwords: Passwords::new(
+                local.settings.bcrypt_cost,
+                &local.environment,
+                local.metrics.logins.clone(),
+            ),
+            tokens: subscribers.tokens,
+            changed: subscribers.accounts_changed,
+        };
+        let membership = Membership::new(
+            local.clone(),
+            reads.clone(),
+            writes.clone(),
+            leadership.clone(),
+            &handle,
+        );
+        let compactor = Compactor::new(local.clone(), writes.clone(), subscribers.compacted);
+        let history =
+            History::new(local.clone(), reads.clone(), archive).map_err(StartError::Archive)?;
+
+        Ok(Arc::new(Node {
+            local,
             integrity,
             reads,
             writes,
+            leases: Arc::new(leases),
+            accounts: Arc::new(accounts),
             leadership,
+            membership: Arc::new(membership),
+            compactor: Arc::new(compactor),
+            history: Arc::new(history),
+            maintenance,
+            checker,
             replication: handle,
             _put_bytes: put_bytes,
-        });
-        let running = Tasks {
-            store: store.clone(),
-            // The applier is a task although it blocks on the disk: docs/design/decisions/0006 explains why.
-            driver: Workers::Tasks.spawn("log", driver)?,
-            applier: Workers::Tasks.spawn("apply", applier.run(stop.clone()))?,
-            others: node.spawn_others(tasks(node.clone()), received, stop)?,
-        };
-        Ok((node, running))
+        }))
     }
 
     /// Starts all background tasks but the driver and the applier. They run until `stop`.
     fn spawn_others(
-        self: &Arc<Node>,
-        backend_tasks: Vec<Task>,
+        &self,
+        backend_tasks: Vec<NamedTask>,
         received: Arc<dyn Received>,
         stop: &CancellationToken,
     ) -> std::io::Result<Vec<Worker>> {
-        let Node {
-            local,
-            compactor,
-            leadership,
-            replication: Handle {
-                proposer, backend, ..
-            },
-            ..
-        } = &**self;
+        let local = &self.local;
+        let compactor = &self.compactor;
+        let backend = &self.replication.backend;
+        let workers = local.environment.workers;
+
+        let reclaiming = compactor.clone().run(stop.clone());
+        let flushing = flush::run(local.clone(), backend.clone(), received, stop.clone());
+        let shrinking =
+            compactor
+                .clone()
+                .shrink_files(backend.clone(), self.reads.clone(), stop.clone());
+        let mut running = vec![
+            workers.spawn("compaction", reclaiming)?,
+            workers.spawn("checkpoints", flushing)?,
+            // Like `scrub` below, this task handles `stop` itself, so that it waits for its blocking call.
+            Workers::Tasks.spawn("shrink", shrinking)?,
+        ];
+
+        for (name, task) in self.droppable_tasks(backend_tasks) {
+            running.push(Workers::Tasks.spawn(name, until_stopped(task, stop.clone()))?);
+        }
+
+        if !local.settings.is_in_memory {
+            // This task handles `stop` itself. If it were dropped, its blocking call could keep the engine
+            // open after the stop.
+            running.push(Workers::Tasks.spawn("scrub", scrub::run(local.clone(), stop.clone()))?);
+        }
+
+        if local.settings.history_retention.is_some() {
+            let archiving = self
+                .history
+                .clone()
+                .run_archiver(compactor.compacted.clone());
+            running.push(workers.spawn("archive", until_stopped(archiving, stop.clone()))?);
+        }
+        Ok(running)
+    }
+
+    /// Returns the tasks of the serving runtime that have nothing to finish, and are dropped when the member stops.
+    fn droppable_tasks(&self, backend_tasks: Vec<NamedTask>) -> Vec<NamedTask> {
+        let compactor = &self.compactor;
+        let leadership = &self.leadership;
         let lessor = &self.leases.lessor;
+        let proposer = &self.replication.proposer;
+
         let mut tasks = vec![
             ("auto-compaction", compactor.clone().run_automatic().boxed()),
             ("leases", lessor.clone().run(proposer.clone()).boxed()),
@@ -386,43 +422,41 @@ impl Node {
             ),
         ];
         tasks.extend(backend_tasks);
-        if local.settings.lease_checkpoints {
-            tasks.push((
-                "lease-checkpoints",
-                lessor.clone().run_checkpoints(proposer.clone()).boxed(),
-            ));
+
+        if self.local.settings.lease_checkpoints {
+            let checkpointing = lessor.clone().run_checkpoints(proposer.clone());
+            tasks.push(("lease-checkpoints", checkpointing.boxed()));
         }
-        let workers = local.environment.workers;
-        let mut running = vec![
-            workers.spawn("compaction", compactor.clone().run(stop.clone()))?,
-            workers.spawn(
-                "checkpoints",
-                flush::run(local.clone(), backend.clone(), received, stop.clone()),
-            )?,
-            // Like `scrub`, this task must not be dropped.
-            Workers::Tasks.spawn(
-                "shrink",
-                compactor
-                    .clone()
-                    .shrink_files(backend.clone(), self.reads.clone(), stop.clone()),
-            )?,
-        ];
-        for (name, task) in tasks {
-            running.push(Workers::Tasks.spawn(name, until_stopped(task, stop.clone()))?);
-        }
-        if !local.settings.is_in_memory {
-            // This task must not be dropped, or a step on another thread would keep the engine open after the stop.
-            running.push(Workers::Tasks.spawn("scrub", scrub::run(local.clone(), stop.clone()))?);
-        }
-        if local.settings.history_retention.is_some() {
-            let archiving = self
-                .history
-                .clone()
-                .run_archiver(compactor.compacted.clone());
-            running.push(workers.spawn("archive", until_stopped(archiving, stop.clone()))?);
-        }
-        Ok(running)
+        tasks
     }
+}
+
+/// Creates the [`Integrity`] of a member, and makes the store report damage to it.
+fn monitor_integrity(
+    store: &StateStore,
+    identity: &Identity,
+    settings: &NodeSettings,
+    metrics: &NodeMetrics,
+) -> Arc<Integrity> {
+    let detector = FaultDetector::new(identity.member_id, settings.election_ticks());
+    let applied = ChecksumMark {
+        index: store.view().applied().index,
+        checksum: store.view().checksum(),
+    };
+    let integrity = Arc::new(Integrity::new(detector, applied, &metrics.corruption));
+
+    let reporting = integrity.clone();
+    store.on_damage(move |error| reporting.report(Damage::Store(error.clone())));
+
+    let repaired_unix_seconds = identity
+        .repair
+        .map_or(0, |repair| repair.time_unix_ms / 1000);
+    metrics
+        .corruption
+        .last_repair
+        .set(repaired_unix_seconds as i64);
+
+    integrity
 }
 
 /// Runs a task until `stop`. Unlike `run_until_cancelled`, this never polls the task afterwards, so the task can't

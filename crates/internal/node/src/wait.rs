@@ -12,11 +12,11 @@ pub(crate) async fn until_found<T, R>(
     mut watched: watch::Receiver<T>,
     find: impl Fn(&T) -> Option<R>,
 ) -> R {
-    let found = watched
-        .wait_for(|value| find(value).is_some())
-        .await
-        .ok()
-        .and_then(|value| find(&value));
+    let found = match watched.wait_for(|value| find(value).is_some()).await {
+        Ok(value) => find(&value),
+        Err(_) => None,
+    };
+
     match found {
         Some(found) => found,
         None => pending().await,

@@ -17,21 +17,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use stentor_conventions::bug;
 use stentor_mvcc::check;
 use stentor_mvcc::internal::work;
-use stentor_proto::bug;
 use stentor_proto::etcdserverpb::{AlarmRequest, PutRequest};
 use stentor_proto::storagepb::{LogEntry, Relayed, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
-use stentor_state::auth::Request;
-use stentor_state::{Alarm, ApplyResponse, Caller};
-use stentor_transport::timeline::{self, Step, Timeline};
+use stentor_state::auth::AccessRequest;
+use stentor_state::{Alarm, ApplyResponse, Caller, StateView};
+use stentor_transport::timeline::{self, CallStep, CallTimeline};
 use tokio::time::Instant;
 
 use crate::admission::{Growth, WriteTurns, work_of};
 use crate::error::{Halt, ProposeError};
-use crate::local::LocalState;
-use crate::propose::{Attempt, Proposer, Receipt};
+use crate::local_state::LocalState;
+use crate::propose::{Proposer, Receipt, WriteAttempt};
 use crate::reads::Reads;
 
 /// Proposes writes.
@@ -44,12 +44,9 @@ pub struct Writes {
 
 impl Writes {
     pub(crate) fn new(local: Arc<LocalState>, reads: Arc<Reads>, proposer: Proposer) -> Writes {
-        let quota = local.settings.quota;
-        local
-            .metrics
-            .server
-            .quota_backend_bytes
-            .set(i64::try_from(quota.left(0)).unwrap_or(i64::MAX));
+        let quota_bytes = i64::try_from(local.settings.quota.left(0)).unwrap_or(i64::MAX);
+        local.metrics.server.quota_backend_bytes.set(quota_bytes);
+
         Writes {
             local,
             reads,
@@ -115,19 +112,19 @@ impl Writes {
         }
 
         // 2. Permissions, and an estimate of the work.
-        let examine = || {
-            let view = self.local.view();
-            // The applier repeats this check, so its cost counts as work of the write.
-            let (allowed, checking) = work::measure(|| view.authorize(caller, &Request::of_op(op)));
-            (allowed, work_of(&view, op).saturating_add(checking))
-        };
-        let (allowed, work) = self.reads.inline(examine).await;
+        let (allowed, work) = self
+            .reads
+            .inline(|| self.authorize_and_estimate(caller, op))
+            .await;
         if allowed.is_err() {
-            self.reads.authorize(caller, &Request::of_op(op)).await?;
+            // This member's permissions may be outdated, so check again after catching up.
+            self.reads
+                .authorize(caller, &AccessRequest::of_op(op))
+                .await?;
         }
 
         // During an outage, a write may be stuck in any of the remaining steps.
-        let attempt = Attempt::begin(&self.local.metrics);
+        let attempt = WriteAttempt::begin(&self.local.metrics);
 
         // 3. Backpressure.
         self.local.backpressure.admit(op, &self.local.metrics).await;
@@ -150,13 +147,26 @@ impl Writes {
         response
     }
 
+    /// Checks the permissions for a write against this member's state, and estimates the work of applying it.
+    fn authorize_and_estimate(&self, caller: &Caller, op: &Op) -> (Result<(), EtcdError>, u64) {
+        let view = self.local.view();
+        // The applier repeats this check, so its cost counts as work of the write.
+        let (allowed, authorization_work) =
+            work::measure(|| view.authorize(caller, &AccessRequest::of_op(op)));
+        (
+            allowed,
+            work_of(&view, op).saturating_add(authorization_work),
+        )
+    }
+
+    /// Waits for the client's turn, and holds it until the write is applied.
     async fn propose_in_turn(
         &self,
         limit: Duration,
         entry: Box<LogEntry>,
         estimated_work: u64,
     ) -> Result<ApplyResponse, ProposeError> {
-        let step = timeline::enter(Step::Admission);
+        let step = timeline::enter(CallStep::Admission);
         let turn = self
             .turns
             .wait(&self.local.store, limit, &entry, estimated_work)
@@ -165,13 +175,14 @@ impl Writes {
 
         let proposer = self.proposer.clone();
         let receipt = Arc::new(Receipt::default());
-        // A cancelled call is reported before the task below has ended.
+        // If the call is cancelled, its timeline is reported before the task below ends, so record the steps
+        // so far on drop.
         let _steps = scopeguard::guard(receipt.clone(), |receipt| {
             self.proposer.record_steps(&receipt)
         });
 
         // The write is applied even if its caller is cancelled, so a separate task holds the turn until then.
-        let proposal = tokio::spawn(Timeline::current().scope(async move {
+        let proposal = tokio::spawn(CallTimeline::current().scope(async move {
             let response = proposer.propose_until(turn.deadline, entry, &receipt).await;
             turn.end(receipt.work(), response.as_ref().err());
             response
@@ -221,15 +232,15 @@ impl Writes {
         let view = self.local.view();
         let quota = self.local.settings.quota;
         let used = view.used_bytes();
-        let overwrites = |put: &PutRequest| {
-            view.pair_at(&put.key, view.revision())
-                .is_ok_and(|pair| pair.is_some())
-        };
-        if quota.fits(growth, used)
-            || quota.fits_head_room(growth, used) && growth.all_puts(&overwrites)
-        {
+        if quota.fits(growth, used) {
             return Ok(());
         }
+
+        // Small overwrites may exceed the quota, since some clients must write before they can compact.
+        if quota.fits_head_room(growth, used) && growth.all_puts(&|put| overwrites(&view, put)) {
+            return Ok(());
+        }
+
         // The alarm blocks all writes, so one oversized write to a store with plenty of room must not raise it.
         if !quota.is_well_above(used) {
             self.proposer.raise_alarm(self.local.space_alarm()).await;
@@ -253,4 +264,9 @@ impl Writes {
             }
         })
     }
+}
+
+/// Returns whether the key of a put exists.
+fn overwrites(view: &StateView, put: &PutRequest) -> bool {
+    matches!(view.pair_at(&put.key, view.revision()), Ok(Some(_)))
 }

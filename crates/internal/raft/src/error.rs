@@ -61,7 +61,7 @@ impl From<LogError> for ReplicaError {
 
 /// Reason for refusing a proposal. A refused proposal is never committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum ProposalRefusal {
     /// There is no leader, or it is transferring leadership or being removed, or this member's log is stalled.
     #[error("there is no leader")]
     NoLeader,

@@ -1,9 +1,9 @@
 //! Failpoints of this crate; see docs/development/testing.md.
 
-stentor_proto::failpoints! {
+stentor_conventions::failpoints! {
     /// Entries or a hard state are about to be appended to the log. With a value, the append fails.
     pub BEFORE_SAVE = "raftBeforeSave";
-    /// Entries or a hard state were appended, but the outputs that wait for them have not left yet.
+    /// Entries or a hard state were appended, but the outputs that depend on them were not released yet.
     pub AFTER_SAVE = "raftAfterSave";
     /// A leader is about to send messages.
     pub BEFORE_LEADER_SEND = "raftBeforeLeaderSend";

@@ -22,10 +22,12 @@ impl Drain for ToTracing {
         if !self.is_enabled(record.level()) {
             return Ok(());
         }
-        let mut line = Line(record.msg().to_string());
+
+        let mut line = LineWithValues(record.msg().to_string());
         // Omit values that can't be formatted.
         let _ = record.kv().serialize(record, &mut line);
         let _ = values.serialize(record, &mut line);
+
         match record.level() {
             Level::Critical => tracing::error!("{}", line.0),
             Level::Error => tracing::warn!("{}", line.0),
@@ -46,9 +48,9 @@ impl Drain for ToTracing {
 }
 
 /// A message followed by its values.
-struct Line(String);
+struct LineWithValues(String);
 
-impl Serializer for Line {
+impl Serializer for LineWithValues {
     fn emit_arguments(&mut self, key: slog::Key, value: &fmt::Arguments<'_>) -> slog::Result {
         write!(self.0, ", {key} {value}").map_err(slog::Error::from)
     }
@@ -62,7 +64,7 @@ mod tests {
 
     #[test]
     fn log_values_follow_the_message() {
-        let mut line = Line("became leader".to_owned());
+        let mut line = LineWithValues("became leader".to_owned());
         b!("term" => 3)
             .serialize(
                 &record!(Level::Info, "", &format_args!(""), b!()),

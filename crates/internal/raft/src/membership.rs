@@ -43,15 +43,17 @@ impl Membership {
     }
 
     /// Returns the membership after a change. Agrees with the Raft library.
-    pub(crate) fn changed(&self, change: Change) -> Result<Membership, &'static str> {
+    pub(crate) fn changed(&self, change: MembershipChange) -> Result<Membership, &'static str> {
         let mut changed = self.clone();
         changed.voters.remove(&change.id());
         changed.learners.remove(&change.id());
+
         match change {
-            Change::AddVoter(id) => changed.voters.insert(id),
-            Change::AddLearner(id) => changed.learners.insert(id),
-            Change::Remove(_) => false,
+            MembershipChange::AddVoter(id) => changed.voters.insert(id),
+            MembershipChange::AddLearner(id) => changed.learners.insert(id),
+            MembershipChange::Remove(_) => false,
         };
+
         if changed.voters.is_empty() {
             Err("removed all voters")
         } else {
@@ -76,7 +78,7 @@ impl Membership {
 
 /// A change of a single member. Only one change can be in progress at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Change {
+pub enum MembershipChange {
     /// Adds a voter, or promotes a learner.
     AddVoter(u64),
     /// Adds a learner.
@@ -85,11 +87,13 @@ pub enum Change {
     Remove(u64),
 }
 
-impl Change {
+impl MembershipChange {
     /// Id of the changed member.
     pub fn id(self) -> u64 {
         match self {
-            Change::AddVoter(id) | Change::AddLearner(id) | Change::Remove(id) => id,
+            MembershipChange::AddVoter(id)
+            | MembershipChange::AddLearner(id)
+            | MembershipChange::Remove(id) => id,
         }
     }
 
@@ -106,9 +110,9 @@ impl Change {
 
     pub(crate) fn to_raft(self) -> ConfChange {
         let change_type = match self {
-            Change::AddVoter(_) => ConfChangeType::AddNode,
-            Change::AddLearner(_) => ConfChangeType::AddLearnerNode,
-            Change::Remove(_) => ConfChangeType::RemoveNode,
+            MembershipChange::AddVoter(_) => ConfChangeType::AddNode,
+            MembershipChange::AddLearner(_) => ConfChangeType::AddLearnerNode,
+            MembershipChange::Remove(_) => ConfChangeType::RemoveNode,
         };
         ConfChange {
             change_type,
@@ -118,12 +122,12 @@ impl Change {
     }
 
     /// Returns the change and the application data in an entry's data.
-    pub(crate) fn decode(data: &[u8]) -> Result<(Change, Bytes), String> {
+    pub(crate) fn decode(data: &[u8]) -> Result<(MembershipChange, Bytes), String> {
         let decoded = ConfChange::parse_from_bytes(data).map_err(|error| error.to_string())?;
         let change = match decoded.change_type {
-            ConfChangeType::AddNode => Change::AddVoter,
-            ConfChangeType::AddLearnerNode => Change::AddLearner,
-            ConfChangeType::RemoveNode => Change::Remove,
+            ConfChangeType::AddNode => MembershipChange::AddVoter,
+            ConfChangeType::AddLearnerNode => MembershipChange::AddLearner,
+            ConfChangeType::RemoveNode => MembershipChange::Remove,
         };
         Ok((change(decoded.node_id), decoded.context))
     }
@@ -136,12 +140,12 @@ mod tests {
     #[test]
     fn memberships_and_changes_survive_conversion() {
         for change in [
-            Change::AddVoter(3),
-            Change::AddLearner(4),
-            Change::Remove(5),
+            MembershipChange::AddVoter(3),
+            MembershipChange::AddLearner(4),
+            MembershipChange::Remove(5),
         ] {
             assert_eq!(
-                Change::decode(&change.encode(Bytes::new()).unwrap())
+                MembershipChange::decode(&change.encode(Bytes::new()).unwrap())
                     .unwrap()
                     .0,
                 change

@@ -9,9 +9,9 @@ use crate::payload::Payload;
 use crate::storage;
 
 /// A Raft message to another member. It may be lost or reordered, and also duplicated unless it [is a
-/// proposal](Message::is_proposal), but must not be modified.
+/// proposal](ReplicaMessage::is_proposal), but must not be modified.
 #[derive(Clone, Debug)]
-pub struct Message(pub(crate) eraftpb::Message);
+pub struct ReplicaMessage(pub(crate) eraftpb::Message);
 
 /// The two classes of messages. Each should have a connection of its own, so that control messages
 /// never queue behind entries.
@@ -25,7 +25,7 @@ pub enum Lane {
     Entries,
 }
 
-impl Message {
+impl ReplicaMessage {
     /// Returns the lane on which the message should travel.
     pub fn lane(&self) -> Lane {
         match self.0.msg_type {
@@ -60,13 +60,16 @@ impl Message {
 
     /// Returns the position and the membership of the announced snapshot.
     pub fn snapshot(&self) -> Option<(LogPosition, Membership)> {
+        if !self.is_snapshot() {
+            return None;
+        }
+
         let metadata = self.0.get_snapshot().get_metadata();
         let position = LogPosition {
             term: metadata.term,
             index: metadata.index,
         };
-        self.is_snapshot()
-            .then(|| (position, Membership::from_raft(metadata.get_conf_state())))
+        Some((position, Membership::from_raft(metadata.get_conf_state())))
     }
 
     /// Returns whether the message contains log entries. It is sent again if it is lost.
@@ -89,9 +92,15 @@ impl Message {
     /// # Errors
     /// [`ReplicaError::Change`] for each membership change that can't be decoded.
     pub fn payloads(&self) -> impl Iterator<Item = Result<Payload, ReplicaError>> + '_ {
-        let has_payloads = self.has_entries() || self.is_proposal();
-        let entries = self.0.entries.iter().filter(move |_| has_payloads);
-        entries.map(|entry| Payload::of(storage::from_raft(entry)))
+        // Read requests and their responses have an entry too, but it only identifies the request.
+        let entries = if self.has_entries() || self.is_proposal() {
+            self.0.get_entries()
+        } else {
+            &[]
+        };
+        entries
+            .iter()
+            .map(|entry| Payload::of(storage::from_raft(entry)))
     }
 
     /// Returns whether the message forwards proposals to the leader. Sending it twice would propose them twice, so it
@@ -100,9 +109,9 @@ impl Message {
         self.0.msg_type == MessageType::MsgPropose
     }
 
-    /// Sets the position and membership of a snapshot that is sent with this message, since the store may have advanced
-    /// after the message was created. Both must match, because the receiver continues from there. Has no effect on
-    /// other messages.
+    /// Updates a snapshot message to the position and membership of the store that is actually sent, which
+    /// may have advanced since the message was created. The receiver continues from this position. Has no
+    /// effect on other messages.
     pub fn set_snapshot(&mut self, applied: LogPosition, membership: &Membership) {
         if self.is_snapshot() {
             self.0.set_snapshot(storage::snapshot(applied, membership));

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use crate::error::ReplicaError;
-use crate::log::{Entry, EntryKind};
-use crate::membership::Change;
+use crate::log::{EntryKind, RaftLogEntry};
+use crate::membership::MembershipChange;
 
 /// Content of an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,7 +14,7 @@ pub enum Payload {
     /// Proposed data.
     Entry(Bytes),
     /// A membership change with the proposed data. [`Replica::apply_change`](crate::Replica::apply_change) must follow.
-    Change(Change, Bytes),
+    Change(MembershipChange, Bytes),
 }
 
 impl Payload {
@@ -35,13 +35,13 @@ impl Payload {
     ///
     /// # Errors
     /// [`ReplicaError::Change`] if it contains an invalid membership change.
-    pub fn of(entry: Entry) -> Result<Payload, ReplicaError> {
+    pub fn of(entry: RaftLogEntry) -> Result<Payload, ReplicaError> {
         let index = entry.position.index;
         match entry.kind {
             EntryKind::Normal if entry.data.is_empty() => Ok(Payload::NoOp),
             EntryKind::Normal => Ok(Payload::Entry(entry.data)),
             EntryKind::Change => {
-                let (change, data) = Change::decode(&entry.data)
+                let (change, data) = MembershipChange::decode(&entry.data)
                     .map_err(|cause| ReplicaError::Change { index, cause })?;
                 Ok(Payload::Change(change, data))
             }

@@ -7,26 +7,28 @@ use std::ops::Range;
 use raft::eraftpb::{self, EntryType};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
-use crate::log::{self, EntryKind, LimitedEntries, LogPosition, LogReader, ReadError, Unavailable};
+use crate::log::{
+    EntryKind, LimitedEntries, LogPosition, LogReader, RaftLogEntry, ReadError, Unavailable,
+};
 use crate::membership::Membership;
 
 /// The log, and other state that the library needs.
 pub(crate) struct Storage {
     pub(crate) log: LogReader,
-    /// The entry before the first one. Queued writes change only what precedes it, or is in `tail`.
+    /// The entry before the first one. Queued writes change only entries up to here, and those in `tail`.
     start: LogPosition,
     last: LogPosition,
-    /// The entries of this run that aren't both written and committed yet. They end at `last`, and
-    /// hide the log's entries at the same indexes.
-    tail: VecDeque<log::Entry>,
+    /// The entries appended since this process started that aren't both written and committed yet. They end
+    /// at `last`, and hide the log's entries at the same indexes.
+    tail: VecDeque<RaftLogEntry>,
     tail_bytes: u64,
     /// The entries for the next append that the library sends; see `replica/replication.rs`.
-    pub(crate) outgoing: RefCell<Vec<log::Entry>>,
+    pub(crate) outgoing: RefCell<Vec<RaftLogEntry>>,
     /// The membership as of `applied`.
     pub(crate) membership: Membership,
     /// The last applied entry.
     pub(crate) applied: LogPosition,
-    /// The first read error. The library can't handle one in all places.
+    /// The first read error. It is kept here because the library can't handle errors from every call.
     pub(crate) failure: RefCell<Option<ReadError>>,
 }
 
@@ -58,13 +60,13 @@ impl Storage {
         self.tail_bytes
     }
 
-    /// Returns the index from which on entries don't come from the log.
+    /// Returns the index of the first entry of the tail. Earlier entries come from the log.
     pub(crate) fn tail_start(&self) -> u64 {
         self.last.index + 1 - self.tail.len() as u64
     }
 
-    /// Adds an entry, in place of all from its index on.
-    pub(crate) fn append(&mut self, entry: log::Entry) {
+    /// Adds an entry, replacing any entries at or after its index.
+    pub(crate) fn append(&mut self, entry: RaftLogEntry) {
         let kept = entry.position.index.saturating_sub(self.tail_start());
         for replaced in self.tail.drain(kept as usize..) {
             self.tail_bytes -= replaced.bytes();
@@ -75,7 +77,7 @@ impl Storage {
         self.tail.push_back(entry);
     }
 
-    /// Leaves the entries up to this index to the log, which must have them.
+    /// Drops the entries up to this index from the tail. The log must have them by now.
     pub(crate) fn release(&mut self, through: u64) {
         let count = (through + 1).saturating_sub(self.tail_start());
         for released in self.tail.drain(..count as usize) {
@@ -101,8 +103,9 @@ impl Storage {
         self.tail_bytes = 0;
     }
 
-    /// Returns some entries from an existing one on, or `None` if that needs the disk.
-    pub(crate) fn entries_in_memory(&self, from: u64, max_bytes: u64) -> Option<Vec<log::Entry>> {
+    /// Returns entries from index `from`, which must exist, up to `max_bytes`. Returns `None` if they would
+    /// have to be read from disk.
+    pub(crate) fn entries_in_memory(&self, from: u64, max_bytes: u64) -> Option<Vec<RaftLogEntry>> {
         let mut older = Vec::new();
         if from < self.tail_start() {
             older = self
@@ -115,10 +118,10 @@ impl Storage {
     /// Continues the `older` entries of a range, which come from the log, with those of the tail.
     fn with_tail(
         &self,
-        older: Vec<log::Entry>,
+        older: Vec<RaftLogEntry>,
         range: Range<u64>,
         max_bytes: u64,
-    ) -> Vec<log::Entry> {
+    ) -> Vec<RaftLogEntry> {
         let next = range.start + older.len() as u64;
         let Some(skipped) = next.checked_sub(self.tail_start()) else {
             return older;
@@ -154,16 +157,15 @@ impl raft::Storage for Storage {
         max_size: impl Into<Option<u64>>,
         context: GetEntriesContext,
     ) -> raft::Result<Vec<eraftpb::Entry>> {
-        // Only the entries for a follower may be fetched asynchronously.
+        // raft-rs sets `can_async` only when it wants entries for a follower. The requested range is then ignored:
+        // `replica/replication.rs` limits the bytes in flight, and has put what may be sent into `outgoing`.
         if context.can_async() {
             return Ok(self.outgoing.take().into_iter().map(to_raft).collect());
         }
 
         let max_bytes = max_size.into().unwrap_or(u64::MAX);
-        match self
-            .log
-            .entries(low, high.min(self.tail_start()), max_bytes)
-        {
+        let log_end = high.min(self.tail_start());
+        match self.log.entries(low, log_end, max_bytes) {
             Ok(older) => {
                 let entries = self.with_tail(older, low..high, max_bytes);
                 Ok(entries.into_iter().map(to_raft).collect())
@@ -171,8 +173,8 @@ impl raft::Storage for Storage {
             Err(ReadError::Unavailable(unavailable)) => Err(unavailable.into()),
             Err(error) => {
                 self.failure.borrow_mut().get_or_insert(error);
-                // The only result that the library accepts everywhere. The replica checks for the failure before this
-                // has any visible effect.
+                // An empty list is the only result that the library accepts everywhere. The replica checks
+                // `failure` before the missing entries have any visible effect.
                 Ok(Vec::new())
             }
         }
@@ -185,6 +187,7 @@ impl raft::Storage for Storage {
         if index == self.start.index {
             return Ok(self.start.term);
         }
+
         let Some(at) = index.checked_sub(self.tail_start()) else {
             return Ok(self.log.term(index)?);
         };
@@ -227,8 +230,8 @@ pub(crate) fn snapshot(position: LogPosition, membership: &Membership) -> eraftp
     snapshot
 }
 
-pub(crate) fn to_raft(entry: log::Entry) -> eraftpb::Entry {
-    let log::Entry {
+pub(crate) fn to_raft(entry: RaftLogEntry) -> eraftpb::Entry {
+    let RaftLogEntry {
         position: LogPosition { term, index },
         kind,
         context,
@@ -239,6 +242,7 @@ pub(crate) fn to_raft(entry: log::Entry) -> eraftpb::Entry {
         EntryKind::Change => EntryType::EntryConfChange,
         EntryKind::ChangeV2 => EntryType::EntryConfChangeV2,
     };
+
     eraftpb::Entry {
         entry_type,
         term,
@@ -249,8 +253,8 @@ pub(crate) fn to_raft(entry: log::Entry) -> eraftpb::Entry {
     }
 }
 
-pub(crate) fn from_raft(entry: &eraftpb::Entry) -> log::Entry {
-    log::Entry {
+pub(crate) fn from_raft(entry: &eraftpb::Entry) -> RaftLogEntry {
+    RaftLogEntry {
         position: LogPosition {
             term: entry.term,
             index: entry.index,

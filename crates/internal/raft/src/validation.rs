@@ -41,7 +41,7 @@ use crate::membership::Membership;
 pub(crate) const MAX_NUMBER: u64 = 1 << 61;
 
 /// Terms up to this limit are accepted even if the clock of this member is wrong.
-const MIN_MAX_TERM: u64 = 1 << 32;
+const ALWAYS_PLAUSIBLE_TERM: u64 = 1 << 32;
 
 /// Maximum size in bytes of a context, which identifies a read request to its sender.
 const MAX_CONTEXT_BYTES: usize = 64;
@@ -116,7 +116,7 @@ impl InvalidMessage {
 /// forged message could raise the term to it and prevent all further elections. This limit grows faster than elections
 /// can use it up, so the cluster recovers even then.
 pub(crate) fn max_term(unix_ms: u64) -> u64 {
-    unix_ms.clamp(MIN_MAX_TERM, MAX_NUMBER)
+    unix_ms.clamp(ALWAYS_PLAUSIBLE_TERM, MAX_NUMBER)
 }
 
 /// State of the replica when a message arrives.
@@ -135,44 +135,23 @@ pub(crate) struct Receiver {
     /// Index of the last entry of the log.
     pub last: u64,
     /// Index up to which this member may have acknowledged entries that it has lost.
-    pub floor: u64,
+    pub min_vote_index: u64,
     /// The last entry known to be committed.
     pub committed: LogPosition,
 }
 
 /// Checks a message against what this replica knows.
 pub(crate) fn validate(message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
-    let kind = message.msg_type;
-    reject_if(
-        message.from == raft::INVALID_ID || message.from == state.id || message.to != state.id,
-        InvalidMessage::Address,
-    )?;
+    let is_misaddressed =
+        message.from == raft::INVALID_ID || message.from == state.id || message.to != state.id;
+    reject_if(is_misaddressed, InvalidMessage::Address)?;
     validate_fields(message)?;
     validate_term(message, state)?;
-    match kind {
-        MessageType::MsgAppend => {
-            validate_leader(message, state)?;
-            validate_position(message.index, message.log_term, message.term)?;
-            validate_entries(message)?;
-            validate_conflict(message.index, message.log_term, message, state)?;
-            message
-                .get_entries()
-                .iter()
-                .try_for_each(|entry| validate_conflict(entry.index, entry.term, message, state))
-        }
-        MessageType::MsgHeartbeat => {
-            validate_leader(message, state)?;
-            // A leader commits at most the entries that this member has acknowledged.
-            let is_beyond = message.commit > state.last.max(state.floor);
-            reject_if(
-                message.term >= state.term && is_beyond,
-                InvalidMessage::Commit,
-            )
-        }
-        MessageType::MsgSnapshot => {
-            validate_leader(message, state)?;
-            validate_snapshot(message, state)
-        }
+
+    match message.msg_type {
+        MessageType::MsgAppend => validate_append(message, state),
+        MessageType::MsgHeartbeat => validate_heartbeat(message, state),
+        MessageType::MsgSnapshot => validate_snapshot(message, state),
         MessageType::MsgReadIndexResp => {
             validate_leader(message, state)?;
             // The read index from a leader is an entry of its own term.
@@ -184,26 +163,59 @@ pub(crate) fn validate(message: &Message, state: &Receiver) -> Result<(), Invali
         // sent entries, so that it notices the conflict.
         MessageType::MsgHeartbeatResponse => Ok(()),
         MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-            validate_position(message.index, message.log_term, message.term - 1)?;
-            validate_position(message.commit, message.commit_term, message.log_term)?;
-            reject_if(message.commit > message.index, InvalidMessage::Position)
+            validate_vote_request(message)
         }
-        MessageType::MsgRequestVoteResponse => {
-            validate_position(message.commit, message.commit_term, message.term)?;
-            let is_counted = state.role == StateRole::Candidate && message.term == state.term;
-            reject_if(is_counted && !state.is_term_saved, InvalidMessage::NotAsked)
-        }
-        MessageType::MsgRequestPreVoteResponse => {
-            validate_position(message.commit, message.commit_term, message.term)?;
-            // This member requests votes for the next term.
-            reject_if(
-                !message.reject && message.term > state.term + 1,
-                InvalidMessage::NotAsked,
-            )
-        }
+        MessageType::MsgRequestVoteResponse => validate_vote(message, state),
+        MessageType::MsgRequestPreVoteResponse => validate_pre_vote(message, state),
         MessageType::MsgPropose | MessageType::MsgReadIndex => Ok(()),
         _ => Err(InvalidMessage::Kind),
     }
+}
+
+fn validate_append(message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
+    validate_leader(message, state)?;
+    validate_position(message.index, message.log_term, message.term)?;
+    validate_entries(message)?;
+
+    validate_conflict(message.index, message.log_term, message, state)?;
+    for entry in message.get_entries() {
+        validate_conflict(entry.index, entry.term, message, state)?;
+    }
+    Ok(())
+}
+
+fn validate_heartbeat(message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
+    validate_leader(message, state)?;
+
+    // A leader commits at most the entries that this member has acknowledged.
+    let commits_beyond_log = message.commit > state.last.max(state.min_vote_index);
+    reject_if(
+        message.term >= state.term && commits_beyond_log,
+        InvalidMessage::Commit,
+    )
+}
+
+fn validate_vote_request(message: &Message) -> Result<(), InvalidMessage> {
+    // A candidate has no entry of the term that it campaigns for.
+    validate_position(message.index, message.log_term, message.term - 1)?;
+    validate_position(message.commit, message.commit_term, message.log_term)?;
+    reject_if(message.commit > message.index, InvalidMessage::Position)
+}
+
+fn validate_vote(message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
+    validate_position(message.commit, message.commit_term, message.term)?;
+
+    // Votes are requested only after the term is saved, so a vote that arrives earlier is bogus.
+    let is_counted = state.role == StateRole::Candidate && message.term == state.term;
+    reject_if(is_counted && !state.is_term_saved, InvalidMessage::NotAsked)
+}
+
+fn validate_pre_vote(message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
+    validate_position(message.commit, message.commit_term, message.term)?;
+
+    // This member requests pre-votes only for the next term.
+    let grants_later_term = !message.reject && message.term > state.term + 1;
+    reject_if(grants_later_term, InvalidMessage::NotAsked)
 }
 
 /// Checks that the message has only the fields of its kind, and that no number is close to an overflow.
@@ -211,25 +223,25 @@ fn validate_fields(message: &Message) -> Result<(), InvalidMessage> {
     let kind = message.msg_type;
     // `request_snapshot` belongs to snapshots requested by followers, and `priority` to preferred leaders. Neither
     // feature is used.
-    let has_foreign = message.has_snapshot() != (kind == MessageType::MsgSnapshot)
+    let has_unexpected_field = message.has_snapshot() != (kind == MessageType::MsgSnapshot)
         || message.request_snapshot != raft::INVALID_INDEX
         || message.priority != 0
         || message.context.len() > MAX_CONTEXT_BYTES;
-    reject_if(has_foreign, InvalidMessage::Fields)?;
+    reject_if(has_unexpected_field, InvalidMessage::Fields)?;
+
     let entries = message.get_entries();
-    let is_valid = match kind {
+    let has_valid_entries = match kind {
         MessageType::MsgAppend => true,
         // Proposed entries have no position in the log yet.
-        MessageType::MsgPropose => !entries.is_empty() && entries.iter().all(is_unplaced),
-        MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
-            entries.len() == 1
-                && entries
-                    .iter()
-                    .all(|entry| is_unplaced(entry) && entry.data.len() <= MAX_CONTEXT_BYTES)
-        }
+        MessageType::MsgPropose => !entries.is_empty() && entries.iter().all(has_no_position),
+        MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => match entries {
+            [entry] => has_no_position(entry) && entry.data.len() <= MAX_CONTEXT_BYTES,
+            _ => false,
+        },
         _ => entries.is_empty(),
     };
-    reject_if(!is_valid, InvalidMessage::Entries)?;
+    reject_if(!has_valid_entries, InvalidMessage::Entries)?;
+
     let numbers = [
         message.index,
         message.log_term,
@@ -247,17 +259,17 @@ fn reject_if(is_invalid: bool, reason: InvalidMessage) -> Result<(), InvalidMess
     if is_invalid { Err(reason) } else { Ok(()) }
 }
 
-fn is_unplaced(entry: &Entry) -> bool {
+fn has_no_position(entry: &Entry) -> bool {
     entry.term == 0 && entry.index == 0
 }
 
 fn validate_term(message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
-    let has_term = !matches!(
+    let needs_term = !matches!(
         message.msg_type,
         MessageType::MsgPropose | MessageType::MsgReadIndex
     );
     reject_if(
-        (message.term != 0) != has_term || message.term > state.max_term,
+        (message.term != 0) != needs_term || message.term > state.max_term,
         InvalidMessage::Term,
     )
 }
@@ -289,17 +301,15 @@ fn validate_entries(message: &Message) -> Result<(), InvalidMessage> {
     for entry in message.get_entries() {
         index += 1;
         let is_next = entry.index == index && index <= MAX_NUMBER;
-        reject_if(
-            !is_next || entry.term < term.max(1) || entry.term > message.term,
-            InvalidMessage::Entries,
-        )?;
+        let has_possible_term = (term.max(1)..=message.term).contains(&entry.term);
+        reject_if(!is_next || !has_possible_term, InvalidMessage::Entries)?;
         term = entry.term;
     }
     Ok(())
 }
 
 /// Returns whether no log can contain both entries. Terms never decrease in a log.
-pub(crate) fn excludes(a: LogPosition, b: LogPosition) -> bool {
+pub(crate) fn are_incompatible(a: LogPosition, b: LogPosition) -> bool {
     match a.index.cmp(&b.index) {
         Ordering::Less => a.term > b.term,
         Ordering::Equal => a.term != b.term,
@@ -314,7 +324,7 @@ fn validate_conflict(
     message: &Message,
     state: &Receiver,
 ) -> Result<(), InvalidMessage> {
-    let differs = excludes(LogPosition { term, index }, state.committed);
+    let differs = are_incompatible(LogPosition { term, index }, state.committed);
     reject_if(
         message.term >= state.term && differs,
         InvalidMessage::Conflict,
@@ -322,6 +332,8 @@ fn validate_conflict(
 }
 
 fn validate_snapshot(message: &Message, state: &Receiver) -> Result<(), InvalidMessage> {
+    validate_leader(message, state)?;
+
     let metadata = message.get_snapshot().get_metadata();
     let conf_state = metadata.get_conf_state();
     let membership = Membership::from_raft(conf_state);
@@ -334,6 +346,7 @@ fn validate_snapshot(message: &Message, state: &Receiver) -> Result<(), InvalidM
         // The library supports memberships in transition (joint consensus), which are not used here.
         && membership.to_raft() == *conf_state;
     reject_if(!is_valid, InvalidMessage::Snapshot)?;
+
     validate_conflict(metadata.index, metadata.term, message, state)
 }
 
@@ -364,7 +377,7 @@ mod tests {
             role,
             leader,
             last: 9,
-            floor: 0,
+            min_vote_index: 0,
             committed,
         }
     }
@@ -430,19 +443,21 @@ mod tests {
     fn entries_follow_each_other() {
         let follower = state(StateRole::Follower, 2);
         let append = |log_term, entries: &[(u64, u64)]| {
-            let entry = |(term, index): &(u64, u64)| Entry {
-                term: *term,
-                index: *index,
-                ..Entry::default()
-            };
             let mut message = Message {
                 index: 7,
                 log_term,
                 ..from_2(MessageType::MsgAppend, 5)
             };
-            message.set_entries(entries.iter().map(entry).collect::<Vec<_>>().into());
+            for &(term, index) in entries {
+                message.entries.push(Entry {
+                    term,
+                    index,
+                    ..Entry::default()
+                });
+            }
             validate(&message, &follower)
         };
+
         assert_eq!(append(4, &[(4, 8), (5, 9), (5, 10)]), Ok(()));
         for wrong in [
             &[(4, 9)][..],
@@ -453,6 +468,7 @@ mod tests {
         ] {
             assert_eq!(append(4, wrong), Err(InvalidMessage::Entries), "{wrong:?}");
         }
+
         assert_eq!(
             append(3, &[]),
             Err(InvalidMessage::Conflict),

@@ -6,8 +6,8 @@ use raft::eraftpb::{self, EntryType, MessageType};
 use stentor_proto::peerpb::{RaftChange, RaftEntry, RaftMessage, RaftSnapshot, raft_change};
 
 use crate::log::LogPosition;
-use crate::membership::{Change, Membership};
-use crate::message::Message;
+use crate::membership::{Membership, MembershipChange};
+use crate::message::ReplicaMessage;
 use crate::storage;
 
 /// Errors of converting a message.
@@ -24,15 +24,15 @@ pub enum WireError {
     Own(String),
 }
 
-impl Message {
+impl ReplicaMessage {
     /// Converts a message for sending.
     ///
     /// # Errors
     /// [`WireError::Own`].
     pub fn to_wire(&self) -> Result<RaftMessage, WireError> {
         let message = &self.0;
-        let metadata = message.get_snapshot().get_metadata();
-        let membership = Membership::from_raft(metadata.get_conf_state());
+        let entries = message.entries.iter().map(entry_to_wire);
+
         Ok(RaftMessage {
             kind: message.msg_type.value().unsigned_abs(),
             to: message.to,
@@ -40,19 +40,10 @@ impl Message {
             term: message.term,
             log_term: message.log_term,
             index: message.index,
-            entries: message
-                .entries
-                .iter()
-                .map(entry_to_wire)
-                .collect::<Result<_, _>>()?,
+            entries: entries.collect::<Result<_, _>>()?,
             commit: message.commit,
             commit_term: message.commit_term,
-            snapshot: message.has_snapshot().then(|| RaftSnapshot {
-                term: metadata.term,
-                index: metadata.index,
-                voters: membership.voters.into_iter().collect(),
-                learners: membership.learners.into_iter().collect(),
-            }),
+            snapshot: message.snapshot.as_ref().map(snapshot_to_wire),
             request_snapshot: message.request_snapshot,
             reject: message.reject,
             reject_hint: message.reject_hint,
@@ -65,40 +56,24 @@ impl Message {
     ///
     /// # Errors
     /// [`WireError::Kind`], [`WireError::Change`].
-    pub fn from_wire(wire: RaftMessage) -> Result<Message, WireError> {
+    pub fn from_wire(wire: RaftMessage) -> Result<ReplicaMessage, WireError> {
         let kind = i32::try_from(wire.kind)
             .ok()
             .and_then(MessageType::from_i32)
             .ok_or(WireError::Kind(wire.kind))?;
-        let snapshot = wire.snapshot.map(
-            |RaftSnapshot {
-                 term,
-                 index,
-                 voters,
-                 learners,
-             }| {
-                let membership = Membership {
-                    voters: voters.into_iter().collect(),
-                    learners: learners.into_iter().collect(),
-                };
-                storage::snapshot(LogPosition { term, index }, &membership)
-            },
-        );
-        Ok(Message(eraftpb::Message {
+        let entries = wire.entries.into_iter().map(entry_from_wire);
+
+        Ok(ReplicaMessage(eraftpb::Message {
             msg_type: kind,
             to: wire.to,
             from: wire.from,
             term: wire.term,
             log_term: wire.log_term,
             index: wire.index,
-            entries: wire
-                .entries
-                .into_iter()
-                .map(entry_from_wire)
-                .collect::<Result<_, _>>()?,
+            entries: entries.collect::<Result<_, _>>()?,
             commit: wire.commit,
             commit_term: wire.commit_term,
-            snapshot: snapshot.into(),
+            snapshot: wire.snapshot.map(snapshot_from_wire).into(),
             request_snapshot: wire.request_snapshot,
             reject: wire.reject,
             reject_hint: wire.reject_hint,
@@ -109,28 +84,41 @@ impl Message {
     }
 }
 
+fn snapshot_to_wire(snapshot: &eraftpb::Snapshot) -> RaftSnapshot {
+    let metadata = snapshot.get_metadata();
+    let membership = Membership::from_raft(metadata.get_conf_state());
+    RaftSnapshot {
+        term: metadata.term,
+        index: metadata.index,
+        voters: membership.voters.into_iter().collect(),
+        learners: membership.learners.into_iter().collect(),
+    }
+}
+
+fn snapshot_from_wire(wire: RaftSnapshot) -> eraftpb::Snapshot {
+    let position = LogPosition {
+        term: wire.term,
+        index: wire.index,
+    };
+    let membership = Membership {
+        voters: wire.voters.into_iter().collect(),
+        learners: wire.learners.into_iter().collect(),
+    };
+    storage::snapshot(position, &membership)
+}
+
 fn entry_to_wire(entry: &eraftpb::Entry) -> Result<RaftEntry, WireError> {
     let (change, data) = match entry.entry_type {
         EntryType::EntryNormal => (None, entry.data.clone()),
         EntryType::EntryConfChange => {
-            let (change, data) = Change::decode(&entry.data).map_err(WireError::Own)?;
-            let kind = match change {
-                Change::AddVoter(_) => raft_change::Kind::AddVoter,
-                Change::AddLearner(_) => raft_change::Kind::AddLearner,
-                Change::Remove(_) => raft_change::Kind::Remove,
-            };
-            (
-                Some(RaftChange {
-                    kind: kind.into(),
-                    member_id: change.id(),
-                }),
-                data,
-            )
+            let (change, data) = MembershipChange::decode(&entry.data).map_err(WireError::Own)?;
+            (Some(change_to_wire(change)), data)
         }
         EntryType::EntryConfChangeV2 => {
             return Err(WireError::Own("it is of the second kind".to_owned()));
         }
     };
+
     Ok(RaftEntry {
         term: entry.term,
         index: entry.index,
@@ -143,19 +131,13 @@ fn entry_to_wire(entry: &eraftpb::Entry) -> Result<RaftEntry, WireError> {
 fn entry_from_wire(wire: RaftEntry) -> Result<eraftpb::Entry, WireError> {
     let (entry_type, data) = match wire.change {
         None => (EntryType::EntryNormal, wire.data),
-        Some(RaftChange { kind, member_id }) => {
-            let change = match raft_change::Kind::try_from(kind) {
-                Ok(raft_change::Kind::AddVoter) => Change::AddVoter(member_id),
-                Ok(raft_change::Kind::AddLearner) => Change::AddLearner(member_id),
-                Ok(raft_change::Kind::Remove) => Change::Remove(member_id),
-                Err(_) => return Err(WireError::Change),
-            };
-            (
-                EntryType::EntryConfChange,
-                change.encode(wire.data).map_err(WireError::Own)?,
-            )
+        Some(change) => {
+            let change = change_from_wire(change)?;
+            let data = change.encode(wire.data).map_err(WireError::Own)?;
+            (EntryType::EntryConfChange, data)
         }
     };
+
     Ok(eraftpb::Entry {
         entry_type,
         term: wire.term,
@@ -164,6 +146,27 @@ fn entry_from_wire(wire: RaftEntry) -> Result<eraftpb::Entry, WireError> {
         data,
         ..Default::default()
     })
+}
+
+fn change_to_wire(change: MembershipChange) -> RaftChange {
+    let kind = match change {
+        MembershipChange::AddVoter(_) => raft_change::Kind::AddVoter,
+        MembershipChange::AddLearner(_) => raft_change::Kind::AddLearner,
+        MembershipChange::Remove(_) => raft_change::Kind::Remove,
+    };
+    RaftChange {
+        kind: kind.into(),
+        member_id: change.id(),
+    }
+}
+
+fn change_from_wire(wire: RaftChange) -> Result<MembershipChange, WireError> {
+    match raft_change::Kind::try_from(wire.kind) {
+        Ok(raft_change::Kind::AddVoter) => Ok(MembershipChange::AddVoter(wire.member_id)),
+        Ok(raft_change::Kind::AddLearner) => Ok(MembershipChange::AddLearner(wire.member_id)),
+        Ok(raft_change::Kind::Remove) => Ok(MembershipChange::Remove(wire.member_id)),
+        Err(_) => Err(WireError::Change),
+    }
 }
 
 #[cfg(test)]
@@ -180,13 +183,17 @@ mod tests {
         };
         normal.data = "data".into();
         normal.context = "beside".into();
+
         let mut change = eraftpb::Entry {
             term: 3,
             index: 8,
             ..Default::default()
         };
         change.set_entry_type(EntryType::EntryConfChange);
-        change.data = Change::AddLearner(9).encode("who".into()).unwrap();
+        change.data = MembershipChange::AddLearner(9)
+            .encode("who".into())
+            .unwrap();
+
         let mut message = eraftpb::Message::default();
         message.set_msg_type(MessageType::MsgAppend);
         message.to = 1;
@@ -208,40 +215,46 @@ mod tests {
     #[test]
     fn messages_survive_conversion() {
         let sent = message();
-        let wire = Message(sent.clone()).to_wire().unwrap();
-        assert_eq!(Message::from_wire(wire).unwrap().0, sent);
+        let wire = ReplicaMessage(sent.clone()).to_wire().unwrap();
+        assert_eq!(ReplicaMessage::from_wire(wire).unwrap().0, sent);
 
         let mut snapshot = eraftpb::Message::default();
         snapshot.set_msg_type(MessageType::MsgSnapshot);
-        let mut snapshot = Message(snapshot);
+        let mut snapshot = ReplicaMessage(snapshot);
         let membership = Membership {
             voters: [1, 2].into(),
             learners: [3].into(),
         };
         snapshot.set_snapshot(LogPosition { term: 4, index: 5 }, &membership);
-        let arrived = Message::from_wire(snapshot.to_wire().unwrap()).unwrap();
+        let arrived = ReplicaMessage::from_wire(snapshot.to_wire().unwrap()).unwrap();
         assert_eq!(
             arrived.snapshot(),
             Some((LogPosition { term: 4, index: 5 }, membership))
         );
-        assert_eq!(Message(message()).snapshot(), None);
+        assert_eq!(ReplicaMessage(message()).snapshot(), None);
     }
 
     #[test]
     fn unknown_messages_are_refused() {
-        let wire = Message(message()).to_wire().unwrap();
+        let wire = ReplicaMessage(message()).to_wire().unwrap();
         for kind in [99, u32::MAX] {
             let wire = RaftMessage {
                 kind,
                 ..wire.clone()
             };
-            assert_eq!(Message::from_wire(wire).unwrap_err(), WireError::Kind(kind));
+            assert_eq!(
+                ReplicaMessage::from_wire(wire).unwrap_err(),
+                WireError::Kind(kind)
+            );
         }
         let mut wire = wire;
         wire.entries[1].change = Some(RaftChange {
             kind: 17,
             member_id: 1,
         });
-        assert_eq!(Message::from_wire(wire).unwrap_err(), WireError::Change);
+        assert_eq!(
+            ReplicaMessage::from_wire(wire).unwrap_err(),
+            WireError::Change
+        );
     }
 }

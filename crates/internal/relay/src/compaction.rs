@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use crate::relay::Relay;
-use crate::source::Source;
+use crate::source::SourceCluster;
 
 /// Time between two checks.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -21,11 +21,12 @@ const INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) async fn run(relay: &Relay) -> Infallible {
     loop {
         sleep(INTERVAL).await;
-        let floor = relay.floor();
-        match oldest_revision(relay.source(), floor).await {
-            Ok(oldest) if oldest > floor => relay.source_was_compacted(oldest).await,
+
+        let oldest_here = relay.oldest_readable_revision();
+        match oldest_revision(relay.source(), oldest_here).await {
+            Ok(oldest) if oldest > oldest_here => relay.source_was_compacted(oldest).await,
             Ok(_) => {}
-            // Copying changes has the same problem and reports it.
+            // The task that copies changes meets the same error, and logs it as a warning.
             Err(error) => debug!(
                 error = format_args!("{error:#}"),
                 "can't check whether the source was compacted"
@@ -38,18 +39,19 @@ pub(crate) async fn run(relay: &Relay) -> Infallible {
 ///
 /// This is a binary search with reads. A watch reports the compacted revision directly, but a member that is behind may
 /// accept it and then send nothing.
-pub(crate) async fn oldest_revision(source: &Source, from: Revision) -> Result<Revision> {
+pub(crate) async fn oldest_revision(source: &SourceCluster, from: Revision) -> Result<Revision> {
     let mut oldest = from;
-    // Repeats if the source was compacted again during the search.
+    // Repeat the search if the source was compacted again in the meantime.
     while !source.has_revision(oldest).await? {
-        let mut missing = oldest;
+        let mut compacted = oldest;
         oldest = source.newest().await?.revision();
-        while missing.next() < oldest {
-            let middle =
-                Revision::new(missing.get() + (oldest.get() - missing.get()) / 2).unwrap_or(oldest);
-            match source.has_revision(middle).await? {
-                true => oldest = middle,
-                false => missing = middle,
+
+        while compacted.next() < oldest {
+            let middle = Revision::new(compacted.get().midpoint(oldest.get())).unwrap_or(oldest);
+            if source.has_revision(middle).await? {
+                oldest = middle;
+            } else {
+                compacted = middle;
             }
         }
     }

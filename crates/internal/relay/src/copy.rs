@@ -6,15 +6,17 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use stentor_client::request::ReadPoint;
 use stentor_client::{Batch, Error, ErrorKind, Interruption, Watch, WatchItem};
+use stentor_conventions::bug;
 use stentor_node::{Halt, ProposeError};
-use stentor_proto::bug;
 use stentor_proto::mvccpb::Event;
 use stentor_proto::storagepb::Relayed;
 use stentor_proto::{EtcdError, Revision};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use crate::list::{AttemptError, ENTRY_BYTES, List, Listed, Start, batches, revision_of};
+use crate::list::{
+    AttemptError, ENTRY_BYTES, InitialList, ListStart, Listed, batches, revision_of,
+};
 use crate::pair::event_to_wire;
 use crate::relay::Relay;
 use crate::verify::{self, FULL_SPEED_TIME};
@@ -23,9 +25,9 @@ use crate::{compaction, prefix};
 /// Delay before a retry. The client has its own retries, so a failure that gets here needs time or an operator.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Maximum time for which changes wait for a comparison before the relay is ready. It is far below the five minutes
-/// of history that Kubernetes keeps.
-const MAX_DELAY: Duration = Duration::from_secs(30);
+/// Maximum time for which a starting relay delays copying changes until its copy is verified. It is far below the five
+/// minutes of history that Kubernetes keeps.
+const MAX_VERIFICATION_WAIT: Duration = Duration::from_secs(30);
 
 /// Reason why a relay can't continue its copy.
 #[derive(Debug, thiserror::Error)]
@@ -75,53 +77,62 @@ impl CopyError {
 
 /// What preceded a watch of the source, which determines how much must be verified.
 #[derive(PartialEq)]
-enum Since {
-    /// It was just listed, so no comparison of all keys is needed.
-    List,
-    /// It wasn't watched for a while, and may have been restored.
-    Gap,
+enum WatchStart {
+    /// The source was just listed, so no comparison of all keys is needed.
+    AfterList,
+    /// The source wasn't watched for a while, and may have been restored.
+    AfterInterruption,
 }
 
 /// Copies all changes until an error makes that impossible.
 pub(crate) async fn run(relay: &Relay) -> Result<Infallible, CopyError> {
-    // The store must first contain everything that was copied before the last stop.
+    // First let the local member apply its log, so that the store has everything that was copied before the last stop.
     relay.node().leadership.caught_up().await?;
+
+    // The first copy ends with a compaction, so a compacted store is complete.
     let listed = match relay.node().view().compacted() {
         Some(_) => Listed::default(),
         None => Box::pin(first_copy(relay)).await?,
     };
-    let catching_up = async {
-        catch_up(relay).await;
-        relay.verification.verified().await;
-        // The sender lives as long as the relay.
-        let _ = relay.status().wait_for(|status| status.is_connected).await;
-        relay.set_ready();
-        compaction::run(relay).await
-    };
+
     tokio::select! {
         failed = copy_all_changes(relay, listed) => failed,
-        never = catching_up => Ok(never),
+        never = become_ready_then_compact(relay) => Ok(never),
     }
+}
+
+/// Marks the relay as ready once its copy is current, verified and watched. Then follows the source's compactions.
+async fn become_ready_then_compact(relay: &Relay) -> Infallible {
+    catch_up(relay).await;
+    relay.verification.wait_until_verified().await;
+    // The sender lives as long as the relay.
+    let _ = relay.status().wait_for(|status| status.is_connected).await;
+    relay.set_ready();
+
+    compaction::run(relay).await
 }
 
 /// Copies all keys of the source into the empty store.
 async fn first_copy(relay: &Relay) -> Result<Listed, CopyError> {
+    // The store already has relayed changes, but no complete copy.
     if relay.node().view().is_relay() {
         return Err(CopyError::Incomplete);
     }
+
     info!("copying all keys of the source");
-    let mut start = Start::WithHistory;
+    let mut start = ListStart::WithHistory;
     let list = loop {
-        match List::read(relay, start).await {
+        match InitialList::read(relay, start).await {
             Ok(list) => break list,
             // The source was compacted meanwhile. The newest revision will stay readable for longer than older ones.
             Err(AttemptError::Source(error)) if error.kind() == ErrorKind::Compacted => {
-                start = Start::Newest
+                start = ListStart::Newest
             }
-            Err(AttemptError::Source(error)) => retry_after(relay, error).await?,
+            Err(AttemptError::Source(error)) => pause_or_fail(relay, error).await?,
             Err(AttemptError::Copy(error)) => return Err(error),
         }
     };
+
     let listed = list.apply().await?;
     relay.metrics.lists.inc();
     info!(
@@ -141,7 +152,7 @@ async fn catch_up(relay: &Relay) {
             {
                 return relay.reached(newest.revision()).await;
             }
-            // Copying changes has the same problem and reports it.
+            // Retry silently: `copy_all_changes` meets the same problem, and reports it.
             _ => sleep(RETRY_DELAY).await,
         }
     }
@@ -150,26 +161,27 @@ async fn catch_up(relay: &Relay) {
 /// Copies changes, with a new watch whenever one ends.
 async fn copy_all_changes(relay: &Relay, mut listed: Listed) -> Result<Infallible, CopyError> {
     loop {
-        let watched = match listed.watch.take() {
+        let opened = match listed.watch.take() {
             Some(watch) => Ok(watch),
             None => watch(relay, relay.revision()).await,
         };
-        let is_new = listed
-            .at
-            .take()
-            .is_some_and(|at| at.elapsed() < FULL_SPEED_TIME);
-        let since = if is_new { Since::List } else { Since::Gap };
-        let Err(ended) = match watched {
+        let watch_start = match listed.at.take() {
+            Some(listed_at) if listed_at.elapsed() < FULL_SPEED_TIME => WatchStart::AfterList,
+            _ => WatchStart::AfterInterruption,
+        };
+
+        let Err(ended) = match opened {
             Ok(mut watch) => tokio::select! {
                 never = prefix::request_progress(relay, watch.control()) => match never {},
-                ended = copy_changes(relay, &mut watch, since) => ended,
+                ended = copy_changes(relay, &mut watch, watch_start) => ended,
             },
             Err(error) => Err(error.into()),
         };
+
         relay.verification.interrupted();
         relay.set_connected(false);
         match ended {
-            AttemptError::Source(error) => retry_after(relay, error).await?,
+            AttemptError::Source(error) => pause_or_fail(relay, error).await?,
             AttemptError::Copy(error) => return Err(error),
         }
     }
@@ -178,14 +190,15 @@ async fn copy_all_changes(relay: &Relay, mut listed: Listed) -> Result<Infallibl
 /// Watches the changes after a revision. Waits while the source is unavailable.
 pub(crate) async fn watch(relay: &Relay, after: Revision) -> Result<Watch, Error> {
     let seen = ReadPoint::in_cluster(after, relay.node().identity().cluster_id);
-    let watch = relay
-        .source()
-        .client()
-        .watch(prefix::watched_keys(relay.source()).await)
-        .after(seen);
-    // This also gives it its own stream. On a shared one, watchers of clients could delay progress notifications.
+    let keys = prefix::watched_keys(relay.source()).await;
+    let watch = relay.source().client().watch(keys).after(seen);
+
+    // Backpressure also gives the watch its own stream. On a shared stream, watchers of clients could delay its
+    // progress notifications.
     let watch = watch.backpressure_with_large_window();
-    // etcd 3.7 took 43 s to split a response with 40,000 deletions, and nothing here limits the size of a response.
+
+    // Don't ask for fragments: etcd 3.7 took 43 s to split a response with 40,000 deletions, and this client accepts
+    // responses of any size.
     watch
         .fragment(false)
         .progress()
@@ -196,27 +209,34 @@ pub(crate) async fn watch(relay: &Relay, after: Revision) -> Result<Watch, Error
 
 /// Checks that the source was not restored from a backup, before its changes are copied.
 ///
-/// The comparison of a large copy continues in the background. Waiting for it would delay clients, and the source would
-/// compact the changes that are still to be copied.
-async fn check_history(relay: &Relay, since: Since) -> Result<(), AttemptError> {
-    verify::recent_changes(relay)
+/// Compares the newest changes at once, and waits a limited time for the comparison of all keys. For a large copy, that
+/// continues in the background: waiting would delay clients, and the source would compact the changes that are still to
+/// be copied.
+async fn check_not_restored(relay: &Relay, watch_start: WatchStart) -> Result<(), AttemptError> {
+    verify::compare_recent_changes(relay)
         .await
-        .map_err(|error| error.of_attempt(relay, relay.revision()))?;
-    if since == Since::List {
+        .map_err(|error| error.into_attempt_error(relay, relay.revision()))?;
+
+    if watch_start == WatchStart::AfterList {
         relay.verification.listed();
         return Ok(());
     }
-    relay.verification.resumed();
-    let begun = Instant::now();
+
+    relay.verification.watch_resumed();
+    let started_at = Instant::now();
     loop {
         if !relay.source().has_revision(relay.revision()).await? {
-            // The source can't tell any more what it had at this revision.
+            // The copy can't be compared, since the source no longer knows what it had at this revision.
             return Err(CopyError::Compacted.into());
         }
-        let is_verified = timeout(FULL_SPEED_TIME, relay.verification.verified())
+
+        let is_verified = timeout(FULL_SPEED_TIME, relay.verification.wait_until_verified())
             .await
             .is_ok();
-        if is_verified || relay.status().borrow().is_ready || begun.elapsed() >= MAX_DELAY {
+        if is_verified
+            || relay.status().borrow().is_ready
+            || started_at.elapsed() >= MAX_VERIFICATION_WAIT
+        {
             return Ok(());
         }
     }
@@ -226,45 +246,42 @@ async fn check_history(relay: &Relay, since: Since) -> Result<(), AttemptError> 
 async fn copy_changes(
     relay: &Relay,
     watch: &mut Watch,
-    since: Since,
+    watch_start: WatchStart,
 ) -> Result<Infallible, AttemptError> {
-    check_history(relay, since).await?;
+    check_not_restored(relay, watch_start).await?;
     relay.set_connected(true);
-    let mut changes = Changes::default();
+
+    let mut changes = PendingChanges::default();
     loop {
-        // Changes that have arrived meanwhile share a log entry.
-        let received = match changes.bytes {
-            _ if changes.revision == Revision::ZERO => Some(watch.next().await),
-            bytes if bytes < ENTRY_BYTES => watch.next().now_or_never(),
-            _ => None,
+        // Wait only for the first change, and then add whatever has already arrived, up to one log entry. `None` means
+        // that it is time to apply them.
+        let received = if changes.revision == Revision::ZERO {
+            Some(watch.next().await)
+        } else if changes.bytes < ENTRY_BYTES {
+            watch.next().now_or_never()
+        } else {
+            None
         };
         let Some(item) = received else {
             changes.apply(relay).await?;
             continue;
         };
+
         match item {
             Some(Ok(WatchItem::Events(batch))) => {
-                relay.saw(batch.revision());
+                relay.record_source_revision(batch.revision());
                 changes.add(batch, relay.source().prefix())?;
             }
             Some(Ok(WatchItem::Progress(revision))) => {
-                relay.saw(revision);
+                relay.record_source_revision(revision);
                 changes.revision = changes.revision.max(revision);
             }
-            Some(Ok(WatchItem::Interrupted(Interruption::Broken { error, .. }))) => {
-                relay.verification.interrupted();
-                relay.metrics.interruptions.inc();
-                relay.set_connected(false);
-                warn!(
-                    error = format_args!("{error:#}"),
-                    revision = relay.revision().get(),
-                    "lost the source: serving older data"
-                );
+            Some(Ok(WatchItem::Interrupted(interruption))) => {
+                report_interruption(relay, &interruption)
             }
-            Some(Ok(WatchItem::Interrupted(_))) => relay.verification.interrupted(),
             Some(Ok(WatchItem::Resumed { endpoint, gap })) => {
                 changes.apply(relay).await?;
-                check_history(relay, Since::Gap).await?;
+                check_not_restored(relay, WatchStart::AfterInterruption).await?;
                 relay.set_connected(true);
                 info!(%endpoint, gap_seconds = gap.as_secs_f64(), "copying from the source again");
             }
@@ -279,8 +296,23 @@ async fn copy_changes(
     }
 }
 
-/// Reports a watch that has ended without an error. That is a bug: only a cancelled watch does so, and nothing cancels
-/// this one.
+/// Records that the watch of the source is interrupted. The client resumes it by itself.
+fn report_interruption(relay: &Relay, interruption: &Interruption) {
+    relay.verification.interrupted();
+
+    if let Interruption::Broken { error, .. } = interruption {
+        relay.metrics.interruptions.inc();
+        relay.set_connected(false);
+        warn!(
+            error = format_args!("{error:#}"),
+            revision = relay.revision().get(),
+            "lost the source: serving older data"
+        );
+    }
+}
+
+/// Reports a watch that ended without an error. That is a bug: only a cancelled watch ends like that, and the relay
+/// never cancels its watch.
 pub(crate) fn ended_without_error() -> CopyError {
     bug!("the watch of the source has ended without an error");
     Halt::Internal("the watch of the source has ended").into()
@@ -288,7 +320,7 @@ pub(crate) fn ended_without_error() -> CopyError {
 
 /// Changes that were received, but not applied yet.
 #[derive(Default)]
-pub(crate) struct Changes {
+pub(crate) struct PendingChanges {
     pub(crate) events: Vec<Event>,
     /// Size of keys and values.
     pub(crate) bytes: usize,
@@ -296,52 +328,56 @@ pub(crate) struct Changes {
     pub(crate) revision: Revision,
 }
 
-impl Changes {
+impl PendingChanges {
+    /// Adds the events of a batch whose keys have the prefix.
     pub(crate) fn add(&mut self, batch: Batch, prefix: &[u8]) -> Result<(), CopyError> {
         self.revision = batch.revision();
-        for event in batch
-            .into_iter()
-            .filter(|event| event.kv().key().starts_with(prefix))
-        {
+
+        for event in batch {
+            if !event.kv().key().starts_with(prefix) {
+                continue;
+            }
             self.bytes += event.kv().key().len() + event.kv().value().len();
-            self.events
-                .push(event_to_wire(event).ok_or(CopyError::UnknownEvent)?);
+            let event = event_to_wire(event).ok_or(CopyError::UnknownEvent)?;
+            self.events.push(event);
         }
         Ok(())
     }
 
+    /// Moves the changes into the local store.
     async fn apply(&mut self, relay: &Relay) -> Result<(), CopyError> {
-        let Changes {
+        let PendingChanges {
             events, revision, ..
         } = std::mem::take(self);
         if revision <= relay.revision() {
             return Ok(());
         }
         relay.metrics.events.inc_by(events.len() as u64);
-        let mut rest = batches(events.into_iter(), ENTRY_BYTES).peekable();
-        loop {
-            let events = rest.next().unwrap_or_default();
-            if rest.peek().is_none() {
-                return apply(
-                    relay,
-                    Relayed {
-                        revision: revision.get(),
-                        events,
-                        compacted: 0,
-                    },
-                )
-                .await;
-            }
-            apply(
-                relay,
-                Relayed {
-                    revision: events.last().map_or(0, revision_of),
-                    events,
-                    compacted: 0,
-                },
-            )
-            .await?;
+
+        let mut batches = batches(events.into_iter(), ENTRY_BYTES);
+        let mut events = batches.next().unwrap_or_default();
+        for next in batches {
+            apply(relay, entry_up_to_last_event(events)).await?;
+            events = next;
         }
+
+        // The last entry advances the copy to `revision`, which may lie beyond its events. So it is needed even without
+        // events.
+        let last = Relayed {
+            revision: revision.get(),
+            events,
+            compacted: 0,
+        };
+        apply(relay, last).await
+    }
+}
+
+/// Returns a log entry that advances the copy to the revision of the last event.
+pub(crate) fn entry_up_to_last_event(events: Vec<Event>) -> Relayed {
+    Relayed {
+        revision: events.last().map_or(0, revision_of),
+        events,
+        compacted: 0,
     }
 }
 
@@ -356,16 +392,18 @@ pub(crate) async fn apply(relay: &Relay, changes: Relayed) -> Result<(), CopyErr
             }
             Err(error) => error,
         };
+
         warn!(%error, "can't write changes of the source: retrying");
         sleep(RETRY_DELAY).await;
     }
 }
 
 /// Handles an error of the source: pauses if it may be retried, and fails otherwise.
-pub(crate) async fn retry_after(relay: &Relay, error: Error) -> Result<(), CopyError> {
+pub(crate) async fn pause_or_fail(relay: &Relay, error: Error) -> Result<(), CopyError> {
     match error.kind() {
         ErrorKind::Compacted => {
-            // If the source is a relay that has given up its copy, watchers could resume after its restart.
+            // Cancel the local watchers below that revision. The source may be a relay that discarded a wrong copy, and
+            // they would otherwise resume later without noticing.
             if let Some(compacted) = error.compact_revision() {
                 relay.give_up_copy(compacted);
             }
@@ -383,6 +421,7 @@ pub(crate) async fn retry_after(relay: &Relay, error: Error) -> Result<(), CopyE
             "can't copy from the source: retrying"
         ),
     }
+
     sleep(RETRY_DELAY).await;
     Ok(())
 }

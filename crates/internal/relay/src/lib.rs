@@ -10,7 +10,7 @@
 //! | `relay` | the local copy: its revision and its state |
 //! | `run` | background work: copies, verifies, and measures the lag |
 //! | `list`, `copy` | create the copy from a list, and keep it up to date with a watch |
-//! | `spool` | sorts a list that is larger than memory |
+//! | `spool` | a queue by revision that spills to disk, for a list that is larger than memory |
 //! | `verify` | compares the copy with the source, to notice a restore from a backup |
 //! | `prefix` | advances the revision of a copy that has only some keys |
 //! | `compaction` | applies the compactions of the source |
@@ -36,7 +36,7 @@ mod spool;
 mod verify;
 
 pub use copy::CopyError;
-pub use lag::Lag;
+pub use lag::CopyLag;
 pub use metrics::RelayMetrics;
 pub use relay::{Relay, Status};
-pub use source::Source;
+pub use source::SourceCluster;

@@ -1,9 +1,12 @@
 //! The first copy: one list of all keys, as log entries.
 //!
-//! A store takes changes only in the order of their revisions, so nothing can be applied before the list has ended. For
-//! a large source, this and the applying take longer than the source keeps its history. So a list of several pages has
-//! a watch, whose changes are applied after it. If the source compacts the revision of the list, the other pages are
-//! read at a later one, skipping the pairs that the watch delivers. The copy is then complete from that revision on.
+//! A store accepts changes only in the order of their revisions, so the whole list is first collected in a [`Spool`].
+//! For a large source, listing and applying take longer than the source keeps its history. A list of several pages
+//! therefore runs beside a watch, whose changes go into the same spool.
+//!
+//! If the source compacts the revision of the list, the remaining pages are read at a later revision. Pairs that
+//! changed in between are skipped, since the watch delivers them. The copy is then complete from that later revision
+//! on.
 
 use std::time::Duration;
 
@@ -11,7 +14,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::stream::FusedStream as _;
 use prost::Message as _;
-use stentor_client::{Error, ErrorKind, Watch, WatchItem};
+use stentor_client::{Error, ErrorKind, KeyValue, Watch, WatchItem};
 use stentor_mvcc::internal::ProgressLog;
 use stentor_proto::Revision;
 use stentor_proto::mvccpb::Event;
@@ -19,7 +22,7 @@ use stentor_proto::storagepb::Relayed;
 use tokio::time::{Instant, timeout};
 
 use crate::compaction::oldest_revision;
-use crate::copy::{self, Changes, CopyError};
+use crate::copy::{self, CopyError, PendingChanges};
 use crate::pair::to_wire;
 use crate::prefix::REPEAT_INTERVAL;
 use crate::relay::Relay;
@@ -29,7 +32,7 @@ use crate::spool::Spool;
 pub(crate) const ENTRY_BYTES: usize = 1 << 20;
 
 /// Maximum size in bytes of the changes that are taken from the watch after each page or log entry.
-const COLLECTED_BYTES: usize = 16 << 20;
+const MAX_COLLECTED_BYTES: usize = 16 << 20;
 
 /// Number of older revisions that a new relay copies too, if the source still has them. Clients that resume their
 /// watches after a restart of the relay then find what they have missed.
@@ -37,7 +40,7 @@ const OLDER_REVISIONS: i64 = 10_000;
 
 /// Revision at which a copy starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Start {
+pub(crate) enum ListStart {
     /// The newest revision of the source.
     Newest,
     /// An older revision, so that the history since then is copied as well.
@@ -57,21 +60,21 @@ pub(crate) enum AttemptError {
 /// What is known about the source since a copy was listed.
 #[derive(Default)]
 pub(crate) struct Listed {
-    /// When the copy was complete; `None` if the source may have been restored before.
+    /// When the copy was completed. `None` if the source wasn't watched throughout, and may have been restored.
     pub(crate) at: Option<Instant>,
     /// A watch that continues after the copy.
     pub(crate) watch: Option<Watch>,
 }
 
 /// All pairs of the source at a revision, and its changes since then.
-pub(crate) struct List<'a> {
+pub(crate) struct InitialList<'a> {
     relay: &'a Relay,
     /// Revision of the first page.
     revision: Revision,
     /// Revision of the last page.
-    complete: Revision,
+    last_page_revision: Revision,
     /// Revision up to which all changes were pushed to the spool.
-    seen: Revision,
+    spooled_revision: Revision,
     spool: Spool,
     /// Number of events that were pushed to the spool.
     events: u64,
@@ -80,23 +83,27 @@ pub(crate) struct List<'a> {
     progress_requested: Instant,
 }
 
-impl<'a> List<'a> {
+impl<'a> InitialList<'a> {
     /// Lists all pairs of the source.
-    pub(crate) async fn read(relay: &'a Relay, start: Start) -> Result<List<'a>, AttemptError> {
+    pub(crate) async fn read(
+        relay: &'a Relay,
+        start: ListStart,
+    ) -> Result<InitialList<'a>, AttemptError> {
         let source = relay.source();
         let newest = source.newest().await?.revision();
-        let older = Revision::new(newest.get() - OLDER_REVISIONS)
-            .unwrap_or_default()
-            .max(Revision::FIRST);
         let revision = match start {
-            Start::Newest => newest,
-            Start::WithHistory => oldest_revision(source, older).await?,
+            ListStart::Newest => newest,
+            ListStart::WithHistory => {
+                let wanted = Revision::new(newest.get() - OLDER_REVISIONS).unwrap_or_default();
+                oldest_revision(source, wanted.max(Revision::FIRST)).await?
+            }
         };
-        let mut list = List {
+
+        let mut list = InitialList {
             relay,
             revision,
-            complete: revision,
-            seen: revision,
+            last_page_revision: revision,
+            spooled_revision: revision,
             spool: Spool::new(
                 relay.node().local.environment.workers,
                 source.directory.clone(),
@@ -107,89 +114,101 @@ impl<'a> List<'a> {
             progress_requested: Instant::now(),
         };
         list.read_pages().await?;
-        while list.seen < list.complete {
-            list.collect(Some(REPEAT_INTERVAL)).await?;
+
+        // Pages that were read at a later revision omit the pairs that changed in between. Wait until the watch has
+        // delivered those.
+        while list.spooled_revision < list.last_page_revision {
+            list.spool_watched_changes(Some(REPEAT_INTERVAL)).await?;
         }
         Ok(list)
     }
 
+    /// Moves all pages into the spool. After a failure, continues after the last key if the watch is running.
     async fn read_pages(&mut self) -> Result<(), AttemptError> {
         let source = self.relay.source();
         let client = source.client();
-        let mut last = Bytes::new();
+        let mut last_key = Bytes::new();
         let mut progress = None;
+
         let mut pages = client.list(source.keys()).at(self.revision).pages();
         while let Some(page) = pages.next().await {
             match page {
                 Ok(page) => {
                     let is_last = pages.is_terminated();
-                    self.complete = self.complete.max(pages.revision());
+                    self.last_page_revision = self.last_page_revision.max(pages.revision());
                     if !is_last && self.watch.is_none() {
-                        self.watch = Some(copy::watch(self.relay, self.revision).await?);
-                        let keys = client.count(source.keys()).await.unwrap_or(0);
-                        progress = Some(ProgressLog::new(
-                            "listing the keys of the source",
-                            "keys",
-                            keys,
-                        ));
+                        progress = Some(self.begin_watch().await?);
                     }
-                    let pairs = page
-                        .iter()
-                        .filter(|pair| pair.mod_revision() <= self.revision);
-                    let mut events: Vec<_> = pairs
-                        .map(|pair| Event {
-                            kv: Some(to_wire(pair)),
-                            ..Event::default()
-                        })
-                        .collect();
-                    if events.len() < page.len() {
-                        // Otherwise a few pairs would keep their whole page in memory.
-                        for pair in events.iter_mut().filter_map(|event| event.kv.as_mut()) {
-                            pair.key = Bytes::copy_from_slice(&pair.key);
-                            pair.value = Bytes::copy_from_slice(&pair.value);
-                        }
+
+                    self.push(unchanged_since(self.revision, &page)).await?;
+
+                    if let Some(progress) = &progress {
+                        progress.add(page.len() as u64);
                     }
-                    self.push(events).await?;
-                    progress
-                        .iter()
-                        .for_each(|progress| progress.add(page.len() as u64));
-                    last = page.last().map_or(last, |pair| pair.key().clone());
+                    if let Some(pair) = page.last() {
+                        last_key = pair.key().clone();
+                    }
                 }
+                // Continue at the newest revision. The watch covers the changes in between.
                 Err(error) if self.watch.is_some() && error.kind() == ErrorKind::Compacted => {
-                    pages = client.list(source.keys()).after_key(last.clone()).pages();
-                }
-                Err(error) if self.watch.is_some() && error.is_retryable() => {
-                    copy::retry_after(self.relay, error).await?;
                     pages = client
                         .list(source.keys())
-                        .after_key(last.clone())
-                        .at(self.complete)
+                        .after_key(last_key.clone())
+                        .pages();
+                }
+                Err(error) if self.watch.is_some() && error.is_retryable() => {
+                    copy::pause_or_fail(self.relay, error).await?;
+                    pages = client
+                        .list(source.keys())
+                        .after_key(last_key.clone())
+                        .at(self.last_page_revision)
                         .pages();
                 }
                 Err(error) => return Err(error.into()),
             }
-            self.collect(None).await?;
+
+            self.spool_watched_changes(None).await?;
         }
         Ok(())
     }
 
-    /// Moves the changes that have arrived into the spool. Waits up to `wait` for the first one.
-    async fn collect(&mut self, mut wait: Option<Duration>) -> Result<(), AttemptError> {
+    /// Starts the watch that a list of several pages needs. Returns a log for the progress of that list.
+    async fn begin_watch(&mut self) -> Result<ProgressLog, Error> {
+        self.watch = Some(copy::watch(self.relay, self.revision).await?);
+
+        let source = self.relay.source();
+        let keys = source.client().count(source.keys()).await.unwrap_or(0);
+        Ok(ProgressLog::new(
+            "listing the keys of the source",
+            "keys",
+            keys,
+        ))
+    }
+
+    /// Moves the changes that the watch has received into the spool. Waits up to `wait` for the first change.
+    async fn spool_watched_changes(
+        &mut self,
+        mut wait: Option<Duration>,
+    ) -> Result<(), AttemptError> {
         let Some(watch) = &mut self.watch else {
             return Ok(());
         };
+
+        // The watch of a prefix learns only from progress notifications that other keys have advanced the revision.
         let prefix = self.relay.source().prefix();
-        let mut changes = Changes::default();
         if !prefix.is_empty() && self.progress_requested.elapsed() >= REPEAT_INTERVAL {
             watch.control().request_progress();
             self.progress_requested = Instant::now();
         }
-        while changes.bytes < COLLECTED_BYTES {
+
+        let mut changes = PendingChanges::default();
+        while changes.bytes < MAX_COLLECTED_BYTES {
             let item = match wait.take() {
                 Some(wait) => timeout(wait, watch.next()).await.ok(),
                 None => watch.next().now_or_never(),
             };
             let Some(item) = item else { break };
+
             match item.ok_or_else(copy::ended_without_error)?? {
                 WatchItem::Events(batch) => changes.add(batch, prefix)?,
                 WatchItem::Progress(revision) => changes.revision = changes.revision.max(revision),
@@ -197,7 +216,8 @@ impl<'a> List<'a> {
                 _ => {}
             }
         }
-        self.seen = self.seen.max(changes.revision);
+
+        self.spooled_revision = self.spooled_revision.max(changes.revision);
         Ok(self.push(changes.events).await?)
     }
 
@@ -206,7 +226,8 @@ impl<'a> List<'a> {
         self.spool.push(events).await.map_err(CopyError::Spool)
     }
 
-    /// Applies the list and the changes since. Only the last entry makes the store complete, by compacting it.
+    /// Applies the spooled list and changes to the local store. The last entry compacts the store, which marks the copy
+    /// as complete.
     pub(crate) async fn apply(mut self) -> Result<Listed, CopyError> {
         let progress = ProgressLog::new("storing the keys of the source", "changes", self.events);
         loop {
@@ -216,62 +237,87 @@ impl<'a> List<'a> {
                 .await
                 .map_err(CopyError::Spool)?;
             progress.add(events.len() as u64);
+
             if self.spool.is_empty() {
-                let last = Relayed {
-                    revision: self.seen.get(),
-                    events,
-                    compacted: self.complete.get(),
-                };
-                copy::apply(self.relay, last).await?;
-                let listed = Listed {
-                    at: Some(Instant::now()),
-                    watch: self.watch,
-                };
-                return Ok(if self.is_interrupted {
-                    Listed::default()
-                } else {
-                    listed
-                });
+                return self.finish(events).await;
             }
-            let revision = events.last().map_or(0, revision_of);
-            copy::apply(
-                self.relay,
-                Relayed {
-                    revision,
-                    events,
-                    compacted: 0,
-                },
-            )
-            .await?;
-            match self.collect(None).await {
+            copy::apply(self.relay, copy::entry_up_to_last_event(events)).await?;
+
+            match self.spool_watched_changes(None).await {
                 Ok(()) => {}
-                // The next watch continues, or has the same problem and reports it.
-                Err(AttemptError::Source(_)) => (self.watch, self.is_interrupted) = (None, true),
+                // Finish without the watch. The next watch continues from here, or meets the same error and reports it.
+                Err(AttemptError::Source(_)) => {
+                    self.watch = None;
+                    self.is_interrupted = true;
+                }
                 Err(AttemptError::Copy(error)) => return Err(error),
             }
         }
     }
+
+    /// Applies the last events, which completes the copy.
+    async fn finish(&mut self, events: Vec<Event>) -> Result<Listed, CopyError> {
+        let last = Relayed {
+            revision: self.spooled_revision.get(),
+            events,
+            compacted: self.last_page_revision.get(),
+        };
+        copy::apply(self.relay, last).await?;
+
+        // The source may have been restored while it wasn't watched, so the copy must then be compared with it.
+        if self.is_interrupted {
+            return Ok(Listed::default());
+        }
+        Ok(Listed {
+            at: Some(Instant::now()),
+            watch: self.watch.take(),
+        })
+    }
+}
+
+/// Returns a put for each pair of a page that has not changed since `revision`.
+fn unchanged_since(revision: Revision, page: &[KeyValue]) -> Vec<Event> {
+    let mut events: Vec<_> = page
+        .iter()
+        .filter(|pair| pair.mod_revision() <= revision)
+        .map(|pair| Event {
+            kv: Some(to_wire(pair)),
+            ..Event::default()
+        })
+        .collect();
+
+    // If pairs were skipped, copy the remaining ones. Otherwise they would keep the buffer of the whole page alive.
+    if events.len() < page.len() {
+        for pair in events.iter_mut().filter_map(|event| event.kv.as_mut()) {
+            pair.key = Bytes::copy_from_slice(&pair.key);
+            pair.value = Bytes::copy_from_slice(&pair.value);
+        }
+    }
+    events
 }
 
 pub(crate) fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |pair| pair.mod_revision)
 }
 
-/// Splits sorted events into batches of complete revisions, each of which ends once it has `bytes`.
+/// Splits sorted events into batches of complete revisions, each of which ends once it has `target_bytes`.
 pub(crate) fn batches(
     events: impl Iterator<Item = Event>,
-    bytes: usize,
+    target_bytes: usize,
 ) -> impl Iterator<Item = Vec<Event>> {
     let mut rest = events.peekable();
     std::iter::from_fn(move || {
         let mut batch = Vec::new();
-        let mut taken = 0;
-        let mut last = 0;
-        while let Some(event) = rest.next_if(|event| taken < bytes || revision_of(event) == last) {
-            last = revision_of(&event);
-            taken += event.encoded_len();
+        let mut batch_bytes = 0;
+        let mut last_revision = 0;
+        while let Some(event) =
+            rest.next_if(|event| batch_bytes < target_bytes || revision_of(event) == last_revision)
+        {
+            last_revision = revision_of(&event);
+            batch_bytes += event.encoded_len();
             batch.push(event);
         }
-        Some(batch).filter(|batch| !batch.is_empty())
+
+        if batch.is_empty() { None } else { Some(batch) }
     })
 }

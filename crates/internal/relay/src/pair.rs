@@ -35,6 +35,7 @@ pub(crate) fn event_to_wire(event: WatchEvent) -> Option<mvccpb::Event> {
         Prev::Value(pair) => Some(to_wire(pair)),
         _ => None,
     };
+
     Some(mvccpb::Event {
         r#type: kind as i32,
         kv: Some(to_wire(event.kv())),

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::relay::Relay;
-use crate::source::Source;
+use crate::source::SourceCluster;
 
 /// Time between progress requests while no call waits for a revision.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,13 +26,14 @@ pub(crate) const REPEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time for a member of the source to report its version.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the keys that the copy watches. These are all keys if the source's progress notifications are unreliable.
-/// Waits while the source is unavailable.
-pub(crate) async fn watched_keys(source: &Source) -> KeyRange {
+/// Returns the keys to watch at the source: the prefix, or all keys if the source's progress notifications are
+/// unreliable. Waits while the source is unavailable.
+pub(crate) async fn watched_keys(source: &SourceCluster) -> KeyRange {
     if source.prefix().is_empty() {
         return source.keys();
     }
-    match version(source).await {
+
+    match source_version(source).await {
         Some(version) if !has_reliable_progress(&version) => {
             warn!(
                 version,
@@ -45,11 +46,13 @@ pub(crate) async fn watched_keys(source: &Source) -> KeyRange {
     }
 }
 
-/// Returns the version of a member, or `None` if it requires authentication for that, which only recent versions do.
-async fn version(source: &Source) -> Option<String> {
+/// Returns the version of a member of the source. Returns `None` if that requires authentication, which implies a
+/// recent version.
+async fn source_version(source: &SourceCluster) -> Option<String> {
     loop {
         let connection = source.client().pooled_channel(Purpose::Call).await;
         let mut maintenance = MaintenanceClient::new(connection.channel.clone());
+
         match timeout(VERSION_TIMEOUT, maintenance.status(StatusRequest {})).await {
             Ok(Ok(status)) => return Some(status.into_inner().version),
             Ok(Err(status)) => match EtcdError::from_text(status.message()) {
@@ -58,6 +61,7 @@ async fn version(source: &Source) -> Option<String> {
             },
             Err(_) => {}
         }
+
         sleep(IDLE_INTERVAL).await;
     }
 }
@@ -67,7 +71,8 @@ fn has_reliable_progress(version: &str) -> bool {
     let mut numbers = version
         .split(['.', '-', '+'])
         .map(|number| number.parse::<u32>().unwrap_or(0));
-    let version = [(); 3].map(|()| numbers.next().unwrap_or(0));
+    let version: [u32; 3] = std::array::from_fn(|_| numbers.next().unwrap_or(0));
+
     version >= [3, 5, 13] || ([3, 4, 31]..[3, 5, 0]).contains(&version)
 }
 
@@ -77,8 +82,9 @@ pub(crate) async fn request_progress(relay: &Relay, watch: WatchControl) -> Infa
     if relay.source().prefix().is_empty() {
         return std::future::pending().await;
     }
+
     loop {
-        let awaited = timeout(IDLE_INTERVAL, relay.awaited()).await;
+        let awaited = timeout(IDLE_INTERVAL, relay.next_awaited_revision()).await;
         watch.request_progress();
         if let Ok(revision) = awaited {
             let _ = timeout(REPEAT_INTERVAL, relay.reached(revision)).await;

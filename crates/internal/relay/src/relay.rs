@@ -13,9 +13,9 @@ use stentor_watch::engine::Hub;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::lag::{Lag, LagTracker};
+use crate::lag::{CopyLag, LagTracker};
 use crate::metrics::RelayMetrics;
-use crate::source::Source;
+use crate::source::SourceCluster;
 use crate::verify::Verification;
 
 /// Lag from which a relay is unhealthy. Its writes are about to time out then.
@@ -26,18 +26,19 @@ pub(crate) const MAX_LAG: Duration = Duration::from_secs(5);
 /// The local store has the source's keys with their original revisions. It never contains a revision partially.
 pub struct Relay {
     node: Arc<Node>,
-    source: Source,
+    source: SourceCluster,
     /// Newest known term of the source; 0 if there is none.
     term: AtomicU64,
     pub(crate) verification: Verification,
-    /// Set when the copy is given up: watchers below this revision are cancelled.
+    /// Set when the copy is given up because it may differ from the source. Watchers below this revision are then
+    /// cancelled.
     void_below: OnceLock<Revision>,
     /// The watchers of the local member.
     pub(crate) hub: OnceLock<Weak<Hub>>,
     status: watch::Sender<Status>,
-    copied: Arc<Copied>,
+    copied: Arc<CopyObserver>,
     /// Highest revision that a call has waited for.
-    awaited: Progress,
+    awaited: RisingRevision,
     lag: Mutex<LagTracker>,
     pub(crate) metrics: RelayMetrics,
 }
@@ -46,7 +47,7 @@ pub struct Relay {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Status {
-    /// True once the local store has had everything that the source had at some time since the start. It may be behind
+    /// True once the local store has caught up with the source for the first time since the start. It may be behind
     /// again.
     pub is_ready: bool,
     /// True while changes are being received, as far as known.
@@ -57,21 +58,23 @@ pub struct Status {
 
 impl Relay {
     /// Creates a relay from a local member. [`Relay::run`] copies the source's changes.
-    pub fn new(node: Arc<Node>, source: Source, metrics: RelayMetrics) -> Arc<Relay> {
-        let copied = Arc::new(Copied {
-            revision: Progress::default(),
+    pub fn new(node: Arc<Node>, source: SourceCluster, metrics: RelayMetrics) -> Arc<Relay> {
+        let copied = Arc::new(CopyObserver {
+            revision: RisingRevision::default(),
             metrics: metrics.clone(),
         });
-        let before = node.store().mvcc().observe(&copied).revision();
-        // A commit since then has reported a higher revision.
-        copied.revision.raise(before);
-        metrics.source_revision.set(before.get());
+        let stored_revision = node.store().mvcc().observe(&copied).revision();
+        // The revision is raised instead of set, since a commit may have reported a higher one in the meantime.
+        copied.revision.raise(stored_revision);
+
+        metrics.source_revision.set(stored_revision.get());
         let status = watch::Sender::new(Status {
-            source_revision: before,
+            source_revision: stored_revision,
             ..Status::default()
         });
         let mut lag = LagTracker::default();
         lag.set_connected(false, Instant::now());
+
         let relay = Arc::new(Relay {
             lag: Mutex::new(lag),
             node,
@@ -82,7 +85,7 @@ impl Relay {
             hub: OnceLock::new(),
             status,
             copied,
-            awaited: Progress::default(),
+            awaited: RisingRevision::default(),
             metrics,
         });
         relay.node.local.set_source(Arc::<Relay>::downgrade(&relay));
@@ -95,7 +98,7 @@ impl Relay {
     }
 
     /// Returns the source.
-    pub fn source(&self) -> &Source {
+    pub fn source(&self) -> &SourceCluster {
         &self.source
     }
 
@@ -107,17 +110,16 @@ impl Relay {
     /// Summarizes the state for operators.
     pub fn state(&self) -> State {
         let status = *self.status.borrow();
-        match status {
-            _ if self.is_source_silent() => State::Disconnected,
-            _ if self.verification.is_pending() => State::Verifying,
-            Status {
-                is_connected: false,
-                ..
-            } => State::Disconnected,
-            Status {
-                is_ready: false, ..
-            } => State::Starting,
-            _ => State::Relaying,
+        if self.is_source_silent() {
+            State::Disconnected
+        } else if self.verification.is_pending() {
+            State::Verifying
+        } else if !status.is_connected {
+            State::Disconnected
+        } else if !status.is_ready {
+            State::Starting
+        } else {
+            State::Relaying
         }
     }
 
@@ -125,7 +127,7 @@ impl Relay {
         self.lag.lock().silence(Instant::now()) >= MAX_LAG
     }
 
-    /// Returns the revision below which the events that watchers have received are void, once the copy was given up.
+    /// Once the copy was given up, returns the revision below which delivered events can't be trusted.
     pub(crate) fn void_below(&self) -> Option<Revision> {
         self.void_below.get().copied()
     }
@@ -134,6 +136,7 @@ impl Relay {
     pub(crate) fn give_up_copy(&self, void_below: Revision) {
         self.void_below.get_or_init(|| void_below);
         if let Some(hub) = self.hub.get().and_then(Weak::upgrade) {
+            // This wakes all streams, which then notice `void_below`.
             hub.permissions_changed();
         }
     }
@@ -158,19 +161,19 @@ impl Relay {
     }
 
     /// Returns how far the local store is behind the source.
-    pub fn lag(&self) -> Lag {
+    pub fn lag(&self) -> CopyLag {
         self.lag.lock().lag(self.revision(), Instant::now())
     }
 
     /// Returns the oldest revision at which the local store can be read. Its history is complete from the revision
     /// after this one, so a watch that starts at this revision or below may need the source.
-    pub fn floor(&self) -> Revision {
+    pub fn oldest_readable_revision(&self) -> Revision {
         self.node.view().compacted().unwrap_or(Revision::ZERO)
     }
 
     /// Waits until the local store has reached a revision of the source. Callers need a deadline. Cancel safe.
     pub async fn reached(&self, revision: Revision) {
-        self.saw(revision);
+        self.record_source_revision(revision);
         self.awaited.raise(revision);
         self.copied
             .revision
@@ -179,7 +182,7 @@ impl Relay {
     }
 
     /// Waits until a call needs a revision that the local store has not reached, and returns it. Cancel safe.
-    pub(crate) async fn awaited(&self) -> Revision {
+    pub(crate) async fn next_awaited_revision(&self) -> Revision {
         self.awaited
             .wait_for(|awaited| *awaited > self.revision())
             .await;
@@ -234,17 +237,16 @@ impl Relay {
     /// Tells the metrics and the local member whether the source can be reached.
     pub(crate) fn report_connection(&self) {
         let is_connected = self.status.borrow().is_connected;
-        self.metrics
-            .connected
-            .set((is_connected && !self.is_source_silent()).into());
-        // Reported under the lock, or an older state could replace a newer one.
+        let is_reachable = is_connected && !self.is_source_silent();
+        self.metrics.connected.set(is_reachable.into());
+
+        // Hold the lock while telling the member, or an older state could overwrite a newer one.
         let mut lag = self.lag.lock();
-        self.node
-            .local
-            .set_source_lost(lag.outage(self.revision(), Instant::now()) >= FAILOVER_TIME);
+        let outage = lag.outage(self.revision(), Instant::now());
+        self.node.local.set_source_lost(outage >= FAILOVER_TIME);
     }
 
-    pub(crate) fn saw_term(&self, term: u64) {
+    pub(crate) fn record_source_term(&self, term: u64) {
         self.term.fetch_max(term, Ordering::Relaxed);
     }
 
@@ -255,14 +257,14 @@ impl Relay {
     }
 
     /// Records that the source has reached a revision.
-    pub(crate) fn saw(&self, revision: Revision) {
-        if self
+    pub(crate) fn record_source_revision(&self, revision: Revision) {
+        let is_newer = self
             .status
-            .send_if_modified(|status| raise(&mut status.source_revision, revision))
-        {
+            .send_if_modified(|status| raise(&mut status.source_revision, revision));
+        if is_newer {
             self.lag
                 .lock()
-                .saw(revision, self.revision(), Instant::now());
+                .record_source_revision(revision, self.revision(), Instant::now());
             self.metrics.source_revision.set(revision.get());
         }
     }
@@ -270,11 +272,12 @@ impl Relay {
 
 impl SourceStatus for Relay {
     fn term(&self) -> Option<u64> {
-        Some(self.term.load(Ordering::Relaxed)).filter(|term| *term > 0)
+        let term = self.term.load(Ordering::Relaxed);
+        (term > 0).then_some(term)
     }
 
-    /// An open watch doesn't prove health: in a chain of relays, the one above keeps it open for a while after losing
-    /// its own source. The lag grows at every level of the chain.
+    /// An open watch doesn't prove health: in a chain of relays, the upstream relay keeps it open for a while after
+    /// losing its own source. The lag, in contrast, grows at every level of the chain.
     fn is_healthy(&self) -> bool {
         let is_connected = self.status.borrow().is_connected;
         is_connected && self.lag().time < MAX_LAG
@@ -283,9 +286,9 @@ impl SourceStatus for Relay {
 
 /// A revision that only grows.
 #[derive(Default)]
-struct Progress(watch::Sender<Revision>);
+struct RisingRevision(watch::Sender<Revision>);
 
-impl Progress {
+impl RisingRevision {
     fn get(&self) -> Revision {
         *self.0.borrow()
     }
@@ -300,7 +303,7 @@ impl Progress {
     }
 }
 
-/// Returns whether `revision` was newer.
+/// Raises `newest` to `revision`, and returns whether that changed it.
 fn raise(newest: &mut Revision, revision: Revision) -> bool {
     let is_newer = revision > *newest;
     *newest = revision.max(*newest);
@@ -308,20 +311,16 @@ fn raise(newest: &mut Revision, revision: Revision) -> bool {
 }
 
 /// Observes the local store.
-struct Copied {
-    revision: Progress,
+struct CopyObserver {
+    revision: RisingRevision,
     metrics: RelayMetrics,
 }
 
-impl Observer for Copied {
+impl Observer for CopyObserver {
     fn committed(&self, commit: &Commit) {
         self.revision.raise(commit.revision);
-        self.metrics.copied_bytes.inc_by(
-            commit
-                .records
-                .iter()
-                .map(|record| record.logical_bytes())
-                .sum(),
-        );
+
+        let sizes = commit.records.iter().map(|record| record.logical_bytes());
+        self.metrics.copied_bytes.inc_by(sizes.sum());
     }
 }

@@ -30,12 +30,15 @@ impl Relay {
                 never = poll_source(&self) => match never {},
                 never = report_lag(&self) => match never {},
             };
+
             if matches!(error, CopyError::Replaced(_) | CopyError::Restored(_)) {
-                // Watchers have seen changes that the source has lost, and would resume without noticing.
+                // Watchers may have seen changes that the source has lost, and would resume without noticing. Cancel
+                // them all: a watcher that is up to date needs `revision + 1`, so the bound is one above that.
                 self.give_up_copy(self.revision().next().next());
             }
             self.verification.interrupted();
             self.set_connected(false);
+
             if self.is_copy_given_up() {
                 sleep(CANCEL_TIME).await;
             }
@@ -44,16 +47,17 @@ impl Relay {
     }
 }
 
-/// Asks the source for its revision, since a watch that is behind doesn't show how far.
+/// Polls the source's newest revision, since a lagging watch doesn't show how far behind it is.
 async fn poll_source(relay: &Relay) -> Infallible {
     loop {
         sleep(INTERVAL).await;
+
         let asked_at = Instant::now();
         if let Ok(Ok(newest)) = timeout(MAX_LAG, relay.source().newest()).await
             && newest.cluster_id() == relay.node().identity().cluster_id
         {
             relay.source_responded(asked_at);
-            relay.saw(newest.revision());
+            relay.record_source_revision(newest.revision());
         }
     }
 }
@@ -63,10 +67,12 @@ async fn report_lag(relay: &Relay) -> Infallible {
     let mut is_behind = false;
     loop {
         sleep(INTERVAL).await;
+
         let lag = relay.lag();
         let status = *relay.status().borrow();
         relay.metrics.set_lag(lag);
         relay.report_connection();
+
         let lag_revisions = lag.revisions;
         let lag_ms = lag.time.as_millis() as u64;
         if !is_behind && status.is_ready && lag.time >= MAX_LAG {

@@ -24,6 +24,7 @@ impl relay_server::Relay for RelayService {
         let revision = relay.revision();
         let status = *relay.status().borrow();
         let lag = relay.lag();
+
         Ok(Response::new(StatusResponse {
             header: Some(relay.node().local.header(revision)),
             state: relay.state().into(),

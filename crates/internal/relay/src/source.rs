@@ -13,16 +13,16 @@ use crate::Relay;
 
 /// The source. Cheap to clone; clones share their connections.
 #[derive(Clone, Debug)]
-pub struct Source {
+pub struct SourceCluster {
     client: Client,
     prefix: Bytes,
     pub(crate) directory: Option<PathBuf>,
 }
 
-impl Source {
+impl SourceCluster {
     /// Creates a source from a client with the relay's own credentials.
-    pub fn new(client: Client) -> Source {
-        Source {
+    pub fn new(client: Client) -> SourceCluster {
+        SourceCluster {
             client,
             prefix: Bytes::new(),
             directory: None,
@@ -31,8 +31,8 @@ impl Source {
 
     /// Restricts the copy to the keys with a prefix. An existing copy must have been created with the same one.
     #[must_use]
-    pub fn with_prefix(self, prefix: impl Into<Bytes>) -> Source {
-        Source {
+    pub fn with_prefix(self, prefix: impl Into<Bytes>) -> SourceCluster {
+        SourceCluster {
             prefix: prefix.into(),
             ..self
         }
@@ -41,8 +41,8 @@ impl Source {
     /// Sets a directory for a temporary file, which holds a large source while the first copy is created. Without one,
     /// the whole source is kept in memory.
     #[must_use]
-    pub fn with_directory(self, directory: Option<PathBuf>) -> Source {
-        Source { directory, ..self }
+    pub fn with_directory(self, directory: Option<PathBuf>) -> SourceCluster {
+        SourceCluster { directory, ..self }
     }
 
     /// Returns the prefix of the copied keys, which is empty if all are copied.
@@ -59,7 +59,7 @@ impl Source {
         }
     }
 
-    /// Returns the lowest key that is copied. The relay has the permission to read it, and it rarely exists.
+    /// Returns the lowest key of the copied range. It makes a cheap probe: the relay may read it, and it rarely exists.
     pub(crate) fn first_key(&self) -> Bytes {
         if self.prefix.is_empty() {
             Bytes::from_static(b"\0")
@@ -70,25 +70,29 @@ impl Source {
 
     /// Returns whether all keys of a range are copied.
     pub(crate) fn is_copied(&self, range: &KeyInterval) -> bool {
-        let ends_inside = || match (range.end(), KeyInterval::prefix(self.prefix.clone()).end()) {
+        if self.prefix.is_empty() {
+            return true;
+        }
+        if !range.start().starts_with(&self.prefix) {
+            return false;
+        }
+
+        let copied = KeyInterval::prefix(self.prefix.clone());
+        match (range.end(), copied.end()) {
             (RangeEnd::Single, _) | (_, RangeEnd::Unbounded) => true,
             (RangeEnd::Before(end), RangeEnd::Before(limit)) => end <= limit,
             _ => false,
-        };
-        self.prefix.is_empty() || range.start().starts_with(&self.prefix) && ends_inside()
+        }
     }
 
-    /// Returns whether the source can be read at a revision, or has compacted it.
+    /// Returns true if the source can be read at a revision, and false if it has compacted that revision.
     pub(crate) fn has_revision(&self, revision: Revision) -> BoxFuture<'_, Result<bool>> {
         Box::pin(async move {
-            match self
-                .client
-                .count(KeyRange::key(self.first_key()))
-                .at(revision)
-                .await
-            {
+            let any_key = KeyRange::key(self.first_key());
+            match self.client.count(any_key).at(revision).await {
+                Ok(_) => Ok(true),
                 Err(error) if error.kind() == ErrorKind::Compacted => Ok(false),
-                read => read.map(|_| true),
+                Err(error) => Err(error),
             }
         })
     }
@@ -128,9 +132,13 @@ impl Relay {
     /// failed endpoints. Waits while no endpoint is healthy, so callers need a deadline. Cancel safe.
     pub(crate) async fn connection(&self, purpose: Purpose) -> PooledChannel {
         let connection = self.source().client.pooled_channel(purpose).await;
-        // Another cluster has replaced the source. Until the relay has started again with that id, its clients can't
-        // know, so that cluster must neither get their writes nor check their permissions.
-        if ![0, self.node().identity().cluster_id].contains(&connection.cluster_id()) {
+
+        // Another cluster may have replaced the source. It must neither get the clients' writes nor check their
+        // permissions until the relay has restarted with the new id. So wait forever, and let the caller's deadline
+        // expire.
+        let cluster_id = connection.cluster_id();
+        let is_other_cluster = cluster_id != 0 && cluster_id != self.node().identity().cluster_id;
+        if is_other_cluster {
             return std::future::pending().await;
         }
         connection

@@ -1,4 +1,4 @@
-//! Sorts more events by their revisions than fit into memory.
+//! A queue of events, ordered by revision, that spills to disk.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -23,7 +23,7 @@ const CHUNKS_PER_RUN: usize = 256;
 
 /// A queue that returns events sorted by revision. Events of one revision keep the order in which they were pushed.
 ///
-/// It keeps them in a file without a name, so nothing is left of it after a crash. No future is cancel safe.
+/// The file has no name, so nothing is left of it after a crash. No method is cancel safe.
 pub(crate) struct Spool {
     workers: Workers,
     /// Place for the file. Without one, all events stay in memory.
@@ -37,13 +37,65 @@ pub(crate) struct Spool {
     in_memory: BTreeMap<(i64, u64), Event>,
     next_number: u64,
     /// Chunks that haven't been read, by their first revision and their offset in the file.
-    chunks: BTreeMap<(i64, u64), Chunk>,
+    chunks: BTreeMap<(i64, u64), SpilledChunk>,
 }
 
-/// Complete revisions of a run.
-struct Chunk {
+/// Complete revisions of a run, in the file.
+struct SpilledChunk {
+    first_revision: i64,
+    offset: u64,
     bytes: usize,
     checksum: u32,
+}
+
+impl SpilledChunk {
+    /// Writes sorted events at an offset of the file. Blocks on the disk.
+    fn write(file: &File, offset: u64, events: Vec<Event>) -> io::Result<SpilledChunk> {
+        let first_revision = events.first().map_or(0, revision_of);
+        let message = Relayed {
+            events,
+            ..Relayed::default()
+        };
+        let data = message.encode_to_vec();
+
+        file.write_all_at(&data, offset)?;
+        Ok(SpilledChunk {
+            first_revision,
+            offset,
+            bytes: data.len(),
+            checksum: crc32c::crc32c(&data),
+        })
+    }
+
+    /// Reads the events. Blocks on the disk.
+    fn read(&self, file: &File) -> io::Result<Vec<Event>> {
+        let mut data = vec![0; self.bytes];
+        file.read_exact_at(&mut data, self.offset)?;
+        if crc32c::crc32c(&data) != self.checksum {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the disk has returned damaged data",
+            ));
+        }
+
+        let message = Relayed::decode(Bytes::from(data)).map_err(io::Error::other)?;
+        Ok(message.events)
+    }
+}
+
+/// Writes batches of events as consecutive chunks, beginning at `offset`.
+fn write_chunks(
+    file: &File,
+    mut offset: u64,
+    batches: impl Iterator<Item = Vec<Event>>,
+) -> io::Result<Vec<SpilledChunk>> {
+    let mut chunks = Vec::new();
+    for events in batches {
+        let chunk = SpilledChunk::write(file, offset, events)?;
+        offset += chunk.bytes as u64;
+        chunks.push(chunk);
+    }
+    Ok(chunks)
 }
 
 impl Spool {
@@ -67,42 +119,55 @@ impl Spool {
 
     /// Adds events. They must be newer than every event taken so far.
     pub(crate) async fn push(&mut self, events: Vec<Event>) -> io::Result<()> {
-        self.pushed_bytes += events
-            .iter()
-            .map(|event| size_of::<Event>() + event.encoded_len())
-            .sum::<usize>();
+        for event in &events {
+            self.pushed_bytes += size_of::<Event>() + event.encoded_len();
+        }
         self.insert(events);
-        match &self.directory {
-            Some(directory) if self.pushed_bytes >= self.run_bytes => {
-                self.write_run(directory.clone()).await
+
+        if let Some(directory) = &self.directory
+            && self.pushed_bytes >= self.run_bytes
+        {
+            self.write_run(directory.clone()).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes and returns the oldest events, in whole revisions, until they reach `target_bytes` or the queue is
+    /// empty.
+    pub(crate) async fn take(&mut self, target_bytes: usize) -> io::Result<Vec<Event>> {
+        let mut events = Vec::new();
+        let mut taken_bytes = 0;
+        loop {
+            while let Some(chunk) = self.take_due_chunk() {
+                self.read_chunk(chunk).await?;
             }
-            _ => Ok(()),
+
+            let continues_revision = self.oldest_in_memory() == events.last().map(revision_of);
+            if taken_bytes >= target_bytes && !continues_revision {
+                return Ok(events);
+            }
+
+            let Some((_, event)) = self.in_memory.pop_first() else {
+                return Ok(events);
+            };
+            taken_bytes += event.encoded_len();
+            events.push(event);
         }
     }
 
-    /// Takes the oldest revisions completely, until they have `bytes` or none is left.
-    pub(crate) async fn take(&mut self, bytes: usize) -> io::Result<Vec<Event>> {
-        let mut events = Vec::new();
-        let mut taken = 0;
-        loop {
-            let oldest = self
-                .in_memory
-                .first_key_value()
-                .map(|(&(revision, _), _)| revision);
-            let due = self
-                .chunks
-                .first_entry()
-                .filter(|chunk| oldest.is_none_or(|oldest| chunk.key().0 <= oldest));
-            if let Some(((_, offset), chunk)) = due.map(|chunk| chunk.remove_entry()) {
-                self.read_chunk(offset, chunk).await?;
-            } else if (taken < bytes || oldest == events.last().map(revision_of))
-                && let Some((_, event)) = self.in_memory.pop_first()
-            {
-                taken += event.encoded_len();
-                events.push(event);
-            } else {
-                return Ok(events);
-            }
+    fn oldest_in_memory(&self) -> Option<i64> {
+        let (&(revision, _), _) = self.in_memory.first_key_value()?;
+        Some(revision)
+    }
+
+    /// Removes and returns the first chunk on disk, unless an event in memory is older. Such a chunk must be read
+    /// before the next event is taken.
+    fn take_due_chunk(&mut self) -> Option<SpilledChunk> {
+        let oldest = self.oldest_in_memory();
+        let first = self.chunks.first_entry()?;
+        match oldest {
+            Some(oldest) if oldest < first.get().first_revision => None,
+            _ => Some(first.remove()),
         }
     }
 
@@ -114,64 +179,40 @@ impl Spool {
         }
     }
 
+    /// Moves all events from memory to the end of the file, which the first run creates in `directory`.
     async fn write_run(&mut self, directory: PathBuf) -> io::Result<()> {
         let file = self.file.clone();
-        let mut end = self.file_bytes;
-        let events = std::mem::take(&mut self.in_memory);
-        let chunk_bytes = self.run_bytes / CHUNKS_PER_RUN;
-        let write = move || {
-            let file = file.map_or_else(|| tempfile::tempfile_in(directory).map(Arc::new), Ok)?;
-            let mut chunks = Vec::new();
-            for events in batches(events.into_values(), chunk_bytes) {
-                let first = events.first().map_or(0, revision_of);
-                let data = Relayed {
-                    events,
-                    ..Relayed::default()
-                }
-                .encode_to_vec();
-                file.write_all_at(&data, end)?;
-                chunks.push((
-                    (first, end),
-                    Chunk {
-                        bytes: data.len(),
-                        checksum: crc32c::crc32c(&data),
-                    },
-                ));
-                end += data.len() as u64;
-            }
-            Ok::<_, io::Error>((file, end, chunks))
-        };
-        let (file, end, chunks) = self
-            .workers
-            .blocking(write)
-            .await
-            .map_err(io::Error::other)??;
+        let offset = self.file_bytes;
+        let events = std::mem::take(&mut self.in_memory).into_values();
+        let batches = batches(events, self.run_bytes / CHUNKS_PER_RUN);
+
+        let written = self.workers.blocking(move || {
+            let file = match file {
+                Some(file) => file,
+                None => Arc::new(tempfile::tempfile_in(directory)?),
+            };
+            let chunks = write_chunks(&file, offset, batches)?;
+            Ok::<_, io::Error>((file, chunks))
+        });
+        let (file, chunks) = written.await.map_err(io::Error::other)??;
+
         self.file = Some(file);
-        self.file_bytes = end;
         self.pushed_bytes = 0;
-        self.chunks.extend(chunks);
+        for chunk in chunks {
+            self.file_bytes += chunk.bytes as u64;
+            self.chunks
+                .insert((chunk.first_revision, chunk.offset), chunk);
+        }
         Ok(())
     }
 
-    async fn read_chunk(&mut self, offset: u64, chunk: Chunk) -> io::Result<()> {
+    /// Brings the events of a chunk back into memory.
+    async fn read_chunk(&mut self, chunk: SpilledChunk) -> io::Result<()> {
         let file = self.file.clone().ok_or(io::ErrorKind::NotFound)?;
-        let read = move || {
-            let mut data = vec![0; chunk.bytes];
-            file.read_exact_at(&mut data, offset)?;
-            if crc32c::crc32c(&data) != chunk.checksum {
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    "the disk has returned damaged data",
-                ));
-            }
-            Relayed::decode(Bytes::from(data)).map_err(io::Error::other)
-        };
-        let chunk = self
-            .workers
-            .blocking(read)
-            .await
-            .map_err(io::Error::other)??;
-        self.insert(chunk.events);
+        let read = self.workers.blocking(move || chunk.read(&file));
+        let events = read.await.map_err(io::Error::other)??;
+
+        self.insert(events);
         Ok(())
     }
 }
@@ -193,14 +234,14 @@ mod tests {
     }
 
     fn changes(mod_revision: i64, count: i64) -> Vec<Event> {
-        let pair = |n| KeyValue {
-            key: format!("{n}").into(),
-            mod_revision,
-            ..KeyValue::default()
-        };
         (0..count)
-            .map(|n| Event {
-                kv: Some(pair(n)),
+            .map(|n| KeyValue {
+                key: format!("{n}").into(),
+                mod_revision,
+                ..KeyValue::default()
+            })
+            .map(|pair| Event {
+                kv: Some(pair),
                 ..Event::default()
             })
             .collect()
@@ -214,18 +255,21 @@ mod tests {
         let revisions: Vec<_> = (1..=4_000)
             .map(|revision| changes(revision, random.random_range(1..6)))
             .collect();
+
         let mut listed = revisions[..2_000].to_vec();
         let mut later = revisions[2_000..].chunks(40);
         listed.shuffle(random);
         for events in listed {
             spool.push(events).await.unwrap();
         }
+
         let mut taken = Vec::new();
         while !spool.is_empty() {
             spool
                 .push(later.next().unwrap_or_default().concat())
                 .await
                 .unwrap();
+
             let events = spool.take(500).await.unwrap();
             assert!(
                 taken.last().map(revision_of) < events.first().map(revision_of),
@@ -238,6 +282,7 @@ mod tests {
             );
             taken.extend(events);
         }
+
         assert!(taken == revisions.concat());
         assert_eq!(directory.path().read_dir().unwrap().count(), 0);
     }

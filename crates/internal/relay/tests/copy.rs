@@ -14,7 +14,7 @@ use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::storagepb::Relayed;
-use stentor_relay::{CopyError, Relay, RelayMetrics, Source};
+use stentor_relay::{CopyError, Relay, RelayMetrics, SourceCluster};
 use stentor_server::config::Config;
 use stentor_server::member::Member;
 use stentor_testkit::TestServer;
@@ -32,7 +32,7 @@ struct Copy {
 
 impl Copy {
     async fn start(source: &TestServer, disks: &Disks) -> Copy {
-        Copy::of(Source::new(source.client()), disks).await
+        Copy::of(SourceCluster::new(source.client()), disks).await
     }
 
     /// Starts a copy, and waits until it has caught up for the first time.
@@ -42,7 +42,7 @@ impl Copy {
         copy
     }
 
-    async fn of(source: Source, disks: &Disks) -> Copy {
+    async fn of(source: SourceCluster, disks: &Disks) -> Copy {
         let mut config = Config::from_flags(&[]).unwrap();
         config.node.cluster_id = Some(source.newest().await.unwrap().cluster_id());
         let environment = Environment {
@@ -50,6 +50,7 @@ impl Copy {
             ..Environment::system()
         };
         let server = Member::new(disks.storage().unwrap(), &config, environment).unwrap();
+
         let relay = Relay::new(server.node.clone(), source, RelayMetrics::default());
         let copying = tokio::spawn(relay.clone().run());
         Copy {
@@ -86,10 +87,9 @@ impl Copy {
     }
 
     fn pairs(&self, revision: Revision) -> Vec<KeyValue> {
-        let (key, range_end) = (b"\0".as_ref().into(), b"\0".as_ref().into());
         let all = RangeRequest {
-            key,
-            range_end,
+            key: "\0".into(),
+            range_end: "\0".into(),
             revision: revision.get(),
             ..RangeRequest::default()
         };
@@ -128,46 +128,26 @@ async fn change(client: &Client, random: &mut StdRng) -> bool {
     }
 }
 
+fn to_wire(pair: &stentor_client::KeyValue) -> KeyValue {
+    KeyValue {
+        key: pair.key().clone(),
+        value: pair.value().clone(),
+        create_revision: pair.create_revision().get(),
+        mod_revision: pair.mod_revision().get(),
+        version: pair.version() as i64,
+        lease: pair.lease().map_or(0, |lease| lease.get()),
+    }
+}
+
 /// Compares all pairs at every revision that both can read.
 async fn compare(copy: &Copy, client: &Client, seed: u64) -> usize {
-    let mut at = copy.relay.floor();
+    let mut at = copy.relay.oldest_readable_revision();
     let newest = copy.relay.revision();
     let mut compared = 0;
     while at <= newest {
         if let Ok(list) = client.list(KeyRange::all()).at(at).await {
-            let theirs: Vec<_> = list
-                .pairs()
-                .iter()
-                .map(|pair| (pair.key().clone(), pair.value().clone()))
-                .collect();
-            let ours = copy.pairs(at);
-            let meta = |pair: &KeyValue| {
-                (
-                    pair.create_revision,
-                    pair.mod_revision,
-                    pair.version,
-                    pair.lease,
-                )
-            };
-            let source_meta = list.pairs().iter().map(|pair| {
-                let lease = pair.lease().map_or(0, |lease| lease.get());
-                (
-                    pair.create_revision().get(),
-                    pair.mod_revision().get(),
-                    pair.version() as i64,
-                    lease,
-                )
-            });
-            assert!(
-                source_meta.eq(ours.iter().map(meta)),
-                "seed {seed}, revision {at}"
-            );
-            assert!(
-                ours.into_iter()
-                    .map(|pair| (pair.key, pair.value))
-                    .eq(theirs),
-                "seed {seed}, revision {at}"
-            );
+            let theirs = list.pairs().iter().map(to_wire);
+            assert!(theirs.eq(copy.pairs(at)), "seed {seed}, revision {at}");
             compared += 1;
         }
         at = at.next();
@@ -184,6 +164,7 @@ async fn a_copy_equals_its_source_after_any_interruption() {
     let mut restarts = 0;
     let mut compactions = 0;
     let mut lagging = 0;
+
     for seed in 0..12 {
         let random = &mut StdRng::seed_from_u64(seed);
         let source = TestServer::start().await.unwrap();
@@ -191,6 +172,7 @@ async fn a_copy_equals_its_source_after_any_interruption() {
         for _ in 0..random.random_range(0..50) {
             changes += usize::from(change(&client, random).await);
         }
+
         let mut disks = Disks::new();
         let mut copy = Copy::start(&source, &disks).await;
         for _ in 0..25 {
@@ -216,6 +198,7 @@ async fn a_copy_equals_its_source_after_any_interruption() {
                 }
                 _ => changes += usize::from(change(&client, random).await),
             }
+
             lagging += u32::from(copy.relay.revision() < source.revision());
             if copy.copying.is_finished() {
                 // The first copy was interrupted.
@@ -226,10 +209,12 @@ async fn a_copy_equals_its_source_after_any_interruption() {
                 copy = Copy::start(&source, &disks).await;
             }
         }
+
         copy.catch_up(&source).await;
         compared += compare(&copy, &client, seed).await;
         copy.end(&disks).await;
     }
+
     let reached = [
         changes,
         compared,
@@ -249,16 +234,19 @@ async fn lost_history_needs_a_new_copy() {
         source.put("k", value).await.unwrap();
     }
     let saved = source.save().unwrap();
+
     let disks = Disks::new();
     let copy = Copy::ready(&source, &disks).await;
     assert!(
         copy.relay.status().borrow().is_connected || copy.relay.revision() == source.revision()
     );
     copy.end(&disks).await;
+
     source.put("k", "4").await.unwrap();
     source.put("k", "5").await.unwrap();
     source.put("k", "6").await.unwrap();
     source.compact().await.unwrap();
+
     let mut copy = Copy::start(&source, &disks).await;
     let error = copy.failed().await;
     assert!(
@@ -271,7 +259,8 @@ async fn lost_history_needs_a_new_copy() {
     let disks = Disks::new();
     let mut copy = Copy::start(&source, &disks).await;
     copy.catch_up(&source).await;
-    assert_eq!(copy.relay.floor(), source.revision());
+    assert_eq!(copy.relay.oldest_readable_revision(), source.revision());
+
     // The source is restored from a backup while it is copied.
     source.restore(&saved).await.unwrap();
     let error = copy.failed().await;
@@ -289,13 +278,13 @@ async fn a_restored_source_with_later_revisions_needs_a_new_copy() {
         source.put("k", "1").await.unwrap();
         let disks = Disks::new();
         let mut copy = Copy::ready(&source, &disks).await;
+
         // A change that the source has lost, and its next change after the restore.
         let lost = source.revision().next();
-        let (create_revision, mod_revision) = (lost.get(), lost.get());
         let pair = KeyValue {
             key: "k".into(),
-            create_revision,
-            mod_revision,
+            create_revision: lost.get(),
+            mod_revision: lost.get(),
             version: 1,
             ..KeyValue::default()
         };
@@ -315,6 +304,7 @@ async fn a_restored_source_with_later_revisions_needs_a_new_copy() {
             .apply_relayed(relayed)
             .await
             .unwrap();
+
         source.put("new", "1").await.unwrap();
         source.cut();
         let error = copy.failed().await;
@@ -339,11 +329,13 @@ async fn a_restored_source_that_differs_only_in_an_old_value_needs_a_new_copy() 
         }
         source
     }
+
     let original = source_with("1").await;
     let disks = Disks::new();
     let copy = Copy::ready(&original, &disks).await;
     copy.catch_up(&original).await;
     copy.end(&disks).await;
+
     let restored = source_with("2").await;
     let mut copy = Copy::start(&restored, &disks).await;
     let error = copy.failed().await;
@@ -363,7 +355,7 @@ async fn a_copy_has_older_history_and_survives_an_unreachable_source() {
     let disks = Disks::new();
     let copy = Copy::ready(&source, &disks).await;
     assert_eq!(
-        (copy.relay.floor(), copy.relay.revision()),
+        (copy.relay.oldest_readable_revision(), copy.relay.revision()),
         (Revision::FIRST, source.revision())
     );
     assert_eq!(copy.pairs(Revision::new(5).unwrap())[0].value, "3");
@@ -393,13 +385,15 @@ async fn a_large_list_is_copied_in_several_entries() {
             .unwrap();
     }
     source.compact().await.unwrap();
+
     let disks = Disks::new();
     let copy = Copy::ready(&source, &disks).await;
     assert_eq!(
-        (copy.relay.floor(), copy.relay.revision()),
+        (copy.relay.oldest_readable_revision(), copy.relay.revision()),
         (source.revision(), source.revision())
     );
     assert_eq!(compare(&copy, &client, 0).await, 1);
+
     // The first entry of the log is the new leader's. The list of 3 MB takes several more, of about 1 MiB each.
     assert!(
         copy.relay.node().leadership.committed_index() > 4,
@@ -415,6 +409,7 @@ async fn a_list_may_take_longer_than_the_source_keeps_its_history() {
     let random = &mut StdRng::seed_from_u64(1);
     let client = source.client();
     let disks = Disks::new();
+
     // About 25 pages.
     for first in (0..1_500).step_by(50) {
         client
@@ -423,6 +418,7 @@ async fn a_list_may_take_longer_than_the_source_keeps_its_history() {
             .unwrap();
     }
     source.compact().await.unwrap();
+
     let copy = Copy::start(&source, &disks).await;
     let mut revisions = Vec::new();
     while copy.relay.node().view().compacted().is_none() {
@@ -435,9 +431,10 @@ async fn a_list_may_take_longer_than_the_source_keeps_its_history() {
         }
     }
     assert!(
-        copy.relay.floor() > revisions[0],
+        copy.relay.oldest_readable_revision() > revisions[0],
         "no compaction has overtaken the list"
     );
+
     copy.catch_up(&source).await;
     assert!(compare(&copy, &client, 0).await > 0);
     copy.end(&disks).await;
@@ -449,6 +446,7 @@ async fn a_copy_that_ends_with_a_deletion_notices_a_restored_source() {
         let source = TestServer::start().await.unwrap();
         let disks = Disks::new();
         let copy = Copy::ready(&source, &disks).await;
+
         // Two changes that the source has lost.
         let lost = [(EventType::Put, 2), (EventType::Delete, 3)].map(|(kind, mod_revision)| {
             let pair = KeyValue {
@@ -475,11 +473,13 @@ async fn a_copy_that_ends_with_a_deletion_notices_a_restored_source() {
             .await
             .unwrap();
         copy.end(&disks).await;
+
         source.put("a", "").await.unwrap();
         source.put("b", "").await.unwrap();
         if is_compacted {
             source.compact().await.unwrap();
         }
+
         let mut copy = Copy::start(&source, &disks).await;
         let error = copy.failed().await;
         assert!(error.needs_new_copy(), "{error}");
@@ -508,6 +508,7 @@ async fn a_copy_of_a_quiet_prefix_notices_a_restored_source() {
         }
         source
     }
+
     let other = ("other", Some(""));
     // Each case has the change that the restore loses, and the change that reuses its revision.
     let cases = [
@@ -518,15 +519,22 @@ async fn a_copy_of_a_quiet_prefix_notices_a_restored_source() {
         (("/p/a", Some("lost")), ("/p/a", Some("new"))),
         (other, other),
     ];
+
     for (lost, instead) in cases {
         let disks = Disks::new();
         let relay = async |source: &TestServer| {
-            Copy::of(Source::new(source.client()).with_prefix("/p/"), &disks).await
+            Copy::of(
+                SourceCluster::new(source.client()).with_prefix("/p/"),
+                &disks,
+            )
+            .await
         };
+
         let original = source_with(&[lost, other]).await;
         let copy = relay(&original).await;
         copy.relay.ready().await;
         copy.end(&disks).await;
+
         let restored = source_with(&[instead, other, other]).await;
         let mut copy = relay(&restored).await;
         if lost == instead {

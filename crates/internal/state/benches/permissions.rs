@@ -8,8 +8,8 @@ use stentor_proto::etcdserverpb::{
     AuthUserGrantRoleRequest, PutRequest, RangeRequest,
 };
 use stentor_proto::storagepb::{AuthChange, auth_change::Change, log_entry::Op};
-use stentor_state::auth::Request;
-use stentor_state::{Caller, Store, View};
+use stentor_state::auth::AccessRequest;
+use stentor_state::{Caller, StateStore, StateView};
 
 const USERS: usize = 1_000;
 const PERMISSIONS: usize = 100;
@@ -19,57 +19,60 @@ fn main() {
 }
 
 /// Creates users with a role each, and returns the state with one of them.
-fn enabled() -> Result<(View, Caller), stentor_mvcc::Error> {
-    let store = Store::open(MemoryEngine::open(&Disk::new())?, Default::default())?;
-    let change = |change| {
-        store
-            .execute(Op::Auth(AuthChange {
-                change: Some(change),
-            }))
-            .map(drop)
-    };
-    for n in 0..USERS {
-        let user = if n == 0 {
-            "root".into()
-        } else {
-            format!("user{n}")
-        };
-        let role = format!("role{n}");
-        let role = if n == 0 { "root".into() } else { role };
-        change(Change::UserAdd(AuthUserAddRequest {
-            name: user.clone(),
-            ..Default::default()
-        }))?;
-        if n > 0 {
-            change(Change::RoleAdd(AuthRoleAddRequest { name: role.clone() }))?;
-            for key in 0..PERMISSIONS {
-                let (key, range_end) = (
-                    format!("{n}/{key:03}/").into(),
-                    format!("{n}/{key:03}0").into(),
-                );
-                let perm = Some(Permission {
-                    perm_type: Type::Readwrite.into(),
-                    key,
-                    range_end,
-                });
-                change(Change::RoleGrantPermission(
-                    AuthRoleGrantPermissionRequest {
-                        name: role.clone(),
-                        perm,
-                    },
-                ))?;
-            }
-        }
-        change(Change::UserGrantRole(AuthUserGrantRoleRequest {
-            user,
-            role,
-        }))?;
+fn enabled() -> Result<(StateView, Caller), stentor_mvcc::Error> {
+    let store = StateStore::open(MemoryEngine::open(&Disk::new())?, Default::default())?;
+    add_user(&store, "root", "root")?;
+    for n in 1..USERS {
+        let role = add_role(&store, n)?;
+        add_user(&store, &format!("user{n}"), &role)?;
     }
-    change(Change::Enable(AuthEnableRequest {}))?;
+
+    change(&store, Change::Enable(AuthEnableRequest {}))?;
     Ok((store.view(), Caller::named("user500")))
 }
 
-fn authorize(bencher: Bencher<'_, '_>, request: &Request<'_>) {
+/// Adds a role with permissions for prefixes below `n/`, and returns its name.
+fn add_role(store: &StateStore, n: usize) -> Result<String, stentor_mvcc::Error> {
+    let name = format!("role{n}");
+    let role = AuthRoleAddRequest { name: name.clone() };
+    change(store, Change::RoleAdd(role))?;
+
+    for key in 0..PERMISSIONS {
+        let permission = Permission {
+            perm_type: Type::Readwrite.into(),
+            key: format!("{n}/{key:03}/").into(),
+            range_end: format!("{n}/{key:03}0").into(),
+        };
+        let grant = AuthRoleGrantPermissionRequest {
+            name: name.clone(),
+            perm: Some(permission),
+        };
+        change(store, Change::RoleGrantPermission(grant))?;
+    }
+    Ok(name)
+}
+
+fn add_user(store: &StateStore, name: &str, role: &str) -> Result<(), stentor_mvcc::Error> {
+    let user = AuthUserAddRequest {
+        name: name.to_owned(),
+        ..Default::default()
+    };
+    change(store, Change::UserAdd(user))?;
+
+    let grant = AuthUserGrantRoleRequest {
+        user: name.to_owned(),
+        role: role.to_owned(),
+    };
+    change(store, Change::UserGrantRole(grant))
+}
+
+fn change(store: &StateStore, change: Change) -> Result<(), stentor_mvcc::Error> {
+    let change = Some(change);
+    store.execute(Op::Auth(AuthChange { change }))?;
+    Ok(())
+}
+
+fn authorize(bencher: Bencher<'_, '_>, request: &AccessRequest<'_>) {
     match enabled() {
         Ok((view, caller)) => {
             assert!(
@@ -89,14 +92,14 @@ fn put(bencher: Bencher<'_, '_>) {
         value: vec![0; 256].into(),
         ..Default::default()
     };
-    authorize(bencher, &Request::Put(&put));
+    authorize(bencher, &AccessRequest::Put(&put));
 }
 
 #[divan::bench]
 fn get(bencher: Bencher<'_, '_>) {
     authorize(
         bencher,
-        &Request::Range(&RangeRequest {
+        &AccessRequest::Range(&RangeRequest {
             key: "500/042/pod".into(),
             ..Default::default()
         }),

@@ -11,7 +11,7 @@ use stentor_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, PutReque
 use stentor_proto::storagepb::log_entry::Op;
 
 use crate::ApplyResponse;
-use crate::tables::{Group, load_rows};
+use crate::tables::{ApplyGroup, load_rows};
 
 /// Prefix of the keys of alarm records.
 pub(crate) const PREFIX: &[u8] = b"alarm/";
@@ -83,32 +83,27 @@ impl Alarms {
     /// Returns the alarms selected by a request: one kind, or all if none is given; one member, or all if it is 0.
     pub(crate) fn select(&self, request: &AlarmRequest) -> Vec<Alarm> {
         let kind = AlarmKind::of(request.alarm);
-        let is_selected = |alarm: &Alarm| {
-            kind.is_none_or(|kind| kind == alarm.kind)
-                && (request.member_id == 0 || request.member_id == alarm.member_id)
-        };
-        self.iter().filter(is_selected).collect()
+        self.iter()
+            .filter(|alarm| kind.is_none_or(|kind| kind == alarm.kind))
+            .filter(|alarm| request.member_id == 0 || request.member_id == alarm.member_id)
+            .collect()
+    }
+
+    fn is_raised(&self, kind: AlarmKind) -> bool {
+        self.iter().any(|alarm| alarm.kind == kind)
     }
 
     /// Returns the error if an alarm blocks `op`. CORRUPT allows only alarm requests, membership changes, changes of
     /// users and roles, new lineages, and lease checkpoints, which renewals need. NOSPACE allows
     /// writes that free space, and small overwrites.
-    pub(crate) fn refuse(&self, group: &Group<'_>, op: &Op) -> Option<EtcdError> {
-        let is_raised = |kind| self.0.iter().any(|alarm| alarm.kind == kind);
-        let is_allowed = matches!(
-            op,
-            Op::Alarm(_)
-                | Op::Member(_)
-                | Op::Auth(_)
-                | Op::LeaseCheckpoint(_)
-                | Op::BeginLineage(_)
-                | Op::ClockJump(_)
-                | Op::JournalCursor(_)
-        );
-        if is_raised(AlarmKind::Corrupt) && !is_allowed {
-            return Some(EtcdError::Corrupt);
+    pub(crate) fn refuse(&self, group: &ApplyGroup<'_>, op: &Op) -> Option<EtcdError> {
+        if self.is_raised(AlarmKind::Corrupt) && !is_allowed_while_corrupt(op) {
+            Some(EtcdError::Corrupt)
+        } else if self.is_raised(AlarmKind::NoSpace) && needs_space(group, op) {
+            Some(EtcdError::NoSpace)
+        } else {
+            None
         }
-        (is_raised(AlarmKind::NoSpace) && needs_space(group, op)).then_some(EtcdError::NoSpace)
     }
 
     pub(crate) fn records(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
@@ -116,14 +111,30 @@ impl Alarms {
     }
 }
 
-fn needs_space(group: &Group<'_>, op: &Op) -> bool {
-    let needs_space = |put: &PutRequest| !(is_small_put(put) && group.contains(&put.key));
+fn is_allowed_while_corrupt(op: &Op) -> bool {
+    matches!(
+        op,
+        Op::Alarm(_)
+            | Op::Member(_)
+            | Op::Auth(_)
+            | Op::LeaseCheckpoint(_)
+            | Op::BeginLineage(_)
+            | Op::ClockJump(_)
+            | Op::JournalCursor(_)
+    )
+}
+
+fn needs_space(group: &ApplyGroup<'_>, op: &Op) -> bool {
     match op {
-        Op::Put(put) => needs_space(put),
-        Op::Txn(txn) => txn::any_put(txn, &needs_space),
+        Op::Put(put) => !is_small_overwrite(group, put),
+        Op::Txn(txn) => txn::any_put(txn, &|put| !is_small_overwrite(group, put)),
         Op::LeaseGrant(_) => true,
         _ => false,
     }
+}
+
+fn is_small_overwrite(group: &ApplyGroup<'_>, put: &PutRequest) -> bool {
+    is_small_put(put) && group.contains(&put.key)
 }
 
 impl Alarm {
@@ -153,58 +164,58 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<Alarms, Error> {
     Ok(alarms)
 }
 
-/// Reassigns the NOSPACE alarms of members that have left a journal to a running member, because a member disarms only
-/// its own alarms automatically.
-pub(crate) fn reassign(group: &mut Group<'_>) {
-    let members = group.extension.members.clone();
+/// Moves the NOSPACE alarms of departed members to a running member, because a member only clears its own alarms
+/// automatically. Members depart only in a cluster that runs on a [journal](crate::journal).
+pub(crate) fn reassign(group: &mut ApplyGroup<'_>) {
+    let members = &group.extension.members;
     let Some(successor) = members.voters().next() else {
         return;
     };
-    let is_left =
-        |alarm: &Alarm| alarm.kind == AlarmKind::NoSpace && members.get(alarm.member_id).is_none();
-    for left in group
-        .extension
-        .alarms
-        .iter()
-        .filter(is_left)
-        .collect::<Vec<_>>()
-    {
-        for (action, member_id) in [
-            (AlarmAction::Deactivate, left.member_id),
-            (AlarmAction::Activate, successor),
-        ] {
-            change(
-                group,
-                &AlarmRequest {
-                    action: action.into(),
-                    member_id,
-                    alarm: AlarmType::Nospace.into(),
-                },
-            );
-        }
+
+    let alarms = group.extension.alarms.iter();
+    let orphaned: Vec<Alarm> = alarms
+        .filter(|alarm| alarm.kind == AlarmKind::NoSpace && members.get(alarm.member_id).is_none())
+        .collect();
+
+    for mut alarm in orphaned {
+        clear(group, alarm);
+        alarm.member_id = successor;
+        raise(group, alarm);
     }
 }
 
 /// Raises, clears or lists alarms. Returns the affected ones.
-pub(crate) fn change(group: &mut Group<'_>, request: &AlarmRequest) -> ApplyResponse {
-    let alarms = &mut group.extension.alarms;
+pub(crate) fn change(group: &mut ApplyGroup<'_>, request: &AlarmRequest) -> ApplyResponse {
+    let alarms = &group.extension.alarms;
     let alarm = AlarmKind::of(request.alarm).map(|kind| Alarm {
         member_id: request.member_id,
         kind,
     });
-    ApplyResponse::Alarm(match (request.action(), alarm) {
+
+    let affected = match (request.action(), alarm) {
         (AlarmAction::Get, _) => alarms.select(request),
         (AlarmAction::Activate, Some(alarm)) => {
-            if alarms.0.insert(alarm) {
-                group.put_record(alarm.to_key(), &[][..]);
-            }
+            raise(group, alarm);
             vec![alarm]
         }
-        (AlarmAction::Deactivate, Some(alarm)) if alarms.0.remove(&alarm) => {
-            group.delete_record(alarm.to_key());
+        (AlarmAction::Deactivate, Some(alarm)) if alarms.0.contains(&alarm) => {
+            clear(group, alarm);
             vec![alarm]
         }
         // The request has no kind, or its alarm wasn't raised.
         _ => Vec::new(),
-    })
+    };
+    ApplyResponse::Alarm(affected)
+}
+
+fn raise(group: &mut ApplyGroup<'_>, alarm: Alarm) {
+    if group.extension.alarms.0.insert(alarm) {
+        group.put_record(alarm.to_key(), &[][..]);
+    }
+}
+
+fn clear(group: &mut ApplyGroup<'_>, alarm: Alarm) {
+    if group.extension.alarms.0.remove(&alarm) {
+        group.delete_record(alarm.to_key());
+    }
 }

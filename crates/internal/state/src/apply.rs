@@ -1,55 +1,47 @@
 //! Evaluates log entries.
 
 use stentor_mvcc::{Error, Responses};
-use stentor_proto::storagepb::log_entry::Op;
+use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
 
-use crate::auth::Request;
-use crate::tables::Group;
+use crate::auth::AccessRequest;
+use crate::tables::ApplyGroup;
 use crate::{
-    ApplyResponse, Caller, Input, Outcome, alarm, auth, clock, journal, lease, lineage, member,
-    relayed,
+    ApplyInput, ApplyOutcome, ApplyResponse, Caller, alarm, auth, clock, journal, lease, lineage,
+    member, relayed,
 };
 
-/// Evaluates one entry. Refusing an entry is a valid outcome: the entry then has no effect. After an error, the whole
-/// group must be discarded.
+/// Evaluates one entry.
+///
+/// `Ok(Err(_))` means that the entry was refused and had no effect, so the group can continue. After an outer `Err`,
+/// the whole group must be discarded.
 ///
 /// Key-value pairs that only the response needs are read later, or not at all if no caller awaits the response.
-pub(crate) fn evaluate(group: &mut Group<'_>, input: &dyn Input) -> Result<Outcome, Error> {
+pub(crate) fn evaluate(
+    group: &mut ApplyGroup<'_>,
+    input: &dyn ApplyInput,
+) -> Result<ApplyOutcome, Error> {
     let entry = input.entry();
     let Some(op) = &entry.op else {
         // Every member ignores this entry, for example because its proposer was no longer the leader.
         return Ok(Ok(ApplyResponse::NoOp));
     };
-    // Permissions may have changed since the entry was proposed.
-    let auth = &group.extension.auth;
-    if auth.is_enabled()
-        && let Err(refusal) = auth.authorize(
-            &Caller::of_entry(entry),
-            &Request::of_op(op),
-            group.attachments(),
-        )
-    {
+    if let Err(refusal) = admit(group, entry, op) {
         return Ok(Err(refusal));
     }
-    if let Some(refusal) = group
-        .extension
-        .alarms
-        .refuse(group, op)
-        .or_else(|| relayed::refuse(group, op))
-    {
-        return Ok(Err(refusal));
-    }
+
     let responses = if input.is_awaited() {
         Responses::Awaited
     } else {
         Responses::Dropped
     };
-    // Entries can overtake each other, and the clocks of their proposers differ a little.
+    // Keep the timestamps of changes from going backwards: entries can overtake each other, and the clocks of their
+    // proposers differ a little.
     group.begin(entry.time_unix_ms.max(group.latest_unix_ms), responses);
     if entry.records_user {
         group.set_user(&entry.user);
     }
+
     match run(group, op) {
         Ok(response) => Ok(Ok(response)),
         Err(Error::Refused(error)) => Ok(Err(error)),
@@ -57,7 +49,25 @@ pub(crate) fn evaluate(group: &mut Group<'_>, input: &dyn Input) -> Result<Outco
     }
 }
 
-fn run(group: &mut Group<'_>, op: &Op) -> Result<ApplyResponse, Error> {
+/// Checks that permissions, alarms and the role of the store allow an entry's operation.
+fn admit(group: &ApplyGroup<'_>, entry: &LogEntry, op: &Op) -> Result<(), EtcdError> {
+    // Permissions may have changed since the entry was proposed.
+    let auth = &group.extension.auth;
+    if auth.is_enabled() {
+        let caller = Caller::of_entry(entry);
+        auth.authorize(&caller, &AccessRequest::of_op(op), group.attachments())?;
+    }
+
+    if let Some(refusal) = group.extension.alarms.refuse(group, op) {
+        return Err(refusal);
+    }
+    if let Some(refusal) = relayed::refuse(group, op) {
+        return Err(refusal);
+    }
+    Ok(())
+}
+
+fn run(group: &mut ApplyGroup<'_>, op: &Op) -> Result<ApplyResponse, Error> {
     match op {
         Op::Put(put) => group.put(put).map(ApplyResponse::Put),
         Op::DeleteRange(delete) => group.delete_range(delete).map(ApplyResponse::DeleteRange),

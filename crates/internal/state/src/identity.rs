@@ -5,7 +5,7 @@ use stentor_mvcc::Error;
 use stentor_mvcc::engine::{Batch, Durability, Engine, Family};
 use stentor_proto::storagepb::Identity;
 
-use crate::Store;
+use crate::StateStore;
 use crate::tables::load_record;
 
 pub(crate) const KEY: &[u8] = b"identity";
@@ -28,7 +28,7 @@ pub fn set_identity(engine: &dyn Engine, identity: &Identity) -> Result<(), Erro
     Ok(engine.write(batch, Durability::Synced)?)
 }
 
-impl Store {
+impl StateStore {
     /// Returns the stored identity of cluster and member, if any.
     ///
     /// # Errors

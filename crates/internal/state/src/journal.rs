@@ -1,12 +1,12 @@
-//! How far a store has applied a journal. The record changes atomically with the entries of each row, so a cache can be
-//! compared with the journal after any crash.
+//! How far a store has applied a *journal*: a log in an external database, which takes the place of Raft. The record
+//! changes atomically with the entries of each row, so the store can be compared with the journal after any crash.
 
 use stentor_mvcc::Error;
 use stentor_mvcc::engine::Engine;
 use stentor_proto::storagepb::JournalCursor;
 
-use crate::tables::{Group, load_record};
-use crate::{ApplyResponse, View};
+use crate::tables::{ApplyGroup, load_record};
+use crate::{ApplyResponse, StateView};
 
 /// Key of the record. Snapshots for members contain it, but backups don't.
 pub(crate) const KEY: &[u8] = b"journal";
@@ -19,7 +19,7 @@ pub fn journal_cursor(engine: &dyn Engine) -> Result<Option<JournalCursor>, Erro
     load_record(engine, KEY)
 }
 
-impl View {
+impl StateView {
     /// Returns the cursor, if the store has applied a row of a journal.
     pub fn journal_cursor(&self) -> Option<JournalCursor> {
         self.tables().journal
@@ -27,7 +27,7 @@ impl View {
 }
 
 /// Records the end of a row.
-pub(crate) fn advance(group: &mut Group<'_>, cursor: JournalCursor) -> ApplyResponse {
+pub(crate) fn advance(group: &mut ApplyGroup<'_>, cursor: JournalCursor) -> ApplyResponse {
     group.extension.journal = Some(cursor);
     group.put_record(KEY, prost::Message::encode_to_vec(&cursor));
     ApplyResponse::NoOp

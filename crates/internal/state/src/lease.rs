@@ -9,7 +9,7 @@ use stentor_proto::etcdserverpb::{LeaseCheckpoint, LeaseGrantRequest};
 use stentor_proto::storagepb::LeaseRecord;
 
 use crate::ApplyResponse;
-use crate::tables::{Group, load_rows};
+use crate::tables::{ApplyGroup, load_rows};
 
 /// Prefix of the keys of lease records.
 pub(crate) const PREFIX: &[u8] = b"lease/";
@@ -82,13 +82,11 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<Leases, Error> {
     load_rows(engine, PREFIX, "lease", |_, value| {
         let record = LeaseRecord::decode(value).ok()?;
         let id = LeaseId::new(record.id)?;
-        leases.by_id.insert_mut(
-            id,
-            Lease {
-                ttl_seconds: record.ttl_seconds,
-                remaining_seconds: remaining(record.remaining_seconds),
-            },
-        );
+        let lease = Lease {
+            ttl_seconds: record.ttl_seconds,
+            remaining_seconds: remaining(record.remaining_seconds),
+        };
+        leases.by_id.insert_mut(id, lease);
         Some(())
     })?;
     Ok(leases)
@@ -96,17 +94,18 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<Leases, Error> {
 
 /// Interprets the seconds that a lease has left: 0 stands for its full TTL.
 fn remaining(seconds: i64) -> Option<i64> {
-    Some(seconds).filter(|seconds| *seconds > 0)
+    (seconds > 0).then_some(seconds)
 }
 
 pub(crate) fn grant(
-    group: &mut Group<'_>,
+    group: &mut ApplyGroup<'_>,
     request: &LeaseGrantRequest,
 ) -> Result<ApplyResponse, Error> {
     let id = LeaseId::new(request.id).ok_or(EtcdError::LeaseNotFound)?;
     if group.extension.leases.by_id.contains_key(&id) {
         return Err(EtcdError::LeaseExist.into());
     }
+
     let lease = Lease {
         ttl_seconds: request.ttl,
         remaining_seconds: None,
@@ -115,37 +114,35 @@ pub(crate) fn grant(
     Ok(ApplyResponse::LeaseGrant(group.revision()))
 }
 
-fn store(group: &mut Group<'_>, id: LeaseId, lease: Lease) {
+fn store(group: &mut ApplyGroup<'_>, id: LeaseId, lease: Lease) {
     group.extension.leases.by_id.insert_mut(id, lease);
     let (key, value) = lease.record(id);
     group.put_record(key, value);
 }
 
 /// Revokes a lease and deletes its keys.
-pub(crate) fn revoke(group: &mut Group<'_>, id: i64) -> Result<ApplyResponse, Error> {
+pub(crate) fn revoke(group: &mut ApplyGroup<'_>, id: i64) -> Result<ApplyResponse, Error> {
     let id = LeaseId::new(id).ok_or(EtcdError::LeaseNotFound)?;
     if !group.extension.leases.by_id.remove_mut(&id) {
         return Err(EtcdError::LeaseNotFound.into());
     }
     group.delete_record(key(id));
+
     let (revision, deleted) = group.delete_attached(id)?;
     Ok(ApplyResponse::LeaseRevoke { revision, deleted })
 }
 
 /// Stores the remaining time of leases. Skips leases that have ended meanwhile.
-pub(crate) fn checkpoint(group: &mut Group<'_>, checkpoints: &[LeaseCheckpoint]) -> ApplyResponse {
+pub(crate) fn checkpoint(
+    group: &mut ApplyGroup<'_>,
+    checkpoints: &[LeaseCheckpoint],
+) -> ApplyResponse {
     for checkpoint in checkpoints {
         if let Some(id) = LeaseId::new(checkpoint.id)
-            && let Some(&lease) = group.extension.leases.get(id)
+            && let Some(mut lease) = group.extension.leases.get(id).copied()
         {
-            store(
-                group,
-                id,
-                Lease {
-                    remaining_seconds: remaining(checkpoint.remaining_ttl),
-                    ..lease
-                },
-            );
+            lease.remaining_seconds = remaining(checkpoint.remaining_ttl);
+            store(group, id, lease);
         }
     }
     ApplyResponse::LeaseCheckpoint

@@ -6,8 +6,8 @@
 //!
 //! # Design
 //!
-//! [`Store`] combines a [`stentor_mvcc::Store`], which owns the keys and their history, with [`Tables`], which owns the
-//! [`Leases`], [`Alarm`]s, [`Members`], and the users and roles ([`auth`]). The tables are an
+//! [`StateStore`] combines a [`stentor_mvcc::Store`], which owns the keys and their history, with [`Tables`], which
+//! owns the [`Leases`], [`Alarm`]s, [`Members`], and the users and roles ([`auth`]). The tables are an
 //! [extension](stentor_mvcc::Extension) of the MVCC store. To the MVCC store, a lease is only a number attached to
 //! keys; this crate decides which leases exist, and for how long.
 //!
@@ -16,17 +16,17 @@
 //! records of the tables, and the position of the last entry. A crash therefore leaves a state that the log continues
 //! exactly.
 //!
-//! The new state is then published by replacing a single pointer. A [`View`] holds the state that was current when it
-//! was created, so it has keys and tables as of the same log position, and never waits. Snapshots are also read from a
-//! view.
+//! The new state is then published by replacing a single pointer. A [`StateView`] holds the state that was current when
+//! it was created, so it has keys and tables as of the same log position, and never waits. Snapshots are also read from
+//! a view.
 //!
 //! ```
 //! use stentor_mvcc::{LogPosition, engine::memory};
 //! use stentor_proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
 //! use stentor_proto::storagepb::{LogEntry, log_entry::Op};
-//! use stentor_state::Store;
+//! use stentor_state::StateStore;
 //!
-//! let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+//! let store = StateStore::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
 //! let entry = |op| LogEntry { time_unix_ms: 1_700_000_000_000, op: Some(op), ..Default::default() };
 //! let grant = entry(Op::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 }));
 //! let put = entry(Op::Put(PutRequest { key: "k".into(), lease: 7, ..Default::default() }));
@@ -64,7 +64,7 @@ pub use journal::journal_cursor;
 pub use lease::{LEASE_BYTES, Lease, Leases};
 pub use lineage::{lineage, mark_restored};
 pub use member::{Members, members};
-pub use response::{ApplyResponse, Outcome};
-pub use store::{Input, Store};
+pub use response::{ApplyOutcome, ApplyResponse};
+pub use store::{ApplyInput, StateStore};
 pub use tables::Tables;
-pub use view::View;
+pub use view::StateView;

@@ -1,11 +1,11 @@
 //! The lineage of a store: one unbroken sequence of writes. See docs/design/integrity.md.
 //!
-//! | what begins one | how |
+//! | event that begins a lineage | how |
 //! |---|---|
-//! | a new cluster of one member | [`Store::begin_alone`] |
+//! | a new cluster of one member | [`StateStore::begin_alone`] |
 //! | a new cluster of several | the first member that publishes itself |
-//! | a restore | [`Store::mark_restored`], and then the first `BeginLineage` |
-//! | `--force-new-cluster`, salvage | [`Store::fork`], and then the `BeginLineage` of that fork |
+//! | a restore | [`StateStore::mark_restored`], and then the first `BeginLineage` |
+//! | `--force-new-cluster`, salvage | [`StateStore::fork`], and then the `BeginLineage` of that fork |
 //! | older copies on most voters | the first `BeginLineage` that names the present lineage as its parent |
 
 use prost::Message;
@@ -14,8 +14,8 @@ use stentor_mvcc::engine::{Batch, Durability, Engine, Family};
 use stentor_proto::Revision;
 use stentor_proto::storagepb::{BeginLineage, ForkRecord, LineageRecord, MemberRecord};
 
-use crate::tables::{Group, load_record};
-use crate::{ApplyResponse, Store, Tables, View, member};
+use crate::tables::{ApplyGroup, load_record};
+use crate::{ApplyResponse, StateStore, StateView, Tables, member};
 
 /// Key of the lineage's record. Snapshots between members contain it, but backups don't.
 pub(crate) const KEY: &[u8] = b"lineage";
@@ -23,7 +23,7 @@ pub(crate) const KEY: &[u8] = b"lineage";
 /// Key of the record that exists until a fork is complete. No snapshot contains it.
 pub(crate) const FORK_KEY: &[u8] = b"fork";
 
-/// Number of revisions that a bump skips if the clock is too far behind.
+/// Number of revisions that a [bump] skips if the clock is too far behind.
 const FALLBACK_BUMP: i64 = 1_000_000_000;
 
 /// Start of 2020 in milliseconds since 1970. A clock that shows an earlier time was never set.
@@ -44,27 +44,24 @@ pub fn lineage(engine: &dyn Engine) -> Result<LineageRecord, Error> {
     Ok(load_record(engine, KEY)?.unwrap_or_default())
 }
 
-/// Like [`Store::mark_restored`], for a store that isn't open.
+/// Like [`StateStore::mark_restored`], for a store that isn't open.
 ///
 /// # Errors
 /// Returns an error if the storage engine fails.
 pub fn mark_restored(engine: &dyn Engine, restore_id: u64, needs_bump: bool) -> Result<(), Error> {
+    let lineage = LineageRecord {
+        restore_id,
+        needs_bump,
+        ..LineageRecord::default()
+    };
+
     let mut batch = Batch::default();
-    batch.put(
-        Family::Meta,
-        KEY,
-        LineageRecord {
-            restore_id,
-            needs_bump,
-            ..LineageRecord::default()
-        }
-        .encode_to_vec(),
-    );
+    batch.put(Family::Meta, KEY, lineage.encode_to_vec());
     engine.write(batch, Durability::Synced)?;
     Ok(engine.flush()?)
 }
 
-impl View {
+impl StateView {
     /// Returns the lineage. Its id is 0 if it has not begun.
     pub fn lineage(&self) -> LineageRecord {
         self.tables().lineage
@@ -75,23 +72,23 @@ impl View {
         self.tables().fork
     }
 
-    /// Returns whether the store has the data of a lineage that has ended, and the next one has not begun. Clients must
-    /// not see it then, since its revisions may have had other meanings.
+    /// Returns whether the store's lineage has ended, and the next lineage has not begun. Clients must not read the
+    /// store meanwhile, since they may have seen other changes under the same revisions.
     pub fn awaits_lineage(&self) -> bool {
         let lineage = self.lineage();
         self.fork().is_some() || (lineage.id == 0 && lineage.restore_id != 0)
     }
 }
 
-impl Store {
+impl StateStore {
     /// Makes a store without a log the only member of a new cluster. No other member has to agree, so the lineage `id`
     /// begins at once, unless the store was restored.
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
-    pub fn begin_alone(&self, own: MemberRecord, id: u64) -> Result<(), Error> {
+    pub fn begin_alone(&self, own_member: MemberRecord, id: u64) -> Result<(), Error> {
         self.change_extension(|tables, batch| {
-            member::replace(tables, batch, &[own]);
+            member::replace(tables, batch, &[own_member]);
             if tables.lineage.restore_id == 0 {
                 tables.lineage.id = id;
                 batch.put(Family::Meta, KEY, tables.lineage.encode_to_vec());
@@ -99,8 +96,8 @@ impl Store {
         })
     }
 
-    /// Records that the store was restored from a backup, and [awaits](View::awaits_lineage) a lineage. `restore_id` is
-    /// not 0, and is the same on all members of the new cluster.
+    /// Records that the store was restored from a backup, and [awaits](StateView::awaits_lineage) a lineage.
+    /// `restore_id` is not 0, and is the same on all members of the new cluster.
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
@@ -115,8 +112,9 @@ impl Store {
         })
     }
 
-    /// Records durably that this member has lost writes. At its next start, it becomes a cluster of its own as with
-    /// `--force-new-cluster`, and begins a new lineage with a bump before it serves.
+    /// Records durably that this member lost writes. At its next start, it becomes a cluster of its own as with
+    /// `--force-new-cluster`. Before it serves, it begins a new lineage and skips the revisions that may have been
+    /// used.
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
@@ -128,13 +126,14 @@ impl Store {
         self.change_extension(|tables, batch| set_fork(tables, batch, fork))
     }
 
-    /// Makes `own` the only member, and records that the store [awaits](View::awaits_lineage) the lineage of `fork`.
+    /// Makes `own_member` the only member, and records that the store [awaits](StateView::awaits_lineage) the lineage of
+    /// `fork`.
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
-    pub fn fork(&self, own: MemberRecord, fork: ForkRecord) -> Result<(), Error> {
+    pub fn fork(&self, own_member: MemberRecord, fork: ForkRecord) -> Result<(), Error> {
         self.change_extension(|tables, batch| {
-            member::replace(tables, batch, &[own]);
+            member::replace(tables, batch, &[own_member]);
             set_fork(tables, batch, fork);
         })
     }
@@ -146,35 +145,42 @@ fn set_fork(tables: &mut Tables, batch: &mut Batch, fork: ForkRecord) {
 }
 
 /// Applies an entry that begins a lineage.
-pub(crate) fn apply(group: &mut Group<'_>, entry: &BeginLineage) -> Result<ApplyResponse, Error> {
-    if entry.id != 0 && (entry.is_fork || group.extension.lineage.id == entry.parent) {
-        // A fork has no parent, so that members of the old lineage refuse it: they don't share its log.
-        set(group, entry.id, entry.parent);
-        if let Some(unix_ms) = entry.bump_unix_ms {
-            bump(group, unix_ms)?;
-        }
-        group.break_history(group.compacted().unwrap_or_default());
-        // The log may also have the entry of an earlier fork.
-        if group
-            .extension
-            .fork
-            .take_if(|fork| fork.id == entry.id)
-            .is_some()
-        {
-            group.delete_record(FORK_KEY);
-        }
+pub(crate) fn apply(
+    group: &mut ApplyGroup<'_>,
+    entry: &BeginLineage,
+) -> Result<ApplyResponse, Error> {
+    let follows_current = entry.is_fork || group.extension.lineage.id == entry.parent;
+    if entry.id != 0 && follows_current {
+        begin(group, entry)?;
     }
     Ok(ApplyResponse::Lineage(group.extension.lineage))
 }
 
+fn begin(group: &mut ApplyGroup<'_>, entry: &BeginLineage) -> Result<(), Error> {
+    // A fork has no parent, so that members of the old lineage refuse it: they don't share its log.
+    set_lineage(group, entry.id, entry.parent);
+
+    if let Some(unix_ms) = entry.bump_unix_ms {
+        bump(group, unix_ms)?;
+    }
+    group.break_history(group.compacted().unwrap_or_default());
+
+    // Only the pending fork's own entry completes it. The log may also contain the entry of an earlier fork.
+    if group.extension.fork.is_some_and(|fork| fork.id == entry.id) {
+        group.extension.fork = None;
+        group.delete_record(FORK_KEY);
+    }
+    Ok(())
+}
+
 /// Begins the lineage of a new cluster, unless it has one or was restored.
-pub(crate) fn begin_first(group: &mut Group<'_>, id: u64) {
+pub(crate) fn begin_first(group: &mut ApplyGroup<'_>, id: u64) {
     if id != 0 && group.extension.lineage == LineageRecord::default() {
-        set(group, id, 0);
+        set_lineage(group, id, 0);
     }
 }
 
-fn set(group: &mut Group<'_>, id: u64, parent: u64) {
+fn set_lineage(group: &mut ApplyGroup<'_>, id: u64, parent: u64) {
     let lineage = LineageRecord {
         id,
         parent,
@@ -185,8 +191,9 @@ fn set(group: &mut Group<'_>, id: u64, parent: u64) {
     group.put_record(KEY, lineage.encode_to_vec());
 }
 
-fn bump(group: &mut Group<'_>, unix_ms: u64) -> Result<(), Error> {
-    let revision = bumped(group.revision(), unix_ms);
+/// Skips all revisions that earlier lineages may have used, and compacts there, so that their watchers must list again.
+fn bump(group: &mut ApplyGroup<'_>, unix_ms: u64) -> Result<(), Error> {
+    let revision = bumped_revision(group.revision(), unix_ms);
     if revision > group.revision() {
         group.copy_changes(&[], revision)?;
         group.compact(revision)?;
@@ -194,17 +201,19 @@ fn bump(group: &mut Group<'_>, unix_ms: u64) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the revision at which a lineage continues, derived from the time. No cluster averages 100,000 revisions per
-/// second over its life, so every earlier lineage is below that, whichever backup this one comes from.
+/// Returns the revision at which a new lineage continues, derived from the time. No cluster averages 100,000 revisions
+/// per second over its life, so the result is above the revisions of every earlier lineage, whichever backup was
+/// restored.
 ///
-/// If the clock is usable, the result must not run ahead of it, or the next lineage could begin below this one.
-fn bumped(revision: Revision, unix_ms: u64) -> Revision {
-    let now = unix_ms
+/// If the clock is usable, the result must not run ahead of it, or a later lineage could begin at a lower revision.
+fn bumped_revision(revision: Revision, unix_ms: u64) -> Revision {
+    let revision_by_time = unix_ms
         .saturating_sub(ORIGIN_UNIX_MS)
         .saturating_mul(REVISIONS_PER_MS)
         .min(HIGHEST_BY_TIME) as i64;
-    let bumped = if now > revision.get() {
-        now
+
+    let bumped = if revision_by_time > revision.get() {
+        revision_by_time
     } else {
         revision.get().saturating_add(FALLBACK_BUMP)
     };
@@ -219,7 +228,7 @@ mod tests {
     const NOW: i64 = 22_216_320_000_000;
 
     fn after(revision: i64, unix_ms: u64) -> i64 {
-        bumped(Revision::new(revision).unwrap(), unix_ms).get()
+        bumped_revision(Revision::new(revision).unwrap(), unix_ms).get()
     }
 
     #[test]

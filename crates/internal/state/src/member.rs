@@ -11,8 +11,8 @@ use stentor_proto::EtcdError;
 use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{MemberChange, MemberRecord};
 
-use crate::tables::{Group, load_rows};
-use crate::{ApplyResponse, Store, Tables, alarm, lineage, version};
+use crate::tables::{ApplyGroup, load_rows};
+use crate::{ApplyResponse, StateStore, Tables, alarm, lineage, version};
 
 /// Prefix of the keys of member records.
 pub(crate) const PREFIX: &[u8] = b"member/";
@@ -33,6 +33,17 @@ fn removed_key(id: u64) -> Vec<u8> {
 pub struct Members {
     by_id: BTreeMap<u64, MemberRecord>,
     removed: BTreeSet<u64>,
+}
+
+/// The effect of a change on one member, which determines the records to write.
+enum MemberUpdate<'a> {
+    /// The member was added or modified.
+    Stored(&'a MemberRecord),
+    /// The member was removed, and its id must never be used again.
+    Removed(u64),
+    /// The member left a cluster that runs on a [journal](crate::journal). Its id isn't recorded as removed, since such
+    /// a member gets a new id at each start.
+    Departed(u64),
 }
 
 impl Members {
@@ -75,7 +86,8 @@ impl Members {
         self.removed.iter().copied()
     }
 
-    /// Returns the highest cluster version that all members support, or 0 if one of them has not said so yet.
+    /// Returns the highest cluster version that all members support, or 0 if a member has not published its version
+    /// yet.
     pub fn common_version(&self) -> u32 {
         self.iter().map(|member| member.version).min().unwrap_or(0)
     }
@@ -87,43 +99,51 @@ impl Members {
     /// or `MemberNotEnoughStarted` when removing the last voter. Returns `Unhealthy` if the voters have changed since
     /// the change was found to be safe. The caller must then check its safety again.
     pub fn check(&self, change: &MemberChange) -> Result<(), EtcdError> {
-        if !change.checked_with.is_empty() && !self.voters().eq(change.checked_with.iter().copied())
-        {
+        let checked_with = &change.checked_with;
+        if !checked_with.is_empty() && !self.voters().eq(checked_with.iter().copied()) {
             return Err(EtcdError::Unhealthy);
         }
+
         match &change.change {
-            Some(Change::Add(member)) => {
-                if member.id == 0
-                    || self.by_id.contains_key(&member.id)
-                    || self.is_removed(member.id)
-                {
-                    return Err(EtcdError::MemberExist);
-                }
-                self.check_urls(member)?;
-                let learners = self.learners().count();
-                if member.is_learner && learners >= change.max_learners as usize {
-                    return Err(EtcdError::TooManyLearners);
-                }
-                Ok(())
-            }
-            Some(Change::Remove(id)) => {
-                self.find(*id)?;
-                // Keeps the last voter, since a cluster without voters can't commit anything.
-                if self.voters().eq([*id]) {
-                    Err(EtcdError::MemberNotEnoughStarted)
-                } else {
-                    Ok(())
-                }
-            }
-            Some(Change::Promote(id)) => match self.find(*id)?.is_learner {
-                true => Ok(()),
-                false => Err(EtcdError::MemberNotLearner),
-            },
+            Some(Change::Add(member)) => self.check_addition(member, change.max_learners as usize),
+            Some(Change::Remove(id)) => self.check_removal(*id),
+            Some(Change::Promote(id)) => self.check_promotion(*id),
             Some(Change::UpdatePeerUrls(member)) => {
-                self.find(member.id).and_then(|_| self.check_urls(member))
+                self.find(member.id)?;
+                self.check_urls(member)
             }
             Some(Change::Publish(member)) => self.find(member.id).map(drop),
             Some(Change::Arrive(_) | Change::Depart(_)) | None => Ok(()),
+        }
+    }
+
+    fn check_addition(&self, member: &MemberRecord, max_learners: usize) -> Result<(), EtcdError> {
+        if member.id == 0 || self.by_id.contains_key(&member.id) || self.is_removed(member.id) {
+            return Err(EtcdError::MemberExist);
+        }
+        self.check_urls(member)?;
+
+        if member.is_learner && self.learners().count() >= max_learners {
+            return Err(EtcdError::TooManyLearners);
+        }
+        Ok(())
+    }
+
+    fn check_removal(&self, id: u64) -> Result<(), EtcdError> {
+        self.find(id)?;
+
+        // The last voter stays, since a cluster without voters can't commit anything.
+        if self.voters().eq([id]) {
+            return Err(EtcdError::MemberNotEnoughStarted);
+        }
+        Ok(())
+    }
+
+    fn check_promotion(&self, id: u64) -> Result<(), EtcdError> {
+        if self.find(id)?.is_learner {
+            Ok(())
+        } else {
+            Err(EtcdError::MemberNotLearner)
         }
     }
 
@@ -132,49 +152,43 @@ impl Members {
     }
 
     fn check_urls(&self, member: &MemberRecord) -> Result<(), EtcdError> {
-        let mut others = self.iter().filter(|other| other.id != member.id);
-        let is_taken = others.any(|other| {
-            other
-                .peer_urls
-                .iter()
-                .any(|url| member.peer_urls.contains(url))
-        });
-        if is_taken {
+        let others = self.iter().filter(|other| other.id != member.id);
+        let mut taken_urls = others.flat_map(|other| &other.peer_urls);
+        if taken_urls.any(|url| member.peer_urls.contains(url)) {
             Err(EtcdError::PeerURLExist)
         } else {
             Ok(())
         }
     }
 
-    /// Applies a checked change. Returns the id of the changed member, and its new state unless it was removed.
-    fn apply(&mut self, change: &Change) -> Result<(u64, Option<&MemberRecord>), Error> {
+    /// Applies a checked change.
+    fn apply(&mut self, change: &Change) -> Result<MemberUpdate<'_>, Error> {
         let member = match change {
             Change::Add(new) | Change::Arrive(new) => {
                 self.by_id.entry(new.id).or_insert(new.clone())
             }
             Change::Remove(id) => {
-                self.checked(*id)?;
+                self.checked_member_mut(*id)?;
                 self.by_id.remove(id);
                 self.removed.insert(*id);
-                return Ok((*id, None));
+                return Ok(MemberUpdate::Removed(*id));
             }
             Change::Depart(id) => {
-                // The id isn't recorded, since each run on a journal has a new one.
                 self.by_id.remove(id);
-                return Ok((*id, None));
+                return Ok(MemberUpdate::Departed(*id));
             }
             Change::Promote(id) => {
-                let member = self.checked(*id)?;
+                let member = self.checked_member_mut(*id)?;
                 member.is_learner = false;
                 member
             }
             Change::UpdatePeerUrls(new) => {
-                let member = self.checked(new.id)?;
+                let member = self.checked_member_mut(new.id)?;
                 member.peer_urls.clone_from(&new.peer_urls);
                 member
             }
             Change::Publish(new) => {
-                let member = self.checked(new.id)?;
+                let member = self.checked_member_mut(new.id)?;
                 member.name.clone_from(&new.name);
                 member.client_urls.clone_from(&new.client_urls);
                 member.version = new.version;
@@ -184,17 +198,17 @@ impl Members {
                 member
             }
         };
-        Ok((member.id, Some(member)))
+
+        Ok(MemberUpdate::Stored(member))
     }
 
     /// Returns a member that [`Members::check`] has found.
-    fn checked(&mut self, id: u64) -> Result<&mut MemberRecord, Error> {
-        let missing = || {
+    fn checked_member_mut(&mut self, id: u64) -> Result<&mut MemberRecord, Error> {
+        self.by_id.get_mut(&id).ok_or_else(|| {
             Error::bug(format!(
                 "the membership change of {id:x} was checked, but there is no such member"
             ))
-        };
-        self.by_id.get_mut(&id).ok_or_else(missing)
+        })
     }
 
     pub(crate) fn records(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
@@ -216,16 +230,16 @@ pub fn members(engine: &dyn Engine) -> Result<Members, Error> {
         members.by_id.insert(member.id, member);
         Some(())
     })?;
+
     load_rows(engine, REMOVED_PREFIX, "member", |id, _| {
-        members
-            .removed
-            .insert(u64::from_be_bytes(id.try_into().ok()?));
+        let id = u64::from_be_bytes(id.try_into().ok()?);
+        members.removed.insert(id);
         Some(())
     })?;
     Ok(members)
 }
 
-impl Store {
+impl StateStore {
     /// Sets the members before the first log entry, or replaces them in a recovery. Members that are missing from the
     /// new list count as removed.
     ///
@@ -236,23 +250,23 @@ impl Store {
     }
 }
 
-/// Replaces all members; see [`Store::set_members`].
+/// Replaces all members; see [`StateStore::set_members`].
 pub(crate) fn replace(tables: &mut Tables, batch: &mut Batch, members: &[MemberRecord]) {
     let by_id: BTreeMap<u64, MemberRecord> = members
         .iter()
         .map(|member| (member.id, member.clone()))
         .collect();
+
     let mut removed = tables.members.removed.clone();
-    for id in tables
-        .members
-        .by_id
-        .keys()
-        .filter(|id| !by_id.contains_key(id))
-    {
+    for id in tables.members.by_id.keys() {
+        if by_id.contains_key(id) {
+            continue;
+        }
         batch.delete(Family::Meta, key(*id));
         batch.put(Family::Meta, removed_key(*id), &[][..]);
         removed.insert(*id);
     }
+
     for (id, member) in &by_id {
         // A listed member exists, even if it was removed before.
         if removed.remove(id) {
@@ -260,38 +274,44 @@ pub(crate) fn replace(tables: &mut Tables, batch: &mut Batch, members: &[MemberR
         }
         batch.put(Family::Meta, key(*id), member.encode_to_vec());
     }
+
     tables.members = Arc::new(Members { by_id, removed });
 }
 
 /// Changes the membership and returns all members.
 pub(crate) fn change(
-    group: &mut Group<'_>,
+    group: &mut ApplyGroup<'_>,
     request: &MemberChange,
 ) -> Result<ApplyResponse, Error> {
     let mut members = group.extension.members.clone();
     members.check(request)?;
+
     if let Some(change) = &request.change {
         match Arc::make_mut(&mut members).apply(change)? {
-            (id, Some(member)) => group.put_record(key(id), member.encode_to_vec()),
-            (id, None) => {
-                group.delete_record(key(id));
-                if matches!(change, Change::Remove(_)) {
-                    group.put_record(removed_key(id), &[][..]);
-                }
+            MemberUpdate::Stored(member) => {
+                group.put_record(key(member.id), member.encode_to_vec())
             }
+            MemberUpdate::Removed(id) => {
+                group.delete_record(key(id));
+                group.put_record(removed_key(id), &[][..]);
+            }
+            MemberUpdate::Departed(id) => group.delete_record(key(id)),
         }
     }
-    let all = members.iter().cloned().collect();
+    let member_list = members.iter().cloned().collect();
     group.extension.members = members;
+
     if matches!(request.change, Some(Change::Arrive(_) | Change::Depart(_))) {
         alarm::reassign(group);
     }
     lineage::begin_first(group, request.lineage_id);
-    // A member that departs may only be restarting, and must be able to come back with the same release.
+
+    // Don't raise the cluster version when a member departs. It may only be restarting, and must be able to come back
+    // with the same release.
     if !matches!(request.change, Some(Change::Depart(_))) {
         version::raise(group);
     }
-    Ok(ApplyResponse::Members(all))
+    Ok(ApplyResponse::Members(member_list))
 }
 
 #[cfg(test)]
@@ -312,12 +332,12 @@ mod tests {
         }
     }
 
-    fn apply(store: &Store, change: Change) -> Result<usize, EtcdError> {
+    fn apply(store: &StateStore, change: Change) -> Result<usize, EtcdError> {
         apply_checked(store, change, &[])
     }
 
     fn apply_checked(
-        store: &Store,
+        store: &StateStore,
         change: Change,
         checked_with: &[u64],
     ) -> Result<usize, EtcdError> {
@@ -333,6 +353,7 @@ mod tests {
             op: Some(op),
             ..LogEntry::default()
         };
+
         let outcome = store
             .apply(&[entry], LogPosition { term: 1, index })
             .unwrap()
@@ -346,8 +367,8 @@ mod tests {
         })
     }
 
-    fn open(disk: &Disk) -> Store {
-        Store::open(MemoryEngine::open(disk).unwrap(), Default::default()).unwrap()
+    fn open(disk: &Disk) -> StateStore {
+        StateStore::open(MemoryEngine::open(disk).unwrap(), Default::default()).unwrap()
     }
 
     #[test]
@@ -355,6 +376,7 @@ mod tests {
         let disk = Disk::new();
         let store = open(&disk);
         store.set_members(&[member(1, "a", false)]).unwrap();
+
         assert_eq!(
             apply(&store, Change::Add(member(1, "b", false))),
             Err(EtcdError::MemberExist)
@@ -371,6 +393,7 @@ mod tests {
             apply(&store, Change::Remove(1)),
             Err(EtcdError::MemberNotEnoughStarted)
         );
+
         assert_eq!(apply(&store, Change::Add(member(2, "b", true))), Ok(2));
         assert_eq!(
             apply(&store, Change::Add(member(3, "c", true))),
@@ -381,6 +404,7 @@ mod tests {
             Err(EtcdError::MemberNotEnoughStarted),
             "a learner decides nothing"
         );
+
         assert_eq!(
             apply(&store, Change::Promote(1)),
             Err(EtcdError::MemberNotLearner)
@@ -390,6 +414,7 @@ mod tests {
             Err(EtcdError::MemberNotFound)
         );
         assert_eq!(apply(&store, Change::Promote(2)), Ok(2));
+
         assert_eq!(
             apply(&store, Change::UpdatePeerUrls(member(2, "a", false))),
             Err(EtcdError::PeerURLExist)
@@ -398,6 +423,7 @@ mod tests {
             apply(&store, Change::UpdatePeerUrls(member(2, "d", true))),
             Ok(2)
         );
+
         let named = MemberRecord {
             name: "two".into(),
             client_urls: vec!["u".into()],
@@ -408,6 +434,7 @@ mod tests {
             apply(&store, Change::Publish(member(9, "z", false))),
             Err(EtcdError::MemberNotFound)
         );
+
         assert_eq!(apply(&store, Change::Remove(1)), Ok(1));
         assert_eq!(
             apply(&store, Change::Add(member(1, "a", false))),
@@ -423,9 +450,11 @@ mod tests {
         };
         assert_eq!(members.iter().collect::<Vec<_>>(), [&two]);
         assert!(members.removed().eq([1]));
+
         drop(store);
         let store = open(&disk);
         assert_eq!(store.view().members(), &members, "it is on disk");
+
         // A recovery can bring back a removed member, and replace all others.
         store.set_members(&[member(1, "a", false)]).unwrap();
         let alone = store.view().members().clone();
@@ -445,6 +474,7 @@ mod tests {
             alarm: 1,
         };
         store.execute(Op::Alarm(alarm)).unwrap();
+
         assert_eq!(
             [1, 1].map(|id| apply(&store, Change::Depart(id))),
             [Ok(0); 2]
@@ -453,6 +483,7 @@ mod tests {
             [2, 2].map(|id| apply(&store, Change::Arrive(member(id, "a", false)))),
             [Ok(1); 2]
         );
+
         drop(store);
         let view = open(&disk).view();
         assert!(view.members().voters().eq([2]) && view.members().removed().eq([0; 0]));
@@ -469,6 +500,7 @@ mod tests {
                 member(3, "c", true),
             ])
             .unwrap();
+
         let add = || Change::Add(member(4, "d", false));
         assert_eq!(
             apply_checked(&store, add(), &[1, 2, 3]),
@@ -493,6 +525,7 @@ mod tests {
             .set_members(&[member(1, "a", false), member(2, "b", true)])
             .unwrap();
         store.set_members(&[member(1, "a", false)]).unwrap();
+
         for of_member in [false, true] {
             let mut reader = if of_member {
                 store.member_snapshot("t").unwrap().1
@@ -503,10 +536,12 @@ mod tests {
             while let Some(chunk) = reader.next_chunk(1 << 20).unwrap() {
                 bytes.extend_from_slice(&chunk);
             }
+
             let disk = Disk::new();
             let engine = MemoryEngine::open(&disk).unwrap();
             restore(&mut &bytes[..], &engine, &RestoreOptions::default()).unwrap();
-            let found = Store::open(engine, Default::default()).unwrap().view();
+            let found = StateStore::open(engine, Default::default()).unwrap().view();
+
             let all = store.view();
             let none = Members::default();
             assert_eq!(

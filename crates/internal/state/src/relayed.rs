@@ -9,7 +9,7 @@ use stentor_proto::storagepb::{Relayed, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
 
 use crate::ApplyResponse;
-use crate::tables::Group;
+use crate::tables::ApplyGroup;
 
 /// Key of the record that marks a relay. It has no value.
 pub(crate) const KEY: &[u8] = b"relay";
@@ -21,7 +21,7 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<bool, Error> {
 
 /// Returns the error with which a relay refuses to change keys and leases by itself. It also refuses to compact an
 /// incomplete copy, since the first compaction marks the copy as complete.
-pub(crate) fn refuse(group: &Group<'_>, op: &Op) -> Option<EtcdError> {
+pub(crate) fn refuse(group: &ApplyGroup<'_>, op: &Op) -> Option<EtcdError> {
     let is_refused = match op {
         Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::LeaseGrant(_) | Op::LeaseRevoke(_) => {
             true
@@ -33,28 +33,39 @@ pub(crate) fn refuse(group: &Group<'_>, op: &Op) -> Option<EtcdError> {
 }
 
 /// Applies changes of the source.
-pub(crate) fn apply(group: &mut Group<'_>, relayed: &Relayed) -> Result<ApplyResponse, Error> {
+pub(crate) fn apply(group: &mut ApplyGroup<'_>, relayed: &Relayed) -> Result<ApplyResponse, Error> {
     if !group.extension.is_relay {
-        if group.revision() > Revision::FIRST || !group.extension.leases.is_empty() {
-            return Err(Error::bug(
-                "a store with keys of its own can't become a relay",
-            ));
-        }
-        group.extension.is_relay = true;
-        group.put_record(KEY, "");
+        become_relay(group)?;
     }
+
     let newest = Revision::new(relayed.revision)
         .ok_or_else(|| Error::bug("a relayed revision is negative"))?;
     group.copy_changes(&relayed.events, newest)?;
-    if let Some(listed) = Revision::new(relayed.compacted).filter(|listed| *listed > Revision::ZERO)
+
+    if let Some(listed_at) = Revision::new(relayed.compacted)
+        && listed_at > Revision::ZERO
     {
-        // A list doesn't show what was deleted up to its revision.
-        group.break_history(listed.next());
-        match group.compact(listed) {
+        // The keys came from a list of the source, which doesn't show the deletes up to its revision.
+        group.break_history(listed_at.next());
+        match group.compact(listed_at) {
+            Ok(_) => {}
             // The entry was proposed twice.
-            Ok(_) | Err(Error::Refused(EtcdError::Compacted)) => {}
+            Err(Error::Refused(EtcdError::Compacted)) => {}
             Err(error) => return Err(error),
         }
     }
     Ok(ApplyResponse::Relayed(group.revision()))
+}
+
+/// Marks an empty store as a relay.
+fn become_relay(group: &mut ApplyGroup<'_>) -> Result<(), Error> {
+    if group.revision() > Revision::FIRST || !group.extension.leases.is_empty() {
+        return Err(Error::bug(
+            "a store with keys of its own can't become a relay",
+        ));
+    }
+
+    group.extension.is_relay = true;
+    group.put_record(KEY, "");
+    Ok(())
 }

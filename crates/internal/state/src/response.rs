@@ -1,4 +1,4 @@
-use stentor_mvcc::internal::Encoder;
+use stentor_mvcc::internal::TwoPassEncoder;
 use stentor_mvcc::{Deferred, Error};
 use stentor_proto::etcdserverpb::{DeleteRangeResponse, PutResponse, ResponseHeader, TxnResponse};
 use stentor_proto::storagepb::{LineageRecord, MemberRecord};
@@ -7,7 +7,7 @@ use stentor_proto::{EtcdError, Revision};
 use crate::Alarm;
 
 /// The result of a log entry: a response, or the reason why it was refused without any effect.
-pub type Outcome = Result<ApplyResponse, EtcdError>;
+pub type ApplyOutcome = Result<ApplyResponse, EtcdError>;
 
 /// The response to a log entry. Headers contain only the revision; the server fills in the other fields.
 ///
@@ -68,11 +68,11 @@ impl ApplyResponse {
     ///
     /// # Errors
     /// Returns [`Error::Bug`] for the response to any other operation.
-    pub fn encode(self, header: &ResponseHeader) -> Result<Encoder, Error> {
+    pub fn encode(self, header: &ResponseHeader) -> Result<TwoPassEncoder, Error> {
         match self {
-            ApplyResponse::Put(response) => Ok(Encoder::deferred(response, header)),
-            ApplyResponse::DeleteRange(response) => Ok(Encoder::deferred(response, header)),
-            ApplyResponse::Txn(response) => Ok(Encoder::deferred(response, header)),
+            ApplyResponse::Put(response) => Ok(TwoPassEncoder::deferred(response, header)),
+            ApplyResponse::DeleteRange(response) => Ok(TwoPassEncoder::deferred(response, header)),
+            ApplyResponse::Txn(response) => Ok(TwoPassEncoder::deferred(response, header)),
             other => Err(Error::bug(format!("there is no message for {other:?}"))),
         }
     }

@@ -7,10 +7,10 @@ use stentor_mvcc::snapshot::{self, RecordAction, RestoreError, Restored, Snapsho
 use stentor_mvcc::{Error, LogPosition};
 
 pub use crate::table_rows::TableRows;
-use crate::tables::Purpose;
-use crate::{Store, View, alarm, ancestors, identity, lineage, version};
+use crate::tables::SnapshotPurpose;
+use crate::{StateStore, StateView, alarm, ancestors, identity, lineage, version};
 
-impl Store {
+impl StateStore {
     /// Starts a snapshot of the current state for a backup, without the members of the cluster. `server_version` is
     /// stored in the header.
     ///
@@ -22,22 +22,27 @@ impl Store {
         if let Some(identity) = self.identity()? {
             tables.ancestors = ancestors::of_backup(&view, identity.cluster_id).into();
         }
-        self.snapshot_with(server_version, &view, tables.records(Purpose::Backup))
+
+        self.snapshot_with(
+            server_version,
+            &view,
+            tables.records(SnapshotPurpose::Backup),
+        )
     }
 
-    /// Like [`Store::snapshot`], but includes the members of the cluster, for sending the snapshot to a member. Also
-    /// returns a view of the state in the snapshot. The restored store continues with the cluster's log from its
+    /// Like [`StateStore::snapshot`], but includes the members of the cluster, for sending the snapshot to a member.
+    /// Also returns a view of the state in the snapshot. The restored store continues with the cluster's log from its
     /// position.
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
-    pub fn member_snapshot(&self, server_version: &str) -> Result<(View, SnapshotReader), Error> {
+    pub fn member_snapshot(
+        &self,
+        server_version: &str,
+    ) -> Result<(StateView, SnapshotReader), Error> {
         let view = self.view();
-        let snapshot = self.replica_snapshot(
-            server_version,
-            &view,
-            view.tables().records(Purpose::Member),
-        )?;
+        let records = view.tables().records(SnapshotPurpose::Member);
+        let snapshot = self.replica_snapshot(server_version, &view, records)?;
         Ok((view, snapshot))
     }
 }
@@ -57,6 +62,20 @@ pub struct RestoreOptions {
     pub applied: Option<LogPosition>,
 }
 
+impl RestoreOptions {
+    /// Decides what becomes of a record of the tables.
+    fn action_for(&self, key: &[u8]) -> RecordAction {
+        let belongs_to_one_member = matches!(key, identity::KEY | lineage::FORK_KEY);
+        if self.drop_alarms && key.starts_with(alarm::PREFIX) {
+            RecordAction::Skip
+        } else if belongs_to_one_member || version::introduced_in(key).is_none() {
+            RecordAction::Refuse
+        } else {
+            RecordAction::Restore
+        }
+    }
+}
+
 /// Fills an empty engine from a snapshot; see [`stentor_mvcc::snapshot::restore`]. The engine may have an
 /// [identity](crate::set_identity) already, which it keeps.
 ///
@@ -69,28 +88,19 @@ pub fn restore(
     options: &RestoreOptions,
 ) -> Result<Restored, RestoreError> {
     for record in engine.scan(Family::Meta, &[], None)? {
-        if record?.0 != identity::KEY {
+        let (key, _) = record?;
+        if key != identity::KEY {
             return Err(RestoreError::NotEmpty);
         }
     }
-    let RestoreOptions {
-        trailer,
-        bump_revision,
-        mark_compacted,
-        drop_alarms,
-        applied,
-    } = *options;
-    let options = snapshot::RestoreOptions {
-        trailer,
-        bump_revision,
-        mark_compacted,
-        applied,
+
+    let mvcc_options = snapshot::RestoreOptions {
+        trailer: options.trailer,
+        bump_revision: options.bump_revision,
+        mark_compacted: options.mark_compacted,
+        applied: options.applied,
     };
-    snapshot::restore_with(&mut reader, engine, &options, |key| match key {
-        _ if key.starts_with(alarm::PREFIX) && drop_alarms => RecordAction::Skip,
-        // These belong to one member.
-        identity::KEY | lineage::FORK_KEY => RecordAction::Refuse,
-        _ if version::introduced_in(key).is_some() => RecordAction::Restore,
-        _ => RecordAction::Refuse,
+    snapshot::restore_with(&mut reader, engine, &mvcc_options, |key| {
+        options.action_for(key)
     })
 }

@@ -9,10 +9,11 @@ use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 
 use crate::apply::evaluate;
-use crate::{ApplyResponse, Caller, Outcome, Tables, View, version};
+use crate::tables::ApplyGroup;
+use crate::{ApplyOutcome, ApplyResponse, Caller, StateView, Tables, version};
 
-/// A log entry for [`Store::apply_and_respond`], with whatever the caller needs to respond to it.
-pub trait Input {
+/// A log entry for [`StateStore::apply_and_respond`], with whatever the caller needs to respond to it.
+pub trait ApplyInput {
     /// Returns the entry.
     fn entry(&self) -> &LogEntry;
 
@@ -27,7 +28,7 @@ pub trait Input {
     fn set_work(&mut self, _work: u64) {}
 }
 
-impl Input for &LogEntry {
+impl ApplyInput for &LogEntry {
     fn entry(&self) -> &LogEntry {
         self
     }
@@ -40,15 +41,15 @@ impl Input for &LogEntry {
 /// The state machine of a member, which applies log entries.
 ///
 /// Dereferences to the underlying [`stentor_mvcc::Store`], for its maintenance: compaction, checkpoints and sizes.
-/// Entries are applied one after the other. Reads use a [`View`] and never wait for writes. All methods can be called
-/// from any thread. Methods that write or read from disk block.
-pub struct Store {
+/// Entries are applied one after the other. Reads use a [`StateView`] and never wait for writes. All methods can be
+/// called from any thread. Methods that write or read from disk block.
+pub struct StateStore {
     mvcc: Arc<stentor_mvcc::Store<Tables>>,
     /// Highest cluster version at which entries are applied.
     supported_version: u32,
 }
 
-impl Deref for Store {
+impl Deref for StateStore {
     type Target = stentor_mvcc::Store<Tables>;
 
     fn deref(&self) -> &stentor_mvcc::Store<Tables> {
@@ -56,36 +57,38 @@ impl Deref for Store {
     }
 }
 
-impl Store {
+impl StateStore {
     /// Opens the store in an engine, or creates one at revision 1 if the engine is empty.
     ///
     /// # Errors
     /// Fails if the storage engine fails, if records are corrupt or contradict each other, or if a newer version has
     /// written them.
-    pub fn open(engine: impl Engine, options: Options) -> Result<Store, Error> {
-        Store::open_shared(Arc::new(engine), options)
+    pub fn open(engine: impl Engine, options: Options) -> Result<StateStore, Error> {
+        StateStore::open_shared(Arc::new(engine), options)
     }
 
-    /// Like [`Store::open`], for a shared engine.
+    /// Like [`StateStore::open`], for a shared engine.
     ///
     /// # Errors
-    /// Returns the errors of [`Store::open`].
-    pub fn open_shared(engine: Arc<dyn Engine>, options: Options) -> Result<Store, Error> {
-        Store::open_supporting(engine, options, version::SUPPORTED)
+    /// Returns the errors of [`StateStore::open`].
+    pub fn open_shared(engine: Arc<dyn Engine>, options: Options) -> Result<StateStore, Error> {
+        StateStore::open_supporting(engine, options, version::SUPPORTED)
     }
 
-    /// Like [`Store::open_shared`], for a member that supports another cluster version than [`version::SUPPORTED`].
+    /// Like [`StateStore::open_shared`], for a member that supports another cluster version than
+    /// [`version::SUPPORTED`].
     ///
     /// # Errors
-    /// Returns the errors of [`Store::open`].
+    /// Returns the errors of [`StateStore::open`].
     pub fn open_supporting(
         engine: Arc<dyn Engine>,
         options: Options,
         supported_version: u32,
-    ) -> Result<Store, Error> {
-        // This comes first, since the records of a newer version may look damaged.
+    ) -> Result<StateStore, Error> {
+        // Check the version first, since the records of a newer version may look damaged.
         version::check(version::of(&*engine)?, supported_version)?;
-        Ok(Store {
+
+        Ok(StateStore {
             mvcc: Arc::new(stentor_mvcc::Store::open_with(engine, options)?),
             supported_version,
         })
@@ -97,8 +100,8 @@ impl Store {
     }
 
     /// Returns a view of the current state.
-    pub fn view(&self) -> View {
-        View::new(self.mvcc.published())
+    pub fn view(&self) -> StateView {
+        StateView::new(self.mvcc.published())
     }
 
     /// Returns a number that changes whenever the permissions or the credentials of the caller do.
@@ -107,7 +110,7 @@ impl Store {
             .peek(|published| published.extension.auth.access_revision(caller))
     }
 
-    /// Returns the [cluster version](version). Faster than [`View::version`] of a new view.
+    /// Returns the [cluster version](version). Faster than [`StateView::version`] of a new view.
     pub fn version(&self) -> u32 {
         self.mvcc.peek(|published| published.extension.version)
     }
@@ -120,44 +123,68 @@ impl Store {
     /// # Errors
     /// Returns an error if the store can't apply entries; the group then has no visible effect. Also returns an error
     /// if the group was applied, but a response can't be read. A refused entry is an outcome, not an error.
-    pub fn apply(&self, entries: &[LogEntry], last: LogPosition) -> Result<Vec<Outcome>, Error> {
+    pub fn apply(
+        &self,
+        entries: &[LogEntry],
+        last: LogPosition,
+    ) -> Result<Vec<ApplyOutcome>, Error> {
         let outcomes = self.apply_and_respond(entries, last, |outcomes| outcomes)?;
-        let read = |(_, outcome): (_, Outcome)| match outcome {
-            Ok(response) => response.read().map(Ok),
-            Err(refusal) => Ok(Err(refusal)),
-        };
-        outcomes.into_iter().map(read).collect()
+
+        let mut completed = Vec::with_capacity(outcomes.len());
+        for (_, outcome) in outcomes {
+            completed.push(match outcome {
+                Ok(response) => Ok(response.read()?),
+                Err(refusal) => Err(refusal),
+            });
+        }
+        Ok(completed)
     }
 
-    /// Like [`Store::apply`], but passes each input with its outcome to `respond`, before observers learn that the
-    /// responses were sent ([`Observer::responded`](stentor_mvcc::Observer::responded)). `respond` must not write to
-    /// the store. Key-value pairs that only the responses need are not read here, where they would delay other writes:
-    /// the caller reads them later.
+    /// Like [`StateStore::apply`], but passes each input with its outcome to `respond`, and only then calls
+    /// [`Observer::responded`](stentor_mvcc::Observer::responded). `respond` must not write to the store.
+    ///
+    /// Key-value pairs that only the responses need are not read here, where they would delay other writes. The caller
+    /// reads them later.
     ///
     /// # Errors
     /// Passes an error to `respond` if the store can't apply entries. The group then has no visible effect.
-    pub fn apply_and_respond<I: Input, T>(
+    pub fn apply_and_respond<I: ApplyInput, T>(
         &self,
         inputs: impl IntoIterator<Item = I>,
         last: LogPosition,
-        respond: impl FnOnce(Result<Vec<(I, Outcome)>, Error>) -> T,
+        respond: impl FnOnce(Result<Vec<(I, ApplyOutcome)>, Error>) -> T,
     ) -> T {
         let _responding = ResponseGuard::new(&self.mvcc);
         let outcomes = self.mvcc.write(|group| {
             group.applied = last;
-            let apply = |mut input: I| {
-                let (outcome, work) = work::measure(|| evaluate(group, &input));
-                let outcome = outcome?;
-                input.set_work(work);
-                // The entry may have raised the cluster version. That exceeds this member's only if it was downgraded
-                // meanwhile.
-                version::check(group.extension.version, self.supported_version)?;
-                input.set_checksum(group.checksum());
-                Ok((input, outcome))
-            };
-            inputs.into_iter().map(apply).collect()
+
+            let mut outcomes = Vec::new();
+            for mut input in inputs {
+                let outcome = self.apply_input(group, &mut input)?;
+                outcomes.push((input, outcome));
+            }
+            Ok(outcomes)
         });
         respond(outcomes)
+    }
+
+    /// Evaluates one entry of a group, and reports its work and the checksum after it to the input.
+    #[inline]
+    fn apply_input(
+        &self,
+        group: &mut ApplyGroup<'_>,
+        input: &mut impl ApplyInput,
+    ) -> Result<ApplyOutcome, Error> {
+        let (outcome, work) = work::measure(|| evaluate(group, &*input));
+        let outcome = outcome?;
+        input.set_work(work);
+
+        // The entry may have raised the cluster version. That version exceeds this member's only if
+        // the member was downgraded meanwhile.
+        version::check(group.extension.version, self.supported_version)?;
+
+        input.set_checksum(group.checksum());
+        Ok(outcome)
     }
 
     /// Applies one operation without a log, at the next log position. Needs no permissions.
@@ -172,19 +199,21 @@ impl Store {
             op: Some(op),
             ..LogEntry::default()
         };
+
         let responding = ResponseGuard::new(&self.mvcc);
         let outcome = self.mvcc.write(|group| {
             group.applied.index += 1;
             evaluate(group, &&entry)
         });
         drop(responding);
+
         outcome??.read()
     }
 
-    /// Compacts history without a log; see [`Store::execute`].
+    /// Compacts history without a log; see [`StateStore::execute`].
     ///
     /// # Errors
-    /// Returns the errors of [`Store::execute`].
+    /// Returns the errors of [`StateStore::execute`].
     pub fn compact(&self, revision: Revision) -> Result<(), Error> {
         let request = CompactionRequest {
             revision: revision.get(),

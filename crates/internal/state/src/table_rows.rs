@@ -26,55 +26,49 @@ impl TableRows {
     /// # Errors
     /// The record is invalid, or of an unknown kind.
     pub fn add_record(&mut self, key: &[u8], value: Bytes) -> Result<(), RestoreError> {
-        let result = if key.starts_with(lease::PREFIX) {
-            LeaseRecord::decode(value).map(|lease| self.leases.push(lease))
+        if key.starts_with(lease::PREFIX) {
+            self.leases.push(decode(key, value)?);
         } else if key == auth::STATE_KEY {
-            AuthRecord::decode(value).map(|state| self.auth = Some(state))
+            self.auth = Some(decode(key, value)?);
         } else if key.starts_with(auth::USER_PREFIX) {
-            UserRecord::decode(value).map(|user| self.users.push(user))
+            self.users.push(decode(key, value)?);
         } else if key.starts_with(auth::ROLE_PREFIX) {
-            Role::decode(value).map(|role| self.roles.push(role))
-        } else if stentor_mvcc::is_own_record(key) || version::introduced_in(key).is_some() {
-            Ok(())
-        } else {
+            self.roles.push(decode(key, value)?);
+        } else if !stentor_mvcc::is_own_record(key) && version::introduced_in(key).is_none() {
             return Err(RestoreError::UnknownRecord(key.escape_ascii().to_string()));
-        };
-        result.map_err(|_| {
-            RestoreError::Damaged(format!("record {} is malformed", key.escape_ascii()))
-        })
+        }
+        Ok(())
     }
 
     /// Returns the records for a [`SnapshotWriter`](stentor_mvcc::internal::SnapshotWriter). Names must be valid UTF-8,
     /// and ids of leases not 0, or the restored store can't be opened.
     pub fn to_records(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let leases = self.leases.iter().map(|lease| {
-            (
-                [lease::PREFIX, &lease.id.to_be_bytes()].concat(),
-                lease.encode_to_vec(),
-            )
-        });
-        let auth = self
-            .auth
-            .iter()
-            .map(|state| (auth::STATE_KEY.to_vec(), state.encode_to_vec()));
-        let name = |user: &UserRecord| {
-            user.user
-                .as_ref()
-                .map(|user| user.name.clone())
-                .unwrap_or_default()
-        };
-        let users = self.users.iter().map(|user| {
-            (
-                [auth::USER_PREFIX, &name(user)].concat(),
-                user.encode_to_vec(),
-            )
-        });
-        let roles = self.roles.iter().map(|role| {
-            (
-                [auth::ROLE_PREFIX, &role.name].concat(),
-                role.encode_to_vec(),
-            )
-        });
-        leases.chain(auth).chain(users).chain(roles).collect()
+        let mut records = Vec::new();
+        for lease in &self.leases {
+            let key = [lease::PREFIX, &lease.id.to_be_bytes()].concat();
+            records.push((key, lease.encode_to_vec()));
+        }
+
+        if let Some(state) = &self.auth {
+            records.push((auth::STATE_KEY.to_vec(), state.encode_to_vec()));
+        }
+
+        for record in &self.users {
+            let name = record.user.as_ref().map(|user| &user.name[..]);
+            let key = [auth::USER_PREFIX, name.unwrap_or_default()].concat();
+            records.push((key, record.encode_to_vec()));
+        }
+
+        for role in &self.roles {
+            let key = [auth::ROLE_PREFIX, &role.name].concat();
+            records.push((key, role.encode_to_vec()));
+        }
+        records
     }
+}
+
+/// Decodes the value of the record with this key.
+fn decode<M: Message + Default>(key: &[u8], value: Bytes) -> Result<M, RestoreError> {
+    M::decode(value)
+        .map_err(|_| RestoreError::Damaged(format!("record {} is malformed", key.escape_ascii())))
 }

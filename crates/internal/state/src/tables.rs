@@ -35,11 +35,11 @@ pub struct Tables {
 }
 
 /// Entries that are committed together.
-pub(crate) type Group<'a> = stentor_mvcc::Group<'a, Tables>;
+pub(crate) type ApplyGroup<'a> = stentor_mvcc::Group<'a, Tables>;
 
 /// The purpose of a snapshot.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Purpose {
+pub(crate) enum SnapshotPurpose {
     /// Restored as a new cluster, so it omits this cluster's members, lineage and journal cursor.
     Backup,
     /// Brings a member of this cluster up to date.
@@ -48,53 +48,54 @@ pub(crate) enum Purpose {
 
 impl Tables {
     /// Returns all rows as records for a snapshot.
-    pub(crate) fn records(&self, purpose: Purpose) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let is_for_member = purpose == Purpose::Member;
-        let members = self.members.records().filter(|_| is_for_member);
-        let rows = self
-            .leases
-            .records()
-            .chain(self.alarms.records())
-            .chain(members);
-        let singles = [
-            (
-                ancestors::KEY,
-                self.ancestors.encode_to_vec(),
-                !self.ancestors.cluster_ids.is_empty(),
-            ),
-            (
-                clock::KEY,
-                self.clock.encode_to_vec(),
-                !self.clock.jumps.is_empty(),
-            ),
-            (relayed::KEY, Vec::new(), self.is_relay),
-            (
-                lineage::KEY,
-                self.lineage.encode_to_vec(),
-                is_for_member && self.lineage != Default::default(),
-            ),
-            (
-                journal::KEY,
-                self.journal.unwrap_or_default().encode_to_vec(),
-                is_for_member && self.journal.is_some(),
-            ),
-            // Backups have the version too, since their records may need it.
-            (
-                version::KEY,
-                self.version.to_be_bytes().to_vec(),
-                self.version != version::FIRST,
-            ),
-        ];
-        let singles = singles
-            .into_iter()
-            .filter_map(|(key, value, is_included)| is_included.then(|| (key.to_vec(), value)));
-        rows.chain(self.auth.records()).chain(singles).collect()
+    pub(crate) fn records(&self, purpose: SnapshotPurpose) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let mut records = Vec::from_iter(self.leases.records());
+        records.extend(self.alarms.records());
+        if purpose == SnapshotPurpose::Member {
+            records.extend(self.members.records());
+        }
+        records.extend(self.auth.records());
+
+        for (key, value) in self.single_records(purpose) {
+            records.push((key.to_vec(), value));
+        }
+        records
+    }
+
+    /// Returns the records with a fixed key, except for those that have their default value.
+    fn single_records(&self, purpose: SnapshotPurpose) -> Vec<(&'static [u8], Vec<u8>)> {
+        let mut records = Vec::new();
+        if !self.ancestors.cluster_ids.is_empty() {
+            records.push((ancestors::KEY, self.ancestors.encode_to_vec()));
+        }
+        if !self.clock.jumps.is_empty() {
+            records.push((clock::KEY, self.clock.encode_to_vec()));
+        }
+        if self.is_relay {
+            records.push((relayed::KEY, Vec::new()));
+        }
+
+        if purpose == SnapshotPurpose::Member {
+            if self.lineage != LineageRecord::default() {
+                records.push((lineage::KEY, self.lineage.encode_to_vec()));
+            }
+            if let Some(cursor) = self.journal {
+                records.push((journal::KEY, cursor.encode_to_vec()));
+            }
+        }
+
+        // Backups have the version too, since their records may need it.
+        if self.version != version::FIRST {
+            records.push((version::KEY, self.version.to_be_bytes().to_vec()));
+        }
+        records
     }
 }
 
 impl Extension for Tables {
     fn load(engine: &dyn Engine) -> Result<Tables, Error> {
         version::refuse_unknown_records(engine)?;
+
         Ok(Tables {
             leases: lease::load(engine)?,
             alarms: alarm::load(engine)?,
@@ -115,8 +116,8 @@ impl Extension for Tables {
     }
 }
 
-/// Passes each record with this key prefix to `add`, which gets the rest of the key and the value, and returns `None`
-/// if they are invalid. `kind` names the table in that error.
+/// Calls `add` with the rest of the key and the value of each record that has this key prefix. If `add` returns `None`,
+/// the record is reported as invalid, with `kind` as the name of its table.
 pub(crate) fn load_rows(
     engine: &dyn Engine,
     prefix: &[u8],

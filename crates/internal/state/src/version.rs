@@ -8,7 +8,7 @@
 use stentor_mvcc::Error;
 use stentor_mvcc::engine::{Engine, Family};
 
-use crate::tables::Group;
+use crate::tables::ApplyGroup;
 use crate::{alarm, ancestors, auth, clock, identity, journal, lease, lineage, member, relayed};
 
 /// The highest cluster version that this program supports.
@@ -20,9 +20,18 @@ pub(crate) const FIRST: u32 = 1;
 /// Key of the record, which is missing at the first version. Its value has four bytes, big endian.
 pub(crate) const KEY: &[u8] = b"version";
 
+/// Key prefixes of the tables that exist since the first version.
+const FIRST_TABLES: [&[u8]; 6] = [
+    lease::PREFIX,
+    alarm::PREFIX,
+    member::PREFIX,
+    member::REMOVED_PREFIX,
+    auth::USER_PREFIX,
+    auth::ROLE_PREFIX,
+];
+
 /// Returns the cluster version that the record with this key needs, or `None` if this program doesn't know its kind.
 pub(crate) fn introduced_in(key: &[u8]) -> Option<u32> {
-    let is_row = |prefixes: &[&[u8]]| prefixes.iter().any(|prefix| key.starts_with(prefix));
     match key {
         KEY
         | ancestors::KEY
@@ -33,16 +42,7 @@ pub(crate) fn introduced_in(key: &[u8]) -> Option<u32> {
         | lineage::FORK_KEY
         | relayed::KEY
         | auth::STATE_KEY => Some(1),
-        _ if is_row(&[
-            lease::PREFIX,
-            alarm::PREFIX,
-            member::PREFIX,
-            member::REMOVED_PREFIX,
-        ]) =>
-        {
-            Some(1)
-        }
-        _ if is_row(&[auth::USER_PREFIX, auth::ROLE_PREFIX]) => Some(1),
+        _ if FIRST_TABLES.iter().any(|prefix| key.starts_with(prefix)) => Some(1),
         _ => None,
     }
 }
@@ -55,6 +55,7 @@ pub fn of(engine: &dyn Engine) -> Result<u32, Error> {
     let Some(stored) = engine.get(Family::Meta, KEY)? else {
         return Ok(FIRST);
     };
+
     let bytes = stored[..]
         .try_into()
         .map_err(|_| Error::inconsistent("the record of the cluster version"))?;
@@ -89,7 +90,7 @@ pub(crate) fn refuse_unknown_records(engine: &dyn Engine) -> Result<(), Error> {
 }
 
 /// Raises the cluster version to the highest one that all members support, including learners. It never falls.
-pub(crate) fn raise(group: &mut Group<'_>) {
+pub(crate) fn raise(group: &mut ApplyGroup<'_>) {
     let common = group.extension.members.common_version();
     if common > group.extension.version {
         group.extension.version = common;

@@ -6,7 +6,7 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::AlarmRequest;
 use stentor_proto::storagepb::ClockJump;
 
-use crate::auth::Request;
+use crate::auth::AccessRequest;
 use crate::{Alarm, Auth, Caller, LEASE_BYTES, Leases, Members, Tables};
 
 /// An immutable view of the state at one log position. Needs no locks.
@@ -14,11 +14,11 @@ use crate::{Alarm, Auth, Caller, LEASE_BYTES, Leases, Members, Tables};
 /// Dereferences to [`stentor_mvcc::View`], which reads the keys. While a view exists, compaction keeps everything that
 /// it can read, so hold it for a request, not for the life of a connection.
 #[derive(Clone)]
-pub struct View {
+pub struct StateView {
     published: Arc<Published<Tables>>,
 }
 
-impl Deref for View {
+impl Deref for StateView {
     type Target = stentor_mvcc::View;
 
     fn deref(&self) -> &stentor_mvcc::View {
@@ -26,9 +26,9 @@ impl Deref for View {
     }
 }
 
-impl View {
-    pub(crate) fn new(published: Arc<Published<Tables>>) -> View {
-        View { published }
+impl StateView {
+    pub(crate) fn new(published: Arc<Published<Tables>>) -> StateView {
+        StateView { published }
     }
 
     pub(crate) fn tables(&self) -> &Tables {
@@ -79,7 +79,7 @@ impl View {
     ///
     /// # Errors
     /// Returns the errors of [`Auth::authorize`].
-    pub fn authorize(&self, caller: &Caller, request: &Request<'_>) -> Result<(), EtcdError> {
+    pub fn authorize(&self, caller: &Caller, request: &AccessRequest<'_>) -> Result<(), EtcdError> {
         self.auth().authorize(caller, request, self.attachments())
     }
 

@@ -1,8 +1,8 @@
 //! Keeps web pages from using the server through a visitor's browser.
 //!
-//! A browser lends its place in the network, and its client certificate, to every page that it shows. A page of another
-//! origin is recognized by headers that it can't change. A page that has pointed its own host name at the server (DNS
-//! rebinding) has the same origin, and is recognized by that name.
+//! Every page that a browser shows can use the browser's network access and client certificate. A page of another
+//! origin is recognized by headers that it can't change. A page that points its own host name at the server (DNS
+//! rebinding) has the same origin, and is recognized by that host name.
 
 use std::net::IpAddr;
 
@@ -20,7 +20,8 @@ const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
 const FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
 
-/// Says which web pages may use a listener. By default, only its own may, at an IP address or `localhost`.
+/// Determines which web pages may use a listener. By default, only the server's own pages may, at an IP address or
+/// `localhost`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BrowserRules {
     /// Other origins whose pages are served, as returned by [`BrowserRules::parse_origin`].
@@ -40,16 +41,16 @@ pub struct BrowserRules {
 pub enum HostCheck {
     /// Every name is accepted.
     Nobody,
-    /// Programs may use any name, such as that of a load balancer.
+    /// Only browsers are checked. Other clients may use any name, such as that of a load balancer.
     #[default]
     Browsers,
-    /// All requests are checked, except the gRPC calls of programs.
+    /// All requests are checked, except gRPC calls that don't come from a browser.
     Everybody,
 }
 
 /// Reason why a request is not served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-enum Refused {
+enum BrowserRefusal {
     #[error(
         "Pages of other origins may not use this server. If you trust this page with all that the browser can do here, \
          add its origin to --cors."
@@ -69,25 +70,25 @@ impl BrowserRules {
         let uri: Uri = text.parse().ok()?;
         let scheme = uri.scheme_str()?;
         let host = uri.host()?;
-        let port = match scheme {
+        let default_port = match scheme {
             "http" => 80,
             "https" => 443,
             _ => return None,
         };
-        let is_origin = uri.path() == "/" && uri.query().is_none();
-        is_origin.then(|| {
-            format!(
-                "{scheme}://{}:{}",
-                host.to_ascii_lowercase(),
-                uri.port_u16().unwrap_or(port)
-            )
-        })
+        if uri.path() != "/" || uri.query().is_some() {
+            return None;
+        }
+
+        let host = host.to_ascii_lowercase();
+        let port = uri.port_u16().unwrap_or(default_port);
+        Some(format!("{scheme}://{host}:{port}"))
     }
 
     /// Returns whether a gRPC call may be served. Browsers can make one only over TLS, where they always identify
     /// themselves.
     pub(crate) fn allows_grpc<B>(&self, request: &Request<B>, is_encrypted: bool) -> bool {
-        !names_its_page(request.headers()) || self.check(request, is_encrypted).is_ok()
+        !has_origin_headers(request.headers())
+            || self.check_host_and_origin(request, is_encrypted).is_ok()
     }
 
     /// Passes an HTTP request to `serve`, unless it is refused or is a CORS preflight request.
@@ -100,159 +101,187 @@ impl BrowserRules {
     where
         F: Future<Output = Result<Response<Body>, E>>,
     {
-        if let Err(refused) = self.check(&request, is_encrypted) {
+        if let Err(refused) = self.check_host_and_origin(&request, is_encrypted) {
             return Ok(refused.respond(&request));
         }
-        let reader = match self.is_open(is_encrypted) {
-            true => Some(HeaderValue::from_static("*")),
-            false => request
-                .headers()
-                .get(ORIGIN)
-                .filter(|origin| self.names(origin))
-                .cloned(),
+
+        let allowed_origin = if self.is_open_to_all(is_encrypted) {
+            Some(HeaderValue::from_static("*"))
+        } else {
+            self.listed_origin(request.headers()).cloned()
         };
+
         let mut response = if request.method() == Method::OPTIONS {
             Response::default()
         } else {
             serve(request).await?
         };
-        if let Some(reader) = reader {
-            let headers = response.headers_mut();
-            headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, reader);
-            headers.insert(
-                ACCESS_CONTROL_ALLOW_METHODS,
-                HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"),
-            );
-            headers.insert(
-                ACCESS_CONTROL_ALLOW_HEADERS,
-                HeaderValue::from_static("accept, content-type, authorization"),
-            );
-            headers.append(VARY, HeaderValue::from_static("origin"));
+
+        if let Some(origin) = allowed_origin {
+            add_cors_headers(response.headers_mut(), origin);
         }
         Ok(response)
     }
 
-    fn check<B>(&self, request: &Request<B>, is_encrypted: bool) -> Result<(), Refused> {
+    fn check_host_and_origin<B>(
+        &self,
+        request: &Request<B>,
+        is_encrypted: bool,
+    ) -> Result<(), BrowserRefusal> {
         // With TLS, DNS rebinding fails earlier, since the server's certificate is for another name.
-        let checks_host = !is_encrypted
-            && match self.host_check {
-                HostCheck::Nobody => false,
-                HostCheck::Browsers => is_of_browser(request),
-                HostCheck::Everybody => true,
-            };
-        if checks_host
-            && !Authority::try_from(authority(request)).is_ok_and(|named| self.knows(named.host()))
+        if !is_encrypted && self.checks_host_of(request) && !self.has_known_host(request) {
+            return Err(BrowserRefusal::Host);
+        }
+
+        if is_cross_origin(request, is_encrypted)
+            && !self.is_open_to_all(is_encrypted)
+            && self.listed_origin(request.headers()).is_none()
         {
-            return Err(Refused::Host);
+            return Err(BrowserRefusal::Origin);
         }
-        let is_allowed = !is_of_other_origin(request, is_encrypted)
-            || self.is_open(is_encrypted)
-            || request
-                .headers()
-                .get(ORIGIN)
-                .is_some_and(|origin| self.names(origin));
-        if is_allowed {
-            Ok(())
-        } else {
-            Err(Refused::Origin)
+        Ok(())
+    }
+
+    fn checks_host_of<B>(&self, request: &Request<B>) -> bool {
+        match self.host_check {
+            HostCheck::Nobody => false,
+            HostCheck::Browsers => is_from_browser(request),
+            HostCheck::Everybody => true,
         }
     }
 
-    fn is_open(&self, is_encrypted: bool) -> bool {
-        self.allows_any_origin && !(is_encrypted && self.has_client_certificates)
-    }
+    fn has_known_host<B>(&self, request: &Request<B>) -> bool {
+        let Ok(authority) = Authority::try_from(authority(request)) else {
+            return false;
+        };
+        let host = authority.host();
 
-    fn names(&self, origin: &HeaderValue) -> bool {
-        origin
-            .to_str()
-            .ok()
-            .and_then(Self::parse_origin)
-            .is_some_and(|origin| self.origins.contains(&origin))
-    }
-
-    fn knows(&self, host: &str) -> bool {
-        // An attacker's DNS has no say about addresses and `localhost`.
-        host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+        // IP addresses and `localhost` don't go through DNS, so an attacker can't rebind them.
+        let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+        is_address
+            || host.eq_ignore_ascii_case("localhost")
             || self
                 .hosts
                 .iter()
-                .map(String::as_str)
-                .chain(["localhost"])
                 .any(|name| name.eq_ignore_ascii_case(host))
+    }
+
+    fn is_open_to_all(&self, is_encrypted: bool) -> bool {
+        self.allows_any_origin && !(is_encrypted && self.has_client_certificates)
+    }
+
+    /// Returns the `Origin` header if it names one of [`BrowserRules::origins`].
+    fn listed_origin<'h>(&self, headers: &'h HeaderMap) -> Option<&'h HeaderValue> {
+        let header = headers.get(ORIGIN)?;
+        let origin = Self::parse_origin(header.to_str().ok()?)?;
+        self.origins.contains(&origin).then_some(header)
     }
 }
 
-impl Refused {
+/// Lets the pages of `origin` read a response.
+fn add_cors_headers(headers: &mut HeaderMap, origin: HeaderValue) {
+    headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+    headers.insert(
+        ACCESS_CONTROL_ALLOW_METHODS,
+        HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"),
+    );
+    headers.insert(
+        ACCESS_CONTROL_ALLOW_HEADERS,
+        HeaderValue::from_static("accept, content-type, authorization"),
+    );
+    headers.append(VARY, HeaderValue::from_static("origin"));
+}
+
+impl BrowserRefusal {
     fn respond(self, request: &Request<Body>) -> Response<Body> {
-        let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+        let origin = header(request, ORIGIN).map(String::from_utf8_lossy);
+        let host = String::from_utf8_lossy(authority(request));
         tracing::warn!(
-            origin = request.headers().get(ORIGIN).map(|origin| text(origin.as_bytes())),
-            host = text(authority(request)),
+            origin = origin.as_deref(),
+            host = &*host,
             help = %self,
             "refused a request that may come from a foreign web page"
         );
+
         let status = match self {
-            Refused::Origin => StatusCode::FORBIDDEN,
-            Refused::Host => StatusCode::MISDIRECTED_REQUEST,
+            BrowserRefusal::Origin => StatusCode::FORBIDDEN,
+            BrowserRefusal::Host => StatusCode::MISDIRECTED_REQUEST,
         };
-        (
-            status,
-            [(X_CONTENT_TYPE_OPTIONS, "nosniff")],
-            format!("{self}\n"),
-        )
-            .into_response()
+        let headers = [(X_CONTENT_TYPE_OPTIONS, "nosniff")];
+        (status, headers, format!("{self}\n")).into_response()
     }
 }
 
 /// Returns the host and port by which the client calls the server.
 fn authority<B>(request: &Request<B>) -> &[u8] {
-    let of_uri = request
-        .uri()
-        .authority()
-        .map(|authority| authority.as_str().as_bytes());
-    of_uri
-        .or_else(|| request.headers().get(HOST).map(HeaderValue::as_bytes))
-        .unwrap_or_default()
+    match request.uri().authority() {
+        Some(authority) => authority.as_str().as_bytes(),
+        None => header(request, HOST).unwrap_or_default(),
+    }
 }
 
-/// Returns whether a browser says which page has caused the request. It always does, except in a GET without TLS.
-fn names_its_page(headers: &HeaderMap) -> bool {
+fn header<B>(request: &Request<B>, name: HeaderName) -> Option<&[u8]> {
+    request.headers().get(name).map(HeaderValue::as_bytes)
+}
+
+/// Returns whether the request says which page caused it. Browsers always do, except in a GET without TLS.
+fn has_origin_headers(headers: &HeaderMap) -> bool {
     headers.contains_key(ORIGIN) || headers.contains_key(FETCH_SITE)
 }
 
-fn is_of_browser<B>(request: &Request<B>) -> bool {
+fn is_from_browser<B>(request: &Request<B>) -> bool {
     let headers = request.headers();
-    // A page can change Accept-Language, but can't remove it. Node.js sends it too, but with Sec-Fetch-Mode, which a
-    // page can't set, and which a browser sends only with Sec-Fetch-Site.
-    let has_language = headers.contains_key(ACCEPT_LANGUAGE) && !headers.contains_key(FETCH_MODE);
-    // Every browser claims to be Gecko, or like it. Some let a page replace this header, so it isn't enough.
-    let is_gecko = |agent: &HeaderValue| agent.to_str().is_ok_and(|agent| agent.contains("Gecko"));
-    // WebSocket libraries send Origin too. A page can't set Sec-WebSocket-Key in other requests, nor change the headers of
-    // a handshake, which include Pragma (the WebSockets Standard requires the cache mode "no-store").
-    let is_of_library = headers.contains_key(SEC_WEBSOCKET_KEY) && !headers.contains_key(PRAGMA);
+
+    // Browsers send Accept-Language, and a page can't remove it. Node.js sends it too, but together with
+    // Sec-Fetch-Mode. A page can't fake that: browsers send Sec-Fetch-Mode only with Sec-Fetch-Site, which is checked
+    // below.
+    let has_browser_language =
+        headers.contains_key(ACCEPT_LANGUAGE) && !headers.contains_key(FETCH_MODE);
+
+    // WebSocket libraries send Origin too, but lack the Pragma that browsers add to the handshake (the WebSockets
+    // Standard requires the cache mode "no-store"). A page can't fake that: it can neither change the headers of a
+    // handshake, nor set Sec-WebSocket-Key in other requests.
+    let is_websocket_library =
+        headers.contains_key(SEC_WEBSOCKET_KEY) && !headers.contains_key(PRAGMA);
+
     headers.contains_key(FETCH_SITE)
-        || (headers.contains_key(ORIGIN) && !is_of_library)
-        || (request.method().is_safe() && has_language)
+        || (headers.contains_key(ORIGIN) && !is_websocket_library)
+        || (request.method().is_safe() && has_browser_language)
         || headers.get(USER_AGENT).is_some_and(is_gecko)
 }
 
-fn is_of_other_origin<B>(request: &Request<B>, is_encrypted: bool) -> bool {
-    let header = |name| request.headers().get(name).map(HeaderValue::as_bytes);
-    match (header(FETCH_SITE), header(ORIGIN)) {
-        // This is right even behind a proxy that changes the host.
+/// Returns whether the user agent mentions Gecko, as that of every browser does. That alone doesn't detect all
+/// browsers, since some let a page replace the user agent.
+fn is_gecko(user_agent: &HeaderValue) -> bool {
+    user_agent
+        .to_str()
+        .is_ok_and(|agent| agent.contains("Gecko"))
+}
+
+fn is_cross_origin<B>(request: &Request<B>, is_encrypted: bool) -> bool {
+    match (header(request, FETCH_SITE), header(request, ORIGIN)) {
+        // Trust Sec-Fetch-Site, which is correct even behind a proxy that changes the host.
         (Some(b"same-origin"), _) | (None | Some(b"none"), None) => false,
-        // Without TLS, the page may still have it, through a proxy.
-        (None, Some(origin)) => {
-            let host = origin
-                .strip_prefix(b"https://")
-                .or(origin.strip_prefix(b"http://").filter(|_| !is_encrypted));
-            !host.is_some_and(|host| host.eq_ignore_ascii_case(authority(request)))
-        }
+        (None, Some(origin)) => !is_own_origin(origin, authority(request), is_encrypted),
         // Other sites may link to the server: that changes nothing, and they don't see the response.
         (Some(_), None) => {
-            !(request.method() == Method::GET && matches!(header(FETCH_DEST), Some(b"document")))
+            let is_link = request.method() == Method::GET
+                && matches!(header(request, FETCH_DEST), Some(b"document"));
+            !is_link
         }
         (Some(_), Some(_)) => true,
+    }
+}
+
+fn is_own_origin(origin: &[u8], authority: &[u8], is_encrypted: bool) -> bool {
+    // An https page may cause an unencrypted request, if a proxy terminates TLS.
+    if let Some(host) = origin.strip_prefix(b"https://") {
+        return host.eq_ignore_ascii_case(authority);
+    }
+
+    match origin.strip_prefix(b"http://") {
+        Some(host) if !is_encrypted => host.eq_ignore_ascii_case(authority),
+        _ => false,
     }
 }
 
@@ -261,14 +290,19 @@ mod tests {
     use super::*;
 
     /// Checks a request that is written as its method and headers, such as `GET|host: a`.
-    fn check(rules: &BrowserRules, text: &str, is_encrypted: bool) -> Result<(), Refused> {
+    fn check_host_and_origin(
+        rules: &BrowserRules,
+        text: &str,
+        is_encrypted: bool,
+    ) -> Result<(), BrowserRefusal> {
         let mut parts = text.split('|');
-        let request = Request::builder().method(parts.next().unwrap());
-        let headers = parts.map(|header| header.split_once(": ").unwrap());
-        let request = headers.fold(request, |request, (name, value)| {
-            request.header(name, value)
-        });
-        rules.check(&request.body(()).unwrap(), is_encrypted)
+        let mut request = Request::builder().method(parts.next().unwrap());
+        for header in parts {
+            let (name, value) = header.split_once(": ").unwrap();
+            request = request.header(name, value);
+        }
+
+        rules.check_host_and_origin(&request.body(()).unwrap(), is_encrypted)
     }
 
     #[test]
@@ -306,10 +340,10 @@ mod tests {
             let expected = if is_served {
                 Ok(())
             } else {
-                Err(Refused::Origin)
+                Err(BrowserRefusal::Origin)
             };
             assert_eq!(
-                check(&BrowserRules::default(), request, true),
+                check_host_and_origin(&BrowserRules::default(), request, true),
                 expected,
                 "{request}"
             );
@@ -325,16 +359,17 @@ mod tests {
             has_client_certificates: true,
             ..<_>::default()
         };
+
         assert_eq!(
-            check(&rules, "POST|host: localhost|origin: https://b", true),
+            check_host_and_origin(&rules, "POST|host: localhost|origin: https://b", true),
             Ok(())
         );
         assert_eq!(
-            check(&rules, "POST|host: localhost|origin: https://c", true),
-            Err(Refused::Origin)
+            check_host_and_origin(&rules, "POST|host: localhost|origin: https://c", true),
+            Err(BrowserRefusal::Origin)
         );
         assert_eq!(
-            check(&rules, "POST|host: localhost|origin: https://c", false),
+            check_host_and_origin(&rules, "POST|host: localhost|origin: https://c", false),
             Ok(())
         );
     }
@@ -347,6 +382,7 @@ mod tests {
             host_check,
             ..<_>::default()
         };
+
         for (request, is_browser) in [
             ("GET|user-agent: curl/8.5.0|accept: */*", false),
             (
@@ -371,14 +407,17 @@ mod tests {
             ("GET|sec-fetch-site: same-origin", true),
         ] {
             let at = |host_check, host, tls| {
-                check(&rules(host_check), &format!("{request}|host: {host}"), tls).is_ok()
+                check_host_and_origin(&rules(host_check), &format!("{request}|host: {host}"), tls)
+                    .is_ok()
             };
+
             for known in ["A.example:2379", "localhost", "10.0.0.1:2379", "[::1]:2379"] {
                 assert!(
                     at(HostCheck::Everybody, known, false),
                     "{request} at {known}"
                 );
             }
+
             for other in [
                 "evil.example:2379",
                 "a.example.evil",

@@ -1,7 +1,7 @@
 //! The memory budget for the requests and responses of all clients; see docs/design/memory.md.
 //!
-//! Each connection has a [`MemoryAccount`], and whatever keeps bytes for it holds a [`Charge`]. What happens when memory
-//! is short depends on who can free it:
+//! Each connection has a [`MemoryAccount`], and any code that keeps bytes for it holds a [`Charge`]. The budget is
+//! divided into *parts*, according to who can free the memory:
 //!
 //! | part | size | when it is full |
 //! |---|---|---|
@@ -21,15 +21,15 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::call::status::TOO_MANY_REQUESTS;
-use crate::fair::MemoryPool;
-use crate::{ClientId, FairSemaphore, Ledger, Permits};
+use crate::client::ClientId;
+use crate::fair::{FairSemaphore, Ledger, MemoryPool, Permits};
+use crate::status::too_many_requests;
 
 /// Unit in which the budget counts the memory of a connection, rounding down.
 pub(crate) const BLOCK_BYTES: usize = 64 << 10;
@@ -54,26 +54,33 @@ pub(crate) enum Priority {
 
 /// Determines the part of the budget to which a charge counts. `Request`, `Response` and `Queue` count as buffers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum ChargePurpose {
+    /// A large request (an *upload*) whose memory is reserved in full, or the growth of a request during decoding.
     Upload,
+    /// A complete request that waits for the server.
     Call,
+    /// A small urgent call that was admitted although the part for calls is full.
     Reserve,
     /// Requests that have yet to arrive completely, and what a stream keeps of its requests.
     Request,
+    /// Responses that a service holds.
     Response,
     /// Responses that the HTTP library releases as the client reads.
     Queue,
-    /// An upload that waits for its turn. Its client may have stalled, so it must leave room in the part for calls.
+    /// An upload that waits for its reservation. It counts as a call, but with a lower limit, since its client may have
+    /// stalled.
     Parked,
 }
 
-/// Index of the last part of the budget.
-const BUFFERS: usize = Purpose::Request as usize;
+/// Index of the last part of the budget: the buffers that wait for clients.
+const BUFFERS: usize = ChargePurpose::Request as usize;
 
-impl Purpose {
+impl ChargePurpose {
+    /// Returns the index of this purpose's part of the budget. The first variants have a part each, and those from
+    /// `Request` on share [`BUFFERS`].
     fn part(self) -> usize {
-        if self == Purpose::Parked {
-            Purpose::Call as usize
+        if self == ChargePurpose::Parked {
+            ChargePurpose::Call as usize
         } else {
             BUFFERS.min(self as usize)
         }
@@ -85,17 +92,22 @@ impl Purpose {
 pub(crate) struct Budget {
     bytes: usize,
     uploads: MemoryPool,
-    /// Memory for decoded requests. Large ones use the second queue, so that ordinary ones don't wait for them.
+    /// Memory for decoded requests. Large requests use the second semaphore, so that ordinary ones don't wait behind
+    /// them.
     decoding: [FairSemaphore; 2],
     /// Sum of the ledgers, which can be read without their lock.
     used: AtomicUsize,
-    /// One ledger for each part. No other lock is taken while this one is held.
-    ledgers: Mutex<[Ledger<Option<Holder>>; BUFFERS + 1]>,
+    /// No other lock is taken while this one is held.
+    ledgers: Mutex<Ledgers>,
     metrics: BudgetMetrics,
 }
 
+/// One ledger for each part of the budget.
+type Ledgers = [Ledger<Option<MemoryHolder>>; BUFFERS + 1];
+
+/// A connection that holds memory in one part of the budget.
 #[derive(Debug)]
-struct Holder {
+struct MemoryHolder {
     account: MemoryAccount,
     /// When the connection began to hold memory, or last released some.
     since: Instant,
@@ -121,101 +133,127 @@ impl Budget {
         client: ClientId,
         close: CancellationToken,
     ) -> MemoryAccount {
-        let (held, queued, announced, is_closed, sent, waiting, turn) = Default::default();
         MemoryAccount(Arc::new(Balance {
             budget: self.clone(),
             client,
-            held,
-            queued,
-            announced,
-            is_closed,
+            held: Default::default(),
+            queued: AtomicUsize::new(0),
+            announced: AtomicUsize::new(0),
+            is_closed: AtomicBool::new(false),
             close,
-            sent,
-            waiting,
-            turn,
+            sent: Notify::new(),
+            waiting: tokio::sync::Mutex::new(()),
+            turn: tokio::sync::Mutex::new(()),
         }))
     }
 
-    /// Records what an account holds of a part, and closes connections until the buffers fit into the budget.
+    /// Copies an account's usage of one part to the ledger, and closes connections until the total fits into the
+    /// budget.
     fn update(&self, account: &MemoryAccount, part: usize) {
         let now = Instant::now();
         let mut ledgers = self.ledgers.lock();
-        ledgers[part].update(account.0.client, |before, holder| {
+
+        ledgers[part].update(account.0.client, |previous_bytes, holder| {
             // A closing connection counts as empty, or further connections would be closed for its memory.
             let bytes = if account.is_closed() {
                 0
             } else {
                 whole_blocks(account.0.held[part].load(Relaxed))
             };
-            if holder.is_none() || bytes < before {
-                *holder = Some(Holder {
+            if holder.is_none() || bytes < previous_bytes {
+                *holder = Some(MemoryHolder {
                     account: account.clone(),
                     since: now,
                 });
             }
             bytes
         });
-        // Memory counts up to twenty times as much if its client has stalled.
-        let weight = |of_address: usize, bytes: usize, holder: &Option<Holder>| {
-            let stall = holder.as_ref().map_or(0, |holder| {
-                (now - holder.since).as_millis().clamp(100, 2000)
+
+        let evicted = self.evict(&mut ledgers, now);
+        self.used.store(used_bytes(&*ledgers), Relaxed);
+        drop(ledgers);
+
+        for account in evicted {
+            self.close(&account.0);
+        }
+    }
+
+    /// Removes connections from the ledger of buffers until the rest fits into the budget. Returns those to close.
+    fn evict(&self, ledgers: &mut Ledgers, now: Instant) -> Vec<MemoryAccount> {
+        let mut evicted = Vec::new();
+        while used_bytes(ledgers) > self.bytes {
+            let heaviest = ledgers[BUFFERS].heaviest(|address_bytes, bytes, holder| {
+                eviction_weight(address_bytes, bytes, holder.as_ref(), now)
             });
-            stall * (of_address as u128 / 16 + bytes as u128)
-        };
-        let mut closed = Vec::new();
-        while used(&*ledgers) > self.bytes
-            && let Some((client, Some(holder))) = ledgers[BUFFERS].heaviest(weight)
-        {
+            let Some((client, Some(holder))) = heaviest else {
+                break;
+            };
+
             holder.account.0.is_closed.store(true, Relaxed);
-            closed.push(holder.account.clone());
+            evicted.push(holder.account.clone());
             ledgers[BUFFERS].update(client, |_, _| 0);
         }
-        self.used.store(used(&*ledgers), Relaxed);
-        drop(ledgers);
-        for MemoryAccount(balance) in closed {
-            self.metrics.closed.inc();
-            tracing::warn!(
-                remote = %balance.client.peer(),
-                held_bytes = balance.held[BUFFERS].load(Relaxed),
-                budget_bytes = self.bytes,
-                "closed the connection that holds the most memory in unfinished requests and unread responses; if the \
-                 client is behaving well, give the member more memory (--memory-bytes)"
-            );
-            balance.close.cancel();
-        }
+        evicted
     }
 
-    /// Returns whether a client's waiting calls may take `more` bytes. The more a connection and its address hold, the
-    /// more they must leave for others.
-    fn has_room(&self, client: ClientId, purpose: Purpose, more: usize) -> bool {
+    fn close(&self, balance: &Balance) {
+        self.metrics.closed.inc();
+        tracing::warn!(
+            remote = %balance.client.peer(),
+            held_bytes = balance.held[BUFFERS].load(Relaxed),
+            budget_bytes = self.bytes,
+            "closed the connection that holds the most memory in unfinished requests and unread responses; if the \
+             client is behaving well, give the member more memory (--memory-bytes)"
+        );
+
+        balance.close.cancel();
+    }
+
+    /// Returns whether the part for `purpose` has room for `extra_bytes` of a client. The more its connection and its
+    /// address already hold, the more they must leave for others.
+    fn has_room(&self, client: ClientId, purpose: ChargePurpose, extra_bytes: usize) -> bool {
         let limit = match purpose {
-            Purpose::Reserve => self.bytes / 16,
-            Purpose::Parked => self.bytes / 16 * 7,
+            ChargePurpose::Reserve => self.bytes / 16,
+            ChargePurpose::Parked => self.bytes / 16 * 7,
             _ => self.bytes / 2,
         };
+
         let ledger = &self.ledgers.lock()[purpose.part()];
-        ledger.total()
-            + more
-            + (ledger.of_connection(client) + ledger.of_address(client.address())) / 16
-            <= limit
+        let left_for_others =
+            (ledger.of_connection(client) + ledger.of_address(client.address())) / 16;
+        ledger.total() + extra_bytes + left_for_others <= limit
     }
 
-    /// Returns whether the buffers take half of the memory that is left for them, and `client` has its share of that.
+    /// Returns whether buffers use at least half of the memory available to them, and `client` holds at least its fair
+    /// share of that half.
     fn is_short_for(&self, client: ClientId) -> bool {
-        self.used.load(Relaxed) >= self.bytes / 2 && {
-            let [others @ .., buffers] = &*self.ledgers.lock();
-            let half = self.bytes.saturating_sub(used(others)) / 2;
-            buffers.total() >= half && buffers.has_share(client, half)
+        if self.used.load(Relaxed) < self.bytes / 2 {
+            return false;
         }
+
+        let [others @ .., buffers] = &*self.ledgers.lock();
+        let half = self.bytes.saturating_sub(used_bytes(others)) / 2;
+        buffers.total() >= half && buffers.has_share(client, half)
     }
 }
 
-/// Returns the status of a call for which there is no memory. The client may try again.
-pub(crate) fn too_many_requests() -> Status {
-    Status::new(TOO_MANY_REQUESTS.0, TOO_MANY_REQUESTS.1)
+/// Weighs the buffers of a connection. The heaviest connection is closed first.
+fn eviction_weight(
+    address_bytes: usize,
+    bytes: usize,
+    holder: Option<&MemoryHolder>,
+    now: Instant,
+) -> u128 {
+    let Some(holder) = holder else {
+        return 0;
+    };
+
+    // Memory counts up to twenty times as much if its client has stalled.
+    let stall_ms = (now - holder.since).as_millis().clamp(100, 2000);
+    stall_ms * (address_bytes as u128 / 16 + bytes as u128)
 }
 
-fn used(ledgers: &[Ledger<Option<Holder>>]) -> usize {
+fn used_bytes(ledgers: &[Ledger<Option<MemoryHolder>>]) -> usize {
     ledgers.iter().map(Ledger::total).sum()
 }
 
@@ -235,7 +273,7 @@ struct Balance {
     client: ClientId,
     /// Sum of the charges for each part.
     held: [AtomicUsize; BUFFERS + 1],
-    /// Sum of the charges for [`Purpose::Queue`].
+    /// Sum of the charges for [`ChargePurpose::Queue`].
     queued: AtomicUsize,
     /// Bytes that admitted calls are expected to need beyond those in the part for calls. They take no memory yet, so they
     /// count only against further calls of the same connection.
@@ -251,20 +289,20 @@ struct Balance {
 }
 
 /// Calls never wait while their connection has at most this many bytes queued.
-const QUEUED_BYTES: usize = 32 << 10;
+const FREE_QUEUED_BYTES: usize = 32 << 10;
 
 impl MemoryAccount {
     /// Returns an empty charge for bytes of a request.
     pub fn for_request(&self) -> Charge {
-        self.charge(Purpose::Request)
+        self.charge(ChargePurpose::Request)
     }
 
     /// Returns an empty charge for bytes of a response.
     pub fn for_response(&self) -> Charge {
-        self.charge(Purpose::Response)
+        self.charge(ChargePurpose::Response)
     }
 
-    pub(crate) fn charge(&self, purpose: Purpose) -> Charge {
+    pub(crate) fn charge(&self, purpose: ChargePurpose) -> Charge {
         Charge {
             account: self.clone(),
             purpose,
@@ -281,40 +319,42 @@ impl MemoryAccount {
         (self.0.budget.bytes / 2048).max(BLOCK_BYTES)
     }
 
-    /// Waits for the memory by which a request grows when it is decoded. Cancel safe.
+    /// Reserves the `bytes` by which a request grows when it is decoded, and waits if necessary. Cancel safe.
     ///
     /// # Errors
     /// Fails if that is more than half of the budget.
-    pub(crate) async fn decoding(&self, bytes: usize) -> Result<(Option<Permits>, Charge), Status> {
-        let Budget {
-            bytes: all,
-            decoding,
-            ..
-        } = &*self.0.budget;
-        if bytes > all / 2 {
+    pub(crate) async fn reserve_for_decoding(
+        &self,
+        bytes: usize,
+    ) -> Result<DecodingMemory, Status> {
+        let budget = &*self.0.budget;
+        if bytes > budget.bytes / 2 {
             let text =
                 "stentor: the request has too many parts for the memory of this member: split it";
             return Err(Status::invalid_argument(text));
         }
-        // A connection that holds little doesn't wait for the slow transactions of others, while half of its part is free.
-        let ordinary = all / 128;
-        let held = self.0.held[Purpose::Call.part()].load(Relaxed);
-        let (permits, purpose) =
-            if held + bytes <= ordinary && self.has_room(Purpose::Call, bytes + all / 4) {
-                (None, Purpose::Call)
-            } else {
-                (
-                    Some(
-                        decoding[usize::from(bytes > ordinary)]
-                            .acquire(bytes, bytes as u64)
-                            .await,
-                    ),
-                    Purpose::Upload,
-                )
-            };
-        let mut charge = self.charge(purpose);
-        charge.set(bytes);
-        Ok((permits, charge))
+
+        // A connection that holds little skips the queue, so that it doesn't wait behind the slow transactions of
+        // others. That is allowed while half of the part for calls is free.
+        let ordinary_bytes = budget.bytes / 128;
+        let held = self.0.held[ChargePurpose::Call.part()].load(Relaxed);
+        let skips_queue = held + bytes <= ordinary_bytes
+            && self.has_room(ChargePurpose::Call, bytes + budget.bytes / 4);
+
+        let mut memory = if skips_queue {
+            DecodingMemory {
+                _permits: None,
+                charge: self.charge(ChargePurpose::Call),
+            }
+        } else {
+            let queue = &budget.decoding[usize::from(bytes > ordinary_bytes)];
+            DecodingMemory {
+                _permits: Some(queue.acquire(bytes, bytes as u64).await),
+                charge: self.charge(ChargePurpose::Upload),
+            }
+        };
+        memory.charge.set(bytes);
+        Ok(memory)
     }
 
     /// Returns the bytes that the connection's calls have announced.
@@ -322,11 +362,12 @@ impl MemoryAccount {
         &self.0.announced
     }
 
-    /// Returns whether the part for this purpose has room for `more` bytes of this connection.
-    pub(crate) fn has_room(&self, purpose: Purpose, more: usize) -> bool {
+    /// Returns whether the part for this purpose has room for `extra_bytes` of this connection.
+    pub(crate) fn has_room(&self, purpose: ChargePurpose, extra_bytes: usize) -> bool {
         let held = self.0.held[purpose.part()].load(Relaxed);
-        let more = whole_blocks(held + more) - whole_blocks(held);
-        !self.is_closed() && (more == 0 || self.0.budget.has_room(self.0.client, purpose, more))
+        let extra_bytes = whole_blocks(held + extra_bytes) - whole_blocks(held);
+        !self.is_closed()
+            && (extra_bytes == 0 || self.0.budget.has_room(self.0.client, purpose, extra_bytes))
     }
 
     /// Returns whether less than a quarter of the budget is in use, so that optional buffers are affordable.
@@ -346,20 +387,21 @@ impl MemoryAccount {
 
     /// Returns whether the client must read some of its responses before further ones are made.
     pub fn must_wait(&self) -> bool {
-        self.0.queued.load(Relaxed) > QUEUED_BYTES && self.0.budget.is_short_for(self.0.client)
+        self.0.queued.load(Relaxed) > FREE_QUEUED_BYTES && self.0.budget.is_short_for(self.0.client)
     }
 
     /// Waits until [`MemoryAccount::must_wait`] is false. The calls of a connection continue one by one, in order.
-    pub(crate) fn room(&self) -> BoxFuture<'static, ()> {
+    pub(crate) fn wait_for_room(&self) -> BoxFuture<'static, ()> {
         let account = self.clone();
         Box::pin(async move {
-            let _first = account.0.waiting.lock().await;
+            let _head_of_queue = account.0.waiting.lock().await;
             account.until_room().await;
         })
     }
 
-    /// Waits for the right to make a large response that no other limit covers. The calls of a connection get it one by
-    /// one, while their client keeps up. Hold it until the response is returned. Cancel safe.
+    /// Waits for the connection's *turn*: the right to build a large response that no other limit covers. Only one call
+    /// of a connection has it at a time, and only while the client keeps reading. Hold the guard until the response is
+    /// returned. Cancel safe.
     pub async fn turn(&self) -> impl Send + '_ {
         let turn = self.0.turn.lock().await;
         self.until_room().await;
@@ -383,11 +425,17 @@ impl Default for MemoryAccount {
 
 debug_fields!(MemoryAccount { client: 0.client });
 
+/// The memory by which a request may grow when it is decoded; released when dropped.
+pub(crate) struct DecodingMemory {
+    _permits: Option<Permits>,
+    pub(crate) charge: Charge,
+}
+
 /// Bytes that count towards the memory budget until the charge is dropped.
 #[derive(Debug)]
 pub struct Charge {
     account: MemoryAccount,
-    purpose: Purpose,
+    purpose: ChargePurpose,
     bytes: usize,
 }
 
@@ -397,40 +445,42 @@ impl Charge {
         self.bytes
     }
 
-    /// Changes the number of bytes. If they exceed the budget, a connection is closed, which may be this one.
+    /// Changes the number of bytes. If that exceeds the budget, a connection is closed, possibly the owner of this
+    /// charge.
     pub fn set(&mut self, bytes: usize) {
-        // A decrease wraps around, and so does each sum that it is added to.
-        let more = bytes.wrapping_sub(self.bytes);
-        if more == 0 {
+        // `delta` is a signed difference in two's complement: adding it with wrap-around also subtracts.
+        let delta = bytes.wrapping_sub(self.bytes);
+        if delta == 0 {
             return;
         }
         self.bytes = bytes;
-        let Balance {
-            budget,
-            held,
-            queued,
-            sent,
-            ..
-        } = &*self.account.0;
+
+        let balance = &*self.account.0;
+        let budget = &balance.budget;
         let gauge = match self.purpose {
-            Purpose::Response | Purpose::Queue => &budget.metrics.response_bytes,
+            ChargePurpose::Response | ChargePurpose::Queue => &budget.metrics.response_bytes,
             _ => &budget.metrics.request_bytes,
         };
-        gauge.inc_by(more as isize as i64);
-        let before = held[self.purpose.part()].fetch_add(more, Relaxed);
-        if whole_blocks(before) != whole_blocks(before.wrapping_add(more)) {
-            budget.update(&self.account, self.purpose.part());
+        gauge.inc_by(delta as isize as i64);
+
+        // The budget counts whole blocks, so its lock is needed only when their number changes.
+        let part = self.purpose.part();
+        let held_before = balance.held[part].fetch_add(delta, Relaxed);
+        if whole_blocks(held_before) != whole_blocks(held_before.wrapping_add(delta)) {
+            budget.update(&self.account, part);
         }
-        if self.purpose == Purpose::Queue
-            && queued.fetch_add(more, Relaxed) > QUEUED_BYTES
-            && bytes == 0
-        {
-            sent.notify_waiters();
+
+        // When a queued frame was sent, wake the calls that wait for the client to read.
+        if self.purpose == ChargePurpose::Queue {
+            let queued_before = balance.queued.fetch_add(delta, Relaxed);
+            if queued_before > FREE_QUEUED_BYTES && bytes == 0 {
+                balance.sent.notify_waiters();
+            }
         }
     }
 
-    /// Like [`Charge::set`], and changes the purpose.
-    pub(crate) fn set_for(&mut self, purpose: Purpose, bytes: usize) {
+    /// Like [`Charge::set`], but also changes the purpose.
+    pub(crate) fn set_for(&mut self, purpose: ChargePurpose, bytes: usize) {
         if purpose != self.purpose {
             self.set(0);
             self.purpose = purpose;
@@ -447,28 +497,26 @@ impl Charge {
         }
     }
 
-    /// Returns whether these bytes count as buffers, and connections will soon be closed for those.
+    /// Returns whether these bytes count as buffers, and the budget is so full that connections will soon be closed.
     pub(crate) fn endangers_connection(&self) -> bool {
         let budget = &self.account.0.budget;
         self.purpose.part() == BUFFERS && budget.used.load(Relaxed) > budget.bytes / 8 * 7
     }
 
-    /// Charges bytes that wait for the server. They were admitted before, so if their part has filled up since, they count
-    /// as buffers.
-    pub(crate) fn set_waiting(&mut self, purpose: Purpose, bytes: usize) {
-        let more = bytes.saturating_sub(if purpose == self.purpose {
-            self.bytes
+    /// Charges bytes that wait for the server. They were already admitted and can't be refused, so if the part for
+    /// `purpose` has filled up since, they count as buffers.
+    pub(crate) fn set_waiting(&mut self, purpose: ChargePurpose, bytes: usize) {
+        let extra_bytes = if purpose == self.purpose {
+            bytes.saturating_sub(self.bytes)
         } else {
-            0
-        });
-        self.set_for(
-            if self.account.has_room(purpose, more) {
-                purpose
-            } else {
-                Purpose::Request
-            },
-            bytes,
-        );
+            bytes
+        };
+
+        if self.account.has_room(purpose, extra_bytes) {
+            self.set_for(purpose, bytes);
+        } else {
+            self.set_for(ChargePurpose::Request, bytes);
+        }
     }
 }
 
@@ -492,7 +540,7 @@ mod tests {
         let client = ClientId::new(([10, 0, 0, host], 1).into(), connection);
         let mut charge = budget
             .account(client, CancellationToken::new())
-            .charge(Purpose::Queue);
+            .charge(ChargePurpose::Queue);
         charge.set(bytes);
         charge
     }
@@ -511,15 +559,17 @@ mod tests {
         let budget = budget();
         let fill = |host, connection| {
             let mut charge = hold(&budget, host, connection, 0);
-            while charge.account.has_room(Purpose::Call, 4096) {
-                charge.set_waiting(Purpose::Call, charge.bytes() + 4096);
+            while charge.account.has_room(ChargePurpose::Call, 4096) {
+                charge.set_waiting(ChargePurpose::Call, charge.bytes() + 4096);
             }
             charge
         };
+
         let crowd: Vec<_> = (0..100).map(|connection| fill(1, connection)).collect();
         assert!(crowd[0].bytes() > 21 * MIB && crowd[1].bytes() > MIB);
         assert_eq!(crowd[99].bytes(), BLOCK_BYTES - 4096);
         assert!(fill(2, 100).bytes() > MIB);
+
         drop(crowd);
         assert_eq!(
             (
@@ -537,7 +587,8 @@ mod tests {
             .map(|connection| hold(&budget, 1, connection, MIB))
             .collect();
         assert!(charges[0].account.must_wait());
-        charges[0].set_waiting(Purpose::Call, 11 * MIB);
+
+        charges[0].set_waiting(ChargePurpose::Call, 11 * MIB);
         assert_eq!(closed(&charges), Vec::from_iter(54..64));
     }
 
@@ -554,6 +605,7 @@ mod tests {
         let budget = budget();
         let mut charges = vec![hold(&budget, 1, 0, 20 * MIB)];
         charges.extend((1..=44).map(|connection| hold(&budget, 1, connection, MIB)));
+
         tokio::time::advance(Duration::from_secs(2)).await;
         charges[0].set(19 * MIB);
         charges[0].set(22 * MIB);

@@ -52,126 +52,132 @@ impl Default for ClientId {
     }
 }
 
-/// A response whose client takes data is polled again in fewer rounds than this, even if flushes are delayed.
+/// Number of [rounds](CurrentConnection::round) without a poll after which a response counts as blocked by its client.
+/// If the client reads, it takes fewer, even when flushes are delayed.
 pub(crate) const BLOCKED_ROUNDS: u64 = 4;
 
-/// Longer pauses count as this long, so that they are soon forgotten too.
+/// Cap of [`CurrentConnection::recent_read_pauses`], so that even a long pause is soon forgotten.
 const MAX_PAUSED: Duration = Duration::from_secs(10);
 
 tokio::task_local! {
-    static ACCOUNT: WorkAccount;
+    static CURRENT: CurrentConnection;
 }
 
-/// The client that the current task works for, and the work that it has yet to pay for.
+/// Task-local state of the connection that the current task works for: its client, how well that client reads, and its
+/// *debt*, which is work that was done for it and for which it has not been throttled yet.
 ///
 /// All requests of a connection run in its task (docs/design/decisions/0010). So the code that limits work finds the
 /// client here, and no service can forget to pass it on.
 #[derive(Debug, Default)]
-pub struct WorkAccount {
+pub struct CurrentConnection {
     client: ClientId,
     debt: Cell<u64>,
     progress: Arc<AtomicUsize>,
     rounds: Cell<u64>,
-    is_late: Cell<bool>,
+    skips_next_yield: Cell<bool>,
     /// Time at which the socket became full.
     full_since: Cell<Option<Instant>>,
-    /// Time at which the socket last accepted data again, with the [pauses](WorkAccount::paused) up to then.
+    /// Time at which the socket last accepted data again, with the [pauses](Self::recent_read_pauses) up to then.
     resumed: Cell<Option<(Instant, Duration)>>,
 }
 
-impl WorkAccount {
+impl CurrentConnection {
     /// Runs `task` for a client, without debt.
     pub fn scope<F: Future>(client: ClientId, task: F) -> impl Future<Output = F::Output> {
-        ACCOUNT.scope(
-            WorkAccount {
-                client,
-                ..WorkAccount::default()
-            },
-            task,
-        )
+        let current = CurrentConnection {
+            client,
+            ..CurrentConnection::default()
+        };
+        CURRENT.scope(current, task)
     }
 
     /// Returns the client of the current task, or the default if it has none.
     pub fn client() -> ClientId {
-        ACCOUNT
-            .try_with(|account| account.client)
+        CURRENT
+            .try_with(|current| current.client)
             .unwrap_or_default()
     }
 
-    /// Returns the wrapping count of the bytes that the large messages of the current task have moved.
+    /// Returns the counter of bytes transferred by the large messages of the current connection. It wraps around.
     pub fn progress() -> Arc<AtomicUsize> {
-        ACCOUNT
-            .try_with(|account| account.progress.clone())
+        CURRENT
+            .try_with(|current| current.progress.clone())
             .unwrap_or_default()
     }
 
-    /// Returns the position of the current connection, for [`WorkAccount::was_blocked_since`].
+    /// Returns the current *round* of the connection. In each round, it polls all of its requests that are ready.
     pub fn round() -> u64 {
-        ACCOUNT
-            .try_with(|account| account.rounds.get())
+        CURRENT
+            .try_with(|current| current.rounds.get())
             .unwrap_or(0)
     }
 
-    /// Returns whether a response that was last polled in `round` has waited for its client since, and not only for the
-    /// CPU. That is so if the connection went to sleep, or has served only others. Outside of a connection, it is assumed.
+    /// Returns whether a response that was last polled in `round` has since waited for its client, rather than only for
+    /// the CPU. That is so if the connection went to sleep, or served only other responses. Always true outside of a
+    /// connection.
     pub fn was_blocked_since(round: u64) -> bool {
-        round == 0 || WorkAccount::round().wrapping_sub(round) >= BLOCKED_ROUNDS
+        round == 0 || CurrentConnection::round().wrapping_sub(round) >= BLOCKED_ROUNDS
     }
 
-    /// Counts rounds in which the current connection has sent all that its client takes.
-    pub(crate) fn count_rounds(more: u64) {
-        // Without budget, the runtime interrupts the connection although its client would take more.
+    /// Advances the [round](CurrentConnection::round) of the current connection.
+    pub(crate) fn count_rounds(count: u64) {
+        // Don't count if tokio's cooperative budget is used up. Then the runtime has stopped the connection, not its
+        // client.
         if has_budget_remaining() {
-            let _ = ACCOUNT.try_with(|account| account.rounds.update(|rounds| rounds + more));
+            let _ = CURRENT.try_with(|current| current.rounds.update(|rounds| rounds + count));
         }
     }
 
-    /// Returns for how long the client of the current connection has lately read nothing. A pause is forgotten in twice
-    /// its time. Unlike [`WorkAccount::was_blocked_since`], this shows before the buffers of a stream are full.
-    pub fn paused() -> Duration {
-        let paused = |account: &WorkAccount| {
-            let full_since = account.full_since.get().unwrap_or_else(Instant::now);
-            let earlier = account
-                .resumed
-                .get()
-                .map(|(at, paused)| paused.saturating_sub((full_since - at) / 2));
-            (earlier.unwrap_or_default() + full_since.elapsed()).min(MAX_PAUSED)
-        };
-        ACCOUNT.try_with(paused).unwrap_or_default()
+    /// Returns how long the client of the current connection has recently read nothing. The value decays at half the
+    /// speed of time. Unlike [`Self::was_blocked_since`], this detects a pause before the buffers of a stream
+    /// are full.
+    pub fn recent_read_pauses() -> Duration {
+        CURRENT
+            .try_with(CurrentConnection::recent_pauses)
+            .unwrap_or_default()
     }
 
-    /// Records that the socket of the current connection takes no data.
-    pub(crate) fn pause() {
+    fn recent_pauses(&self) -> Duration {
+        let full_since = self.full_since.get().unwrap_or_else(Instant::now);
+        let earlier_pauses = match self.resumed.get() {
+            Some((resumed_at, paused)) => paused.saturating_sub((full_since - resumed_at) / 2),
+            None => Duration::ZERO,
+        };
+
+        (earlier_pauses + full_since.elapsed()).min(MAX_PAUSED)
+    }
+
+    /// Records that the socket of the current connection is full.
+    pub(crate) fn record_socket_full() {
         if has_budget_remaining() {
-            let _ = ACCOUNT.try_with(|account| {
-                account
-                    .full_since
-                    .update(|since| since.or_else(|| Some(Instant::now())))
+            let _ = CURRENT.try_with(|current| {
+                if current.full_since.get().is_none() {
+                    current.full_since.set(Some(Instant::now()));
+                }
             });
         }
     }
 
-    /// Records that the socket has taken data.
-    pub(crate) fn resume() {
-        let _ = ACCOUNT.try_with(|account| {
-            if account.full_since.get().is_some() {
-                account
-                    .resumed
-                    .set(Some((Instant::now(), WorkAccount::paused())));
-                account.full_since.set(None);
+    /// Records that the socket accepted data.
+    pub(crate) fn record_socket_writable() {
+        let _ = CURRENT.try_with(|current| {
+            if current.full_since.get().is_some() {
+                let resumed = (Instant::now(), current.recent_pauses());
+                current.resumed.set(Some(resumed));
+                current.full_since.set(None);
             }
         });
     }
 
     /// Keeps the current connection from yielding its CPU the next time, since it has late events to send.
-    pub fn hurry() {
-        let _ = ACCOUNT.try_with(|account| account.is_late.set(true));
+    pub fn skip_next_yield() {
+        let _ = CURRENT.try_with(|current| current.skips_next_yield.set(true));
     }
 
-    /// Returns whether [`WorkAccount::hurry`] was called since the last time.
-    pub(crate) fn take_hurry() -> bool {
-        ACCOUNT
-            .try_with(|account| account.is_late.take())
+    /// Returns whether [`CurrentConnection::skip_next_yield`] was called since the last time.
+    pub(crate) fn take_skip_yield() -> bool {
+        CURRENT
+            .try_with(|current| current.skips_next_yield.take())
             .unwrap_or(false)
     }
 
@@ -179,17 +185,16 @@ impl WorkAccount {
     pub fn owe(work: u64) {
         // A task without a client has no debt.
         let _ =
-            ACCOUNT.try_with(|account| account.debt.set(account.debt.get().saturating_add(work)));
+            CURRENT.try_with(|current| current.debt.set(current.debt.get().saturating_add(work)));
     }
 
     /// Subtracts from the debt of the current task, and returns whether it had any.
     pub fn pay(work: u64) -> bool {
-        ACCOUNT
-            .try_with(|account| {
-                account
-                    .debt
-                    .replace(account.debt.get().saturating_sub(work))
-                    > 0
+        CURRENT
+            .try_with(|current| {
+                let debt = current.debt.get();
+                current.debt.set(debt.saturating_sub(work));
+                debt > 0
             })
             .unwrap_or(false)
     }
@@ -202,19 +207,23 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_pause_is_forgotten_in_twice_its_time() {
         let steps: [(fn(), _, _); 4] = [
-            (WorkAccount::pause, 4, 4),
-            (WorkAccount::resume, 6, 1),
-            (WorkAccount::pause, 60, 10),
-            (WorkAccount::resume, 20, 0),
+            (CurrentConnection::record_socket_full, 4, 4),
+            (CurrentConnection::record_socket_writable, 6, 1),
+            (CurrentConnection::record_socket_full, 60, 10),
+            (CurrentConnection::record_socket_writable, 20, 0),
         ];
+
         let connection = async {
             for (step, seconds, paused) in steps {
                 step();
                 tokio::time::advance(Duration::from_secs(seconds)).await;
-                assert_eq!(WorkAccount::paused(), Duration::from_secs(paused));
+                assert_eq!(
+                    CurrentConnection::recent_read_pauses(),
+                    Duration::from_secs(paused)
+                );
             }
         };
-        WorkAccount::scope(ClientId::default(), connection).await;
+        CurrentConnection::scope(ClientId::default(), connection).await;
     }
 
     #[test]
@@ -228,6 +237,7 @@ mod tests {
             address("[2001:db8:0:1::1]:1"),
             address("[2001:db8:0:2::1]:1")
         );
+
         // A socket that listens on IPv6 and IPv4 reports all IPv4 clients within one /64.
         assert_eq!(address("[::ffff:10.0.0.1]:1"), address("10.0.0.1:2"));
         assert_ne!(

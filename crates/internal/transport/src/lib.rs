@@ -1,11 +1,11 @@
 //! Serves gRPC and HTTP on one port: HTTP/1.1 and HTTP/2, with or without TLS.
 //!
-//! A [`Server`] accepts connections from any number of [`Listener`]s and passes their requests to an [`App`]. It limits
+//! A [`TransportServer`] accepts connections from any number of [`Listener`]s and passes their requests to an [`App`]. It limits
 //! every resource that a client can exhaust: connections ([`ConnectionLimit`]), handshakes, streams, headers,
-//! pings, and the memory of requests and responses ([`MemoryAccount`]). [`Server::shutdown`] finishes running calls and
+//! pings, and the memory of requests and responses ([`MemoryAccount`]). [`TransportServer::shutdown`] finishes running calls and
 //! tells clients to reconnect elsewhere. Requests of foreign web pages are refused ([`BrowserRules`]).
 //!
-//! This crate is independent of the store and the services. Its caller provides [`Settings`], [`Metrics`] and
+//! This crate is independent of the store and the services. Its caller provides [`TransportSettings`], [`TransportMetrics`] and
 //! optionally an [`Interceptor`], which decides for each call whether to serve it.
 
 mod budget; // The memory for requests and responses.
@@ -21,6 +21,7 @@ mod client;
 pub mod metrics;
 mod settings;
 mod state;
+mod status;
 pub mod timeline;
 #[cfg(feature = "tls")]
 pub mod tls;
@@ -33,21 +34,21 @@ mod tests;
 
 pub use browsers::{BrowserRules, HostCheck};
 pub use budget::{Charge, MemoryAccount};
-pub use call::interceptor::{Admitted, CallInfo, Interceptor, Interruption, Refusal};
+pub use call::interceptor::{Admitted, CallInfo, CallRefusal, Interceptor, Interruption};
 pub use call::local::LocalGrpc;
 pub use call::request::JSON_FACTOR;
 pub use call::response::Idle;
 pub use call::service::{App, CertificateName};
-pub use call::status::interrupted;
-pub use client::{ClientId, WorkAccount};
+pub use client::{ClientId, CurrentConnection};
 pub use fair::{FairSemaphore, Ledger, Permits, STALL_TIME};
 pub use listener::limit::{ConnectionLimit, Limited, Port};
 pub use listener::memory::{MemoryListener, MemoryPort};
 #[cfg(unix)]
 pub use listener::socket::{SocketAcceptor, UnixAcceptor};
 pub use listener::{Accepted, ByteStream, Listener, TcpAcceptor};
-pub use metrics::{Method, MethodKind, Metrics, code_name};
-pub use server::Server;
-pub use settings::{Keepalive, Settings};
+pub use metrics::{MeteredMethod, MethodKind, TimedCalls, TransportMetrics};
+pub use server::TransportServer;
+pub use settings::{Keepalive, TransportSettings};
+pub use status::{body_error_status, code_name};
 pub use url::{Url, UrlError};
 pub use wake_filter::WakeFilter;

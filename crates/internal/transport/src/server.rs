@@ -1,89 +1,71 @@
 //! Accepts connections, serves each in its own task, and shuts them down.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
-use crate::budget::Budget;
-use crate::call::service::Client;
-use crate::connection::busy::BusyQueue;
-use crate::metrics::GaugeGuard;
-use crate::state::ConnectionState;
-use crate::{
-    Accepted, App, CertificateName, ClientId, Listener, Metrics, Settings, WorkAccount, connection,
-};
+use crate::call::service::{App, CertificateName, ConnectedClient};
+use crate::connection::{self, busy::BusyQueue};
+use crate::listener::{Accepted, Listener};
+use crate::metrics::TransportMetrics;
+use crate::settings::TransportSettings;
+use crate::state::{ConnectionState, ServerState};
 
 /// Pause after a failed accept. If no file descriptors are left, the next attempt would fail immediately as well.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum time to wait for aborted connections to end.
-const CUT_TIME: Duration = Duration::from_millis(200);
+const ABORT_TIME: Duration = Duration::from_millis(200);
 
 /// Serves any number of listeners. Dropping it aborts all of its connections.
 #[derive(Debug)]
-pub struct Server(Arc<ServerState>);
+pub struct TransportServer(Arc<ServerState>);
 
-/// State that the connections of a server share.
-#[derive(Debug)]
-pub(crate) struct ServerState {
-    pub(crate) settings: Settings,
-    budget: Arc<Budget>,
-    wide_windows: Arc<Semaphore>,
-    pub(crate) metrics: Arc<Metrics>,
-    /// Number of connections that all listeners have accepted.
-    accepted: AtomicU64,
-    /// Starts the graceful shutdown: no new connections and calls.
-    pub(crate) stop: CancellationToken,
-    /// Aborts connections and calls.
-    kill: CancellationToken,
-    tasks: TaskTracker,
-}
-
-impl Server {
+impl TransportServer {
     /// Creates a server without listeners. When `stop` is cancelled, it stops accepting connections and calls, tells
     /// clients so (GOAWAY), ends the streams that it sends with the status Unavailable, and finishes all other calls.
-    pub fn new(settings: Settings, metrics: Arc<Metrics>, stop: CancellationToken) -> Server {
-        Server(Arc::new(ServerState {
-            settings,
-            budget: Budget::new(settings.budget_bytes(), metrics.budget.clone()),
-            wide_windows: Arc::new(Semaphore::new(settings.max_wide_windows())),
-            metrics,
-            accepted: AtomicU64::new(0),
-            stop,
-            kill: CancellationToken::new(),
-            tasks: TaskTracker::new(),
-        }))
+    pub fn new(
+        settings: TransportSettings,
+        metrics: Arc<TransportMetrics>,
+        stop: CancellationToken,
+    ) -> TransportServer {
+        TransportServer(Arc::new(ServerState::new(settings, metrics, stop)))
     }
 
     /// Accepts connections in the background and serves `app` on them, until the server stops.
     pub fn serve(&self, listener: impl Listener, app: App) {
-        self.0
-            .tasks
-            .spawn(self.0.clone().accept(listener, Arc::new(app)));
+        let accepting = accept_connections(self.0.clone(), listener, Arc::new(app));
+        self.0.tasks.spawn(accepting);
     }
 
-    /// Shuts down gracefully, and aborts calls that take longer than `bound`. Returns whether all calls were finished.
-    pub async fn shutdown(self, bound: Duration) -> bool {
+    /// Shuts down gracefully, and aborts calls that take longer than `grace_period`. Returns whether all calls were
+    /// finished.
+    pub async fn shutdown(self, grace_period: Duration) -> bool {
         let ServerState {
             stop, kill, tasks, ..
         } = &*self.0;
+
         stop.cancel();
         tasks.close();
-        let finished = tokio::time::timeout(bound, tasks.wait()).await.is_ok();
-        if !finished {
-            kill.cancel();
-            if tokio::time::timeout(CUT_TIME, tasks.wait()).await.is_err() {
-                tracing::debug!(tasks = tasks.len(), "requests outlive their connections");
-            }
+        if tokio::time::timeout(grace_period, tasks.wait())
+            .await
+            .is_ok()
+        {
+            return true;
         }
-        finished
+
+        kill.cancel();
+        if tokio::time::timeout(ABORT_TIME, tasks.wait())
+            .await
+            .is_err()
+        {
+            tracing::debug!(tasks = tasks.len(), "requests outlive their connections");
+        }
+        false
     }
 }
 
-impl Drop for Server {
+impl Drop for TransportServer {
     fn drop(&mut self) {
         // Connections must not outlive the server.
         self.0.stop.cancel();
@@ -91,68 +73,51 @@ impl Drop for Server {
     }
 }
 
-impl ServerState {
-    async fn accept(self: Arc<Self>, mut listener: impl Listener, app: Arc<App>) {
-        let busy = BusyQueue::new();
-        loop {
-            let accepted = tokio::select! {
-                biased;
-                () = self.stop.cancelled() => return,
-                accepted = listener.accept() => accepted,
-            };
-            match accepted {
-                Ok(accepted) => self.serve(accepted, app.clone(), &busy),
-                Err(error) => {
-                    tracing::warn!(%error, "can't accept a connection");
-                    self.stop
-                        .run_until_cancelled(tokio::time::sleep(ACCEPT_PAUSE))
-                        .await;
-                }
+/// Accepts connections until the server stops.
+async fn accept_connections(server: Arc<ServerState>, mut listener: impl Listener, app: Arc<App>) {
+    let busy = BusyQueue::new();
+    loop {
+        let accepted = tokio::select! {
+            biased;
+            () = server.stop.cancelled() => return,
+            accepted = listener.accept() => accepted,
+        };
+
+        match accepted {
+            Ok(accepted) => spawn_connection(&server, accepted, app.clone(), &busy),
+            Err(error) => {
+                tracing::warn!(%error, "can't accept a connection");
+                let pause = tokio::time::sleep(ACCEPT_PAUSE);
+                server.stop.run_until_cancelled(pause).await;
             }
         }
     }
+}
 
-    /// Serves a connection in a task of its own.
-    ///
-    /// This must not be generic: the whole connection would be compiled in the caller's crate, which may be unoptimised.
-    fn serve(self: &Arc<Self>, accepted: Accepted, app: Arc<App>, busy: &BusyQueue) {
-        let Accepted {
-            stream,
-            peer,
-            certificate_name,
-            is_encrypted,
-            slot,
-        } = accepted;
-        let id = ClientId::new(peer, self.accepted.fetch_add(1, Relaxed) + 1);
-        let connection = Arc::new(ConnectionState::new(
-            self.budget.account(id, self.kill.child_token()),
-        ));
-        if let Some(slot) = slot {
-            slot.observe(&connection);
-        }
-        let certificate = certificate_name.map(|name| CertificateName(name.into()));
-        let client = Client {
-            server: self.clone(),
-            app,
-            connection,
-            id,
-            certificate,
-            is_encrypted,
-        };
-        self.spawn(id, connection::run(stream, Arc::new(client), busy.handle()));
+/// Serves a connection in a task of its own.
+///
+/// This must not be generic: the whole connection would be compiled in the caller's crate, which may be unoptimised.
+fn spawn_connection(
+    server: &Arc<ServerState>,
+    accepted: Accepted,
+    app: Arc<App>,
+    busy: &BusyQueue,
+) {
+    let id = server.next_client_id(accepted.peer);
+    let connection = Arc::new(ConnectionState::new(server.open_account(id)));
+    if let Some(slot) = accepted.slot {
+        slot.observe(&connection);
     }
 
-    /// Returns a permit for a wide window, unless too many connections have one.
-    pub(crate) fn wide_window_permit(&self) -> Option<OwnedSemaphorePermit> {
-        self.wide_windows.clone().try_acquire_owned().ok()
-    }
-
-    /// Runs a task that works for a client, and counts as a connection.
-    pub(crate) fn spawn(&self, client: ClientId, task: impl Future + Send + 'static) {
-        let open = GaugeGuard::increment(&self.metrics.open_connections);
-        self.tasks.spawn(WorkAccount::scope(client, async move {
-            let _open = open;
-            task.await;
-        }));
-    }
+    let client = Arc::new(ConnectedClient {
+        server: server.clone(),
+        app,
+        connection,
+        id,
+        certificate: accepted
+            .certificate_name
+            .map(|name| CertificateName(name.into())),
+        is_encrypted: accepted.is_encrypted,
+    });
+    server.spawn(id, connection::run(accepted.stream, client, busy.handle()));
 }

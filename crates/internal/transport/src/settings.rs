@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Limits of a server's connections and calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct TransportSettings {
     /// Maximum number of concurrent streams of a connection. `None` means no limit.
     pub max_concurrent_streams: Option<u32>,
     /// Limits and intervals of HTTP/2 pings.
@@ -26,7 +26,7 @@ pub struct Settings {
     pub urgent_calls: &'static [&'static str],
 }
 
-impl Settings {
+impl TransportSettings {
     /// Returns the size of the memory budget. As JSON, one message may take eight times its size.
     pub(crate) fn budget_bytes(&self) -> usize {
         self.max_buffer_bytes
@@ -41,14 +41,14 @@ impl Settings {
         (self.budget_bytes() / 2).clamp(16 << 20, i32::MAX as usize) as u32
     }
 
-    /// Returns the window of a stream that lets a whole message through.
+    /// Returns the *wide* flow control window of a stream, which lets a whole message through at once.
     pub(crate) fn wide_window_bytes(&self) -> u32 {
         let message_bytes = self.max_message_bytes.min(i32::MAX as usize) as u32;
         message_bytes.max(self.stream_window_bytes)
     }
 
-    /// Returns how many connections may have a wide window. If each sends a message that has to wait,
-    /// those take a quarter of the budget.
+    /// Returns how many connections may have a wide window. If each sends one message that has to wait, these messages
+    /// take a quarter of the budget.
     pub(crate) fn max_wide_windows(&self) -> usize {
         self.budget_bytes() / 4 / self.wide_window_bytes() as usize
     }

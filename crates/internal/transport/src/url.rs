@@ -65,11 +65,12 @@ impl Url {
         self.overlaps(other) && self.listen_address() == other.listen_address()
     }
 
-    /// Returns whether two listen URLs can't have a socket each.
+    /// Returns whether two listen URLs conflict, so that they can't both be bound.
     pub fn overlaps(&self, other: &Url) -> bool {
         if self.socket.is_some() || other.socket.is_some() {
             return self.socket == other.socket;
         }
+
         let addresses = [self.listen_address(), other.listen_address()];
         let is_wildcard = addresses.iter().flatten().any(IpAddr::is_unspecified);
         self.port != 0 && self.port == other.port && (is_wildcard || addresses[0] == addresses[1])
@@ -77,7 +78,10 @@ impl Url {
 
     /// Replaces port 0, which stands for any free port. Other URLs stay as they are.
     pub fn choose_port(&mut self, port: u16) {
-        if let (0, None, Some((rest, _))) = (self.port, &self.socket, self.text.rsplit_once(':')) {
+        if self.port == 0
+            && self.socket.is_none()
+            && let Some((rest, _)) = self.text.rsplit_once(':')
+        {
             self.text = format!("{rest}:{port}");
             self.port = port;
         }
@@ -101,10 +105,12 @@ impl Url {
             "unix" | "unixs" => return Self::parse_socket(text, scheme == "unixs", rest),
             _ => return Err(UrlError::UnknownScheme(scheme.to_owned())),
         };
+
         let authority = rest.strip_suffix('/').unwrap_or(rest);
         if authority.contains(['/', '?', '#']) {
             return Err(UrlError::HasPath);
         }
+
         let (host, port) = authority.rsplit_once(':').ok_or(UrlError::NoPort)?;
         let port = port
             .parse()
@@ -114,6 +120,7 @@ impl Url {
             None if host.contains(':') => return Err(UrlError::NoBrackets),
             None => host,
         };
+
         Ok(Url {
             text: text.trim_end_matches('/').to_owned(),
             secure,
@@ -128,6 +135,7 @@ impl Url {
         if path.is_empty() {
             return Err(UrlError::NoPath);
         }
+
         Ok(Url {
             text: text.to_owned(),
             secure,
@@ -216,6 +224,7 @@ mod tests {
             let url = Url::parse_listen(text).unwrap();
             assert_eq!((url.host(), url.port()), (host, port), "{text}");
         }
+
         for (text, why) in [
             ("127.0.0.1:2379", "no scheme"),
             ("ftp://a:1", "scheme"),
@@ -229,6 +238,7 @@ mod tests {
             let error = Url::parse_listen(text).unwrap_err().to_string();
             assert!(error.contains(why), "{text}: {error}");
         }
+
         assert_eq!(Url::parse_peer("unix:///a"), Err(UrlError::PeerSocket));
         assert_eq!(
             Url::parse("http://example.org:1").unwrap().host(),

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Wake, Waker};
 /// leader and more. Polling all those each time costs more than sending the event.
 #[derive(Debug, Default)]
 pub struct WakeFilter {
-    /// The signal of the last poll, if that has returned `Pending`.
+    /// The waker of the last poll, if that poll returned `Pending`.
     signal: Option<Arc<Signal>>,
 }
 
@@ -35,14 +35,15 @@ impl Signal {
 
 impl Wake for Signal {
     fn wake(self: Arc<Self>) {
-        // In the other order, the task could skip the sources and go back to sleep.
+        // Clear the flag before waking, or the task could skip the sources and go back to sleep.
         self.is_quiet.store(false, Ordering::SeqCst);
         self.task.wake_by_ref();
     }
 }
 
 impl WakeFilter {
-    /// Calls `sources`, unless that would return `Pending` again. It must poll the same things each time.
+    /// Calls `sources`, unless it returned `Pending` last time and hasn't woken the task since. It must poll the same
+    /// things each time.
     pub fn poll<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -67,7 +68,7 @@ impl WakeFilter {
 }
 
 /// Waits for a future through a [`WakeFilter`].
-pub(crate) async fn filtered<F: Future>(future: F) -> F::Output {
+pub(crate) async fn poll_only_when_woken<F: Future>(future: F) -> F::Output {
     let mut future = pin!(future);
     let mut filter = WakeFilter::default();
     poll_fn(|cx| filter.poll(cx, |cx| future.as_mut().poll(cx))).await

@@ -1,8 +1,11 @@
 //! An immutable file with the tombstones of a period, sorted by key.
 //!
-//! It consists of blocks, a directory of these, and the size of the directory (8 bytes, big endian). A tombstone has the
-//! number of bytes that its key shares with the previous one of the block, the rest of the key with its length, and the
-//! revision. Numbers are varints. The directory has the checksum of each block, and the [`FileId`] that of the directory.
+//! The file consists of:
+//!
+//! - Blocks of tombstones. Each tombstone has the length of the prefix that its key shares with the previous key of the
+//!   block, the rest of the key with its length, and the revision. Numbers are varints.
+//! - A directory of the blocks, with their checksums. The directory's own checksum is in the [`FileId`].
+//! - The size of the directory (8 bytes, big endian).
 
 use std::io;
 use std::sync::Once;
@@ -23,7 +26,8 @@ const BLOCK_WEIGHT: usize = 8 << 10;
 /// Number of bytes of a block's first key that are kept in memory.
 const FENCE_BYTES: usize = 64;
 
-/// Returns the bytes that a tombstone counts towards the bound. It takes fewer if its key resembles its neighbour's.
+/// Returns the *weight* of a tombstone: the bytes that it counts towards the size limit. Prefix compression often makes
+/// it smaller on disk.
 pub(super) fn weight(key: &[u8]) -> usize {
     key.len() + size_of::<Revision>()
 }
@@ -41,14 +45,14 @@ pub(super) struct FileId {
     pub(super) checksum: u32,
 }
 
-/// An open file. It remains readable after it was removed.
-pub(super) struct TombstoneFile {
+/// An open file of tombstones. The file stays readable after it is deleted.
+pub(crate) struct TombstoneFile {
     pub(super) id: FileId,
     pub(super) weight: usize,
     pub(super) blob: Box<dyn Blob>,
     blocks: Box<[Block]>,
     /// True if a long key has made a block much larger than usual.
-    pub(super) has_large_block: bool,
+    pub(crate) has_large_block: bool,
     damage_warning: Once,
 }
 
@@ -59,7 +63,7 @@ struct Block {
     len: usize,
     checksum: u32,
     newest: Revision,
-    /// The start of the first key.
+    /// The block's first key, truncated to [`FENCE_BYTES`].
     fence: Box<[u8]>,
     /// Number of bytes of the fence that all keys share.
     shared: usize,
@@ -77,17 +81,17 @@ impl Block {
     fn decode(offset: u64, rest: &mut &[u8]) -> Option<Block> {
         let block = Block {
             offset,
-            len: take(rest)?,
-            checksum: take(rest)?,
-            newest: Revision::new(take(rest)?)?,
+            len: take_varint(rest)?,
+            checksum: take_varint(rest)?,
+            newest: Revision::new(take_varint(rest)?)?,
             fence: take_bytes(rest)?.into(),
-            shared: take(rest)?,
+            shared: take_varint(rest)?,
         };
         (block.shared <= block.fence.len()).then_some(block)
     }
 
-    /// Returns false if the block certainly has no tombstone at or after both `key` and `from`.
-    fn may_reach(&self, key: &[u8], from: Revision) -> bool {
+    /// Returns whether the block may have a tombstone with a key of at least `key` and a revision of at least `from`.
+    fn may_have_tombstone_from(&self, key: &[u8], from: Revision) -> bool {
         self.newest >= from && &self.fence[..self.shared] >= truncated(key, self.shared)
     }
 }
@@ -101,10 +105,10 @@ impl TombstoneFile {
         let end = blob.size()?.saturating_sub(footer.len() as u64);
         blob.read_exact_at(&mut footer, end)?;
         let len = u64::from_be_bytes(footer);
-        let start = end.checked_sub(len).ok_or_else(damaged)?;
+        let start = end.checked_sub(len).ok_or_else(damage_error)?;
 
         let directory = read_checked(&*blob, start, len as usize, id.checksum)?;
-        let (weight, blocks) = decode_directory(&directory, start).ok_or_else(damaged)?;
+        let (weight, blocks) = decode_directory(&directory, start).ok_or_else(damage_error)?;
         Ok(TombstoneFile {
             id,
             weight,
@@ -120,9 +124,9 @@ impl TombstoneFile {
         size_of_val(&*self.blocks) + fences
     }
 
-    /// Iterates over the blocks around `range`, and tells of each whether it may have a tombstone of that range from
-    /// revision `from` on. Reads nothing.
-    pub(super) fn candidates(
+    /// Yields one flag for each block that may overlap `range`: true if a lookup of the deletes since revision `from`
+    /// has to read that block. Does no I/O.
+    pub(crate) fn candidates(
         &self,
         range: &KeyInterval,
         from: Revision,
@@ -131,7 +135,7 @@ impl TombstoneFile {
         self.blocks[first..]
             .iter()
             .take_while(|block| !range.ends_before(&block.fence))
-            .map(move |block| block.may_reach(range.start(), from))
+            .map(move |block| block.may_have_tombstone_from(range.start(), from))
     }
 
     /// Returns the number of blocks whose fences show that they begin below `key`.
@@ -140,18 +144,19 @@ impl TombstoneFile {
         self.blocks.partition_point(|block| &*block.fence < fence)
     }
 
-    /// Returns the blocks from the one that `key` would be in.
+    /// Returns the block that would contain `key`, and all later blocks.
     fn blocks_from(&self, key: &[u8]) -> io::Result<&[Block]> {
         let mut low = self.fences_below(key);
         let mut high = self.blocks.partition_point(|block| &*block.fence <= key);
 
-        // Long keys can have the same fence. Only the blocks themselves tell them apart.
+        // Fences are truncated, so several blocks can have the same fence. Bisect those blocks by reading their first
+        // keys.
         while low < high {
             let middle = low.midpoint(high);
             let block = self.read(&self.blocks[middle])?;
-            let mut first = Vec::new();
-            take_tombstone(&mut &block[..], &mut first).ok_or_else(damaged)?;
-            if &first[..] <= key {
+            let mut first_key = Vec::new();
+            take_tombstone(&mut &block[..], &mut first_key).ok_or_else(damage_error)?;
+            if &first_key[..] <= key {
                 low = middle + 1;
             } else {
                 high = middle;
@@ -173,7 +178,7 @@ impl TombstoneFile {
 
 /// Returns the weight of a file and its blocks, which must take `blocks_len` bytes.
 fn decode_directory(mut rest: &[u8], blocks_len: u64) -> Option<(usize, Box<[Block]>)> {
-    let weight = take(&mut rest)?;
+    let weight = take_varint(&mut rest)?;
     let mut blocks = Vec::new();
     let mut offset = 0;
     while !rest.is_empty() {
@@ -188,12 +193,12 @@ fn read_checked(blob: &dyn Blob, offset: u64, len: usize, checksum: u32) -> io::
     let mut bytes = vec![0; len];
     blob.read_exact_at(&mut bytes, offset)?;
     if crc32c::crc32c(&bytes) != checksum {
-        return Err(damaged());
+        return Err(damage_error());
     }
     Ok(bytes)
 }
 
-fn damaged() -> io::Error {
+fn damage_error() -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
         "a file of tombstones is damaged",
@@ -269,19 +274,19 @@ impl FileWriter {
     }
 }
 
-/// Reads the tombstones of a range from some revision on, in key order. Of those of a key in several files, it has only
-/// the newest.
-pub(super) struct Tombstones<'a> {
+/// Reads the tombstones of a range from some revision on, in key order. If several files have a tombstone of a key, it
+/// returns only the newest.
+pub(crate) struct Tombstones<'a> {
     range: &'a KeyInterval,
     from: Revision,
-    /// One for each file that has more. The first is at the current tombstone.
-    cursors: Vec<Cursor<'a>>,
+    /// A cursor for each file that isn't exhausted. The first cursor points at the current tombstone.
+    cursors: Vec<TombstoneCursor<'a>>,
     /// Size of the blocks that were read.
-    pub(super) read_bytes: usize,
+    pub(crate) read_bytes: usize,
 }
 
 /// A position in a file.
-struct Cursor<'a> {
+struct TombstoneCursor<'a> {
     file: &'a TombstoneFile,
     later_blocks: &'a [Block],
     block: Vec<u8>,
@@ -292,7 +297,7 @@ struct Cursor<'a> {
 }
 
 impl<'a> Tombstones<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         files: impl IntoIterator<Item = &'a TombstoneFile>,
         range: &'a KeyInterval,
         from: Revision,
@@ -304,7 +309,7 @@ impl<'a> Tombstones<'a> {
             read_bytes: 0,
         };
         for file in files {
-            tombstones.cursors.push(Cursor {
+            tombstones.cursors.push(TombstoneCursor {
                 file,
                 later_blocks: file.blocks_from(range.start())?,
                 block: Vec::new(),
@@ -319,16 +324,19 @@ impl<'a> Tombstones<'a> {
     }
 
     /// Returns the current tombstone, or `None` at the end.
-    pub(super) fn peek(&self) -> Option<(&[u8], Revision)> {
+    pub(crate) fn peek(&self) -> Option<(&[u8], Revision)> {
         let cursor = self.cursors.first()?;
         Some((&cursor.key, cursor.revision))
     }
 
-    /// Moves on to the next key.
-    pub(super) fn advance(&mut self) -> io::Result<()> {
+    /// Advances to the next key.
+    pub(crate) fn advance(&mut self) -> io::Result<()> {
         let mut by_key = self.cursors.chunk_by(|a, b| a.key == b.key);
-        for at in (0..by_key.next().map_or(0, <[_]>::len)).rev() {
-            self.advance_cursor(at)?;
+        let at_current_key = by_key.next().map_or(0, <[_]>::len);
+
+        // Go backwards, since an exhausted cursor is removed.
+        for cursor_index in (0..at_current_key).rev() {
+            self.advance_cursor(cursor_index)?;
         }
         self.sort();
         Ok(())
@@ -339,9 +347,9 @@ impl<'a> Tombstones<'a> {
             .sort_unstable_by(|a, b| a.key.cmp(&b.key).then(b.revision.cmp(&a.revision)));
     }
 
-    /// Moves a cursor to its next tombstone, or removes it.
-    fn advance_cursor(&mut self, at: usize) -> io::Result<()> {
-        let cursor = &mut self.cursors[at];
+    /// Advances a cursor to its next matching tombstone. Removes the cursor if there is none.
+    fn advance_cursor(&mut self, cursor_index: usize) -> io::Result<()> {
+        let cursor = &mut self.cursors[cursor_index];
         loop {
             if cursor.position == cursor.block.len() {
                 let Some(block) = cursor.next_block(self.range, self.from) else {
@@ -353,7 +361,8 @@ impl<'a> Tombstones<'a> {
             }
 
             let mut rest = &cursor.block[cursor.position..];
-            cursor.revision = take_tombstone(&mut rest, &mut cursor.key).ok_or_else(damaged)?;
+            cursor.revision =
+                take_tombstone(&mut rest, &mut cursor.key).ok_or_else(damage_error)?;
             cursor.position = cursor.block.len() - rest.len();
 
             if cursor.key[..] < self.range.start()[..] {
@@ -366,33 +375,39 @@ impl<'a> Tombstones<'a> {
                 return Ok(());
             }
         }
-        self.cursors.remove(at);
+        self.cursors.remove(cursor_index);
         Ok(())
     }
 }
 
-impl<'a> Cursor<'a> {
+impl<'a> TombstoneCursor<'a> {
     /// Takes the next block that may have a tombstone of `range` from revision `from` on.
     fn next_block(&mut self, range: &KeyInterval, from: Revision) -> Option<&'a Block> {
-        std::iter::from_fn(|| self.later_blocks.split_off_first())
-            .take_while(|block| !range.ends_before(&block.fence))
-            .find(|block| block.may_reach(range.start(), from))
+        while let Some(block) = self.later_blocks.split_off_first()
+            && !range.ends_before(&block.fence)
+        {
+            if block.may_have_tombstone_from(range.start(), from) {
+                return Some(block);
+            }
+        }
+        None
     }
 }
 
-/// Takes a tombstone from the start of `rest`. Turns the previous key into its key, and returns its revision.
+/// Decodes a tombstone from the start of `rest`, and returns its revision. `key` must hold the previous key of the
+/// block, and is updated in place.
 fn take_tombstone(rest: &mut &[u8], key: &mut Vec<u8>) -> Option<Revision> {
-    key.truncate(take(rest)?);
+    key.truncate(take_varint(rest)?);
     key.extend_from_slice(take_bytes(rest)?);
-    Revision::new(take(rest)?)
+    Revision::new(take_varint(rest)?)
 }
 
-fn take<T: TryFrom<u64>>(rest: &mut &[u8]) -> Option<T> {
+fn take_varint<T: TryFrom<u64>>(rest: &mut &[u8]) -> Option<T> {
     decode_varint(rest).ok()?.try_into().ok()
 }
 
 fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let len: usize = take(rest)?;
+    let len: usize = take_varint(rest)?;
     rest.split_off(..len)
 }
 

@@ -1,4 +1,4 @@
-//! What is known about the changes that compaction has discarded, so that a watcher can tell what it has missed.
+//! Remembers the changes that compaction discarded, so that a watcher can find out what it missed.
 //!
 //! The store knows each key's *last* change before the compacted revision. If that is a put, the key index keeps it. A
 //! delete is written to a [file](mod@file) of tombstones before it leaves the index. The oldest files age out, and leave only a
@@ -6,7 +6,6 @@
 
 mod extend;
 mod file;
-mod gap;
 mod trace;
 pub(crate) mod transfer;
 
@@ -14,49 +13,50 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _};
-use stentor_proto::Revision;
+use stentor_proto::{KeyInterval, Revision};
 use tracing::warn;
 
+pub(crate) use self::file::Tombstones;
 use self::file::{FileId, TombstoneFile};
-pub use self::gap::{Gap, Missed, Reach};
 use self::trace::Trace;
 use crate::engine::{Batch, Engine, EngineError, Family};
-use crate::{Error, View, meta};
+use crate::{Error, meta};
 
 /// The store's knowledge of its discarded deletes.
 #[derive(Clone)]
 pub(crate) struct Discarded {
     /// Nothing is known about the revisions below this one.
-    pub(crate) floor: Revision,
+    pub(crate) oldest_known_revision: Revision,
     /// The files and the trace cover the deletes below this revision. The index has all later ones, even if they are
     /// compacted.
     pub(crate) until: Revision,
     /// Shared, since every group of writes copies the published state.
-    deletes: Arc<Deletes>,
+    pub(crate) deletes: Arc<Deletes>,
 }
 
+/// The discarded deletes: recent ones in files, and older ones in the trace.
 #[derive(Clone, Default)]
-struct Deletes {
+pub(crate) struct Deletes {
     /// The deletes below this revision have aged out, and are only in the trace.
-    horizon: Revision,
+    pub(crate) horizon: Revision,
     trace: Arc<Trace>,
     /// Oldest first. Their periods don't overlap.
     files: Vec<Arc<TombstoneFile>>,
 }
 
 /// The record that ties the files and the trace together.
-struct Header {
-    floor: Revision,
+struct DiscardedHeader {
+    oldest_known_revision: Revision,
     until: Revision,
     horizon: Revision,
     files: Vec<FileId>,
 }
 
-impl Header {
+impl DiscardedHeader {
     /// Encodes the fields, and a CRC-32C of them and the trace.
     fn encode(&self, trace: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::new();
-        for revision in [self.floor, self.until, self.horizon] {
+        for revision in [self.oldest_known_revision, self.until, self.horizon] {
             bytes.put_i64(revision.get());
         }
         for file in &self.files {
@@ -67,10 +67,10 @@ impl Header {
         bytes
     }
 
-    fn decode(bytes: &[u8], trace: &[u8]) -> Option<Header> {
+    fn decode(bytes: &[u8], trace: &[u8]) -> Option<DiscardedHeader> {
         let (mut rest, _checksum) = bytes.split_last_chunk::<4>()?;
-        let mut header = Header {
-            floor: take_revision(&mut rest)?,
+        let mut header = DiscardedHeader {
+            oldest_known_revision: take_revision(&mut rest)?,
             until: take_revision(&mut rest)?,
             horizon: take_revision(&mut rest)?,
             files: Vec::new(),
@@ -90,33 +90,42 @@ fn take_revision(rest: &mut &[u8]) -> Option<Revision> {
 }
 
 impl Discarded {
-    /// Returns the knowledge of a store that has none below `floor`, nor below its compacted revision.
-    pub(crate) fn unknown_below(floor: Revision, compacted: Revision) -> Discarded {
-        // Clients watch from the first revision in order to learn the compacted one from the refusal.
-        let floor = floor.max(compacted).max(Revision::FIRST.next());
+    /// Creates an empty state, which knows nothing below `oldest_known_revision` or below `compacted`.
+    pub(crate) fn unknown_below(oldest_known_revision: Revision, compacted: Revision) -> Discarded {
+        // Some clients watch from the first revision only to learn the compacted revision from the error, so such a
+        // watch must always be refused.
+        let oldest_known_revision = oldest_known_revision
+            .max(compacted)
+            .max(Revision::FIRST.next());
         Discarded {
-            floor,
+            oldest_known_revision,
             until: compacted,
             deletes: Arc::default(),
         }
     }
 
     /// Like [`Discarded::unknown_below`], for a store that can't read its files.
-    fn unreadable(floor: Revision, until: Revision, error: &io::Error) -> Discarded {
+    fn unreadable(
+        oldest_known_revision: Revision,
+        until: Revision,
+        error: &io::Error,
+    ) -> Discarded {
         warn!(%error, revision = %until, "can't read the tombstones: watchers can't resume below this revision");
-        Discarded::unknown_below(floor, until)
+        Discarded::unknown_below(oldest_known_revision, until)
     }
 
-    /// Returns a copy whose floor is at least `floor`.
-    pub(crate) fn with_floor(&self, floor: Revision) -> Discarded {
+    /// Returns a copy that knows nothing below `oldest_known_revision` either.
+    pub(crate) fn with_oldest_known(&self, oldest_known_revision: Revision) -> Discarded {
         Discarded {
-            floor: self.floor.max(floor),
+            oldest_known_revision: self.oldest_known_revision.max(oldest_known_revision),
             ..self.clone()
         }
     }
 
-    /// Reads the records of a store that has reclaimed space below `reclaimed`. If they are missing or don't fit, nothing is
-    /// known up to and including the compacted revision: a copy of another store may lack the deletes of that one.
+    /// Loads the state of a store that has reclaimed space below `reclaimed`.
+    ///
+    /// If the records are missing or inconsistent, nothing is known up to and including `compacted`. That revision is
+    /// included because a store that was copied from another may lack its deletes.
     pub(crate) fn load(
         engine: &dyn Engine,
         reclaimed: Revision,
@@ -130,7 +139,7 @@ impl Discarded {
             .get(Family::Meta, meta::DISCARDED_DELETES)?
             .unwrap_or_default();
 
-        let header = Header::decode(&header, &trace)
+        let header = DiscardedHeader::decode(&header, &trace)
             .filter(|header| (reclaimed..=compacted).contains(&header.until));
         let Some((header, trace)) = header.zip(Trace::decode(&trace)) else {
             warn!(%compacted, "can't use the record of compacted deletes: watchers can't resume below this revision");
@@ -143,7 +152,7 @@ impl Discarded {
             .map(|id| TombstoneFile::open(engine, *id).map(Arc::new));
         Ok(match files.collect() {
             Ok(files) => Discarded {
-                floor: header.floor,
+                oldest_known_revision: header.oldest_known_revision,
                 until: header.until,
                 deletes: Arc::new(Deletes {
                     horizon: header.horizon,
@@ -151,14 +160,15 @@ impl Discarded {
                     files,
                 }),
             },
-            // `until` stays as it is. If the files are readable at the next start, the index must have all later deletes.
-            Err(error) => Discarded::unreadable(header.floor, header.until, &error),
+            // Don't advance `until`. The files may be readable again at the next start, and the index must then still
+            // have all deletes that follow them.
+            Err(error) => Discarded::unreadable(header.oldest_known_revision, header.until, &error),
         })
     }
 
-    fn header(&self) -> Header {
-        Header {
-            floor: self.floor,
+    fn header(&self) -> DiscardedHeader {
+        DiscardedHeader {
+            oldest_known_revision: self.oldest_known_revision,
             until: self.until,
             horizon: self.deletes.horizon,
             files: self.deletes.files.iter().map(|file| file.id).collect(),
@@ -175,7 +185,7 @@ impl Discarded {
     /// Like [`Discarded::save`], but doesn't write the trace again if `earlier` has it already.
     pub(crate) fn save_after(&self, earlier: &Discarded, batch: &mut Batch) {
         let trace = self.deletes.trace.encoded();
-        // An empty trace may stand in for a damaged record.
+        // Always write an empty trace: it may have replaced a damaged record, which is still on disk.
         if Arc::ptr_eq(&self.deletes.trace, &earlier.deletes.trace) && !trace.is_empty() {
             batch.put(Family::Meta, meta::DISCARDED, self.header().encode(trace));
         } else {
@@ -183,8 +193,8 @@ impl Discarded {
         }
     }
 
-    /// Returns the names of the engine's files of tombstones that aren't used: they were merged, have aged out or were
-    /// voided, or a crash has left them behind.
+    /// Returns the names of the tombstone files that are no longer needed: files that were merged, aged out,
+    /// invalidated, or left behind by a crash.
     pub(crate) fn unused_files(&self, engine: &dyn Engine) -> Result<Vec<String>, EngineError> {
         let files = self.deletes.files.iter();
         let used: Vec<_> = files.map(|used| file::name(used.id.end)).collect();
@@ -196,23 +206,37 @@ impl Discarded {
 }
 
 impl Deletes {
-    fn weight(&self) -> usize {
+    /// Returns the [weight](file::weight) of the tombstones in all files.
+    pub(crate) fn weight(&self) -> usize {
         let weights = self.files.iter().map(|file| file.weight);
         weights.fold(0, usize::saturating_add)
     }
-}
 
-impl View {
-    /// Returns the size of the tombstones that compaction has kept, as their [bound](crate::Options::kept_tombstone_bytes)
-    /// counts it.
-    pub fn kept_tombstone_bytes(&self) -> usize {
-        self.state().discarded.deletes.weight()
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let directories: usize = self.files.iter().map(|file| file.memory_bytes()).sum();
+        directories + self.trace.memory_bytes()
     }
 
-    /// Returns the memory in bytes for finding these tombstones, and for the trace of older ones.
-    pub fn tombstone_memory_bytes(&self) -> usize {
-        let deletes = &self.state().discarded.deletes;
-        let directories: usize = deletes.files.iter().map(|file| file.memory_bytes()).sum();
-        directories + deletes.trace.memory_bytes()
+    /// Yields one flag for each entry of the trace that overlaps `range`: true if the entry may stand for a delete at
+    /// or after revision `from`.
+    pub(crate) fn trace_matches<'a>(
+        &'a self,
+        range: &'a KeyInterval,
+        from: Revision,
+    ) -> impl Iterator<Item = bool> {
+        let entries = (from < self.horizon).then(|| self.trace.overlapping(range));
+        let revisions = entries.into_iter().flatten();
+        revisions.map(move |deleted| deleted >= from)
+    }
+
+    /// Returns whether a key of `range` may have a delete at or after revision `from` whose tombstone has aged out.
+    pub(crate) fn may_have_forgotten_delete(&self, range: &KeyInterval, from: Revision) -> bool {
+        self.trace_matches(range, from).any(|is_match| is_match)
+    }
+
+    /// Iterates over the files that may have tombstones from revision `from` on.
+    pub(crate) fn files_since(&self, from: Revision) -> impl Iterator<Item = &TombstoneFile> {
+        let files = self.files.iter().map(|file| &**file);
+        files.filter(move |file| file.id.end > from)
     }
 }

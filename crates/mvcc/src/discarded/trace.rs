@@ -3,10 +3,12 @@
 //! When it is full, keys are merged into their common prefix, with the newest of their revisions. The trace may thus
 //! report a delete that never happened, but never misses one.
 //!
-//! The keys form a trie, and at each node the branches get equal shares of the memory. What one doesn't need goes to the
-//! others (max-min fairness). So however many keys are deleted below one prefix, the other prefixes keep their shares.
+//! The keys form a trie, and at each node the branches get equal shares of the memory. Memory that a branch doesn't
+//! need goes to its siblings (max-min fairness). So however many keys are deleted below one prefix, the other prefixes
+//! keep their shares.
 //!
-//! A merged prefix doesn't absorb later deletes. They get entries of their own below it, so the trace doesn't wear out.
+//! A merged prefix doesn't absorb later deletes. They get entries of their own, so the trace stays precise for recent
+//! revisions.
 
 use std::iter;
 use std::ops::Range;
@@ -36,38 +38,42 @@ pub(super) struct Trace {
 
 /// Keys that may have been deleted up to `revision`. An entry sorts before the others that it covers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Entry<'a> {
+struct TraceEntry<'a> {
     key: &'a [u8],
-    scope: Scope,
+    scope: TraceScope,
     revision: Revision,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Scope {
+enum TraceScope {
     Prefix,
     Key,
 }
 
-impl<'a> Entry<'a> {
-    fn of_delete(key: &'a [u8], revision: Revision) -> Entry<'a> {
+impl<'a> TraceEntry<'a> {
+    fn of_delete(key: &'a [u8], revision: Revision) -> TraceEntry<'a> {
         match key.get(..MAX_KEY_BYTES) {
-            Some(key) => Entry {
+            Some(key) => TraceEntry {
                 key,
-                scope: Scope::Prefix,
+                scope: TraceScope::Prefix,
                 revision,
             },
-            None => Entry {
+            None => TraceEntry {
                 key,
-                scope: Scope::Key,
+                scope: TraceScope::Key,
                 revision,
             },
         }
     }
 
+    fn memory_bytes(&self) -> usize {
+        ENTRY_BYTES + self.key.len()
+    }
+
     fn covers(&self, key: &[u8]) -> bool {
         match self.scope {
-            Scope::Prefix => key.starts_with(self.key),
-            Scope::Key => key == self.key,
+            TraceScope::Prefix => key.starts_with(self.key),
+            TraceScope::Key => key == self.key,
         }
     }
 
@@ -79,14 +85,15 @@ impl<'a> Entry<'a> {
     }
 
     /// Takes an entry from the start of `bytes`.
-    fn decode(bytes: &mut &'a [u8]) -> Option<Entry<'a>> {
+    fn decode(bytes: &mut &'a [u8]) -> Option<TraceEntry<'a>> {
         let revision = Revision::new(bytes.try_get_i64().ok()?)?;
-        let scope = *[Scope::Prefix, Scope::Key].get(usize::from(bytes.try_get_u8().ok()?))?;
+        let scope =
+            *[TraceScope::Prefix, TraceScope::Key].get(usize::from(bytes.try_get_u8().ok()?))?;
         let len = usize::from(bytes.try_get_u16().ok()?);
         let key = bytes
             .split_off(..len)
             .filter(|key| key.len() <= MAX_KEY_BYTES)?;
-        Some(Entry {
+        Some(TraceEntry {
             key,
             scope,
             revision,
@@ -98,18 +105,19 @@ impl Trace {
     /// Returns `None` if the entries are malformed or out of order.
     pub(super) fn decode(encoded: &[u8]) -> Option<Trace> {
         let mut offsets = Vec::new();
-        let mut previous: Option<Entry<'_>> = None;
+        let mut previous: Option<TraceEntry<'_>> = None;
         let mut rest = encoded;
         while !rest.is_empty() {
             offsets.push(u32::try_from(encoded.len() - rest.len()).ok()?);
-            let entry = Entry::decode(&mut rest)?;
-            if previous
-                .replace(entry)
-                .is_some_and(|previous| (previous.key, previous.scope) >= (entry.key, entry.scope))
+            let entry = TraceEntry::decode(&mut rest)?;
+            if let Some(previous) = previous
+                && (previous.key, previous.scope) >= (entry.key, entry.scope)
             {
                 return None;
             }
+            previous = Some(entry);
         }
+
         Some(Trace {
             encoded: encoded.into(),
             offsets: offsets.into(),
@@ -124,8 +132,8 @@ impl Trace {
         self.encoded.len() + size_of_val(&*self.offsets)
     }
 
-    fn entry(&self, offset: &u32) -> Entry<'_> {
-        let entry = Entry::decode(&mut &self.encoded[*offset as usize..]);
+    fn entry(&self, offset: &u32) -> TraceEntry<'_> {
+        let entry = TraceEntry::decode(&mut &self.encoded[*offset as usize..]);
         entry.unwrap_or_else(|| unreachable!("the trace has no entry at {offset}"))
     }
 
@@ -149,15 +157,15 @@ impl Trace {
             .map(|entry| entry.revision)
     }
 
-    /// Iterates over those of the entries `before` a key that cover it.
+    /// Iterates over the entries that cover a key. `before` has the offsets of the entries that sort before that key.
     fn covering<'a>(
         &'a self,
         mut before: &'a [u32],
         key: &'a [u8],
-    ) -> impl Iterator<Item = Entry<'a>> {
+    ) -> impl Iterator<Item = TraceEntry<'a>> {
         let candidates = iter::from_fn(move || {
             let last = self.entry(before.split_off_last()?);
-            // An earlier prefix of the key is also one of this entry.
+            // Any earlier entry that covers the key is also a prefix of `last`, so the longer entries can be skipped.
             let shared = &key[..shared_len(last.key, key)];
             before = &before[..before.partition_point(|offset| self.entry(offset).key <= shared)];
             Some(last)
@@ -165,10 +173,12 @@ impl Trace {
         candidates.filter(|entry| entry.covers(key))
     }
 
-    /// Returns a trace with at least one more entry, reduced to `max_bytes` or a single entry.
-    fn with<'a>(&'a self, mut entries: Vec<Entry<'a>>, max_bytes: usize) -> Trace {
+    /// Returns a copy that includes `entries`, which must not be empty. Merges entries until the copy fits into
+    /// `max_bytes` or has only one entry.
+    fn with<'a>(&'a self, mut entries: Vec<TraceEntry<'a>>, max_bytes: usize) -> Trace {
         entries.extend(self.offsets.iter().map(|offset| self.entry(offset)));
         entries.sort();
+        // Keep the newest revision of equal entries, and drop an entry that the previous entry already implies.
         entries.dedup_by(|next, kept| {
             if (kept.key, kept.scope) == (next.key, next.scope) {
                 kept.revision = next.revision;
@@ -182,7 +192,7 @@ impl Trace {
         Trace::of(&fitted)
     }
 
-    fn of(entries: &[Entry<'_>]) -> Trace {
+    fn of(entries: &[TraceEntry<'_>]) -> Trace {
         let mut encoded = Vec::new();
         let mut offsets = Vec::with_capacity(entries.len());
         for entry in entries {
@@ -200,7 +210,7 @@ impl Trace {
 pub(super) struct TraceBuilder {
     trace: Arc<Trace>,
     max_bytes: usize,
-    /// The deletes that were not added yet, each with its part of `keys`.
+    /// The pending deletes: the position of each key in `keys`, and its revision.
     deletes: Vec<(Range<usize>, Revision)>,
     keys: Vec<u8>,
 }
@@ -234,7 +244,8 @@ impl TraceBuilder {
 
     fn add_batch(&mut self) {
         let deletes = self.deletes.drain(..);
-        let entries = deletes.map(|(key, revision)| Entry::of_delete(&self.keys[key], revision));
+        let entries =
+            deletes.map(|(key, revision)| TraceEntry::of_delete(&self.keys[key], revision));
         self.trace = Arc::new(self.trace.with(entries.collect(), self.max_bytes));
         self.keys.clear();
     }
@@ -242,18 +253,18 @@ impl TraceBuilder {
 
 /// The entries below a node of the trie.
 struct Branch<'a> {
-    entries: &'a [Entry<'a>],
+    entries: &'a [TraceEntry<'a>],
     /// The narrowest entry that covers all of them.
-    merged: Entry<'a>,
-    /// The least memory that the branch can do with, which is that of `merged`.
+    merged: TraceEntry<'a>,
+    /// Memory needed if all entries are replaced by `merged`.
     min_bytes: usize,
-    /// The memory that it needs beyond that to keep all entries.
+    /// Additional memory needed to keep all entries.
     demand: usize,
 }
 
 impl<'a> Branch<'a> {
     /// `entries` must not be empty.
-    fn new(entries: &'a [Entry<'a>]) -> Branch<'a> {
+    fn new(entries: &'a [TraceEntry<'a>]) -> Branch<'a> {
         let mut merged = entries[0];
         if let [first, .., last] = entries {
             let common = shared_len(first.key, last.key);
@@ -261,59 +272,69 @@ impl<'a> Branch<'a> {
                 .iter()
                 .map(|entry| entry.revision)
                 .fold(first.revision, Revision::max);
-            merged = Entry {
+            merged = TraceEntry {
                 key: &first.key[..common],
-                scope: Scope::Prefix,
+                scope: TraceScope::Prefix,
                 revision,
             };
         }
-        let bytes = |entry: &Entry<'_>| ENTRY_BYTES + entry.key.len();
-        let min_bytes = bytes(&merged);
+
+        let min_bytes = merged.memory_bytes();
+        let all_bytes: usize = entries.iter().map(TraceEntry::memory_bytes).sum();
         Branch {
             entries,
             merged,
             min_bytes,
-            demand: entries.iter().map(bytes).sum::<usize>() - min_bytes,
+            demand: all_bytes - min_bytes,
         }
     }
 
-    /// Appends entries that cover this branch with at most `granted` bytes beyond its minimum.
-    fn fit(&self, granted: usize, out: &mut Vec<Entry<'a>>) {
-        if self.demand <= granted {
+    /// Appends entries to `out` that cover this branch and take at most `min_bytes + extra_bytes`.
+    fn fit(&self, extra_bytes: usize, out: &mut Vec<TraceEntry<'a>>) {
+        if self.demand <= extra_bytes {
             return out.extend(self.entries);
         }
+
         let depth = self.merged.key.len();
-        // A prefix and a key that both end here are branches of their own.
+        // Group the entries by their next byte. An entry that ends at this depth forms a branch of its own.
         let children = self
             .entries
             .chunk_by(|a, b| a.key.len() > depth && a.key.get(depth) == b.key.get(depth));
         let children: Vec<_> = children.map(Branch::new).collect();
-        let max_bytes = self.min_bytes + granted;
-        let Some(spare) = max_bytes.checked_sub(children.iter().map(|child| child.min_bytes).sum())
-        else {
+
+        let max_bytes = self.min_bytes + extra_bytes;
+        let needed_bytes = children.iter().map(|child| child.min_bytes).sum();
+        let Some(spare_bytes) = max_bytes.checked_sub(needed_bytes) else {
             return out.push(self.merged);
         };
-        // Shares by the high half of the byte first. Otherwise keys with a random digit or letter here would take dozens of
-        // shares, and leave one to all that continue with a slash.
-        let high_half = |child: &Branch<'_>| child.merged.key.get(depth).map(|byte| byte / 16);
-        let groups = children.chunk_by(|a, b| high_half(a) == high_half(b));
-        let group_share = fair_share(
-            groups
-                .clone()
-                .map(|group| group.iter().map(|child| child.demand).sum()),
-            spare,
-        );
+
+        // Divide the memory in two rounds: by the high four bits of the next byte, and then within each such group.
+        // Otherwise keys with a random digit or letter at this depth would take dozens of shares, while all keys that
+        // continue with a slash would get only one.
+        let groups = children.chunk_by(|a, b| a.high_half_at(depth) == b.high_half_at(depth));
+        let demands = groups
+            .clone()
+            .map(|group| group.iter().map(|child| child.demand).sum());
+        let group_share = fair_share(demands, spare_bytes);
         for group in groups {
             let share = fair_share(group.iter().map(|child| child.demand), group_share);
-            group.iter().for_each(|child| child.fit(share, out));
+            for child in group {
+                child.fit(share, out);
+            }
         }
+    }
+
+    /// Returns the high four bits of the byte that all keys of this branch have at `depth`.
+    fn high_half_at(&self, depth: usize) -> Option<u8> {
+        self.merged.key.get(depth).map(|byte| byte / 16)
     }
 }
 
-/// Returns the highest limit for each demand with which they add up to at most `total`.
+/// Returns the highest cap for which the capped `demands` add up to at most `total`.
 fn fair_share(demands: impl Iterator<Item = usize>, mut total: usize) -> usize {
     let mut demands: Vec<_> = demands.collect();
     demands.sort_unstable_by(|a, b| b.cmp(a));
+
     while let Some(share) = total.checked_div(demands.len()) {
         match demands.pop_if(|smallest| *smallest <= share) {
             Some(met) => total -= met,
@@ -363,6 +384,7 @@ mod tests {
                 .map(|offset| trace.entry(offset).key.escape_ascii().to_string());
             (keys.collect::<Vec<_>>().join(" "), trace.memory_bytes())
         };
+
         assert_eq!(fitted(103), ("a b1 b2 c1 c2x c2y".into(), 103));
         assert_eq!(fitted(102), ("a b1 b2 c1 c2".into(), 84));
         assert_eq!(fitted(84), fitted(102));
@@ -379,6 +401,7 @@ mod tests {
                 .map(|_| random.random_range(254..258) as u8)
                 .collect()
         };
+
         for max_bytes in [0, 100, 400, 1_000, usize::MAX] {
             let mut trace = Arc::default();
             let mut deletes = Vec::new();
@@ -386,6 +409,7 @@ mod tests {
                 let [deleted, a, b] = [key(), key(), key()];
                 trace = add(trace, &[&deleted], revision, max_bytes);
                 deletes.push((deleted, revision));
+
                 for range in [
                     KeyInterval::key(a.clone()),
                     KeyInterval::prefix(a.clone()),
@@ -417,6 +441,7 @@ mod tests {
             |_, hash| format!("/company/task/10/{hash}").into(),
             |n, hash| format!("/long/{hash}{}", "x".repeat(n as usize % 700)).into(),
         ];
+
         let random = &mut SmallRng::seed_from_u64(1);
         for (shape, key) in shapes.iter().enumerate() {
             let mut trace = Arc::default();
@@ -431,6 +456,7 @@ mod tests {
                 );
                 trace = add(trace, &keys, 2, 100_000);
             }
+
             for agent in 0..1_000 {
                 let found = newest(
                     &trace,
@@ -467,27 +493,32 @@ mod tests {
 
     #[test]
     fn malformed_entries_are_refused() {
-        let entry = |key, scope| Entry {
+        let entry = |key, scope| TraceEntry {
             key,
             scope,
             revision: Revision::FIRST,
         };
         let is_valid =
-            |entries: &[Entry<'_>]| Trace::decode(Trace::of(entries).encoded()).is_some();
+            |entries: &[TraceEntry<'_>]| Trace::decode(Trace::of(entries).encoded()).is_some();
+
         assert!(is_valid(&[
-            entry(b"a", Scope::Key),
-            entry(b"ab", Scope::Key)
+            entry(b"a", TraceScope::Key),
+            entry(b"ab", TraceScope::Key)
         ]));
         assert!(!is_valid(&[
-            entry(b"a", Scope::Key),
-            entry(b"a", Scope::Key)
+            entry(b"a", TraceScope::Key),
+            entry(b"a", TraceScope::Key)
         ]));
         assert!(!is_valid(&[
-            entry(b"b", Scope::Key),
-            entry(b"a", Scope::Key)
+            entry(b"b", TraceScope::Key),
+            entry(b"a", TraceScope::Key)
         ]));
-        assert!(!is_valid(&[entry(&[0; MAX_KEY_BYTES + 1], Scope::Key)]));
-        let whole = Trace::of(&[entry(b"key", Scope::Key)]).encoded;
+        assert!(!is_valid(&[entry(
+            &[0; MAX_KEY_BYTES + 1],
+            TraceScope::Key
+        )]));
+
+        let whole = Trace::of(&[entry(b"key", TraceScope::Key)]).encoded;
         assert!((1..whole.len()).all(|len| Trace::decode(&whole[..len]).is_none()));
     }
 }

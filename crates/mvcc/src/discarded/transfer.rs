@@ -9,8 +9,9 @@ use stentor_proto::{KeyInterval, Revision};
 
 use super::extend::Period;
 use super::file::{self, FileId, FileWriter};
-use super::{Discarded, Header, take_revision};
-use crate::{View, meta};
+use super::{Discarded, DiscardedHeader, take_revision};
+use crate::key_index::IndexView;
+use crate::meta;
 
 /// Approximate size in bytes of a record.
 const PIECE_BYTES: usize = 256 << 10;
@@ -32,17 +33,19 @@ fn key_of(end: Revision) -> Vec<u8> {
 pub(crate) struct Sender {
     source: Discarded,
     /// Names the files that were sent completely.
-    header: Header,
+    header: DiscardedHeader,
     /// Number of bytes that were sent of the next file of `source`.
     offset: u64,
     new_file: Option<NewFile>,
     max_bytes: usize,
 }
 
-/// A file that only the replica gets. A snapshot omits all compacted deletes, even those that are still in the index.
+/// A file that is generated for the replica only. It holds the compacted deletes that are still in the sender's index,
+/// because the history in a snapshot omits them.
 struct NewFile {
     period: Period,
-    rest: KeyInterval,
+    /// The keys that remain to be written.
+    unsent_keys: KeyInterval,
     writer: FileWriter,
 }
 
@@ -72,12 +75,16 @@ impl Sender {
     }
 
     /// Emits the next records, if any are ready. Returns false after the last one.
-    pub(crate) fn step(&mut self, view: &View, emit: &mut Emit<'_>) -> bool {
-        let compacted = view.compacted().unwrap_or_default();
+    pub(crate) fn step(
+        &mut self,
+        index: &IndexView,
+        compacted: Revision,
+        emit: &mut Emit<'_>,
+    ) -> bool {
         let sent = if self.header.files.len() < self.source.deletes.files.len() {
             self.copy_piece(emit)
         } else if self.header.until < compacted {
-            self.create_piece(view, compacted, emit)
+            self.create_piece(index, compacted, emit)
         } else {
             let trace = self.source.deletes.trace.encoded();
             emit(meta::DISCARDED, &self.header.encode(trace));
@@ -85,14 +92,16 @@ impl Sender {
             return false;
         };
 
-        // A replica without tombstones is better than none.
+        // The snapshot continues without tombstones, since a replica that lacks them is better than no replica.
         if let Err(error) = sent {
-            let unknown = Discarded::unreadable(self.source.floor, compacted, &error);
+            let unknown =
+                Discarded::unreadable(self.source.oldest_known_revision, compacted, &error);
             *self = Sender::new(unknown, self.max_bytes);
         }
         true
     }
 
+    /// Emits the next piece of an existing file.
     fn copy_piece(&mut self, emit: &mut Emit<'_>) -> io::Result<()> {
         let file = &self.source.deletes.files[self.header.files.len()];
         let piece = file.blob.size().and_then(|size| {
@@ -114,32 +123,34 @@ impl Sender {
         Ok(())
     }
 
+    /// Emits the next piece of a tombstone file that is generated from the index; see [`NewFile`].
     fn create_piece(
         &mut self,
-        view: &View,
+        index: &IndexView,
         compacted: Revision,
         emit: &mut Emit<'_>,
     ) -> io::Result<()> {
-        let new = self.new_file.get_or_insert_with(|| NewFile {
-            period: Period::first(view.index(), self.header.until..compacted, self.max_bytes),
-            rest: KeyInterval::all(),
+        let file = self.new_file.get_or_insert_with(|| NewFile {
+            period: Period::first(index, self.header.until..compacted, self.max_bytes),
+            unsent_keys: KeyInterval::all(),
             writer: FileWriter::default(),
         });
-        let end = new.period.revisions.end;
+        let end = file.period.revisions.end;
 
-        if new.period.weight > 0 {
+        if file.period.weight > 0 {
             let mut piece = Vec::new();
-            for (key, revision) in new.period.tombstones(view.index(), &new.rest) {
+            for (key, revision) in file.period.tombstones(index, &file.unsent_keys) {
                 if piece.len() >= PIECE_BYTES {
-                    new.rest = KeyInterval::from_key(key.to_vec());
+                    file.unsent_keys = KeyInterval::from_key(key.to_vec());
                     emit(&key_of(end), &piece);
                     return Ok(());
                 }
-                new.writer.push(key, revision, &mut piece)?;
+                file.writer.push(key, revision, &mut piece)?;
             }
 
-            let checksum = mem::take(&mut new.writer).finish(&mut piece)?;
+            let checksum = mem::take(&mut file.writer).finish(&mut piece)?;
             emit(&key_of(end), &piece);
+            // An empty record ends the file.
             emit(&key_of(end), &[]);
             self.header.files.push(FileId { end, checksum });
         }

@@ -6,12 +6,12 @@ use super::Family;
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     bytes: Vec<u8>,
-    ops: Vec<Position>,
+    ops: Vec<OpPosition>,
 }
 
 /// Position of a change's key and value in the buffer.
 #[derive(Clone, Copy, Debug)]
-struct Position {
+struct OpPosition {
     family: Family,
     is_delete: bool,
     key: usize,
@@ -21,7 +21,7 @@ struct Position {
 
 /// A change in a [`Batch`].
 #[derive(Clone, Copy, Debug)]
-pub enum Op<'a> {
+pub enum BatchOp<'a> {
     /// Sets a key.
     Put(Family, &'a [u8], &'a [u8]),
     /// Removes a key, if it exists.
@@ -54,9 +54,10 @@ impl Batch {
         if let Some(write) = write {
             write(&mut self.bytes);
         }
+
         let value = start + key.len();
         let end = self.bytes.len();
-        self.ops.push(Position {
+        self.ops.push(OpPosition {
             family,
             is_delete: write.is_none(),
             key: start,
@@ -72,19 +73,19 @@ impl Batch {
     }
 
     /// Iterates over the changes in order. The last change of a key wins.
-    pub fn ops(&self) -> impl ExactSizeIterator<Item = Op<'_>> {
+    pub fn ops(&self) -> impl ExactSizeIterator<Item = BatchOp<'_>> {
         self.ops_from(0)
     }
 
     /// Like [`Batch::ops`], without the first `skipped` changes.
-    pub(crate) fn ops_from(&self, skipped: usize) -> impl ExactSizeIterator<Item = Op<'_>> {
-        self.ops[skipped..].iter().map(|at| match at.is_delete {
-            true => Op::Delete(at.family, &self.bytes[at.key..at.value]),
-            false => Op::Put(
-                at.family,
-                &self.bytes[at.key..at.value],
-                &self.bytes[at.value..at.end],
-            ),
+    pub(crate) fn ops_from(&self, skipped: usize) -> impl ExactSizeIterator<Item = BatchOp<'_>> {
+        self.ops[skipped..].iter().map(|at| {
+            let key = &self.bytes[at.key..at.value];
+            if at.is_delete {
+                BatchOp::Delete(at.family, key)
+            } else {
+                BatchOp::Put(at.family, key, &self.bytes[at.value..at.end])
+            }
         })
     }
 

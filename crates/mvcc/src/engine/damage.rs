@@ -4,40 +4,48 @@ use parking_lot::Mutex;
 
 use crate::Error;
 
-/// A function that is told about damage.
+/// A callback for damage.
 pub(crate) type Listener = Arc<dyn Fn(&Error) + Send + Sync>;
 
-/// Keeps the first damage that is found in an engine, by whichever read or background work, and passes it on to
-/// [`Store::on_damage`](crate::Store::on_damage). Clones share it.
+/// Records the first damage that a read or background work finds in an engine, and reports it to
+/// [`Store::on_damage`](crate::Store::on_damage). Clones share their state.
 #[derive(Clone, Default)]
-pub struct DamageSignal(Arc<Mutex<Found>>);
+pub struct DamageSignal(Arc<Mutex<DamageState>>);
 
 #[derive(Default)]
-struct Found {
+struct DamageState {
     first: Option<Error>,
     listener: Option<Listener>,
 }
 
 impl DamageSignal {
-    /// Records an error if it [is damage](Error::is_damage), and the first one.
+    /// Records an error and calls the listener, if the error [is damage](Error::is_damage) and none was found before.
     #[cold]
     pub fn raise(&self, error: &Error) {
-        let mut found = self.0.lock();
-        if error.is_damage() && found.first.is_none() {
-            found.first = Some(error.clone());
-            let listener = found.listener.clone();
-            drop(found);
-            listener.inspect(|listener| listener(error));
+        let mut state = self.0.lock();
+        if !error.is_damage() || state.first.is_some() {
+            return;
+        }
+
+        state.first = Some(error.clone());
+        let listener = state.listener.clone();
+        drop(state);
+
+        if let Some(listener) = listener {
+            listener(error);
         }
     }
 
-    /// Replaces the listener, and returns the previous one. It is called at once if damage was found already.
+    /// Replaces the listener, and returns the previous one. The new one is called at once if damage was found already.
     pub(crate) fn set_listener(&self, listener: Option<Listener>) -> Option<Listener> {
-        let mut found = self.0.lock();
-        let previous = std::mem::replace(&mut found.listener, listener.clone());
-        let first = found.first.clone();
-        drop(found);
-        if let Some((listener, error)) = listener.zip(first) {
+        let mut state = self.0.lock();
+        let previous = std::mem::replace(&mut state.listener, listener.clone());
+        let first = state.first.clone();
+        drop(state);
+
+        if let Some(listener) = listener
+            && let Some(error) = first
+        {
             listener(&error);
         }
         previous

@@ -14,10 +14,10 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use rpds::RedBlackTreeMapSync;
 
-use super::failure::Failure;
+use super::failure::WriteFailure;
 use super::{
-    Batch, Blob, BlobWriter, DamageSignal, Durability, Engine, EngineError, Entry, Family, Op,
-    Read, Scan, Sizes,
+    Batch, BatchOp, Blob, BlobWriter, DamageSignal, Durability, Engine, EngineEntry, EngineError,
+    Family, Read, Scan, Sizes,
 };
 #[cfg(feature = "simulation")]
 pub use simulation::Fault;
@@ -38,27 +38,28 @@ struct Maps {
 }
 
 impl Maps {
-    fn apply(&mut self, op: Op<'_>) {
-        let (Op::Put(family, key, _) | Op::Delete(family, key)) = op;
+    fn apply(&mut self, op: BatchOp<'_>) {
+        let (BatchOp::Put(family, key, _) | BatchOp::Delete(family, key)) = op;
         let map = &mut self.families[family as usize];
-        let before = map.get(key).map_or(0, |value| key.len() + value.len());
-        let after = match op {
-            Op::Put(_, key, value) => {
+
+        let old_bytes = map.get(key).map_or(0, |value| key.len() + value.len());
+        let new_bytes = match op {
+            BatchOp::Put(_, key, value) => {
                 map.insert_mut(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
                 key.len() + value.len()
             }
-            Op::Delete(_, key) => {
+            BatchOp::Delete(_, key) => {
                 map.remove_mut(key);
                 0
             }
         };
-        self.bytes = self.bytes + after as u64 - before as u64;
+        self.bytes = self.bytes + new_bytes as u64 - old_bytes as u64;
     }
 }
 
 /// The part of a disk that readers don't need.
 #[derive(Default)]
-struct Writing {
+struct WriteState {
     /// The content after a crash.
     durable: Arc<Maps>,
     /// Error of the next write, and of the next sync.
@@ -66,7 +67,7 @@ struct Writing {
     sync_fault: Option<EngineError>,
     /// True if every write fails for lack of space.
     is_full: bool,
-    /// Number of writes in all after which the disk is full.
+    /// Value of `writes` at which the disk becomes full.
     full_at: Option<u64>,
     /// Number of batches and of successful syncs so far.
     writes: u64,
@@ -77,20 +78,38 @@ struct Writing {
     in_use: bool,
 }
 
-struct Inner {
+impl WriteState {
+    /// Returns the simulated error of the next write, if any.
+    fn take_write_fault(&mut self) -> Option<EngineError> {
+        if self.is_full {
+            return Some(EngineError::Full("simulated, during a write".to_owned()));
+        }
+        self.write_fault.take()
+    }
+
+    /// Fails once with the simulated error of a sync, if there is one.
+    fn check_sync_fault(&mut self) -> Result<(), EngineError> {
+        match self.sync_fault.take() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
+    }
+}
+
+struct DiskState {
     /// Current content, including data that is not durable yet.
     current: ArcSwap<Maps>,
-    writing: Mutex<Writing>,
+    write_state: Mutex<WriteState>,
     /// Keys with a corrupt value, by family.
     damaged: RwLock<[BTreeSet<Bytes>; 2]>,
-    /// Advances when the disk is taken away from its engine, which is dead from then on.
+    /// Incremented when the disk is closed or crashes. An engine of an earlier generation fails all operations.
     generation: AtomicU64,
 }
 
 /// The content of a [`MemoryEngine`]. Clones share it: keep one to open it again.
 #[derive(Clone, Default)]
 pub struct Disk {
-    inner: Arc<Inner>,
+    inner: Arc<DiskState>,
 }
 
 impl Disk {
@@ -101,35 +120,36 @@ impl Disk {
 
     /// Keeps all that was written, and makes an open engine unusable. The disk can then be opened again.
     pub fn close(&self) {
-        let mut writing = self.inner.writing.lock();
+        let mut write_state = self.inner.write_state.lock();
         self.inner.generation.fetch_add(1, Ordering::SeqCst);
-        writing.durable = self.inner.current.load_full();
-        writing.in_use = false;
+        write_state.durable = self.inner.current.load_full();
+        write_state.in_use = false;
     }
 }
 
-impl Default for Inner {
-    fn default() -> Inner {
-        Inner::new(Writing::default())
+impl Default for DiskState {
+    fn default() -> DiskState {
+        DiskState::new(WriteState::default())
     }
 }
 
-impl Inner {
-    fn new(writing: Writing) -> Inner {
-        let current = ArcSwap::new(writing.durable.clone());
-        Inner {
+impl DiskState {
+    fn new(write_state: WriteState) -> DiskState {
+        let current = ArcSwap::new(write_state.durable.clone());
+        DiskState {
             current,
-            writing: Mutex::new(writing),
+            write_state: Mutex::new(write_state),
             damaged: RwLock::default(),
             generation: AtomicU64::new(0),
         }
     }
 
     /// Makes the current content durable.
-    fn sync(&self, writing: &mut Writing) -> Result<(), EngineError> {
-        writing.sync_fault.take().map_or(Ok(()), Err)?;
-        writing.durable = self.current.load_full();
-        writing.syncs += 1;
+    fn sync(&self, write_state: &mut WriteState) -> Result<(), EngineError> {
+        write_state.check_sync_fault()?;
+
+        write_state.durable = self.current.load_full();
+        write_state.syncs += 1;
         Ok(())
     }
 }
@@ -143,7 +163,7 @@ pub struct MemoryEngine {
     disk: Disk,
     /// The disk's generation when this engine was opened.
     generation: u64,
-    failed: Failure,
+    failed: WriteFailure,
 }
 
 impl MemoryEngine {
@@ -152,32 +172,34 @@ impl MemoryEngine {
     /// # Errors
     /// Returns [`EngineError::Locked`] if another engine has the disk open.
     pub fn open(disk: &Disk) -> Result<MemoryEngine, EngineError> {
-        let mut writing = disk.inner.writing.lock();
-        if writing.in_use {
+        let mut write_state = disk.inner.write_state.lock();
+        if write_state.in_use {
             return Err(EngineError::Locked(
                 "an engine has this simulated disk open".to_owned(),
             ));
         }
-        if !Arc::ptr_eq(&writing.durable, &disk.inner.current.load()) {
-            disk.inner.sync(&mut writing)?;
+
+        if !Arc::ptr_eq(&write_state.durable, &disk.inner.current.load()) {
+            disk.inner.sync(&mut write_state)?;
         }
-        writing.in_use = true;
+
+        write_state.in_use = true;
         let generation = disk.inner.generation.load(Ordering::SeqCst);
         Ok(MemoryEngine {
             disk: disk.clone(),
             generation,
-            failed: Failure::default(),
+            failed: WriteFailure::default(),
         })
     }
 
-    fn alive(&self) -> Result<(), EngineError> {
+    fn check_alive(&self) -> Result<(), EngineError> {
         if self.disk.inner.generation.load(Ordering::SeqCst) == self.generation {
             return Ok(());
         }
         Err(EngineError::Failed("the simulated host crashed".to_owned()))
     }
 
-    fn as_of(&self, maps: Arc<Maps>) -> MemoryView {
+    fn view_of(&self, maps: Arc<Maps>) -> MemoryView {
         MemoryView {
             maps,
             disk: self.disk.clone(),
@@ -185,19 +207,20 @@ impl MemoryEngine {
         }
     }
 
-    fn now(&self) -> MemoryView {
-        self.as_of(self.disk.inner.current.load_full())
+    fn current_view(&self) -> MemoryView {
+        self.view_of(self.disk.inner.current.load_full())
     }
 
-    /// Runs a write unless an earlier one failed. Remembers failures.
-    fn writing<T>(
+    /// Runs a write, unless an earlier write failed. If `run` fails, all later writes are refused.
+    fn run_write<T>(
         &self,
-        run: impl FnOnce(&Inner, &mut Writing) -> Result<T, EngineError>,
+        run: impl FnOnce(&DiskState, &mut WriteState) -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
-        let mut writing = self.disk.inner.writing.lock();
-        self.alive()?;
+        let mut write_state = self.disk.inner.write_state.lock();
+        self.check_alive()?;
         self.failed.check()?;
-        run(&self.disk.inner, &mut writing).inspect_err(|error| {
+
+        run(&self.disk.inner, &mut write_state).inspect_err(|error| {
             self.failed.set(error);
         })
     }
@@ -207,28 +230,28 @@ impl Default for MemoryEngine {
     /// Creates an empty engine on a disk of its own.
     fn default() -> MemoryEngine {
         let disk = Disk::new();
-        disk.inner.writing.lock().in_use = true;
+        disk.inner.write_state.lock().in_use = true;
         MemoryEngine {
             disk,
             generation: 0,
-            failed: Failure::default(),
+            failed: WriteFailure::default(),
         }
     }
 }
 
 impl Drop for MemoryEngine {
     fn drop(&mut self) {
-        let mut writing = self.disk.inner.writing.lock();
-        if self.alive().is_ok() {
-            writing.in_use = false;
+        let mut write_state = self.disk.inner.write_state.lock();
+        if self.check_alive().is_ok() {
+            write_state.in_use = false;
         }
     }
 }
 
 impl Read for MemoryEngine {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.alive()?;
-        self.now().get(family, key)
+        self.check_alive()?;
+        self.current_view().get(family, key)
     }
 
     fn scan(
@@ -237,40 +260,42 @@ impl Read for MemoryEngine {
         from: &[u8],
         to: Option<&[u8]>,
     ) -> Result<Scan<'_>, EngineError> {
-        self.alive()?;
-        Ok(self.now().entries(family, from, to))
+        self.check_alive()?;
+        Ok(self.current_view().entries(family, from, to))
     }
 }
 
 impl Engine for MemoryEngine {
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), EngineError> {
-        self.writing(|inner, writing| {
-            let full = writing
-                .is_full
-                .then(|| EngineError::Full("simulated, during a write".to_owned()));
-            match full.or_else(|| writing.write_fault.take()) {
-                // The only failure after which writes may continue.
+        self.run_write(|inner, write_state| {
+            match write_state.take_write_fault() {
+                // `run_write` latches an outer `Err` and fails all later writes. A buffered write to a full disk is
+                // recoverable, so return `Ok(Err(_))`.
                 Some(full @ EngineError::Full(_)) if durability == Durability::Buffered => {
-                    writing.write_fault = None;
+                    write_state.write_fault = None;
                     return Ok(Err(full));
                 }
                 Some(error) => return Err(error),
                 None => {}
             }
+
             let mut maps = Maps::clone(&inner.current.load());
-            batch.ops().for_each(|op| maps.apply(op));
+            for op in batch.ops() {
+                maps.apply(op);
+            }
             inner.current.store(Arc::new(maps));
-            writing.writes += 1;
-            writing.is_full |= writing.full_at == Some(writing.writes);
+
+            write_state.writes += 1;
+            write_state.is_full |= write_state.full_at == Some(write_state.writes);
             if durability == Durability::Synced {
-                inner.sync(writing)?;
+                inner.sync(write_state)?;
             }
             Ok(Ok(()))
         })?
     }
 
     fn sync(&self) -> Result<(), EngineError> {
-        self.writing(Inner::sync)
+        self.run_write(DiskState::sync)
     }
 
     fn flush(&self) -> Result<(), EngineError> {
@@ -278,53 +303,47 @@ impl Engine for MemoryEngine {
     }
 
     fn get_persisted(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.alive()?;
-        let durable = self.disk.inner.writing.lock().durable.clone();
-        self.as_of(durable).get(family, key)
+        self.check_alive()?;
+        let durable = self.disk.inner.write_state.lock().durable.clone();
+        self.view_of(durable).get(family, key)
     }
 
     fn view(&self) -> Box<dyn Read + '_> {
-        Box::new(self.now())
+        Box::new(self.current_view())
     }
 
     fn reclaim(&self, _: Family, _: Option<&[u8]>) -> Result<(), EngineError> {
         // Deleted entries are freed once no view refers to them.
-        self.alive()
+        self.check_alive()
     }
 
     fn save_blob(&self, name: &str, write: &mut BlobWriter<'_>) -> Result<(), EngineError> {
         let mut blob = Vec::new();
         write(&mut blob).map_err(|error| EngineError::Io(error.to_string()))?;
-        let mut writing = self.disk.inner.writing.lock();
-        self.alive()?;
-        writing.sync_fault.take().map_or(Ok(()), Err)?;
-        writing.blobs.insert(name.to_owned(), blob.into());
+
+        let mut write_state = self.disk.inner.write_state.lock();
+        self.check_alive()?;
+        write_state.check_sync_fault()?;
+        write_state.blobs.insert(name.to_owned(), blob.into());
         Ok(())
     }
 
     fn load_blob(&self, name: &str) -> Result<Option<Box<dyn Blob>>, EngineError> {
-        self.alive()?;
-        let blob = self.disk.inner.writing.lock().blobs.get(name).cloned();
+        self.check_alive()?;
+        let blob = self.disk.inner.write_state.lock().blobs.get(name).cloned();
         Ok(blob.map(|blob| Box::new(io::Cursor::new(blob)) as Box<dyn Blob>))
     }
 
     fn blob_names(&self) -> Result<Vec<String>, EngineError> {
-        self.alive()?;
-        Ok(self
-            .disk
-            .inner
-            .writing
-            .lock()
-            .blobs
-            .keys()
-            .cloned()
-            .collect())
+        self.check_alive()?;
+        let write_state = self.disk.inner.write_state.lock();
+        Ok(write_state.blobs.keys().cloned().collect())
     }
 
     fn remove_blob(&self, name: &str) -> Result<(), EngineError> {
-        let mut writing = self.disk.inner.writing.lock();
-        self.alive()?;
-        writing.blobs.remove(name);
+        let mut write_state = self.disk.inner.write_state.lock();
+        self.check_alive()?;
+        write_state.blobs.remove(name);
         Ok(())
     }
 
@@ -333,7 +352,7 @@ impl Engine for MemoryEngine {
     }
 
     fn sizes(&self) -> Result<Sizes, EngineError> {
-        self.alive()?;
+        self.check_alive()?;
         let bytes = self.disk.inner.current.load().bytes;
         Ok(Sizes {
             total: bytes,
@@ -360,32 +379,37 @@ impl Blob for io::Cursor<Bytes> {
 struct MemoryView {
     maps: Arc<Maps>,
     disk: Disk,
-    failed: Failure,
+    failed: WriteFailure,
 }
 
 impl MemoryView {
-    /// Returns a scan. It owns its map, so it needs no lock, and takes entries in chunks.
+    /// Scans a range. The iterator owns a clone of the map, so it needs no lock. It can't also borrow from that map, so
+    /// it copies the entries in chunks.
     fn entries(self, family: Family, from: &[u8], to: Option<&[u8]>) -> Scan<'static> {
         let map = self.maps.families[family as usize].clone();
         let to = to.map(Bytes::copy_from_slice);
-        let mut next = Some(Bound::Included(Bytes::copy_from_slice(from)));
+        let mut next_start = Some(Bound::Included(Bytes::copy_from_slice(from)));
         let chunks = iter::from_fn(move || {
-            let rest = map.range((next.take()?, Bound::Unbounded));
+            let rest = map.range((next_start.take()?, Bound::Unbounded));
             let found = rest
                 .take_while(|(key, _)| to.as_ref().is_none_or(|to| *key < to))
                 .take(SCAN_CHUNK);
-            let chunk: Vec<Entry> = found
+            let chunk: Vec<EngineEntry> = found
                 .map(|(key, value)| (key.clone(), value.clone()))
                 .collect();
-            next = chunk
+            next_start = chunk
                 .get(SCAN_CHUNK - 1)
                 .map(|(last, _)| Bound::Excluded(last.clone()));
             Some(chunk)
         });
+
         let mut is_intact = true;
         Box::new(chunks.flatten().map_while(move |(key, value)| {
             // A scan ends with its first error.
-            let checked = is_intact.then(|| self.check_damage(family, &key))?;
+            if !is_intact {
+                return None;
+            }
+            let checked = self.check_damage(family, &key);
             is_intact = checked.is_ok();
             Some(checked.map(|()| (key, value)))
         }))
@@ -396,12 +420,14 @@ impl MemoryView {
         if !cfg!(feature = "simulation") {
             return Ok(());
         }
+
         let Some(key) = self.disk.inner.damaged.read()[family as usize]
             .get(key)
             .cloned()
         else {
             return Ok(());
         };
+
         let error = EngineError::Corrupt(format!("simulated, {family:?} key {key:?}"));
         self.failed.set(&error);
         Err(error)

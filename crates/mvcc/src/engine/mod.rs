@@ -6,7 +6,6 @@
 
 mod batch;
 mod damage;
-mod error;
 mod failure;
 pub mod memory;
 pub(crate) mod parse;
@@ -15,9 +14,10 @@ pub mod rocksdb;
 #[cfg(test)]
 mod tests;
 
-pub use batch::{Batch, Op};
+pub use batch::{Batch, BatchOp};
 pub use damage::DamageSignal;
-pub use error::EngineError;
+
+pub use crate::error::engine::EngineError;
 
 use std::io;
 use std::ops::ControlFlow;
@@ -44,14 +44,20 @@ pub enum Durability {
 }
 
 /// A key with its value.
-pub type Entry = (Bytes, Bytes);
+pub type EngineEntry = (Bytes, Bytes);
 
 /// An iterator over entries in key order.
-pub type Scan<'a> = Box<dyn Iterator<Item = Result<Entry, EngineError>> + Send + 'a>;
+pub type Scan<'a> = Box<dyn Iterator<Item = Result<EngineEntry, EngineError>> + Send + 'a>;
 
 /// Receives the position of a key in a request, and its value. Returns how many keys at the start of the request are
-/// still wanted: the others are skipped, and 0 ends the read.
+/// still wanted: the others are skipped. See [`WANT_ALL_KEYS`] and [`WANT_NO_MORE_KEYS`].
 pub type VisitValue<'a> = dyn FnMut(usize, &[u8]) -> usize + Send + 'a;
+
+/// Result of a [`VisitValue`] that lets the read continue without skipping any further key.
+pub const WANT_ALL_KEYS: usize = usize::MAX;
+
+/// Result of a [`VisitValue`] that ends the read.
+pub const WANT_NO_MORE_KEYS: usize = 0;
 
 /// Looks at a key and its value, and decides whether a scan continues.
 pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
@@ -168,7 +174,10 @@ pub trait Engine: Read + 'static {
     ///
     /// # Errors
     /// Returns the errors of [`Engine::write`].
-    fn load_history(&self, entries: &mut dyn Iterator<Item = Entry>) -> Result<(), EngineError> {
+    fn load_history(
+        &self,
+        entries: &mut dyn Iterator<Item = EngineEntry>,
+    ) -> Result<(), EngineError> {
         let mut batch = Batch::default();
         for (key, value) in entries {
             batch.put(Family::History, key, value);
@@ -221,13 +230,13 @@ pub trait Engine: Read + 'static {
     /// content.
     fn load_blob(&self, name: &str) -> Result<Option<Box<dyn Blob>>, EngineError>;
 
-    /// Returns the names of all blobs, in lower case. What a crash has left of an unfinished one is listed with a suffix.
+    /// Returns the names of all blobs, in lower case. A blob that a crash left unfinished is listed with a suffix.
     ///
     /// # Errors
     /// Returns [`EngineError::Io`] if the disk fails.
     fn blob_names(&self) -> Result<Vec<String>, EngineError>;
 
-    /// Removes an existing blob. After a crash, all or a part of it may be back.
+    /// Removes an existing blob. The blob, or a part of it, may reappear after a crash.
     ///
     /// # Errors
     /// Returns [`EngineError::Io`] if the disk fails.

@@ -27,26 +27,25 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-// How changes are stored and cached.
-pub(crate) mod change;
-pub(crate) mod record;
-
 mod archive;
+mod archive_format;
 mod error;
 mod page;
+mod stamp;
 mod timeline;
 mod tree;
 mod usage;
 
 pub use archive::{
-    Archive, ArchiveDisk, ArchiveError, ArchiveView, Archived, MemoryDisk, Retention, Space, Step,
-    Unusable,
+    Archive, ArchiveDisk, ArchiveError, ArchiveStep, ArchiveView, Archived, MemoryDisk, Retention,
+    SetAsideReason, Space,
 };
 pub use error::Error;
 pub use page::{PAGE_BYTES, Page};
+pub use stamp::Stamp;
 pub use stentor_proto::storagepb::ClockJump;
 pub use timeline::{
-    CLOCK_TOLERANCE_MS, Change, Difference, Match, Resolved, Search, Searched, Stamp, Timeline,
+    CLOCK_TOLERANCE_MS, Difference, Match, Resolved, Search, Searched, Timeline, TimelineChange,
     TreeEntry,
 };
-pub use usage::{Breakdown, Figure, Precision, Usage, usage, watched};
+pub use usage::{Breakdown, Figure, KeyspaceUsage, Precision, usage, watched};

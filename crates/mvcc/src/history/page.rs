@@ -20,13 +20,31 @@ pub struct Page<T, Position> {
     pub next: Option<Position>,
 }
 
+/// Bounds the work for one page, including the keys and changes that are left out of it.
+#[derive(Default)]
+pub(crate) struct ScanBudget {
+    examined: usize,
+    read_bytes: usize,
+}
+
+impl ScanBudget {
+    /// Counts a key or a change that was examined, and the bytes that were read for it.
+    pub(crate) fn charge(&mut self, read_bytes: usize) {
+        self.examined += 1;
+        self.read_bytes += read_bytes;
+    }
+
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.examined >= MAX_EXAMINED || self.read_bytes >= MAX_READ_BYTES
+    }
+}
+
 /// Collects the items of a page until one of its limits is reached.
 pub(crate) struct PageBuilder<T> {
     items: Vec<T>,
     limit: usize,
     bytes: usize,
-    examined: usize,
-    read_bytes: usize,
+    budget: ScanBudget,
 }
 
 impl<T> PageBuilder<T> {
@@ -36,22 +54,17 @@ impl<T> PageBuilder<T> {
             items: Vec::new(),
             limit: limit.max(1),
             bytes: 0,
-            examined: 0,
-            read_bytes: 0,
+            budget: ScanBudget::default(),
         }
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.items.len() >= self.limit
-            || self.bytes >= PAGE_BYTES
-            || self.examined >= MAX_EXAMINED
-            || self.read_bytes >= MAX_READ_BYTES
+        self.items.len() >= self.limit || self.bytes >= PAGE_BYTES || self.budget.is_exhausted()
     }
 
-    /// Counts a key or a change that was examined, and the bytes that were read for it.
-    pub(crate) fn examine(&mut self, read_bytes: usize) {
-        self.examined += 1;
-        self.read_bytes += read_bytes;
+    /// Charges an examined key or change to the page's [`ScanBudget`].
+    pub(crate) fn charge_scan(&mut self, read_bytes: usize) {
+        self.budget.charge(read_bytes);
     }
 
     pub(crate) fn push(&mut self, item: T, bytes: usize) {
@@ -68,7 +81,7 @@ impl<T> PageBuilder<T> {
 }
 
 /// Returns the total size of some records' pairs, in bytes.
-pub(crate) fn size<'a>(records: impl IntoIterator<Item = &'a Record>) -> usize {
+pub(crate) fn pair_bytes<'a>(records: impl IntoIterator<Item = &'a Record>) -> usize {
     records
         .into_iter()
         .map(|record| record.encoded_pair().len())

@@ -16,11 +16,8 @@ pub(crate) struct Child<'a> {
 impl<'a> Child<'a> {
     /// Returns the child that contains `key`, below its first `prefix_len` bytes.
     pub(crate) fn of(key: &'a [u8], prefix_len: usize) -> Child<'a> {
-        match key
-            .iter()
-            .skip(prefix_len)
-            .position(|&byte| byte == SEPARATOR)
-        {
+        let mut rest = key.iter().skip(prefix_len);
+        match rest.position(|&byte| byte == SEPARATOR) {
             Some(at) => Child {
                 name: &key[..=prefix_len + at],
                 is_prefix: true,
@@ -29,6 +26,16 @@ impl<'a> Child<'a> {
                 name: key,
                 is_prefix: false,
             },
+        }
+    }
+
+    /// Returns whether a key belongs to the child.
+    #[inline]
+    pub(crate) fn contains(self, key: &[u8]) -> bool {
+        if self.is_prefix {
+            key.starts_with(self.name)
+        } else {
+            key == self.name
         }
     }
 

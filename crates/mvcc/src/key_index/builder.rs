@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use super::leaf::Leaf;
 use super::log::{Log, LogLimits};
-use super::node::{Inner, Node, Part, Shape, Summary, separator};
+use super::node::{IndexNode, InnerNode, Shape, SplitNode, SubtreeSummary, separator};
 use super::{Generation, IndexView, KeyChange, KeyIndex};
 
 /// Builds a [`KeyIndex`] from all keys in order, as when opening a store. Much faster than adding changes one by one.
@@ -11,12 +11,12 @@ pub struct Builder {
     shape: Shape,
     log: LogLimits,
     /// Finished leaves, each with a key that separates it from the previous one.
-    leaves: Vec<Part>,
+    leaves: Vec<SplitNode>,
     leaf: Leaf,
     leaf_low: Vec<u8>,
-    last: Vec<u8>,
+    last_key: Vec<u8>,
     keys: u64,
-    summary: Summary,
+    summary: SubtreeSummary,
 }
 
 /// The keys passed to a [`Builder`] are invalid, so their source must be corrupt.
@@ -52,9 +52,9 @@ impl Builder {
             leaves: Vec::new(),
             leaf: Leaf::default(),
             leaf_low: Vec::new(),
-            last: Vec::new(),
+            last_key: Vec::new(),
             keys: 0,
-            summary: Summary::EMPTY,
+            summary: SubtreeSummary::EMPTY,
         }
     }
 
@@ -69,23 +69,33 @@ impl Builder {
         changes: &[KeyChange],
         generation: Option<Generation>,
     ) -> Result<(), BuildError> {
-        if self.keys > 0 && *key <= *self.last {
+        if self.keys > 0 && *key <= *self.last_key {
             return Err(BuildError::KeyOrder);
         }
-        let (newest, before) = checked(changes, generation)?;
-        // Leave some room, so that the first puts don't split every node.
-        let full = self.leaf.len() >= (self.shape.leaf - self.shape.leaf / 8).max(1)
-            || self.leaf.keys.bytes() + key.len() > self.shape.bytes;
-        if full && self.leaf.len() > 0 {
+        let (newest, earlier) = validate_changes(changes, generation)?;
+
+        if self.is_leaf_full_for(key) {
             self.end_leaf();
-            self.leaf_low = separator(&self.last, key);
+            self.leaf_low = separator(&self.last_key, key);
         }
-        self.leaf.push(key, newest.id, generation, before);
+
+        self.leaf.push(key, newest.id, generation, earlier);
         self.summary = self.summary.add(self.leaf.summary_of(self.leaf.len() - 1));
         self.keys += 1;
-        self.last.clear();
-        self.last.extend_from_slice(key);
+        self.last_key.clear();
+        self.last_key.extend_from_slice(key);
         Ok(())
+    }
+
+    /// Returns whether `key` should begin another leaf.
+    fn is_leaf_full_for(&self, key: &[u8]) -> bool {
+        if self.leaf.len() == 0 {
+            return false;
+        }
+
+        // Leave some room, so that the first puts don't split every node.
+        let max_keys = self.shape.leaf - self.shape.leaf / 8;
+        self.leaf.len() >= max_keys || self.leaf.keys.bytes() + key.len() > self.shape.bytes
     }
 
     /// Finishes the leaf and starts another of about the same size.
@@ -94,7 +104,7 @@ impl Builder {
         let mut leaf = std::mem::replace(&mut self.leaf, next);
         leaf.fit();
         self.leaves
-            .push((std::mem::take(&mut self.leaf_low), Node::Leaf(leaf)));
+            .push((std::mem::take(&mut self.leaf_low), IndexNode::Leaf(leaf)));
     }
 
     /// Returns the index of all added keys.
@@ -104,7 +114,10 @@ impl Builder {
         while nodes.len() > 1 {
             nodes = level_above(nodes, &self.shape);
         }
-        let root = nodes.pop().map_or_else(Node::default, |(_, node)| node);
+
+        let root = nodes
+            .pop()
+            .map_or_else(IndexNode::default, |(_, node)| node);
         let view = IndexView {
             root: Arc::new(root),
             summary: self.summary,
@@ -119,44 +132,48 @@ impl Builder {
 }
 
 /// Splits the changes into the newest one and the others, after validating them.
-fn checked(
+fn validate_changes(
     changes: &[KeyChange],
     generation: Option<Generation>,
 ) -> Result<(&KeyChange, &[KeyChange]), BuildError> {
-    let [newest, before @ ..] = changes else {
+    let [newest, earlier @ ..] = changes else {
         return Err(BuildError::ChangeOrder);
     };
     if changes.windows(2).any(|pair| pair[0].id <= pair[1].id) {
         return Err(BuildError::ChangeOrder);
     }
-    let possible = match generation {
+
+    let is_consistent = match generation {
         None => newest.tombstone,
         Some(Generation { create, version }) => {
             !newest.tombstone && version >= 1 && create <= newest.id.revision
         }
     };
-    if !possible {
+    if !is_consistent {
         return Err(BuildError::Generation);
     }
-    Ok((newest, before))
+    Ok((newest, earlier))
 }
 
 /// Groups nodes into inner nodes.
-fn level_above(nodes: Vec<Part>, shape: &Shape) -> Vec<Part> {
-    let most = shape.inner - (shape.inner / 8).max(1);
-    let mut above: Vec<(Vec<u8>, Inner)> = Vec::new();
+fn level_above(nodes: Vec<SplitNode>, shape: &Shape) -> Vec<SplitNode> {
+    let max_children = shape.inner - (shape.inner / 8).max(1);
+    let mut parents: Vec<(Vec<u8>, InnerNode)> = Vec::new();
     for (low, node) in nodes {
-        match above.last_mut() {
-            Some((_, inner)) if !inner.is_full_for(&low, most, shape) => inner.push(&low, node),
+        match parents.last_mut() {
+            Some((_, inner)) if !inner.is_full_for(&low, max_children, shape) => {
+                inner.push(&low, node)
+            }
             _ => {
-                let mut inner = Inner::default();
+                let mut inner = InnerNode::default();
                 inner.push(&[], node);
-                above.push((low, inner));
+                parents.push((low, inner));
             }
         }
     }
-    above
+
+    parents
         .into_iter()
-        .map(|(low, inner)| (low, Node::Inner(inner)))
+        .map(|(low, inner)| (low, IndexNode::Inner(inner)))
         .collect()
 }

@@ -4,19 +4,19 @@ use std::iter::Peekable;
 use std::sync::Arc;
 
 use super::entry::{Compaction, Edit};
-use super::node::{Growth, Inner, Node, Part, Shape, Summary};
+use super::node::{Growth, IndexNode, InnerNode, Shape, SplitNode, SubtreeSummary};
 use super::{Generation, KeyChange};
 use crate::ChangeId;
 
 /// Effect of a change.
-pub(super) struct Changed {
+pub(super) struct EditEffect {
     /// The key's previous change, with its generation if the key existed.
     pub(super) before: Option<(KeyChange, Option<Generation>)>,
     /// `None` if the change is a tombstone.
     pub(super) after: Option<Generation>,
 }
 
-impl Changed {
+impl EditEffect {
     pub(super) fn was_live(&self) -> bool {
         self.before
             .is_some_and(|(_, generation)| generation.is_some())
@@ -27,9 +27,9 @@ impl Changed {
     }
 }
 
-impl Summary {
+impl SubtreeSummary {
     /// Updates the summary of a node for a change below it.
-    pub(super) fn note(&mut self, changed: &Changed, at: ChangeId) {
+    pub(super) fn note(&mut self, changed: &EditEffect, at: ChangeId) {
         self.live = self.live + u64::from(changed.is_live()) - u64::from(changed.was_live());
         self.newest = self.newest.max(at.revision);
         self.oldest = self.oldest.min(at.revision);
@@ -38,18 +38,20 @@ impl Summary {
 
 /// Adds a change to a key.
 pub(super) fn change(
-    root: &mut Arc<Node>,
+    root: &mut Arc<IndexNode>,
     key: &[u8],
     at: ChangeId,
     edit: Edit,
     shape: &Shape,
-) -> Changed {
+) -> EditEffect {
     let below = change_below(root, key, at, edit, shape);
-    if !below.parts.is_empty() {
-        let mut top = Inner::default();
-        top.push(&[], Arc::unwrap_or_clone(std::mem::take(root)));
-        top.take_split(0, below.parts, shape);
-        *root = Arc::new(Node::Inner(top));
+
+    // If the root was split, the tree grows by one level.
+    if !below.new_siblings.is_empty() {
+        let mut new_root = InnerNode::default();
+        new_root.push(&[], Arc::unwrap_or_clone(std::mem::take(root)));
+        new_root.insert_split_nodes(0, below.new_siblings, shape);
+        *root = Arc::new(IndexNode::Inner(new_root));
     }
     if below.reshaped {
         collapse_root(root);
@@ -58,59 +60,47 @@ pub(super) fn change(
 }
 
 /// Effect of a change on a subtree.
-struct Below {
-    changed: Changed,
+struct SubtreeEffect {
+    changed: EditEffect,
     /// New nodes to the right, created by splitting.
-    parts: Vec<Part>,
+    new_siblings: Vec<SplitNode>,
     /// True if nodes were split or merged, so the size may have changed.
     reshaped: bool,
 }
 
+/// Adds a change to a key in a subtree. Splits the nodes that become too large.
 fn change_below(
-    link: &mut Arc<Node>,
+    link: &mut Arc<IndexNode>,
     key: &[u8],
     at: ChangeId,
     edit: Edit,
     shape: &Shape,
-) -> Below {
+) -> SubtreeEffect {
     let node = Arc::make_mut(link);
-    let (changed, appended, reshaped) = match node {
-        Node::Leaf(leaf) => {
-            let (changed, appended) = leaf.change(key, at, edit);
-            (changed, appended, false)
+    let (changed, growth, reshaped) = match node {
+        IndexNode::Leaf(leaf) => {
+            let (changed, growth) = leaf.change(key, at, edit);
+            (changed, growth, false)
         }
-        Node::Inner(inner) => {
+        IndexNode::Inner(inner) => {
             let i = inner.route(key);
-            let Below {
-                changed,
-                parts,
-                reshaped,
-            } = change_below(&mut inner.children[i].node, key, at, edit, shape);
-            if !reshaped {
-                inner.children[i].summary.note(&changed, at);
-                return Below {
-                    changed,
-                    parts,
-                    reshaped,
-                };
+            let below = change_below(&mut inner.children[i].node, key, at, edit, shape);
+            if !below.reshaped {
+                inner.children[i].summary.note(&below.changed, at);
+                return below;
             }
-            let appended = i + 1 == inner.children.len();
-            inner.take_split(i, parts, shape);
-            (changed, appended, true)
+
+            let growth = Growth::at(i, inner.children.len());
+            inner.insert_split_nodes(i, below.new_siblings, shape);
+            (below.changed, growth, true)
         }
     };
-    let parts = node.split(
-        shape,
-        if appended {
-            Growth::Appended
-        } else {
-            Growth::Inserted
-        },
-    );
-    let reshaped = reshaped || !parts.is_empty();
-    Below {
+
+    let new_siblings = node.split(shape, growth);
+    let reshaped = reshaped || !new_siblings.is_empty();
+    SubtreeEffect {
         changed,
-        parts,
+        new_siblings,
         reshaped,
     }
 }
@@ -118,35 +108,37 @@ fn change_below(
 /// Keys in ascending order.
 type SortedKeys<'a, 'k> = Peekable<Box<dyn Iterator<Item = &'k [u8]> + 'a>>;
 
-/// Takes the keys below `end` and adds their tombstones to a subtree, with ids from `next` on. Returns false at the
-/// first key that doesn't exist.
+/// Consumes the `keys` below `end`, and adds their tombstones to a subtree, with consecutive ids from `next_id` on.
+/// Returns false at the first key that doesn't exist.
 pub(super) fn delete_sorted(
-    link: &mut Arc<Node>,
+    link: &mut Arc<IndexNode>,
     end: Option<&[u8]>,
     keys: &mut SortedKeys<'_, '_>,
-    next: &mut ChangeId,
+    next_id: &mut ChangeId,
 ) -> bool {
     let node = Arc::make_mut(link);
-    while let Some(key) = keys
-        .peek()
-        .copied()
-        .filter(|key| end.is_none_or(|end| *key < end))
-    {
+    while let Some(&key) = keys.peek() {
+        if end.is_some_and(|end| key >= end) {
+            break;
+        }
+
         let existed = match node {
-            Node::Leaf(leaf) => {
+            IndexNode::Leaf(leaf) => {
                 keys.next();
-                let at = std::mem::replace(next, next.next());
-                leaf.change(key, at, Edit::Set(None)).0.was_live()
+                let at = std::mem::replace(next_id, next_id.next());
+                let (changed, _) = leaf.change(key, at, Edit::Set(None));
+                changed.was_live()
             }
-            Node::Inner(inner) => {
+            IndexNode::Inner(inner) => {
                 let i = inner.route(key);
                 let end = if i + 1 < inner.lows.len() {
                     Some(inner.lows.get(i + 1))
                 } else {
                     end
                 };
+
                 let child = &mut inner.children[i];
-                let existed = delete_sorted(&mut child.node, end, keys, next);
+                let existed = delete_sorted(&mut child.node, end, keys, next_id);
                 child.summary = child.node.summary();
                 existed
             }
@@ -159,8 +151,8 @@ pub(super) fn delete_sorted(
 }
 
 /// Replaces a root that has only one child by that child.
-fn collapse_root(root: &mut Arc<Node>) {
-    while let Node::Inner(inner) = &**root {
+fn collapse_root(root: &mut Arc<IndexNode>) {
+    while let IndexNode::Inner(inner) = &**root {
         match &inner.children[..] {
             [] => *root = Arc::default(),
             [only] => *root = Arc::clone(&only.node),
@@ -169,43 +161,49 @@ fn collapse_root(root: &mut Arc<Node>) {
     }
 }
 
-impl Inner {
+impl InnerNode {
     /// Inserts the new nodes created by splitting child `i`.
-    fn take_split(&mut self, i: usize, parts: Vec<Part>, shape: &Shape) {
-        let last = i + parts.len();
-        for (n, (low, node)) in parts.into_iter().enumerate() {
+    fn insert_split_nodes(&mut self, i: usize, new_siblings: Vec<SplitNode>, shape: &Shape) {
+        let last = i + new_siblings.len();
+        for (n, (low, node)) in new_siblings.into_iter().enumerate() {
             self.insert(i + 1 + n, &low, node);
         }
+
         let child = &mut self.children[i];
         child.summary = child.node.summary();
         self.settle(i, last, shape);
     }
 }
 
-/// Applies the result of [`super::entry::Entry::compaction`] to a key.
-pub(super) fn compact(root: &mut Arc<Node>, key: &[u8], what: Compaction, shape: &Shape) {
-    compact_below(root, key, what, shape);
+/// Applies the result of [`super::entry::KeyHistory::compaction`] to a key.
+pub(super) fn compact(
+    root: &mut Arc<IndexNode>,
+    key: &[u8],
+    compaction: Compaction,
+    shape: &Shape,
+) {
+    compact_below(root, key, compaction, shape);
     collapse_root(root);
 }
 
-fn compact_below(link: &mut Arc<Node>, key: &[u8], what: Compaction, shape: &Shape) {
+fn compact_below(link: &mut Arc<IndexNode>, key: &[u8], compaction: Compaction, shape: &Shape) {
     match Arc::make_mut(link) {
-        Node::Leaf(leaf) => {
+        IndexNode::Leaf(leaf) => {
             let Ok(i) = leaf.keys.search(key) else {
                 unreachable!("a key to compact is missing")
             };
-            match what {
+            match compaction {
                 Compaction::Nothing => {}
                 Compaction::Trim(bound) => leaf.trim(i, bound),
                 Compaction::Remove => leaf.remove(i),
             }
         }
-        Node::Inner(inner) => {
+        IndexNode::Inner(inner) => {
             let i = inner.route(key);
             let child = &mut inner.children[i];
-            compact_below(&mut child.node, key, what, shape);
+            compact_below(&mut child.node, key, compaction, shape);
             child.summary = child.node.summary();
-            if what == Compaction::Remove {
+            if compaction == Compaction::Remove {
                 inner.settle(i, i, shape);
             }
         }

@@ -1,7 +1,7 @@
 use stentor_proto::Revision;
 
 use super::past::{OlderChanges, Packed, newest_at};
-use super::{Found, Generation, KeyChange, Newest};
+use super::{FoundPut, Generation, KeyChange, Newest};
 use crate::ChangeId;
 
 /// The newest change of a key. Earlier ones are stored by the leaf.
@@ -9,7 +9,7 @@ use crate::ChangeId;
 pub(super) struct Head {
     revision: Revision,
     sub: u32,
-    /// End of its earlier changes in the leaf's list of recent ones.
+    /// End of the key's earlier changes in `Leaf::recent`.
     pub(super) recent_end: u32,
     /// Start of the generation; meaningless for a tombstone.
     create: Revision,
@@ -86,13 +86,13 @@ impl Head {
 }
 
 impl Edit {
-    /// Returns the generation after a change at `at` of a key with generation `now`.
-    pub(super) fn apply(self, now: Option<Generation>, at: ChangeId) -> Option<Generation> {
-        match (self, now) {
+    /// Returns the generation after a change at `at` of a key with generation `current`.
+    pub(super) fn apply(self, current: Option<Generation>, at: ChangeId) -> Option<Generation> {
+        match (self, current) {
             (Edit::Set(generation), _) => generation,
-            (Edit::Put, Some(now)) => Some(Generation {
-                version: now.version + 1,
-                ..now
+            (Edit::Put, Some(current)) => Some(Generation {
+                version: current.version + 1,
+                ..current
             }),
             (Edit::Put, None) => Some(Generation {
                 create: at.revision,
@@ -104,7 +104,7 @@ impl Edit {
 
 /// Complete list of a key's changes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Entry<'a> {
+pub(super) struct KeyHistory<'a> {
     pub(super) head: &'a Head,
     /// Changes before the head, oldest first.
     pub(super) recent: &'a [Packed],
@@ -112,14 +112,16 @@ pub(super) struct Entry<'a> {
     pub(super) past: Option<&'a OlderChanges>,
 }
 
-impl<'a> Entry<'a> {
+impl<'a> KeyHistory<'a> {
     /// Returns the oldest change.
     pub(super) fn oldest(self) -> ChangeId {
-        let recent = || self.recent.first().map(|change| change.id());
-        self.past
-            .and_then(OlderChanges::oldest)
-            .or_else(recent)
-            .unwrap_or_else(|| self.head.change().id)
+        if let Some(oldest) = self.past.and_then(OlderChanges::oldest) {
+            oldest
+        } else if let Some(first) = self.recent.first() {
+            first.id()
+        } else {
+            self.head.change().id
+        }
     }
 
     /// Returns the newest change at or below `at`.
@@ -131,16 +133,17 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns what a read at `at` finds.
-    pub(super) fn find(self, at: Revision) -> Option<Found> {
+    pub(super) fn find(self, at: Revision) -> Option<FoundPut> {
         if self.head.revision <= at {
             let newest = self.head.generation()?;
-            return Some(Found {
+            return Some(FoundPut {
                 change: self.head.change().id,
                 newest: Some(newest),
             });
         }
+
         let change = self.change_at(at).filter(|change| !change.tombstone)?.id;
-        Some(Found {
+        Some(FoundPut {
             change,
             newest: None,
         })
@@ -161,6 +164,7 @@ impl<'a> Entry<'a> {
         let Some(bound) = oldest_needed(compact, |at| self.change_at(at)) else {
             return Compaction::Nothing;
         };
+
         if self.head.change().id < bound {
             Compaction::Remove
         } else if self.oldest() < bound {
@@ -179,11 +183,15 @@ pub(crate) fn needed_changes(changes: &[KeyChange], compact: Revision) -> &[KeyC
             .copied()
             .find(|change| change.id.revision <= at)
     });
-    &changes[..changes.partition_point(|change| bound.is_none_or(|bound| change.id >= bound))]
+
+    match bound {
+        Some(bound) => &changes[..changes.partition_point(|change| change.id >= bound)],
+        None => changes,
+    }
 }
 
-/// Returns the id below which a compaction at `compact` removes the changes of a key, or `None` if all are newer.
-/// `change_at` returns its newest change at or below a revision.
+/// Returns the id below which a compaction at `compact` removes the changes of a key, or `None` if all changes are
+/// newer. `change_at` must return the key's newest change at or below a revision.
 fn oldest_needed(
     compact: Revision,
     change_at: impl Fn(Revision) -> Option<KeyChange>,

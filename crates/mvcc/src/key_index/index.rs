@@ -2,7 +2,7 @@ use std::ops::Deref;
 
 use stentor_proto::Revision;
 
-use super::edit::{self, Changed};
+use super::edit::{self, EditEffect};
 use super::entry::{Compaction, Edit};
 use super::node::Shape;
 use super::{Builder, Generation, IndexView, Newest};
@@ -67,19 +67,21 @@ impl KeyIndex {
         Some(before)
     }
 
-    /// Adds tombstones for existing keys in ascending order, with consecutive ids from `first` on. Visits each node
-    /// once, but counts below this revision have to scan afterwards. Returns false if a key didn't exist; the index
-    /// must then be dropped.
+    /// Adds tombstones for existing keys in ascending order, with consecutive ids from `first` on. Returns false if a
+    /// key didn't exist; the index must then be dropped.
+    ///
+    /// This visits each node only once. It also clears the log of created and deleted keys, so counts at earlier
+    /// revisions have to scan afterwards.
     #[must_use]
     pub(crate) fn delete_sorted(
         &mut self,
         keys: Box<dyn Iterator<Item = &[u8]> + '_>,
         first: ChangeId,
     ) -> bool {
+        let mut next = first;
         let all_existed =
-            edit::delete_sorted(&mut self.view.root, None, &mut keys.peekable(), &mut {
-                first
-            });
+            edit::delete_sorted(&mut self.view.root, None, &mut keys.peekable(), &mut next);
+
         self.view.summary = self.view.root.summary();
         self.view.log.restart(first.revision);
         all_existed
@@ -94,9 +96,8 @@ impl KeyIndex {
         at: ChangeId,
         generation: Option<Generation>,
     ) -> Option<ChangeId> {
-        self.change(key, at, Edit::Set(generation))
-            .before
-            .map(|(change, _)| change.id)
+        let changed = self.change(key, at, Edit::Set(generation));
+        changed.before.map(|(change, _)| change.id)
     }
 
     /// Removes the changes of `key` that are not needed after a compaction at `compact`: all changes before the newest
@@ -109,21 +110,23 @@ impl KeyIndex {
         let Some(entry) = self.view.entry(key) else {
             return;
         };
-        let what = entry.compaction(compact);
-        if what == Compaction::Nothing {
+        let compaction = entry.compaction(compact);
+        if compaction == Compaction::Nothing {
             return;
         }
-        edit::compact(&mut self.view.root, key, what, &self.shape);
+
+        edit::compact(&mut self.view.root, key, compaction, &self.shape);
         self.view.summary = self.view.root.summary();
-        self.view.keys -= u64::from(what == Compaction::Remove);
+        self.view.keys -= u64::from(compaction == Compaction::Remove);
     }
 
-    fn change(&mut self, key: &[u8], at: ChangeId, edit: Edit) -> Changed {
+    fn change(&mut self, key: &[u8], at: ChangeId, edit: Edit) -> EditEffect {
         debug_assert!(
             at.revision >= self.view.summary.newest,
             "{at} is below the newest change"
         );
         let changed = edit::change(&mut self.view.root, key, at, edit, &self.shape);
+
         self.view.summary.note(&changed, at);
         self.view.keys += u64::from(changed.before.is_none());
         if changed.was_live() != changed.is_live() {

@@ -3,20 +3,20 @@ use std::cmp::Ordering;
 /// Byte strings in a single buffer. Copying all of them takes two `memcpy`s, and each has an overhead of four bytes.
 /// Positions must be in bounds, as for a slice.
 #[derive(Debug, Default)]
-pub(super) struct Keys {
+pub(super) struct PackedKeys {
     bytes: Vec<u8>,
     /// End of each string in `bytes`. Nodes are split long before 4 GiB.
     ends: Vec<u32>,
 }
 
-impl Keys {
-    pub(super) const EMPTY: Keys = Keys {
+impl PackedKeys {
+    pub(super) const EMPTY: PackedKeys = PackedKeys {
         bytes: Vec::new(),
         ends: Vec::new(),
     };
 
-    pub(super) fn with_capacity(keys: usize, bytes: usize) -> Keys {
-        Keys {
+    pub(super) fn with_capacity(keys: usize, bytes: usize) -> PackedKeys {
+        PackedKeys {
             bytes: Vec::with_capacity(bytes),
             ends: Vec::with_capacity(keys),
         }
@@ -82,6 +82,7 @@ impl Keys {
         if tail > 0 {
             self.bytes[start..].rotate_right(key.len());
         }
+
         make_room(&mut self.ends, 1);
         self.ends.insert(i, start as u32);
         for end in &mut self.ends[i..] {
@@ -93,6 +94,7 @@ impl Keys {
         let start = self.bytes_before(i);
         let end = self.ends[i] as usize;
         self.bytes.drain(start..end);
+
         self.ends.remove(i);
         for later in &mut self.ends[i..] {
             *later -= (end - start) as u32;
@@ -109,24 +111,26 @@ impl Keys {
     }
 
     /// Removes and returns the strings from `i` on.
-    pub(super) fn split_off(&mut self, i: usize) -> Keys {
+    pub(super) fn split_off(&mut self, i: usize) -> PackedKeys {
         let start = self.bytes_before(i);
         let bytes = self.bytes[start..].to_vec();
         let ends = self.ends[i..]
             .iter()
             .map(|end| end - start as u32)
             .collect();
+
         self.bytes.truncate(start);
         self.ends.truncate(i);
         self.fit();
-        Keys { bytes, ends }
+        PackedKeys { bytes, ends }
     }
 
     /// Appends all strings of `other`.
-    pub(super) fn append(&mut self, other: &Keys) {
+    pub(super) fn append(&mut self, other: &PackedKeys) {
         let start = self.bytes.len() as u32;
         make_room(&mut self.bytes, other.bytes.len());
         self.bytes.extend_from_slice(&other.bytes);
+
         make_room(&mut self.ends, other.ends.len());
         self.ends.extend(other.ends.iter().map(|end| end + start));
     }
@@ -143,10 +147,10 @@ impl Keys {
     }
 }
 
-impl Clone for Keys {
+impl Clone for PackedKeys {
     /// Leaves some room, since the copy is about to be modified.
-    fn clone(&self) -> Keys {
-        Keys {
+    fn clone(&self) -> PackedKeys {
+        PackedKeys {
             bytes: clone_with_room(&self.bytes),
             ends: clone_with_room(&self.ends),
         }
@@ -180,14 +184,14 @@ mod tests {
 
     use super::*;
 
-    fn all(keys: &Keys) -> Vec<Vec<u8>> {
+    fn all(keys: &PackedKeys) -> Vec<Vec<u8>> {
         (0..keys.len()).map(|i| keys.get(i).to_vec()).collect()
     }
 
     #[test]
     fn keys_behave_like_a_vector_of_vectors() {
         let mut rng = StdRng::seed_from_u64(7);
-        let mut keys = Keys::default();
+        let mut keys = PackedKeys::default();
         let mut model = Vec::<Vec<u8>>::new();
         for _ in 0..2_000 {
             let key = vec![rng.random::<u8>(); rng.random_range(0..5)];
@@ -214,6 +218,7 @@ mod tests {
                 }
                 _ => {}
             }
+
             assert_eq!(all(&keys), model);
             assert_eq!(keys.bytes(), model.concat().len());
         }
@@ -222,7 +227,7 @@ mod tests {
 
     #[test]
     fn searching_sorted_keys_finds_each_position() {
-        let mut keys = Keys::default();
+        let mut keys = PackedKeys::default();
         for key in ["", "a", "ab", "b"] {
             keys.push(key.as_bytes());
         }
@@ -231,6 +236,6 @@ mod tests {
         assert_eq!(keys.search(b"aa"), Err(2));
         assert_eq!(keys.search(b"c"), Err(4));
         assert_eq!(keys.partition_point(|key| key < &b"ab"[..]), 2);
-        assert_eq!(Keys::EMPTY.search(b"x"), Err(0));
+        assert_eq!(PackedKeys::EMPTY.search(b"x"), Err(0));
     }
 }

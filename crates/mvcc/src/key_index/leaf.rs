@@ -3,11 +3,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use stentor_proto::{KeyInterval, Revision};
 
-use super::edit::Changed;
-use super::entry::{Edit, Entry, Head};
+use super::edit::EditEffect;
+use super::entry::{Edit, Head, KeyHistory};
 use super::heap_bytes;
-use super::keys::{Keys, clone_with_room, fit, make_room};
-use super::node::{Clip, Summary};
+use super::keys::{PackedKeys, clone_with_room, fit, make_room};
+use super::node::{Clip, Growth, SubtreeSummary};
 use super::past::{OlderChanges, Packed};
 use super::reached::{Point, reached};
 use super::{Generation, KeyChange, Newest};
@@ -23,7 +23,7 @@ const RECENT: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct Leaf {
     pub(super) id: LeafId,
-    pub(super) keys: Keys,
+    pub(super) keys: PackedKeys,
     heads: Vec<Head>,
     /// Earlier changes of all keys, grouped by key.
     recent: Vec<Packed>,
@@ -46,7 +46,7 @@ impl Default for LeafId {
 impl Leaf {
     pub(super) const EMPTY: &Leaf = &Leaf {
         id: LeafId(0),
-        keys: Keys::EMPTY,
+        keys: PackedKeys::EMPTY,
         heads: Vec::new(),
         recent: Vec::new(),
         past: None,
@@ -56,7 +56,7 @@ impl Leaf {
     pub(super) fn with_room_of(other: &Leaf) -> Leaf {
         Leaf {
             id: LeafId::default(),
-            keys: Keys::with_capacity(other.len(), other.keys.bytes()),
+            keys: PackedKeys::with_capacity(other.len(), other.keys.bytes()),
             heads: Vec::with_capacity(other.len()),
             recent: Vec::with_capacity(other.recent.len()),
             past: None,
@@ -83,10 +83,10 @@ impl Leaf {
     }
 
     /// Returns the changes of the key at `i`, which must be in bounds.
-    pub(super) fn entry(&self, i: usize) -> Entry<'_> {
+    pub(super) fn entry(&self, i: usize) -> KeyHistory<'_> {
         let (from, to) = self.recent_span(i);
         let past = self.past.as_ref().map(|past| &past[i]);
-        Entry {
+        KeyHistory {
             head: &self.heads[i],
             recent: &self.recent[from..to],
             past,
@@ -95,14 +95,12 @@ impl Leaf {
 
     /// Returns the newest change of each existing key, or `None` if there are changes after `at`.
     pub(super) fn live_at(&self, at: Revision) -> Option<Vec<ChangeId>> {
-        let is_newest = self.heads.iter().all(|head| head.revision() <= at);
-        is_newest.then(|| {
-            self.heads
-                .iter()
-                .filter(|head| head.is_live())
-                .map(|head| head.change().id)
-                .collect()
-        })
+        if self.heads.iter().any(|head| head.revision() > at) {
+            return None;
+        }
+
+        let live = self.heads.iter().filter(|head| head.is_live());
+        Some(live.map(|head| head.change().id).collect())
     }
 
     /// Returns the changes that a read at `at` finds at these positions. Looks only at the heads if possible.
@@ -129,35 +127,35 @@ impl Leaf {
         from: usize,
         to: usize,
         revision: Revision,
-    ) -> impl Iterator<Item = Entry<'_>> {
+    ) -> impl Iterator<Item = KeyHistory<'_>> {
         (from..to)
             .filter(move |i| self.heads[*i].revision() >= revision)
             .map(|i| self.entry(i))
     }
 
-    pub(super) fn find(&self, key: &[u8]) -> Option<Entry<'_>> {
+    pub(super) fn find(&self, key: &[u8]) -> Option<KeyHistory<'_>> {
         self.keys.search(key).ok().map(|i| self.entry(i))
     }
 
-    pub(super) fn summary_of(&self, i: usize) -> Summary {
+    pub(super) fn summary_of(&self, i: usize) -> SubtreeSummary {
         let entry = self.entry(i);
         let live = u64::from(entry.head.is_live());
         let newest = entry.head.revision();
-        Summary {
+        SubtreeSummary {
             live,
             newest,
             oldest: entry.oldest().revision,
         }
     }
 
-    pub(super) fn summary(&self) -> Summary {
+    pub(super) fn summary(&self) -> SubtreeSummary {
         (0..self.len())
             .map(|i| self.summary_of(i))
-            .fold(Summary::EMPTY, Summary::add)
+            .fold(SubtreeSummary::EMPTY, SubtreeSummary::add)
     }
 
-    /// Adds a change. Also returns whether the key was appended at the end.
-    pub(super) fn change(&mut self, key: &[u8], at: ChangeId, edit: Edit) -> (Changed, bool) {
+    /// Adds a change. Also returns whether a new key was appended at the end.
+    pub(super) fn change(&mut self, key: &[u8], at: ChangeId, edit: Edit) -> (EditEffect, Growth) {
         match self.keys.search(key) {
             Ok(i) => {
                 let before = self.heads[i].change();
@@ -165,24 +163,16 @@ impl Leaf {
                 let after = edit.apply(generation, at);
                 self.push_recent(i, Packed::new(before));
                 self.heads[i] = Head::new(at, after, self.heads[i].recent_end);
-                (
-                    Changed {
-                        before: Some((before, generation)),
-                        after,
-                    },
-                    false,
-                )
+
+                let before = Some((before, generation));
+                (EditEffect { before, after }, Growth::Inserted)
             }
             Err(i) => {
                 let after = edit.apply(None, at);
                 self.insert(i, key, at, after);
-                (
-                    Changed {
-                        before: None,
-                        after,
-                    },
-                    i + 1 == self.len(),
-                )
+
+                let before = None;
+                (EditEffect { before, after }, Growth::at(i, self.len()))
             }
         }
     }
@@ -222,20 +212,21 @@ impl Leaf {
         if let Some(past) = &mut self.past {
             Arc::make_mut(past).remove(i);
         }
-        self.tidy();
+        self.shrink_if_sparse();
     }
 
     /// Removes the changes of a key below `bound`. Keeps the newest one.
     pub(super) fn trim(&mut self, i: usize, bound: ChangeId) {
         let (from, to) = self.recent_span(i);
-        let below = self.recent[from..to].partition_point(|change| change.id() < bound);
-        self.drain_recent(i, below);
+        let removed = self.recent[from..to].partition_point(|change| change.id() < bound);
+        self.drain_recent(i, removed);
+
         if let Some(past) = &mut self.past
             && !past[i].is_empty()
         {
             Arc::make_mut(past)[i].trim(bound);
         }
-        self.tidy();
+        self.shrink_if_sparse();
     }
 
     /// Removes and returns the keys from `at` on.
@@ -251,6 +242,7 @@ impl Leaf {
             .past
             .as_mut()
             .map(|past| Arc::new(Arc::make_mut(past).split_off(at)));
+
         let mut right = Leaf {
             id: LeafId::default(),
             keys,
@@ -258,8 +250,8 @@ impl Leaf {
             recent,
             past,
         };
-        right.tidy();
-        self.tidy();
+        right.shrink_if_sparse();
+        self.shrink_if_sparse();
         self.fit();
         right
     }
@@ -267,16 +259,18 @@ impl Leaf {
     /// Appends all keys of `right`, which must be above.
     pub(super) fn append(&mut self, right: Leaf) {
         if self.past.is_some() || right.past.is_some() {
-            let more = right.past.map_or_else(
-                || vec![OlderChanges::default(); right.heads.len()],
-                Arc::unwrap_or_clone,
-            );
-            self.past_mut().extend(more);
+            let right_past = match right.past {
+                Some(past) => Arc::unwrap_or_clone(past),
+                None => vec![OlderChanges::default(); right.heads.len()],
+            };
+            self.past_mut().extend(right_past);
         }
+
         self.keys.append(&right.keys);
         let start = self.recent.len() as u32;
         make_room(&mut self.recent, right.recent.len());
         self.recent.extend(right.recent);
+
         make_room(&mut self.heads, right.heads.len());
         for mut head in right.heads {
             head.recent_end += start;
@@ -284,7 +278,7 @@ impl Leaf {
         }
     }
 
-    /// Adds a change just before the head of a key.
+    /// Appends a change to the recent changes of the key at `i`. If these are full, first moves them to `past`.
     fn push_recent(&mut self, i: usize, change: Packed) {
         let (from, to) = self.recent_span(i);
         if to - from >= RECENT {
@@ -296,6 +290,7 @@ impl Leaf {
             }
             self.drain_recent(i, RECENT);
         }
+
         make_room(&mut self.recent, 1);
         self.recent
             .insert(self.heads[i].recent_end as usize, change);
@@ -335,14 +330,13 @@ impl Leaf {
     }
 
     /// Releases unused memory if it is worth it.
-    fn tidy(&mut self) {
-        if self
-            .past
-            .as_ref()
-            .is_some_and(|past| past.iter().all(OlderChanges::is_empty))
+    fn shrink_if_sparse(&mut self) {
+        if let Some(past) = &self.past
+            && past.iter().all(OlderChanges::is_empty)
         {
             self.past = None;
         }
+
         if self.heads.len() * 2 < self.heads.capacity()
             || self.recent.len() * 2 < self.recent.capacity()
         {
@@ -382,7 +376,7 @@ impl Clone for Leaf {
 mod tests {
     use stentor_proto::Revision;
 
-    use super::super::Found;
+    use super::super::FoundPut;
     use super::super::entry::Compaction;
     use super::*;
 
@@ -415,6 +409,7 @@ mod tests {
             Compaction::Trim(bound) => leaf.trim(0, bound),
             Compaction::Remove => return Vec::new(),
         }
+
         let kind = |change: &KeyChange| if change.tombstone { 'd' } else { 'p' };
         let mut left: Vec<_> = leaf
             .entry(0)
@@ -442,9 +437,10 @@ mod tests {
                 version: 2
             })
         );
+
         assert_eq!(
             entry.find(Revision::new(3).unwrap()),
-            Some(Found {
+            Some(FoundPut {
                 change: id(3, 0),
                 newest: None
             })
@@ -452,7 +448,7 @@ mod tests {
         let newest = entry.head.generation();
         assert_eq!(
             entry.find(Revision::new(4).unwrap()),
-            Some(Found {
+            Some(FoundPut {
                 change: id(4, 2),
                 newest
             })

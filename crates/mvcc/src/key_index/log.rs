@@ -3,11 +3,11 @@ use std::sync::Arc;
 use stentor_proto::{KeyInterval, Revision};
 
 use super::heap_bytes;
-use super::keys::{Keys, clone_with_room};
+use super::keys::{PackedKeys, clone_with_room};
 use super::reached::{Point, reached};
 
-/// The most recent creations (+1) and deletions (-1) of keys. The number of keys at a recent revision is computed from
-/// the current number.
+/// The most recent *transitions*: creations (+1) and deletions (-1) of keys. Subtracting them from the current number
+/// of keys gives the number at a recent revision.
 ///
 /// The newest transitions are a list in chronological order. Older ones are in blocks sorted by key with prefix sums,
 /// so that a block newer than the requested revision takes two binary searches. Blocks of one level are merged into one
@@ -18,7 +18,7 @@ pub(super) struct Log {
     tail: Arc<Tail>,
     levels: Arc<Levels>,
     /// The log contains every transition above this revision.
-    floor: Revision,
+    complete_above: Revision,
 }
 
 /// Limits of a [`Log`].
@@ -49,7 +49,7 @@ const LEVELS: usize = 3;
 /// Transitions in chronological order.
 #[derive(Debug, Default)]
 struct Tail {
-    keys: Keys,
+    keys: PackedKeys,
     transitions: Vec<(Revision, i32)>,
 }
 
@@ -64,33 +64,33 @@ struct Levels {
 /// Transitions in key order.
 #[derive(Debug)]
 struct Block {
-    keys: Keys,
+    keys: PackedKeys,
     revisions: Vec<Revision>,
-    /// Sum of the transitions before each one, and finally of all.
+    /// Prefix sums: `sums[i]` is the sum of the first `i` transitions.
     sums: Vec<i32>,
     first: Revision,
     last: Revision,
 }
 
 impl Log {
-    /// Creates an empty log for transitions above `floor`.
-    pub(super) fn new(limits: LogLimits, floor: Revision) -> Log {
+    /// Creates an empty log for transitions above `complete_above`.
+    pub(super) fn new(limits: LogLimits, complete_above: Revision) -> Log {
         Log {
             limits,
             tail: Arc::default(),
             levels: Arc::default(),
-            floor,
+            complete_above,
         }
     }
 
-    /// Drops all transitions. The log is complete again above `floor`.
-    pub(super) fn restart(&mut self, floor: Revision) {
-        *self = Log::new(self.limits, floor);
+    /// Drops all transitions. The log is complete again above `complete_above`.
+    pub(super) fn restart(&mut self, complete_above: Revision) {
+        *self = Log::new(self.limits, complete_above);
     }
 
     /// Returns the revision above which the log is complete.
-    pub(super) fn floor(&self) -> Revision {
-        self.floor
+    pub(super) fn complete_above(&self) -> Revision {
+        self.complete_above
     }
 
     /// Adds a creation or deletion of `key`.
@@ -98,47 +98,51 @@ impl Log {
         let tail = Arc::make_mut(&mut self.tail);
         tail.keys.push(key);
         tail.transitions.push((at, if live { 1 } else { -1 }));
+
         let full = tail.transitions.len() >= self.limits.tail
             || tail.keys.bytes() >= self.limits.tail_bytes;
         if full {
-            self.seal();
+            self.flush_tail();
         }
     }
 
-    /// Turns the tail into a block.
-    fn seal(&mut self) {
+    /// Turns the tail into a block, merges full levels, and drops the oldest blocks that exceed the limits.
+    fn flush_tail(&mut self) {
         let tail = std::mem::take(&mut self.tail);
         let levels = Arc::make_mut(&mut self.levels);
         levels.bytes += tail.keys.bytes();
         let [first, ..] = &mut levels.blocks;
         first.push(Arc::new(Block::new(tail.iter().collect())));
+
         for level in 0..LEVELS - 1 {
             if levels.blocks[level].len() >= self.limits.fan {
                 let merged = std::mem::take(&mut levels.blocks[level]);
-                let all = merged.iter().flat_map(|block| block.iter()).collect();
-                levels.blocks[level + 1].push(Arc::new(Block::new(all)));
+                let transitions = merged.iter().flat_map(|block| block.iter()).collect();
+                levels.blocks[level + 1].push(Arc::new(Block::new(transitions)));
             }
         }
+
         while levels.blocks[LEVELS - 1].len() > self.limits.fan || levels.bytes > self.limits.bytes
         {
             let Some(oldest) = levels.drop_oldest() else {
                 unreachable!("an empty log exceeds its limits")
             };
-            self.floor = self.floor.max(oldest.last);
+            self.complete_above = self.complete_above.max(oldest.last);
         }
     }
 
-    /// Returns the sum of all transitions of keys in `range` after `at`, which must not be below the floor.
+    /// Returns the sum of all transitions of keys in `range` after `at`, which must not be below [`Log::complete_above`].
     pub(super) fn sum_after(&self, range: &KeyInterval, at: Revision) -> i64 {
-        let newer = self
-            .tail
-            .iter()
-            .rev()
-            .take_while(|(_, revision, _)| *revision > at);
-        let mut sum: i64 = newer
-            .filter(|(key, ..)| range.contains(key))
-            .map(|(.., delta)| i64::from(delta))
-            .sum();
+        let mut sum = 0;
+        for (key, revision, delta) in self.tail.iter().rev() {
+            if revision <= at {
+                break;
+            }
+            if range.contains(key) {
+                sum += i64::from(delta);
+            }
+        }
+
         let blocks = self
             .levels
             .blocks
@@ -157,13 +161,16 @@ impl Log {
 
     /// Returns the heap memory in bytes, without the blocks that `other` has too.
     pub(super) fn memory_bytes(&self, other: Option<&Log>) -> usize {
-        let blocks = self.levels.blocks.iter().flatten();
-        blocks
-            .filter(|block| other.is_none_or(|other| !other.contains(block)))
-            .map(|block| {
-                block.keys.memory_bytes() + heap_bytes(&block.revisions) + heap_bytes(&block.sums)
-            })
-            .sum()
+        let mut bytes = 0;
+        for block in self.levels.blocks.iter().flatten() {
+            let is_shared = other.is_some_and(|other| other.contains(block));
+            if !is_shared {
+                bytes += block.keys.memory_bytes()
+                    + heap_bytes(&block.revisions)
+                    + heap_bytes(&block.sums);
+            }
+        }
+        bytes
     }
 }
 
@@ -199,13 +206,14 @@ impl Levels {
 
 impl Block {
     fn new(mut transitions: Vec<(&[u8], Revision, i32)>) -> Block {
-        let revisions = || transitions.iter().map(|(_, revision, _)| *revision);
-        let first = revisions().min().unwrap_or_default();
-        let last = revisions().max().unwrap_or_default();
+        let revisions = transitions.iter().map(|(_, revision, _)| *revision);
+        let first = revisions.clone().min().unwrap_or_default();
+        let last = revisions.max().unwrap_or_default();
+
         // This sort takes advantage of the sorted runs in merged blocks.
         transitions.sort_by_key(|(key, ..)| *key);
         let bytes = transitions.iter().map(|(key, ..)| key.len()).sum();
-        let mut keys = Keys::with_capacity(transitions.len(), bytes);
+        let mut keys = PackedKeys::with_capacity(transitions.len(), bytes);
         let mut sums = Vec::with_capacity(transitions.len() + 1);
         let mut sum = 0;
         sums.push(sum);
@@ -214,6 +222,7 @@ impl Block {
             sum += delta;
             sums.push(sum);
         }
+
         let revisions = transitions
             .iter()
             .map(|(_, revision, _)| *revision)
@@ -243,7 +252,8 @@ impl Block {
             reached(Point::BlockWhole);
             return i64::from(self.sums[to] - self.sums[from]);
         }
-        // Runs at most once per count, since only one block can contain revisions on both sides of `at`.
+
+        // This scan runs at most once per count, since only one block can contain revisions on both sides of `at`.
         reached(Point::BlockPart);
         let part = self.revisions[from..to]
             .iter()

@@ -67,7 +67,7 @@ pub struct Newest {
 
 /// The result of looking up a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Found {
+pub struct FoundPut {
     /// The put that set its value.
     pub change: ChangeId,
     /// The generation after that put, if it is the newest change of the key. For older ones, only the record in history

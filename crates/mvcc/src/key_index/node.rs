@@ -4,7 +4,7 @@ use std::{iter, ptr};
 use stentor_proto::{KeyInterval, Revision};
 
 use super::heap_bytes;
-use super::keys::{Keys, clone_with_room, fit, make_room};
+use super::keys::{PackedKeys, clone_with_room, fit, make_room};
 use super::leaf::Leaf;
 use super::reached::{Point, reached};
 
@@ -34,30 +34,30 @@ const MIN_SPLIT: usize = 4;
 
 /// A node of the tree. Immutable once it is shared.
 #[derive(Clone, Debug)]
-pub(super) enum Node {
+pub(super) enum IndexNode {
     Leaf(Leaf),
-    Inner(Inner),
+    Inner(InnerNode),
 }
 
 /// Children in key order.
 #[derive(Debug, Default)]
-pub(super) struct Inner {
+pub(super) struct InnerNode {
     /// A lower bound for the keys of each child, above the keys of the previous child. The first one is unused and
     /// empty.
-    pub(super) lows: Keys,
+    pub(super) lows: PackedKeys,
     pub(super) children: Vec<Child>,
 }
 
 /// A link to a node with a summary of its content.
 #[derive(Clone, Debug)]
 pub(super) struct Child {
-    pub(super) node: Arc<Node>,
-    pub(super) summary: Summary,
+    pub(super) node: Arc<IndexNode>,
+    pub(super) summary: SubtreeSummary,
 }
 
 /// Summary of a subtree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Summary {
+pub(super) struct SubtreeSummary {
     /// Number of existing keys.
     pub(super) live: u64,
     /// Revision of the newest change.
@@ -66,8 +66,8 @@ pub(super) struct Summary {
     pub(super) oldest: Revision,
 }
 
-impl Summary {
-    pub(super) const EMPTY: Summary = Summary {
+impl SubtreeSummary {
+    pub(super) const EMPTY: SubtreeSummary = SubtreeSummary {
         live: 0,
         newest: Revision::ZERO,
         oldest: Revision::MAX,
@@ -78,8 +78,8 @@ impl Summary {
         (self.live == 0 && self.newest <= at) || self.oldest > at
     }
 
-    pub(super) fn add(self, other: Summary) -> Summary {
-        Summary {
+    pub(super) fn add(self, other: SubtreeSummary) -> SubtreeSummary {
+        SubtreeSummary {
             live: self.live + other.live,
             newest: self.newest.max(other.newest),
             oldest: self.oldest.min(other.oldest),
@@ -109,17 +109,29 @@ pub(super) enum Growth {
     Inserted,
 }
 
-/// A new node created by splitting, with a separator from the node on its left.
-pub(super) type Part = (Vec<u8>, Node);
-
-impl Default for Node {
-    /// Creates an empty tree.
-    fn default() -> Node {
-        Node::Leaf(Leaf::default())
+impl Growth {
+    /// Returns the growth of a node of `len` items, at this position.
+    #[inline]
+    pub(super) fn at(position: usize, len: usize) -> Growth {
+        if position + 1 == len {
+            Growth::Appended
+        } else {
+            Growth::Inserted
+        }
     }
 }
 
-impl Node {
+/// A new node created by splitting, with a separator from the node on its left.
+pub(super) type SplitNode = (Vec<u8>, IndexNode);
+
+impl Default for IndexNode {
+    /// Creates an empty tree.
+    fn default() -> IndexNode {
+        IndexNode::Leaf(Leaf::default())
+    }
+}
+
+impl IndexNode {
     pub(super) fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -129,42 +141,42 @@ impl Node {
         self.keys().len()
     }
 
-    fn keys(&self) -> &Keys {
+    fn keys(&self) -> &PackedKeys {
         match self {
-            Node::Leaf(leaf) => &leaf.keys,
-            Node::Inner(inner) => &inner.lows,
+            IndexNode::Leaf(leaf) => &leaf.keys,
+            IndexNode::Inner(inner) => &inner.lows,
         }
     }
 
-    pub(super) fn summary(&self) -> Summary {
+    pub(super) fn summary(&self) -> SubtreeSummary {
         match self {
-            Node::Leaf(leaf) => leaf.summary(),
-            Node::Inner(inner) => inner
+            IndexNode::Leaf(leaf) => leaf.summary(),
+            IndexNode::Inner(inner) => inner
                 .children
                 .iter()
                 .map(|child| child.summary)
-                .fold(Summary::EMPTY, Summary::add),
+                .fold(SubtreeSummary::EMPTY, SubtreeSummary::add),
         }
     }
 
     pub(super) fn is_overfull(&self, shape: &Shape) -> bool {
-        let (limit, few) = match self {
-            Node::Leaf(_) => (shape.leaf, 2),
-            Node::Inner(_) => (shape.inner, MIN_SPLIT),
+        let (limit, min_len_to_split) = match self {
+            IndexNode::Leaf(_) => (shape.leaf, 2),
+            IndexNode::Inner(_) => (shape.inner, MIN_SPLIT),
         };
-        self.len() > limit || (self.keys().bytes() > shape.bytes && self.len() >= few)
+        self.len() > limit || (self.keys().bytes() > shape.bytes && self.len() >= min_len_to_split)
     }
 
     /// Returns whether this node should be merged with the one on its right. The threshold is well below the maximum
     /// size, so that alternating puts and compactions don't split and merge repeatedly.
-    pub(super) fn belongs_with(&self, low: &[u8], right: &Node, shape: &Shape) -> bool {
+    pub(super) fn belongs_with(&self, low: &[u8], right: &IndexNode, shape: &Shape) -> bool {
         let len = self.len() + right.len();
         let bytes = self.keys().bytes() + right.keys().bytes();
         match (self, right) {
-            (Node::Leaf(_), Node::Leaf(_)) => {
+            (IndexNode::Leaf(_), IndexNode::Leaf(_)) => {
                 len * 4 <= shape.leaf * 3 && bytes * 4 <= shape.bytes * 3
             }
-            (Node::Inner(_), Node::Inner(_)) => {
+            (IndexNode::Inner(_), IndexNode::Inner(_)) => {
                 let bytes = bytes + low.len();
                 len * 4 <= shape.inner * 3 && (bytes * 4 <= shape.bytes * 3 || len < MIN_SPLIT)
             }
@@ -172,91 +184,91 @@ impl Node {
         }
     }
 
-    /// Splits this node until no part exceeds the maximum size. After an append, the left part is left full.
-    pub(super) fn split(&mut self, shape: &Shape, growth: Growth) -> Vec<Part> {
+    /// Splits this node until no part exceeds the maximum size, and returns the new nodes to its right. After an
+    /// append, this node stays full, because further keys will probably be appended too.
+    pub(super) fn split(&mut self, shape: &Shape, growth: Growth) -> Vec<SplitNode> {
         if !self.is_overfull(shape) {
             return Vec::new();
         }
-        reached(if matches!(self, Node::Leaf(_)) {
-            Point::LeafSplit
-        } else {
-            Point::InnerSplit
-        });
+
         let at = if growth == Growth::Appended {
             self.len() - 1
         } else {
             self.middle(shape)
         };
         let (low, mut right) = match self {
-            Node::Leaf(leaf) => {
+            IndexNode::Leaf(leaf) => {
+                reached(Point::LeafSplit);
                 let right = leaf.split_off(at);
-                (
-                    separator(leaf.keys.get(leaf.len() - 1), right.keys.get(0)),
-                    Node::Leaf(right),
-                )
+                let low = separator(leaf.keys.get(leaf.len() - 1), right.keys.get(0));
+                (low, IndexNode::Leaf(right))
             }
-            Node::Inner(inner) => inner.split_off(at),
+            IndexNode::Inner(inner) => {
+                reached(Point::InnerSplit);
+                inner.split_off(at)
+            }
         };
-        let mut parts = self.split(shape, Growth::Inserted);
-        let more = right.split(shape, Growth::Inserted);
-        parts.push((low, right));
-        parts.extend(more);
-        parts
+
+        // With long keys, either half may still be too large.
+        let mut new_nodes = self.split(shape, Growth::Inserted);
+        let further_right = right.split(shape, Growth::Inserted);
+        new_nodes.push((low, right));
+        new_nodes.extend(further_right);
+        new_nodes
     }
 
     /// Chooses where to split: at half of the items, or at half of the bytes if a few long keys exceed the limit.
     fn middle(&self, shape: &Shape) -> usize {
-        let (keys, limit, least) = match self {
-            Node::Leaf(leaf) => (&leaf.keys, shape.leaf, 1),
-            Node::Inner(inner) => (&inner.lows, shape.inner, MIN_SPLIT / 2),
+        let (keys, limit, min_len) = match self {
+            IndexNode::Leaf(leaf) => (&leaf.keys, shape.leaf, 1),
+            IndexNode::Inner(inner) => (&inner.lows, shape.inner, MIN_SPLIT / 2),
         };
         if keys.len() > limit {
             return keys.len() / 2;
         }
+
         let half = keys.bytes() / 2;
-        let distance = |n: usize| keys.bytes_before(n).abs_diff(half);
-        let nearest = (least..=keys.len() - least).min_by_key(|&n| distance(n));
+        let nearest =
+            (min_len..=keys.len() - min_len).min_by_key(|&n| keys.bytes_before(n).abs_diff(half));
         nearest.unwrap_or(keys.len() / 2)
     }
 
     /// Returns the heap memory in bytes, without the subtrees that the tree `other` has too.
-    pub(super) fn memory_bytes(&self, other: Option<&Node>) -> usize {
+    pub(super) fn memory_bytes(&self, other: Option<&IndexNode>) -> usize {
         if other.is_some_and(|other| other.contains(self)) {
             return 0;
         }
-        size_of::<Node>()
-            + match self {
-                Node::Leaf(leaf) => leaf.memory_bytes(),
-                Node::Inner(inner) => {
-                    let below: usize = inner
-                        .children
-                        .iter()
-                        .map(|child| child.node.memory_bytes(other))
-                        .sum();
-                    inner.lows.memory_bytes() + heap_bytes(&inner.children) + below
-                }
+
+        let content = match self {
+            IndexNode::Leaf(leaf) => leaf.memory_bytes(),
+            IndexNode::Inner(inner) => {
+                let children = inner.children.iter();
+                let below: usize = children.map(|child| child.node.memory_bytes(other)).sum();
+                inner.lows.memory_bytes() + heap_bytes(&inner.children) + below
             }
+        };
+        size_of::<IndexNode>() + content
     }
 
     /// Returns whether `wanted` itself, and not only a copy, is a part of this tree.
-    fn contains(&self, wanted: &Node) -> bool {
+    fn contains(&self, wanted: &IndexNode) -> bool {
         let key = wanted.first_key().unwrap_or_default();
         let mut path = iter::successors(Some(self), |node| match node {
-            Node::Leaf(_) => None,
-            Node::Inner(inner) => Some(&*inner.children.get(inner.route(key))?.node),
+            IndexNode::Leaf(_) => None,
+            IndexNode::Inner(inner) => Some(&*inner.children.get(inner.route(key))?.node),
         });
         path.any(|node| ptr::eq(node, wanted))
     }
 
     fn first_key(&self) -> Option<&[u8]> {
         match self {
-            Node::Leaf(leaf) => (!self.is_empty()).then(|| leaf.keys.get(0)),
-            Node::Inner(inner) => inner.children.first()?.node.first_key(),
+            IndexNode::Leaf(leaf) => (!self.is_empty()).then(|| leaf.keys.get(0)),
+            IndexNode::Inner(inner) => inner.children.first()?.node.first_key(),
         }
     }
 }
 
-impl Inner {
+impl InnerNode {
     /// Returns the position of the child that contains `key`, or would contain it.
     pub(super) fn route(&self, key: &[u8]) -> usize {
         self.lows
@@ -279,27 +291,22 @@ impl Inner {
         (from, to.max(from))
     }
 
-    pub(super) fn push(&mut self, low: &[u8], node: Node) {
+    pub(super) fn push(&mut self, low: &[u8], node: IndexNode) {
         self.insert(self.children.len(), low, node);
     }
 
-    pub(super) fn insert(&mut self, i: usize, low: &[u8], node: Node) {
+    pub(super) fn insert(&mut self, i: usize, low: &[u8], node: IndexNode) {
         self.lows.insert(i, low);
         make_room(&mut self.children, 1);
         let summary = node.summary();
-        self.children.insert(
-            i,
-            Child {
-                node: Arc::new(node),
-                summary,
-            },
-        );
+        let node = Arc::new(node);
+        self.children.insert(i, Child { node, summary });
     }
 
-    /// Returns whether another child should go into a new node, given a target of `most` children.
-    pub(super) fn is_full_for(&self, low: &[u8], most: usize, shape: &Shape) -> bool {
+    /// Returns whether another child should go into a new node, given a target of `max_children` children.
+    pub(super) fn is_full_for(&self, low: &[u8], max_children: usize, shape: &Shape) -> bool {
         let len = self.children.len();
-        len >= most || (len + 1 >= MIN_SPLIT && self.lows.bytes() + low.len() > shape.bytes)
+        len >= max_children || (len + 1 >= MIN_SPLIT && self.lows.bytes() + low.len() > shape.bytes)
     }
 
     fn remove(&mut self, i: usize) {
@@ -310,30 +317,31 @@ impl Inner {
         }
     }
 
-    fn split_off(&mut self, at: usize) -> Part {
+    fn split_off(&mut self, at: usize) -> SplitNode {
         let mut lows = self.lows.split_off(at);
         let children = self.children.split_off(at);
         fit(&mut self.children);
+
         let low = lows.get(0).to_vec();
         lows.clear_first();
-        (low, Node::Inner(Inner { lows, children }))
+        (low, IndexNode::Inner(InnerNode { lows, children }))
     }
 
     /// Restores the invariants between siblings after the children from `first` to `last` have changed: no child is
     /// empty, and no two neighbours should be merged.
     pub(super) fn settle(&mut self, first: usize, last: usize, shape: &Shape) {
+        // Go from right to left, so that removing a child doesn't shift the children that are still to be visited.
         let mut i = last;
         loop {
-            if self
-                .children
-                .get(i)
-                .is_some_and(|child| child.node.is_empty())
+            if let Some(child) = self.children.get(i)
+                && child.node.is_empty()
             {
                 reached(Point::NodeVanished);
                 self.remove(i);
             } else {
                 self.merge_with_next(i, shape);
             }
+
             // The child before `first` has a new neighbour too.
             if i == 0 || i < first {
                 return;
@@ -342,52 +350,56 @@ impl Inner {
         }
     }
 
+    /// Merges child `i` with its right neighbour, if they are small enough together.
     fn merge_with_next(&mut self, i: usize, shape: &Shape) {
         let Some([left, right]) = self.children.get(i..i + 2) else {
             return;
         };
-        if !left
-            .node
-            .belongs_with(self.lows.get(i + 1), &right.node, shape)
-        {
+        let low = self.lows.get(i + 1);
+        if !left.node.belongs_with(low, &right.node, shape) {
             return;
         }
-        reached(if matches!(*left.node, Node::Leaf(_)) {
-            Point::LeafMerge
-        } else {
-            Point::InnerMerge
-        });
-        let low = self.lows.get(i + 1).to_vec();
+
+        let low = low.to_vec();
         let right = self.children.remove(i + 1);
         self.lows.remove(i + 1);
+
         let left = &mut self.children[i];
         left.summary = left.summary.add(right.summary);
         match (
             Arc::make_mut(&mut left.node),
             Arc::unwrap_or_clone(right.node),
         ) {
-            (Node::Leaf(left), Node::Leaf(right)) => left.append(right),
-            (Node::Inner(left), Node::Inner(right)) => left.append(&low, right, shape),
+            (IndexNode::Leaf(left), IndexNode::Leaf(right)) => {
+                reached(Point::LeafMerge);
+                left.append(right);
+            }
+            (IndexNode::Inner(left), IndexNode::Inner(right)) => {
+                reached(Point::InnerMerge);
+                left.append(&low, right, shape);
+            }
             _ => unreachable!("`belongs_with` ensures that siblings are of the same kind"),
         }
     }
 
-    fn append(&mut self, low: &[u8], right: Inner, shape: &Shape) {
+    fn append(&mut self, low: &[u8], right: InnerNode, shape: &Shape) {
         let seam = self.children.len();
         for (i, child) in right.children.into_iter().enumerate() {
             self.lows.push(if i == 0 { low } else { right.lows.get(i) });
             make_room(&mut self.children, 1);
             self.children.push(child);
         }
+
+        // The two children at the seam have become siblings.
         if let Some(before) = seam.checked_sub(1) {
             self.merge_with_next(before, shape);
         }
     }
 }
 
-impl Clone for Inner {
-    fn clone(&self) -> Inner {
-        Inner {
+impl Clone for InnerNode {
+    fn clone(&self) -> InnerNode {
+        InnerNode {
             lows: self.lows.clone(),
             children: clone_with_room(&self.children),
         }

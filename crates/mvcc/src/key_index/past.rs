@@ -12,15 +12,15 @@ const CHUNK: usize = 64;
 /// Older changes of a key that has many. Appending copies at most one chunk, whatever the number of changes, and clones
 /// share everything.
 #[derive(Clone, Debug, Default)]
-pub(super) struct OlderChanges(Option<Arc<Chunk>>);
+pub(super) struct OlderChanges(Option<Arc<ChangeChunk>>);
 
 /// Some changes, oldest first. Never empty.
 #[derive(Debug)]
-struct Chunk {
+struct ChangeChunk {
     changes: Vec<Packed>,
     /// The oldest change in this chunk and all earlier ones.
     oldest: ChangeId,
-    before: Option<Arc<Chunk>>,
+    before: Option<Arc<ChangeChunk>>,
 }
 
 /// A [`KeyChange`] in 16 bytes.
@@ -57,8 +57,8 @@ impl Packed {
 
 /// Returns the newest of some sorted changes at or below `at`.
 pub(super) fn newest_at(changes: &[Packed], at: Revision) -> Option<KeyChange> {
-    let above = changes.partition_point(|change| change.revision <= at);
-    changes[..above].last().map(|change| change.unpack())
+    let end = changes.partition_point(|change| change.revision <= at);
+    changes[..end].last().map(|change| change.unpack())
 }
 
 impl OlderChanges {
@@ -72,14 +72,16 @@ impl OlderChanges {
                 }
                 changes.push(change);
             }
-            full => {
-                let before = full.take();
+            // There is no chunk yet, or the newest chunk is full.
+            link => {
+                let before = link.take();
                 let oldest = before.as_ref().map_or(change.id(), |chunk| chunk.oldest);
+
                 let mut changes = Vec::new();
                 // A key that has filled one chunk will probably fill another.
                 changes.reserve_exact(if before.is_some() { CHUNK / 4 } else { 1 });
                 changes.push(change);
-                *full = Some(Arc::new(Chunk {
+                *link = Some(Arc::new(ChangeChunk {
                     changes,
                     oldest,
                     before,
@@ -121,17 +123,18 @@ impl OlderChanges {
             self.0 = None;
             return;
         };
+
+        // Walk from the newest chunk to the oldest. Each chunk caches `oldest`, so all remaining chunks are updated.
         let mut link = &mut self.0;
         while let Some(chunk) = link {
             if chunk.oldest >= bound {
                 return;
             }
+
             let chunk = Arc::make_mut(chunk);
             chunk.oldest = oldest;
-            if chunk
-                .before
-                .as_ref()
-                .is_some_and(|before| before.newest() < bound)
+            if let Some(before) = &chunk.before
+                && before.newest() < bound
             {
                 chunk.before = None;
             }
@@ -155,19 +158,19 @@ impl OlderChanges {
     }
 
     /// Iterates over the chunks, newest first.
-    fn chunks(&self) -> impl Iterator<Item = &Chunk> {
+    fn chunks(&self) -> impl Iterator<Item = &ChangeChunk> {
         std::iter::successors(self.0.as_deref(), |chunk| chunk.before.as_deref())
     }
 
     /// Returns the heap memory in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         self.chunks()
-            .map(|chunk| size_of::<Chunk>() + heap_bytes(&chunk.changes))
+            .map(|chunk| size_of::<ChangeChunk>() + heap_bytes(&chunk.changes))
             .sum()
     }
 }
 
-impl Chunk {
+impl ChangeChunk {
     fn newest(&self) -> ChangeId {
         self.changes
             .last()
@@ -175,9 +178,9 @@ impl Chunk {
     }
 }
 
-impl Clone for Chunk {
-    fn clone(&self) -> Chunk {
-        Chunk {
+impl Clone for ChangeChunk {
+    fn clone(&self) -> ChangeChunk {
+        ChangeChunk {
             changes: super::keys::clone_with_room(&self.changes),
             oldest: self.oldest,
             before: self.before.clone(),
@@ -185,7 +188,7 @@ impl Clone for Chunk {
     }
 }
 
-impl Drop for Chunk {
+impl Drop for ChangeChunk {
     /// Drops the chunks one by one. Recursion could overflow the stack.
     fn drop(&mut self) {
         let mut next = self.before.take();
@@ -250,6 +253,7 @@ mod tests {
             assert_eq!(trimmed.oldest(), Some(all[keep - 1].id));
             assert_eq!(whole.iter().collect::<Vec<_>>(), all);
             assert_eq!(whole.oldest(), Some(id(10, 0)));
+
             trimmed.push(Packed::new(KeyChange {
                 id: id(5_000, 0),
                 tombstone: false,

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use stentor_proto::{KeyInterval, Revision};
 
 use super::count::count;
-use super::entry::Entry;
+use super::entry::KeyHistory;
 use super::leaf::{Leaf, LeafId};
 use super::log::Log;
-use super::node::{Node, Summary};
+use super::node::{IndexNode, SubtreeSummary};
 use super::reached::{Point, reached};
 use super::walk::{Direction, Skip, Walk};
-use super::{Found, Generation, KeyChange, Newest};
+use super::{FoundPut, Generation, KeyChange, Newest};
 use crate::ChangeId;
 
 /// Maximum number of leaves that [`IndexView::changes_since`] visits: up to half a million keys.
@@ -23,8 +23,8 @@ const MAX_CHANGED_LEAVES: usize = 8192;
 /// last one. Results at compacted revisions are unspecified.
 #[derive(Clone, Debug)]
 pub struct IndexView {
-    pub(super) root: Arc<Node>,
-    pub(super) summary: Summary,
+    pub(super) root: Arc<IndexNode>,
+    pub(super) summary: SubtreeSummary,
     pub(super) keys: u64,
     pub(super) log: Log,
 }
@@ -32,7 +32,7 @@ pub struct IndexView {
 impl IndexView {
     /// Looks up `key` at revision `at`. Returns `None` if it didn't exist. O(log n), plus O(versions / 64) for old
     /// revisions.
-    pub fn get(&self, key: &[u8], at: Revision) -> Option<Found> {
+    pub fn get(&self, key: &[u8], at: Revision) -> Option<FoundPut> {
         self.entry(key)?.find(at)
     }
 
@@ -56,7 +56,7 @@ impl IndexView {
         &'a self,
         range: &KeyInterval,
         at: Revision,
-    ) -> impl Iterator<Item = (&'a [u8], Found)> + use<'a> {
+    ) -> impl Iterator<Item = (&'a [u8], FoundPut)> + use<'a> {
         self.range_in(Direction::Ascending, range, Revision::ZERO..=at)
     }
 
@@ -66,12 +66,8 @@ impl IndexView {
         range: &KeyInterval,
         at: Revision,
     ) -> impl Iterator<Item = LeafRange<'_>> {
-        let mut walk = Walk::new(
-            &self.root,
-            range,
-            Skip::Outside(Revision::ZERO, at),
-            Direction::Ascending,
-        );
+        let skip = Skip::Outside(Revision::ZERO, at);
+        let mut walk = Walk::new(&self.root, range, skip, Direction::Ascending);
         std::iter::from_fn(move || {
             let (leaf, from, to) = walk.next_leaf()?;
             Some(LeafRange { leaf, from, to, at })
@@ -91,7 +87,7 @@ impl IndexView {
         direction: Direction,
         range: &KeyInterval,
         period: RangeInclusive<Revision>,
-    ) -> impl Iterator<Item = (&'a [u8], Found)> + use<'a> {
+    ) -> impl Iterator<Item = (&'a [u8], FoundPut)> + use<'a> {
         let (since, at) = period.into_inner();
         Walk::new(&self.root, range, Skip::Outside(since, at), direction)
             .filter_map(move |(key, entry)| Some((key, entry.find(at)?)))
@@ -106,10 +102,12 @@ impl IndexView {
         if self.summary.newest <= at {
             return count(&self.root, self.summary, range, Revision::MAX);
         }
-        if at < self.log.floor() || range.single().is_some() {
+
+        if at < self.log.complete_above() || range.single().is_some() {
             reached(Point::CountedByScan);
             return count(&self.root, self.summary, range, at);
         }
+
         reached(Point::CountedByLog);
         let now = count(&self.root, self.summary, range, Revision::MAX);
         now.saturating_add_signed(-self.log.sum_after(range, at))
@@ -117,7 +115,7 @@ impl IndexView {
 
     /// Returns [`IndexView::count`] if that needs no scan, and otherwise an upper bound.
     pub(crate) fn count_at_most(&self, range: &KeyInterval, at: Revision) -> u64 {
-        if at >= self.log.floor() {
+        if at >= self.log.complete_above() {
             return self.count(range, at);
         }
         self.count(range, Revision::MAX) + (self.keys - self.summary.live)
@@ -131,10 +129,14 @@ impl IndexView {
         let mut nodes = vec![self.root];
         while let Some(node) = nodes.pop() {
             match &*node {
-                Node::Inner(inner) => {
+                IndexNode::Inner(inner) => {
                     nodes.extend(inner.children.iter().rev().map(|child| child.node.clone()))
                 }
-                Node::Leaf(leaf) => entries_of(leaf).try_for_each(&mut *visit)?,
+                IndexNode::Leaf(leaf) => {
+                    for entry in entries_of(leaf) {
+                        visit(entry)?;
+                    }
+                }
             }
         }
         Ok(())
@@ -160,22 +162,19 @@ impl IndexView {
         from: Revision,
         limit: usize,
     ) -> Option<Vec<ChangeId>> {
-        let mut walk = Walk::new(
-            &self.root,
-            range,
-            Skip::OlderThan(from),
-            Direction::Ascending,
-        );
+        let skip = Skip::OlderThan(from);
+        let mut walk = Walk::new(&self.root, range, skip, Direction::Ascending);
+
         let mut found = Vec::new();
         for _ in 0..=MAX_CHANGED_LEAVES {
             let Some((leaf, start, end)) = walk.next_leaf() else {
                 return Some(found);
             };
             for entry in leaf.changed_since(start, end, from) {
-                for change in entry
-                    .changes()
-                    .take_while(|change| change.id.revision >= from)
-                {
+                for change in entry.changes() {
+                    if change.id.revision < from {
+                        break;
+                    }
                     if found.len() == limit {
                         return None;
                     }
@@ -193,14 +192,10 @@ impl IndexView {
         range: &KeyInterval,
         from: Revision,
     ) -> impl Iterator<Item = KeyEntry<'a>> + use<'a> {
-        Walk::new(
-            &self.root,
-            range,
-            Skip::OlderThan(from),
-            Direction::Ascending,
-        )
-        .filter(move |(_, entry)| entry.head.revision() >= from)
-        .map(|(key, entry)| KeyEntry { key, entry })
+        let skip = Skip::OlderThan(from);
+        Walk::new(&self.root, range, skip, Direction::Ascending)
+            .filter(move |(_, entry)| entry.head.revision() >= from)
+            .map(|(key, entry)| KeyEntry { key, entry })
     }
 
     /// Returns the key at position `n` among all keys that exist at the newest revision, starting at 0. O(log n).
@@ -208,12 +203,12 @@ impl IndexView {
         let mut node = &*self.root;
         loop {
             match node {
-                Node::Leaf(leaf) => {
+                IndexNode::Leaf(leaf) => {
                     return entries_of(leaf)
                         .filter(|found| found.entry.head.is_live())
                         .nth(usize::try_from(n).ok()?);
                 }
-                Node::Inner(inner) => {
+                IndexNode::Inner(inner) => {
                     let mut children = inner.children.iter();
                     node = loop {
                         let child = children.next()?;
@@ -248,12 +243,12 @@ impl IndexView {
         self.root.memory_bytes(Some(&other.root)) + self.log.memory_bytes(Some(&other.log))
     }
 
-    pub(super) fn entry(&self, key: &[u8]) -> Option<Entry<'_>> {
+    pub(super) fn entry(&self, key: &[u8]) -> Option<KeyHistory<'_>> {
         let mut node = &*self.root;
         loop {
             match node {
-                Node::Leaf(leaf) => return leaf.find(key),
-                Node::Inner(inner) => node = &inner.children.get(inner.route(key))?.node,
+                IndexNode::Leaf(leaf) => return leaf.find(key),
+                IndexNode::Inner(inner) => node = &inner.children.get(inner.route(key))?.node,
             }
         }
     }
@@ -282,12 +277,9 @@ impl<'a> LeafRange<'a> {
 
     /// Iterates over the keys that exist at the revision of the read.
     pub(crate) fn keys(self) -> impl Iterator<Item = &'a [u8]> {
-        (self.from..self.to).filter_map(move |i| {
-            self.leaf
-                .entry(i)
-                .find(self.at)
-                .map(|_| self.leaf.keys.get(i))
-        })
+        (self.from..self.to)
+            .filter(move |&i| self.leaf.entry(i).find(self.at).is_some())
+            .map(move |i| self.leaf.keys.get(i))
     }
 
     /// Returns the changes of the keys that exist at the revision of the read.
@@ -305,7 +297,7 @@ impl<'a> LeafRange<'a> {
 #[derive(Clone, Copy, Debug)]
 pub struct KeyEntry<'a> {
     key: &'a [u8],
-    entry: Entry<'a>,
+    entry: KeyHistory<'a>,
 }
 
 impl<'a> KeyEntry<'a> {
@@ -331,7 +323,7 @@ impl<'a> KeyEntry<'a> {
         period: &Range<Revision>,
     ) -> impl Iterator<Item = Revision> + use<'a> {
         let Range { start, end } = *period;
-        // This saves going through the versions of a key that is only overwritten.
+        // A key that has existed since before the period has no delete in it, so skip its versions.
         let may_be_deleted = self.generation().is_none_or(|life| life.create >= start);
         self.changes()
             .take_while(move |change| may_be_deleted && change.id.revision >= start)

@@ -1,8 +1,8 @@
 use stentor_proto::{KeyInterval, Revision};
 
-use super::entry::Entry;
+use super::entry::KeyHistory;
 use super::leaf::Leaf;
-use super::node::{Child, Clip, Inner, Node};
+use super::node::{Child, Clip, IndexNode, InnerNode, SubtreeSummary};
 use super::reached::{Point, reached};
 use crate::work;
 
@@ -30,15 +30,26 @@ pub(crate) enum Direction {
 #[derive(Clone, Copy)]
 pub(super) enum Skip {
     Nothing,
-    /// Those whose changes are all below the first revision, or in which no key exists at the second.
+    /// Subtrees whose changes are all below the first revision, or in which no key exists at the second.
     Outside(Revision, Revision),
-    /// Those whose changes are all below this revision.
+    /// Subtrees whose changes are all below this revision.
     OlderThan(Revision),
+}
+
+impl Skip {
+    #[inline]
+    fn applies_to(self, subtree: &SubtreeSummary) -> bool {
+        match self {
+            Skip::Nothing => false,
+            Skip::Outside(since, at) => subtree.newest < since || subtree.nothing_at(at),
+            Skip::OlderThan(from) => subtree.newest < from,
+        }
+    }
 }
 
 /// An inner node with its remaining children.
 struct Frame<'a> {
-    inner: &'a Inner,
+    inner: &'a InnerNode,
     from: usize,
     to: usize,
     clip: Clip,
@@ -46,7 +57,7 @@ struct Frame<'a> {
 
 impl<'a> Walk<'a> {
     pub(super) fn new(
-        root: &'a Node,
+        root: &'a IndexNode,
         range: &KeyInterval,
         skip: Skip,
         direction: Direction,
@@ -66,15 +77,15 @@ impl<'a> Walk<'a> {
         walk
     }
 
-    fn enter(&mut self, node: &'a Node, clip: Clip) {
+    fn enter(&mut self, node: &'a IndexNode, clip: Clip) {
         reached(Point::NodeEntered);
         match node {
-            Node::Leaf(leaf) => {
+            IndexNode::Leaf(leaf) => {
                 self.leaf = leaf;
                 (self.from, self.to) = leaf.span(&self.range, clip);
                 work::add((self.to - self.from) as u64 * work::KEY);
             }
-            Node::Inner(inner) => {
+            IndexNode::Inner(inner) => {
                 let (from, to) = inner.span(&self.range, clip);
                 self.stack.push(Frame {
                     inner,
@@ -91,6 +102,7 @@ impl<'a> Walk<'a> {
         while self.from == self.to {
             self.advance()?;
         }
+
         let from = self.from;
         let to = self.to;
         self.from = self.to;
@@ -104,19 +116,13 @@ impl<'a> Walk<'a> {
                 self.stack.pop();
                 continue;
             };
-            let is_skipped = match self.skip {
-                Skip::Nothing => false,
-                Skip::Outside(since, at) => {
-                    child.summary.newest < since || child.summary.nothing_at(at)
-                }
-                Skip::OlderThan(from) => child.summary.newest < from,
-            };
-            if is_skipped {
+            if self.skip.applies_to(&child.summary) {
                 reached(Point::SubtreeSkipped);
                 continue;
             }
+
             self.enter(&child.node, clip);
-            if matches!(*child.node, Node::Leaf(_)) {
+            if matches!(*child.node, IndexNode::Leaf(_)) {
                 return Some(());
             }
         }
@@ -130,39 +136,37 @@ impl<'a> Frame<'a> {
         if self.from == self.to {
             return None;
         }
-        let only = self.from + 1 == self.to;
-        let Clip { left, right } = self.clip;
-        if direction == Direction::Descending {
-            self.to -= 1;
-            self.clip.right = false;
-            Some((
-                self.inner.children.get(self.to)?,
-                Clip {
-                    left: left && only,
-                    right,
-                },
-            ))
-        } else {
-            self.from += 1;
-            self.clip.left = false;
-            Some((
-                self.inner.children.get(self.from - 1)?,
-                Clip {
-                    left,
-                    right: right && only,
-                },
-            ))
-        }
+
+        // Only the outermost children can extend beyond the range: the first child on the side where the walk starts,
+        // and the last child on the opposite side.
+        let is_last = self.from + 1 == self.to;
+        let mut clip = self.clip;
+        let position = match direction {
+            Direction::Ascending => {
+                clip.right &= is_last;
+                self.clip.left = false;
+                self.from += 1;
+                self.from - 1
+            }
+            Direction::Descending => {
+                clip.left &= is_last;
+                self.clip.right = false;
+                self.to -= 1;
+                self.to
+            }
+        };
+        Some((self.inner.children.get(position)?, clip))
     }
 }
 
 impl<'a> Iterator for Walk<'a> {
-    type Item = (&'a [u8], Entry<'a>);
+    type Item = (&'a [u8], KeyHistory<'a>);
 
     fn next(&mut self) -> Option<Self::Item> {
         while self.from == self.to {
             self.advance()?;
         }
+
         let i = if self.direction == Direction::Descending {
             self.to -= 1;
             self.to

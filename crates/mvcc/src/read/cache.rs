@@ -19,25 +19,26 @@ use crate::{ChangeId, Record};
 const ENTRY_BYTES: usize = 224;
 
 /// A cache with a limit in bytes.
-pub(crate) struct Cache(ArcSwap<Period>);
+pub(crate) struct PairCache(ArcSwap<Period>);
 
-/// The cache between two calls of [`Cache::expire`].
+/// The cache between two calls of [`PairCache::expire`].
 struct Period {
-    entries: quick_cache::sync::Cache<Key, Entry, ByBytes>,
+    entries: quick_cache::sync::Cache<CacheKey, CacheEntry, ByBytes>,
     /// One bit for the hash of each key that was read: the "doorkeeper" of TinyLFU (Einziger et al., 2017).
     read: Box<[AtomicU64]>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum Key {
+enum CacheKey {
     Record(ChangeId),
     Leaf(LeafId),
-    /// A read that begins at this change. It has no entry, but tells a repeated list from two pages that share a leaf.
+    /// A list that begins at this change. This key never has an entry. It is only marked as read, to tell a repeated
+    /// list from two consecutive pages that share a leaf.
     List(ChangeId),
 }
 
 #[derive(Clone)]
-enum Entry {
+enum CacheEntry {
     Record(Arc<Record>),
     Leaf(Arc<EncodedPairs>),
 }
@@ -45,12 +46,12 @@ enum Entry {
 #[derive(Clone)]
 struct ByBytes;
 
-impl Weighter<Key, Entry> for ByBytes {
-    fn weight(&self, _: &Key, entry: &Entry) -> u64 {
+impl Weighter<CacheKey, CacheEntry> for ByBytes {
+    fn weight(&self, _: &CacheKey, entry: &CacheEntry) -> u64 {
         let bytes = match entry {
             // Allocators round small sizes up by as much as a quarter.
-            Entry::Record(record) => record.encoded_pair().len() * 9 / 8,
-            Entry::Leaf(pairs) => pairs.memory_bytes(),
+            CacheEntry::Record(record) => record.encoded_pair().len() * 9 / 8,
+            CacheEntry::Leaf(pairs) => pairs.memory_bytes(),
         };
         (bytes + ENTRY_BYTES) as u64
     }
@@ -68,30 +69,33 @@ impl Period {
     }
 
     /// Returns the word and the bit of a key in `read`.
-    fn bit(&self, key: Key) -> (&AtomicU64, u64) {
+    fn bit(&self, key: CacheKey) -> (&AtomicU64, u64) {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(key);
-        (
-            &self.read[(hash / 64) as usize % self.read.len()],
-            1 << (hash % 64),
-        )
+        let word = &self.read[(hash / 64) as usize % self.read.len()];
+        (word, 1 << (hash % 64))
     }
 
-    /// Records a read, and returns whether it probably isn't the first one.
-    fn is_repeated(&self, key: Key) -> bool {
+    /// Marks a key as read, and returns whether it was probably read before in this period.
+    fn note_read(&self, key: CacheKey) -> bool {
         let (word, bit) = self.bit(key);
         word.fetch_or(bit, Relaxed) & bit != 0
     }
 
-    fn get(&self, key: Key) -> Option<Entry> {
-        self.entries
-            .get(&key)
-            .inspect(|_| _ = self.is_repeated(key))
+    fn get(&self, key: CacheKey) -> Option<CacheEntry> {
+        let entry = self.entries.get(&key)?;
+        self.note_read(key);
+        Some(entry)
+    }
+
+    fn insert_record(&self, record: &Record) {
+        let entry = CacheEntry::Record(Arc::new(record.clone()));
+        self.entries.insert(CacheKey::Record(record.id), entry);
     }
 }
 
-impl Cache {
-    pub(crate) fn new(bytes: usize) -> Cache {
-        Cache(ArcSwap::new(Period::new(bytes as u64)))
+impl PairCache {
+    pub(crate) fn new(bytes: usize) -> PairCache {
+        PairCache(ArcSwap::new(Period::new(bytes as u64)))
     }
 
     /// Returns the approximate memory in bytes.
@@ -113,59 +117,54 @@ impl Cache {
     }
 
     pub(crate) fn record(&self, id: ChangeId) -> Option<Record> {
-        let Entry::Record(record) = self.0.load().get(Key::Record(id))? else {
+        let CacheEntry::Record(record) = self.0.load().get(CacheKey::Record(id))? else {
             return None;
         };
         Some(Record::clone(&record))
     }
 
-    /// Adds a record that was read from the engine, if that wasn't the first time. The first eighth of the cache
-    /// takes any record, so that the keys of a small store aren't all missed twice.
+    /// Caches a record that was read from the engine, if it was read before. While the cache is less than an eighth
+    /// full, any record is cached, so that the keys of a small store aren't all missed twice.
     pub(crate) fn offer(&self, record: &Record) {
         let period = self.0.load();
-        if period.is_repeated(Key::Record(record.id))
-            || period.entries.weight() < period.entries.capacity() / 8
-        {
-            period.entries.insert(
-                Key::Record(record.id),
-                Entry::Record(Arc::new(record.clone())),
-            );
+        let is_repeated = period.note_read(CacheKey::Record(record.id));
+        if is_repeated || period.entries.weight() < period.entries.capacity() / 8 {
+            period.insert_record(record);
         }
     }
 
-    /// Lets new records take the places of those that they replace.
+    /// Replaces cached records by the new records of their keys.
     pub(crate) fn update(&self, records: &[Record]) {
-        let entries = &self.0.load().entries;
+        let period = self.0.load();
         for record in records {
-            let was_cached = record
-                .previous
-                .is_some_and(|previous| entries.remove(&Key::Record(previous)).is_some());
+            let Some(previous) = record.previous else {
+                continue;
+            };
+
+            let was_cached = period.entries.remove(&CacheKey::Record(previous)).is_some();
             if was_cached && !record.is_delete() {
-                entries.insert(
-                    Key::Record(record.id),
-                    Entry::Record(Arc::new(record.clone())),
-                );
+                period.insert_record(record);
             }
         }
     }
 
     /// Returns pairs of a leaf, in key order. Some may be missing or outdated.
     pub(super) fn leaf(&self, id: LeafId) -> Option<Arc<EncodedPairs>> {
-        let Entry::Leaf(pairs) = self.0.load().get(Key::Leaf(id))? else {
+        let CacheEntry::Leaf(pairs) = self.0.load().get(CacheKey::Leaf(id))? else {
             return None;
         };
         Some(pairs)
     }
 
-    /// Records that a leaf was read from the change `first` on, and returns whether that wasn't the first time.
+    /// Records that a leaf was listed starting at the change `first`, and returns whether that happened before.
     pub(super) fn is_repeated_list(&self, first: ChangeId) -> bool {
-        self.0.load().is_repeated(Key::List(first))
+        self.0.load().note_read(CacheKey::List(first))
     }
 
     pub(super) fn insert_leaf(&self, id: LeafId, pairs: EncodedPairs) {
         self.0
             .load()
             .entries
-            .insert(Key::Leaf(id), Entry::Leaf(Arc::new(pairs)));
+            .insert(CacheKey::Leaf(id), CacheEntry::Leaf(Arc::new(pairs)));
     }
 }

@@ -5,15 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 
-use super::cursor::{Cursor, End, Field};
+use super::cursor::{CursorEnd, Field, PairCursor};
 use super::footprint::{Footprint, Moment};
 use super::pairs::encode_head;
 use super::range::CHUNK;
 use super::state::Pinned;
-use crate::write::txn;
 use crate::{Error, View, work};
 
 /// [Work](crate::work) after which a step ends, even if it has read few bytes.
@@ -21,18 +20,19 @@ const STEP_WORK: u64 = 64 << 20;
 
 /// Encodes a response as protobuf, copying its pairs from history without decoding them.
 ///
-/// The length of a message precedes it, so the first pass [measures](Encoder::measure) it, and keeps what it has read. If that
-/// takes too much memory, tell it to [forget](Encoder::shrink_to) the pairs. It then [reads them again](Encoder::read_ahead)
-/// while you [take](Encoder::take) the message.
+/// The length of a message precedes it, so the first pass [measures](TwoPassEncoder::measure) the message, and keeps
+/// the pairs that it reads. If they take too much memory, tell the encoder to [forget](TwoPassEncoder::shrink_to) them.
+/// A second pass then [reads them again](TwoPassEncoder::read_ahead) while you [take](TwoPassEncoder::take) the
+/// message.
 ///
 /// ```
-/// # use stentor_mvcc::internal::Encoder;
+/// # use stentor_mvcc::internal::TwoPassEncoder;
 /// # use stentor_mvcc::{Store, engine::memory::MemoryEngine};
 /// # use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
 /// # let store = Store::open(MemoryEngine::default(), Default::default())?;
 /// store.put(PutRequest { key: "k".into(), value: vec![0; 5_000].into(), ..Default::default() })?;
 /// let request = RangeRequest { key: "k".into(), ..Default::default() };
-/// let mut encoder = Encoder::range(&store.view(), &request, &Default::default())?;
+/// let mut encoder = TwoPassEncoder::range(&store.view(), &request, &Default::default())?;
 /// while !encoder.is_measured() {
 ///     encoder.measure(1_000)?;
 ///     encoder.shrink_to(1_000);
@@ -46,14 +46,14 @@ const STEP_WORK: u64 = 64 << 20;
 /// # Ok::<(), stentor_mvcc::Error>(())
 /// ```
 #[derive(Default)]
-pub struct Encoder {
-    /// What hasn't been measured yet.
-    steps: VecDeque<Step>,
-    /// The nested messages that are being measured: the place of each head in `parts`, and the length before its content.
-    open: Vec<(usize, u64)>,
-    /// What was measured. During the first pass, the `Read` pairs of an operation are followed by an `Unread` cursor
+pub struct TwoPassEncoder {
+    /// The steps that haven't been measured yet.
+    steps: VecDeque<EncodingStep>,
+    /// The unfinished nested messages: the index of each head in `parts`, and the value of `remaining` at its start.
+    open_messages: Vec<(usize, u64)>,
+    /// The measured parts. During the first pass, the `Read` pairs of an operation are followed by an `Unread` cursor
     /// for the same pairs. Only one of the two is sent.
-    parts: VecDeque<Part>,
+    parts: VecDeque<MeasuredPart>,
     /// Number of bytes at the start of the first part that were taken.
     taken: usize,
     remaining: u64,
@@ -61,31 +61,42 @@ pub struct Encoder {
     read_bytes: usize,
     /// Memory of the cursor that was read last.
     cursor_bytes: usize,
+    /// True if pairs of the first pass were dropped, so that they have to be read again.
     has_forgotten: bool,
-    /// True once it is too late to forget.
+    /// True once the pairs can no longer be dropped.
     is_settled: bool,
     pinned: Option<(Arc<Pinned>, Moment)>,
 }
 
-pub(crate) enum Step {
+/// An element of a response that is still to be measured.
+pub(crate) enum EncodingStep {
     Fields(Vec<u8>),
     /// Begins a nested message.
     Open,
     /// Ends a nested message, which is this field.
     Close(u32),
-    Pairs(Box<Cursor>),
+    Pairs(Box<PairCursor>),
 }
 
-enum Part {
+/// A measured element of a response.
+enum MeasuredPart {
     Fields(Vec<u8>),
     Read(Bytes),
-    /// Pairs, without so many bytes of the first one.
-    Unread(Box<Cursor>, usize),
+    /// Pairs to read again, and the number of bytes of the first pair that were passed on already.
+    Unread(Box<PairCursor>, usize),
 }
 
-impl Step {
-    fn cursor(&mut self) -> Option<&mut Cursor> {
-        if let Step::Pairs(cursor) = self {
+impl EncodingStep {
+    /// Guesses the number of bytes that the step reads.
+    fn estimate(&self) -> u64 {
+        match self {
+            EncodingStep::Pairs(cursor) => cursor.estimate(),
+            EncodingStep::Fields(_) | EncodingStep::Open | EncodingStep::Close(_) => 0,
+        }
+    }
+
+    fn cursor(&mut self) -> Option<&mut PairCursor> {
+        if let EncodingStep::Pairs(cursor) = self {
             Some(cursor)
         } else {
             None
@@ -93,9 +104,9 @@ impl Step {
     }
 }
 
-impl Part {
-    fn cursor(&mut self) -> Option<&mut Cursor> {
-        if let Part::Unread(cursor, _) = self {
+impl MeasuredPart {
+    fn cursor(&mut self) -> Option<&mut PairCursor> {
+        if let MeasuredPart::Unread(cursor, _) = self {
             Some(cursor)
         } else {
             None
@@ -107,7 +118,7 @@ impl Part {
 #[derive(Debug)]
 pub struct FirstPairs {
     /// A measured `RangeResponse` that has only the pairs.
-    pub encoder: Encoder,
+    pub encoder: TwoPassEncoder,
     /// Number of pairs.
     pub keys: usize,
     /// Key of the last pair, if the range has more.
@@ -124,38 +135,41 @@ impl FirstPairs {
         request: &RangeRequest,
         max_bytes: usize,
     ) -> Result<FirstPairs, Error> {
-        let mut cursor = Box::new(Cursor::range(view.clone(), Field::Kvs, request)?);
+        let mut cursor = Box::new(PairCursor::range(view.clone(), Field::Kvs, request)?);
         let mut piece = cursor.read(max_bytes)?;
+        // The cursor only guesses how many pairs fit, so keep reading while the piece is less than half full.
         while cursor.position.end.is_none() && piece.len < piece.room() {
-            let before = cursor.position.clone();
-            let more = cursor.read(piece.room())?;
-            if more.len > piece.room() {
-                cursor.position = before;
+            let saved_position = cursor.position.clone();
+            let next_piece = cursor.read(piece.room())?;
+            if next_piece.len > piece.room() {
+                cursor.position = saved_position;
                 break;
             }
-            more.buffers
-                .into_iter()
-                .for_each(|buffer| piece.push(buffer));
+            for buffer in next_piece.buffers {
+                piece.push(buffer);
+            }
         }
+
         let keys = cursor.position.pairs;
-        let continues_after = cursor
-            .position
-            .last_key
-            .take()
-            .filter(|_| cursor.position.end != Some(End::Range));
+        let continues_after = match cursor.position.end {
+            Some(CursorEnd::Range) => None,
+            Some(CursorEnd::Limit) | None => cursor.position.last_key.take(),
+        };
+
+        // If the encoder forgets the pairs, the cursor must read exactly the same ones again.
         cursor.selection.limit = keys;
         cursor.rewind();
         let parts = piece
             .buffers
             .into_iter()
-            .map(Part::Read)
-            .chain([Part::Unread(cursor, 0)])
+            .map(MeasuredPart::Read)
+            .chain([MeasuredPart::Unread(cursor, 0)])
             .collect();
-        let encoder = Encoder {
+        let encoder = TwoPassEncoder {
             parts,
             remaining: piece.len as u64,
             read_bytes: piece.len,
-            ..Encoder::default()
+            ..TwoPassEncoder::default()
         };
         Ok(FirstPairs {
             encoder,
@@ -165,9 +179,9 @@ impl FirstPairs {
     }
 }
 
-debug_fields!(Encoder { remaining });
+debug_fields!(TwoPassEncoder { remaining });
 
-impl Encoder {
+impl TwoPassEncoder {
     /// Like [`View::range`], but prepares to encode the `RangeResponse`, with `header` and the view's revision.
     ///
     /// # Errors
@@ -176,63 +190,63 @@ impl Encoder {
         view: &View,
         request: &RangeRequest,
         header: &ResponseHeader,
-    ) -> Result<Encoder, Error> {
+    ) -> Result<TwoPassEncoder, Error> {
         let header = Some(ResponseHeader {
             revision: view.revision().get(),
             ..*header
         });
-        let mut encoder = Encoder::default();
+        let mut encoder = TwoPassEncoder::default();
         encoder.add_fields(&RangeResponse {
             header,
             ..RangeResponse::default()
         });
-        encoder
-            .steps
-            .extend(txn::cursor(view, request)?.map(|cursor| Step::Pairs(Box::new(cursor))));
+
+        if let Some(cursor) = PairCursor::unless_missing(view, request)? {
+            encoder.add(EncodingStep::Pairs(Box::new(cursor)));
+        }
         Ok(encoder)
     }
 
-    pub(crate) fn add(&mut self, step: Step) {
+    pub(crate) fn add(&mut self, step: EncodingStep) {
         self.steps.push_back(step);
     }
 
     /// Adds fields to the current message. Concatenating encoded protobuf messages merges them.
     pub(crate) fn add_fields(&mut self, fields: &impl Message) {
-        self.add(Step::Fields(fields.encode_to_vec()));
+        self.add(EncodingStep::Fields(fields.encode_to_vec()));
     }
 
     fn push_fields(&mut self, fields: Vec<u8>) {
         self.remaining += fields.len() as u64;
-        self.parts.push_back(Part::Fields(fields));
+        self.parts.push_back(MeasuredPart::Fields(fields));
     }
 
-    /// Appends `fields` to a measured message, and makes it the only `field` of another one.
+    /// Appends `fields` to a measured message, and wraps the result in an outer message as its field number `field`.
     pub fn nest(&mut self, fields: &impl Message, field: u32) {
         self.push_fields(fields.encode_to_vec());
+
         let mut head = Vec::new();
         encode_head(field, self.remaining, &mut head);
         self.push_fields(head);
+        // Move the head, which was pushed last, to the front.
         self.parts.rotate_right(1);
     }
 
-    /// Guesses how many bytes the first pass reads, or afterwards, what the next step reads to sort a range again. It can be
-    /// far off, so use it only to order a queue.
+    /// Guesses how many bytes will be read: by the first pass, or after that pass, by the next step if it has to sort a
+    /// range again. The guess can be far off, so use it only to order a queue.
     pub fn estimate(&self) -> u64 {
-        if let Some(Part::Unread(cursor, _)) = self.parts.front() {
+        if let Some(MeasuredPart::Unread(cursor, _)) = self.parts.front() {
             return if cursor.needs_sorting(CHUNK) {
                 cursor.estimate()
             } else {
                 0
             };
         }
-        let estimate = |step: &Step| {
-            if let Step::Pairs(cursor) = step {
-                cursor.estimate()
-            } else {
-                0
-            }
-        };
-        self.steps.iter().map(estimate).fold(0, u64::saturating_add)
+
+        self.steps
+            .iter()
+            .map(EncodingStep::estimate)
+            .fold(0, u64::saturating_add)
     }
 
     /// Returns whether the first pass is complete.
@@ -245,7 +259,7 @@ impl Encoder {
         self.remaining
     }
 
-    /// Returns the memory in bytes for pairs and their order. The rest is proportional to the request.
+    /// Returns the memory in bytes for pairs and their sort order. All other memory is proportional to the request.
     pub fn memory_bytes(&self) -> usize {
         self.read_bytes + self.cursor_bytes
     }
@@ -256,77 +270,97 @@ impl Encoder {
     /// Returns an error of the storage engine, or `Canceled` at the [limit of work](work::within). The pass can continue
     /// afterwards.
     pub fn measure(&mut self, max_bytes: usize) -> Result<(), Error> {
-        let end_of_step = work::done() + STEP_WORK;
-        let mut room = max_bytes.max(1);
+        let work_deadline = work::done() + STEP_WORK;
+        let mut bytes_left = max_bytes.max(1);
+
         loop {
-            if let Some(Step::Pairs(cursor)) = self.steps.front_mut()
+            if let Some(EncodingStep::Pairs(cursor)) = self.steps.front_mut()
                 && cursor.position.end.is_none()
             {
-                if room == 0 || work::done() > end_of_step {
+                if bytes_left == 0 || work::done() > work_deadline {
                     return Ok(());
                 }
-                let piece = cursor.read(room)?;
-                room = room.saturating_sub(piece.len);
+
+                let piece = cursor.read(bytes_left)?;
+                bytes_left = bytes_left.saturating_sub(piece.len);
                 self.cursor_bytes = cursor.memory_bytes();
                 self.remaining += piece.len as u64;
                 if !self.has_forgotten {
                     self.read_bytes += piece.len;
-                    self.parts.extend(piece.buffers.into_iter().map(Part::Read));
+                    self.parts
+                        .extend(piece.buffers.into_iter().map(MeasuredPart::Read));
                 }
                 continue;
             }
+
             match self.steps.pop_front() {
                 None => return Ok(()),
-                Some(Step::Fields(fields)) => self.push_fields(fields),
-                Some(Step::Open) => {
-                    self.open.push((self.parts.len(), self.remaining));
-                    self.push_fields(Vec::new());
-                }
-                Some(Step::Close(field)) => {
-                    let (place, start) = self
-                        .open
-                        .pop()
-                        .ok_or_else(|| Error::bug("a message ends twice"))?;
-                    let mut head = Vec::new();
-                    encode_head(field, self.remaining - start, &mut head);
-                    self.remaining += head.len() as u64;
-                    self.parts[place] = Part::Fields(head);
-                }
-                Some(Step::Pairs(mut cursor)) => {
-                    let totals = if cursor.field == Field::Kvs {
-                        cursor.totals().encode_to_vec()
-                    } else {
-                        Vec::new()
-                    };
-                    cursor.rewind();
-                    self.cursor_bytes = 0;
-                    self.parts.push_back(Part::Unread(cursor, 0));
-                    self.push_fields(totals);
-                }
+                Some(EncodingStep::Fields(fields)) => self.push_fields(fields),
+                Some(EncodingStep::Open) => self.open_message(),
+                Some(EncodingStep::Close(field)) => self.close_message(field)?,
+                Some(EncodingStep::Pairs(cursor)) => self.finish_pairs(cursor),
             }
         }
     }
 
-    /// Forgets all pairs if they take more than `max_bytes` of memory. Call it after each step of the first pass. If the
-    /// whole message fits, the encoder lets go of the store. Later calls have no effect.
+    /// Begins a nested message. Its length isn't known yet, so an empty part is a placeholder for its head.
+    fn open_message(&mut self) {
+        self.open_messages.push((self.parts.len(), self.remaining));
+        self.push_fields(Vec::new());
+    }
+
+    /// Ends the innermost nested message, and fills in its head.
+    fn close_message(&mut self, field: u32) -> Result<(), Error> {
+        let Some((head_index, start)) = self.open_messages.pop() else {
+            return Err(Error::bug("a message ends twice"));
+        };
+
+        let mut head = Vec::new();
+        encode_head(field, self.remaining - start, &mut head);
+        self.remaining += head.len() as u64;
+        self.parts[head_index] = MeasuredPart::Fields(head);
+        Ok(())
+    }
+
+    /// Keeps an exhausted cursor for the second pass, and adds the fields that follow its pairs.
+    fn finish_pairs(&mut self, mut cursor: Box<PairCursor>) {
+        let totals = if cursor.field == Field::Kvs {
+            cursor.totals().encode_to_vec()
+        } else {
+            Vec::new()
+        };
+
+        cursor.rewind();
+        self.cursor_bytes = 0;
+        self.parts.push_back(MeasuredPart::Unread(cursor, 0));
+        self.push_fields(totals);
+    }
+
+    /// Forgets all pairs if they take more than `max_bytes` of memory. Call it after each step of the first pass. If
+    /// the whole message fits, the encoder drops its views of the store. Calls after the end of the first pass have no
+    /// further effect.
     pub fn shrink_to(&mut self, max_bytes: usize) {
         if self.read_bytes > max_bytes && !self.is_settled {
-            // The parts keep their places, to which `open` refers.
-            let read = self
-                .parts
-                .iter_mut()
-                .filter(|part| matches!(part, Part::Read(_)));
-            read.for_each(|part| *part = Part::Fields(Vec::new()));
+            // Empty the parts instead of removing them, because `open_messages` has indexes into `parts`.
+            for part in &mut self.parts {
+                if matches!(part, MeasuredPart::Read(_)) {
+                    *part = MeasuredPart::Fields(Vec::new());
+                }
+            }
             self.read_bytes = 0;
             self.has_forgotten = true;
         }
+
+        // The first pass is over. Keep either the pairs or the cursors that can read them again.
         if self.is_measured() {
             self.is_settled = true;
-            self.pinned.take_if(|_| !self.has_forgotten);
+            if !self.has_forgotten {
+                self.pinned = None;
+            }
             self.parts.retain(|part| match part {
-                Part::Fields(fields) => !fields.is_empty(),
-                Part::Read(_) => true,
-                Part::Unread(..) => self.has_forgotten,
+                MeasuredPart::Fields(fields) => !fields.is_empty(),
+                MeasuredPart::Read(_) => true,
+                MeasuredPart::Unread(..) => self.has_forgotten,
             });
             self.parts.shrink_to_fit();
         }
@@ -336,7 +370,7 @@ impl Encoder {
     pub fn shrink_order_to(&mut self, max_bytes: usize) {
         let cursor = match self.steps.front_mut() {
             Some(step) => step.cursor(),
-            None => self.parts.iter_mut().find_map(Part::cursor),
+            None => self.parts.iter_mut().find_map(MeasuredPart::cursor),
         };
         if let Some(cursor) = cursor {
             cursor.shrink_to(max_bytes);
@@ -351,94 +385,106 @@ impl Encoder {
             "a message is taken before it was measured"
         );
         self.is_settled = true;
-        let mut room = max_bytes;
+
+        let mut bytes_left = max_bytes;
         loop {
             let bytes = match self.parts.front() {
-                Some(Part::Fields(fields)) => &fields[self.taken..],
-                Some(Part::Read(pairs)) => &pairs[self.taken..],
-                Some(Part::Unread(..)) if !self.has_forgotten => &[],
-                Some(Part::Unread(..)) | None => return,
+                Some(MeasuredPart::Fields(fields)) => &fields[self.taken..],
+                Some(MeasuredPart::Read(pairs)) => &pairs[self.taken..],
+                // The pairs of this cursor were kept in the preceding parts, so skip it.
+                Some(MeasuredPart::Unread(..)) if !self.has_forgotten => &[],
+                Some(MeasuredPart::Unread(..)) | None => return,
             };
-            let length = bytes.len().min(room);
+
+            let length = bytes.len().min(bytes_left);
             out.extend_from_slice(&bytes[..length]);
-            room -= length;
+            bytes_left -= length;
             self.remaining -= length as u64;
             self.taken += length;
             if length < bytes.len() {
                 return;
             }
+
             self.taken = 0;
-            if let Some(Part::Read(pairs)) = self.parts.pop_front() {
+            if let Some(MeasuredPart::Read(pairs)) = self.parts.pop_front() {
                 self.read_bytes -= pairs.len();
             }
         }
     }
 
-    /// Reads up to `max_bytes` of forgotten pairs again. Call it when [`Encoder::take`] yields nothing.
+    /// Reads up to `max_bytes` of forgotten pairs again. Call it when [`TwoPassEncoder::take`] yields nothing.
     ///
     /// # Errors
     /// Returns an error if the storage engine fails. The encoder is of no use afterwards.
     pub fn read_ahead(&mut self, max_bytes: usize) -> Result<(), Error> {
-        let end_of_step = work::done() + STEP_WORK;
+        let work_deadline = work::done() + STEP_WORK;
         let mut ready = Vec::new();
-        let mut length = 0;
+        let mut ready_bytes = 0;
+
         // A pair that doesn't fit would be read in vain, so stop once the buffer is half full.
-        while self.has_forgotten && length <= max_bytes / 2 && work::done() <= end_of_step {
-            let (mut cursor, skipped) = match self.parts.pop_front() {
-                Some(Part::Unread(cursor, skipped)) => (cursor, skipped),
+        while self.has_forgotten && ready_bytes <= max_bytes / 2 && work::done() <= work_deadline {
+            let (mut cursor, sent_bytes) = match self.parts.pop_front() {
+                Some(MeasuredPart::Unread(cursor, sent_bytes)) => (cursor, sent_bytes),
                 Some(other) => {
                     ready.push(other);
                     continue;
                 }
-                None if length == 0 && ready.is_empty() => {
+                None if ready_bytes == 0 && ready.is_empty() => {
                     return Err(Error::bug("a response ends before its length"));
                 }
                 None => break,
             };
-            let room = max_bytes - length;
-            let before = cursor.position.clone();
-            let mut piece = cursor.read(if skipped > 0 { 0 } else { room })?;
-            let mut sent = 0;
-            if piece.len > skipped + room {
-                // A single pair exceeds the room, so it is read again for its next part.
-                cursor.position = before;
-                sent = skipped + room;
+
+            let bytes_left = max_bytes - ready_bytes;
+            let saved_position = cursor.position.clone();
+            // A limit of 0 reads exactly one pair: the large pair that was partly sent.
+            let mut piece = cursor.read(if sent_bytes > 0 { 0 } else { bytes_left })?;
+            let mut resume_offset = 0;
+            if piece.len > sent_bytes + bytes_left {
+                // A single pair doesn't fit. Rewind, so that it is read again for its next part.
+                cursor.position = saved_position;
+                resume_offset = sent_bytes + bytes_left;
             }
-            piece.keep(skipped, room);
-            length += piece.len;
+
+            piece.keep(sent_bytes, bytes_left);
+            ready_bytes += piece.len;
             self.read_bytes += piece.len;
-            ready.extend(piece.buffers.into_iter().map(Part::Read));
+            ready.extend(piece.buffers.into_iter().map(MeasuredPart::Read));
+
             self.cursor_bytes = 0;
             if cursor.position.end.is_none() {
                 self.cursor_bytes = cursor.memory_bytes();
-                self.parts.push_front(Part::Unread(cursor, sent));
+                self.parts
+                    .push_front(MeasuredPart::Unread(cursor, resume_offset));
             }
         }
-        ready
-            .into_iter()
-            .rev()
-            .for_each(|part| self.parts.push_front(part));
+
+        for part in ready.into_iter().rev() {
+            self.parts.push_front(part);
+        }
         Ok(())
     }
 
-    /// Lets go of the views from which the pairs are read, so that a slow reader neither delays compaction nor keeps an old
-    /// copy of the key index. The message stays the same. Call it regularly with the store's newest view.
+    /// Switches the cursors to the store's `newest` view where possible, so that a slow reader neither delays
+    /// compaction nor keeps an old copy of the key index. Their records then come from a pinned snapshot of the engine,
+    /// so the message stays the same. Call this regularly.
     ///
-    /// Returns what the encoder still keeps. Pairs need their old index if their revision was compacted, or if they were
-    /// selected in the middle of a transaction.
+    /// Returns the data that the encoder still keeps alive. A cursor needs its old index if its revision was compacted,
+    /// or if it was created in the middle of a transaction.
     pub fn follow(&mut self, newest: &View) -> Footprint {
-        let measured = self.parts.iter_mut().filter_map(Part::cursor);
-        let others = self.steps.iter_mut().filter_map(Step::cursor);
+        let measured = self.parts.iter_mut().filter_map(MeasuredPart::cursor);
+        let unmeasured = self.steps.iter_mut().filter_map(EncodingStep::cursor);
         let mut footprint = Footprint::default();
-        let mut shared = None;
+        let mut newest_detached = None;
 
-        for cursor in measured.chain(others) {
-            // The engine is pinned while the first view still keeps compaction from deleting its records.
+        for cursor in measured.chain(unmeasured) {
+            // Pin the engine before replacing any view. Until then, the views keep compaction from deleting records.
             let (pinned, _) = self
                 .pinned
                 .get_or_insert_with(|| (cursor.view.state().pin(), Moment::of(&cursor.view)));
+
             if cursor.can_read(newest) {
-                cursor.view = shared
+                cursor.view = newest_detached
                     .get_or_insert_with(|| View::new(newest.state().detached(pinned.clone())))
                     .clone();
             } else {
@@ -461,6 +507,7 @@ impl Encoder {
         while !self.is_measured() {
             self.measure(usize::MAX)?;
         }
+
         let mut message = Vec::with_capacity(self.remaining as usize);
         self.take(usize::MAX, &mut message);
         Ok(message)

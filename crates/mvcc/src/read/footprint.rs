@@ -1,6 +1,6 @@
-//! Measures what readers keep of a store's past, once compaction no longer waits for them.
+//! Measures the history and the key indexes that readers keep alive, once compaction no longer waits for them.
 //!
-//! Readers of similar age keep mostly the same things. Each thing is therefore counted once, for the newest reader that
+//! Readers of similar age keep mostly the same data. Each byte is therefore counted once, for the newest reader that
 //! keeps it. It is freed when that reader and all older ones have ended.
 
 use std::cmp::Reverse;
@@ -10,7 +10,7 @@ use stentor_proto::Revision;
 use crate::View;
 use crate::key_index::IndexView;
 
-/// What one reader keeps. This holds its key indexes too, but not the engine.
+/// The data that one reader keeps alive. A footprint holds that reader's key indexes too, but not the engine.
 #[derive(Clone, Default)]
 pub struct Footprint {
     /// The moment at which the engine was pinned.
@@ -43,7 +43,7 @@ impl Footprint {
     }
 
     /// Returns the readers that pin the engine, newest first. Each comes with an upper bound for the logical bytes of
-    /// reclaimed history that it keeps there beyond the newer ones.
+    /// reclaimed history that it keeps on disk in addition to the newer readers.
     pub fn history_bytes<R: Copy>(readers: &[(R, Footprint)], newest: &View) -> Vec<(R, u64)> {
         let mut pins: Vec<_> = readers
             .iter()
@@ -62,8 +62,8 @@ impl Footprint {
         sizes
     }
 
-    /// Returns the reader of each old key index, newest first, with the memory that the index takes beyond the newer
-    /// ones. Visits all nodes that it counts.
+    /// Returns the reader of each old key index, newest first, with the memory that the index doesn't share with the
+    /// next newer index. Visits all nodes that it counts.
     pub fn index_bytes<R: Copy>(readers: &[(R, Footprint)], newest: &IndexView) -> Vec<(R, u64)> {
         let mut indexes = Vec::new();
         for (reader, footprint) in readers {

@@ -6,14 +6,14 @@ use std::thread;
 
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
-use super::source::Source;
+use super::source::ReadSource;
 use super::view::RECORDS_PER_YIELD;
 use crate::engine::Family;
-use crate::history::record::Parts;
 use crate::key_index::IndexView;
+use crate::record::RecordParts;
 use crate::{ChangeId, Error, ProgressLog, View, work};
 
-/// Hash of a store without changes, as in etcd. JSON would omit the checksum of nothing, which is 0.
+/// Hash of a store without changes, as in etcd. The CRC of no bytes would be 0, which JSON omits.
 const EMPTY: u32 = 1_084_519_789;
 
 /// Number of bytes after which a hash reports its progress, and checks that it is still wanted.
@@ -55,43 +55,19 @@ pub fn hash_while(
     hashed: Hashed,
     is_wanted: &dyn Fn() -> bool,
 ) -> Result<KvHash, Error> {
-    let progress = ProgressLog::new("hashing the store", "bytes", view.logical_bytes());
-    let mut unreported = 0;
-    let on_read = &mut |bytes: u64| {
-        unreported += bytes;
-        if unreported < STEP_BYTES {
-            return Ok(());
-        }
-        progress.add(std::mem::take(&mut unreported));
-        if is_wanted() {
-            Ok(())
-        } else {
-            Err(EtcdError::Canceled)
-        }
+    let hasher = StoreHasher {
+        view,
+        is_wanted,
+        progress: ProgressLog::new("hashing the store", "bytes", view.logical_bytes()),
+        unreported_bytes: 0,
+        records: 0,
+        hash: 0,
     };
-    let readable =
-        |revision: Option<Revision>| view.state().readable(revision.map_or(0, Revision::get));
+
     match hashed {
-        Hashed::Pairs(revision) => {
-            let at = readable(revision)?;
-            let mut live = LivePuts::new(view.index(), at, LIVE_PUTS);
-            view.hash_changes(at, on_read, &mut |id, _| live.contains(id))
-        }
-        Hashed::History(revision) => {
-            let compacted = view.compacted().unwrap_or_default();
-            let mut live = LivePuts::new(view.index(), compacted, LIVE_PUTS);
-            let is_readable = &mut |id: ChangeId, key: &[u8]| match id.revision.cmp(&compacted) {
-                Ordering::Less => live.contains(id),
-                // A watch from here also reads the tombstones.
-                Ordering::Equal => view
-                    .index()
-                    .change_at(key, compacted)
-                    .is_some_and(|newest| newest.id == id),
-                Ordering::Greater => true,
-            };
-            view.hash_changes(readable(revision)?, on_read, is_readable)
-        }
-        Hashed::Engine => view.hash_engine(on_read),
+        Hashed::Pairs(revision) => hasher.hash_pairs(revision),
+        Hashed::History(revision) => hasher.hash_history(revision),
+        Hashed::Engine => hasher.hash_engine(),
     }
 }
 
@@ -105,71 +81,143 @@ impl View {
     pub fn hash(&self, hashed: Hashed) -> Result<KvHash, Error> {
         hash_while(self, hashed, &|| true)
     }
+}
 
-    fn hash_changes(
-        &self,
-        at: Revision,
-        on_read: &mut dyn FnMut(u64) -> Result<(), EtcdError>,
-        is_hashed: &mut dyn FnMut(ChangeId, &[u8]) -> bool,
-    ) -> Result<KvHash, Error> {
-        let mut hash = 0;
-        let mut records = 0;
-        let mut add = |key: &[u8], value: &[u8]| -> Result<(), Error> {
-            let (id, record) = self.state().signal_damage(Parts::of_entry(key, value))?;
-            if is_hashed(id, record.key()) {
-                hash = [key, &[u8::from(record.put().is_none())], record.pair]
-                    .into_iter()
-                    .fold(hash, crc32c::crc32c_append);
+/// Decides from its id and its key whether a change is hashed.
+type ChangeFilter<'a> = dyn FnMut(ChangeId, &[u8]) -> bool + 'a;
+
+/// Computes one hash of a view.
+struct StoreHasher<'a> {
+    view: &'a View,
+    is_wanted: &'a dyn Fn() -> bool,
+    progress: ProgressLog,
+    /// Number of bytes that were read since the last update of `progress`.
+    unreported_bytes: u64,
+    /// Number of records that were read.
+    records: usize,
+    hash: u32,
+}
+
+impl StoreHasher<'_> {
+    fn hash_pairs(self, revision: Option<Revision>) -> Result<KvHash, Error> {
+        let at = self.readable(revision)?;
+        let mut live = LivePuts::new(self.view.index(), at, LIVE_PUTS);
+        self.hash_changes(at, &mut |id, _| live.contains(id))
+    }
+
+    fn hash_history(self, revision: Option<Revision>) -> Result<KvHash, Error> {
+        let at = self.readable(revision)?;
+        let index = self.view.index();
+        let compacted = self.view.compacted().unwrap_or_default();
+        let mut live = LivePuts::new(index, compacted, LIVE_PUTS);
+
+        self.hash_changes(at, &mut |id, key| match id.revision.cmp(&compacted) {
+            // Hash only the changes that are still readable, so that the result doesn't depend on reclaiming.
+            Ordering::Less => live.contains(id),
+            // A watch from the compacted revision also reads its tombstones.
+            Ordering::Equal => index
+                .change_at(key, compacted)
+                .is_some_and(|newest| newest.id == id),
+            Ordering::Greater => true,
+        })
+    }
+
+    fn hash_engine(mut self) -> Result<KvHash, Error> {
+        let engine = self.view.state().engine.view();
+        for family in [Family::History, Family::Meta] {
+            for entry in engine.scan(family, &[], None)? {
+                let (key, value) = entry?;
+                self.report_progress((key.len() + value.len()) as u64)?;
+                work::add_record(value.len());
+                self.append(&key);
+                self.append(&value);
             }
-            work::add_record(value.len());
-            records += 1;
-            if records % RECORDS_PER_YIELD == 0 {
-                thread::yield_now();
-            }
-            Ok(on_read(record.logical_bytes())?)
-        };
-        let mut result = Ok(());
-        self.state().engine.visit(
-            Family::History,
-            &[],
-            Some(&ChangeId::from(at.next()).to_bytes()),
-            &mut |key, value| {
-                result = add(key, value);
-                if result.is_ok() {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
-                }
-            },
-        )?;
-        result?;
+        }
+
         Ok(KvHash {
-            hash: if hash == 0 { EMPTY } else { hash },
-            compacted: self.compacted(),
+            hash: self.hash,
+            compacted: self.view.compacted(),
+            revision: self.view.revision(),
+        })
+    }
+
+    /// Hashes the changes up to `at` that pass a filter.
+    fn hash_changes(
+        mut self,
+        at: Revision,
+        is_hashed: &mut ChangeFilter<'_>,
+    ) -> Result<KvHash, Error> {
+        let engine = &self.view.state().engine;
+        let end = ChangeId::from(at.next()).to_bytes();
+
+        let mut result = Ok(());
+        engine.visit(Family::History, &[], Some(&end), &mut |key, value| {
+            result = self.add_change(key, value, is_hashed);
+            if result.is_ok() {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        })?;
+        result?;
+
+        Ok(KvHash {
+            hash: if self.hash == 0 { EMPTY } else { self.hash },
+            compacted: self.view.compacted(),
             revision: at,
         })
     }
 
-    fn hash_engine(
-        &self,
-        on_read: &mut dyn FnMut(u64) -> Result<(), EtcdError>,
-    ) -> Result<KvHash, Error> {
-        let engine = self.state().engine.view();
-        let mut hash = 0;
-        for family in [Family::History, Family::Meta] {
-            for entry in engine.scan(family, &[], None)? {
-                let (key, value) = entry?;
-                on_read((key.len() + value.len()) as u64)?;
-                work::add_record(value.len());
-                hash = crc32c::crc32c_append(hash, &key);
-                hash = crc32c::crc32c_append(hash, &value);
-            }
+    /// Hashes an entry of history if it passes the filter.
+    fn add_change(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        is_hashed: &mut ChangeFilter<'_>,
+    ) -> Result<(), Error> {
+        let (id, record) = self
+            .view
+            .state()
+            .signal_damage(RecordParts::of_entry(key, value))?;
+        if is_hashed(id, record.key()) {
+            let is_delete = record.put().is_none();
+            self.append(key);
+            self.append(&[u8::from(is_delete)]);
+            self.append(record.pair);
         }
-        Ok(KvHash {
-            hash,
-            compacted: self.compacted(),
-            revision: self.revision(),
-        })
+
+        work::add_record(value.len());
+        self.records += 1;
+        if self.records.is_multiple_of(RECORDS_PER_YIELD) {
+            thread::yield_now();
+        }
+        Ok(self.report_progress(record.logical_bytes())?)
+    }
+
+    fn append(&mut self, bytes: &[u8]) {
+        self.hash = crc32c::crc32c_append(self.hash, bytes);
+    }
+
+    /// Counts bytes that were read. After every [`STEP_BYTES`], checks that the hash is still wanted.
+    fn report_progress(&mut self, bytes: u64) -> Result<(), EtcdError> {
+        self.unreported_bytes += bytes;
+        if self.unreported_bytes < STEP_BYTES {
+            return Ok(());
+        }
+
+        self.progress
+            .add(std::mem::take(&mut self.unreported_bytes));
+        if (self.is_wanted)() {
+            Ok(())
+        } else {
+            Err(EtcdError::Canceled)
+        }
+    }
+
+    fn readable(&self, revision: Option<Revision>) -> Result<Revision, EtcdError> {
+        self.view
+            .state()
+            .readable(revision.map_or(0, Revision::get))
     }
 }
 
@@ -178,44 +226,53 @@ impl View {
 struct LivePuts<'a> {
     index: &'a IndexView,
     at: Revision,
-    at_a_time: usize,
-    /// The next ones, which are all that come before `end`.
-    next: Vec<ChangeId>,
+    batch_len: usize,
+    /// The current batch of puts, sorted. It is complete up to `end` (exclusive).
+    batch: Vec<ChangeId>,
     end: ChangeId,
 }
 
 impl LivePuts<'_> {
-    fn new(index: &IndexView, at: Revision, at_a_time: usize) -> LivePuts<'_> {
+    fn new(index: &IndexView, at: Revision, batch_len: usize) -> LivePuts<'_> {
         LivePuts {
             index,
             at,
-            at_a_time,
-            next: Vec::new(),
+            batch_len,
+            batch: Vec::new(),
             end: Revision::ZERO.into(),
         }
     }
 
-    /// Changes must be asked for in ascending order.
+    /// Returns whether a change is one of the puts. Must be called with ascending ids.
     fn contains(&mut self, id: ChangeId) -> bool {
         if id >= self.end {
-            self.next.clear();
-            self.end = Revision::MAX.into();
-            for put in self
-                .index
-                .leaves(&KeyInterval::all(), self.at)
-                .flat_map(|leaf| leaf.changes())
-            {
-                if (id..self.end).contains(&put) {
-                    self.next.push(put);
-                }
-                if self.next.len() == 2 * self.at_a_time {
-                    self.end = *self.next.select_nth_unstable(self.at_a_time).1;
-                    self.next.truncate(self.at_a_time);
-                }
-            }
-            self.next.sort_unstable();
+            self.load_from(id);
         }
-        self.next.binary_search(&id).is_ok()
+        self.batch.binary_search(&id).is_ok()
+    }
+
+    /// Walks the whole index, and keeps the first puts from `start` on.
+    fn load_from(&mut self, start: ChangeId) {
+        self.batch.clear();
+        self.end = Revision::MAX.into();
+
+        let all = KeyInterval::all();
+        for put in self
+            .index
+            .leaves(&all, self.at)
+            .flat_map(|leaf| leaf.changes())
+        {
+            if (start..self.end).contains(&put) {
+                self.batch.push(put);
+            }
+            // To bound the memory, keep only the earlier half. A later call loads the rest.
+            if self.batch.len() == 2 * self.batch_len {
+                self.end = *self.batch.select_nth_unstable(self.batch_len).1;
+                self.batch.truncate(self.batch_len);
+            }
+        }
+
+        self.batch.sort_unstable();
     }
 }
 
@@ -238,6 +295,7 @@ mod tests {
                 })
                 .unwrap();
         }
+
         let view = store.view();
         let revision = |number| Revision::new(number).unwrap();
         for at_a_time in [1, 4, 100] {
@@ -261,6 +319,7 @@ mod tests {
                 ..Default::default()
             })
             .unwrap();
+
         for hashed in [Hashed::Pairs(None), Hashed::History(None), Hashed::Engine] {
             assert!(store.view().hash(hashed).is_ok());
             let unwanted = hash_while(&store.view(), hashed, &|| false);

@@ -7,6 +7,7 @@ pub(crate) mod cache;
 pub(crate) mod cursor;
 pub(crate) mod encoder;
 pub(crate) mod footprint;
+pub(crate) mod gap;
 pub(crate) mod hash;
 mod pairs;
 pub(crate) mod range;

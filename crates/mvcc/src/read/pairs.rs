@@ -17,7 +17,7 @@ pub(super) struct EncodedPairs {
     bytes: Bytes,
 }
 
-/// Appends what precedes a nested message of `length` bytes.
+/// Appends the tag and the length of a nested message.
 pub(super) fn encode_head(field: u32, length: u64, out: &mut Vec<u8>) {
     encode_key(field, WireType::LengthDelimited, out);
     encode_varint(length, out);
@@ -30,17 +30,20 @@ impl EncodedPairs {
     ) -> EncodedPairs {
         let (mut changes, pairs): (Vec<ChangeId>, Vec<&[u8]>) = pairs.unzip();
         changes.shrink_to_fit();
+
         let length = pairs
             .iter()
             .map(|pair| 1 + encoded_len_varint(pair.len() as u64) + pair.len())
             .sum();
         let mut bytes = Vec::with_capacity(length);
-        let append = |pair: &&[u8]| {
+        let mut spans = Vec::with_capacity(pairs.len());
+        for pair in pairs {
             encode_head(field, pair.len() as u64, &mut bytes);
+            let start = bytes.len();
             bytes.extend_from_slice(pair);
-            bytes.len() - pair.len()..bytes.len()
-        };
-        let spans = pairs.iter().map(append).collect();
+            spans.push(start..bytes.len());
+        }
+
         EncodedPairs {
             changes,
             spans,
@@ -59,10 +62,8 @@ impl EncodedPairs {
     ) -> impl Iterator<Item = Option<&'a [u8]>> {
         let mut next = 0;
         changes.iter().map(move |wanted| {
-            let found = next
-                + self.changes[next..]
-                    .iter()
-                    .position(|change| change == wanted)?;
+            let rest = &self.changes[next..];
+            let found = next + rest.iter().position(|change| change == wanted)?;
             next = found + 1;
             Some(&self.bytes[self.spans[found].clone()])
         })
@@ -94,23 +95,29 @@ impl Piece {
         self.buffers.push(buffer);
     }
 
-    /// Keeps only `length` bytes from `start` on, and frees the others.
+    /// Keeps only `length` bytes from `start` on. They are copied, so that the original buffers can be freed.
     pub(super) fn keep(&mut self, mut start: usize, length: usize) {
-        if start > 0 || self.len > length {
-            let whole = std::mem::replace(self, Piece::new(length));
-            for buffer in whole.buffers {
-                let rest = buffer.get(start..).unwrap_or_default();
-                self.push(Bytes::copy_from_slice(&rest[..rest.len().min(self.room())]));
-                start = start.saturating_sub(buffer.len());
-            }
+        if start == 0 && self.len <= length {
+            return;
+        }
+
+        let whole = std::mem::replace(self, Piece::new(length));
+        for buffer in whole.buffers {
+            let rest = buffer.get(start..).unwrap_or_default();
+            self.push(Bytes::copy_from_slice(&rest[..rest.len().min(self.room())]));
+            start = start.saturating_sub(buffer.len());
         }
     }
 
     /// Appends the pairs that fit, and returns their number.
     pub(super) fn append(&mut self, EncodedPairs { spans, bytes, .. }: &EncodedPairs) -> usize {
-        let count = spans
-            .partition_point(|span| span.end <= self.room())
-            .max(usize::from(self.len == 0));
+        let fitting = spans.partition_point(|span| span.end <= self.room());
+        let count = if self.len == 0 {
+            fitting.max(1)
+        } else {
+            fitting
+        };
+
         match spans[..count].last() {
             Some(_) if count == spans.len() => self.push(bytes.clone()),
             // A slice would keep the other pairs in memory.

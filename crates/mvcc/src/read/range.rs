@@ -7,9 +7,9 @@ use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{KeyInterval, Revision};
 
-use super::source::Source;
+use super::source::ReadSource;
 use super::state::PublishedState;
-use crate::key_index::{Direction, Found, Generation, IndexView};
+use crate::key_index::{Direction, FoundPut, Generation, IndexView};
 use crate::{ChangeId, Error, RecordError, work};
 
 /// Result of a range read.
@@ -31,25 +31,27 @@ pub(super) const CHUNK: usize = 1024;
 /// Memory in bytes for values that are read but not returned, such as those by which a range is sorted.
 const VALUE_BYTES: usize = 4 << 20;
 
-/// Number of changes of a key, at about one unit of work each, above which a read is assumed to take no longer. Revisions
-/// can jump, so their distance alone says little.
+/// Upper limit for the estimated number of changes that a read passes for one key, at about one unit of work each.
+/// Revisions can jump, so the distance between two revisions can be far too high an estimate.
 const MAX_CHANGES: u64 = 16 << 20;
 
 /// Serves a range request, which must have been validated.
 pub(crate) fn range(state: &PublishedState, request: &RangeRequest) -> Result<RangeResult, Error> {
-    let selection = Selection::new(request, state.readable(request.revision)?);
-    let mut found: Vec<Candidate<'_>> = if selection.is_sorted() {
+    let selection = RangeSelection::new(request, state.readable(request.revision)?);
+    let mut found: Vec<RangeCandidate<'_>> = if selection.is_sorted() {
         selection
             .sorted(state)?
             .into_iter()
-            .map(Candidate::from)
+            .map(RangeCandidate::from)
             .collect()
     } else {
         let matching = selection.matching(state, &selection.after(None));
+        // An extra candidate shows whether the limit cuts the range off.
         matching
             .take(selection.limit.saturating_add(1))
             .collect::<Result<_, _>>()?
     };
+
     let more = found.len() > selection.limit;
     found.truncate(selection.limit);
     let count = selection.count(&state.index, (!more).then_some(found.len()));
@@ -62,15 +64,15 @@ pub(crate) fn range(state: &PublishedState, request: &RangeRequest) -> Result<Ra
 }
 
 /// A pair that may be part of the result, with what the index knows of it.
-pub(super) struct Candidate<'a> {
+pub(super) struct RangeCandidate<'a> {
     pub(super) change: ChangeId,
     pub(super) key: Option<&'a [u8]>,
     generation: Option<Generation>,
 }
 
-impl From<ChangeId> for Candidate<'_> {
+impl From<ChangeId> for RangeCandidate<'_> {
     fn from(change: ChangeId) -> Self {
-        Candidate {
+        RangeCandidate {
             change,
             key: None,
             generation: None,
@@ -78,15 +80,23 @@ impl From<ChangeId> for Candidate<'_> {
     }
 }
 
-impl Candidate<'_> {
-    /// Returns the create revision and the version.
-    fn generation(&self, state: &PublishedState) -> Result<(i64, i64), Error> {
+impl RangeCandidate<'_> {
+    fn create_revision(&self, state: &PublishedState) -> Result<i64, Error> {
         match self.generation {
-            Some(Generation { create, version }) => Ok((create.get(), version)),
-            None => state
-                .pair_of(&state.record(self.change)?)
-                .map(|pair| (pair.create_revision, pair.version)),
+            Some(generation) => Ok(generation.create.get()),
+            None => Ok(self.read_pair(state)?.create_revision),
         }
+    }
+
+    fn version(&self, state: &PublishedState) -> Result<i64, Error> {
+        match self.generation {
+            Some(generation) => Ok(generation.version),
+            None => Ok(self.read_pair(state)?.version),
+        }
+    }
+
+    fn read_pair(&self, state: &PublishedState) -> Result<KeyValue, Error> {
+        state.pair_of(&state.record(self.change)?)
     }
 
     /// Returns the pair without its value and lease, if the index knows it.
@@ -106,20 +116,20 @@ impl Candidate<'_> {
 
 /// A range request at a fixed revision.
 #[derive(Clone)]
-pub(crate) struct Selection {
+pub(crate) struct RangeSelection {
     request: RangeRequest,
     pub(crate) at: Revision,
     /// Maximum number of pairs.
     pub(super) limit: usize,
 }
 
-impl Selection {
-    pub(crate) fn new(request: &RangeRequest, at: Revision) -> Selection {
-        let limit = usize::try_from(request.limit)
-            .ok()
-            .filter(|&n| n > 0)
-            .unwrap_or(usize::MAX);
-        Selection {
+impl RangeSelection {
+    pub(crate) fn new(request: &RangeRequest, at: Revision) -> RangeSelection {
+        let limit = match usize::try_from(request.limit) {
+            Ok(0) | Err(_) => usize::MAX,
+            Ok(limit) => limit,
+        };
+        RangeSelection {
             request: request.clone(),
             at,
             limit,
@@ -145,14 +155,12 @@ impl Selection {
     }
 
     fn is_filtered(&self) -> bool {
-        let r = &self.request;
-        r.count_only
-            || [
-                r.min_mod_revision,
-                r.max_mod_revision,
-                r.min_create_revision,
-                r.max_create_revision,
-            ] != [0; 4]
+        let request = &self.request;
+        request.count_only
+            || request.min_mod_revision != 0
+            || request.max_mod_revision != 0
+            || request.min_create_revision != 0
+            || request.max_create_revision != 0
     }
 
     /// Returns the part of the range that follows a key.
@@ -167,7 +175,8 @@ impl Selection {
         }
     }
 
-    /// Returns the number of keys in the range. `returned` is the number of pairs, unless the limit has cut some off.
+    /// Returns the number of keys in the range. If the limit cut no pair off, pass the number of pairs as `returned`,
+    /// which may save counting in the index.
     pub(super) fn count(&self, index: &IndexView, returned: Option<usize>) -> i64 {
         match returned {
             Some(pairs) if !self.is_filtered() => pairs as i64,
@@ -180,25 +189,26 @@ impl Selection {
         if self.request.range_end.is_empty() || self.request.count_only {
             return 0;
         }
+
         let keys = index.count_at_most(&self.after(None), self.at);
-        let scanned = if self.is_sorted() {
+        let scanned_keys = if self.is_sorted() {
             keys
         } else {
             keys.min(self.limit as u64)
         };
-        let read = match self.request.sort_target() {
+        let read_pairs = match self.request.sort_target() {
             SortTarget::Value => keys,
             _ if self.is_keys_only() => 0,
             _ => keys.min(self.limit as u64),
         };
-        scanned * size_of::<ChangeId>() as u64 + read * pair_bytes
+        scanned_keys * size_of::<ChangeId>() as u64 + read_pairs * pair_bytes
     }
 
     /// Fails with `Canceled` if searching the index could exceed the work limit. A search can't be interrupted.
-    pub(crate) fn check_work(&self, source: &impl Source) -> Result<(), Error> {
+    pub(crate) fn check_work(&self, source: &impl ReadSource) -> Result<(), Error> {
         let age = source.current().get().abs_diff(self.at.get());
-        // At an old revision, a key may have to be followed through all later revisions, and a range may have to pass keys
-        // that didn't exist then.
+        // At an old revision, a lookup may have to walk through all later changes of a key, and a range may have to
+        // skip any number of keys that didn't exist then.
         let keys = if age > 0 && !self.request.range_end.is_empty() {
             source.index().keys()
         } else {
@@ -212,51 +222,76 @@ impl Selection {
         &'a self,
         state: &'a PublishedState,
         range: &KeyInterval,
-    ) -> impl Iterator<Item = Result<Candidate<'a>, Error>> + use<'a> {
-        let r = &self.request;
-        // 0 means no bound, but negative bounds apply.
-        let within = |n: i64, min: i64, max: i64| (min == 0 || n >= min) && (max == 0 || n <= max);
-        let filter = move |(key, found): (&'a [u8], Found)| {
-            work::check(0)?;
-            let candidate = Candidate {
-                change: found.change,
-                key: Some(key),
-                generation: found.newest,
-            };
-            let matches = within(
-                found.change.revision.get(),
-                r.min_mod_revision,
-                r.max_mod_revision,
-            ) && (r.min_create_revision == 0 && r.max_create_revision == 0
-                || within(
-                    candidate.generation(state)?.0,
-                    r.min_create_revision,
-                    r.max_create_revision,
-                ));
-            Ok(matches.then_some(candidate))
-        };
+    ) -> impl Iterator<Item = Result<RangeCandidate<'a>, Error>> + use<'a> {
+        let request = &self.request;
         let is_backwards = self.is_descending() && !self.is_sorted();
         let direction = if is_backwards {
             Direction::Descending
         } else {
             Direction::Ascending
         };
-        let since =
-            Revision::new(r.min_mod_revision.max(r.min_create_revision)).unwrap_or_default();
-        let keys = (!r.count_only).then(|| state.index.range_in(direction, range, since..=self.at));
+        let min_revision = request.min_mod_revision.max(request.min_create_revision);
+        let since = Revision::new(min_revision).unwrap_or_default();
+
+        let keys = if request.count_only {
+            None
+        } else {
+            Some(state.index.range_in(direction, range, since..=self.at))
+        };
         keys.into_iter()
             .flatten()
-            .filter_map(move |found| filter(found).transpose())
+            .filter_map(move |(key, found)| self.apply_filters(state, key, found).transpose())
+    }
+
+    /// Returns a key as a candidate if its revisions are within the bounds of the request.
+    #[inline]
+    fn apply_filters<'a>(
+        &self,
+        state: &PublishedState,
+        key: &'a [u8],
+        found: FoundPut,
+    ) -> Result<Option<RangeCandidate<'a>>, Error> {
+        work::check(0)?;
+        let request = &self.request;
+        let candidate = RangeCandidate {
+            change: found.change,
+            key: Some(key),
+            generation: found.newest,
+        };
+
+        let modified = found.change.revision.get();
+        if !is_within(modified, request.min_mod_revision, request.max_mod_revision) {
+            return Ok(None);
+        }
+
+        // The create revision of an older version has to be read from history, so ask only if it matters.
+        if request.min_create_revision != 0 || request.max_create_revision != 0 {
+            let created = candidate.create_revision(state)?;
+            if !is_within(
+                created,
+                request.min_create_revision,
+                request.max_create_revision,
+            ) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(candidate))
     }
 
     /// Returns the changes of a sorted range, up to one more than the limit. Ties are in key order.
     pub(super) fn sorted(&self, state: &PublishedState) -> Result<Vec<ChangeId>, Error> {
         let wanted = self.limit.saturating_add(1);
         // Without an order, etcd applies the limit before sorting.
-        let is_cut_first = self.request.sort_order() == SortOrder::None && !self.is_filtered();
+        let limits_before_sorting =
+            self.request.sort_order() == SortOrder::None && !self.is_filtered();
         let candidates = self
             .matching(state, &self.after(None))
-            .take(if is_cut_first { wanted } else { usize::MAX });
+            .take(if limits_before_sorting {
+                wanted
+            } else {
+                usize::MAX
+            });
+
         if self.request.sort_target() == SortTarget::Value {
             let mut changes = candidates
                 .map(|found| Ok(found?.change))
@@ -264,81 +299,69 @@ impl Selection {
             self.sort_by_value(state, &mut changes, wanted)?;
             return Ok(changes.iter().copied().take(wanted).collect());
         }
+
         let mut ranked = Vec::new();
-        let keep_first = |ranked: &mut Vec<(i64, ChangeId)>| {
-            work::add(ranked.len() as u64 * work::KEY);
-            ranked.sort_by_key(|(rank, _)| *rank);
-            ranked.truncate(wanted);
-        };
         for candidate in candidates {
             let candidate = candidate?;
-            let rank = match self.request.sort_target() {
-                SortTarget::Create => candidate.generation(state)?.0,
-                SortTarget::Version => candidate.generation(state)?.1,
-                _ => candidate.change.revision.get(),
-            };
-            ranked.push((
-                if self.is_descending() { !rank } else { rank },
-                candidate.change,
-            ));
+            ranked.push((self.rank(state, &candidate)?, candidate.change));
+            // Drop hopeless candidates regularly, so that a small limit needs little memory.
             if ranked.len() / 2 > wanted.max(CHUNK) {
-                keep_first(&mut ranked);
+                keep_lowest_ranks(&mut ranked, wanted);
             }
         }
-        keep_first(&mut ranked);
+        keep_lowest_ranks(&mut ranked, wanted);
         Ok(ranked.iter().map(|(_, change)| *change).collect())
     }
 
-    /// Puts the first `wanted` changes in order. The values may not fit into memory, so this compares their first bytes,
-    /// and then reads the next ones of those that are equal.
+    /// Returns the number by which a candidate is sorted. The lowest comes first, also in descending order.
+    fn rank(&self, state: &PublishedState, candidate: &RangeCandidate<'_>) -> Result<i64, Error> {
+        let rank = match self.request.sort_target() {
+            SortTarget::Create => candidate.create_revision(state)?,
+            SortTarget::Version => candidate.version(state)?,
+            _ => candidate.change.revision.get(),
+        };
+        // The bitwise complement reverses the order, and unlike negation can't overflow.
+        Ok(if self.is_descending() { !rank } else { rank })
+    }
+
+    /// Sorts `changes` by their values, as far as needed to put the first `wanted` in order.
+    ///
+    /// The values may not fit into memory together. So each round sorts by a slice of each value, and changes that are
+    /// still tied get another round with the next slice.
     fn sort_by_value(
         &self,
         state: &PublishedState,
         changes: &mut [ChangeId],
         wanted: usize,
     ) -> Result<(), Error> {
-        // Positions in `changes`, with the number of bytes that their values are known to share.
+        // Each tie is a range of `changes`, with the length of the prefix that their values are known to share.
         let mut ties = vec![(0..changes.len(), 0)];
         while let Some((tie, offset)) = ties.pop() {
             let width = (VALUE_BYTES / tie.len().max(1)).max(size_of::<ChangeId>());
-            let mut parts = Vec::with_capacity(tie.len());
-            let mut shared = None::<Bytes>;
-            visit_pairs(
-                state,
-                &changes[tie.clone()],
-                |change, KeyValue { value, .. }| {
-                    parts.push((
-                        Box::<[u8]>::from(&value[offset..value.len().min(offset + width)]),
-                        change,
-                    ));
-                    let shared = shared.get_or_insert_with(|| value.clone());
-                    shared.truncate(
-                        shared
-                            .iter()
-                            .zip(&value)
-                            .take_while(|(a, b)| a == b)
-                            .count(),
-                    );
-                },
-            )?;
-            parts.sort_by(|(a, _), (b, _)| {
+            let ValueSlices {
+                mut slices,
+                shared_len,
+            } = ValueSlices::read(state, &changes[tie.clone()], offset, width)?;
+
+            slices.sort_by(|(a, _), (b, _)| {
                 if self.is_descending() {
                     b.cmp(a)
                 } else {
                     a.cmp(b)
                 }
             });
-            changes[tie.clone()]
-                .iter_mut()
-                .zip(&parts)
-                .for_each(|(place, (_, change))| *place = *change);
-            let offset = shared.map_or(0, |shared| shared.len()).max(offset + width);
+            for (slot, (_, change)) in changes[tie.clone()].iter_mut().zip(&slices) {
+                *slot = *change;
+            }
+
+            // Equal slices that are shorter than `width` belong to equal values, which need no further round.
+            let offset = shared_len.max(offset + width);
             let mut start = tie.start;
-            for equal in parts.chunk_by(|(a, _), (b, _)| a == b && a.len() == width) {
-                if equal.len() > 1 && start < wanted {
-                    ties.push((start..start + equal.len(), offset));
+            for tied in slices.chunk_by(|(a, _), (b, _)| a == b && a.len() == width) {
+                if tied.len() > 1 && start < wanted {
+                    ties.push((start..start + tied.len(), offset));
                 }
-                start += equal.len();
+                start += tied.len();
             }
         }
         Ok(())
@@ -348,45 +371,99 @@ impl Selection {
     pub(super) fn pairs(
         &self,
         state: &PublishedState,
-        found: &[Candidate<'_>],
+        found: &[RangeCandidate<'_>],
     ) -> Result<Vec<KeyValue>, Error> {
-        let is_known =
-            |candidate: &Candidate<'_>| self.is_keys_only() && candidate.generation.is_some();
         let missing: Vec<ChangeId> = found
             .iter()
-            .filter(|c| !is_known(c))
+            .filter(|candidate| !self.is_served_by_index(candidate))
             .map(|candidate| candidate.change)
             .collect();
         let mut read = Vec::with_capacity(missing.len());
-        visit_pairs(state, &missing, |_, mut pair| {
-            if self.is_keys_only() {
-                // etcd 3.7 omits the lease as well, except where it had to read the value for sorting.
-                let lease = if self.request.sort_target() == SortTarget::Value {
-                    pair.lease
-                } else {
-                    0
-                };
-                pair = KeyValue {
-                    key: Bytes::copy_from_slice(&pair.key),
-                    value: Bytes::new(),
-                    lease,
-                    ..pair
-                };
-            }
-            read.push(pair);
+        visit_pairs(state, &missing, |_, pair| {
+            read.push(self.requested_fields(pair))
         })?;
+
         let mut read = read.into_iter();
-        Ok(found
-            .iter()
-            .filter_map(|c| {
-                if is_known(c) {
-                    c.without_value()
-                } else {
-                    read.next()
-                }
-            })
-            .collect())
+        let pairs = found.iter().filter_map(|candidate| {
+            if self.is_served_by_index(candidate) {
+                candidate.without_value()
+            } else {
+                read.next()
+            }
+        });
+        Ok(pairs.collect())
     }
+
+    /// Returns whether the index has all requested fields of a candidate.
+    fn is_served_by_index(&self, candidate: &RangeCandidate<'_>) -> bool {
+        self.is_keys_only() && candidate.generation.is_some()
+    }
+
+    /// Removes the fields of a pair that the request doesn't ask for.
+    fn requested_fields(&self, pair: KeyValue) -> KeyValue {
+        if !self.is_keys_only() {
+            return pair;
+        }
+
+        // etcd 3.7 omits the lease as well, except where it had to read the value for sorting.
+        let lease = if self.request.sort_target() == SortTarget::Value {
+            pair.lease
+        } else {
+            0
+        };
+        // A slice of the record would keep the value in memory.
+        let key = Bytes::copy_from_slice(&pair.key);
+        KeyValue {
+            key,
+            value: Bytes::new(),
+            lease,
+            ..pair
+        }
+    }
+}
+
+/// The same span of bytes from the values of several changes.
+struct ValueSlices {
+    slices: Vec<(Box<[u8]>, ChangeId)>,
+    /// Length of the common prefix of the whole values.
+    shared_len: usize,
+}
+
+impl ValueSlices {
+    /// Reads up to `width` bytes of each value, from `offset` on.
+    fn read(
+        state: &PublishedState,
+        changes: &[ChangeId],
+        offset: usize,
+        width: usize,
+    ) -> Result<ValueSlices, Error> {
+        let mut slices = Vec::with_capacity(changes.len());
+        let mut shared = None::<Bytes>;
+        visit_pairs(state, changes, |change, KeyValue { value, .. }| {
+            let end = value.len().min(offset + width);
+            slices.push((Box::from(&value[offset..end]), change));
+
+            let shared = shared.get_or_insert_with(|| value.clone());
+            let equal_bytes = shared.iter().zip(&value).take_while(|(a, b)| a == b);
+            shared.truncate(equal_bytes.count());
+        })?;
+
+        let shared_len = shared.map_or(0, |shared| shared.len());
+        Ok(ValueSlices { slices, shared_len })
+    }
+}
+
+/// Returns whether a revision is within the bounds of a filter. 0 means no bound, but negative bounds apply.
+#[inline]
+fn is_within(revision: i64, min: i64, max: i64) -> bool {
+    (min == 0 || revision >= min) && (max == 0 || revision <= max)
+}
+
+/// Sorts changes by their rank, and keeps the first `count`. Ties keep their order.
+fn keep_lowest_ranks(ranked: &mut Vec<(i64, ChangeId)>, count: usize) {
+    work::add(ranked.len() as u64 * work::KEY);
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.truncate(count);
 }
 
 /// Passes the pairs of changes to `visit`, in their order.
@@ -395,10 +472,12 @@ fn visit_pairs(
     mut changes: &[ChangeId],
     mut visit: impl FnMut(ChangeId, KeyValue),
 ) -> Result<(), Error> {
-    let mut count = CHUNK;
+    let mut batch_len = CHUNK;
     while !changes.is_empty() {
-        let pairs = state.first_pairs(&changes[..count.min(changes.len())], VALUE_BYTES)?;
-        count = CHUNK.min(2 * pairs.len());
+        let pairs = state.first_pairs(&changes[..batch_len.min(changes.len())], VALUE_BYTES)?;
+        // Large values end a batch early. Don't ask for many more pairs than fitted last time.
+        batch_len = CHUNK.min(2 * pairs.len());
+
         let (read, rest) = changes.split_at(pairs.len());
         for (&change, pair) in read.iter().zip(pairs) {
             let pair =

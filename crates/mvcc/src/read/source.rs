@@ -10,7 +10,7 @@ use crate::key_index::IndexView;
 use crate::{Attachments, ChangeId, Error, Record, work};
 
 /// A consistent state of the store.
-pub(crate) trait Source {
+pub(crate) trait ReadSource {
     /// Returns the published state. A source with changes of its own overrides the four methods below.
     fn base(&self) -> &PublishedState;
 
@@ -47,6 +47,7 @@ pub(crate) trait Source {
         let Some(wanted) = Revision::new(revision).filter(|r| *r > Revision::ZERO) else {
             return Ok(self.current());
         };
+
         if wanted > self.current() {
             Err(EtcdError::FutureRev)
         } else if self.compacted().is_some_and(|compacted| wanted < compacted) {

@@ -5,20 +5,21 @@ use std::sync::Arc;
 use bytes::Bytes;
 use stentor_proto::Revision;
 
-use super::cache::Cache;
-use super::source::{Source, decode, keys_of};
+use super::cache::PairCache;
+use super::source::{ReadSource, decode, keys_of};
 use crate::checksum::Sums;
 use crate::discarded::Discarded;
-use crate::engine::{Engine, Family, Read};
+use crate::engine::{Engine, Family, Read, WANT_NO_MORE_KEYS};
 use crate::key_index::IndexView;
 use crate::{Attachments, ChangeId, Error, LogPosition, Record, work};
 
 #[derive(Clone)]
 pub(crate) struct PublishedState {
     pub(crate) engine: Arc<dyn Engine>,
-    /// Has the records of a state that compaction doesn't wait for; see [`Encoder::follow`](super::encoder::Encoder::follow).
+    /// If set, records are read from this snapshot of the engine, so compaction need not wait for this state; see
+    /// [`TwoPassEncoder::follow`](super::encoder::TwoPassEncoder::follow).
     pub(crate) pinned: Option<Arc<Pinned>>,
-    pub(crate) cache: Arc<Cache>,
+    pub(crate) cache: Arc<PairCache>,
     pub(crate) index: IndexView,
     pub(crate) attachments: Attachments,
     pub(crate) revision: Revision,
@@ -31,7 +32,8 @@ pub(crate) struct PublishedState {
     pub(crate) logical_bytes: u64,
     /// Size in bytes of records kept only for watches from the compacted revision. The next compaction removes them.
     pub(crate) retained_bytes: u64,
-    /// Logical size in bytes of all records that were deleted since the store was opened, or replaced along with it.
+    /// Logical size in bytes of all records that were removed since the store was opened, by compaction or by replacing
+    /// the store's content.
     pub(crate) reclaimed_bytes: u64,
     pub(crate) applied: LogPosition,
     pub(crate) latest_unix_ms: u64,
@@ -62,18 +64,19 @@ const LARGE_PAIR: usize = 64 << 10;
 const FEW_PAIRS: usize = 8;
 
 impl PublishedState {
-    /// Passes a result on. Raises the engine's signal if its error is damage.
+    /// Returns `result` unchanged. If its error is damage, also raises the engine's damage signal.
     pub(crate) fn signal_damage<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         result.inspect_err(|error| self.engine.damage().raise(error))
     }
 
-    /// Pins the engine's current content. That has the records of this state as long as compaction waits for it.
+    /// Takes a snapshot of the engine. It has all records of this state, unless the state is already
+    /// [detached](PublishedState::detached).
     pub(crate) fn pin(&self) -> Arc<Pinned> {
         Arc::new(Pinned::new(self.engine.clone(), |engine| engine.view()))
     }
 
-    /// Returns a copy for which compaction doesn't wait, since it reads its records from `pinned`. It can't tell the
-    /// keys of a lease.
+    /// Returns a copy that doesn't delay compaction, because it reads its records from `pinned`. The copy has no lease
+    /// attachments.
     pub(crate) fn detached(&self, pinned: Arc<Pinned>) -> PublishedState {
         PublishedState {
             pinned: Some(pinned),
@@ -85,9 +88,10 @@ impl PublishedState {
 
     /// Returns the content of the engine that has the records of this state.
     pub(crate) fn history(&self) -> &dyn Read {
-        self.pinned
-            .as_ref()
-            .map_or(&*self.engine, |pinned| &**pinned.borrow_dependent())
+        match &self.pinned {
+            Some(pinned) => &**pinned.borrow_dependent(),
+            None => &*self.engine,
+        }
     }
 
     /// Returns a record, and offers it to the cache if its pair has at least `min_cached_bytes`.
@@ -97,8 +101,11 @@ impl PublishedState {
             work::add(work::KEY + work::of_bytes(record.encoded_pair().len()));
             return Ok(record);
         }
+
         let value = self.history().get(Family::History, &id.to_bytes())?;
-        let record = decode(&*self.engine, id, value.ok_or_else(|| Error::missing(id))?)?;
+        let value = value.ok_or_else(|| Error::missing(id))?;
+        let record = decode(&*self.engine, id, value)?;
+
         if record.encoded_pair().len() >= min_cached_bytes {
             self.cache.offer(&record);
         }
@@ -111,7 +118,8 @@ impl PublishedState {
         self.read_record(id, LARGE_PAIR)
     }
 
-    /// Returns the encoded pairs of changes in the index. Ends early after the one with which they exceed `max_bytes`.
+    /// Returns the encoded pairs of `ids`, which must be in the index. Stops after the pair that exceeds `max_bytes` in
+    /// total.
     pub(crate) fn first_pairs(
         &self,
         ids: &[ChangeId],
@@ -120,12 +128,16 @@ impl PublishedState {
         if ids.len() > FEW_PAIRS {
             return self.first_pairs_uncached(ids, max_bytes);
         }
+
         let mut pairs = Vec::new();
         let mut bytes = 0;
-        while let Some(&id) = ids.get(pairs.len()).filter(|_| bytes <= max_bytes) {
+        for &id in ids {
             let pair = self.record(id)?.encoded_pair().clone();
             bytes += pair.len();
             pairs.push(pair);
+            if bytes > max_bytes {
+                break;
+            }
         }
         Ok(pairs)
     }
@@ -139,31 +151,45 @@ impl PublishedState {
         let mut pairs = vec![Bytes::new(); ids.len()];
         let mut bytes = 0;
         let mut unreadable = None;
-        // Work is counted by thread, and the engine may call from others.
-        let mut done = 0;
-        let most = work::left();
+        // The work counter is thread-local, and the engine may call back on other threads, so sum the work up here.
+        let mut work_done = 0;
+        let work_budget = work::left();
+
         self.history()
             .visit_many(Family::History, &keys_of(ids), &mut |position, value| {
-                done += work::RECORD + work::KEY + 2 * work::of_bytes(value.len());
+                work_done += work::RECORD + work::KEY + 2 * work::of_bytes(value.len());
                 match Record::pair_in(value) {
                     Ok(pair) => pairs[position] = Bytes::copy_from_slice(pair),
                     Err(error) => unreadable = Some(Error::unreadable(ids[position], error)),
                 }
-                // Pairs arrive in the order of their writing, so later ones may have to make room.
+
+                // Pairs don't arrive in the order of `ids`. Stay within the limit by dropping pairs from the end.
                 bytes += pairs[position].len();
                 while let Some(last) = pairs.pop_if(|last| bytes - last.len() > max_bytes) {
                     bytes -= last.len();
                 }
-                if done > most { 0 } else { pairs.len() }
+                // Tell the engine how many of the first `ids` are still wanted.
+                if work_done > work_budget {
+                    WANT_NO_MORE_KEYS
+                } else {
+                    pairs.len()
+                }
             })?;
-        work::add(done);
+        work::add(work_done);
         work::check(0)?;
-        let missing = || Some(Error::missing(ids[pairs.iter().position(Bytes::is_empty)?]));
-        self.signal_damage(unreadable.or_else(missing).map_or(Ok(pairs), Err))
+
+        if let Some(error) = unreadable {
+            return self.signal_damage(Err(error));
+        }
+        // A real pair has a key, so an empty slot was never filled.
+        if let Some(missing) = pairs.iter().position(Bytes::is_empty) {
+            return self.signal_damage(Err(Error::missing(ids[missing])));
+        }
+        Ok(pairs)
     }
 }
 
-impl Source for PublishedState {
+impl ReadSource for PublishedState {
     fn base(&self) -> &PublishedState {
         self
     }

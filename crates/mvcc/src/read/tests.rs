@@ -8,7 +8,7 @@ use stentor_proto::etcdserverpb::{
 };
 
 use crate::engine::memory::MemoryEngine;
-use crate::internal::{Encoder, FirstPairs};
+use crate::internal::{FirstPairs, TwoPassEncoder};
 use crate::{Options, Store, work};
 
 fn key(n: u32) -> Bytes {
@@ -43,8 +43,8 @@ fn filled(keys: u32, cache_bytes: usize) -> Store {
     store
 }
 
-fn encoder(store: &Store, request: &RangeRequest) -> Encoder {
-    Encoder::range(&store.view(), request, &ResponseHeader::default()).unwrap()
+fn encoder(store: &Store, request: &RangeRequest) -> TwoPassEncoder {
+    TwoPassEncoder::range(&store.view(), request, &ResponseHeader::default()).unwrap()
 }
 
 fn list(store: &Store, request: &RangeRequest) -> RangeResponse {
@@ -57,34 +57,14 @@ fn a_response_is_the_same_in_any_memory_whatever_happens_meanwhile() {
     let store = filled(300, 1 << 20);
     let mut overtaken = 0;
     let mut whole = 0;
+
     for _ in 0..1_000 {
-        let newest = store.view().revision().get();
-        let readable = store
-            .view()
-            .compacted()
-            .map_or(1, |compacted| compacted.get())..=newest;
-        let mut sometimes = |range| {
-            if rng.random_ratio(1, 5) {
-                rng.random_range(range)
-            } else {
-                0
-            }
-        };
-        let request = RangeRequest {
-            key: key(sometimes(0..=300) as u32),
-            limit: sometimes(1..=200),
-            revision: sometimes(readable),
-            sort_order: sometimes(1..=2) as i32,
-            sort_target: sometimes(1..=4) as i32,
-            keys_only: sometimes(1..=1) == 1,
-            min_mod_revision: sometimes(1..=newest),
-            max_create_revision: sometimes(1..=newest),
-            ..all()
-        };
+        let request = any_range(&store, &mut rng);
         let expected = RangeResponse::from(store.view().range(&request).unwrap()).encode_to_vec();
         let room = 1 << rng.random_range(10..19);
         let mut encoder = encoder(&store, &request);
         let mut message = Vec::new();
+
         while !encoder.is_measured() || encoder.remaining() > 0 {
             if encoder.is_measured() {
                 encoder.take(usize::MAX, &mut message);
@@ -96,33 +76,66 @@ fn a_response_is_the_same_in_any_memory_whatever_happens_meanwhile() {
                 encoder.shrink_to(room);
                 whole += usize::from(encoder.is_measured() && encoder.memory_bytes() > 0);
             }
+
             encoder.shrink_order_to(room);
             assert!(encoder.memory_bytes() <= 2 * room);
             overtaken += usize::from(!encoder.follow(&store.view()).indexes.is_empty());
-            let n = rng.random_range(0..300);
-            match rng.random_range(0..100) {
-                // This would never end if the encoder had a view.
-                0 if store.compact(store.view().revision()).is_ok() => {
-                    store.finish_compactions().unwrap()
-                }
-                1..4 => drop(
-                    store
-                        .delete_range(DeleteRangeRequest {
-                            key: key(n),
-                            ..Default::default()
-                        })
-                        .unwrap(),
-                ),
-                4..15 => put(&store, n, vec![rng.random(); 1 << rng.random_range(0..12)]),
-                _ => {}
-            }
+            maybe_write(&store, &mut rng);
         }
+
         assert!(message == expected, "{request:?} in {room} bytes");
     }
+
     assert!(
         overtaken > 1_000 && whole > 100 && store.cache_bytes() > 0,
         "{overtaken}, {whole}"
     );
+}
+
+/// Returns a request with a few random options.
+fn any_range(store: &Store, rng: &mut StdRng) -> RangeRequest {
+    let view = store.view();
+    let newest = view.revision().get();
+    let oldest = view.compacted().map_or(1, |compacted| compacted.get());
+
+    RangeRequest {
+        key: key(sometimes(rng, 0, 300) as u32),
+        limit: sometimes(rng, 1, 200),
+        revision: sometimes(rng, oldest, newest),
+        sort_order: sometimes(rng, 1, 2) as i32,
+        sort_target: sometimes(rng, 1, 4) as i32,
+        keys_only: sometimes(rng, 1, 1) == 1,
+        min_mod_revision: sometimes(rng, 1, newest),
+        max_create_revision: sometimes(rng, 1, newest),
+        ..all()
+    }
+}
+
+/// Returns a number from `min` to `max` in one of five calls, and otherwise 0.
+fn sometimes(rng: &mut StdRng, min: i64, max: i64) -> i64 {
+    if rng.random_ratio(1, 5) {
+        rng.random_range(min..=max)
+    } else {
+        0
+    }
+}
+
+/// Now and then compacts the store, or changes a key.
+fn maybe_write(store: &Store, rng: &mut StdRng) {
+    let n = rng.random_range(0..300);
+    match rng.random_range(0..100) {
+        // This would never end if the encoder had a view.
+        0 if store.compact(store.view().revision()).is_ok() => store.finish_compactions().unwrap(),
+        1..4 => {
+            let delete = DeleteRangeRequest {
+                key: key(n),
+                ..Default::default()
+            };
+            store.delete_range(delete).unwrap();
+        }
+        4..15 => put(store, n, vec![rng.random(); 1 << rng.random_range(0..12)]),
+        _ => {}
+    }
 }
 
 #[test]
@@ -203,32 +216,38 @@ fn the_cache_keeps_only_what_is_read_again_and_again() {
         key: key(n),
         ..Default::default()
     });
+
     for (requests, max_bytes) in [
         (Vec::from_iter(pages), 20_000),
         (Vec::from_iter(gets), 150_000),
     ] {
         let store = filled(1_000, 1 << 20);
-        let scan = || {
-            work::measure(|| {
-                requests
-                    .iter()
-                    .for_each(|request| drop(list(&store, request)))
-            })
-            .1
-        };
-        let uncached = scan();
+
+        let uncached = work_of(&store, &requests);
         assert!(
             store.cache_bytes() < max_bytes,
             "a scan has left {} bytes",
             store.cache_bytes()
         );
-        scan();
-        assert!(scan() < uncached / 4);
+
+        work_of(&store, &requests);
+        assert!(work_of(&store, &requests) < uncached / 4);
+
         store.expire_cache();
         assert!(store.cache_bytes() > 100_000);
         store.expire_cache();
         assert_eq!(store.cache_bytes(), 0);
     }
+}
+
+/// Serves the requests, and returns the work that this took.
+fn work_of(store: &Store, requests: &[RangeRequest]) -> u64 {
+    let ((), work) = work::measure(|| {
+        for request in requests {
+            list(store, request);
+        }
+    });
+    work
 }
 
 #[test]

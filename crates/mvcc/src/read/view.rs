@@ -7,10 +7,12 @@ use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use super::range;
-use super::source::{Source, decode, keys_of};
+use super::source::{ReadSource, decode, keys_of};
 use super::state::PublishedState;
-use crate::engine::Family;
-use crate::history::record::Parts;
+use crate::checksum::Sums;
+use crate::engine::{Family, WANT_ALL_KEYS, WANT_NO_MORE_KEYS};
+use crate::key_index::IndexView;
+use crate::record::RecordParts;
 use crate::{Attachments, ChangeId, Error, LogPosition, RangeResult, Record, work};
 
 /// Number of records (about 0.1 ms) after which a scan yields the CPU. Otherwise the kernel could let other threads
@@ -42,6 +44,12 @@ impl View {
         &self.state
     }
 
+    /// Returns the key index. Only for Stentor's own crates.
+    #[doc(hidden)]
+    pub fn index(&self) -> &IndexView {
+        &self.state.index
+    }
+
     /// Returns the newest revision.
     pub fn revision(&self) -> Revision {
         self.state.revision
@@ -53,8 +61,8 @@ impl View {
         self.state.compacted
     }
 
-    /// Returns the revision from which all changes, and the pairs that they have replaced, are still in the engine,
-    /// even if they are compacted.
+    /// Returns the revision from which all changes, and the pairs that they replaced, are still in the engine, even if
+    /// they are compacted.
     pub fn complete_from(&self) -> Revision {
         self.state
             .compaction_finished
@@ -79,6 +87,20 @@ impl View {
         self.state
             .sums
             .checksum(self.state.revision, self.state.compacted)
+    }
+
+    /// Returns the checksum of all changes of keys up to a revision, which tells histories with the same revisions
+    /// apart. Reads and subtracts the later changes, so `revision` must not precede [`View::complete_from`].
+    pub(crate) fn history_sum(&self, revision: Revision) -> Result<u64, Error> {
+        let mut later = Sums::default();
+        if revision < self.revision() {
+            let end = self.revision().next();
+            for record in self.records_between(revision.next().into(), end.into())? {
+                later.add_change(&record?);
+            }
+        }
+
+        Ok(self.state.sums.history.wrapping_sub(later.history))
     }
 
     /// Returns the size in bytes of all keys and values in history, including older revisions.
@@ -130,9 +152,11 @@ impl View {
         let Some(found) = self.state.index.get(key, at) else {
             return Ok(None);
         };
-        let record = match self.is_compacted(at) {
-            true => self.state.replaced_record(found.change)?,
-            false => self.state.record(found.change)?,
+
+        let record = if self.is_compacted(at) {
+            self.state.replaced_record(found.change)?
+        } else {
+            self.state.record(found.change)?
         };
         self.state.pair_of(&record).map(Some)
     }
@@ -148,20 +172,20 @@ impl View {
     /// # Errors
     /// Returns an error if the storage engine fails.
     pub fn pair_before(&self, change: &Record) -> Result<Option<KeyValue>, Error> {
-        let Some(before) = change
-            .previous
-            .filter(|before| before.revision < change.id.revision)
-        else {
+        let Some(before) = change.previous_in_earlier_revision() else {
             return self.pair_at(change.key(), change.id.revision.previous());
         };
+
         let record = self.state.replaced_record(before).inspect_err(|error| {
-            // Compaction keeps the put that a readable change has replaced, but not a tombstone.
+            // Compaction may remove a replaced tombstone, but never the put that a readable change replaced. So only a
+            // failure to read such a put is damage.
             let replaces_put =
                 change.is_delete() || change.pair().is_ok_and(|pair| pair.version > 1);
             if replaces_put && !self.is_compacted(change.id.revision) {
                 self.state.engine.damage().raise(error);
             }
         })?;
+
         if record.is_delete() {
             return Ok(None);
         }
@@ -171,8 +195,8 @@ impl View {
     /// Reads the [previous pairs](View::pair_before) of many changes together, in parallel if they are on disk.
     /// Returns them encoded, in the order of `changes`.
     ///
-    /// `None` means "not read", so [`View::pair_before`] has to be called for that change. This is the case once the pairs
-    /// exceed `max_bytes`, and wherever a change hasn't simply replaced a put of an earlier revision.
+    /// `None` means "not read": call [`View::pair_before`] for that change. This happens once the pairs exceed
+    /// `max_bytes`, and for each change that didn't replace a put of an earlier revision.
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
@@ -185,35 +209,37 @@ impl View {
         let mut positions = Vec::new();
         let mut keys = Vec::new();
         for (at, change) in changes.iter().enumerate() {
-            let Some(before) = change
-                .previous
-                .filter(|before| before.revision < change.id.revision)
-            else {
+            let Some(before) = change.previous_in_earlier_revision() else {
                 continue;
             };
             match self.state.cache.record(before) {
-                Some(record) => {
-                    pairs[at] = (!record.is_delete()).then(|| record.encoded_pair().clone())
-                }
+                Some(record) if record.is_delete() => {}
+                Some(record) => pairs[at] = Some(record.encoded_pair().clone()),
                 None => {
                     positions.push(at);
                     keys.push(before.to_bytes());
                 }
             }
         }
+
         let mut records = 0;
         let mut bytes = 0;
         self.state
             .engine
             .visit_many(Family::History, &keys, &mut |n, value| {
-                pairs[positions[n]] = Parts::parse(value)
+                pairs[positions[n]] = RecordParts::parse(value)
                     .ok()
                     .and_then(|parts| parts.put())
                     .map(Bytes::copy_from_slice);
                 records += 1;
                 bytes += value.len();
-                if bytes > max_bytes { 0 } else { usize::MAX }
+                if bytes > max_bytes {
+                    WANT_NO_MORE_KEYS
+                } else {
+                    WANT_ALL_KEYS
+                }
             })?;
+
         work::add(records * work::RECORD + work::of_bytes(bytes));
         Ok(pairs)
     }
@@ -236,8 +262,8 @@ impl View {
         self.scan(from, to.next().into(), Cpu::Keep)
     }
 
-    /// Returns the record of a change that this view can read: one in its [history](View::history), one that such a
-    /// change has replaced, or one that the key index finds. Doesn't fill the cache.
+    /// Returns the record of a change that this view can read: a change in its [history](View::history), the change
+    /// that it replaced, or a change that the key index finds. Only large records enter the cache.
     ///
     /// # Errors
     /// Returns [`Error::Record`] if there is no such change, or an error of the storage engine.
@@ -245,8 +271,8 @@ impl View {
         self.state.replaced_record(id)
     }
 
-    /// Reads the records of changes that the key index has found, given in ascending order. Returns only the
-    /// first ones if these take more than `max_bytes` of memory, but at least one.
+    /// Reads the records of `ids`, which must come from the key index and be in ascending order. If the records take
+    /// more than `max_bytes` of memory, returns only a prefix of them, but at least one.
     ///
     /// # Errors
     /// Returns [`Error::Record`] if a record is missing or invalid, or an error of the storage engine.
@@ -265,6 +291,7 @@ impl View {
                 }
                 wanted
             })?;
+
         let records = ids.iter().zip(values).take(wanted).map(|(id, value)| {
             let value = self
                 .state
@@ -288,7 +315,7 @@ impl View {
         self.scan(from, before, Cpu::Yield)
     }
 
-    /// Like [`View::records_between`], but may keep the CPU.
+    /// Like [`View::records_between`], but yields the CPU only with [`Cpu::Yield`].
     pub(crate) fn scan(
         &self,
         from: ChangeId,
@@ -299,6 +326,7 @@ impl View {
             self.state
                 .engine
                 .scan(Family::History, &from.to_bytes(), Some(&before.to_bytes()))?;
+
         Ok(scan.enumerate().map(move |(n, entry)| {
             if cpu == Cpu::Yield && n % RECORDS_PER_YIELD == RECORDS_PER_YIELD - 1 {
                 thread::yield_now();
@@ -351,6 +379,7 @@ mod tests {
         let pairs = view.pairs_before(&changes, usize::MAX).unwrap();
         assert_eq!(pairs, records.iter().map(single).collect::<Vec<_>>());
         assert_eq!(pairs.iter().flatten().count(), 3);
+
         let within_limit = view
             .pairs_before(&changes, 50)
             .unwrap()

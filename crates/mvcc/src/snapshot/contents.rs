@@ -4,17 +4,17 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 use prost::Message;
-use stentor_proto::snapshot::{BLOCK, read_header};
 use stentor_proto::storagepb::{SnapshotEnd, SnapshotHeader};
 
-use super::frame::{CHECKSUM, FRAME_BYTES, HEAD, Kind, check, parse_head, take_entry};
-use super::{RestoreError, Trailer, damaged};
+use super::frame::{CHECKSUM, FRAME_BYTES, HEAD, SnapshotFrameKind, check, parse_head, take_entry};
+use super::{RestoreError, Trailer, damage_error};
 use crate::engine::Family;
+use crate::snapshot::header::{BLOCK, read_header};
 use crate::{ChangeId, ProgressLog, Record, meta};
 
 /// Part of a snapshot's contents.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Content {
+pub enum SnapshotItem {
     /// Change of a key. Changes have ascending ids.
     Change(Record),
     /// Record of an [`Extension`](crate::Extension).
@@ -49,13 +49,13 @@ impl<R: Read> SnapshotContents<R> {
         &self.frames.header
     }
 
-    fn next_content(&mut self) -> Result<Option<Content>, RestoreError> {
-        while let Some(Entry { key, value, change }) = self.frames.next_entry()? {
+    fn next_content(&mut self) -> Result<Option<SnapshotItem>, RestoreError> {
+        while let Some(SnapshotEntry { key, value, change }) = self.frames.next_entry()? {
             match change {
-                Some(record) => return Ok(Some(Content::Change(record))),
+                Some(record) => return Ok(Some(SnapshotItem::Change(record))),
                 // The header has the same information.
                 None if meta::is_own(&key) => {}
-                None => return Ok(Some(Content::ExtensionRecord { key, value })),
+                None => return Ok(Some(SnapshotItem::ExtensionRecord { key, value })),
             }
         }
         Ok(None)
@@ -63,7 +63,7 @@ impl<R: Read> SnapshotContents<R> {
 }
 
 impl<R: Read> Iterator for SnapshotContents<R> {
-    type Item = Result<Content, RestoreError>;
+    type Item = Result<SnapshotItem, RestoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.has_failed {
@@ -86,7 +86,7 @@ pub fn verify(reader: &mut dyn Read) -> Result<SnapshotHeader, RestoreError> {
 }
 
 /// An entry of the engine.
-pub(super) struct Entry {
+pub(super) struct SnapshotEntry {
     pub(super) key: Bytes,
     pub(super) value: Bytes,
     /// The decoded entry, if it belongs to history.
@@ -95,7 +95,7 @@ pub(super) struct Entry {
 
 /// Reads a snapshot frame by frame. Verifies checksums, the changes and their order, and that nothing is missing.
 pub(super) struct FrameReader<R> {
-    source: Source<R>,
+    source: ChecksummedInput<R>,
     pub(super) header: SnapshotHeader,
     pub(super) log: Option<ProgressLog>,
     /// The rest of the current frame.
@@ -111,7 +111,7 @@ impl<R: Read> FrameReader<R> {
         reader: R,
         trailer: Option<Trailer>,
     ) -> Result<FrameReader<R>, RestoreError> {
-        let mut source = Source {
+        let mut source = ChecksummedInput {
             reader,
             position: 0,
             trailer,
@@ -130,13 +130,14 @@ impl<R: Read> FrameReader<R> {
     }
 
     /// Returns the next entry, or `None` at the end.
-    pub(super) fn next_entry(&mut self) -> Result<Option<Entry>, RestoreError> {
+    pub(super) fn next_entry(&mut self) -> Result<Option<SnapshotEntry>, RestoreError> {
         while self.payload.is_empty() {
             if self.has_ended {
                 return Ok(None);
             }
             self.next_frame()?;
         }
+
         let (family, key, value) = take_entry(&mut self.payload)?;
         let change = match family {
             Family::History => {
@@ -148,7 +149,7 @@ impl<R: Read> FrameReader<R> {
                 None
             }
         };
-        Ok(Some(Entry { key, value, change }))
+        Ok(Some(SnapshotEntry { key, value, change }))
     }
 
     fn next_frame(&mut self) -> Result<(), RestoreError> {
@@ -156,40 +157,46 @@ impl<R: Read> FrameReader<R> {
         if let Some(log) = &self.log {
             log.add(payload.len() as u64);
         }
-        if kind == Kind::Entries {
+
+        if kind == SnapshotFrameKind::Entries {
             self.payload = payload;
             return Ok(());
         }
-        if SnapshotEnd::decode(payload).map_err(|_| damaged("its end is malformed"))? != self.counts
-        {
-            return Err(damaged("entries are missing"));
+
+        let expected =
+            SnapshotEnd::decode(payload).map_err(|_| damage_error("its end is malformed"))?;
+        if expected != self.counts {
+            return Err(damage_error("entries are missing"));
         }
+
         self.source.finish()?;
         self.has_ended = true;
         Ok(())
     }
 
     fn check_change(&mut self, key: &[u8], value: Bytes) -> Result<Record, RestoreError> {
-        let id = ChangeId::from_bytes(key).ok_or_else(|| damaged("a change without a revision"))?;
+        let id =
+            ChangeId::from_bytes(key).ok_or_else(|| damage_error("a change without a revision"))?;
         if self.last_change.is_some_and(|last| id <= last)
             || id.revision.get() > self.header.revision
         {
-            return Err(damaged(format!("change {id} is out of place")));
+            return Err(damage_error(format!("change {id} is out of place")));
         }
+
         self.last_change = Some(id);
-        Record::decode(id, value).map_err(|e| damaged(format!("change {id}: {e}")))
+        Record::decode(id, value).map_err(|e| damage_error(format!("change {id}: {e}")))
     }
 }
 
 /// Reads the stream and computes its checksum.
-struct Source<R> {
+struct ChecksummedInput<R> {
     reader: R,
     position: u64,
     /// Missing if the stream has none.
     trailer: Option<Trailer>,
 }
 
-impl<R: Read> Read for Source<R> {
+impl<R: Read> Read for ChecksummedInput<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let len = self.reader.read(into)?;
         if let Some(trailer) = &mut self.trailer {
@@ -200,16 +207,17 @@ impl<R: Read> Read for Source<R> {
     }
 }
 
-impl<R: Read> Source<R> {
+impl<R: Read> ChecksummedInput<R> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], RestoreError> {
         let mut bytes = [0; N];
         self.read_exact(&mut bytes).map_err(read_error)?;
         Ok(bytes)
     }
 
-    fn frame(&mut self) -> Result<(Kind, Bytes), RestoreError> {
+    fn frame(&mut self) -> Result<(SnapshotFrameKind, Bytes), RestoreError> {
         let head: [u8; HEAD] = self.array()?;
         let (kind, len) = parse_head(head)?;
+
         // Allocate as data arrives, since a corrupt length could be huge.
         let mut payload = Vec::new();
         while payload.len() < len as usize {
@@ -217,6 +225,7 @@ impl<R: Read> Source<R> {
             payload.resize((len as usize).min(start + 2 * FRAME_BYTES), 0);
             self.read_exact(&mut payload[start..]).map_err(read_error)?;
         }
+
         check(head, &payload, self.array::<CHECKSUM>()?)?;
         Ok((kind, payload.into()))
     }
@@ -230,24 +239,26 @@ impl<R: Read> Source<R> {
             .read_to_end(&mut padding)
             .map_err(read_error)?;
         if padding.len() < missing as usize || padding.iter().any(|byte| *byte != 0) {
-            return Err(damaged("its end is cut short or overwritten"));
+            return Err(damage_error("its end is cut short or overwritten"));
         }
+
         let Some(trailer) = self.trailer.take() else {
             return Ok(());
         };
         if self.array::<32>()? != trailer.finish() {
-            return Err(damaged("its SHA-256 is another one"));
+            return Err(damage_error("its SHA-256 is another one"));
         }
+
         match self.read(&mut [0]).map_err(RestoreError::Read)? {
             0 => Ok(()),
-            _ => Err(damaged("something follows its end")),
+            _ => Err(damage_error("something follows its end")),
         }
     }
 }
 
 fn read_error(error: io::Error) -> RestoreError {
     match error.kind() {
-        io::ErrorKind::UnexpectedEof => damaged("it ends too early"),
+        io::ErrorKind::UnexpectedEof => damage_error("it ends too early"),
         _ => RestoreError::Read(error),
     }
 }

@@ -11,6 +11,7 @@
 
 pub(crate) mod contents;
 mod frame;
+pub(crate) mod header;
 mod reader;
 mod restore;
 pub(crate) mod uncached;
@@ -35,7 +36,7 @@ pub enum RestoreError {
     NotEmpty,
     /// The data is not a snapshot, or has another version.
     #[error(transparent)]
-    Header(#[from] stentor_proto::snapshot::HeaderError),
+    Header(#[from] header::HeaderError),
     /// The snapshot is corrupt.
     #[error("the snapshot is damaged ({0}): fetch it again")]
     Damaged(String),
@@ -58,7 +59,7 @@ pub enum RestoreError {
     Engine(#[from] EngineError),
 }
 
-fn damaged(detail: impl Into<String>) -> RestoreError {
+fn damage_error(detail: impl Into<String>) -> RestoreError {
     RestoreError::Damaged(detail.into())
 }
 
@@ -66,7 +67,7 @@ impl From<Error> for RestoreError {
     fn from(error: Error) -> RestoreError {
         match error {
             Error::Engine(error) => RestoreError::Engine(error),
-            other => damaged(other.to_string()),
+            other => damage_error(other.to_string()),
         }
     }
 }

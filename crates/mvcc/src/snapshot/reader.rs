@@ -5,22 +5,22 @@ use std::thread;
 
 use bytes::Bytes;
 use stentor_proto::Revision;
-use stentor_proto::snapshot::FORMAT;
 use stentor_proto::storagepb::SnapshotHeader;
 
-use super::frame::{Encoder, FRAME_BYTES};
+use super::frame::{FRAME_BYTES, FrameEncoder};
 use crate::discarded::transfer::Sender;
 use crate::engine::Family;
-use crate::history::record::Parts;
 use crate::key_index::KeyIndex;
 use crate::read::footprint::{Footprint, Moment};
 use crate::read::view::RECORDS_PER_YIELD;
+use crate::record::RecordParts;
+use crate::snapshot::header::FORMAT;
 use crate::{ChangeId, Error, Extension, ProgressLog, Store, View, meta, work};
 
 /// Minimum number of bytes that a step reads, since each one has to find its place in history.
 const STEP_BYTES: usize = 512 << 10;
 
-/// [Work](work) after which a step ends, even if it has found nothing to keep. About 10 ms.
+/// [Work](work) after which a step ends, even if it found nothing to include. About 10 ms.
 const STEP_WORK: u64 = 10_000_000;
 
 /// Creates a snapshot chunk by chunk, in one pass over history. Holds a [`View`], so compaction keeps the data that was
@@ -28,7 +28,7 @@ const STEP_WORK: u64 = 10_000_000;
 pub struct SnapshotReader {
     view: View,
     header: SnapshotHeader,
-    encoder: Encoder,
+    encoder: FrameEncoder,
     /// Start of the history that was not read yet; `None` after the end.
     next: Option<ChangeId>,
     /// Logical size in bytes of the records that were not read yet, including those that will be left out.
@@ -65,12 +65,11 @@ impl<E: Extension> Store<E> {
     ) -> Result<SnapshotReader, Error> {
         let compacted = view.compacted();
         // The snapshot omits everything that reclaiming space would delete.
-        records.extend(compacted.map(|at| {
-            (
-                meta::COMPACTION.to_vec(),
-                meta::encode_compaction(at, at, at),
-            )
-        }));
+        if let Some(at) = compacted {
+            let compaction = meta::encode_compaction(at, at, at);
+            records.push((meta::COMPACTION.to_vec(), compaction));
+        }
+
         let header = SnapshotHeader {
             format: FORMAT,
             revision: view.revision().get(),
@@ -82,7 +81,7 @@ impl<E: Extension> Store<E> {
         };
         Ok(SnapshotReader {
             view: view.clone(),
-            encoder: Encoder::new(&header, records),
+            encoder: FrameEncoder::new(&header, records),
             header,
             next: Some(Revision::ZERO.into()),
             unread_bytes: view.logical_bytes(),
@@ -93,7 +92,7 @@ impl<E: Extension> Store<E> {
     }
 
     /// Like [`Store::snapshot_with`], for a replica that continues this store's history. It includes the tombstones of
-    /// compacted deletes, so that watchers [can resume](View::survey) there as they can here.
+    /// compacted deletes, so that watchers [can resume](View::survey) on the replica just as on this store.
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.
@@ -115,11 +114,13 @@ impl SnapshotReader {
     /// Returns an estimate of the bytes that were not returned yet, without a [trailer](super::Trailer). It is 0 only at
     /// the end. It includes compacted history whose space was not reclaimed, and omits about 15 bytes of each change.
     pub fn remaining_bytes(&self) -> u64 {
+        let ready = self.encoder.ready() as u64;
+        if self.next.is_none() {
+            return ready;
+        }
+
         let tombstones = self.tombstones.as_ref().map_or(0, Sender::remaining_bytes);
-        self.encoder.ready() as u64
-            + self
-                .next
-                .map_or(0, |_| self.unread_bytes.max(1) + tombstones)
+        ready + self.unread_bytes.max(1) + tombstones
     }
 
     /// Returns the header of the snapshot.
@@ -132,15 +133,17 @@ impl SnapshotReader {
         &self.view
     }
 
-    /// Lets compaction go on without waiting for the snapshot, whose bytes stay the same. Returns what it keeps instead.
-    /// Call this at most once, and don't use [`SnapshotReader::view`] afterwards.
+    /// Pins the engine's content, so that compaction no longer waits for the snapshot, whose bytes stay the same.
+    /// Returns the data that the snapshot still keeps alive. Call this at most once, and don't use
+    /// [`SnapshotReader::view`] afterwards.
     #[doc(hidden)]
     pub fn detach(&mut self) -> Footprint {
         let mut state = self.view.state().detached(self.view.state().pin());
         let mut footprint = Footprint::default();
         footprint.pinned_at = Some(Moment::of(&self.view));
 
-        // The index only tells what to leave out, and which tombstones are in no file yet.
+        // The index is only needed to skip compacted changes, and to find deletes that aren't in a tombstone file yet.
+        // Neither exist once the compaction's space is reclaimed.
         let is_reclaimed = state.compacted <= Some(state.compaction_finished);
         if is_reclaimed {
             state.index = KeyIndex::new().view();
@@ -164,35 +167,59 @@ impl SnapshotReader {
     /// Returns an error if the storage engine fails.
     pub fn next_chunk(&mut self, max: usize) -> Result<Option<Bytes>, Error> {
         let max = max.max(1);
-        if let Some(from) = self
-            .next
-            .filter(|_| self.encoder.taken() > 0 && self.encoder.ready() < max)
+        let is_first_chunk = self.encoder.taken() == 0;
+        if let Some(from) = self.next
+            && !is_first_chunk
+            && self.encoder.ready() < max
         {
             let stepped = self.step(from, max.max(STEP_BYTES));
             self.view.state().signal_damage(stepped)?;
         }
-        Ok(Some(self.encoder.take(max)).filter(|chunk| !chunk.is_empty()))
+
+        let chunk = self.encoder.take(max);
+        Ok((!chunk.is_empty()).then_some(chunk))
     }
 
-    /// Reads history until `wanted` bytes are ready, or the work of a step is done.
-    fn step(&mut self, from: ChangeId, wanted: usize) -> Result<(), Error> {
+    /// Continues the snapshot until `wanted_bytes` bytes are ready, or the work of a step is done.
+    fn step(&mut self, from: ChangeId, wanted_bytes: usize) -> Result<(), Error> {
+        let has_more = self.add_history(from, wanted_bytes)? || self.add_tombstones(wanted_bytes);
+
+        if !has_more {
+            self.end();
+        } else if self.encoder.ready() == 0 {
+            // Even an empty frame shows the receiver that the sender is still there.
+            self.encoder.finish_frame();
+        }
+        Ok(())
+    }
+
+    /// Returns the compacted revision, unless all space of that compaction was reclaimed.
+    fn unreclaimed_compaction(&self) -> Result<Option<Revision>, Error> {
+        let state = self.view.state();
+        // Ask the engine, since reclaiming continues while the view is held.
+        let finished =
+            meta::compaction(state.history())?.map_or(0, |compaction| compaction.finished);
+        // `detach` drops the index based on `compaction_finished`, so never use a lower value.
+        let finished = finished.max(state.compaction_finished.get());
+
+        Ok(state
+            .compacted
+            .filter(|compacted| compacted.get() > finished))
+    }
+
+    /// Adds the changes from `from` on, within the limits of a step. Returns whether there may be more.
+    fn add_history(&mut self, from: ChangeId, wanted_bytes: usize) -> Result<bool, Error> {
         let state = self.view.state().clone();
         let engine = state.history();
-        // Asks the engine, since reclaiming continues while the view is held.
-        let finished = meta::compaction(engine)?.map_or(0, |compaction| compaction.finished);
-        // A detached snapshot has relied on the state's value when it dropped its index.
-        let finished = finished.max(state.compaction_finished.get());
-        let unreclaimed = self
-            .view
-            .compacted()
-            .filter(|compacted| compacted.get() > finished);
+        let unreclaimed = self.unreclaimed_compaction()?;
         let end = ChangeId::from(self.view.revision().next());
         self.encoder
-            .reserve(self.unread_bytes.min(wanted as u64) as usize + 2 * FRAME_BYTES);
-        let unread_bytes = self.unread_bytes;
+            .reserve(self.unread_bytes.min(wanted_bytes as u64) as usize + 2 * FRAME_BYTES);
+
+        let unread_before = self.unread_bytes;
         let mut records = 0;
-        let mut done = 0;
-        let mut stopped = None;
+        let mut work_done = 0;
+        let mut stop_result = None;
         engine.visit(
             Family::History,
             &from.to_bytes(),
@@ -200,37 +227,39 @@ impl SnapshotReader {
             &mut |key, value| {
                 let (added, work) = work::measure(|| self.add(key, value, unreclaimed));
                 records += 1;
-                done += work;
+                work_done += work;
                 if records % RECORDS_PER_YIELD == 0 {
                     thread::yield_now();
                 }
-                if added.is_ok() && done < STEP_WORK && self.encoder.ready() < wanted {
+
+                if added.is_ok() && work_done < STEP_WORK && self.encoder.ready() < wanted_bytes {
                     return ControlFlow::Continue(());
                 }
-                stopped = Some(added);
+                stop_result = Some(added);
                 ControlFlow::Break(())
             },
         )?;
-        self.progress.add(unread_bytes - self.unread_bytes);
-        if stopped.transpose()?.is_none() && !self.add_tombstones(wanted) {
-            self.end();
-        } else if self.encoder.ready() == 0 {
-            // Even an empty frame shows the receiver that we are still there.
-            self.encoder.finish_frame();
+
+        self.progress.add(unread_before - self.unread_bytes);
+        match stop_result {
+            Some(Err(error)) => Err(error),
+            Some(Ok(())) => Ok(true),
+            None => Ok(false),
         }
-        Ok(())
     }
 
-    /// Adds tombstones until `wanted` bytes are ready. Returns whether there are more.
-    fn add_tombstones(&mut self, wanted: usize) -> bool {
+    /// Adds tombstones until `wanted_bytes` bytes are ready. Returns whether there are more.
+    fn add_tombstones(&mut self, wanted_bytes: usize) -> bool {
         let Some(sender) = &mut self.tombstones else {
             return false;
         };
+        let compacted = self.view.compacted().unwrap_or_default();
+
         let encoder = &mut self.encoder;
-        while sender.step(&self.view, &mut |key, value| {
+        while sender.step(self.view.index(), compacted, &mut |key, value| {
             encoder.entry(Family::Meta, key, value)
         }) {
-            if encoder.ready() >= wanted {
+            if encoder.ready() >= wanted_bytes {
                 return true;
             }
         }
@@ -245,27 +274,30 @@ impl SnapshotReader {
         unreclaimed: Option<Revision>,
     ) -> Result<(), Error> {
         work::add_record(value.len());
-        let (id, record) = Parts::of_entry(key, value)?;
-        let is_kept = unreclaimed
-            .filter(|compacted| id.revision < *compacted)
-            .is_none_or(|compacted| {
+        let (id, record) = RecordParts::of_entry(key, value)?;
+
+        let is_kept = match unreclaimed {
+            // Below the compacted revision, only a key's last change survives, and only if it is a put.
+            Some(compacted) if id.revision < compacted => {
                 let last = self
                     .view
-                    .state()
-                    .index
+                    .index()
                     .change_at(record.key(), compacted.previous());
                 last.is_some_and(|last| last.id == id && !last.tombstone)
-            });
+            }
+            _ => true,
+        };
         if is_kept {
             self.encoder.entry(Family::History, key, value);
             self.kept_bytes += record.logical_bytes();
         }
+
         self.unread_bytes = self.unread_bytes.saturating_sub(record.logical_bytes());
         self.next = Some(id.next());
         Ok(())
     }
 
-    /// Adds the last records. That of the store's progress has the size of all that was kept.
+    /// Ends the snapshot. The record of the store's progress comes last, since it has the size of all included changes.
     fn end(&mut self) {
         let view = &self.view;
         let sums = view.state().sums;
@@ -277,6 +309,7 @@ impl SnapshotReader {
             sums,
         );
         self.encoder.entry(Family::Meta, meta::PROGRESS, &progress);
+
         self.encoder.end();
         self.next = None;
     }

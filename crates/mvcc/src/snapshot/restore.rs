@@ -8,14 +8,14 @@ use prost::Message;
 use stentor_proto::Revision;
 use stentor_proto::storagepb::{Compaction, Progress, SnapshotHeader};
 
-use super::contents::{Entry, FrameReader};
-use super::{RestoreError, Trailer, damaged};
+use super::contents::{FrameReader, SnapshotEntry};
+use super::{RestoreError, Trailer, damage_error};
 use crate::checksum::Sums;
 use crate::discarded::{Discarded, transfer};
 use crate::engine::{Batch, Durability, Engine, Family};
-use crate::store::index_checkpoint::{self, Header};
-use crate::store::runs::Sorter;
-use crate::{LogPosition, ProgressLog, meta};
+use crate::store::index_checkpoint::{self, CheckpointHeader};
+use crate::store::runs::KeySorter;
+use crate::{LogPosition, ProgressLog, Record, meta};
 
 /// Options for restoring a snapshot.
 #[derive(Clone, Copy, Debug, Default)]
@@ -106,18 +106,20 @@ pub fn restore_with(
         "bytes",
         frames.header.logical_bytes,
     ));
+
     // Sync the marker first: loaded history may survive a crash that earlier buffered writes don't.
     let mut batch = Batch::default();
     batch.put(Family::Meta, meta::RESTORING, &[][..]);
     engine.write(batch, Durability::Synced)?;
+
     let mut restorer = Restorer {
         frames,
         action: &action,
         records: Batch::default(),
         progress: None,
         compaction: None,
-        converted: Sums::default(),
-        sorter: Sorter::default(),
+        computed_sums: Sums::default(),
+        sorter: KeySorter::default(),
     };
     restorer.load_history(engine)?;
     restorer.complete(engine, options)
@@ -131,64 +133,75 @@ struct Restorer<'a> {
     records: Batch,
     progress: Option<Progress>,
     compaction: Option<Compaction>,
-    /// The snapshot of another store lacks the running checksum, so it begins with the restored changes.
-    converted: Sums,
+    /// The running checksum of the restored changes, for a snapshot that was converted from another kind of store and
+    /// has no checksum of its own.
+    computed_sums: Sums,
     /// Collects the index, so that opening the store need not read history again.
-    sorter: Sorter,
+    sorter: KeySorter,
 }
 
 impl Restorer<'_> {
     fn load_history(&mut self, engine: &dyn Engine) -> Result<(), RestoreError> {
+        // The engine takes an iterator that can't fail, so an error ends the iterator and is reported afterwards.
         let mut failed = None;
-        let changes = iter::from_fn(|| {
-            self.next_change(engine)
-                .map_err(|error| failed = Some(error))
-                .ok()
-                .flatten()
+        let changes = iter::from_fn(|| match self.next_change(engine) {
+            Ok(change) => change,
+            Err(error) => {
+                failed = Some(error);
+                None
+            }
         });
         let loaded = engine.load_history(&mut changes.fuse());
-        failed.map_or(loaded.map_err(RestoreError::from), Err)
+
+        match failed {
+            Some(error) => Err(error),
+            None => Ok(loaded?),
+        }
     }
 
+    /// Returns the next entry of history, after handling all other entries before it.
     fn next_change(&mut self, engine: &dyn Engine) -> Result<Option<(Bytes, Bytes)>, RestoreError> {
-        while let Some(Entry { key, value, change }) = self.frames.next_entry()? {
+        while let Some(SnapshotEntry { key, value, change }) = self.frames.next_entry()? {
             if let Some(name) = transfer::file_name(&key) {
                 self.save_file(engine, &name, &key, value)?;
-                continue;
-            }
-            match (change, &key[..]) {
-                (Some(record), _) => {
-                    if self
-                        .progress
-                        .is_some_and(|progress| progress.history_sum == 0)
-                    {
-                        self.converted.add_change(&record);
-                    }
-                    self.sorter.add(&record)?;
-                    return Ok(Some((key, value)));
-                }
-                (None, meta::PROGRESS) => self.progress = Some(decode(value)?),
-                (None, meta::COMPACTION) => self.compaction = Some(decode(value)?),
-                (None, meta::DISCARDED | meta::DISCARDED_DELETES) => {
-                    self.records.put(Family::Meta, key, value)
-                }
-                (None, other) => match (self.action)(other) {
-                    RecordAction::Restore if !meta::is_own(other) => {
-                        self.records.put(Family::Meta, key, value)
-                    }
-                    RecordAction::Skip => {}
-                    _ => {
-                        return Err(RestoreError::UnknownRecord(
-                            other.escape_ascii().to_string(),
-                        ));
-                    }
-                },
+            } else if let Some(record) = change {
+                self.add_change(&record)?;
+                return Ok(Some((key, value)));
+            } else {
+                self.add_meta_record(&key, value)?;
             }
         }
         Ok(None)
     }
 
-    /// Saves a file of tombstones, given its first record.
+    /// Adds a change to the index, and to the running checksum if the snapshot has none.
+    fn add_change(&mut self, record: &Record) -> Result<(), RestoreError> {
+        if let Some(progress) = self.progress
+            && progress.history_sum == 0
+        {
+            self.computed_sums.add_change(record);
+        }
+        Ok(self.sorter.add(record)?)
+    }
+
+    /// Keeps a record outside of history for [`Restorer::complete`].
+    fn add_meta_record(&mut self, key: &[u8], value: Bytes) -> Result<(), RestoreError> {
+        match key {
+            meta::PROGRESS => self.progress = Some(decode(value)?),
+            meta::COMPACTION => self.compaction = Some(decode(value)?),
+            meta::DISCARDED | meta::DISCARDED_DELETES => self.records.put(Family::Meta, key, value),
+            _ => match (self.action)(key) {
+                RecordAction::Restore if !meta::is_own(key) => {
+                    self.records.put(Family::Meta, key, value)
+                }
+                RecordAction::Skip => {}
+                _ => return Err(RestoreError::UnknownRecord(key.escape_ascii().to_string())),
+            },
+        }
+        Ok(())
+    }
+
+    /// Saves a file of tombstones. `piece` is the value of its first record; an empty record ends the file.
     fn save_file(
         &mut self,
         engine: &dyn Engine,
@@ -196,6 +209,7 @@ impl Restorer<'_> {
         key: &[u8],
         mut piece: Bytes,
     ) -> Result<(), RestoreError> {
+        // The callback can only return an `io::Error`, so keep the original error here.
         let mut failed = None;
         let saved = engine.save_blob(name, &mut |out| {
             while !piece.is_empty() {
@@ -206,13 +220,17 @@ impl Restorer<'_> {
             }
             Ok(())
         });
-        failed.map_or(saved.map_err(RestoreError::from), Err)
+
+        match failed {
+            Some(error) => Err(error),
+            None => Ok(saved?),
+        }
     }
 
     fn next_piece(&mut self, key: &[u8]) -> Result<Bytes, RestoreError> {
         match self.frames.next_entry()? {
             Some(entry) if entry.key == key => Ok(entry.value),
-            _ => Err(damaged("a file of tombstones is cut short")),
+            _ => Err(damage_error("a file of tombstones is cut short")),
         }
     }
 
@@ -222,51 +240,22 @@ impl Restorer<'_> {
         engine: &dyn Engine,
         options: &RestoreOptions,
     ) -> Result<Restored, RestoreError> {
-        let Restorer {
-            frames,
-            records: mut batch,
-            progress,
-            compaction,
-            converted,
-            sorter,
-            ..
-        } = self;
-        let header = frames.header;
-        let mut progress = progress.ok_or_else(|| damaged("it has no revision"))?;
-        progress.history_sum = progress.history_sum.wrapping_add(converted.history);
-        if progress.revision != header.revision {
-            return Err(damaged("its revisions contradict each other"));
+        let progress = self.restored_progress(options)?;
+        let mut compaction = self.compaction;
+        if options.mark_compacted {
+            compaction.get_or_insert_default().revision = progress.revision;
         }
-        let bump = options.bump_revision;
-        let beyond = || RestoreError::Bump {
-            revision: header.revision,
-            bump,
-        };
-        progress.revision = progress
-            .revision
-            .checked_add_unsigned(bump)
-            .ok_or_else(beyond)?;
-        if let Some(LogPosition { term, index }) = options.applied {
-            progress.applied_term = term;
-            progress.applied_index = index;
-        }
-        let compaction = match options.mark_compacted {
-            true => Some(Compaction {
-                revision: progress.revision,
-                ..compaction.unwrap_or_default()
-            }),
-            false => compaction,
-        };
-        let revision =
-            |number| Revision::new(number).ok_or_else(|| damaged("a revision is negative"));
-        let checkpoint = Header {
+
+        let checkpoint = CheckpointHeader {
             revision: revision(progress.revision)?,
             compacted: revision(compaction.unwrap_or_default().revision)?,
             history_sum: progress.history_sum,
         };
-        index_checkpoint::save_sorted(engine, sorter, checkpoint)?;
-        if options.mark_compacted || bump > 0 {
-            // Watchers must not take the skipped revisions for ones without changes.
+        index_checkpoint::save_sorted(engine, self.sorter, checkpoint)?;
+
+        let mut batch = self.records;
+        if options.mark_compacted || options.bump_revision > 0 {
+            // Watchers must not conclude that nothing changed in the skipped revisions.
             Discarded::unknown_below(checkpoint.revision, checkpoint.compacted).save(&mut batch);
         }
         batch.put(Family::Meta, meta::PROGRESS, progress.encode_to_vec());
@@ -274,27 +263,56 @@ impl Restorer<'_> {
             batch.put(Family::Meta, meta::COMPACTION, compaction.encode_to_vec());
         }
         batch.delete(Family::Meta, meta::RESTORING);
+
         // History must be durable before the batch that declares the store valid.
         engine.flush()?;
         engine.write(batch, Durability::Synced)?;
         engine.flush()?;
-        let applied = meta::applied(progress);
+
         Ok(Restored {
-            revision: revision(progress.revision)?,
-            applied,
-            header,
+            revision: checkpoint.revision,
+            applied: meta::applied(progress),
+            header: self.frames.header,
         })
+    }
+
+    /// Validates the snapshot's record of progress, and applies the options to it.
+    fn restored_progress(&self, options: &RestoreOptions) -> Result<Progress, RestoreError> {
+        let mut progress = self
+            .progress
+            .ok_or_else(|| damage_error("it has no revision"))?;
+        let revision = self.frames.header.revision;
+        if progress.revision != revision {
+            return Err(damage_error("its revisions contradict each other"));
+        }
+
+        let bump = options.bump_revision;
+        progress.revision = revision
+            .checked_add_unsigned(bump)
+            .ok_or(RestoreError::Bump { revision, bump })?;
+        progress.history_sum = progress
+            .history_sum
+            .wrapping_add(self.computed_sums.history);
+        if let Some(LogPosition { term, index }) = options.applied {
+            progress.applied_term = term;
+            progress.applied_index = index;
+        }
+        Ok(progress)
     }
 }
 
+fn revision(number: i64) -> Result<Revision, RestoreError> {
+    Revision::new(number).ok_or_else(|| damage_error("a revision is negative"))
+}
+
 fn refuse_unless_empty(engine: &dyn Engine) -> Result<(), RestoreError> {
-    let is_empty = engine
-        .scan(Family::History, &[], None)?
-        .next()
-        .transpose()?
-        .is_none();
-    for own in meta::OWN {
-        if !is_empty || engine.get(Family::Meta, own)?.is_some() {
+    let first_change = engine.scan(Family::History, &[], None)?.next();
+    if first_change.transpose()?.is_some() {
+        return Err(RestoreError::NotEmpty);
+    }
+
+    for key in meta::OWN {
+        if engine.get(Family::Meta, key)?.is_some() {
             return Err(RestoreError::NotEmpty);
         }
     }
@@ -302,5 +320,5 @@ fn refuse_unless_empty(engine: &dyn Engine) -> Result<(), RestoreError> {
 }
 
 fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, RestoreError> {
-    M::decode(bytes).map_err(|_| damaged("a record is malformed"))
+    M::decode(bytes).map_err(|_| damage_error("a record is malformed"))
 }

@@ -4,7 +4,7 @@ use std::borrow::Borrow;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
-/// Number of bytes after which the system is told to drop what has passed.
+/// Number of bytes after which the kernel is asked to drop the file's cached pages.
 const DROP_BYTES: usize = 2 << 20;
 
 /// A file that is read or written once from start to end, without filling the page cache.
@@ -15,22 +15,25 @@ const DROP_BYTES: usize = 2 << 20;
 #[derive(Debug)]
 pub struct Uncached<F> {
     file: F,
-    /// Number of bytes that have passed since the last drop.
-    passed: usize,
+    /// Number of bytes that were read or written since pages were last dropped.
+    cached_bytes: usize,
 }
 
 impl<F: Borrow<File>> Uncached<F> {
     /// Wraps a [`File`] or a reference to one, at its current position.
     pub fn new(file: F) -> Uncached<F> {
-        Uncached { file, passed: 0 }
+        Uncached {
+            file,
+            cached_bytes: 0,
+        }
     }
 
-    fn pass(&mut self, bytes: usize) {
-        self.passed += bytes;
-        if self.passed >= DROP_BYTES {
-            self.passed = 0;
-            // This is only a hint. Linux starts to write the dirty pages and drops the others. It must keep what it has
-            // read ahead, so the range ends here.
+    fn advance(&mut self, bytes: usize) {
+        self.cached_bytes += bytes;
+        if self.cached_bytes >= DROP_BYTES {
+            self.cached_bytes = 0;
+            // This is only a hint: Linux starts to write the dirty pages and drops the clean ones. The range ends at
+            // the current position, so that pages that were read ahead stay cached.
             #[cfg(target_os = "linux")]
             if let Ok(position) = self.file.borrow().stream_position() {
                 use rustix::fs::{Advice, fadvise};
@@ -47,19 +50,17 @@ impl<F: Borrow<File>> Uncached<F> {
 
 impl<F: Borrow<File>> Read for Uncached<F> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.file
-            .borrow()
-            .read(buffer)
-            .inspect(|len| self.pass(*len))
+        let len = self.file.borrow().read(buffer)?;
+        self.advance(len);
+        Ok(len)
     }
 }
 
 impl<F: Borrow<File>> Write for Uncached<F> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        self.file
-            .borrow()
-            .write(data)
-            .inspect(|len| self.pass(*len))
+        let len = self.file.borrow().write(data)?;
+        self.advance(len);
+        Ok(len)
     }
 
     fn flush(&mut self) -> io::Result<()> {

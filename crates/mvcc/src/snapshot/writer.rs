@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use stentor_proto::Revision;
 use stentor_proto::storagepb::SnapshotHeader;
 
-use super::frame::Encoder;
+use super::frame::FrameEncoder;
 use crate::checksum::Sums;
 use crate::engine::Family;
 use crate::{LogPosition, Record, meta};
@@ -14,7 +14,7 @@ use crate::{LogPosition, Record, meta};
 /// [`Store`](crate::Store), use [`SnapshotReader`](super::SnapshotReader).
 pub struct SnapshotWriter<W> {
     out: W,
-    encoder: Encoder,
+    encoder: FrameEncoder,
     /// Size in bytes of the records that are still to come, according to the header.
     missing_bytes: u64,
 }
@@ -30,9 +30,6 @@ impl<W: Write> SnapshotWriter<W> {
         header: &SnapshotHeader,
         mut records: Vec<(Vec<u8>, Vec<u8>)>,
     ) -> io::Result<SnapshotWriter<W>> {
-        let revision = |number| {
-            Revision::new(number).ok_or_else(|| invalid("the header has a negative revision"))
-        };
         // The sums are computed when the snapshot is restored.
         let progress = meta::encode_progress(
             revision(header.revision)?,
@@ -42,6 +39,7 @@ impl<W: Write> SnapshotWriter<W> {
             Sums::default(),
         );
         records.push((meta::PROGRESS.to_vec(), progress));
+
         if header.compacted_revision >= 0 {
             let compaction = meta::encode_compaction(
                 revision(header.compacted_revision)?,
@@ -50,12 +48,13 @@ impl<W: Write> SnapshotWriter<W> {
             );
             records.push((meta::COMPACTION.to_vec(), compaction));
         }
+
         let mut writer = SnapshotWriter {
             out,
-            encoder: Encoder::new(header, records),
+            encoder: FrameEncoder::new(header, records),
             missing_bytes: header.logical_bytes,
         };
-        writer.write()?;
+        writer.write_finished_frames()?;
         Ok(writer)
     }
 
@@ -67,9 +66,10 @@ impl<W: Write> SnapshotWriter<W> {
         let missing = self.missing_bytes.checked_sub(record.logical_bytes());
         self.missing_bytes =
             missing.ok_or_else(|| invalid("the records are larger than the header says"))?;
+
         self.encoder
             .entry(Family::History, &record.id.to_bytes(), &record.encode());
-        self.write()
+        self.write_finished_frames()
     }
 
     /// Completes the snapshot, without a [trailer](super::Trailer), and returns the output.
@@ -80,15 +80,20 @@ impl<W: Write> SnapshotWriter<W> {
         if self.missing_bytes > 0 {
             return Err(invalid("the records are smaller than the header says"));
         }
+
         self.encoder.end();
-        self.write()?;
+        self.write_finished_frames()?;
         self.out.flush()?;
         Ok(self.out)
     }
 
-    fn write(&mut self) -> io::Result<()> {
+    fn write_finished_frames(&mut self) -> io::Result<()> {
         self.out.write_all(&self.encoder.take(usize::MAX))
     }
+}
+
+fn revision(number: i64) -> io::Result<Revision> {
+    Revision::new(number).ok_or_else(|| invalid("the header has a negative revision"))
 }
 
 fn invalid(why: &'static str) -> io::Error {

@@ -16,7 +16,7 @@ use prost::encoding::encode_varint;
 use stentor_proto::Revision;
 use tracing::warn;
 
-use super::runs::{Encoder, Malformed, Run, Sorter, merged, take};
+use super::runs::{KeyRun, KeySorter, Malformed, RunEncoder, merged, take};
 use crate::engine::{Durability, Engine};
 use crate::key_index::IndexView;
 use crate::{Attachments, Error, Extension, Store};
@@ -53,12 +53,13 @@ impl<E: Extension> Store<E> {
         let last = *self.checkpoint.lock();
         let view = self.view();
         let keys = view.state().index.keys();
-        // A restart then spends about as long on history as on the checkpoint, and checkpoints remain a small part of
-        // what is written to disk.
-        let due = MIN_COST.max(replay_cost(keys / 4, 0)).max(4 * last.bytes);
+
+        // With this threshold, a restart spends about as long on history as on the checkpoint, and checkpoints remain a
+        // small part of all disk writes.
+        let cost_threshold = MIN_COST.max(replay_cost(keys / 4, 0)).max(4 * last.bytes);
         let is_missing = self.index_checkpoint().is_none()
             && replay_cost(keys, view.logical_bytes()) >= MIN_COST;
-        is_missing || self.history_cost().saturating_sub(last.cost) >= due
+        is_missing || self.history_cost().saturating_sub(last.cost) >= cost_threshold
     }
 
     /// Returns the revision of the checkpoint that would be used when opening the store.
@@ -83,7 +84,8 @@ impl<E: Extension> Store<E> {
             .is_some_and(|at| !is_usable(at, compacted))
     }
 
-    /// Replaces a checkpoint that a compaction [outdates](Store::outdates_checkpoint), or else gives it up.
+    /// Replaces a checkpoint that a compaction [outdates](Store::outdates_checkpoint). If that fails, the store
+    /// continues without a checkpoint.
     pub(crate) fn renew_checkpoint(&self, compacted: Revision) {
         let _one_at_a_time = self.checkpointing.lock();
         if self.outdates_checkpoint(compacted)
@@ -103,25 +105,31 @@ impl<E: Extension> Store<E> {
         let revision = state.revision;
         let attachments = state.attachments.clone();
         let compacted = state.compacted.unwrap_or_default();
-        let header = Header {
+        let header = CheckpointHeader {
             revision,
             compacted,
             history_sum: state.sums.history,
         };
-        // The view would keep the old copy of every node that changes meanwhile.
+
+        // Keep only the index, whose nodes `write` releases one by one. The view would keep the old copy of every node
+        // that changes meanwhile. The `Option` lets the `FnMut` below consume the index.
         let mut index = Some(state.index.clone());
         drop(view);
+
         if self.options.durability == Durability::Buffered {
-            // After taking the state and before saving it: a restart can't use a checkpoint that is ahead of the store.
+            // Flush the state before saving its index: a restart can't use a checkpoint that is ahead of the store.
             engine.flush()?;
         }
+
         let mut bytes = 0;
         engine.save_blob(NAME, &mut |out| {
             let index = index
                 .take()
                 .ok_or_else(|| io::Error::other("the index was written already"))?;
-            write(header, index, &attachments, out).map(|written| bytes = written)
+            bytes = write(header, index, &attachments, out)?;
+            Ok(())
         })?;
+
         let mut last = self.checkpoint.lock();
         // If the store was replaced meanwhile, the checkpoint belongs to the old engine.
         if Arc::ptr_eq(&engine, &self.engine()) {
@@ -142,14 +150,14 @@ fn is_usable(at: Revision, complete_from: Revision) -> bool {
 
 /// The state of the store that a checkpoint belongs to.
 #[derive(Clone, Copy)]
-pub(crate) struct Header {
+pub(crate) struct CheckpointHeader {
     pub(crate) revision: Revision,
     pub(crate) compacted: Revision,
     /// The sum of history up to the revision.
     pub(crate) history_sum: u64,
 }
 
-impl Header {
+impl CheckpointHeader {
     fn write(self, keys: u64, out: &mut dyn Write) -> io::Result<()> {
         let mut block = Vec::new();
         for n in [
@@ -160,6 +168,7 @@ impl Header {
         ] {
             encode_varint(n, &mut block);
         }
+
         out.write_all(MAGIC)?;
         write_block(out, &block)
     }
@@ -168,44 +177,48 @@ impl Header {
 /// Writes a checkpoint for a store that isn't open. The sorter must have all of its history.
 pub(crate) fn save_sorted(
     engine: &dyn Engine,
-    sorter: Sorter,
-    header: Header,
+    sorter: KeySorter,
+    header: CheckpointHeader,
 ) -> Result<(), Error> {
     let (mut run, _) = merged(sorter.finish())?;
     Ok(engine.save_blob(NAME, &mut |out| {
         header.write(run.keys, out)?;
-        run.blocks
-            .try_for_each(|block| write_block(out, &block.map_err(io::Error::other)?))?;
+        for block in &mut run.blocks {
+            write_block(out, &block.map_err(io::Error::other)?)?;
+        }
         write_block(out, &[])
     })?)
 }
 
-/// Returns the size of the keys' blocks in bytes.
+/// Writes a checkpoint of an index. Returns the size of the keys' blocks in bytes.
 fn write(
-    header: Header,
+    header: CheckpointHeader,
     index: IndexView,
     attachments: &Attachments,
     out: &mut dyn Write,
 ) -> io::Result<u64> {
     header.write(index.keys(), out)?;
-    let mut encoder = Encoder::default();
+
+    let mut encoder = RunEncoder::default();
     let mut changes = Vec::new();
     let mut bytes = 0;
-    let mut write_keys = |block: Vec<u8>| {
-        bytes += block.len() as u64;
-        write_block(out, &block)
-    };
     index.drain(&mut |entry| {
         changes.clear();
         changes.extend(entry.changes());
         let live = entry
             .generation()
             .map(|generation| (generation, attachments.lease_of(entry.key())));
-        encoder
-            .push(entry.key(), &changes, live)
-            .map_or(Ok(()), &mut write_keys)
+        if let Some(block) = encoder.push(entry.key(), &changes, live) {
+            bytes += block.len() as u64;
+            write_block(out, &block)?;
+        }
+        Ok(())
     })?;
-    encoder.finish().map_or(Ok(()), write_keys)?;
+
+    if let Some(block) = encoder.finish() {
+        bytes += block.len() as u64;
+        write_block(out, &block)?;
+    }
     write_block(out, &[])?;
     Ok(bytes)
 }
@@ -220,7 +233,7 @@ fn write_block(out: &mut dyn Write, block: &[u8]) -> io::Result<()> {
 
 /// Reason for ignoring a checkpoint.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unusable {
+pub(crate) enum UnusableCheckpoint {
     #[error("it can't be read: {0}")]
     Io(#[from] io::Error),
     #[error("it is damaged")]
@@ -235,9 +248,9 @@ pub(crate) enum Unusable {
     Foreign,
 }
 
-impl From<Malformed> for Unusable {
-    fn from(_: Malformed) -> Unusable {
-        Unusable::Damaged
+impl From<Malformed> for UnusableCheckpoint {
+    fn from(_: Malformed) -> UnusableCheckpoint {
+        UnusableCheckpoint::Damaged
     }
 }
 
@@ -246,7 +259,7 @@ pub(crate) struct Checkpoint {
     pub(crate) revision: Revision,
     /// The sum of history up to that revision.
     pub(crate) history_sum: u64,
-    pub(crate) run: Run,
+    pub(crate) run: KeyRun,
 }
 
 /// Reads the header of a checkpoint, and checks that it fits a store at `revision`.
@@ -255,50 +268,57 @@ pub(crate) fn read(
     revision: Revision,
     compacted: Option<Revision>,
     complete_from: Revision,
-) -> Result<Checkpoint, Unusable> {
+) -> Result<Checkpoint, UnusableCheckpoint> {
     let mut magic = [0; MAGIC.len()];
     blob.read_exact(&mut magic)?;
     if magic != MAGIC {
-        return Err(Unusable::Format);
+        return Err(UnusableCheckpoint::Format);
     }
+
     let header = read_block(&mut blob)?;
     let rest = &mut &header[..];
-    let at = Revision::new(take(rest)?).ok_or(Malformed)?;
+    let checkpoint_revision = Revision::new(take(rest)?).ok_or(Malformed)?;
     let keys = take(rest)?;
-    let was_compacted = take::<i64>(rest)?;
+    let checkpoint_compacted = take::<i64>(rest)?;
     let history_sum = take(rest)?;
-    if at > revision || was_compacted > compacted.unwrap_or_default().get() {
-        return Err(Unusable::Ahead(at));
-    } else if !is_usable(at, complete_from) {
-        return Err(Unusable::Compacted(at));
+
+    if checkpoint_revision > revision || checkpoint_compacted > compacted.unwrap_or_default().get()
+    {
+        return Err(UnusableCheckpoint::Ahead(checkpoint_revision));
     }
-    let next = move || match read_block(&mut blob) {
-        Ok(block) => (!block.is_empty()).then_some(Ok(block)),
+    if !is_usable(checkpoint_revision, complete_from) {
+        return Err(UnusableCheckpoint::Compacted(checkpoint_revision));
+    }
+
+    let blocks = std::iter::from_fn(move || match read_block(&mut blob) {
+        Ok(block) if block.is_empty() => None,
+        Ok(block) => Some(Ok(block)),
         Err(_) => Some(Err(Malformed)),
-    };
+    });
     Ok(Checkpoint {
-        revision: at,
+        revision: checkpoint_revision,
         history_sum,
-        run: Run {
-            blocks: Box::new(std::iter::from_fn(next)),
+        run: KeyRun {
+            blocks: Box::new(blocks),
             keys,
         },
     })
 }
 
-fn read_block(blob: &mut dyn Read) -> Result<Vec<u8>, Unusable> {
+fn read_block(blob: &mut dyn Read) -> Result<Vec<u8>, UnusableCheckpoint> {
     let mut head = [0; 8];
     blob.read_exact(&mut head)?;
     let [a, b, c, d, sum @ ..] = head;
     let len = u32::from_be_bytes([a, b, c, d]);
     if len > MAX_BLOCK {
-        return Err(Unusable::Damaged);
+        return Err(UnusableCheckpoint::Damaged);
     }
+
     // Allocate as data arrives, since a corrupt length could be huge.
     let mut block = Vec::with_capacity(len.min(1 << 20) as usize);
     blob.take(len.into()).read_to_end(&mut block)?;
     if block.len() < len as usize || crc32c::crc32c(&block) != u32::from_be_bytes(sum) {
-        return Err(Unusable::Damaged);
+        return Err(UnusableCheckpoint::Damaged);
     }
     Ok(block)
 }

@@ -46,7 +46,7 @@ const PROGRESS_BYTES: usize = 96;
 /// [`Store::put`], exist only without an extension, since it may have to check or follow each write.
 pub struct Store<E = ()> {
     published: ArcSwap<Published<E>>,
-    writer: sync::Mutex<Writer>,
+    writer: sync::Mutex<StoreWriter>,
     queue: Mutex<Vec<Arc<dyn Queued>>>,
     /// Replaced as a whole, so that it can be read without holding the lock.
     observers: Mutex<Arc<[Weak<dyn Observer>]>>,
@@ -60,23 +60,23 @@ pub struct Store<E = ()> {
     pub(crate) options: Options,
 }
 
-struct Writer {
+struct StoreWriter {
     index: KeyIndex,
     /// Epochs that readers may still hold.
     retired: Vec<Weak<Epoch>>,
     /// The first failed write. All later writes are refused.
     failed: Option<Error>,
     /// True if a group with a large delete wasn't committed, and may have left tombstones behind.
-    is_unfinished: bool,
+    has_unfinished_delete: bool,
 }
 
-impl Writer {
-    fn new(index: KeyIndex) -> Writer {
-        Writer {
+impl StoreWriter {
+    fn new(index: KeyIndex) -> StoreWriter {
+        StoreWriter {
             index,
             retired: Vec::new(),
             failed: None,
-            is_unfinished: false,
+            has_unfinished_delete: false,
         }
     }
 
@@ -93,9 +93,8 @@ impl Writer {
     }
 }
 
-/// Notifies the observers when dropped, on every exit path, that the responses to a group were returned
-/// ([`Observer::responded`]). A caller of [`Store::write`] with urgent responses takes it first, so that observers
-/// postpone less urgent work until then.
+/// Calls [`Observer::responded`] when dropped, on every exit path. Create the guard before [`Store::write`], and drop
+/// it after sending the responses, so that observers postpone less urgent work until then.
 #[must_use = "observers are notified when this is dropped"]
 pub struct ResponseGuard<'a>(&'a Mutex<Arc<[Weak<dyn Observer>]>>);
 
@@ -110,10 +109,9 @@ impl Drop for ResponseGuard<'_> {
     fn drop(&mut self) {
         // Release the lock before calling observers, so that the next group need not wait.
         let observers = self.0.lock().clone();
-        observers
-            .iter()
-            .filter_map(Weak::upgrade)
-            .for_each(|observer| observer.responded());
+        for observer in observers.iter().filter_map(Weak::upgrade) {
+            observer.responded();
+        }
     }
 }
 
@@ -126,7 +124,9 @@ trait Queued: Send + Sync {
     fn finish(&self, committed: &Result<(), Error>);
 }
 
+/// A queued call of [`Store::put`] or a similar method, with slots for its results.
 struct SingleWrite<F, R> {
+    time_unix_ms: u64,
     evaluate: F,
     response: OnceLock<Result<R, EtcdError>>,
     committed: OnceLock<Result<(), Error>>,
@@ -139,6 +139,9 @@ where
 {
     fn evaluate(&self, group: &mut Group<'_>) -> Result<(), Error> {
         group.applied.index += 1;
+        group.begin(self.time_unix_ms, Responses::Awaited);
+
+        // A refusal concerns only this write. Any other error fails the whole group.
         let response = match (self.evaluate)(group) {
             Ok(response) => Ok(response),
             Err(Error::Refused(error)) => Err(error),
@@ -175,7 +178,7 @@ impl<E: Extension> Store<E> {
         let opened = open::load::<E>(engine, options.cache_bytes, &*options.is_stopping)?;
         Ok(Store {
             published: ArcSwap::from_pointee(opened.published),
-            writer: sync::Mutex::new(Writer::new(opened.index)),
+            writer: sync::Mutex::new(StoreWriter::new(opened.index)),
             queue: Mutex::default(),
             observers: Mutex::new(Arc::new([])),
             compactor: Mutex::new(opened.compactor),
@@ -228,7 +231,7 @@ impl<E: Extension> Store<E> {
         self.view()
     }
 
-    /// Like [`Store::observe`], for an observer that must know that state before its first group. Writes wait for
+    /// Like [`Store::observe`], but passes the current state to `create`, which builds the observer. Writes wait for
     /// `create`, so it must not write to the store.
     pub fn observe_with<O: Observer + 'static>(
         &self,
@@ -285,27 +288,29 @@ impl<E: Extension> Store<E> {
 
     /// Locks the writer. Uses the standard library's lock, which sleeps: a lock that spins and yields first can wait
     /// for milliseconds on a busy CPU, although it is free again in no time.
-    fn writer(&self) -> MutexGuard<'_, Writer> {
+    fn writer(&self) -> MutexGuard<'_, StoreWriter> {
         // Ignores poisoning, since a group that panicked has changed nothing.
         self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn write_locked<T>(
         &self,
-        writer: &mut Writer,
+        writer: &mut StoreWriter,
         evaluate: impl FnOnce(&mut Group<'_, E>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         // A failed batch may be on disk after all. Another group would give its revisions to other changes.
         if let Some(failed) = &writer.failed {
             return Err(failed.clone());
         }
+
         let published = self.published.load_full();
         let base = published.view.state();
-        // Before any write: leftover tombstones lie just beyond the store's revision, and would become part of history
+        // Roll back first: leftover tombstones lie just beyond the store's revision, and would become part of history
         // when this group advances it.
-        if writer.is_unfinished {
+        if writer.has_unfinished_delete {
             unfinished::roll_back(&*base.engine)?;
         }
+
         // Work on a copy, which is free. If the group fails or panics, the index remains unchanged.
         let mut group = Group::new(
             base,
@@ -320,14 +325,16 @@ impl<E: Extension> Store<E> {
             ));
         }
         group.sum_up();
+
         // Set before the commit, which may fail after it has written some of the tombstones.
-        writer.is_unfinished = !group.large_deletes.is_empty();
+        writer.has_unfinished_delete = !group.large_deletes.is_empty();
         self.commit(&mut group, base)
             .map_err(|error| writer.fail(error, self.options.durability))?;
-        writer.is_unfinished = false;
+        writer.has_unfinished_delete = false;
+
         // Publish only what was written. Readers fetch the records that the index names from the engine, and a watcher
         // can't take back the event of a write that has failed.
-        self.finish(writer, base, group);
+        self.publish_group(writer, base, group);
         Ok(evaluated)
     }
 
@@ -340,6 +347,7 @@ impl<E: Extension> Store<E> {
         if is_compaction {
             failpoints::BEFORE_COMPACTION_COMMIT.hit();
         }
+
         // The tombstones go first, and the batch with the new revision last. Batches survive a crash in their order, so
         // the revision never survives without all of its changes.
         if !group.large_deletes.is_empty() {
@@ -354,6 +362,7 @@ impl<E: Extension> Store<E> {
         }
         base.engine
             .write(batch_of(group, base), self.options.durability)?;
+
         if is_compaction {
             failpoints::AFTER_COMPACTION_COMMIT.hit();
         }
@@ -362,73 +371,57 @@ impl<E: Extension> Store<E> {
     }
 
     /// Publishes a written group and notifies the observers.
-    fn finish(&self, writer: &mut Writer, base: &PublishedState, group: Group<'_, E>) {
-        let compacting = group.compacted != base.compacted;
-        // Existing views may still read below the new compacted revision. Reclaiming waits until their epoch is
-        // dropped; later views get a new one, so that they don't hold it up.
-        let epoch = if compacting {
+    fn publish_group(&self, writer: &mut StoreWriter, base: &PublishedState, group: Group<'_, E>) {
+        let is_compaction = group.compacted != base.compacted;
+        // Existing views may still read below the new compacted revision, so reclaiming waits until their epoch is
+        // dropped. Later views get a new epoch, so that they don't delay reclaiming.
+        let epoch = if is_compaction {
             writer.retired.push(Arc::downgrade(&base.epoch));
             Arc::new(Epoch)
         } else {
             base.epoch.clone()
         };
-        let tombstones: u64 = group
-            .large_deletes
-            .iter()
-            .map(|delete| u64::from(delete.len))
-            .sum();
-        let Group {
-            extension,
-            applied,
-            index,
-            attachments,
-            revision,
-            compacted,
-            logical_bytes,
-            records,
-            sums,
-            ..
-        } = group;
-        base.cache.update(&records);
+        let cost = replay_cost_of(&group, base);
+
+        base.cache.update(&group.records);
         let state = PublishedState {
             engine: base.engine.clone(),
             cache: base.cache.clone(),
             pinned: None,
-            index: index.view(),
-            attachments,
-            revision,
-            compacted,
+            index: group.index.view(),
+            attachments: group.attachments,
+            revision: group.revision,
+            compacted: group.compacted,
             compaction_finished: base.compaction_finished,
             compaction_begun: base.compaction_begun,
-            discarded: base.discarded.with_floor(group.floor),
-            logical_bytes,
+            discarded: base
+                .discarded
+                .with_oldest_known(group.oldest_known_revision),
+            logical_bytes: group.logical_bytes,
             retained_bytes: base.retained_bytes,
             reclaimed_bytes: base.reclaimed_bytes,
-            applied,
+            applied: group.applied,
             latest_unix_ms: group.latest_unix_ms,
-            sums,
+            sums: group.sums,
             epoch,
         };
-        self.publish(state, extension);
-        writer.index = index;
-        let cost = replay_cost(
-            records.len() as u64 + tombstones,
-            logical_bytes.saturating_sub(base.logical_bytes),
-        );
+        self.publish(state, group.extension);
+        writer.index = group.index;
         self.history_cost.fetch_add(cost, Ordering::Relaxed);
+
         // Notify after publishing: a watcher that learns of a revision reads it from the store's current view. The
         // writer is still locked, which keeps the commits in order.
-        if revision != base.revision || compacting {
+        if group.revision != base.revision || is_compaction {
             let large_deletes = group
                 .large_deletes
                 .into_iter()
                 .map(|delete| LargeDeleteKeys(delete.keys))
                 .collect();
             self.notify(&Commit {
-                records: records.into(),
-                revision,
-                compacted,
-                floor: group.floor,
+                records: group.records.into(),
+                revision: group.revision,
+                compacted: group.compacted,
+                oldest_known_revision: group.oldest_known_revision,
                 is_replacement: false,
                 large_deletes,
             });
@@ -444,6 +437,7 @@ impl<E: Extension> Store<E> {
                 None => is_any_gone = true,
             }
         }
+
         if is_any_gone {
             let mut observers = self.observers.lock();
             *observers = observers
@@ -467,10 +461,12 @@ impl<E: Extension> Store<E> {
         } = Published::clone(&self.published());
         let mut batch = Batch::default();
         change(&mut extension, &mut batch);
+
         let state = view.state();
         state.engine.write(batch, Durability::Synced)?;
         // This change is not in the log, so an engine without its own log must write it to disk.
         state.engine.flush()?;
+
         self.publish(PublishedState::clone(state), extension);
         Ok(())
     }
@@ -499,15 +495,16 @@ impl<E: Extension> Store<E> {
         let _responding = ResponseGuard::new(self);
         // Load before taking the locks: this is slow, and the only step that can fail.
         let mut opened = open::load::<E>(engine, self.options.cache_bytes, &|| false)?;
+
         let mut compactor = self.compactor.lock();
         let mut checkpoint = self.checkpoint.lock();
         let mut writer = self.writer();
         *checkpoint = opened.checkpoint;
         self.history_cost.store(opened.cost, Ordering::Relaxed);
         compactor.replace(opened.compactor);
-        *writer = Writer::new(opened.index);
+        *writer = StoreWriter::new(opened.index);
 
-        // Readers that have pinned the old engine now keep all of its content.
+        // Count all old content as reclaimed: from now on, only readers that pinned the old engine keep it alive.
         let old = self.view();
         opened.published.view = View::new(PublishedState {
             reclaimed_bytes: old.state().reclaimed_bytes + old.logical_bytes(),
@@ -520,15 +517,15 @@ impl<E: Extension> Store<E> {
             records: Arc::new([]),
             revision: view.revision(),
             compacted: view.compacted(),
-            floor: view.state().discarded.floor,
+            oldest_known_revision: view.state().discarded.oldest_known_revision,
             is_replacement: true,
             large_deletes: Vec::new(),
         };
-        // Damage of the old content no longer matters.
-        view.state()
-            .engine
-            .damage()
-            .set_listener(self.engine().damage().set_listener(None));
+
+        // Move the damage listener to the new engine. Damage of the old content no longer matters.
+        let listener = self.engine().damage().set_listener(None);
+        view.state().engine.damage().set_listener(listener);
+
         self.published.store(Arc::new(opened.published));
         self.notify(&commit);
         Ok(())
@@ -541,37 +538,46 @@ impl Store {
         &self,
         write: impl Fn(&mut Group<'_>) -> Result<R, Error> + Send + Sync + 'static,
     ) -> Result<R, Error> {
-        let time_unix_ms = self.now();
-        let evaluate = move |group: &mut Group<'_>| {
-            group.begin(time_unix_ms, Responses::Awaited);
-            write(group)
-        };
-        let own = Arc::new(SingleWrite {
-            evaluate,
+        let queued_write = Arc::new(SingleWrite {
+            time_unix_ms: self.now(),
+            evaluate: write,
             response: OnceLock::new(),
             committed: OnceLock::new(),
         });
-        self.queue.lock().push(own.clone());
+        self.queue.lock().push(queued_write.clone());
+
         // Declared before the lock, so that observers do their less urgent work after it is released.
         let _responding = ResponseGuard::new(self);
-        // The thread that gets the lock writes for all waiting ones.
+        // The thread that gets the lock commits all queued writes, so another thread may already have committed ours.
         let mut writer = self.writer();
-        if own.committed.get().is_none() {
-            let queued = mem::take(&mut *self.queue.lock());
-            let evaluate =
-                |group: &mut Group<'_>| queued.iter().try_for_each(|write| write.evaluate(group));
-            let committed = self.write_locked(&mut writer, evaluate);
-            // Before unlocking: the other callers look for their result as soon as they get the lock.
-            queued.iter().for_each(|write| write.finish(&committed));
+        if queued_write.committed.get().is_none() {
+            self.commit_queued(&mut writer);
         }
         drop(writer);
-        match (own.committed.get(), own.response.get()) {
+
+        match (queued_write.committed.get(), queued_write.response.get()) {
             (Some(Err(error)), _) => Err(error.clone()),
             (Some(Ok(())), Some(response)) => Ok(response.clone()?),
-            // The thread that had taken this write from the queue has panicked.
+            // The thread that took this write from the queue panicked.
             _ => Err(Error::Bug {
                 detail: "another write of the same group has panicked".to_owned(),
             }),
+        }
+    }
+
+    /// Commits all queued writes as one group.
+    fn commit_queued(&self, writer: &mut StoreWriter) {
+        let queued = mem::take(&mut *self.queue.lock());
+        let committed = self.write_locked(writer, |group| {
+            for write in &queued {
+                write.evaluate(group)?;
+            }
+            Ok(())
+        });
+
+        // Store the results before unlocking: the other callers look for them as soon as they get the lock.
+        for write in &queued {
+            write.finish(&committed);
         }
     }
 
@@ -614,6 +620,18 @@ impl Store {
     }
 }
 
+/// Returns the [cost](replay_cost) of the changes that a group adds to `base`.
+fn replay_cost_of<E>(group: &Group<'_, E>, base: &PublishedState) -> u64 {
+    let tombstones: u64 = group
+        .large_deletes
+        .iter()
+        .map(|delete| u64::from(delete.len))
+        .sum();
+    let changes = group.records.len() as u64 + tombstones;
+    let bytes = group.logical_bytes.saturating_sub(base.logical_bytes);
+    replay_cost(changes, bytes)
+}
+
 /// Creates the batch that persists a group.
 fn batch_of<E>(group: &mut Group<'_, E>, base: &PublishedState) -> Batch {
     let mut batch = mem::take(&mut group.batch);
@@ -623,24 +641,29 @@ fn batch_of<E>(group: &mut Group<'_, E>, base: &PublishedState) -> Batch {
         .map(|record| size_of::<[u8; 12]>() + record.max_encoded_len())
         .sum();
     batch.reserve(group.records.len() + 1, bytes + PROGRESS_BYTES);
+
     for record in &group.records {
         batch.put_with(Family::History, &record.id.to_bytes(), &|out| {
             record.encode_to(out)
         });
     }
-    if let Some(compacted) = group
-        .compacted
-        .filter(|_| group.compacted != base.compacted)
-    {
+
+    let is_compaction = group.compacted != base.compacted;
+    if is_compaction && let Some(compacted) = group.compacted {
         let compaction =
             meta::encode_compaction(compacted, base.compaction_finished, base.compaction_begun);
         batch.put(Family::Meta, meta::COMPACTION, compaction);
     }
-    // A new or restored store lacks this record, and would know nothing up to its new compacted revision after a restart.
-    if group.compacted != base.compacted || group.floor != base.discarded.floor {
-        let discarded = base.discarded.with_floor(group.floor);
+
+    // Save the record of discarded deletes with every compaction. A new or restored store lacks it, and after a restart
+    // would then treat everything up to the compacted revision as unknown.
+    if is_compaction || group.oldest_known_revision != base.discarded.oldest_known_revision {
+        let discarded = base
+            .discarded
+            .with_oldest_known(group.oldest_known_revision);
         discarded.save_after(&base.discarded, &mut batch);
     }
+
     // The log position shares the batch of the changes. Otherwise a crash between the two would make the log repeat or
     // skip entries.
     let progress = meta::encode_progress(

@@ -17,11 +17,12 @@ pub struct Commit {
     /// The compacted revision: history below it is gone.
     pub compacted: Option<Revision>,
     /// The last [break in history](crate::Group::break_history). Below it, a revision without records may have had changes.
-    pub floor: Revision,
+    pub oldest_known_revision: Revision,
     /// True if the content of the store was replaced. The changes since the previous commit are then only in history.
     pub is_replacement: bool,
-    /// Deletes that were [too large](crate::Options::tombstone_bytes) to keep their tombstones in memory. `records` lacks
-    /// those, so unless this is empty, an observer has to read the changes from [history](crate::View::history).
+    /// Deletes that were [too large](crate::Options::tombstone_bytes) to keep their tombstones in memory. `records`
+    /// lacks these tombstones, so unless this list is empty, an observer has to read the changes from
+    /// [history](crate::View::history).
     pub large_deletes: Vec<LargeDeleteKeys>,
 }
 

@@ -8,17 +8,18 @@ use tracing::warn;
 
 use super::compaction::{Compactor, Retained};
 use super::index_checkpoint::LastCheckpoint;
-use super::rebuild::{Rebuilt, Source};
+use super::rebuild::{Rebuilt, UnindexedStore};
 use super::scanned_sizes::ScannedSizes;
 use crate::checksum::Sums;
 use crate::discarded::Discarded;
 use crate::engine::{Engine, Family};
 use crate::key_index::KeyIndex;
-use crate::read::cache::Cache;
+use crate::read::cache::PairCache;
 use crate::read::state::{Epoch, PublishedState};
 use crate::{Error, Extension, Published, View, meta};
 
-pub(crate) struct Opened<E> {
+/// The in-memory state of a store, as built by [`load`].
+pub(crate) struct LoadedStore<E> {
     pub(crate) published: Published<E>,
     pub(crate) index: KeyIndex,
     pub(crate) compactor: Compactor,
@@ -36,41 +37,34 @@ pub(crate) fn load<E: Extension>(
     engine: Arc<dyn Engine>,
     cache_bytes: usize,
     is_stopping: &(dyn Fn() -> bool + Sync),
-) -> Result<Opened<E>, Error> {
+) -> Result<LoadedStore<E>, Error> {
     if engine.get(Family::Meta, meta::RESTORING)?.is_some() {
         return Err(Error::inconsistent("a restore did not come to its end"));
     }
-    // Before building the index, which takes changes beyond the store's revision for damage.
+    // Roll back an unfinished large delete first. Building the index would report its tombstones as damage, since they
+    // lie beyond the store's revision.
     super::unfinished::roll_back(&*engine)?;
+
     let progress = meta::progress(&*engine)?.unwrap_or(Progress {
         revision: Revision::FIRST.get(),
         ..Progress::default()
     });
-    let stored = meta::compaction(&*engine)?;
-    let last = stored.unwrap_or_default();
-    let checked = |number, what| {
-        Revision::new(number).ok_or_else(|| Error::inconsistent(format!("{what} is negative")))
-    };
-    let compacted = stored
-        .map(|stored| checked(stored.revision, "the compacted revision"))
-        .transpose()?;
-    let compaction_finished = checked(last.finished, "the finished compaction")?;
-    let compaction_begun = checked(last.begun, "the begun compaction")?;
-    let revision = checked(progress.revision, "the revision")?;
+    let StoredRevisions {
+        revision,
+        compacted,
+        compaction_finished,
+        compaction_begun,
+    } = StoredRevisions::load(&*engine, progress)?;
     let logical_bytes = progress.logical_bytes;
     let sums = Sums {
         history: progress.history_sum,
         extension: progress.extension_sum,
     };
-    if compacted > Some(revision) {
-        return Err(Error::inconsistent(format!(
-            "history is compacted beyond the store's revision {revision}"
-        )));
-    }
     let extension = E::load(&*engine)?;
     let complete_from = compaction_finished.max(compaction_begun);
     let discarded = Discarded::load(&*engine, complete_from, compacted.unwrap_or_default())?;
-    let source = Source {
+
+    let source = UnindexedStore {
         engine: &*engine,
         revision,
         compacted,
@@ -87,7 +81,8 @@ pub(crate) fn load<E: Extension>(
         checkpoint,
         cost,
     } = source.rebuild()?;
-    let state = PublishedState {
+
+    let mut state = PublishedState {
         index: index.view(),
         attachments,
         revision,
@@ -104,31 +99,79 @@ pub(crate) fn load<E: Extension>(
         epoch: Arc::new(Epoch),
         engine,
         pinned: None,
-        cache: Arc::new(Cache::new(cache_bytes)),
+        cache: Arc::new(PairCache::new(cache_bytes)),
     };
-    let view = View::new(state.clone());
-    let retained = Retained::new(compaction_finished).count(
-        &view,
-        &ScannedSizes::default(),
-        MAX_RETAINED_CHANGES,
-    );
-    let (retained_bytes, is_counted) =
-        retained.map(|retained| (retained.bytes, retained.is_all)).unwrap_or_else(|error| {
-            // Only watches need these events, so open the store anyway.
-            warn!(%error, "can't read the events of the compacted revision, which watches from there need");
-            (0, true)
-        });
-    let view = View::new(PublishedState {
-        retained_bytes,
-        ..state
-    });
-    let published = Published { view, extension };
-    let compactor = Compactor::resume_at(compaction_finished, is_counted);
-    Ok(Opened {
+    let retained = count_retained(&state);
+    state.retained_bytes = retained.bytes;
+
+    let published = Published {
+        view: View::new(state),
+        extension,
+    };
+    let compactor = Compactor::resume_at(compaction_finished, retained);
+    Ok(LoadedStore {
         published,
         index,
         compactor,
         checkpoint,
         cost,
     })
+}
+
+/// The revisions in a store's records, after validation.
+struct StoredRevisions {
+    revision: Revision,
+    compacted: Option<Revision>,
+    compaction_finished: Revision,
+    compaction_begun: Revision,
+}
+
+impl StoredRevisions {
+    fn load(engine: &dyn Engine, progress: Progress) -> Result<StoredRevisions, Error> {
+        let compaction = meta::compaction(engine)?;
+        let compacted = match compaction {
+            Some(compaction) => Some(stored_revision(
+                compaction.revision,
+                "the compacted revision",
+            )?),
+            None => None,
+        };
+
+        let compaction = compaction.unwrap_or_default();
+        let compaction_finished = stored_revision(compaction.finished, "the finished compaction")?;
+        let compaction_begun = stored_revision(compaction.begun, "the begun compaction")?;
+
+        let revision = stored_revision(progress.revision, "the revision")?;
+        if compacted > Some(revision) {
+            return Err(Error::inconsistent(format!(
+                "history is compacted beyond the store's revision {revision}"
+            )));
+        }
+        Ok(StoredRevisions {
+            revision,
+            compacted,
+            compaction_finished,
+            compaction_begun,
+        })
+    }
+}
+
+fn stored_revision(number: i64, what: &str) -> Result<Revision, Error> {
+    Revision::new(number).ok_or_else(|| Error::inconsistent(format!("{what} is negative")))
+}
+
+/// Counts the first [`Retained`] records of the last finished compaction.
+fn count_retained(state: &PublishedState) -> Retained {
+    let view = View::new(state.clone());
+    let mut empty = Retained::new(state.compaction_finished);
+
+    match empty.count(&view, &ScannedSizes::default(), MAX_RETAINED_CHANGES) {
+        Ok(counted) => counted,
+        Err(error) => {
+            // Only watches need these events, so open the store anyway.
+            warn!(%error, "can't read the events of the compacted revision, which watches from there need");
+            empty.is_complete = true;
+            empty
+        }
+    }
 }

@@ -1,4 +1,5 @@
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::check;
 use crate::engine::Durability;
@@ -15,8 +16,9 @@ pub struct Options {
     pub max_txn_ops: usize,
     /// Maximum size in bytes of the cache for key-value pairs that are read repeatedly. Default: 64 MiB.
     pub cache_bytes: usize,
-    /// Approximate memory in bytes for the tombstones of a group. Those of larger deletes go straight to the engine,
-    /// and observers get a [partial](crate::Commit::large_deletes) commit. Default: 8 MiB, about 50,000 short keys.
+    /// Approximate memory in bytes for the tombstones of a group. The tombstones of larger deletes go straight to the
+    /// engine, and observers get a [partial](crate::Commit::large_deletes) commit. Default: 8 MiB, about 50,000 short
+    /// keys.
     pub tombstone_bytes: usize,
     /// Maximum size in bytes of the tombstones that compaction keeps on disk, each counted as its key and 8 bytes. Beyond
     /// it, up to a quarter ages out at a time, oldest first, which shortens the store's [reach](crate::View::reach).
@@ -40,13 +42,9 @@ impl Options {
 impl Default for Options {
     /// Returns options with durable writes and the system clock.
     fn default() -> Options {
-        let wall_clock = || {
-            let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-            now.map_or(0, |d| d.as_millis() as u64)
-        };
         Options {
             durability: Durability::Synced,
-            wall_clock,
+            wall_clock: system_time_unix_ms,
             max_txn_ops: check::MAX_TXN_OPS,
             cache_bytes: 64 << 20,
             tombstone_bytes: 8 << 20,
@@ -54,4 +52,9 @@ impl Default for Options {
             is_stopping: Arc::new(|| false),
         }
     }
+}
+
+fn system_time_unix_ms() -> u64 {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+    since_epoch.map_or(0, |time| time.as_millis() as u64)
 }

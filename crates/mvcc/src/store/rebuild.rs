@@ -8,8 +8,8 @@ use bytes::Bytes;
 use stentor_proto::{EtcdError, Revision};
 use tracing::warn;
 
-use super::index_checkpoint::{self, Checkpoint, LastCheckpoint, Unusable, replay_cost};
-use super::runs::{Merge, Run, Sorter};
+use super::index_checkpoint::{self, Checkpoint, LastCheckpoint, UnusableCheckpoint, replay_cost};
+use super::runs::{KeyRun, KeySorter, Merge, RunKey};
 use crate::checksum::Sums;
 use crate::engine::{Engine, Family};
 use crate::key_index::{Builder, KeyIndex, needed_changes};
@@ -21,7 +21,8 @@ const PARALLEL_BYTES: u64 = 32 << 20;
 /// Maximum number of these threads. Each takes memory for sorting.
 const MAX_THREADS: usize = 4;
 
-/// Number of pieces in which they read history. There are many, since compaction thins out the old revisions.
+/// Number of pieces into which history is divided for these threads. Many small pieces balance the load, since
+/// compaction thins out the old revisions.
 const PIECES: i64 = 256;
 
 /// [Cost](replay_cost) of the history that is read, and number of keys that are indexed, between two checks whether to
@@ -30,7 +31,7 @@ const CHECK_COST: u64 = 4 << 20;
 const CHECK_KEYS: u64 = 5_000;
 
 /// A store that has no index yet.
-pub(super) struct Source<'a> {
+pub(super) struct UnindexedStore<'a> {
     pub(super) engine: &'a dyn Engine,
     pub(super) revision: Revision,
     pub(super) compacted: Option<Revision>,
@@ -54,8 +55,8 @@ pub(super) struct Rebuilt {
 }
 
 /// A pass over history, which several threads may share.
-struct Pass<'a> {
-    source: &'a Source<'a>,
+struct HistoryPass<'a> {
+    source: &'a UnindexedStore<'a>,
     /// The revision of the checkpoint, if there is one.
     after: Option<Revision>,
     pieces: i64,
@@ -66,22 +67,17 @@ struct Pass<'a> {
     sum: AtomicU64,
 }
 
-/// The result of a [`Pass`].
+/// The result of a [`HistoryPass`].
 struct Sorted {
-    runs: Vec<Run>,
+    runs: Vec<KeyRun>,
     sum: u64,
     cost: u64,
 }
 
-impl Source<'_> {
+impl UnindexedStore<'_> {
     /// Builds the index from its checkpoint and later changes, or from all of history.
     pub(super) fn rebuild(&self) -> Result<Rebuilt, Error> {
-        if let Some(blob) = self.engine.load_blob(index_checkpoint::NAME).transpose() {
-            let checkpoint = blob
-                .map_err(|error| io::Error::other(error).into())
-                .and_then(|blob| {
-                    index_checkpoint::read(blob, self.revision, self.compacted, self.complete_from)
-                });
+        if let Some(checkpoint) = self.open_checkpoint() {
             let unusable = match checkpoint {
                 Ok(checkpoint) => match self.continue_checkpoint(checkpoint)? {
                     Ok(rebuilt) => return Ok(rebuilt),
@@ -91,7 +87,8 @@ impl Source<'_> {
             };
             warn!(%unusable, "can't use the index checkpoint: rebuilding the index from the whole history");
         }
-        let Sorted { runs, cost, .. } = self.sort(None)?;
+
+        let Sorted { runs, cost, .. } = self.sort_history(None)?;
         let (index, attachments) = self.build(runs)?;
         Ok(Rebuilt {
             index,
@@ -101,20 +98,38 @@ impl Source<'_> {
         })
     }
 
-    /// The outer error is one that a rebuild from all of history would meet too.
+    /// Reads the header of the checkpoint, if there is one.
+    fn open_checkpoint(&self) -> Option<Result<Checkpoint, UnusableCheckpoint>> {
+        let blob = match self.engine.load_blob(index_checkpoint::NAME) {
+            Ok(blob) => blob?,
+            Err(error) => return Some(Err(io::Error::other(error).into())),
+        };
+        Some(index_checkpoint::read(
+            blob,
+            self.revision,
+            self.compacted,
+            self.complete_from,
+        ))
+    }
+
+    /// Builds the index from a checkpoint and the later changes.
+    ///
+    /// `Ok(Err(_))` means that the checkpoint is unusable, and the caller should rebuild from all of history. An outer
+    /// `Err` would make that rebuild fail too.
     fn continue_checkpoint(
         &self,
         checkpoint: Checkpoint,
-    ) -> Result<Result<Rebuilt, Unusable>, Error> {
+    ) -> Result<Result<Rebuilt, UnusableCheckpoint>, Error> {
         let Sorted {
             mut runs,
             sum,
             cost,
-        } = self.sort(Some(checkpoint.revision))?;
+        } = self.sort_history(Some(checkpoint.revision))?;
         // The sums match only if the checkpoint was taken from this history.
         if checkpoint.history_sum.wrapping_add(sum) != self.sums.history {
-            return Ok(Err(Unusable::Foreign));
+            return Ok(Err(UnusableCheckpoint::Foreign));
         }
+
         let last = LastCheckpoint {
             revision: Some(checkpoint.revision),
             ..LastCheckpoint::default()
@@ -127,58 +142,38 @@ impl Source<'_> {
                 checkpoint: last,
                 cost,
             })),
-            Err(error) if error.is_damage() => Ok(Err(Unusable::Damaged)),
+            Err(error) if error.is_damage() => Ok(Err(UnusableCheckpoint::Damaged)),
             Err(error) => Err(error),
         }
     }
 
     /// Reads and sorts the changes after a revision, or all changes.
-    fn sort(&self, after: Option<Revision>) -> Result<Sorted, Error> {
-        let revisions = self.revision.get() - after.unwrap_or_default().get();
-        let (pieces, threads) = match self.logical_bytes >= PARALLEL_BYTES {
-            true => (
-                revisions.clamp(1, PIECES),
-                thread::available_parallelism().map_or(1, usize::from),
-            ),
-            false => (1, 1),
-        };
-        // The size of the history after a checkpoint is unknown.
+    fn sort_history(&self, after: Option<Revision>) -> Result<Sorted, Error> {
+        let mut pieces = 1;
+        let mut threads = 1;
+        if self.logical_bytes >= PARALLEL_BYTES {
+            let revisions = self.revision.get() - after.unwrap_or_default().get();
+            pieces = revisions.clamp(1, PIECES);
+            threads = thread::available_parallelism().map_or(1, usize::from);
+        }
+
+        // The size of the history after a checkpoint is unknown, which `ProgressLog` expresses as 0.
         let total = if after.is_none() {
             self.logical_bytes
         } else {
             0
         };
-        let progress = ProgressLog::new("reading history for the key index", "bytes", total);
-        let (next_piece, cost, sum) = Default::default();
-        let pass = Pass {
+        let pass = HistoryPass {
             source: self,
             after,
             pieces,
-            next_piece,
-            progress,
-            cost,
-            sum,
+            next_piece: AtomicI64::new(0),
+            progress: ProgressLog::new("reading history for the key index", "bytes", total),
+            cost: AtomicU64::new(0),
+            sum: AtomicU64::new(0),
         };
-        let mut runs = Vec::new();
-        thread::scope(|scope| {
-            // If a thread can't be started, the others read its pieces.
-            let spawn = |_| {
-                thread::Builder::new()
-                    .name("open".into())
-                    .spawn_scoped(scope, || pass.work())
-                    .ok()
-            };
-            let others: Vec<_> = (1..threads.min(MAX_THREADS)).filter_map(spawn).collect();
-            runs.extend(pass.work()?);
-            for other in others {
-                runs.extend(
-                    other
-                        .join()
-                        .unwrap_or_else(|panic| panic::resume_unwind(panic))?,
-                );
-            }
-            Ok::<_, Error>(())
-        })?;
+
+        let runs = pass.run_on(threads.min(MAX_THREADS))?;
         Ok(Sorted {
             runs,
             sum: pass.sum.into_inner(),
@@ -187,40 +182,27 @@ impl Source<'_> {
     }
 
     /// Merges runs into an index, without the changes that are compacted but were not deleted yet.
-    fn build(&self, runs: Vec<Run>) -> Result<(KeyIndex, Attachments), Error> {
-        let progress = ProgressLog::new(
-            "building the key index",
-            "keys",
-            runs.iter().map(|run| run.keys).fold(0, u64::saturating_add),
-        );
+    fn build(&self, runs: Vec<KeyRun>) -> Result<(KeyIndex, Attachments), Error> {
+        let total = runs.iter().map(|run| run.keys).fold(0, u64::saturating_add);
+        let progress = ProgressLog::new("building the key index", "keys", total);
+
         let mut merge = Merge::new(runs)?;
         let mut builder = Builder::new();
         let mut attached = Vec::new();
         let mut keys = 0;
         while let Some(item) = merge.next()? {
-            let newest = item.changes[0].id;
-            let revision = self.revision;
-            if newest.revision > revision {
-                return Err(Error::inconsistent(format!(
-                    "history has {newest}, beyond the store's revision {revision}"
-                )));
-            }
-            let changes = needed_changes(&item.changes, self.tombstones_until);
-            if !changes.is_empty() {
-                let generation = item.live.map(|(generation, _)| generation);
-                builder
-                    .push(&item.key, changes, generation)
-                    .map_err(|e| Error::inconsistent(e.to_string()))?;
-            }
+            self.add_key(item, &mut builder)?;
             if let Some((_, Some(lease))) = item.live {
                 attached.push((lease, Bytes::copy_from_slice(&item.key)));
             }
+
             keys += 1;
             if keys % CHECK_KEYS == 0 {
                 progress.add(CHECK_KEYS);
-                self.check()?;
+                self.check_stopping()?;
             }
         }
+
         attached.sort_by_key(|(lease, _)| *lease);
         if let Some((_, key)) = attached.iter().find(|(lease, _)| !(self.has_lease)(*lease)) {
             return Err(Error::inconsistent(format!(
@@ -228,13 +210,34 @@ impl Source<'_> {
                 key.escape_ascii()
             )));
         }
-        Ok((
-            builder.finish(),
-            Attachments::of(&attached, &|| self.check())?,
-        ))
+
+        let index = builder.finish();
+        let attachments = Attachments::of(&attached, &|| self.check_stopping())?;
+        Ok((index, attachments))
     }
 
-    fn check(&self) -> Result<(), Error> {
+    /// Adds a key to the index, unless all of its changes are compacted.
+    fn add_key(&self, item: &RunKey, builder: &mut Builder) -> Result<(), Error> {
+        let newest = item.changes[0].id;
+        let revision = self.revision;
+        if newest.revision > revision {
+            return Err(Error::inconsistent(format!(
+                "history has {newest}, beyond the store's revision {revision}"
+            )));
+        }
+
+        let changes = needed_changes(&item.changes, self.tombstones_until);
+        if changes.is_empty() {
+            return Ok(());
+        }
+
+        let generation = item.live.map(|(generation, _)| generation);
+        builder
+            .push(&item.key, changes, generation)
+            .map_err(|e| Error::inconsistent(e.to_string()))
+    }
+
+    fn check_stopping(&self) -> Result<(), Error> {
         if (self.is_stopping)() {
             Err(EtcdError::Stopped.into())
         } else {
@@ -243,37 +246,66 @@ impl Source<'_> {
     }
 }
 
-impl Pass<'_> {
+impl HistoryPass<'_> {
+    /// Reads and sorts all pieces on this many threads, including the current one.
+    fn run_on(&self, threads: usize) -> Result<Vec<KeyRun>, Error> {
+        thread::scope(|scope| {
+            let mut helpers = Vec::new();
+            for _ in 1..threads {
+                let builder = thread::Builder::new().name("open".into());
+                // If a thread can't be started, the others read its pieces.
+                if let Ok(helper) = builder.spawn_scoped(scope, || self.sort_pieces()) {
+                    helpers.push(helper);
+                }
+            }
+
+            let mut runs = self.sort_pieces()?;
+            for helper in helpers {
+                let sorted = helper
+                    .join()
+                    .unwrap_or_else(|panic| panic::resume_unwind(panic));
+                runs.extend(sorted?);
+            }
+            Ok(runs)
+        })
+    }
+
     /// Reads and sorts pieces until none is left.
-    fn work(&self) -> Result<Vec<Run>, Error> {
-        let mut sorter = Sorter::default();
+    fn sort_pieces(&self) -> Result<Vec<KeyRun>, Error> {
+        let mut sorter = KeySorter::default();
         loop {
             let piece = self.next_piece.fetch_add(1, Ordering::Relaxed);
             if piece >= self.pieces {
                 return Ok(sorter.finish());
             }
-            // After an error, the other threads take no more pieces.
-            self.read(piece, &mut sorter)
-                .inspect_err(|_| self.next_piece.store(self.pieces, Ordering::Relaxed))?;
+
+            if let Err(error) = self.read(piece, &mut sorter) {
+                // Keep the other threads from taking more pieces.
+                self.next_piece.store(self.pieces, Ordering::Relaxed);
+                return Err(error);
+            }
         }
     }
 
-    /// Returns the first key of a piece. The pieces at the ends are open, so that no stray record is missed.
+    /// Returns the first key of a piece, or `None` for an unbounded end. The outer pieces are unbounded, so that no
+    /// stray record is missed.
     fn start_of(&self, piece: i64) -> Option<[u8; 12]> {
         if piece == self.pieces || (piece == 0 && self.after.is_none()) {
             return None;
         }
+
         let after = self.after.unwrap_or_default().get();
-        let revision =
-            Revision::new(after + (self.source.revision.get() - after) / self.pieces * piece)?;
+        let revisions_per_piece = (self.source.revision.get() - after) / self.pieces;
+        let revision = Revision::new(after + revisions_per_piece * piece)?;
         Some(ChangeId::from(revision.next()).to_bytes())
     }
 
-    fn read(&self, piece: i64, sorter: &mut Sorter) -> Result<(), Error> {
+    fn read(&self, piece: i64, sorter: &mut KeySorter) -> Result<(), Error> {
         let from = self.start_of(piece);
         let to = self.start_of(piece + 1);
         let from = from.as_ref().map_or(&[][..], |key| key);
         let to = to.as_ref().map(|key| &key[..]);
+
         let mut sums = Sums::default();
         let mut changes = 0;
         let mut bytes = 0;
@@ -283,24 +315,26 @@ impl Pass<'_> {
             if self.after.is_some() {
                 sums.add_change(&record);
             }
+
             changes += 1;
             bytes += record.logical_bytes();
             if replay_cost(changes, bytes) >= CHECK_COST {
-                self.count(changes, bytes)?;
+                self.report_progress(changes, bytes)?;
                 changes = 0;
                 bytes = 0;
             }
         }
+
         self.sum.fetch_add(sums.history, Ordering::Relaxed);
-        self.count(changes, bytes)
+        self.report_progress(changes, bytes)
     }
 
     /// Counts changes that were read, logs the progress, and checks whether to stop.
-    fn count(&self, changes: u64, bytes: u64) -> Result<(), Error> {
+    fn report_progress(&self, changes: u64, bytes: u64) -> Result<(), Error> {
         let cost = replay_cost(changes, bytes);
         self.progress.add(bytes);
         if self.cost.fetch_add(cost, Ordering::Relaxed) + cost >= CHECK_COST {
-            self.source.check()
+            self.source.check_stopping()
         } else {
             Ok(())
         }

@@ -1,6 +1,7 @@
 //! Sorted runs: keys in order with their changes, encoded compactly.
 //!
-//! A checkpoint of the index is one run, and a [`Sorter`] makes others of history. The index is built by merging them.
+//! A checkpoint of the index is one run, and a [`KeySorter`] turns history into further runs. The index is built by merging
+//! them. Runs have no values, and only a checkpoint is ever written to disk.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -21,7 +22,7 @@ const BLOCK_BYTES: usize = 128 << 10;
 const BATCH_BYTES: usize = 16 << 20;
 
 /// A run that can be read once. Each block is dropped as soon as it was decoded.
-pub(crate) struct Run {
+pub(crate) struct KeyRun {
     pub(crate) blocks: Box<dyn Iterator<Item = Result<Vec<u8>, Malformed>> + Send>,
     /// Number of keys, which reveals a missing block.
     pub(crate) keys: u64,
@@ -43,7 +44,7 @@ pub(crate) type Live = (Generation, Option<LeaseId>);
 
 /// A key in a run.
 #[derive(Default)]
-pub(crate) struct Item {
+pub(crate) struct RunKey {
     pub(crate) key: Vec<u8>,
     /// Newest first.
     pub(crate) changes: Vec<KeyChange>,
@@ -53,17 +54,22 @@ pub(crate) struct Item {
 
 /// Encodes keys, which must be in order, as blocks.
 #[derive(Default)]
-pub(crate) struct Encoder {
+pub(crate) struct RunEncoder {
     block: Vec<u8>,
-    last: Vec<u8>,
+    last_key: Vec<u8>,
 }
 
-impl Encoder {
+impl RunEncoder {
     /// Adds a key with its changes, newest first. Returns the block if it is full.
     ///
-    /// The encoding is the length of the prefix shared with the previous key of the block, the rest of the key, and the
-    /// number of changes. Then for each change, the distance to the previous one with a flag for tombstones, and its
-    /// sub-revision. For an existing key follow the distance to its creation, its version, and its lease.
+    /// A key is encoded as these fields, with numbers as varints:
+    ///
+    /// - The length of the prefix shared with the previous key of the block.
+    /// - The length of the rest of the key, and that rest.
+    /// - The number of changes.
+    /// - For each change: `delta << 1 | is_tombstone`, and the sub-revision. `delta` is the revision for the newest
+    ///   change, and otherwise the distance to the next newer change.
+    /// - Live keys only: newest revision minus create revision, version, lease ID.
     pub(crate) fn push(
         &mut self,
         key: &[u8],
@@ -72,7 +78,7 @@ impl Encoder {
     ) -> Option<Vec<u8>> {
         let out = &mut self.block;
         let shared = self
-            .last
+            .last_key
             .iter()
             .zip(key)
             .take_while(|(a, b)| a == b)
@@ -80,25 +86,27 @@ impl Encoder {
         encode_varint(shared as u64, out);
         encode_varint((key.len() - shared) as u64, out);
         out.extend_from_slice(&key[shared..]);
-        self.last.truncate(shared);
-        self.last.extend_from_slice(&key[shared..]);
+        self.last_key.truncate(shared);
+        self.last_key.extend_from_slice(&key[shared..]);
+
         encode_varint(changes.len() as u64, out);
-        let mut above = None;
+        let mut newer_revision = None;
         for change in changes {
             let revision = change.id.revision.get() as u64;
-            let delta = above.map_or(revision, |above: u64| above - revision);
+            let delta =
+                newer_revision.map_or(revision, |newer_revision: u64| newer_revision - revision);
             encode_varint(delta << 1 | u64::from(change.tombstone), out);
             encode_varint(change.id.sub.into(), out);
-            above = Some(revision);
+            newer_revision = Some(revision);
         }
+
         if let (Some((generation, lease)), Some(newest)) = (live, changes.first()) {
-            encode_varint(
-                (newest.id.revision.get() - generation.create.get()) as u64,
-                out,
-            );
+            let age = newest.id.revision.get() - generation.create.get();
+            encode_varint(age as u64, out);
             encode_varint(generation.version as u64, out);
             encode_varint(lease.map_or(0, LeaseId::get) as u64, out);
         }
+
         if out.len() < BLOCK_BYTES {
             None
         } else {
@@ -110,60 +118,67 @@ impl Encoder {
     pub(crate) fn finish(&mut self) -> Option<Vec<u8>> {
         let block = (!self.block.is_empty()).then(|| self.block.clone());
         self.block.clear();
-        self.last.clear();
+        self.last_key.clear();
         block
     }
 }
 
 /// A run that is being written to memory.
 #[derive(Default)]
-struct Buffer {
-    encoder: Encoder,
+struct RunBuffer {
+    encoder: RunEncoder,
     blocks: Vec<Vec<u8>>,
     keys: u64,
 }
 
-impl Buffer {
+impl RunBuffer {
     fn push(&mut self, key: &[u8], changes: &[KeyChange], live: Option<Live>) {
         self.blocks.extend(self.encoder.push(key, changes, live));
         self.keys += 1;
     }
 
     /// Returns the run and its size in bytes.
-    fn finish(mut self) -> (Run, usize) {
+    fn finish(mut self) -> (KeyRun, usize) {
         self.blocks.extend(self.encoder.finish());
         let bytes = self.blocks.iter().map(Vec::len).sum();
-        (
-            Run {
-                blocks: Box::new(self.blocks.into_iter().map(Ok)),
-                keys: self.keys,
-            },
-            bytes,
-        )
+        let run = KeyRun {
+            blocks: Box::new(self.blocks.into_iter().map(Ok)),
+            keys: self.keys,
+        };
+        (run, bytes)
     }
 }
 
 /// Sorts changes by key. They may come in any order.
-pub(crate) struct Sorter {
+pub(crate) struct KeySorter {
     batch_bytes: usize,
     /// The keys of `batch`, one after the other.
     keys: Vec<u8>,
     batch: Vec<Unsorted>,
-    runs: Vec<Run>,
+    runs: Vec<KeyRun>,
     /// Size of the runs in bytes, now and after they were last merged.
     bytes: usize,
     merged_bytes: usize,
 }
 
+/// A change in the current batch of a [`KeySorter`].
 struct Unsorted {
     key: Range<usize>,
     id: ChangeId,
     live: Option<Live>,
 }
 
-impl Default for Sorter {
-    fn default() -> Sorter {
-        Sorter {
+impl Unsorted {
+    /// Returns the changed key, given the keys of the batch.
+    #[inline]
+    fn key_in<'a>(&self, keys: &'a [u8]) -> &'a [u8] {
+        &keys[self.key.clone()]
+    }
+}
+
+impl Default for KeySorter {
+    fn default() -> KeySorter {
+        KeySorter {
             batch_bytes: BATCH_BYTES,
             keys: Vec::new(),
             batch: Vec::new(),
@@ -174,7 +189,7 @@ impl Default for Sorter {
     }
 }
 
-impl Sorter {
+impl KeySorter {
     /// Adds a change. Fails if its record is malformed.
     pub(crate) fn add(&mut self, record: &Record) -> Result<(), Error> {
         let start = self.keys.len();
@@ -184,10 +199,12 @@ impl Sorter {
             id: record.id,
             live: live(record)?,
         });
+
         if self.keys.len() + size_of_val(&self.batch[..]) < self.batch_bytes {
             return Ok(());
         }
         self.sort_batch();
+
         // A key that changes often is repeated in many runs. Merging them whenever their size has doubled limits that.
         if self.bytes > 2 * self.merged_bytes.max(2 * self.batch_bytes) {
             let (run, bytes) = merged(mem::take(&mut self.runs))?;
@@ -199,25 +216,32 @@ impl Sorter {
     }
 
     /// Returns runs with all changes.
-    pub(crate) fn finish(mut self) -> Vec<Run> {
+    pub(crate) fn finish(mut self) -> Vec<KeyRun> {
         self.sort_batch();
         self.runs
     }
 
+    /// Turns the current batch into a run.
     fn sort_batch(&mut self) {
-        let key = |change: &Unsorted| &self.keys[change.key.clone()];
-        self.batch
-            .sort_unstable_by(|a, b| key(a).cmp(key(b)).then_with(|| b.id.cmp(&a.id)));
-        let mut buffer = Buffer::default();
+        let keys = &self.keys;
+        self.batch.sort_unstable_by(|a, b| {
+            a.key_in(keys)
+                .cmp(b.key_in(keys))
+                .then_with(|| b.id.cmp(&a.id))
+        });
+
+        let mut buffer = RunBuffer::default();
         let mut changes = Vec::new();
-        for of_key in self.batch.chunk_by(|a, b| key(a) == key(b)) {
+        for key_changes in self.batch.chunk_by(|a, b| a.key_in(keys) == b.key_in(keys)) {
             changes.clear();
-            changes.extend(of_key.iter().map(|change| KeyChange {
+            changes.extend(key_changes.iter().map(|change| KeyChange {
                 id: change.id,
                 tombstone: change.live.is_none(),
             }));
-            buffer.push(key(&of_key[0]), &changes, of_key[0].live);
+            let newest = &key_changes[0];
+            buffer.push(newest.key_in(keys), &changes, newest.live);
         }
+
         let (run, bytes) = buffer.finish();
         self.bytes += bytes;
         self.runs.push(run);
@@ -227,9 +251,9 @@ impl Sorter {
 }
 
 /// Merges runs into one in memory. Also returns its size in bytes.
-pub(crate) fn merged(runs: Vec<Run>) -> Result<(Run, usize), Malformed> {
+pub(crate) fn merged(runs: Vec<KeyRun>) -> Result<(KeyRun, usize), Malformed> {
     let mut merge = Merge::new(runs)?;
-    let mut buffer = Buffer::default();
+    let mut buffer = RunBuffer::default();
     while let Some(item) = merge.next()? {
         buffer.push(&item.key, &item.changes, item.live);
     }
@@ -241,6 +265,7 @@ fn live(record: &Record) -> Result<Option<Live>, Error> {
     if record.is_delete() {
         return Ok(None);
     }
+
     let pair = record.pair()?;
     let create = Revision::new(pair.create_revision).ok_or_else(|| {
         Error::inconsistent(format!(
@@ -248,31 +273,29 @@ fn live(record: &Record) -> Result<Option<Live>, Error> {
             record.id
         ))
     })?;
-    Ok(Some((
-        Generation {
-            create,
-            version: pair.version,
-        },
-        LeaseId::new(pair.lease),
-    )))
+    let generation = Generation {
+        create,
+        version: pair.version,
+    };
+    Ok(Some((generation, LeaseId::new(pair.lease))))
 }
 
 /// Yields each key of several runs once, in order, with the changes from all of them.
 pub(crate) struct Merge {
     /// The next key is on top.
-    cursors: BinaryHeap<Box<Cursor>>,
-    item: Item,
+    cursors: BinaryHeap<Box<RunCursor>>,
+    item: RunKey,
 }
 
 impl Merge {
-    pub(crate) fn new(runs: Vec<Run>) -> Result<Merge, Malformed> {
+    pub(crate) fn new(runs: Vec<KeyRun>) -> Result<Merge, Malformed> {
         let mut cursors = BinaryHeap::new();
         for run in runs {
-            let mut cursor = Box::new(Cursor {
+            let mut cursor = Box::new(RunCursor {
                 run,
                 block: Vec::new(),
                 read: 0,
-                item: Item::default(),
+                item: RunKey::default(),
             });
             if cursor.advance()? {
                 cursors.push(cursor);
@@ -280,23 +303,22 @@ impl Merge {
         }
         Ok(Merge {
             cursors,
-            item: Item::default(),
+            item: RunKey::default(),
         })
     }
 
     /// Returns the next key.
-    pub(crate) fn next(&mut self) -> Result<Option<&Item>, Malformed> {
-        let Item { key, changes, live } = &mut self.item;
+    pub(crate) fn next(&mut self) -> Result<Option<&RunKey>, Malformed> {
+        let RunKey { key, changes, live } = &mut self.item;
         changes.clear();
         let mut is_sorted = true;
-        while self
-            .cursors
-            .peek()
-            .is_some_and(|top| changes.is_empty() || top.item.key == *key)
-        {
-            let Some(mut top) = self.cursors.peek_mut() else {
+
+        // Collect the changes from all runs that have the lowest key. The run with the newest change comes first.
+        while let Some(mut top) = self.cursors.peek_mut() {
+            if !changes.is_empty() && top.item.key != *key {
                 break;
-            };
+            }
+
             if let Some(oldest) = changes.last() {
                 is_sorted &= top.item.changes[0] < *oldest;
                 changes.extend_from_slice(&top.item.changes);
@@ -305,31 +327,35 @@ impl Merge {
                 mem::swap(changes, &mut top.item.changes);
                 *live = top.item.live;
             }
+
             if !top.advance()? {
                 PeekMut::pop(top);
             }
         }
+
+        if changes.is_empty() {
+            return Ok(None);
+        }
         if !is_sorted {
             changes.sort_unstable_by(|a, b| b.cmp(a));
         }
-        Ok(Some(&self.item).filter(|item| !item.changes.is_empty()))
+        Ok(Some(&self.item))
     }
 }
 
 /// A position in a run.
-struct Cursor {
+struct RunCursor {
     /// The blocks after the current one, and the number of keys that are left.
-    run: Run,
+    run: KeyRun,
     block: Vec<u8>,
     /// Number of bytes of the block that were decoded.
     read: usize,
-    item: Item,
+    item: RunKey,
 }
 
-impl Cursor {
+impl RunCursor {
     /// Decodes the next key, which has at least one change. Returns false at the end.
     fn advance(&mut self) -> Result<bool, Malformed> {
-        let Item { key, changes, live } = &mut self.item;
         while self.read == self.block.len() {
             let Some(block) = self.run.blocks.next() else {
                 return if self.run.keys == 0 {
@@ -340,54 +366,24 @@ impl Cursor {
             };
             self.block = block?;
             self.read = 0;
-            key.clear();
+            self.item.key.clear();
         }
         self.run.keys = self.run.keys.checked_sub(1).ok_or(Malformed)?;
+
         let rest = &mut &self.block[self.read..];
-        let shared = take::<usize>(rest)?;
-        let suffix = take::<usize>(rest)?;
-        if shared > key.len() {
-            return Err(Malformed);
-        }
-        key.truncate(shared);
-        key.extend_from_slice(rest.split_off(..suffix).ok_or(Malformed)?);
-        changes.clear();
-        for _ in 0..take::<u64>(rest)? {
-            let packed = take::<u64>(rest)?;
-            let delta = (packed >> 1) as i64;
-            let revision = changes
-                .last()
-                .map_or(delta, |above| above.id.revision.get() - delta);
-            let id = ChangeId {
-                revision: Revision::new(revision).ok_or(Malformed)?,
-                sub: take(rest)?,
-            };
-            changes.push(KeyChange {
-                id,
-                tombstone: packed & 1 == 1,
-            });
-        }
-        let newest = changes.first().ok_or(Malformed)?;
-        *live = None;
-        if !newest.tombstone {
-            let create =
-                Revision::new(newest.id.revision.get() - take::<i64>(rest)?).ok_or(Malformed)?;
-            *live = Some((
-                Generation {
-                    create,
-                    version: take(rest)?,
-                },
-                LeaseId::new(take::<u64>(rest)? as i64),
-            ));
-        }
+        take_key(rest, &mut self.item.key)?;
+        take_changes(rest, &mut self.item.changes)?;
+        let newest = self.item.changes.first().ok_or(Malformed)?;
+        self.item.live = take_live(rest, *newest)?;
+
         self.read = self.block.len() - rest.len();
         Ok(true)
     }
 }
 
-impl Ord for Cursor {
-    /// The lowest key is the greatest, and among equal keys the one with the newest change.
-    fn cmp(&self, other: &Cursor) -> Ordering {
+impl Ord for RunCursor {
+    /// Orders cursors for a max-heap: the lowest key is the greatest. Among equal keys, the newest change is.
+    fn cmp(&self, other: &RunCursor) -> Ordering {
         other
             .item
             .key
@@ -396,19 +392,65 @@ impl Ord for Cursor {
     }
 }
 
-impl PartialOrd for Cursor {
-    fn partial_cmp(&self, other: &Cursor) -> Option<Ordering> {
+impl PartialOrd for RunCursor {
+    fn partial_cmp(&self, other: &RunCursor) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Cursor {
-    fn eq(&self, other: &Cursor) -> bool {
+impl PartialEq for RunCursor {
+    fn eq(&self, other: &RunCursor) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Cursor {}
+impl Eq for RunCursor {}
+
+/// Decodes a key into `key`, which holds the previous key of the block.
+fn take_key(rest: &mut &[u8], key: &mut Vec<u8>) -> Result<(), Malformed> {
+    let shared = take::<usize>(rest)?;
+    let suffix = take::<usize>(rest)?;
+    if shared > key.len() {
+        return Err(Malformed);
+    }
+
+    key.truncate(shared);
+    key.extend_from_slice(rest.split_off(..suffix).ok_or(Malformed)?);
+    Ok(())
+}
+
+/// Decodes the changes of a key, replacing the content of `changes`.
+fn take_changes(rest: &mut &[u8], changes: &mut Vec<KeyChange>) -> Result<(), Malformed> {
+    changes.clear();
+    for _ in 0..take::<u64>(rest)? {
+        let packed = take::<u64>(rest)?;
+        let delta = (packed >> 1) as i64;
+        let tombstone = packed & 1 == 1;
+
+        let revision = changes
+            .last()
+            .map_or(delta, |newer| newer.id.revision.get() - delta);
+        let id = ChangeId {
+            revision: Revision::new(revision).ok_or(Malformed)?,
+            sub: take(rest)?,
+        };
+        changes.push(KeyChange { id, tombstone });
+    }
+    Ok(())
+}
+
+/// Decodes the generation and the lease of a key, which are present unless its newest change is a tombstone.
+fn take_live(rest: &mut &[u8], newest: KeyChange) -> Result<Option<Live>, Malformed> {
+    if newest.tombstone {
+        return Ok(None);
+    }
+
+    let age = take::<i64>(rest)?;
+    let create = Revision::new(newest.id.revision.get() - age).ok_or(Malformed)?;
+    let version = take(rest)?;
+    let lease = LeaseId::new(take::<u64>(rest)? as i64);
+    Ok(Some((Generation { create, version }, lease)))
+}
 
 /// Decodes a number.
 pub(crate) fn take<T: TryFrom<u64>>(rest: &mut &[u8]) -> Result<T, Malformed> {
@@ -451,6 +493,7 @@ mod tests {
                 true => Record::delete(id, 0, None, pair.key),
                 false => Record::put(id, 0, None, &pair),
             };
+
             let (changes, newest) = model.entry(record.key().to_vec()).or_default();
             changes.insert(
                 0,
@@ -464,14 +507,15 @@ mod tests {
         }
         records.shuffle(&mut rng);
 
-        let mut sorter = Sorter {
+        let mut sorter = KeySorter {
             batch_bytes: 50_000,
-            ..Sorter::default()
+            ..KeySorter::default()
         };
         for record in &records {
             sorter.add(record).unwrap();
             assert!(sorter.bytes < 600_000, "the keys alone have 20 MB");
         }
+
         let mut merge = Merge::new(sorter.finish()).unwrap();
         for (key, (changes, live)) in model {
             let item = merge.next().unwrap().unwrap();

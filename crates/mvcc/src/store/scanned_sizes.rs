@@ -17,11 +17,11 @@ const CHUNK: usize = 2_048;
 #[derive(Default)]
 pub(super) struct ScannedSizes {
     /// Entries in the order of history, by the first change that was added to their chunk. No chunk is empty.
-    chunks: BTreeMap<ChangeId, Vec<Entry>>,
+    chunks: BTreeMap<ChangeId, Vec<ScannedSize>>,
 }
 
 #[derive(Clone, Copy)]
-struct Entry {
+struct ScannedSize {
     offset: Offset,
     bytes: u32,
 }
@@ -30,7 +30,7 @@ struct Entry {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Offset {
     revisions: u16,
-    /// Counts from the chunk's first change in that change's revision, and from zero in later ones.
+    /// In the chunk's first revision: the distance to its first change. In later revisions: the sub-revision.
     sub: u16,
 }
 
@@ -61,19 +61,15 @@ impl ScannedSizes {
         let Ok(bytes) = u32::try_from(bytes) else {
             return;
         };
+
         if let Some(mut last) = self.chunks.last_entry()
             && last.get().len() < CHUNK
             && let Some(offset) = Offset::new(*last.key(), id)
         {
-            last.get_mut().push(Entry { offset, bytes });
+            last.get_mut().push(ScannedSize { offset, bytes });
         } else {
-            self.chunks.insert(
-                id,
-                vec![Entry {
-                    offset: Offset::FIRST,
-                    bytes,
-                }],
-            );
+            let offset = Offset::FIRST;
+            self.chunks.insert(id, vec![ScannedSize { offset, bytes }]);
         }
     }
 
@@ -89,6 +85,7 @@ impl ScannedSizes {
         let Some(at) = position(entries, first, id) else {
             return;
         };
+
         entries.remove(at);
         if entries.is_empty() {
             self.chunks.remove(&first);
@@ -98,7 +95,7 @@ impl ScannedSizes {
     }
 }
 
-fn position(entries: &[Entry], first: ChangeId, id: ChangeId) -> Option<usize> {
+fn position(entries: &[ScannedSize], first: ChangeId, id: ChangeId) -> Option<usize> {
     entries
         .binary_search_by_key(&Offset::new(first, id)?, |entry| entry.offset)
         .ok()
@@ -134,11 +131,13 @@ mod tests {
                 id(5_001 + (1 << 16), 0),
             ])
             .collect();
+
         let mut sizes = ScannedSizes::default();
-        ids.iter()
-            .zip(0..)
-            .for_each(|(id, bytes)| sizes.push(*id, bytes));
+        for (id, bytes) in ids.iter().zip(0..) {
+            sizes.push(*id, bytes);
+        }
         assert!(capacity(&sizes) < ids.len() + CHUNK);
+
         let absent = [
             id(0, 0),
             id(1, 1),
@@ -151,11 +150,13 @@ mod tests {
             assert_eq!(sizes.get(id), None, "{id}");
             sizes.remove(id);
         }
+
         let is_kept = |n: u64| n.is_multiple_of(100) || n > 74_990;
-        ids.iter()
-            .zip(0..)
-            .filter(|(_, n)| !is_kept(*n))
-            .for_each(|(id, _)| sizes.remove(*id));
+        for (id, n) in ids.iter().zip(0..) {
+            if !is_kept(n) {
+                sizes.remove(*id);
+            }
+        }
         for (id, n) in ids.iter().zip(0..) {
             assert_eq!(sizes.get(*id), is_kept(n).then_some(n), "{id}");
         }
@@ -163,6 +164,7 @@ mod tests {
             capacity(&sizes) < 2 * ids.len() / 100,
             "removed entries free their memory"
         );
+
         ids.iter().for_each(|id| sizes.remove(*id));
         assert!(sizes.chunks.is_empty());
     }

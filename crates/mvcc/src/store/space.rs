@@ -35,9 +35,14 @@ impl<E: Extension> Store<E> {
         if !unused.is_empty() && self.options.durability == Durability::Buffered {
             engine.flush()?;
         }
-        unused.iter().try_for_each(|name| engine.remove_blob(name))
+
+        for name in &unused {
+            engine.remove_blob(name)?;
+        }
+        Ok(())
     }
 
+    /// Saves the tombstones of the next period below `compacted`. The slow part runs without the writer's lock.
     fn keep_some_tombstones(&self, compacted: Revision) -> Result<(), Error> {
         let view = self.view();
         let extended = view.state().discarded.extended(
@@ -50,27 +55,28 @@ impl<E: Extension> Store<E> {
         let mut writer = self.writer();
         let published = self.published();
         let base = published.view.state();
-        // A group may have raised the floor meanwhile.
-        let discarded = extended.with_floor(base.discarded.floor);
+        // A group may have recorded a break in history meanwhile.
+        let discarded = extended.with_oldest_known(base.discarded.oldest_known_revision);
+
         let mut batch = Batch::default();
         discarded.save_after(&base.discarded, &mut batch);
-        // Sync it if groups are synced, or a crash could lose it and keep an index checkpoint that lacks these deletes.
+        // Sync this record if groups are synced. Otherwise a crash could lose it, but keep an index checkpoint that
+        // already lacks these deletes.
         let durability = self.options.durability;
         base.engine
             .write(batch, durability)
             .map_err(|error| writer.fail(error, durability))?;
-        self.publish(
-            PublishedState {
-                discarded,
-                ..PublishedState::clone(base)
-            },
-            published.extension.clone(),
-        );
+
+        let state = PublishedState {
+            discarded,
+            ..PublishedState::clone(base)
+        };
+        self.publish(state, published.extension.clone());
         Ok(())
     }
 
     /// Deletes changes that no read can need any more, each given with its size, and removes compacted versions of
-    /// their keys from the index. Changes before the revision `begun` have replaced them.
+    /// their keys from the index. All of them were replaced before the revision `begun`.
     pub(crate) fn drop_history(
         &self,
         obsolete: &[(ChangeId, u64)],
@@ -83,6 +89,7 @@ impl<E: Extension> Store<E> {
         for (id, _) in obsolete {
             batch.delete(Family::History, id.to_bytes());
         }
+
         let mut writer = self.writer();
         if let Some(failed) = &writer.failed {
             return Err(failed.clone());
@@ -90,26 +97,21 @@ impl<E: Extension> Store<E> {
         // Read the state under the writer's lock. Publishing a copy of an older one would undo a group.
         let published = self.published();
         let base = published.view.state();
+
         let logical_bytes = base.logical_bytes.saturating_sub(freed_bytes);
-        // The reserved records are deleted first, since a pass starts where the previous one ended.
-        let retained_bytes = base.retained_bytes.saturating_sub(freed_bytes);
-        batch.put(
-            Family::Meta,
-            meta::PROGRESS,
-            meta::encode_progress(
-                base.revision,
-                logical_bytes,
-                base.applied,
-                base.latest_unix_ms,
-                base.sums,
-            ),
+        let progress = meta::encode_progress(
+            base.revision,
+            logical_bytes,
+            base.applied,
+            base.latest_unix_ms,
+            base.sums,
         );
-        // In the batch of the first deletion, so that no crash leaves a history with holes that passes for complete.
-        // The archive and index checkpoints rely on `View::complete_from`.
+        batch.put(Family::Meta, meta::PROGRESS, progress);
+        // This record shares the batch of the first deletion, so that no crash leaves a history with holes that passes for
+        // complete. The archive and index checkpoints rely on `View::complete_from`.
         let compaction_begun = begun.max(base.compaction_begun);
-        if let Some(accepted) = base
-            .compacted
-            .filter(|_| compaction_begun != base.compaction_begun)
+        if compaction_begun != base.compaction_begun
+            && let Some(accepted) = base.compacted
         {
             let compaction =
                 meta::encode_compaction(accepted, base.compaction_finished, compaction_begun);
@@ -118,11 +120,17 @@ impl<E: Extension> Store<E> {
         base.engine
             .write(batch, Durability::Buffered)
             .map_err(|error| writer.fail(error, Durability::Buffered))?;
-        // Work on a copy, as for a group.
+
+        // Work on a copy, so that a panic leaves the index unchanged.
         let mut index = writer.index.clone();
-        keys.iter()
-            .for_each(|key| index.compact_key(key, compacted));
+        for key in keys {
+            index.compact_key(key, compacted);
+        }
         writer.index = index;
+
+        // A pass starts at the previous compacted revision, so the first bytes that it frees are those that were
+        // retained for watches from there.
+        let retained_bytes = base.retained_bytes.saturating_sub(freed_bytes);
         let state = PublishedState {
             index: writer.index.view(),
             logical_bytes,
@@ -135,7 +143,7 @@ impl<E: Extension> Store<E> {
         Ok(())
     }
 
-    /// Records that all space up to a revision was reclaimed, and how much is reserved for watches from there.
+    /// Records that all space up to a revision was reclaimed, and how many bytes are retained for watches from there.
     pub(crate) fn set_compaction_finished(
         &self,
         finished: Revision,
@@ -144,18 +152,17 @@ impl<E: Extension> Store<E> {
         let mut writer = self.writer();
         let published = self.published();
         let base = published.view.state();
-        let mut batch = Batch::default();
         let compacted = base
             .compacted
             .ok_or_else(|| Error::bug("space was reclaimed without a compaction"))?;
-        batch.put(
-            Family::Meta,
-            meta::COMPACTION,
-            meta::encode_compaction(compacted, finished, base.compaction_begun),
-        );
+
+        let compaction = meta::encode_compaction(compacted, finished, base.compaction_begun);
+        let mut batch = Batch::default();
+        batch.put(Family::Meta, meta::COMPACTION, compaction);
         base.engine
             .write(batch, Durability::Buffered)
             .map_err(|error| writer.fail(error, Durability::Buffered))?;
+
         let state = PublishedState {
             compaction_finished: finished,
             retained_bytes,

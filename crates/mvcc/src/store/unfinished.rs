@@ -14,7 +14,7 @@ use crate::key_index::IndexView;
 use crate::write::large_delete::LargeDelete;
 use crate::{ChangeId, Error, Record, meta};
 
-/// Number of batches that the tombstones are divided into, per [`Options::tombstone_bytes`](crate::Options).
+/// A batch of tombstones has the size of [`Options::tombstone_bytes`](crate::Options) divided by this number.
 pub(super) const BATCHES: usize = 32;
 
 /// Size in bytes of the batches that remove tombstones.
@@ -29,6 +29,7 @@ pub(super) fn write(
 ) -> Result<(), EngineError> {
     let mut batch = Batch::default();
     batch.put(Family::Meta, meta::UNFINISHED, []);
+
     for delete in deletes {
         for tombstone in delete.tombstones(index) {
             batch.put_with(Family::History, &tombstone.id.to_bytes(), &|out| {
@@ -42,21 +43,22 @@ pub(super) fn write(
     engine.write(batch, Durability::Buffered)
 }
 
-/// Removes what [`write()`] has written for a group that wasn't committed, if anything. It can be repeated after an error.
+/// Removes the tombstones that [`write()`] left for a group that wasn't committed, if any. Can be repeated after an
+/// error.
 pub(crate) fn roll_back(engine: &dyn Engine) -> Result<(), Error> {
     if engine.get(Family::Meta, meta::UNFINISHED)?.is_none() {
         return Ok(());
     }
-    let revision = meta::progress(engine)?.map_or(Some(Revision::FIRST), |progress| {
-        Revision::new(progress.revision)
-    });
-    let revision = revision.ok_or_else(|| Error::inconsistent("the revision is negative"))?;
+
+    let revision = match meta::progress(engine)? {
+        Some(progress) => Revision::new(progress.revision)
+            .ok_or_else(|| Error::inconsistent("the revision is negative"))?,
+        None => Revision::FIRST,
+    };
+    let first_beyond = ChangeId::from(revision.next()).to_bytes();
+
     let mut batch = Batch::default();
-    for entry in engine.scan(
-        Family::History,
-        &ChangeId::from(revision.next()).to_bytes(),
-        None,
-    )? {
+    for entry in engine.scan(Family::History, &first_beyond, None)? {
         let record = Record::from_entry(entry?)?;
         if !record.is_delete() {
             let id = record.id;
@@ -64,11 +66,13 @@ pub(crate) fn roll_back(engine: &dyn Engine) -> Result<(), Error> {
                 "history has {id}, beyond the store's revision {revision}"
             )));
         }
+
         batch.delete(Family::History, record.id.to_bytes());
         if batch.bytes() >= ROLL_BACK_BYTES {
             engine.write(mem::take(&mut batch), Durability::Buffered)?;
         }
     }
+
     batch.delete(Family::Meta, meta::UNFINISHED);
     Ok(engine.write(batch, Durability::Buffered)?)
 }

@@ -73,9 +73,9 @@ pub const MAX_NESTED_TXNS: usize = 32;
 /// Returns `TooManyOps` if the transaction is too large or too deeply nested, `KeyNotFound` for an empty operation,
 /// `DuplicateKey` if a key is written twice, or the errors of the operations.
 pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), EtcdError> {
-    ops(request, max_ops, MAX_NESTED_TXNS)?;
-    writes(&request.success)?;
-    writes(&request.failure)?;
+    check_ops(request, max_ops, MAX_NESTED_TXNS)?;
+    collect_writes(&request.success)?;
+    collect_writes(&request.failure)?;
     Ok(())
 }
 
@@ -85,30 +85,39 @@ pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), EtcdError> {
 /// # Errors
 /// Returns `TooManyOps` if a list is too long or too deeply nested. This doesn't replace [`txn()`], since decoding may merge lists.
 pub fn encoded_txn(message: &[u8], max_ops: usize) -> Result<usize, EtcdError> {
-    encoded_ops(message, max_ops, MAX_NESTED_TXNS)
+    count_encoded_ops(message, max_ops, MAX_NESTED_TXNS)
 }
 
-fn encoded_ops(message: &[u8], max_ops: usize, max_nested: usize) -> Result<usize, EtcdError> {
-    // The fields `compare`, `success` and `failure`.
+/// Implements [`encoded_txn`]. A nested transaction may use what the longest list leaves of `max_ops`.
+fn count_encoded_ops(
+    message: &[u8],
+    max_ops: usize,
+    max_nested: usize,
+) -> Result<usize, EtcdError> {
+    // Numbers of fields in `TxnRequest`, and of `request_txn` in `RequestOp`.
+    const COMPARE: u32 = 1;
+    const SUCCESS: u32 = 2;
+    const FAILURE: u32 = 3;
+    const REQUEST_TXN: u32 = 4;
+
     let mut counts = [0; 3];
-    nested_messages(message)
-        .filter(|(field, _)| *field <= 3)
-        .for_each(|(field, _)| counts[field as usize - 1] += 1);
-    let left = max_ops
-        .checked_sub(counts.into_iter().fold(0, usize::max))
-        .ok_or(EtcdError::TooManyOps)?;
-    let mut all = counts.into_iter().sum();
-    for (_, op) in nested_messages(message).filter(|(field, _)| matches!(field, 2 | 3)) {
-        // The field `request_txn`.
-        for (_, nested) in nested_messages(op).filter(|(field, _)| *field == 4) {
-            all += encoded_ops(
-                nested,
-                left,
-                max_nested.checked_sub(1).ok_or(EtcdError::TooManyOps)?,
-            )?;
+    for (field, _) in nested_messages(message) {
+        if matches!(field, COMPARE | SUCCESS | FAILURE) {
+            counts[field as usize - 1] += 1;
         }
     }
-    Ok(all)
+    let longest = counts.into_iter().fold(0, usize::max);
+    let ops_left = max_ops.checked_sub(longest).ok_or(EtcdError::TooManyOps)?;
+
+    let mut total = counts.into_iter().sum();
+    for (_, op) in nested_messages(message).filter(|(field, _)| matches!(*field, SUCCESS | FAILURE))
+    {
+        for (_, nested) in nested_messages(op).filter(|(field, _)| *field == REQUEST_TXN) {
+            let levels_left = max_nested.checked_sub(1).ok_or(EtcdError::TooManyOps)?;
+            total += count_encoded_ops(nested, ops_left, levels_left)?;
+        }
+    }
+    Ok(total)
 }
 
 /// Iterates over the length-delimited fields of a message, with their numbers.
@@ -127,70 +136,58 @@ fn nested_messages(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     })
 }
 
-fn ops(request: &TxnRequest, max_ops: usize, max_nested: usize) -> Result<(), EtcdError> {
-    let most = request
-        .compare
-        .len()
-        .max(request.success.len())
-        .max(request.failure.len());
-    let left = max_ops.checked_sub(most).ok_or(EtcdError::TooManyOps)?;
-    work::add(
-        (request.compare.len() + request.success.len() + request.failure.len()) as u64
-            * work::LOOKUP,
-    );
-    if request.compare.iter().any(|c| c.key.is_empty()) {
+/// Checks the size of a transaction, and each of its compares and operations.
+fn check_ops(request: &TxnRequest, max_ops: usize, max_nested: usize) -> Result<(), EtcdError> {
+    let TxnRequest {
+        compare,
+        success,
+        failure,
+    } = request;
+    let longest = compare.len().max(success.len()).max(failure.len());
+    let ops_left = max_ops.checked_sub(longest).ok_or(EtcdError::TooManyOps)?;
+    work::add((compare.len() + success.len() + failure.len()) as u64 * work::LOOKUP);
+
+    if compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(EtcdError::EmptyKey);
     }
-    request
-        .success
-        .iter()
-        .chain(&request.failure)
-        .try_for_each(|op| match &op.request {
-            Some(Request::RequestRange(r)) => range(r),
-            Some(Request::RequestPut(r)) => put(r),
-            Some(Request::RequestDeleteRange(r)) => delete_range(r),
+
+    for op in success.iter().chain(failure) {
+        match &op.request {
+            Some(Request::RequestRange(request)) => range(request)?,
+            Some(Request::RequestPut(request)) => put(request)?,
+            Some(Request::RequestDeleteRange(request)) => delete_range(request)?,
             // A nested transaction may use the rest of the outer transaction's limit.
-            Some(Request::RequestTxn(r)) => ops(
-                r,
-                left,
-                max_nested.checked_sub(1).ok_or(EtcdError::TooManyOps)?,
-            ),
-            None => Err(EtcdError::KeyNotFound),
-        })
+            Some(Request::RequestTxn(nested)) => {
+                let levels_left = max_nested.checked_sub(1).ok_or(EtcdError::TooManyOps)?;
+                check_ops(nested, ops_left, levels_left)?;
+            }
+            None => return Err(EtcdError::KeyNotFound),
+        }
+    }
+    Ok(())
 }
 
 /// Returns the writes of a branch, or an error for the first key that is written twice.
-fn writes(branch: &[RequestOp]) -> Result<Writes, EtcdError> {
-    let mut all = Writes::default();
-    let requests = || branch.iter().filter_map(|op| op.request.as_ref());
-    for request in requests() {
-        if let Request::RequestDeleteRange(delete) = request {
-            all.deletes.insert(delete);
+fn collect_writes(branch: &[RequestOp]) -> Result<Writes, EtcdError> {
+    let mut writes = Writes::default();
+    for op in branch {
+        if let Some(Request::RequestDeleteRange(delete)) = &op.request {
+            writes.deletes.insert(delete);
         }
     }
-    for request in requests() {
-        let Request::RequestTxn(nested) = request else {
-            continue;
-        };
-        let then = writes(&nested.success)?;
-        let otherwise = writes(&nested.failure)?;
-        all.add_puts(&then.puts)?;
-        // Only one branch runs, so both may put the same key.
-        all.add_puts(
-            otherwise
-                .puts
-                .iter()
-                .filter(|&key| !then.puts.contains(key)),
-        )?;
-        all.deletes.merge(then.deletes);
-        all.deletes.merge(otherwise.deletes);
-    }
-    for request in requests() {
-        if let Request::RequestPut(put) = request {
-            all.add_puts([&put.key])?;
+
+    for op in branch {
+        if let Some(Request::RequestTxn(nested)) = &op.request {
+            writes.add_nested(nested)?;
         }
     }
-    Ok(all)
+
+    for op in branch {
+        if let Some(Request::RequestPut(put)) = &op.request {
+            writes.add_puts([&put.key])?;
+        }
+    }
+    Ok(writes)
 }
 
 #[derive(Default)]
@@ -200,6 +197,20 @@ struct Writes {
 }
 
 impl Writes {
+    /// Adds the writes of both branches of a nested transaction.
+    fn add_nested(&mut self, nested: &TxnRequest) -> Result<(), EtcdError> {
+        let success = collect_writes(&nested.success)?;
+        let failure = collect_writes(&nested.failure)?;
+
+        // Only one branch runs, so both may put the same key.
+        self.add_puts(&success.puts)?;
+        self.add_puts(failure.puts.difference(&success.puts))?;
+
+        self.deletes.merge(success.deletes);
+        self.deletes.merge(failure.deletes);
+        Ok(())
+    }
+
     fn add_puts<'a>(&mut self, keys: impl IntoIterator<Item = &'a Bytes>) -> Result<(), EtcdError> {
         for key in keys {
             if self.deletes.contains(key) || !self.puts.insert(key.clone()) {
@@ -235,19 +246,15 @@ impl Intervals {
         if start >= end {
             return;
         }
+
         // Merge all intervals that touch the new one, starting with the last that begins at or below its end.
-        while let Some((s, e)) = self
-            .by_start
-            .range(..=end.clone())
-            .next_back()
-            .map(|(s, e)| (s.clone(), e.clone()))
+        while let Some((other_start, other_end)) = self.by_start.range(..=end.clone()).next_back()
+            && *other_end >= start
         {
-            if e < start {
-                break;
-            }
-            self.by_start.remove(&s);
-            start = start.min(s);
-            end = end.max(e);
+            let other_start = other_start.clone();
+            end = end.max(other_end.clone());
+            self.by_start.remove(&other_start);
+            start = start.min(other_start);
         }
         self.by_start.insert(start, end);
     }
@@ -260,10 +267,9 @@ impl Intervals {
     }
 
     fn merge(&mut self, other: Intervals) {
-        other
-            .by_start
-            .into_iter()
-            .for_each(|(start, end)| self.add(start, end));
+        for (start, end) in other.by_start {
+            self.add(start, end);
+        }
     }
 }
 
@@ -326,6 +332,7 @@ mod tests {
             check(vec![delete_op("a", "c"), delete_op("b", "d")]),
             Ok(())
         );
+
         assert_eq!(
             check(vec![put_op("a"), nested(vec![put_op("a")], vec![])]),
             dup
@@ -371,6 +378,7 @@ mod tests {
         let five = || (0..5).map(|_| put_op("")).collect::<Vec<_>>();
         assert_eq!(check(five()), Err(EtcdError::TooManyOps));
         assert_eq!(check(vec![put_op("")]), Err(EtcdError::EmptyKey));
+
         let deep = nested(
             vec![nested(vec![nested(vec![put_op("a")], vec![])], vec![])],
             vec![],
@@ -384,6 +392,7 @@ mod tests {
             vec![],
         );
         assert_eq!(check(vec![deeper]), Err(EtcdError::TooManyOps));
+
         assert_eq!(
             check(vec![RequestOp { request: None }]),
             Err(EtcdError::KeyNotFound)

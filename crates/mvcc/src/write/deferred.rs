@@ -14,8 +14,17 @@ use stentor_proto::etcdserverpb::{
 
 use self::sealed::{Outline, Response};
 use crate::Error;
-use crate::read::cursor::Cursor;
-use crate::read::encoder::{Encoder, Step};
+use crate::read::cursor::PairCursor;
+use crate::read::encoder::{EncodingStep, TwoPassEncoder};
+
+/// Number of the field `TxnResponse::responses`.
+const RESPONSES: u32 = 3;
+
+// Numbers of the fields of `ResponseOp`.
+const RESPONSE_RANGE: u32 = 1;
+const RESPONSE_PUT: u32 = 2;
+const RESPONSE_DELETE_RANGE: u32 = 3;
+const RESPONSE_TXN: u32 = 4;
 
 /// The response to a put, a delete or a transaction, without the key-value pairs that are read for the response alone:
 /// ranges in transactions and previous pairs.
@@ -30,7 +39,7 @@ pub struct Deferred<R> {
 
 /// The pairs of an operation, and its position: 0 for a single put or delete. In a transaction it counts from 1, in the
 /// order of execution and including nested transactions.
-pub(crate) type OperationRead = (usize, Cursor);
+pub(crate) type OperationRead = (usize, PairCursor);
 
 impl<R: fmt::Debug> fmt::Debug for Deferred<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -88,24 +97,29 @@ impl<R: Response> Deferred<R> {
         if self.reads.is_none() {
             return Ok(self.response);
         }
-        let bytes = Encoder::deferred(self, &ResponseHeader::default()).into_vec()?;
+
+        let bytes = TwoPassEncoder::deferred(self, &ResponseHeader::default()).into_vec()?;
         R::decode(&bytes[..])
             .map_err(|error| Error::bug(format!("a response can't be decoded again: {error}")))
     }
 }
 
-impl Encoder {
+impl TwoPassEncoder {
     /// Prepares to encode the complete response to a write. Its header is `header` with the response's revision.
-    pub fn deferred(mut deferred: Deferred<impl Response>, header: &ResponseHeader) -> Encoder {
-        if let Some(own) = deferred.response.header() {
-            *own = ResponseHeader {
-                revision: own.revision,
+    pub fn deferred(
+        mut deferred: Deferred<impl Response>,
+        header: &ResponseHeader,
+    ) -> TwoPassEncoder {
+        if let Some(response_header) = deferred.response.header() {
+            *response_header = ResponseHeader {
+                revision: response_header.revision,
                 ..*header
             };
         }
+
         let reads = deferred.reads.map(Arc::unwrap_or_clone).unwrap_or_default();
         let mut outline = Outline {
-            encoder: Encoder::default(),
+            encoder: TwoPassEncoder::default(),
             reads: reads.into_iter().peekable(),
             operation: 0,
         };
@@ -118,7 +132,7 @@ mod sealed {
     use std::iter::Peekable;
     use std::vec;
 
-    use super::{Encoder, Message, OperationRead, ResponseHeader};
+    use super::{Message, OperationRead, ResponseHeader, TwoPassEncoder};
 
     /// A response with pairs that are read later.
     pub trait Response: Message + Default {
@@ -131,7 +145,7 @@ mod sealed {
 
     /// Tells an encoder where the pairs belong.
     pub struct Outline {
-        pub(super) encoder: Encoder,
+        pub(super) encoder: TwoPassEncoder,
         pub(super) reads: Peekable<vec::IntoIter<OperationRead>>,
         /// Position of the current operation.
         pub(super) operation: usize,
@@ -159,29 +173,33 @@ impl Response for TxnResponse {
         if outline.reads.peek().is_none() {
             return outline.encoder.add_fields(self);
         }
+
         outline.encoder.add_fields(&TxnResponse {
             responses: Vec::new(),
             ..*self
         });
         for response in self.responses.iter().flat_map(|op| &op.response) {
             outline.operation += 1;
-            outline.message(3, |outline| match response {
-                response_op::Response::ResponseRange(range) => {
-                    outline.message(1, |o| o.operation(range))
-                }
-                response_op::Response::ResponsePut(put) => outline.message(2, |o| o.operation(put)),
-                response_op::Response::ResponseDeleteRange(delete) => {
-                    outline.message(3, |o| o.operation(delete))
-                }
-                response_op::Response::ResponseTxn(nested) => {
-                    outline.message(4, |o| nested.add_to(o))
-                }
-            });
+            outline.message(RESPONSES, |outline| outline.response_op(response));
         }
     }
 }
 
 impl Outline {
+    /// Adds the content of a `ResponseOp`.
+    fn response_op(&mut self, response: &response_op::Response) {
+        use response_op::Response::{ResponseDeleteRange, ResponsePut, ResponseRange, ResponseTxn};
+
+        match response {
+            ResponseRange(range) => self.message(RESPONSE_RANGE, |inner| inner.operation(range)),
+            ResponsePut(put) => self.message(RESPONSE_PUT, |inner| inner.operation(put)),
+            ResponseDeleteRange(delete) => {
+                self.message(RESPONSE_DELETE_RANGE, |inner| inner.operation(delete))
+            }
+            ResponseTxn(nested) => self.message(RESPONSE_TXN, |inner| nested.add_to(inner)),
+        }
+    }
+
     /// Adds the known fields of the current operation, and then its pairs.
     fn operation(&mut self, known: &impl Message) {
         self.encoder.add_fields(known);
@@ -189,13 +207,14 @@ impl Outline {
             .reads
             .next_if(|(operation, _)| *operation == self.operation)
         {
-            self.encoder.add(Step::Pairs(Box::new(cursor)));
+            self.encoder.add(EncodingStep::Pairs(Box::new(cursor)));
         }
     }
 
+    /// Adds a nested message as this field of the current one.
     fn message(&mut self, field: u32, add_content: impl FnOnce(&mut Outline)) {
-        self.encoder.add(Step::Open);
+        self.encoder.add(EncodingStep::Open);
         add_content(self);
-        self.encoder.add(Step::Close(field));
+        self.encoder.add(EncodingStep::Close(field));
     }
 }

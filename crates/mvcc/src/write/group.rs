@@ -19,15 +19,14 @@ use super::deferred::OperationRead;
 use super::large_delete::{DeletedKeys, LargeDelete};
 use crate::checksum::Sums;
 use crate::engine::{Batch, Family};
-use crate::history::record;
 use crate::key_index::{Generation, IndexView, KeyIndex};
-use crate::read::cursor::{Cursor, Field};
-use crate::read::source::Source;
+use crate::read::cursor::{Field, KeyLookup, PairCursor};
+use crate::read::source::ReadSource;
 use crate::read::state::PublishedState;
 use crate::write::txn::{self, ChosenBranch, revision_header};
 use crate::{
     Attachments, ChangeId, ChangeKind, Deferred, Error, Extension, LeaseId, LogPosition, Record,
-    View, meta, work,
+    View, meta, record, work,
 };
 
 /// Maximum size of a user's name in a record.
@@ -36,8 +35,8 @@ const MAX_USER_BYTES: usize = 128;
 /// Approximate memory of a tombstone's record beside its key, in bytes.
 const TOMBSTONE_BYTES: usize = 144;
 
-/// A delete whose records take at most one in this many of [`Options::tombstone_bytes`](crate::Options) is never large:
-/// it would keep more memory in nodes of the index.
+/// A delete whose records take at most [`Options::tombstone_bytes`](crate::Options) divided by this number never
+/// becomes a [`LargeDelete`], because the old index nodes that a large delete keeps would take more memory.
 const NEVER_LARGE_SHARE: usize = 2048;
 
 /// Whether anyone needs the responses to writes.
@@ -71,7 +70,7 @@ pub struct Group<'a, E = ()> {
     pub(crate) revision: Revision,
     pub(crate) compacted: Option<Revision>,
     /// See [`Group::break_history`].
-    pub(crate) floor: Revision,
+    pub(crate) oldest_known_revision: Revision,
     pub(crate) logical_bytes: u64,
     /// The changes of the group in order, except for those of `large_deletes`. Not written to the engine yet.
     pub(crate) records: Vec<Record>,
@@ -99,8 +98,8 @@ pub struct Group<'a, E = ()> {
     deferred: Vec<OperationRead>,
     /// Position of the current operation, as in [`OperationRead`].
     operation: usize,
-    /// Current state as seen by the ranges of the write; reset by each change.
-    seen: Option<View>,
+    /// A view of the current state, shared by the deferred ranges of the write. Each change resets it.
+    range_view: Option<View>,
     /// Number of bytes that may still be read to evaluate the write.
     read_budget: u64,
 }
@@ -121,7 +120,7 @@ impl<E: Extension> Group<'_, E> {
             attachments: base.attachments.clone(),
             revision: base.revision,
             compacted: base.compacted,
-            floor: base.discarded.floor,
+            oldest_known_revision: base.discarded.oldest_known_revision,
             logical_bytes: base.logical_bytes,
             records: Vec::new(),
             large_deletes: Vec::new(),
@@ -138,7 +137,7 @@ impl<E: Extension> Group<'_, E> {
             changes: 0,
             deferred: Vec::new(),
             operation: 0,
-            seen: None,
+            range_view: None,
             read_budget: 0,
         }
     }
@@ -154,6 +153,7 @@ impl<E: Extension> Group<'_, E> {
     /// Stores the name of a user with the changes of the following writes, until the next [`Group::begin`]. Only its
     /// first 128 bytes are stored, since names don't count towards [`View::logical_bytes`].
     pub fn set_user(&mut self, name: &str) {
+        // Truncate at a character boundary.
         let kept = (0..=MAX_USER_BYTES).rev().find_map(|len| name.get(..len));
         self.user = kept.map(Arc::from);
     }
@@ -186,14 +186,14 @@ impl<E: Extension> Group<'_, E> {
 
     /// Adds the changes since the last call to the sums. Called between writes, since a write may be rolled back.
     pub(crate) fn sum_up(&mut self) {
-        self.records
-            .iter()
-            .skip(self.summed_records)
-            .for_each(|record| self.sums.add_change(record));
-        self.batch
-            .ops_from(self.summed_ops)
-            .for_each(|op| self.sums.add_op(op));
+        for record in self.records.iter().skip(self.summed_records) {
+            self.sums.add_change(record);
+        }
         self.summed_records = self.records.len();
+
+        for op in self.batch.ops_from(self.summed_ops) {
+            self.sums.add_op(op);
+        }
         self.summed_ops = self.batch.ops().len();
     }
 
@@ -237,8 +237,9 @@ impl<E: Extension> Group<'_, E> {
     pub fn delete_attached(&mut self, lease: LeaseId) -> Result<(Revision, u64), Error> {
         let deleted = self.attachments.count_of(lease) as u64;
         let done = self.write(|group| {
-            match group.few(group.attachments.keys_of(lease).map(|key| &key[..])) {
-                Some(keys) => keys.into_iter().try_for_each(|key| group.delete(key))?,
+            let attached = group.attachments.keys_of(lease).map(|key| &key[..]);
+            match group.copy_if_few(attached) {
+                Some(keys) => group.delete_few(keys)?,
                 None => {
                     let keys = group.attachments.detach_all(lease);
                     group.delete_many(DeletedKeys::Lease(keys))?;
@@ -249,20 +250,24 @@ impl<E: Extension> Group<'_, E> {
         Ok((done.into_known(), deleted))
     }
 
-    /// Adds changes that another store has made, as its watchers receive them: revisions, versions and leases stay the
-    /// same. The changes are in order, and each revision is complete. Revisions that this store has already are skipped,
-    /// so repeating a call has no effect. Afterwards the store is at `newest`, or a later revision that it had before.
+    /// Copies changes from another store, as its watchers receive them: revisions, versions and leases stay the same.
+    ///
+    /// The changes must be in order, and each revision must be complete. Revisions that this store already has are
+    /// skipped, so repeating a call has no effect. Afterwards the store's revision is at least `newest`.
     ///
     /// # Errors
     /// Returns [`Error::Bug`] if the changes are out of order or incomplete.
     pub fn copy_changes(&mut self, changes: &[Event], newest: Revision) -> Result<(), Error> {
-        let known = self.revision;
-        let mut last = ChangeId::from(known);
+        let known_revision = self.revision;
+        let mut last = ChangeId::from(known_revision);
         for change in changes {
-            let pair = change.kv.as_ref().filter(|pair| !pair.key.is_empty());
-            let pair = pair.ok_or_else(|| Error::bug("a copied change has no key"))?;
+            let pair = match &change.kv {
+                Some(pair) if !pair.key.is_empty() => pair,
+                _ => return Err(Error::bug("a copied change has no key")),
+            };
+
             let revision = copied_revision(pair.mod_revision)?;
-            if revision <= known {
+            if revision <= known_revision {
                 continue;
             }
             if revision < last.revision || revision > newest {
@@ -271,32 +276,42 @@ impl<E: Extension> Group<'_, E> {
                 );
                 return Err(Error::bug(detail));
             }
+
             last = if revision == last.revision {
                 last.next()
             } else {
                 revision.into()
             };
-            self.copy_change(pair, change.r#type() == EventType::Delete, last)?;
+            self.copy_change(pair, change.r#type(), last)?;
         }
-        // These changes belong to complete revisions already.
+
+        // `add` counted the changes as part of an unfinished revision, but their revisions are complete.
         self.changes = 0;
-        self.revision = known.max(newest);
+        self.revision = known_revision.max(newest);
         Ok(())
     }
 
-    fn copy_change(&mut self, pair: &KeyValue, is_delete: bool, id: ChangeId) -> Result<(), Error> {
+    fn copy_change(&mut self, pair: &KeyValue, kind: EventType, id: ChangeId) -> Result<(), Error> {
         let create = copied_revision(pair.create_revision)?;
-        let generation = (!is_delete).then_some(Generation {
-            create,
-            version: pair.version,
-        });
-        let previous = self.index.replay(&pair.key, id, generation);
-        self.attachments
-            .attach(&pair.key, LeaseId::new(pair.lease).filter(|_| !is_delete))?;
-        self.add(match is_delete {
-            true => Record::delete(id, self.time_unix_ms, previous, pair.key.clone()),
-            false => Record::put(id, self.time_unix_ms, previous, pair),
-        });
+
+        let record = match kind {
+            EventType::Put => {
+                let generation = Generation {
+                    create,
+                    version: pair.version,
+                };
+                let previous = self.index.replay(&pair.key, id, Some(generation));
+                self.attachments
+                    .attach(&pair.key, LeaseId::new(pair.lease))?;
+                Record::put(id, self.time_unix_ms, previous, pair)
+            }
+            EventType::Delete => {
+                let previous = self.index.replay(&pair.key, id, None);
+                self.attachments.attach(&pair.key, None)?;
+                Record::delete(id, self.time_unix_ms, previous, pair.key.clone())
+            }
+        };
+        self.add(record);
         Ok(())
     }
 
@@ -315,15 +330,16 @@ impl<E: Extension> Group<'_, E> {
         if revision > self.revision {
             return Err(EtcdError::FutureRev.into());
         }
+
         self.compacted = Some(revision);
         Ok(self.revision)
     }
 
-    /// Records that the revisions below `floor` may have had changes that this store doesn't know, because it was restored
-    /// or copied. They are then beyond its [reach](View::reach) for every range, so watchers notice the break once they
-    /// are compacted.
-    pub fn break_history(&mut self, floor: Revision) {
-        self.floor = self.floor.max(floor);
+    /// Records that the revisions below `oldest_known_revision` may have had changes that this store doesn't know,
+    /// because it was restored or copied. These revisions are then beyond the store's [reach](View::reach) for every
+    /// range, so once they are compacted, no watcher can resume from them.
+    pub fn break_history(&mut self, oldest_known_revision: Revision) {
+        self.oldest_known_revision = self.oldest_known_revision.max(oldest_known_revision);
     }
 
     /// Stores a record of the extension, in [`Family::Meta`]. Its key must not be one of the
@@ -353,10 +369,12 @@ impl<E: Extension> Group<'_, E> {
         evaluate: impl FnOnce(&mut Self) -> Result<R, Error>,
     ) -> Result<Deferred<R>, Error> {
         self.operation = 0;
-        self.seen = None;
+        self.range_view = None;
         self.read_budget = txn::MAX_READ_BYTES;
+
         let response = evaluate(self);
         let deferred = mem::take(&mut self.deferred);
+
         if self.changes > 0 {
             self.is_incomplete |= response.is_err();
             if let Err(Error::Refused(error)) = response {
@@ -379,17 +397,19 @@ impl<E: Extension> Group<'_, E> {
         txn::check(self, request, &chosen, &|lease| {
             self.extension.has_lease(lease)
         })?;
+
         // Puts that keep the old value or lease can still fail after the checks: if the transaction itself has deleted
         // the key (etcd overlooks this case), or if the old values are too large together. Then the transaction is
         // rolled back.
         let keeps_old = txn::any_put(request, &|put| put.ignore_value || put.ignore_lease);
-        let before = keeps_old.then(|| self.save());
+        let savepoint = keeps_old.then(|| self.save());
         let responses = self.run_branch(request, &chosen);
         if responses.is_err()
-            && let Some(before) = before
+            && let Some(savepoint) = savepoint
         {
-            self.restore(before);
+            self.restore(savepoint);
         }
+
         let header = Some(revision_header(self.current()));
         Ok(TxnResponse {
             header,
@@ -410,6 +430,7 @@ impl<E: Extension> Group<'_, E> {
             let Some(op) = &op.request else { continue };
             self.operation += 1;
             work::add(work::LOOKUP);
+
             let response = match op {
                 Request::RequestRange(range) => Response::ResponseRange(self.range(range)?),
                 Request::RequestPut(put) => Response::ResponsePut(self.put_pair(put)?),
@@ -448,13 +469,20 @@ impl<E: Extension> Group<'_, E> {
         if !self.is_awaited {
             return Ok(());
         }
-        // A single key needs no view of the index, after which the next change would have to copy its path.
-        if let Some(found) = txn::single(self, range)? {
-            self.defer_change(field, found);
-            return Ok(());
+
+        // Look a single key up now. Keeping a view of the index instead would force the next change to copy nodes.
+        match KeyLookup::of(self, range)? {
+            KeyLookup::Found(change) => self.defer_change(field, change),
+            KeyLookup::Missing => {}
+            KeyLookup::NeedsScan => self.defer_scan(field, range)?,
         }
+        Ok(())
+    }
+
+    /// Records the read of a range, together with a view of the present state.
+    fn defer_scan(&mut self, field: Field, range: &RangeRequest) -> Result<(), Error> {
         let revision = self.current();
-        let view = self.seen.get_or_insert_with(|| {
+        let view = self.range_view.get_or_insert_with(|| {
             let index = self.index.view();
             let compacted = self.compacted;
             View::new(PublishedState {
@@ -464,19 +492,18 @@ impl<E: Extension> Group<'_, E> {
                 ..PublishedState::clone(self.base)
             })
         });
-        let mut cursor = Cursor::range(view.clone(), field, range)?;
+
+        let mut cursor = PairCursor::range(view.clone(), field, range)?;
         cursor.is_within_revision = self.changes > 0;
         self.deferred.push((self.operation, cursor));
         Ok(())
     }
 
-    /// Records the read of the pair that a change has written, for the response to the current operation.
-    fn defer_change(&mut self, field: Field, change: Option<ChangeId>) {
-        if let Some(change) = change.filter(|_| self.is_awaited) {
-            self.deferred.push((
-                self.operation,
-                Cursor::change(View::new(self.base.clone()), field, change),
-            ));
+    /// Records the read of the pair that a change wrote, for the response to the current operation.
+    fn defer_change(&mut self, field: Field, change: ChangeId) {
+        if self.is_awaited {
+            let cursor = PairCursor::change(View::new(self.base.clone()), field, change);
+            self.deferred.push((self.operation, cursor));
         }
     }
 
@@ -485,6 +512,7 @@ impl<E: Extension> Group<'_, E> {
         if found.is_none() && (put.ignore_value || put.ignore_lease) {
             return Err(EtcdError::KeyNotFound.into());
         }
+
         let value = match found {
             Some(found) if put.ignore_value => {
                 let value = self.pair_of(&self.record(found.change)?)?.value;
@@ -493,17 +521,21 @@ impl<E: Extension> Group<'_, E> {
             }
             _ => put.value.clone(),
         };
-        if put.prev_kv {
-            self.defer_change(Field::PrevKv, found.map(|found| found.change));
+        if put.prev_kv
+            && let Some(found) = found
+        {
+            self.defer_change(Field::PrevKv, found.change);
         }
         let lease = if put.ignore_lease {
             self.attachments.lease_of(&put.key)
         } else {
             LeaseId::new(put.lease)
         };
+
         let id = self.next_change();
         let placed = self.index.put(&put.key, id);
         self.attachments.attach(&put.key, lease)?;
+
         let pair = KeyValue {
             key: put.key.clone(),
             create_revision: placed.create.get(),
@@ -523,26 +555,35 @@ impl<E: Extension> Group<'_, E> {
         let range = KeyInterval::from_wire(delete.key.clone(), delete.range_end.clone());
         if delete.prev_kv {
             let DeleteRangeRequest { key, range_end, .. } = delete.clone();
-            self.defer_range(
-                Field::PrevKvs,
-                &RangeRequest {
-                    key,
-                    range_end,
-                    ..RangeRequest::default()
-                },
-            )?;
+            let previous_pairs = RangeRequest {
+                key,
+                range_end,
+                ..RangeRequest::default()
+            };
+            self.defer_range(Field::PrevKvs, &previous_pairs)?;
         }
-        let before = self.changes;
-        match self.few(self.index.range(&range, Revision::MAX).map(|(key, _)| key)) {
-            Some(keys) => keys.into_iter().try_for_each(|key| self.delete(key))?,
+
+        let changes_before = self.changes;
+        let existing = self.index.range(&range, Revision::MAX).map(|(key, _)| key);
+        match self.copy_if_few(existing) {
+            Some(keys) => self.delete_few(keys)?,
             None => self.delete_many(DeletedKeys::Range(self.index.view(), range))?,
         }
-        let deleted = i64::from(self.changes - before);
+
+        let deleted = i64::from(self.changes - changes_before);
         Ok(DeleteRangeResponse {
             header: Some(revision_header(self.current())),
             deleted,
             prev_kvs: Vec::new(),
         })
+    }
+
+    /// Deletes existing keys, and keeps their records in memory.
+    fn delete_few(&mut self, keys: Vec<Bytes>) -> Result<(), Error> {
+        for key in keys {
+            self.delete(key)?;
+        }
+        Ok(())
     }
 
     /// Deletes an existing key.
@@ -552,34 +593,36 @@ impl<E: Extension> Group<'_, E> {
         let deleted = deleted.ok_or_else(|| {
             Error::bug(format!("key {} to delete is missing", key.escape_ascii()))
         })?;
+
         self.attachments.attach(&key, None)?;
         self.tombstone_bytes += TOMBSTONE_BYTES + key.len();
-        self.add(Record::delete(
-            id,
-            self.time_unix_ms,
-            Some(deleted.change),
-            key,
-        ));
+        let record = Record::delete(id, self.time_unix_ms, Some(deleted.change), key);
+        self.add(record);
         Ok(())
     }
 
     /// Returns copies of the keys, or `None` if they are too many to keep their tombstones in memory.
-    fn few<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> Option<Vec<Bytes>> {
-        let left = self
+    fn copy_if_few<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> Option<Vec<Bytes>> {
+        let unused_bytes = self
             .max_tombstone_bytes
             .saturating_sub(self.tombstone_bytes);
-        let mut room = left.max(self.max_tombstone_bytes / NEVER_LARGE_SHARE);
-        let copies = keys.map(|key| {
-            room = room.checked_sub(TOMBSTONE_BYTES + key.len())?;
-            Some(Bytes::copy_from_slice(key))
-        });
-        copies.collect()
+        let mut byte_budget = unused_bytes.max(self.max_tombstone_bytes / NEVER_LARGE_SHARE);
+
+        let mut copies = Vec::new();
+        for key in keys {
+            byte_budget = byte_budget.checked_sub(TOMBSTONE_BYTES + key.len())?;
+            copies.push(Bytes::copy_from_slice(key));
+        }
+        Some(copies)
     }
 
-    /// Deletes existing keys, without creating their records.
+    /// Deletes existing keys as a [`LargeDelete`]. Updates the index, checksum and size now, but creates the records
+    /// only when the group is committed.
     fn delete_many(&mut self, keys: DeletedKeys) -> Result<(), Error> {
         let first = self.next_change();
+        // The keys of a lease were detached when they were collected.
         let may_be_attached = matches!(keys, DeletedKeys::Range(..));
+
         let mut pair = Vec::new();
         for key in keys.iter() {
             pair.clear();
@@ -592,20 +635,19 @@ impl<E: Extension> Group<'_, E> {
                 self.attachments.attach(key, None)?;
             }
         }
+
         if !self.index.delete_sorted(keys.iter(), first) {
             return Err(Error::bug("one of many keys to delete is missing"));
         }
+
         self.latest_unix_ms = self.time_unix_ms;
-        self.seen = None;
-        let len = self.changes - first.sub;
-        let time_unix_ms = self.time_unix_ms;
-        let user = self.user.clone();
+        self.range_view = None;
         self.large_deletes.push(LargeDelete {
             keys,
-            len,
+            len: self.changes - first.sub,
             first,
-            time_unix_ms,
-            user,
+            time_unix_ms: self.time_unix_ms,
+            user: self.user.clone(),
         });
         Ok(())
     }
@@ -622,13 +664,14 @@ impl<E: Extension> Group<'_, E> {
         self.logical_bytes += record.logical_bytes();
         work::add(work::CHANGE + record.logical_bytes());
         self.latest_unix_ms = record.time_unix_ms;
+
         self.records.push(record);
         self.changes += 1;
-        self.seen = None;
+        self.range_view = None;
     }
 
-    fn save(&self) -> Saved {
-        Saved {
+    fn save(&self) -> Savepoint {
+        Savepoint {
             index: self.index.clone(),
             attachments: self.attachments.clone(),
             logical_bytes: self.logical_bytes,
@@ -638,7 +681,7 @@ impl<E: Extension> Group<'_, E> {
         }
     }
 
-    fn restore(&mut self, saved: Saved) {
+    fn restore(&mut self, saved: Savepoint) {
         self.index = saved.index;
         self.attachments = saved.attachments;
         self.logical_bytes = saved.logical_bytes;
@@ -655,7 +698,7 @@ fn copied_revision(number: i64) -> Result<Revision, Error> {
 }
 
 /// State before a transaction that may have to be rolled back.
-struct Saved {
+struct Savepoint {
     index: KeyIndex,
     attachments: Attachments,
     logical_bytes: u64,
@@ -664,7 +707,7 @@ struct Saved {
     large_deletes: usize,
 }
 
-impl<E: Extension> Source for Group<'_, E> {
+impl<E: Extension> ReadSource for Group<'_, E> {
     fn base(&self) -> &PublishedState {
         self.base
     }
@@ -692,7 +735,7 @@ impl<E: Extension> Source for Group<'_, E> {
 
     fn record(&self, id: ChangeId) -> Result<Record, Error> {
         match self.records.binary_search_by_key(&id, |record| record.id) {
-            Ok(own) => Ok(self.records[own].clone()),
+            Ok(position) => Ok(self.records[position].clone()),
             Err(_) => self.base.record(id),
         }
     }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use stentor_proto::{KeyInterval, Revision};
 
 use crate::attachments::LeaseKeys;
-use crate::history::record::{encode_deleted_pair, encode_head};
 use crate::key_index::IndexView;
+use crate::record::{encode_deleted_pair, encode_head};
 use crate::{ChangeId, ChangeKind};
 
 /// The keys to delete.
@@ -67,7 +67,8 @@ impl LargeDelete {
                     previous: Some(found.change),
                 }))
             }
-            // Keeps no index from before: the keys of many leases can be mixed, and each would keep its own leaves.
+            // Look up the replaced changes in `after`. Keeping the earlier index, as for a range, would cost too much:
+            // the keys of many leases can be interleaved, and each lease would keep its own copy of the leaves.
             DeletedKeys::Lease(keys) => Box::new(keys.iter().zip(ids).map(|(key, id)| Tombstone {
                 id,
                 key,

@@ -12,9 +12,8 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use crate::key_index::Newest;
-use crate::read::cursor::{Cursor, Field};
-use crate::read::range::Selection;
-use crate::read::source::Source;
+use crate::read::cursor::PairCursor;
+use crate::read::source::ReadSource;
 use crate::{ChangeId, Deferred, Error, LeaseId, RangeResult, View, work};
 
 /// The chosen branches of a transaction and its nested ones. All are chosen on the state before the transaction.
@@ -27,18 +26,20 @@ pub(crate) struct ChosenBranch {
 
 /// Returns whether the transaction is served as a read: its top level contains only ranges.
 pub fn is_read_only(request: &TxnRequest) -> bool {
-    let is_range = |op: &RequestOp| matches!(op.request, Some(Request::RequestRange(_)));
-    request.success.iter().chain(&request.failure).all(is_range)
+    let mut ops = request.success.iter().chain(&request.failure);
+    ops.all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }
 
 /// Returns whether a read-only transaction can be served from this member's state without a read barrier: it has
 /// ranges, and all are serializable. etcd also treats a transaction without operations as serializable, so its compares
 /// may see outdated data; Stentor reads the newest state.
 pub fn is_serializable(request: &TxnRequest) -> bool {
-    let serializable =
-        |op: &RequestOp| matches!(&op.request, Some(Request::RequestRange(r)) if r.serializable);
     let mut ops = request.success.iter().chain(&request.failure).peekable();
-    ops.peek().is_some() && ops.all(serializable)
+    ops.peek().is_some() && ops.all(is_serializable_range)
+}
+
+fn is_serializable_range(op: &RequestOp) -> bool {
+    matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable)
 }
 
 /// Returns whether any put of a transaction, in any branch, satisfies a condition.
@@ -75,7 +76,8 @@ pub(crate) const MAX_READ_BYTES: u64 = 64 << 20;
 /// Cost in bytes of a compared key, even if its value is not read.
 const COMPARED_KEY_BYTES: usize = 64;
 
-/// Number of bytes of a key that cost one byte when its lease is looked up, if that exceeds [`COMPARED_KEY_BYTES`].
+/// Looking up a key's lease hashes the key. That costs the key's length divided by this number, but at least
+/// [`COMPARED_KEY_BYTES`].
 const HASHED_PER_BYTE: usize = 16;
 
 /// Cost in bytes of a compared value, in addition to its length.
@@ -91,7 +93,7 @@ pub(crate) fn charge(read_budget: &mut u64, bytes: usize) -> Result<(), EtcdErro
 
 /// Evaluates the compares and chooses the branches.
 pub(crate) fn choose(
-    source: &impl Source,
+    source: &impl ReadSource,
     request: &TxnRequest,
     read_budget: &mut u64,
 ) -> Result<ChosenBranch, Error> {
@@ -102,6 +104,7 @@ pub(crate) fn choose(
             break;
         }
     }
+
     let mut nested = Vec::new();
     for op in branch(request, succeeded) {
         if let Some(Request::RequestTxn(inner)) = &op.request {
@@ -111,30 +114,34 @@ pub(crate) fn choose(
     Ok(ChosenBranch { succeeded, nested })
 }
 
-/// Evaluates a compare on the current state.
-fn holds(source: &impl Source, compare: &Compare, read_budget: &mut u64) -> Result<bool, Error> {
+/// Returns the keys that a compare tests.
+#[inline]
+pub(crate) fn compared_range(compare: &Compare) -> KeyInterval {
+    KeyInterval::from_wire(compare.key.clone(), compare.range_end.clone())
+}
+
+/// Returns whether a compare holds for all keys of its range in the current state.
+fn holds(
+    source: &impl ReadSource,
+    compare: &Compare,
+    read_budget: &mut u64,
+) -> Result<bool, Error> {
     work::add(work::LOOKUP);
-    let range = KeyInterval::from_wire(compare.key.clone(), compare.range_end.clone());
-    let target = CompareTarget::try_from(compare.target);
+    let range = compared_range(compare);
+    let target = CompareTarget::try_from(compare.target).ok();
+
     let mut keys = source.index().newest(&range).peekable();
     if keys.peek().is_none() {
         // A missing key has no value, so comparisons of values fail. All its other attributes are 0.
-        return Ok(
-            target != Ok(CompareTarget::Value) && matches(compare, 0.cmp(&expected(compare)))
-        );
+        let compares_value = target == Some(CompareTarget::Value);
+        return Ok(!compares_value && matches(compare, 0.cmp(&expected(compare))));
     }
-    let attribute = |key: Newest| match target {
-        Ok(CompareTarget::Mod) => key.change.revision.get(),
-        Ok(CompareTarget::Create) => key.create.get(),
-        Ok(CompareTarget::Version) => key.version,
-        // An unknown target equals its operand, which is 0.
-        _ => 0,
-    };
+
     match target {
-        Ok(CompareTarget::Value) => {
+        Some(CompareTarget::Value) => {
             values_hold(source, compare, keys.map(|key| key.change), read_budget)
         }
-        Ok(CompareTarget::Lease) => {
+        Some(CompareTarget::Lease) => {
             let leases = source.index().range(&range, Revision::MAX).map(|(key, _)| {
                 work::add(3 * work::KEY + work::of_bytes(key.len()));
                 let lease = source.attachments().lease_of(key).map_or(0, LeaseId::get);
@@ -142,11 +149,22 @@ fn holds(source: &impl Source, compare: &Compare, read_budget: &mut u64) -> Resu
             });
             numbers_hold(compare, leases, read_budget)
         }
-        _ => numbers_hold(
-            compare,
-            keys.map(|key| (attribute(key), COMPARED_KEY_BYTES)),
-            read_budget,
-        ),
+        _ => {
+            let numbers = keys.map(|key| (indexed_attribute(key, target), COMPARED_KEY_BYTES));
+            numbers_hold(compare, numbers, read_budget)
+        }
+    }
+}
+
+/// Returns the attribute of a key that a compare tests, for the targets that the index knows.
+#[inline]
+fn indexed_attribute(key: Newest, target: Option<CompareTarget>) -> i64 {
+    match target {
+        Some(CompareTarget::Mod) => key.change.revision.get(),
+        Some(CompareTarget::Create) => key.create.get(),
+        Some(CompareTarget::Version) => key.version,
+        // An unknown target equals its operand, which is 0.
+        _ => 0,
     }
 }
 
@@ -169,7 +187,7 @@ fn numbers_hold(
 
 /// Tests a compare of values against the values written by `changes`.
 fn values_hold(
-    source: &impl Source,
+    source: &impl ReadSource,
     compare: &Compare,
     changes: impl Iterator<Item = ChangeId>,
     read_budget: &mut u64,
@@ -178,6 +196,7 @@ fn values_hold(
         Some(TargetUnion::Value(value)) => &value[..],
         _ => &[],
     };
+
     for change in changes {
         let pair = source.pair_of(&source.record(change)?)?;
         charge(read_budget, COMPARED_VALUE_BYTES + pair.value.len())?;
@@ -216,7 +235,7 @@ fn matches(compare: &Compare, ordering: Ordering) -> bool {
 /// Checks the puts and ranges of the chosen branches against the state before the transaction, in the order in which
 /// they will run. The first error rejects the whole transaction.
 pub(crate) fn check(
-    source: &impl Source,
+    source: &impl ReadSource,
     request: &TxnRequest,
     chosen: &ChosenBranch,
     has_lease: &impl Fn(LeaseId) -> bool,
@@ -226,12 +245,10 @@ pub(crate) fn check(
         match &op.request {
             Some(Request::RequestPut(put)) => check_put(source, put, has_lease)?,
             Some(Request::RequestRange(range)) => check_range(source, range)?,
-            Some(Request::RequestTxn(inner)) => check(
-                source,
-                inner,
-                nested.next().ok_or_else(no_branch)?,
-                has_lease,
-            )?,
+            Some(Request::RequestTxn(inner)) => {
+                let chosen = nested.next().ok_or_else(no_branch)?;
+                check(source, inner, chosen, has_lease)?;
+            }
             Some(Request::RequestDeleteRange(_)) | None => {}
         }
     }
@@ -239,14 +256,14 @@ pub(crate) fn check(
 }
 
 fn check_put(
-    source: &impl Source,
+    source: &impl ReadSource,
     put: &PutRequest,
     has_lease: impl Fn(LeaseId) -> bool,
 ) -> Result<(), Error> {
     check_lease(put.lease, has_lease)?;
-    if (put.ignore_value || put.ignore_lease)
-        && source.index().get(&put.key, Revision::MAX).is_none()
-    {
+
+    let keeps_old = put.ignore_value || put.ignore_lease;
+    if keeps_old && source.index().get(&put.key, Revision::MAX).is_none() {
         return Err(EtcdError::KeyNotFound.into());
     }
     Ok(())
@@ -263,12 +280,12 @@ pub(crate) fn check_lease(
     }
 }
 
-fn check_range(source: &impl Source, range: &RangeRequest) -> Result<(), Error> {
+fn check_range(source: &impl ReadSource, range: &RangeRequest) -> Result<(), Error> {
     let compacted = source.compacted().map_or(-1, Revision::get);
     match range.revision {
         0 => Ok(()),
         revision if revision > source.current().get() => Err(EtcdError::FutureRev.into()),
-        // Negative revisions count as compacted here.
+        // This includes negative revisions, except for -1 in a store that was never compacted.
         revision if revision < compacted => Err(EtcdError::Compacted.into()),
         _ => Ok(()),
     }
@@ -290,8 +307,10 @@ impl View {
     /// much data.
     pub fn txn_deferred(&self, request: &TxnRequest) -> Result<Deferred<TxnResponse>, Error> {
         let source = &**self.state();
-        let chosen = choose(source, request, &mut { MAX_READ_BYTES })?;
+        let mut read_budget = MAX_READ_BYTES;
+        let chosen = choose(source, request, &mut read_budget)?;
         check(source, request, &chosen, &|_| true)?;
+
         let header = Some(revision_header(source.current()));
         let mut responses = Vec::new();
         let mut reads = Vec::new();
@@ -306,44 +325,18 @@ impl View {
             responses.push(ResponseOp {
                 response: Some(Response::ResponseRange(response)),
             });
-            reads.extend(cursor(self, range)?.map(|cursor| (responses.len(), cursor)));
+            if let Some(cursor) = PairCursor::unless_missing(self, range)? {
+                reads.push((responses.len(), cursor));
+            }
         }
-        Ok(Deferred::new(
-            TxnResponse {
-                header,
-                succeeded: chosen.succeeded,
-                responses,
-            },
-            reads,
-        ))
-    }
-}
 
-/// Returns the cursor for the pairs of a range, or `None` if there certainly are none.
-pub(crate) fn cursor(view: &View, range: &RangeRequest) -> Result<Option<Cursor>, Error> {
-    Ok(match single(&**view.state(), range)? {
-        Some(found) => found.map(|change| Cursor::change(view.clone(), Field::Kvs, change)),
-        None => Some(Cursor::range(view.clone(), Field::Kvs, range)?),
-    })
-}
-
-/// Looks up a range of a single key without options, and returns the change that wrote its pair, if any. Returns `None`
-/// for other ranges.
-pub(crate) fn single(
-    source: &impl Source,
-    range: &RangeRequest,
-) -> Result<Option<Option<ChangeId>>, Error> {
-    let selection = Selection::new(range, source.readable(range.revision)?);
-    if !range.range_end.is_empty() || !selection.is_plain() {
-        return Ok(None);
+        let response = TxnResponse {
+            header,
+            succeeded: chosen.succeeded,
+            responses,
+        };
+        Ok(Deferred::new(response, reads))
     }
-    selection.check_work(source)?;
-    Ok(Some(
-        source
-            .index()
-            .get(&range.key, selection.at)
-            .map(|found| found.change),
-    ))
 }
 
 /// Creates a header with only a revision.

@@ -82,30 +82,40 @@ fn corrupt_checkpoints_are_ignored() {
     let expected = verify::index(&store.view());
     store.checkpoint_index().unwrap();
     drop(store);
+
     let good = saved(&disk);
     assert!(good.len() > 200_000 && good.starts_with(b"STENTORIDX1\n"));
+
     let cases = settings::count::<u64>("STENTOR_CASES", 300).clamp(1, 2_000);
     for seed in (settings::seed(1)..).take(cases as usize) {
-        let mut rng = StdRng::seed_from_u64(seed);
-        let mut bad = good.clone();
-        let at = if rng.random_bool(0.5) {
-            rng.random_range(0..60)
-        } else {
-            rng.random_range(0..bad.len())
-        };
-        match rng.random_range(0..4) {
-            0 => bad.truncate(at),
-            1 => drop(bad.remove(at)),
-            2 => bad.insert(at, !good[at]),
-            _ => bad[at] ^= 1 << rng.random_range(0..8),
-        }
+        let bad = corrupted(&good, &mut StdRng::seed_from_u64(seed));
+
         save(&disk, &bad);
         let store = open(&disk);
         assert_eq!(store.index_checkpoint(), None, "seed {seed}: it was used");
         assert_eq!(verify::index(&store.view()), expected);
     }
+
     save(&disk, &good);
     assert!(open(&disk).index_checkpoint().is_some());
+}
+
+/// Cuts a checkpoint short, or changes one byte. Half of the time, the damage is near its start.
+fn corrupted(good: &[u8], rng: &mut StdRng) -> Vec<u8> {
+    let at = if rng.random_bool(0.5) {
+        rng.random_range(0..60)
+    } else {
+        rng.random_range(0..good.len())
+    };
+
+    let mut bad = good.to_vec();
+    match rng.random_range(0..4) {
+        0 => bad.truncate(at),
+        1 => drop(bad.remove(at)),
+        2 => bad.insert(at, !good[at]),
+        _ => bad[at] ^= 1 << rng.random_range(0..8),
+    }
+    bad
 }
 
 #[test]
@@ -194,6 +204,7 @@ fn a_large_store_opens_with_and_without_a_checkpoint_unless_it_is_stopped() {
     let mut store = open(&disk);
     let mut rng = StdRng::seed_from_u64(1);
     let value = Bytes::from(vec![7; 100_000]);
+
     for round in 0..2 {
         assert!(!store.wants_index_checkpoint());
         for _ in 0..550 {
@@ -209,6 +220,7 @@ fn a_large_store_opens_with_and_without_a_checkpoint_unless_it_is_stopped() {
                 .unwrap();
             delete(&store, "m");
         }
+
         let content = |store: &Store| {
             let view = store.view();
             let leases: Vec<_> = (b'a'..=b'z')
@@ -229,6 +241,7 @@ fn a_large_store_opens_with_and_without_a_checkpoint_unless_it_is_stopped() {
             matches!(stopped, Some(Error::Refused(EtcdError::Stopped))),
             "{stopped:?}"
         );
+
         store = open(&disk);
         assert_eq!(content(&store), expected);
         store.checkpoint_index().unwrap();

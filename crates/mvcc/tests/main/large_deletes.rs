@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_mvcc::engine::{Durability, Entry as EngineEntry, Family};
+use stentor_mvcc::engine::{Durability, EngineEntry, Family};
 use stentor_mvcc::{LeaseId, Options};
 use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::request_op::Request;
@@ -93,30 +93,18 @@ fn any_ops(rng: &mut StdRng) -> Vec<Op> {
     let from = rng.random_range(0..KEYS);
     let to = rng.random_range(from..KEYS) + 1;
     let lease = rng.random_range(1..=2);
-    let txn = |requests: Vec<Request>| {
-        let success = requests
-            .into_iter()
-            .map(|request| RequestOp {
-                request: Some(request),
-            })
-            .collect();
-        vec![Op::Txn(TxnRequest {
-            success,
-            ..Default::default()
-        })]
-    };
-    let deleting = |from, to| Request::RequestDeleteRange(delete(from, to));
+
     match rng.random_range(0..8) {
         0 => vec![Op::DeleteRange(delete(from, to))],
         1 => vec![Op::Revoke(lease), Op::Grant(lease)],
         2 => txn(vec![
             Request::RequestPut(put(from, 0)),
-            deleting(to, KEYS),
-            deleting(0, to),
+            Request::RequestDeleteRange(delete(to, KEYS)),
+            Request::RequestDeleteRange(delete(0, to)),
         ]),
-        // This one is rolled back.
+        // This transaction is rolled back.
         3 => txn(vec![
-            deleting(from, to),
+            Request::RequestDeleteRange(delete(from, to)),
             Request::RequestPut(PutRequest {
                 ignore_lease: true,
                 ..put(from, 0)
@@ -126,6 +114,20 @@ fn any_ops(rng: &mut StdRng) -> Vec<Op> {
             .map(|n| Op::Put(put(n, rng.random_range(0..=2))))
             .collect(),
     }
+}
+
+/// Returns a single transaction with these operations.
+fn txn(requests: Vec<Request>) -> Vec<Op> {
+    let success = requests
+        .into_iter()
+        .map(|request| RequestOp {
+            request: Some(request),
+        })
+        .collect();
+    vec![Op::Txn(TxnRequest {
+        success,
+        ..Default::default()
+    })]
 }
 
 #[test]
@@ -152,29 +154,32 @@ fn large_deletes_have_the_same_effect_as_others() {
 #[test]
 fn an_interrupted_delete_leaves_nothing_behind() {
     let puts = entries((0..30).map(|n| Op::Put(put(n, 0))));
-    let (deletion, next) = (
-        entries([Op::DeleteRange(delete(0, 30))]),
-        entries([Op::Put(put(99, 0))]),
-    );
+    let deletion = entries([Op::DeleteRange(delete(0, 30))]);
+    let next = entries([Op::Put(put(99, 0))]);
+
     let expected = open(&Disk::new(), LITTLE);
     run(&expected, &puts);
     run(&expected, &next);
+
     for writes in 1.. {
         for crashes in [false, true] {
             let disk = Disk::new();
             let mut store = open(&disk, LITTLE);
             run(&store, &puts);
+
             disk.set_full_after(writes);
             if apply(&store, &deletion).is_ok() {
                 return assert!(writes > 10, "the delete has only {writes} batches");
             }
             assert_eq!(store.view().keys(), 30);
+
             disk.set_full(false);
             if crashes {
                 disk.write_back();
                 disk.crash();
                 store = open(&disk, LITTLE);
             }
+
             run(&store, &next);
             assert!(
                 stored(&store) == stored(&expected),

@@ -9,10 +9,10 @@ use stentor_harness::settings;
 use stentor_mvcc::engine::Family;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::internal::Footprint;
+use stentor_mvcc::internal::snapshot_header::{HeaderError, read_header};
 use stentor_mvcc::snapshot::{RestoreError, RestoreOptions, Restored, Trailer, restore};
 use stentor_mvcc::{ChangeId, Hashed, LogPosition, Options, Store};
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
-use stentor_proto::snapshot::{HeaderError, read_header};
 use stentor_proto::{EtcdError, Revision};
 
 fn engine() -> MemoryEngine {
@@ -35,14 +35,13 @@ fn filled() -> Store {
         };
         store.put(put).unwrap();
     };
+
     for n in 0..40 {
-        put(
-            format!("{:02}", n % 10),
-            n * 100,
-            if n % 3 == 0 { 5 } else { 0 },
-        );
+        let lease = if n % 3 == 0 { 5 } else { 0 };
+        put(format!("{:02}", n % 10), n * 100, lease);
     }
     put("large".into(), 300_000, 0);
+
     store
         .delete_range(DeleteRangeRequest {
             key: "07".into(),
@@ -252,6 +251,7 @@ fn every_corrupt_byte_of_a_snapshot_is_detected() {
     for seed in (settings::seed(1)..).take(cases as usize) {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut bad = good.clone();
+
         // Prefer positions near both ends, which contain lengths and totals.
         let len = bad.len();
         let at = match rng.random_range(0..3) {
@@ -269,6 +269,7 @@ fn every_corrupt_byte_of_a_snapshot_is_detected() {
         if bad == good {
             continue;
         }
+
         let engine = engine();
         let error =
             restore(&mut &bad[..], &engine, &TRAILER).expect_err("a changed snapshot was taken in");
@@ -277,6 +278,7 @@ fn every_corrupt_byte_of_a_snapshot_is_detected() {
             says.contains("fetch it again") || says.contains("use "),
             "{says}"
         );
+
         let head_only = matches!(error, RestoreError::Header(_));
         assert_eq!(
             Store::open(engine, Options::default()).is_ok(),
@@ -334,6 +336,7 @@ fn interrupted_restores_cannot_be_opened() {
         .unwrap_err();
         assert!(error.to_string().contains("the cable is out"), "{error}");
         drop(engine);
+
         for crashed in [false, true] {
             if crashed {
                 disk.crash();
@@ -342,6 +345,7 @@ fn interrupted_restores_cannot_be_opened() {
             let again =
                 restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap_err();
             assert!(matches!(again, RestoreError::NotEmpty), "{again}");
+
             let error = Store::open(engine, Options::default()).err().unwrap();
             assert!(
                 error
@@ -391,12 +395,14 @@ fn restores_can_skip_revisions_and_mark_them_compacted() {
         ..RestoreOptions::default()
     };
     let (store, done) = restored(&snapshot, &bump).unwrap();
+
     assert_eq!(
         (done.revision.get(), store.view().revision().get()),
         (1043, 1043)
     );
     assert_eq!(store.view().compacted().map(Revision::get), Some(1043));
     assert_eq!(store.view().applied(), applied);
+
     let at = |revision| {
         let all = RangeRequest {
             key: "0".into(),
@@ -411,8 +417,10 @@ fn restores_can_skip_revisions_and_mark_them_compacted() {
         at(43),
         Err(stentor_mvcc::Error::Refused(EtcdError::Compacted))
     ));
+
     store.finish_compactions().unwrap();
     assert_eq!(at(0).unwrap().count, 10);
+
     let put = store
         .put(PutRequest {
             key: "00".into(),

@@ -94,30 +94,33 @@ mod files {
     /// Returns a store that has compacted `deleted` values of 1 MiB, and kept `kept`. Each has `random_bytes`, and zeros.
     fn compacted(storage: &RocksDb, kept: usize, deleted: usize, random_bytes: usize) -> Store {
         let mut random = StdRng::seed_from_u64(0);
-        let mut put = |key: String| {
-            let mut value = vec![0; MIB];
-            random.fill(&mut value[..random_bytes]);
-            PutRequest {
-                key: key.into(),
-                value: value.into(),
-                ..Default::default()
-            }
-        };
         let keys = (0..kept)
             .map(|n| format!("kept{n}"))
             .chain((0..deleted).map(|n| format!("deleted{n}")));
-        let puts: Vec<_> = keys.map(&mut put).collect();
+        let mut puts = Vec::new();
+        for key in keys {
+            let mut value = vec![0; MIB];
+            random.fill(&mut value[..random_bytes]);
+            puts.push(PutRequest {
+                key: key.into(),
+                value: value.into(),
+                ..Default::default()
+            });
+        }
+
         let store = open(storage);
         store
             .write(|group| puts.iter().try_for_each(|put| group.put(put).map(drop)))
             .unwrap();
         store.flush().unwrap();
+
         let delete = DeleteRangeRequest {
             key: "d".into(),
             range_end: "e".into(),
             ..Default::default()
         };
         store.delete_range(delete).unwrap();
+
         // A compaction keeps the values deleted at its own revision, so compact one revision later.
         store
             .put(PutRequest {

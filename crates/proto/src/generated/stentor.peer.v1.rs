@@ -211,9 +211,9 @@ pub struct RejoinRequest {
 pub struct RejoinResponse {
     /// an entry that was committed without the sender, after the request had arrived
     #[prost(uint64, tag = "1")]
-    pub floor_term: u64,
+    pub min_vote_term: u64,
     #[prost(uint64, tag = "2")]
-    pub floor_index: u64,
+    pub min_vote_index: u64,
     #[prost(message, repeated, tag = "3")]
     pub members: ::prost::alloc::vec::Vec<super::super::storage::v1::MemberRecord>,
 }
@@ -236,13 +236,13 @@ pub struct CompareLogsResponse {
     #[prost(message, optional, tag = "3")]
     pub log: ::core::option::Option<LogSummary>,
     #[prost(uint64, tag = "4")]
-    pub floor_index: u64,
+    pub min_vote_index: u64,
     #[prost(uint64, repeated, tag = "5")]
     pub voters: ::prost::alloc::vec::Vec<u64>,
     /// its own id if it leads; otherwise its leader, once it has committed a new entry since its start
     #[prost(uint64, optional, tag = "6")]
     pub leader: ::core::option::Option<u64>,
-    /// it knows that it has lost entries, and waits for a floor
+    /// it knows that it has lost entries, and waits for its minimum vote position
     #[prost(bool, tag = "7")]
     pub is_outdated: bool,
     /// all other voters have responded to it

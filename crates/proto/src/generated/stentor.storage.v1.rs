@@ -349,9 +349,9 @@ pub struct Identity {
 pub struct Repair {
     /// the member doesn't vote before its log has this entry
     #[prost(uint64, tag = "1")]
-    pub floor_term: u64,
+    pub min_vote_term: u64,
     #[prost(uint64, tag = "2")]
-    pub floor_index: u64,
+    pub min_vote_index: u64,
     /// wall clock of the member in milliseconds since 1970; 0 if it isn't known to have had data
     #[prost(uint64, tag = "3")]
     pub time_unix_ms: u64,

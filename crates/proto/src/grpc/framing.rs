@@ -48,7 +48,8 @@ impl Prefix {
 /// Returns the length of the first framed message in `bytes`, or `None` if it is incomplete.
 #[inline]
 pub fn first_length(bytes: &[u8]) -> Option<usize> {
-    Some(Prefix::read(bytes)?.framed_length()).filter(|length| *length <= bytes.len())
+    let length = Prefix::read(bytes)?.framed_length();
+    (length <= bytes.len()).then_some(length)
 }
 
 /// Removes the first framed message from `bytes` and returns it, or `None` if it is incomplete.
@@ -75,8 +76,9 @@ pub fn append<T, E>(
     let start = to.len();
     to.extend_from_slice(&[0; PREFIX_BYTES]);
     let written = write(to)?;
+
     if let Some((prefix, message)) = to.get_mut(start..).and_then(<[u8]>::split_first_chunk_mut) {
-        // Every receiver refuses a message of the maximum length.
+        // A length that doesn't fit becomes `u32::MAX`, which every receiver rejects as too large.
         *prefix = Prefix::encode(u32::try_from(message.len()).unwrap_or(u32::MAX));
     }
     Ok(written)

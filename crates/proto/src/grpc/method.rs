@@ -2,7 +2,7 @@
 
 /// A gRPC method with its rules.
 #[derive(Debug)]
-pub struct Method {
+pub struct GrpcMethod {
     /// Full name of the service, such as `etcdserverpb.KV`.
     pub service: &'static str,
     /// Name of the method, such as `Range`.
@@ -12,21 +12,21 @@ pub struct Method {
     /// Which sides send streams.
     pub kind: MethodKind,
     /// Who may call the method.
-    pub access: Access,
+    pub access: MethodAccess,
     /// Which calls the audit log records.
     pub audit: Audit,
     /// Whether a learner serves the method.
     pub learner: Learner,
     /// How a relay handles the method.
-    pub relay: Handling,
+    pub relay_handling: Handling,
     /// Paths of the JSON gateway below `/v3/`.
     pub json_paths: &'static [&'static str],
 }
 
-impl Method {
+impl GrpcMethod {
     /// Returns whether a call waits for other clients, however long that takes.
     pub fn waits(&self) -> bool {
-        self.relay == Handling::WaitingWrite
+        self.relay_handling == Handling::WaitingWrite
     }
 }
 
@@ -67,12 +67,12 @@ impl MethodKind {
 
 /// Permissions that a caller needs if authentication is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
+pub enum MethodAccess {
     /// None: the caller needn't be authenticated.
     Public,
     /// Any user may call the method. The service may need permissions for the leases or users in the request.
     User,
-    /// The service checks the permissions for the keys, after the request itself. A watch call continues after a
+    /// The service checks the permissions for the keys, after validating the request. A watch call continues after a
     /// refusal.
     ByService,
     /// The caller needs the role `root`.

@@ -6,21 +6,21 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-use crate::grpc::method::{Access, Audit, Handling, Learner, Method, MethodKind};
+use crate::grpc::method::{Audit, GrpcMethod, Handling, Learner, MethodAccess, MethodKind};
 
 macro_rules! methods {
     ($($service:literal {
         $($name:literal $kind:ident $access:ident $audit:ident $learner:ident $relay:ident [$($json:literal),*])*
     })*) => {
-        &[$($(Method {
+        &[$($(GrpcMethod {
             service: $service,
             name: $name,
             path: concat!("/", $service, "/", $name),
             kind: MethodKind::$kind,
-            access: Access::$access,
+            access: MethodAccess::$access,
             audit: Audit::$audit,
             learner: Learner::$learner,
-            relay: Handling::$relay,
+            relay_handling: Handling::$relay,
             json_paths: &[$($json),*],
         },)*)*]
     };
@@ -28,9 +28,9 @@ macro_rules! methods {
 
 /// All methods, by service.
 ///
-/// The columns are: name, [`MethodKind`], [`Access`], [`Audit`], [`Learner`], the [`Handling`] by a relay, and the
+/// The columns are: name, [`MethodKind`], [`MethodAccess`], [`Audit`], [`Learner`], the [`Handling`] by a relay, and the
 /// paths of the JSON gateway below `/v3/`.
-pub static METHODS: &[Method] = methods! {
+pub static METHODS: &[GrpcMethod] = methods! {
     "etcdserverpb.KV" {
         // By default, a learner serves only serializable ranges, which the service checks.
         "Range"       Unary        ByService     Reads  Serves    Range       ["kv/range"]
@@ -155,8 +155,8 @@ pub const SLOW_BY_DESIGN: &[&str] = &[
 ];
 
 /// Returns the method at `path`, such as `/etcdserverpb.KV/Range`.
-pub fn find(path: &str) -> Option<&'static Method> {
-    static BY_PATH: LazyLock<HashMap<&str, &Method>> =
+pub fn find(path: &str) -> Option<&'static GrpcMethod> {
+    static BY_PATH: LazyLock<HashMap<&str, &GrpcMethod>> =
         LazyLock::new(|| METHODS.iter().map(|method| (method.path, method)).collect());
     BY_PATH.get(path).copied()
 }
@@ -174,7 +174,7 @@ mod tests {
     const PEER_SERVICE: &str = "stentor.peer.v1.Peer";
 
     /// Returns the methods of `proto/`, without health checks and reflection.
-    fn own_methods() -> impl Iterator<Item = &'static Method> {
+    fn own_methods() -> impl Iterator<Item = &'static GrpcMethod> {
         METHODS
             .iter()
             .filter(|method| !method.service.starts_with("grpc."))
@@ -197,11 +197,9 @@ mod tests {
     /// CVE-2026-33413: some calls of etcd had no permission check.
     #[test]
     fn every_method_has_an_access_rule() {
+        let descriptors = FileDescriptorSet::decode(crate::FILE_DESCRIPTORS).unwrap();
         let mut declared = 0;
-        for file in FileDescriptorSet::decode(crate::FILE_DESCRIPTORS)
-            .unwrap()
-            .file
-        {
+        for file in descriptors.file {
             for service in &file.service {
                 let service_name = format!("{}.{}", file.package(), service.name());
                 for method in &service.method {
@@ -210,7 +208,8 @@ mod tests {
                         assert!(find(&path).is_none(), "{path} is not for clients");
                         continue;
                     }
-                    let Some(Method { kind, .. }) = find(&path) else {
+
+                    let Some(GrpcMethod { kind, .. }) = find(&path) else {
                         panic!("{path} needs a row in METHODS")
                     };
                     let streams = (method.client_streaming(), method.server_streaming());
@@ -223,6 +222,7 @@ mod tests {
                 }
             }
         }
+
         assert_eq!(
             own_methods().count(),
             declared,

@@ -5,7 +5,7 @@ pub mod framing;
 mod method;
 pub mod methods;
 
-pub use method::{Access, Audit, Handling, Learner, Method, MethodKind};
+pub use method::{Audit, GrpcMethod, Handling, Learner, MethodAccess, MethodKind};
 
 /// Metadata key of a response of `AuthStatus`, with the name of the calling user. The name is empty if there is none.
 pub const USER_METADATA: &str = "stentor-user-bin";

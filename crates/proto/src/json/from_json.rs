@@ -13,9 +13,9 @@ use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
-use crate::json::schema::{Field, Kind, Message, MessageId};
+use crate::json::schema::{Field, FieldType, MessageId, MessageSchema};
 
-/// Largest integer to which no other one is rounded as a floating-point number.
+/// Largest integer that a floating-point number represents unambiguously: 2^53 - 1.
 const MAX_EXACT: f64 = 9_007_199_254_740_991.0;
 
 const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
@@ -51,6 +51,7 @@ impl From<serde_json::Error> for JsonError {
         if error.is_eof() {
             return JsonError::Incomplete;
         }
+
         let line = error.line();
         let column = error.column();
         let text = error.to_string();
@@ -66,8 +67,8 @@ impl From<serde_json::Error> for JsonError {
     }
 }
 
-/// Appends the message that the first JSON object in `json` describes to `to`. Returns the number of bytes that the
-/// object takes. There may be more text after it.
+/// Converts the first JSON object in `json` to a message, and appends it to `to`. Returns the number of bytes of `json`
+/// consumed; more text may follow.
 ///
 /// # Errors
 /// Returns an error if the text doesn't begin with an object, or if a value doesn't fit its field. `to` then has an
@@ -88,9 +89,10 @@ fn delimited<T, E>(
     write: impl FnOnce(&mut Vec<u8>) -> Result<T, E>,
 ) -> Result<T, E> {
     let start = to.len();
-    // Leaves one byte for the length, which suffices for most values. Others are moved.
+    // One byte suffices for most lengths. Longer content is moved afterwards to make room.
     to.push(0);
     let result = write(to)?;
+
     let length = to.len() - start - 1;
     let width = encoded_len_varint(length as u64);
     if width > 1 {
@@ -105,7 +107,7 @@ fn delimited<T, E>(
 
 /// Writes an object as a message.
 struct MessageWriter<'w> {
-    message: &'static Message,
+    message: &'static MessageSchema,
     to: &'w mut Vec<u8>,
 }
 
@@ -125,44 +127,48 @@ impl<'de> Visitor<'de> for MessageWriter<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<(), A::Error> {
-        let mut seen = 0u64;
-        let mut oneofs = 0u64;
-        while let Some(name) = object.next_key_seed(Name(self.message))? {
+        // These are bit sets, indexed by the position of the field or oneof in the message.
+        let mut seen_fields = 0u64;
+        let mut set_oneofs = 0u64;
+        while let Some(name) = object.next_key_seed(FieldName(self.message))? {
             let Some((index, field)) = name else {
                 object.next_value::<IgnoredAny>()?;
                 continue;
             };
-            if seen & 1 << index != 0 {
+
+            if seen_fields & (1 << index) != 0 {
                 return Err(A::Error::custom(format_args!(
                     "duplicate field {:?}",
                     field.name
                 )));
             }
-            seen |= 1 << index;
+            seen_fields |= 1 << index;
+
             let is_given = object.next_value_seed(ValueWriter {
                 field,
                 is_element: false,
                 to: self.to,
             })?;
-            if let Some(oneof) = field.oneof.filter(|_| is_given) {
-                if oneofs & 1 << oneof != 0 {
+
+            if is_given && let Some(oneof) = field.oneof {
+                if set_oneofs & (1 << oneof) != 0 {
                     let message = &self.message.name;
                     return Err(A::Error::custom(format_args!(
                         "error parsing {:?}, oneof of {message} is already set",
                         field.name
                     )));
                 }
-                oneofs |= 1 << oneof;
+                set_oneofs |= 1 << oneof;
             }
         }
         Ok(())
     }
 }
 
-/// Reads a name, and finds the field of the message that has it.
-struct Name(&'static Message);
+/// Reads a field name, and looks it up in the message.
+struct FieldName(&'static MessageSchema);
 
-impl<'de> DeserializeSeed<'de> for Name {
+impl<'de> DeserializeSeed<'de> for FieldName {
     type Value = Option<(usize, &'static Field)>;
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Self::Value, D::Error> {
@@ -170,7 +176,7 @@ impl<'de> DeserializeSeed<'de> for Name {
     }
 }
 
-impl Visitor<'_> for Name {
+impl Visitor<'_> for FieldName {
     type Value = Option<(usize, &'static Field)>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -182,7 +188,7 @@ impl Visitor<'_> for Name {
     }
 }
 
-/// Writes a value as a field. Returns whether there is one: null and unknown enum names count as not given.
+/// Writes a JSON value as a field. Yields false if the field counts as not given: for null, or an unknown enum name.
 struct ValueWriter<'w> {
     field: &'static Field,
     /// True for an element of a list.
@@ -194,8 +200,8 @@ impl ValueWriter<'_> {
     fn invalid<E: Error>(&self, value: impl fmt::Display) -> E {
         let kind = match self.field.kind {
             _ if self.is_list() => "repeated",
-            Kind::Enum(_) => "enum",
-            Kind::Message(_) => "message",
+            FieldType::Enum(_) => "enum",
+            FieldType::Message(_) => "message",
             scalar => &format!("{scalar:?}").to_lowercase(),
         };
         E::custom(format_args!(
@@ -228,15 +234,16 @@ impl ValueWriter<'_> {
     fn integer<E: Error>(self, value: i128, text: impl fmt::Display) -> Result<bool, E> {
         let is_in_range = match self.field.kind {
             _ if self.is_list() => false,
-            Kind::Int32 | Kind::Enum(_) => i32::try_from(value).is_ok(),
-            Kind::Int64 => i64::try_from(value).is_ok(),
-            Kind::Uint32 => u32::try_from(value).is_ok(),
-            Kind::Uint64 | Kind::Fixed64 => u64::try_from(value).is_ok(),
-            Kind::Bool | Kind::String | Kind::Bytes | Kind::Message(_) => false,
+            FieldType::Int32 | FieldType::Enum(_) => i32::try_from(value).is_ok(),
+            FieldType::Int64 => i64::try_from(value).is_ok(),
+            FieldType::Uint32 => u32::try_from(value).is_ok(),
+            FieldType::Uint64 | FieldType::Fixed64 => u64::try_from(value).is_ok(),
+            FieldType::Bool | FieldType::String | FieldType::Bytes | FieldType::Message(_) => false,
         };
+
         match self.field.kind {
             _ if !is_in_range => Err(self.invalid(text)),
-            Kind::Fixed64 => Ok(self.fixed64(value as u64)),
+            FieldType::Fixed64 => Ok(self.fixed64(value as u64)),
             // Negative numbers are encoded in two's complement with 64 bits.
             _ => Ok(self.varint(value as u64)),
         }
@@ -245,7 +252,12 @@ impl ValueWriter<'_> {
     /// Parses a number in a string. Integers may have an exponent or a fraction of zero.
     fn parse<E: Error>(self, text: &str) -> Result<bool, E> {
         let quoted = format_args!("{text:?}");
-        match text.parse().ok().or_else(|| whole(text.parse().ok()?)) {
+        let value = match text.parse::<i128>() {
+            Ok(integer) => Some(integer),
+            Err(_) => text.parse().ok().and_then(exact_integer),
+        };
+
+        match value {
             Some(value) => self.integer(value, quoted),
             None => Err(self.invalid(quoted)),
         }
@@ -253,7 +265,7 @@ impl ValueWriter<'_> {
 }
 
 /// Returns a floating-point number as an integer if it is one exactly.
-fn whole(value: f64) -> Option<i128> {
+fn exact_integer(value: f64) -> Option<i128> {
     (value.fract() == 0.0 && value.abs() <= MAX_EXACT).then_some(value as i128)
 }
 
@@ -281,7 +293,7 @@ impl<'de> Visitor<'de> for ValueWriter<'_> {
     }
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<bool, E> {
-        if self.field.kind == Kind::Bool && !self.is_list() {
+        if self.field.kind == FieldType::Bool && !self.is_list() {
             Ok(self.varint(u64::from(value)))
         } else {
             Err(self.invalid(value))
@@ -297,7 +309,7 @@ impl<'de> Visitor<'de> for ValueWriter<'_> {
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<bool, E> {
-        match whole(value) {
+        match exact_integer(value) {
             Some(integer) => self.integer(integer, value),
             None => Err(self.invalid(value)),
         }
@@ -306,27 +318,29 @@ impl<'de> Visitor<'de> for ValueWriter<'_> {
     fn visit_str<E: Error>(mut self, text: &str) -> Result<bool, E> {
         match self.field.kind {
             _ if self.is_list() => Err(self.invalid(format_args!("{text:?}"))),
-            Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64 | Kind::Fixed64 => {
-                self.parse(text)
-            }
-            Kind::Enum(id) => match id.number(text) {
+            FieldType::Int32
+            | FieldType::Int64
+            | FieldType::Uint32
+            | FieldType::Uint64
+            | FieldType::Fixed64 => self.parse(text),
+            FieldType::Enum(id) => match id.number(text) {
                 Some(number) => self.integer(number.into(), number),
                 None => Ok(false),
             },
-            Kind::String => {
+            FieldType::String => {
                 self.key(WireType::LengthDelimited);
                 encode_varint(text.len() as u64, self.to);
                 self.to.extend_from_slice(text.as_bytes());
                 Ok(true)
             }
-            Kind::Bytes => {
+            FieldType::Bytes => {
                 self.key(WireType::LengthDelimited);
                 match delimited(self.to, |to| decode_base64(text, to)) {
                     Ok(()) => Ok(true),
                     Err(NotBase64) => Err(self.invalid(format_args!("{text:?}"))),
                 }
             }
-            Kind::Bool | Kind::Message(_) => Err(self.invalid(format_args!("{text:?}"))),
+            FieldType::Bool | FieldType::Message(_) => Err(self.invalid(format_args!("{text:?}"))),
         }
     }
 
@@ -334,25 +348,27 @@ impl<'de> Visitor<'de> for ValueWriter<'_> {
         if !self.is_list() {
             return Err(self.invalid("a list"));
         }
-        let ValueWriter { field, to, .. } = self;
-        while list
-            .next_element_seed(ValueWriter {
-                field,
+
+        loop {
+            let element = ValueWriter {
+                field: self.field,
                 is_element: true,
-                to: &mut *to,
-            })?
-            .is_some()
-        {}
-        Ok(true)
+                to: &mut *self.to,
+            };
+            if list.next_element_seed(element)?.is_none() {
+                return Ok(true);
+            }
+        }
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, object: A) -> Result<bool, A::Error> {
-        let Kind::Message(id) = self.field.kind else {
+        let FieldType::Message(id) = self.field.kind else {
             return Err(self.invalid("an object"));
         };
         if self.is_list() {
             return Err(self.invalid("an object"));
         }
+
         self.key(WireType::LengthDelimited);
         delimited(self.to, |to| {
             MessageWriter {
@@ -376,6 +392,7 @@ fn decode_base64(text: &str, to: &mut Vec<u8>) -> Result<(), NotBase64> {
         }
         to.truncate(start);
     }
+
     if text.contains(['\r', '\n']) {
         decode_base64(&text.replace(['\r', '\n'], ""), to)
     } else {
@@ -389,11 +406,11 @@ mod tests {
     use crate::etcdserverpb::{RangeRequest, TxnRequest};
 
     use super::*;
-    use crate::json::schema::Method;
+    use crate::json::schema::MethodSchema;
 
     fn message<M: prost::Message + Default>(method: &str, json: &str) -> Result<M, String> {
         let mut wire = Vec::new();
-        let method = Method::at(&format!("/etcdserverpb.KV/{method}")).unwrap();
+        let method = MethodSchema::at(&format!("/etcdserverpb.KV/{method}")).unwrap();
         convert(method.input, json.as_bytes(), &mut wire).map_err(|error| error.to_string())?;
         Ok(M::decode(&wire[..]).unwrap())
     }
@@ -416,6 +433,7 @@ mod tests {
                 "{limit}"
             );
         }
+
         for (base64, bytes) in [
             ("//8=", &[0xff, 0xff][..]),
             ("__8=", &[0xff, 0xff]),
@@ -429,6 +447,7 @@ mod tests {
                 "{base64}"
             );
         }
+
         for order in ["2", "\"DESCEND\""] {
             let request = range(&format!(r#"{{"sortOrder":{order}}}"#)).unwrap();
             assert_eq!(request.sort_order(), SortOrder::Descend, "{order}");
@@ -498,18 +517,21 @@ mod tests {
         ] {
             assert_eq!(range(json).unwrap_err(), expected, "{json}");
         }
+
         for json in ["null", "[]", "\"x\"", "x", "{'key':1}", r#"{"key":"",}"#] {
             assert!(
                 range(json).unwrap_err().starts_with("proto: (line 1:"),
                 "{json}"
             );
         }
+
         let both = r#"{"success":[{"request_put":{},"request_range":{}}]}"#;
         let error = message::<TxnRequest>("Txn", both).unwrap_err();
         assert!(
             error.ends_with("oneof of etcdserverpb.RequestOp is already set"),
             "{error}"
         );
+
         let object = message::<TxnRequest>("Txn", r#"{"compare":{}}"#).unwrap_err();
         assert!(
             object.ends_with("invalid value for repeated field compare: an object"),

@@ -8,7 +8,10 @@ use std::sync::LazyLock;
 
 use prost::Message as _;
 use prost_types::field_descriptor_proto::{Label, Type};
-use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
+use prost_types::{
+    DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorProto,
+    FileDescriptorSet,
+};
 
 use crate::FILE_DESCRIPTORS;
 
@@ -18,10 +21,10 @@ const MAX_FIELDS: usize = 64;
 static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::new);
 
 struct Schema {
-    messages: Vec<Message>,
+    messages: Vec<MessageSchema>,
     /// The names and numbers of each enum.
     enums: Vec<Vec<(String, i32)>>,
-    methods: HashMap<String, Method>,
+    methods: HashMap<String, MethodSchema>,
 }
 
 /// Identifies a message of the protocol.
@@ -34,7 +37,7 @@ pub(super) struct EnumId(usize);
 
 /// The messages of a gRPC method.
 #[derive(Clone, Copy, Debug)]
-pub struct Method {
+pub struct MethodSchema {
     /// The request.
     pub input: MessageId,
     /// The response.
@@ -46,7 +49,7 @@ pub struct Method {
 }
 
 #[derive(Debug)]
-pub(super) struct Message {
+pub(super) struct MessageSchema {
     pub(super) name: String,
     pub(super) fields: Vec<Field>,
 }
@@ -58,7 +61,7 @@ pub(super) struct Field {
     pub(super) name: String,
     /// Name in lowerCamelCase, which JSON input may use as well.
     pub(super) json_name: String,
-    pub(super) kind: Kind,
+    pub(super) kind: FieldType,
     pub(super) is_repeated: bool,
     /// Index of the oneof that contains the field.
     pub(super) oneof: Option<u32>,
@@ -66,7 +69,7 @@ pub(super) struct Field {
 
 /// Type of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FieldType {
     Bool,
     Int32,
     Int64,
@@ -79,12 +82,12 @@ pub(super) enum Kind {
     Message(MessageId),
 }
 
-impl Kind {
+impl FieldType {
     /// Returns whether the binary format stores values of this type as a varint.
     pub(super) fn is_varint(self) -> bool {
         !matches!(
             self,
-            Kind::Fixed64 | Kind::String | Kind::Bytes | Kind::Message(_)
+            FieldType::Fixed64 | FieldType::String | FieldType::Bytes | FieldType::Message(_)
         )
     }
 }
@@ -95,25 +98,13 @@ impl Schema {
         else {
             panic!("the file descriptors are damaged");
         };
+
+        // All types get their ids first, since a field may refer to a type that is declared later.
         let mut declared = Declared::default();
         for file in &files {
             declared.add(file.package(), &file.message_type, &file.enum_type);
         }
-        let mut methods = HashMap::new();
-        for file in &files {
-            for service in &file.service {
-                for method in &service.method {
-                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                    let method = Method {
-                        input: declared.message_id(method.input_type()),
-                        output: declared.message_id(method.output_type()),
-                        client_streams: method.client_streaming(),
-                        server_streams: method.server_streaming(),
-                    };
-                    methods.insert(path, method);
-                }
-            }
-        }
+
         let messages = declared
             .messages
             .iter()
@@ -128,14 +119,14 @@ impl Schema {
         Schema {
             messages: messages.collect(),
             enums: enums.collect(),
-            methods,
+            methods: declared.methods(&files),
         }
     }
 }
 
-impl Method {
+impl MethodSchema {
     /// Returns the method with a gRPC path such as `/etcdserverpb.KV/Range`.
-    pub fn at(path: &str) -> Option<Method> {
+    pub fn at(path: &str) -> Option<MethodSchema> {
         SCHEMA.methods.get(path).copied()
     }
 }
@@ -150,12 +141,12 @@ impl MessageId {
             .map(MessageId)
     }
 
-    pub(super) fn get(self) -> &'static Message {
+    pub(super) fn get(self) -> &'static MessageSchema {
         &SCHEMA.messages[self.0]
     }
 }
 
-impl Message {
+impl MessageSchema {
     /// Returns the field with this name in either spelling, and its index.
     pub(super) fn field_named(&self, name: &str) -> Option<(usize, &Field)> {
         self.fields
@@ -199,11 +190,11 @@ impl<'d> Declared<'d> {
         messages: &'d [DescriptorProto],
         enums: &'d [EnumDescriptorProto],
     ) {
-        self.enums.extend(
-            enums
-                .iter()
-                .map(|declared| (format!("{scope}.{}", declared.name()), declared)),
-        );
+        for declared in enums {
+            let name = format!("{scope}.{}", declared.name());
+            self.enums.push((name, declared));
+        }
+
         for message in messages {
             let name = format!("{scope}.{}", message.name());
             self.add(&name, &message.nested_type, &message.enum_type);
@@ -211,16 +202,37 @@ impl<'d> Declared<'d> {
         }
     }
 
+    /// Returns the methods of all services by their gRPC paths.
+    fn methods(&self, files: &[FileDescriptorProto]) -> HashMap<String, MethodSchema> {
+        let mut methods = HashMap::new();
+        for file in files {
+            for service in &file.service {
+                for method in &service.method {
+                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                    let method = MethodSchema {
+                        input: self.message_id(method.input_type()),
+                        output: self.message_id(method.output_type()),
+                        client_streams: method.client_streaming(),
+                        server_streams: method.server_streaming(),
+                    };
+                    methods.insert(path, method);
+                }
+            }
+        }
+        methods
+    }
+
     fn message_id(&self, name: &str) -> MessageId {
         MessageId(position(&self.messages, name))
     }
 
-    fn message(&self, name: &str, message: &DescriptorProto) -> Message {
+    fn message(&self, name: &str, message: &DescriptorProto) -> MessageSchema {
         assert!(
             message.field.len() <= MAX_FIELDS,
             "{name} has more than {MAX_FIELDS} fields"
         );
-        Message {
+
+        MessageSchema {
             name: name.to_owned(),
             fields: message
                 .field
@@ -232,21 +244,22 @@ impl<'d> Declared<'d> {
 
     fn field(&self, field: &FieldDescriptorProto) -> Field {
         let kind = match field.r#type() {
-            Type::Bool => Kind::Bool,
-            Type::Int32 => Kind::Int32,
-            Type::Int64 => Kind::Int64,
-            Type::Uint32 => Kind::Uint32,
-            Type::Uint64 => Kind::Uint64,
-            Type::Fixed64 => Kind::Fixed64,
-            Type::String => Kind::String,
-            Type::Bytes => Kind::Bytes,
-            Type::Enum => Kind::Enum(EnumId(position(&self.enums, field.type_name()))),
-            Type::Message => Kind::Message(self.message_id(field.type_name())),
+            Type::Bool => FieldType::Bool,
+            Type::Int32 => FieldType::Int32,
+            Type::Int64 => FieldType::Int64,
+            Type::Uint32 => FieldType::Uint32,
+            Type::Uint64 => FieldType::Uint64,
+            Type::Fixed64 => FieldType::Fixed64,
+            Type::String => FieldType::String,
+            Type::Bytes => FieldType::Bytes,
+            Type::Enum => FieldType::Enum(EnumId(position(&self.enums, field.type_name()))),
+            Type::Message => FieldType::Message(self.message_id(field.type_name())),
             other => panic!(
                 "the field {} has the unsupported type {other:?}",
                 field.name()
             ),
         };
+
         Field {
             number: field.number().unsigned_abs(),
             name: field.name().to_owned(),
@@ -269,21 +282,21 @@ fn position<D>(declared: &[(String, D)], reference: &str) -> usize {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]
     fn fields_have_their_types_and_both_names() {
-        let range = Method::at("/etcdserverpb.KV/Range").unwrap();
+        let range = MethodSchema::at("/etcdserverpb.KV/Range").unwrap();
         let request = range.input.get();
         let (_, end) = request.field_named("rangeEnd").unwrap();
         assert_eq!(
             (end.number, end.name.as_str(), end.kind),
-            (2, "range_end", Kind::Bytes)
+            (2, "range_end", FieldType::Bytes)
         );
         assert!(request.field_named("RangeEnd").is_none());
+
         let (_, order) = request.field_named("sort_order").unwrap();
-        let Kind::Enum(order) = order.kind else {
+        let FieldType::Enum(order) = order.kind else {
             panic!("{order:?}")
         };
         assert_eq!(

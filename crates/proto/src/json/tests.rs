@@ -34,13 +34,11 @@ impl Random {
             if self.random.random_bool(0.5)
                 && (depth < DEPTH || field.kind().as_message().is_none())
             {
-                let value = match field.is_list() {
-                    true => Value::List(
-                        (0..self.random.random_range(1..4))
-                            .map(|_| self.value(&field, depth))
-                            .collect(),
-                    ),
-                    false => self.value(&field, depth),
+                let value = if field.is_list() {
+                    let length = self.random.random_range(1..4);
+                    Value::List((0..length).map(|_| self.value(&field, depth)).collect())
+                } else {
+                    self.value(&field, depth)
                 };
                 message.set_field(&field, value);
                 self.fields += 1;
@@ -57,6 +55,7 @@ impl Random {
             2 => i64::MIN as u64,
             _ => self.random.random(),
         };
+
         match field.kind() {
             Kind::Bool => Value::Bool(number % 2 == 0),
             Kind::Int32 => Value::I32(number as i32),
@@ -96,6 +95,7 @@ fn all_messages_are_converted_in_both_directions() {
         random: StdRng::seed_from_u64(1),
         fields: 0,
     };
+
     let mut types = 0;
     for descriptor in pool.all_messages() {
         let id = MessageId::named(descriptor.full_name()).unwrap();
@@ -105,6 +105,7 @@ fn all_messages_are_converted_in_both_directions() {
             let binary = random.message(&descriptor, 0).encode_to_vec();
             // Fields that are explicitly zero are not encoded.
             let original = DynamicMessage::decode(descriptor.clone(), &binary[..]).unwrap();
+
             let mut json = Vec::new();
             to_json::convert(id, &binary, Style::Spaced, &mut json).unwrap();
             let written: serde_json::Value = serde_json::from_slice(&json).unwrap();
@@ -132,6 +133,7 @@ fn all_messages_are_converted_in_both_directions() {
             assert!(read == original, "{text}");
         }
     }
+
     assert!(
         types > 100 && random.fields > 20_000,
         "{types} types with {} fields",

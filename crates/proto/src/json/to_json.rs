@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prost::encoding::{WireType, decode_varint};
 
-use crate::json::schema::{Field, Kind, Message, MessageId};
+use crate::json::schema::{Field, FieldType, MessageId, MessageSchema};
 
 /// White space after commas. etcd writes single responses and streams differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,9 +37,10 @@ pub fn convert(
     to: &mut Vec<u8>,
 ) -> Result<(), Malformed> {
     let mut object = ObjectWriter::new(message, style, to);
-    let used = object.push(wire, to)?;
+    let consumed = object.push(wire, to)?;
     object.end(to);
-    if used == wire.len() {
+
+    if consumed == wire.len() {
         Ok(())
     } else {
         Err(Malformed)
@@ -52,20 +53,14 @@ pub fn convert_oneof(
     mut wire: &[u8],
 ) -> Result<Option<(&'static str, Vec<u8>)>, Malformed> {
     while let Some((number, value)) = next_field(&mut wire)? {
-        let field = message.get().field_numbered(number);
-        if let (
-            Some(Field {
-                name,
-                kind: Kind::Message(id),
-                oneof: Some(_),
-                ..
-            }),
-            Value::Delimited(wire),
-        ) = (field, value)
+        if let Some(field) = message.get().field_numbered(number)
+            && field.oneof.is_some()
+            && let FieldType::Message(id) = field.kind
+            && let WireValue::Delimited(wire) = value
         {
             let mut json = Vec::new();
-            convert(*id, wire, Style::Compact, &mut json)?;
-            return Ok(Some((name, json)));
+            convert(id, wire, Style::Compact, &mut json)?;
+            return Ok(Some((&field.name, json)));
         }
     }
     Ok(None)
@@ -77,11 +72,12 @@ pub fn field_length(wire: &[u8]) -> Result<Option<usize>, Malformed> {
     Ok(next_field(&mut rest)?.map(|_| wire.len() - rest.len()))
 }
 
-/// Writes a message as a JSON object while it arrives. Of the messages within it, too, only the current string has to be
-/// in memory. Byte strings are written in pieces.
+/// Writes a message as a JSON object while it arrives. Nested messages and byte strings are written in pieces too, so
+/// only the current text string has to be in memory.
 #[derive(Debug)]
 pub struct PieceWriter {
-    /// The unfinished objects, outermost first, each with the number of bytes that remain of it after those within it.
+    /// The unfinished objects, outermost first. Each comes with the number of its input bytes that remain, not counting
+    /// those of its unfinished field.
     open: Vec<(ObjectWriter, usize)>,
     /// Number of bytes that remain of an unfinished byte string.
     bytes_left: usize,
@@ -96,20 +92,17 @@ impl PieceWriter {
         }
     }
 
-    /// Appends as much of `wire` as possible, and returns the number of bytes that this takes.
+    /// Converts as much of `wire` as possible, and appends the JSON to `to`. Returns the number of bytes of `wire`
+    /// consumed.
     pub fn push(&mut self, wire: &[u8], to: &mut Vec<u8>) -> Result<usize, Malformed> {
-        let mut used = 0;
-        while let Some((object, left)) = self.open.last_mut() {
-            let rest = wire.get(used..).unwrap_or_default();
+        let mut consumed = 0;
+        while let Some((object, object_bytes_left)) = self.open.last_mut() {
+            let rest = wire.get(consumed..).unwrap_or_default();
+
+            // 1. Continue an unfinished byte string.
             if self.bytes_left > 0 {
-                // Base64 encodes three bytes at a time, and may be padded only at its end.
-                let length = if rest.len() >= self.bytes_left {
-                    self.bytes_left
-                } else {
-                    rest.len() / 3 * 3
-                };
-                unquoted_base64(rest.split_at(length).0, to);
-                used += length;
+                let length = base64_piece(rest, self.bytes_left, to);
+                consumed += length;
                 self.bytes_left -= length;
                 if self.bytes_left > 0 {
                     break;
@@ -117,28 +110,34 @@ impl PieceWriter {
                 to.push(b'"');
                 continue;
             }
-            let rest = rest.get(..*left).unwrap_or(rest);
+
+            // 2. Write the complete fields of the innermost object, and close it at its end.
+            let rest = rest.get(..*object_bytes_left).unwrap_or(rest);
             let (complete, incomplete) = rest.split_at(object.push(rest, to)?);
-            used += complete.len();
-            *left -= complete.len();
-            if *left == 0 {
-                self.open
-                    .pop()
-                    .into_iter()
-                    .for_each(|(object, _)| object.end(to));
+            consumed += complete.len();
+            *object_bytes_left -= complete.len();
+            if *object_bytes_left == 0 {
+                if let Some((object, _)) = self.open.pop() {
+                    object.end(to);
+                }
                 continue;
             }
-            if incomplete.len() == *left {
+            if incomplete.len() == *object_bytes_left {
+                // All bytes of the object have arrived, so its last field can never be completed.
                 return Err(Malformed);
             }
+
+            // 3. Begin the incomplete field, if it can be written in pieces.
             let mut content = incomplete;
-            let Some((kind, length)) = object.enter(&mut content, to)? else {
+            let Some((kind, length)) = object.begin_field(&mut content, to)? else {
                 break;
             };
-            let head = incomplete.len() - content.len();
-            used += head;
-            *left = (*left - head).checked_sub(length).ok_or(Malformed)?;
-            if let Kind::Message(id) = kind {
+            let head_len = incomplete.len() - content.len();
+            consumed += head_len;
+            *object_bytes_left = (*object_bytes_left - head_len)
+                .checked_sub(length)
+                .ok_or(Malformed)?;
+            if let FieldType::Message(id) = kind {
                 let inner = ObjectWriter::new(id, object.style, to);
                 self.open.push((inner, length));
             } else {
@@ -146,7 +145,7 @@ impl PieceWriter {
                 self.bytes_left = length;
             }
         }
-        Ok(used)
+        Ok(consumed)
     }
 
     /// Returns whether the whole message was written.
@@ -158,7 +157,7 @@ impl PieceWriter {
 /// Writes a message as a JSON object, field by field. Elements of a list must follow each other.
 #[derive(Debug)]
 struct ObjectWriter {
-    message: &'static Message,
+    message: &'static MessageSchema,
     style: Style,
     is_empty: bool,
     /// Field number of the list that is being written.
@@ -177,22 +176,22 @@ impl ObjectWriter {
         }
     }
 
-    /// Appends all fields that are complete in `wire`, and returns the number of bytes that they take.
+    /// Appends all fields that are complete in `wire`, and returns the number of bytes of `wire` consumed.
     fn push(&mut self, wire: &[u8], to: &mut Vec<u8>) -> Result<usize, Malformed> {
         let mut rest = wire;
         while let Some((number, value)) = next_field(&mut rest)? {
             match (self.message.field_numbered(number), value) {
-                (Some(field), Value::Delimited(packed))
+                (Some(field), WireValue::Delimited(packed))
                     if field.is_repeated && field.kind.is_varint() =>
                 {
                     self.packed(field, packed, to)?;
                 }
-                (Some(field), Value::Delimited(packed))
-                    if field.is_repeated && field.kind == Kind::Fixed64 =>
+                (Some(field), WireValue::Delimited(packed))
+                    if field.is_repeated && field.kind == FieldType::Fixed64 =>
                 {
-                    packed
-                        .chunks(size_of::<u64>())
-                        .try_for_each(|element| self.field(field, fixed64(element)?, to))?;
+                    for element in packed.chunks(size_of::<u64>()) {
+                        self.field(field, fixed64(element)?, to)?;
+                    }
                 }
                 (Some(field), value) => self.field(field, value, to)?,
                 (None, _) => {}
@@ -201,32 +200,28 @@ impl ObjectWriter {
         Ok(wire.len() - rest.len())
     }
 
-    /// If `wire` begins with the key and the length of a message or a byte string, takes them and appends the name of the
-    /// field. Returns its kind and its length.
-    fn enter(
+    /// If `wire` begins with the tag and the length of a nested message or a byte string, consumes both and appends the
+    /// field's name. Returns the field's type and length.
+    fn begin_field(
         &mut self,
         wire: &mut &[u8],
         to: &mut Vec<u8>,
-    ) -> Result<Option<(Kind, usize)>, Malformed> {
-        let Some(key) = varint(wire)?.filter(|key| key & 7 == WireType::LengthDelimited as u64)
-        else {
+    ) -> Result<Option<(FieldType, usize)>, Malformed> {
+        // A tag has the wire type in its low three bits, and the field number above them.
+        let key = match varint(wire)? {
+            Some(key) if key & 7 == WireType::LengthDelimited as u64 => key,
+            _ => return Ok(None),
+        };
+        let number = u32::try_from(key >> 3).map_err(|_| Malformed)?;
+        let Some(length) = varint(wire)? else {
             return Ok(None);
         };
-        let field = self
-            .message
-            .field_numbered(u32::try_from(key >> 3).map_err(|_| Malformed)?);
-        let (
-            Some(
-                field @ Field {
-                    kind: Kind::Message(_) | Kind::Bytes,
-                    ..
-                },
-            ),
-            Some(length),
-        ) = (field, varint(wire)?)
-        else {
-            return Ok(None);
+
+        let field = match self.message.field_numbered(number) {
+            Some(field) if matches!(field.kind, FieldType::Message(_) | FieldType::Bytes) => field,
+            _ => return Ok(None),
         };
+
         self.name(field, to);
         let length = usize::try_from(length).map_err(|_| Malformed)?;
         Ok(Some((field.kind, length)))
@@ -240,36 +235,30 @@ impl ObjectWriter {
     fn field(
         &mut self,
         field: &Field,
-        value: Value<'_>,
+        value: WireValue<'_>,
         to: &mut Vec<u8>,
     ) -> Result<(), Malformed> {
-        // Fields with their default value are omitted, except in a oneof.
-        let is_default = matches!(
-            value,
-            Value::Varint(0) | Value::Fixed64(0) | Value::Delimited([])
-        );
-        if !field.is_repeated
-            && field.oneof.is_none()
-            && is_default
-            && !matches!(field.kind, Kind::Message(_))
-        {
+        if is_omitted(field, value) {
             return Ok(());
         }
+
         self.name(field, to);
         self.value(field, value, to)
     }
 
-    /// Appends what precedes the value of a field.
+    /// Appends the punctuation and the name that precede a value. Further elements of a list need only a comma.
     fn name(&mut self, field: &Field, to: &mut Vec<u8>) {
         if self.list == Some(field.number) {
             return to.extend_from_slice(self.style.comma());
         }
+
         if self.list.take().is_some() {
             to.push(b']');
         }
         if !std::mem::take(&mut self.is_empty) {
             to.extend_from_slice(self.style.comma());
         }
+
         to.push(b'"');
         to.extend_from_slice(field.name.as_bytes());
         to.extend_from_slice(b"\":");
@@ -279,7 +268,7 @@ impl ObjectWriter {
         }
     }
 
-    /// Appends the elements of a list of numbers, which are a single field.
+    /// Appends the elements of a packed list of varints.
     fn packed(
         &mut self,
         field: &Field,
@@ -288,36 +277,56 @@ impl ObjectWriter {
     ) -> Result<(), Malformed> {
         while !elements.is_empty() {
             let element = varint(&mut elements)?.ok_or(Malformed)?;
-            self.field(field, Value::Varint(element), to)?;
+            self.field(field, WireValue::Varint(element), to)?;
         }
         Ok(())
     }
 
-    fn value(&self, field: &Field, value: Value<'_>, to: &mut Vec<u8>) -> Result<(), Malformed> {
+    fn value(
+        &self,
+        field: &Field,
+        value: WireValue<'_>,
+        to: &mut Vec<u8>,
+    ) -> Result<(), Malformed> {
         match (field.kind, value) {
-            (Kind::Bool, Value::Varint(value)) => {
+            (FieldType::Bool, WireValue::Varint(value)) => {
                 to.extend_from_slice(if value == 0 { b"false" } else { b"true" })
             }
             // JavaScript can't represent all integers of 64 bits, so they are strings.
-            (Kind::Int64, Value::Varint(value)) => {
+            (FieldType::Int64, WireValue::Varint(value)) => {
                 quoted(itoa::Buffer::new().format(value as i64), to)
             }
-            (Kind::Uint64, Value::Varint(value)) | (Kind::Fixed64, Value::Fixed64(value)) => {
+            (FieldType::Uint64, WireValue::Varint(value))
+            | (FieldType::Fixed64, WireValue::Fixed64(value)) => {
                 quoted(itoa::Buffer::new().format(value), to)
             }
-            (Kind::Int32, Value::Varint(value)) => number(value as i32, to),
-            (Kind::Uint32, Value::Varint(value)) => number(value as u32, to),
-            (Kind::Enum(id), Value::Varint(value)) => match id.name(value as i32) {
+            (FieldType::Int32, WireValue::Varint(value)) => number(value as i32, to),
+            (FieldType::Uint32, WireValue::Varint(value)) => number(value as u32, to),
+            (FieldType::Enum(id), WireValue::Varint(value)) => match id.name(value as i32) {
                 Some(name) => quoted(name, to),
                 None => number(value as i32, to),
             },
-            (Kind::Bytes, Value::Delimited(bytes)) => base64(bytes, to),
-            (Kind::String, Value::Delimited(text)) => string(&String::from_utf8_lossy(text), to),
-            (Kind::Message(id), Value::Delimited(wire)) => convert(id, wire, self.style, to)?,
+            (FieldType::Bytes, WireValue::Delimited(bytes)) => base64(bytes, to),
+            (FieldType::String, WireValue::Delimited(text)) => {
+                string(&String::from_utf8_lossy(text), to)
+            }
+            (FieldType::Message(id), WireValue::Delimited(wire)) => {
+                convert(id, wire, self.style, to)?
+            }
             _ => return Err(Malformed),
         }
         Ok(())
     }
+}
+
+/// Returns whether JSON leaves a value out: the default of a single scalar that is not part of a oneof.
+fn is_omitted(field: &Field, value: WireValue<'_>) -> bool {
+    let is_default = matches!(
+        value,
+        WireValue::Varint(0) | WireValue::Fixed64(0) | WireValue::Delimited([])
+    );
+    let is_scalar = !matches!(field.kind, FieldType::Message(_));
+    is_default && is_scalar && !field.is_repeated && field.oneof.is_none()
 }
 
 /// Appends a string with the necessary escapes.
@@ -331,6 +340,18 @@ pub fn base64(bytes: &[u8], to: &mut Vec<u8>) {
     to.push(b'"');
     unquoted_base64(bytes, to);
     to.push(b'"');
+}
+
+/// Appends the next piece of a byte string of which `bytes_left` remain. Returns the number of bytes taken from `wire`.
+fn base64_piece(wire: &[u8], bytes_left: usize, to: &mut Vec<u8>) -> usize {
+    // Base64 encodes three bytes at a time, and may be padded only at its end.
+    let length = if wire.len() >= bytes_left {
+        bytes_left
+    } else {
+        wire.len() / 3 * 3
+    };
+    unquoted_base64(&wire[..length], to);
+    length
 }
 
 fn unquoted_base64(bytes: &[u8], to: &mut Vec<u8>) {
@@ -355,7 +376,7 @@ fn number(value: impl itoa::Integer, to: &mut Vec<u8>) {
 
 /// Value of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Value<'w> {
+enum WireValue<'w> {
     Varint(u64),
     Delimited(&'w [u8]),
     Fixed64(u64),
@@ -363,21 +384,23 @@ enum Value<'w> {
     Fixed32,
 }
 
-/// Takes the next field and its number from `wire`. Returns `None`, without taking anything, if no field is complete.
-fn next_field<'w>(wire: &mut &'w [u8]) -> Result<Option<(u32, Value<'w>)>, Malformed> {
+/// Consumes the next field of `wire`, and returns its number and value. Returns `None` and consumes nothing if the
+/// field is incomplete.
+fn next_field<'w>(wire: &mut &'w [u8]) -> Result<Option<(u32, WireValue<'w>)>, Malformed> {
     let mut rest = *wire;
     let Some(key) = varint(&mut rest)? else {
         return Ok(None);
     };
     let number = u32::try_from(key >> 3).map_err(|_| Malformed)?;
     let wire_type = WireType::try_from(key & 7).map_err(|_| Malformed)?;
+
     let length = match wire_type {
         WireType::Varint => {
             let Some(value) = varint(&mut rest)? else {
                 return Ok(None);
             };
             *wire = rest;
-            return Ok(Some((number, Value::Varint(value))));
+            return Ok(Some((number, WireValue::Varint(value))));
         }
         WireType::LengthDelimited => {
             let Some(length) = varint(&mut rest)? else {
@@ -389,27 +412,26 @@ fn next_field<'w>(wire: &mut &'w [u8]) -> Result<Option<(u32, Value<'w>)>, Malfo
         WireType::SixtyFourBit => 8,
         WireType::StartGroup | WireType::EndGroup => return Err(Malformed),
     };
+
     let Some((bytes, rest)) = rest.split_at_checked(length) else {
         return Ok(None);
     };
     *wire = rest;
+
     let value = match wire_type {
         WireType::SixtyFourBit => fixed64(bytes)?,
-        WireType::ThirtyTwoBit => Value::Fixed32,
-        _ => Value::Delimited(bytes),
+        WireType::ThirtyTwoBit => WireValue::Fixed32,
+        _ => WireValue::Delimited(bytes),
     };
     Ok(Some((number, value)))
 }
 
-fn fixed64(bytes: &[u8]) -> Result<Value<'static>, Malformed> {
-    bytes
-        .try_into()
-        .map(u64::from_le_bytes)
-        .map(Value::Fixed64)
-        .map_err(|_| Malformed)
+fn fixed64(bytes: &[u8]) -> Result<WireValue<'static>, Malformed> {
+    let bytes = bytes.try_into().map_err(|_| Malformed)?;
+    Ok(WireValue::Fixed64(u64::from_le_bytes(bytes)))
 }
 
-/// Takes an integer from `wire`. Returns `None` if it is incomplete.
+/// Consumes a varint from `wire`. Returns `None` if it is incomplete.
 fn varint(wire: &mut &[u8]) -> Result<Option<u64>, Malformed> {
     const MAX_BYTES: usize = 10;
     if wire.iter().take(MAX_BYTES).all(|byte| byte & 0x80 != 0) && wire.len() < MAX_BYTES {

@@ -1,8 +1,8 @@
 use std::fmt;
 
 use bytes::Bytes;
+use stentor_conventions::debug_fields;
 
-use crate::debug_fields;
 use crate::etcdserverpb::Compare as Wire;
 use crate::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::kv::namespace::Result;
@@ -166,6 +166,7 @@ impl Compare {
             ));
         };
         let (key, range_end) = namespace.to_wire(part)?;
+
         let target = match &self.with {
             TargetUnion::Version(_) => CompareTarget::Version,
             TargetUnion::CreateRevision(_) => CompareTarget::Create,
@@ -173,11 +174,9 @@ impl Compare {
             TargetUnion::Value(_) => CompareTarget::Value,
             TargetUnion::Lease(_) => CompareTarget::Lease,
         };
-        let result = self.result as i32;
-        let target = target as i32;
         Ok(Wire {
-            result,
-            target,
+            result: self.result as i32,
+            target: target as i32,
             key,
             range_end,
             target_union: Some(self.with.clone()),
@@ -193,6 +192,7 @@ impl fmt::Debug for Compare {
             CompareResult::Greater => ">",
             CompareResult::Less => "<",
         };
+
         write!(f, "{:?} ", self.range)?;
         match &self.with {
             // Values may be secrets.

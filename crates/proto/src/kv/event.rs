@@ -105,6 +105,7 @@ impl Namespace {
             Err(_) => EventKind::Unknown,
         };
         let kv = self.pair(event.kv?);
+
         let prev = match event.prev_kv {
             Some(prev) => Prev::Value(self.pair(prev)),
             None if !prev_asked => Prev::NotAsked,

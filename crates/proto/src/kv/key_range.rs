@@ -18,10 +18,10 @@ use crate::{KeyInterval, RangeEnd};
 /// assert!(KeyRange::prefix("/task/10.0.0.1").contains("/task/10.0.0.10"));
 /// ```
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub struct KeyRange(Kind);
+pub struct KeyRange(RangeShape);
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-enum Kind {
+enum RangeShape {
     Interval(KeyInterval),
     /// A key and the keys below it. They are not an interval: "-" and "." sort before "/", so the smallest interval
     /// that contains them also contains other keys.
@@ -35,7 +35,7 @@ enum Kind {
 impl KeyRange {
     /// Returns a range with a single key.
     pub fn key(key: impl IntoBytes) -> KeyRange {
-        KeyRange(Kind::Interval(KeyInterval::key(key.into_bytes())))
+        KeyRange(RangeShape::Interval(KeyInterval::key(key.into_bytes())))
     }
 
     /// Returns a range with a key and all keys below it, which begin with the key and a slash. A slash at the end of
@@ -45,22 +45,23 @@ impl KeyRange {
     /// A watch requests the smallest interval that contains the segment, and filters out the other keys.
     pub fn segment(key: impl IntoBytes) -> KeyRange {
         let key = key.into_bytes();
-        KeyRange::at_and_below(match key.strip_suffix(b"/") {
-            Some(name) => key.slice(..name.len()),
-            None => key,
-        })
+        match key.strip_suffix(b"/") {
+            Some(name) => KeyRange::at_and_below(key.slice(..name.len())),
+            None => KeyRange::at_and_below(key),
+        }
     }
 
     fn at_and_below(key: Bytes) -> KeyRange {
         let below = KeyInterval::prefix([&key[..], b"/"].concat());
         if key.is_empty() {
-            return KeyRange(Kind::Interval(below));
+            return KeyRange(RangeShape::Interval(below));
         }
+
         let both = match below.end() {
             RangeEnd::Before(end) => KeyInterval::interval(key.clone(), end.clone()),
             _ => KeyInterval::from_key(key.clone()),
         };
-        KeyRange(Kind::Segment {
+        KeyRange(RangeShape::Segment {
             key: KeyInterval::key(key),
             below,
             both,
@@ -70,7 +71,9 @@ impl KeyRange {
     /// Returns all keys that begin with these bytes. The prefix `/task/10.0.0.1` also contains `/task/10.0.0.10`. To
     /// avoid that, end the prefix with the separator, or use [`segment`](Self::segment).
     pub fn prefix(prefix: impl IntoBytes) -> KeyRange {
-        KeyRange(Kind::Interval(KeyInterval::prefix(prefix.into_bytes())))
+        KeyRange(RangeShape::Interval(KeyInterval::prefix(
+            prefix.into_bytes(),
+        )))
     }
 
     /// Returns the keys from `start` (included) to `end` (excluded). Empty if they are equal.
@@ -79,7 +82,7 @@ impl KeyRange {
     /// includes an empty `end`, which in the protocol can mean that there is no upper end; use
     /// [`from_key`](Self::from_key) for that.
     pub fn interval(start: impl IntoBytes, end: impl IntoBytes) -> KeyRange {
-        KeyRange(Kind::Interval(KeyInterval::interval(
+        KeyRange(RangeShape::Interval(KeyInterval::interval(
             start.into_bytes(),
             end.into_bytes(),
         )))
@@ -87,20 +90,22 @@ impl KeyRange {
 
     /// Returns all keys at or above `start`.
     pub fn from_key(start: impl IntoBytes) -> KeyRange {
-        KeyRange(Kind::Interval(KeyInterval::from_key(start.into_bytes())))
+        KeyRange(RangeShape::Interval(KeyInterval::from_key(
+            start.into_bytes(),
+        )))
     }
 
     /// Returns the range of all keys.
     pub fn all() -> KeyRange {
-        KeyRange(Kind::Interval(KeyInterval::all()))
+        KeyRange(RangeShape::Interval(KeyInterval::all()))
     }
 
     /// Returns whether the range contains `key`.
     pub fn contains(&self, key: impl AsRef<[u8]>) -> bool {
         let key = key.as_ref();
         match &self.0 {
-            Kind::Interval(interval) => interval.contains(key),
-            Kind::Segment {
+            RangeShape::Interval(interval) => interval.contains(key),
+            RangeShape::Segment {
                 key: first, below, ..
             } => first.contains(key) || below.contains(key),
         }
@@ -108,7 +113,7 @@ impl KeyRange {
 
     #[doc(hidden)]
     pub fn from_interval(interval: KeyInterval) -> KeyRange {
-        KeyRange(Kind::Interval(interval))
+        KeyRange(RangeShape::Interval(interval))
     }
 
     /// Returns the range with its key or interval replaced.
@@ -117,8 +122,12 @@ impl KeyRange {
         replace: impl Fn(&KeyInterval) -> Result<KeyInterval, E>,
     ) -> Result<KeyRange, E> {
         match &self.0 {
-            Kind::Interval(interval) => Ok(KeyRange(Kind::Interval(replace(interval)?))),
-            Kind::Segment { key, .. } => Ok(KeyRange::at_and_below(replace(key)?.start().clone())),
+            RangeShape::Interval(interval) => {
+                Ok(KeyRange(RangeShape::Interval(replace(interval)?)))
+            }
+            RangeShape::Segment { key, .. } => {
+                Ok(KeyRange::at_and_below(replace(key)?.start().clone()))
+            }
         }
     }
 
@@ -126,8 +135,8 @@ impl KeyRange {
     #[doc(hidden)]
     pub fn covering(&self) -> &KeyInterval {
         match &self.0 {
-            Kind::Interval(interval) => interval,
-            Kind::Segment { both, .. } => both,
+            RangeShape::Interval(interval) => interval,
+            RangeShape::Segment { both, .. } => both,
         }
     }
 
@@ -135,8 +144,8 @@ impl KeyRange {
     #[doc(hidden)]
     pub fn parts(&self) -> Vec<KeyInterval> {
         match &self.0 {
-            Kind::Interval(interval) => vec![interval.clone()],
-            Kind::Segment { key, below, .. } => vec![key.clone(), below.clone()],
+            RangeShape::Interval(interval) => vec![interval.clone()],
+            RangeShape::Segment { key, below, .. } => vec![key.clone(), below.clone()],
         }
     }
 }
@@ -144,8 +153,8 @@ impl KeyRange {
 impl fmt::Debug for KeyRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Kind::Interval(interval) => interval.fmt(f),
-            Kind::Segment { key, .. } => write!(f, "{key:?} and below"),
+            RangeShape::Interval(interval) => interval.fmt(f),
+            RangeShape::Segment { key, .. } => write!(f, "{key:?} and below"),
         }
     }
 }
@@ -164,6 +173,7 @@ mod tests {
             .filter(|key| KeyRange::segment("a").contains(key))
             .collect();
         assert_eq!(inside, ["a", "a/", "a/b", "a/b/c"]);
+
         // The covering interval and the parts both contain every key of the segment.
         let segment = KeyRange::segment("a");
         for key in all {

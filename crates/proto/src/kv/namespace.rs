@@ -43,11 +43,13 @@ impl Namespace {
     /// Returns the key in the store. An empty key is refused, as by the server; with the prefix it would be valid, but
     /// outside of the namespace.
     pub fn key(&self, key: Bytes) -> Result<Bytes> {
-        match (self.0.is_empty(), key.is_empty()) {
-            (true, _) => Ok(key),
-            (false, true) => Err(InvalidKeys::Other("the key is empty")),
-            (false, false) => Ok(join(&self.0, &key)),
+        if self.0.is_empty() {
+            return Ok(key);
         }
+        if key.is_empty() {
+            return Err(InvalidKeys::Other("the key is empty"));
+        }
+        Ok(join(&self.0, &key))
     }
 
     /// Returns the full key in the store as text, for logs.
@@ -67,6 +69,7 @@ impl Namespace {
         if self.0.is_empty() {
             return Ok(interval.clone());
         }
+
         let start = self.key(interval.start().clone())?;
         Ok(match interval.end() {
             RangeEnd::Single => KeyInterval::key(start),
@@ -84,8 +87,8 @@ impl Namespace {
         range.map(|interval| self.interval(interval))
     }
 
-    /// Returns the part of an interval of the store that lies in the namespace, without the prefix. The inverse of
-    /// [`interval`](Self::interval). Returns `None` if there is none.
+    /// Returns the part of an interval of the store that lies in the namespace, without the prefix, or `None` if they
+    /// don't overlap. This is the inverse of [`interval`](Self::interval).
     pub fn visible(&self, interval: &KeyInterval) -> Option<KeyInterval> {
         if let Some(key) = interval.single() {
             return self
@@ -93,20 +96,22 @@ impl Namespace {
                 .filter(|key| !key.is_empty())
                 .map(KeyInterval::key);
         }
+
         let namespace = KeyInterval::prefix(self.0.clone());
         if !interval.overlaps(&namespace) {
             return None;
         }
-        // An interval that begins before the namespace contains its first keys. No key is empty.
-        let start = self
-            .seen(interval.start())
-            .filter(|start| !start.is_empty());
-        let start = start.unwrap_or_else(|| KeyInterval::all().start().clone());
+
+        // An interval that begins at or before the prefix starts at the lowest valid key, since keys can't be empty.
+        let start = match self.seen(interval.start()) {
+            Some(start) if !start.is_empty() => start,
+            _ => KeyInterval::all().start().clone(),
+        };
         Some(match interval.end() {
-            // Otherwise, the interval ends after the namespace.
             RangeEnd::Before(end) if end.starts_with(&self.0) => {
                 KeyInterval::interval(start, self.seen(end)?)
             }
+            // The interval ends after the namespace.
             _ => KeyInterval::from_key(start),
         })
     }
@@ -244,6 +249,7 @@ mod tests {
                 );
             }
         }
+
         assert_eq!(
             visible(b"/t/", KeyInterval::all()),
             Some(KeyInterval::all())
@@ -256,6 +262,7 @@ mod tests {
             visible(b"/t/", KeyInterval::interval("/t/b", "/z")),
             Some(KeyInterval::from_key("b"))
         );
+
         for outside in [
             KeyInterval::key("/t/"),
             KeyInterval::key("/u"),

@@ -1,4 +1,4 @@
-use crate::etcdserverpb::TxnRequest;
+use crate::etcdserverpb::{RequestOp, TxnRequest};
 use crate::kv::namespace::Result;
 use crate::kv::{Compare, Namespace, Op};
 
@@ -64,19 +64,20 @@ impl Nested {
 impl Namespace {
     /// Returns the request for a transaction.
     pub fn txn(&self, txn: &Nested) -> Result<TxnRequest> {
-        let branch = |ops: &[Op]| -> Result<Vec<_>> {
-            let mut steps = Vec::with_capacity(ops.len());
-            ops.iter().try_for_each(|op| op.to_wire(self, &mut steps))?;
-            Ok(steps)
-        };
+        let conditions = txn.when.iter().map(|compare| compare.to_wire(self));
         Ok(TxnRequest {
-            compare: txn
-                .when
-                .iter()
-                .map(|compare| compare.to_wire(self))
-                .collect::<Result<_>>()?,
-            success: branch(&txn.then)?,
-            failure: branch(&txn.or_else)?,
+            compare: conditions.collect::<Result<_>>()?,
+            success: self.branch(&txn.then)?,
+            failure: self.branch(&txn.or_else)?,
         })
+    }
+
+    /// Returns the requests for one branch of a transaction.
+    fn branch(&self, ops: &[Op]) -> Result<Vec<RequestOp>> {
+        let mut steps = Vec::with_capacity(ops.len());
+        for op in ops {
+            op.to_wire(self, &mut steps)?;
+        }
+        Ok(steps)
     }
 }

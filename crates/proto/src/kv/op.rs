@@ -1,6 +1,6 @@
 use bytes::Bytes;
+use stentor_conventions::debug_fields;
 
-use crate::debug_fields;
 use crate::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::etcdserverpb::request_op::Request;
 use crate::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp};
@@ -11,10 +11,10 @@ use crate::kv::{IntoBytes, InvalidKeys, KeyRange, LeaseId, Namespace, Nested, Re
 /// or [`nested`](super::nested()).
 #[derive(Clone, Debug)]
 #[must_use = "give it to `then` or `or_else`"]
-pub struct Op(pub(super) Kind);
+pub struct Op(pub(super) OpKind);
 
 #[derive(Clone, Debug)]
-pub(super) enum Kind {
+pub(super) enum OpKind {
     Get(GetOp),
     List(ListOp),
     Put(PutOp),
@@ -138,6 +138,29 @@ impl ListOp {
         self.options.sort_target = SortTarget::Create as i32;
         self
     }
+
+    fn to_wire(&self, namespace: &Namespace, steps: &mut Vec<RequestOp>) -> Result<()> {
+        let parts = self.range.parts();
+        if parts.len() > 1 && self.options.sort_order != SortOrder::None as i32 {
+            let text = "a segment is two ranges: each would be in an order of its own";
+            return Err(InvalidKeys::Other(text));
+        }
+
+        let limit = self
+            .limit
+            .map_or(0, |limit| i64::try_from(limit).unwrap_or(i64::MAX));
+        for part in parts {
+            let (key, range_end) = namespace.to_wire(&part)?;
+            let request = RangeRequest {
+                key,
+                range_end,
+                limit,
+                ..self.options.clone()
+            };
+            steps.push(step(Request::RequestRange(request)));
+        }
+        Ok(())
+    }
 }
 
 impl PutOp {
@@ -175,63 +198,51 @@ impl DeleteOp {
         self.prev_kv = true;
         self
     }
+
+    fn to_wire(&self, namespace: &Namespace, steps: &mut Vec<RequestOp>) -> Result<()> {
+        for part in self.range.parts() {
+            let (key, range_end) = namespace.to_wire(&part)?;
+            let request = DeleteRangeRequest {
+                key,
+                range_end,
+                prev_kv: self.prev_kv,
+            };
+            steps.push(step(Request::RequestDeleteRange(request)));
+        }
+        Ok(())
+    }
 }
 
 impl Op {
     /// Returns whether it can change data.
     pub(super) fn writes(&self) -> bool {
         match &self.0 {
-            Kind::Get(_) | Kind::List(_) => false,
-            Kind::Put(_) | Kind::Delete(_) => true,
-            Kind::Nested(nested) => nested.writes(),
+            OpKind::Get(_) | OpKind::List(_) => false,
+            OpKind::Put(_) | OpKind::Delete(_) => true,
+            OpKind::Nested(nested) => nested.writes(),
         }
     }
 
+    /// Appends the requests for this operation: one for each part of its range.
     pub(super) fn to_wire(&self, namespace: &Namespace, steps: &mut Vec<RequestOp>) -> Result<()> {
-        let mut add = |request| {
-            steps.push(RequestOp {
-                request: Some(request),
-            })
-        };
-        match &self.0 {
-            Kind::Get(GetOp(request)) => add(Request::RequestRange(RangeRequest {
+        let request = match &self.0 {
+            OpKind::List(list) => return list.to_wire(namespace, steps),
+            OpKind::Delete(delete) => return delete.to_wire(namespace, steps),
+            OpKind::Get(GetOp(request)) => Request::RequestRange(RangeRequest {
                 key: namespace.key(request.key.clone())?,
                 ..request.clone()
-            })),
-            Kind::List(list) => {
-                let parts = list.range.parts();
-                if parts.len() > 1 && list.options.sort_order != SortOrder::None as i32 {
-                    let text = "a segment is two ranges: each would be in an order of its own";
-                    return Err(InvalidKeys::Other(text));
-                }
-                let limit = list
-                    .limit
-                    .map_or(0, |limit| i64::try_from(limit).unwrap_or(i64::MAX));
-                for part in parts {
-                    let (key, range_end) = namespace.to_wire(&part)?;
-                    add(Request::RequestRange(RangeRequest {
-                        key,
-                        range_end,
-                        limit,
-                        ..list.options.clone()
-                    }));
-                }
-            }
-            Kind::Put(put) => add(Request::RequestPut(namespace.put(put.clone())?)),
-            Kind::Delete(delete) => {
-                for part in delete.range.parts() {
-                    let (key, range_end) = namespace.to_wire(&part)?;
-                    let prev_kv = delete.prev_kv;
-                    add(Request::RequestDeleteRange(DeleteRangeRequest {
-                        key,
-                        range_end,
-                        prev_kv,
-                    }));
-                }
-            }
-            Kind::Nested(nested) => add(Request::RequestTxn(namespace.txn(nested)?)),
-        }
+            }),
+            OpKind::Put(put) => Request::RequestPut(namespace.put(put.clone())?),
+            OpKind::Nested(nested) => Request::RequestTxn(namespace.txn(nested)?),
+        };
+        steps.push(step(request));
         Ok(())
+    }
+}
+
+fn step(request: Request) -> RequestOp {
+    RequestOp {
+        request: Some(request),
     }
 }
 
@@ -249,7 +260,7 @@ macro_rules! op_from {
     ($($op:ident => $kind:ident),*) => {
         $(impl From<$op> for Op {
             fn from(op: $op) -> Op {
-                Op(Kind::$kind(op))
+                Op(OpKind::$kind(op))
             }
         })*
     };

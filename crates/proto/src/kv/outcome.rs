@@ -1,6 +1,6 @@
 use crate::etcdserverpb::response_op::Response;
-use crate::etcdserverpb::{DeleteRangeResponse, ResponseHeader, TxnResponse};
-use crate::kv::op::{Kind, Op};
+use crate::etcdserverpb::{DeleteRangeResponse, RangeResponse, ResponseHeader, TxnResponse};
+use crate::kv::op::{DeleteOp, ListOp, Op, OpKind};
 use crate::kv::{KeyValue, Namespace, Nested, Revision, revision};
 
 /// Result of a transaction.
@@ -107,16 +107,20 @@ impl Namespace {
             succeeded,
             responses,
         } = response;
+
         let branch = if succeeded { &txn.then } else { &txn.or_else };
         let mut responses = responses.into_iter();
         let results = branch
             .iter()
             .map(|op| self.result(op, header, || responses.next()?.response))
             .collect::<Option<_>>()?;
-        let revision = revision(header.unwrap_or_default().revision);
-        responses.next().is_none().then_some(TxnOutcome {
+        if responses.next().is_some() {
+            return None;
+        }
+
+        Some(TxnOutcome {
             succeeded,
-            revision,
+            revision: revision(header.unwrap_or_default().revision),
             results,
         })
     }
@@ -126,53 +130,75 @@ impl Namespace {
         &self,
         op: &Op,
         header: Option<ResponseHeader>,
-        mut next: impl FnMut() -> Option<Response>,
+        mut next_response: impl FnMut() -> Option<Response>,
     ) -> Option<OpResult> {
-        Some(match (&op.0, next()?) {
-            (Kind::Get(_), Response::ResponseRange(found)) => {
+        Some(match (&op.0, next_response()?) {
+            (OpKind::Get(_), Response::ResponseRange(found)) => {
                 OpResult::Get(found.kvs.into_iter().next().map(|pair| self.pair(pair)))
             }
-            (Kind::List(list), Response::ResponseRange(mut found)) => {
-                for _ in 1..list.range.parts().len() {
-                    let Response::ResponseRange(part) = next()? else {
-                        return None;
-                    };
-                    found.kvs.extend(part.kvs);
-                    found.more |= part.more;
-                }
-                // Applies the limit to the whole range, since each part was requested with the full limit.
-                let limit = list.limit.unwrap_or(usize::MAX);
-                let more = found.more || found.kvs.len() > limit;
-                found.kvs.truncate(limit);
-                OpResult::List {
-                    pairs: self.pairs(found.kvs),
-                    more,
-                }
+            (OpKind::List(list), Response::ResponseRange(first)) => {
+                self.list_result(list, first, next_response)?
             }
-            (Kind::Put(_), Response::ResponsePut(put)) => {
+            (OpKind::Put(_), Response::ResponsePut(put)) => {
                 OpResult::Put(put.prev_kv.map(|pair| self.pair(pair)))
             }
-            (Kind::Delete(delete), Response::ResponseDeleteRange(first)) => {
-                let Deleted {
-                    mut count,
-                    mut prev,
-                    ..
-                } = self.deleted(first);
-                for _ in 1..delete.range.parts().len() {
-                    let Response::ResponseDeleteRange(part) = next()? else {
-                        return None;
-                    };
-                    let part = self.deleted(part);
-                    count += part.count;
-                    prev.extend(part.prev);
-                }
-                OpResult::Delete { count, prev }
+            (OpKind::Delete(delete), Response::ResponseDeleteRange(first)) => {
+                self.delete_result(delete, first, next_response)?
             }
             // Only the outermost header has the revision.
-            (Kind::Nested(nested), Response::ResponseTxn(response)) => {
+            (OpKind::Nested(nested), Response::ResponseTxn(response)) => {
                 OpResult::Txn(self.outcome(nested, TxnResponse { header, ..response })?)
             }
             _ => return None,
+        })
+    }
+
+    /// Joins the response for the first part of a list with the responses for its other parts.
+    fn list_result(
+        &self,
+        list: &ListOp,
+        mut found: RangeResponse,
+        mut next_response: impl FnMut() -> Option<Response>,
+    ) -> Option<OpResult> {
+        for _ in 1..list.range.parts().len() {
+            let Response::ResponseRange(part) = next_response()? else {
+                return None;
+            };
+            found.kvs.extend(part.kvs);
+            found.more |= part.more;
+        }
+
+        // Each part was requested with the full limit, so together they may exceed it.
+        let limit = list.limit.unwrap_or(usize::MAX);
+        let more = found.more || found.kvs.len() > limit;
+        found.kvs.truncate(limit);
+
+        Some(OpResult::List {
+            pairs: self.pairs(found.kvs),
+            more,
+        })
+    }
+
+    /// Joins the response for the first part of a deletion with the responses for its other parts.
+    fn delete_result(
+        &self,
+        delete: &DeleteOp,
+        first: DeleteRangeResponse,
+        mut next_response: impl FnMut() -> Option<Response>,
+    ) -> Option<OpResult> {
+        let mut total = self.deleted(first);
+        for _ in 1..delete.range.parts().len() {
+            let Response::ResponseDeleteRange(part) = next_response()? else {
+                return None;
+            };
+            let part = self.deleted(part);
+            total.count += part.count;
+            total.prev.extend(part.prev);
+        }
+
+        Some(OpResult::Delete {
+            count: total.count,
+            prev: total.prev,
         })
     }
 }

@@ -52,6 +52,7 @@ export function useTask(task, inputs) {
  */
 export function useLoad(load, inputs, pauseMs = () => null) {
   const [state, setState] = useState({});
+
   useTask(async (signal) => {
     for (let pause = 0; pause !== null && !signal.aborted;) {
       try {
@@ -64,9 +65,11 @@ export function useLoad(load, inputs, pauseMs = () => null) {
         setState(({ data }) => ({ data: error.isTransient ? data : undefined, error }));
         pause = error.isTransient ? RETRY_MS : null;
       }
+
       if (pause !== null) await clock.sleep(pause, signal);
     }
   }, inputs);
+
   return state;
 }
 
@@ -78,16 +81,19 @@ export function useLoad(load, inputs, pauseMs = () => null) {
 export function useScan(read, inputs, limit) {
   const [, render] = useState();
   const scan = useMemo(() => ({ items: [], next: "", examined: 0, isDone: false, isRunning: true }), inputs);
+
   function update(fields) {
     Object.assign(scan, fields);
     render({});
   }
+
   async function run(signal) {
     const goal = scan.items.length + limit;
     try {
       for (let pages = 1; scan.isRunning; pages++) {
         const { items, next, examined = 0 } = await read(scan.next, signal);
         if (signal.aborted) return;
+
         const all = [...scan.items, ...items];
         const isRunning = next !== "" && all.length < goal && pages < PAGES_PER_SCAN;
         update({ items: all, next, examined: scan.examined + examined, isDone: next === "", isRunning });
@@ -96,6 +102,7 @@ export function useScan(read, inputs, limit) {
       if (!signal.aborted) update({ error, isRunning: false });
     }
   }
+
   useTask(run, [scan, scan.isRunning]);
   return { ...scan, stop: () => update({ isRunning: false }), resume: () => update({ isRunning: true, error: null }) };
 }
@@ -106,6 +113,7 @@ export function useScan(read, inputs, limit) {
  */
 export function useDraft(value, commit, delayMs) {
   const [edit, setEdit] = useState(null);
+
   useEffect(() => {
     if (!edit) return;
     const timer = setTimeout(() => {
@@ -114,5 +122,6 @@ export function useDraft(value, commit, delayMs) {
     }, delayMs);
     return () => clearTimeout(timer);
   }, [edit]);
+
   return [edit ? edit.draft : value, (draft) => setEdit({ draft })];
 }

@@ -9,24 +9,24 @@ use axum::routing::{any, get};
 use http::header::CONTENT_TYPE;
 use http::{Request, Response, StatusCode, Version};
 use stentor_node::{Node, Received, peer_service};
-use stentor_state::View;
+use stentor_state::StateView;
 use stentor_transport::{App, ClientId};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-/// Returns the services for other members. `received` keeps the stores that they send.
+/// Returns the services for other members. `received` holds the copies of the store that other members send.
 pub(crate) fn app(node: &Arc<Node>, received: Arc<dyn Received>, stop: CancellationToken) -> App {
     let grpc = peer_service(node.clone(), received, stop).into_axum_router();
     let grpc = grpc.route("/{service}/{method}", any(refuse_client));
+
     let local = node.local.clone();
     let members = get(move || std::future::ready(list_members(&local.view())));
-    App::new(
-        Routes::from(grpc),
-        Router::new()
-            .route("/raft/probing", any(refuse_etcd))
-            .route("/members", members)
-            .route("/version", any(super::http::version)),
-    )
+    let http = Router::new()
+        .route("/raft/probing", any(refuse_etcd))
+        .route("/members", members)
+        .route("/version", any(super::http::version));
+
+    App::new(Routes::from(grpc), http)
 }
 
 /// Explains to a client that it has connected to the port for other members.
@@ -40,14 +40,12 @@ async fn refuse_client() -> Response<Body> {
 async fn refuse_etcd(request: Request<Body>) -> (StatusCode, &'static str) {
     const MIXED: &str =
         "a member of etcd tries to connect, but etcd and Stentor can't be mixed in one cluster";
-    // Stentor sends this request too, to find out whether a member is etcd. Unlike etcd, it uses HTTP/1.0.
+
+    // Stentor sends this request too, to detect whether a peer is etcd. It uses HTTP/1.0, unlike etcd, and needs no
+    // warning.
     if request.version() != Version::HTTP_10 {
-        let from = request
-            .extensions()
-            .get::<ClientId>()
-            .copied()
-            .unwrap_or_default()
-            .peer();
+        let client: ClientId = request.extensions().get().copied().unwrap_or_default();
+        let from = client.peer();
         tracing::warn!(%from, "{MIXED}");
     }
     (StatusCode::NOT_IMPLEMENTED, MIXED)
@@ -55,7 +53,7 @@ async fn refuse_etcd(request: Request<Body>) -> (StatusCode, &'static str) {
 
 /// Lists the members for Patroni, which finds their client URLs this way. Unlike etcd's response, this one has no
 /// header with the id of the cluster, so that etcd can't join.
-fn list_members(view: &View) -> impl IntoResponse + use<> {
+fn list_members(view: &StateView) -> impl IntoResponse + use<> {
     let members = view.members().iter().map(|member| {
         serde_json::json!({
             "id": member.id,
@@ -65,8 +63,7 @@ fn list_members(view: &View) -> impl IntoResponse + use<> {
             "isLearner": member.is_learner,
         })
     });
-    (
-        [(CONTENT_TYPE, "application/json")],
-        members.collect::<serde_json::Value>().to_string(),
-    )
+
+    let body = members.collect::<serde_json::Value>().to_string();
+    ([(CONTENT_TYPE, "application/json")], body)
 }

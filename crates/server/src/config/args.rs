@@ -1,12 +1,12 @@
 //! The command line and the environment.
 
 use super::error::{ConfigError, usage};
-use super::flags::{Flag, Kind, did_you_mean, find};
+use super::flags::{Flag, ValueSyntax, did_you_mean, find};
 use super::values::{Values, parse_bool};
 
 /// Action requested by the command line.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Asked {
+pub(crate) enum RequestedAction {
     Run,
     Check,
     Version,
@@ -15,60 +15,82 @@ pub(crate) enum Asked {
 
 /// Reads the arguments after the program's name into `values`. Accepts `-f v`, `--f v`, `-f=v` and `--f=v`, and `--b`
 /// for booleans. If a flag is repeated, the last value is used.
-pub(crate) fn read_args(args: &[String], values: &mut Values) -> Result<Asked, ConfigError> {
-    let mut rest = args.iter();
-    let mut version = false;
-    let mut check = false;
-    while let Some(arg) = rest.next() {
-        let Some(body) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
+pub(crate) fn read_args(
+    args: &[String],
+    values: &mut Values,
+) -> Result<RequestedAction, ConfigError> {
+    let mut remaining_args = args.iter();
+    let mut asks_version = false;
+    let mut asks_check = false;
+
+    while let Some(arg) = remaining_args.next() {
+        let Some(without_dashes) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
             return Err(not_a_flag(arg));
         };
-        if body.is_empty() {
+        if without_dashes.is_empty() {
             // `--` ends the flags, and nothing may follow it. A single `-` is not a flag.
-            match (arg.as_str(), rest.next()) {
+            match (arg.as_str(), remaining_args.next()) {
                 ("--", None) => break,
                 ("--", Some(extra)) => return Err(not_a_flag(extra)),
                 _ => return Err(not_a_flag(arg)),
             }
         }
-        let (name, inline) = match body.split_once('=') {
-            Some((name, value)) => (name, Some(value.to_owned())),
-            None => (body, None),
-        };
+
+        let (name, inline_value) = split_value(without_dashes);
         match name {
-            "h" | "help" => return Ok(Asked::Help),
-            "version" | "check-config" => {
-                let switch = if name == "version" {
-                    &mut version
-                } else {
-                    &mut check
-                };
-                let text = inline.as_deref().unwrap_or("true");
-                *switch = parse_bool(text)
-                    .ok_or_else(|| usage!("--{name}={text} is neither true nor false"))?;
-                continue;
-            }
-            _ => {}
+            "h" | "help" => return Ok(RequestedAction::Help),
+            "version" => asks_version = read_switch(name, inline_value)?,
+            "check-config" => asks_check = read_switch(name, inline_value)?,
+            _ => read_flag(name, inline_value, &mut remaining_args, values)?,
         }
-        let flag = find(name).ok_or_else(|| {
-            let meant = did_you_mean(name, |flag| format!("--{flag}"));
-            usage!("flag provided but not defined: --{name} (see --help){meant}")
-        })?;
-        let value = match inline {
-            Some(value) => value,
-            None if flag.kind == Kind::Bool => "true".to_owned(),
-            None => rest
-                .next()
-                .cloned()
-                .ok_or_else(|| usage!("flag needs an argument: --{name}"))?,
-        };
-        values.set(flag, value, "command line")?;
     }
-    Ok(match (version, check) {
-        (true, _) => Asked::Version,
-        (false, true) => Asked::Check,
-        (false, false) => Asked::Run,
-    })
+
+    if asks_version {
+        Ok(RequestedAction::Version)
+    } else if asks_check {
+        Ok(RequestedAction::Check)
+    } else {
+        Ok(RequestedAction::Run)
+    }
+}
+
+/// Splits `name=value`. Without `=`, the whole argument is the name.
+pub(super) fn split_value(arg: &str) -> (&str, Option<&str>) {
+    match arg.split_once('=') {
+        Some((name, value)) => (name, Some(value)),
+        None => (arg, None),
+    }
+}
+
+/// Reads a boolean option that is not in the table of flags.
+fn read_switch(name: &str, inline_value: Option<&str>) -> Result<bool, ConfigError> {
+    let text = inline_value.unwrap_or("true");
+    parse_bool(text).ok_or_else(|| usage!("--{name}={text} is neither true nor false"))
+}
+
+/// Reads one flag. `inline_value` is the text after `=`. Without it, a boolean flag is true, and any other flag
+/// consumes the next argument.
+fn read_flag(
+    name: &str,
+    inline_value: Option<&str>,
+    remaining_args: &mut std::slice::Iter<'_, String>,
+    values: &mut Values,
+) -> Result<(), ConfigError> {
+    let Some(flag) = find(name) else {
+        let suggestion = did_you_mean(name, |flag| format!("--{flag}"));
+        return Err(usage!(
+            "flag provided but not defined: --{name} (see --help){suggestion}"
+        ));
+    };
+
+    let value = match inline_value {
+        Some(value) => value,
+        None if flag.syntax == ValueSyntax::Bool => "true",
+        None => remaining_args
+            .next()
+            .ok_or_else(|| usage!("flag needs an argument: --{name}"))?,
+    };
+    values.set(flag, value.to_owned(), "command line")
 }
 
 fn not_a_flag(arg: &str) -> ConfigError {
@@ -86,44 +108,50 @@ pub(super) const ETCD: &str = "ETCD_";
 pub(super) const STENTOR: &str = "STENTOR_";
 
 /// Reads the variables with these prefixes into `values`. Later prefixes take precedence, and empty variables are
-/// ignored. Returns a warning for each unknown name. It is not an error, since orchestrators set variables of their
+/// ignored.
+///
+/// Returns a warning for each unknown name. Unknown names aren't errors, since orchestrators set variables of their
 /// own: a Kubernetes service called `etcd` or `stentor` creates `ETCD_PORT` or `STENTOR_PORT`.
 pub(crate) fn read_env(
     env: &[(String, String)],
     prefixes: &[&str],
     values: &mut Values,
 ) -> Result<Vec<String>, ConfigError> {
-    let mut unknown = Vec::new();
+    let mut warnings = Vec::new();
     for &prefix in prefixes {
-        let mut found: Vec<_> = env
+        let mut variables: Vec<_> = env
             .iter()
             .filter(|(name, value)| name.starts_with(prefix) && !value.is_empty())
             .collect();
-        found.sort();
-        for (name, value) in found {
+        variables.sort();
+
+        for (name, value) in variables {
             let flag_name = name
                 .trim_start_matches(prefix)
                 .to_ascii_lowercase()
                 .replace('_', "-");
-            match find(&flag_name).filter(|flag| prefix == STENTOR || !flag.is_own()) {
-                Some(flag) => values.set(flag, value.clone(), name)?,
-                None if name == "ETCD_UNSUPPORTED_ARCH" => {}
-                None => {
-                    let meant = did_you_mean(&flag_name, |flag| variable(flag, prefix));
-                    unknown.push(format!("unrecognized environment variable {name}{meant}"));
+            match find(&flag_name) {
+                Some(flag) if prefix == STENTOR || !flag.is_own() => {
+                    values.set(flag, value.clone(), name)?
+                }
+                // etcd reads this variable, although it has no such flag.
+                _ if name == "ETCD_UNSUPPORTED_ARCH" => {}
+                _ => {
+                    let suggestion = did_you_mean(&flag_name, |flag| variable(flag, prefix));
+                    warnings.push(format!(
+                        "unrecognized environment variable {name}{suggestion}"
+                    ));
                 }
             }
         }
     }
-    Ok(unknown)
+
+    Ok(warnings)
 }
 
 /// Returns the name of the variable that stands for a flag.
-pub(super) fn variable(flag: &str, prefix: &str) -> String {
-    let prefix = if find(flag).is_some_and(Flag::is_own) {
-        STENTOR
-    } else {
-        prefix
-    };
-    format!("{prefix}{}", flag.to_ascii_uppercase().replace('-', "_"))
+pub(super) fn variable<T>(flag: Flag<T>, prefix: &str) -> String {
+    let prefix = if flag.is_own() { STENTOR } else { prefix };
+    let name = flag.name.to_ascii_uppercase().replace('-', "_");
+    format!("{prefix}{name}")
 }

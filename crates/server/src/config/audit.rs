@@ -4,10 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::error::{ConfigError, usage};
-use super::values::{Values, list};
+use super::flags;
+use super::values::Values;
 use super::{LogRotation, log_rotation};
 
-/// Long enough that a disk which is merely slow loses no records.
+/// Value of [`AuditConfig::stuck_time`]. It is long enough that a disk that is merely slow loses no records.
 const STUCK_TIME: Duration = Duration::from_secs(10);
 
 /// Settings of the audit log, from the `--audit-log` flags.
@@ -33,40 +34,45 @@ pub struct AuditConfig {
 /// # Errors
 /// Returns an error if a value is invalid, or if there are settings without a file.
 pub(super) fn audit(values: &Values) -> Result<Option<AuditConfig>, ConfigError> {
-    let Some(path) = values.path("audit-log") else {
-        let has_settings = values.bool("audit-log-reads")
-            || values.bool("audit-log-required")
-            || ["audit-log-prefixes", "audit-log-rotation-config-json"]
-                .iter()
-                .any(|flag| values.has(flag));
-        return match has_settings {
-            true => Err(usage!("the --audit-log-... flags need --audit-log")),
-            false => Ok(None),
-        };
+    let Some(path) = values.path(flags::AUDIT_LOG) else {
+        let has_settings = values.bool(flags::AUDIT_LOG_READS)
+            || values.bool(flags::AUDIT_LOG_REQUIRED)
+            || values.has(flags::AUDIT_LOG_PREFIXES)
+            || values.has(flags::AUDIT_LOG_ROTATION_CONFIG_JSON);
+        if has_settings {
+            return Err(usage!("the --audit-log-... flags need --audit-log"));
+        }
+        return Ok(None);
     };
-    let prefixes = list(values.text("audit-log-prefixes")).map(|text| {
-        unescape(text).ok_or_else(|| {
-            let why = "write % as %25, and other bytes as % and two hexadecimal digits";
-            usage!("--audit-log-prefixes: {text:?} is not a valid prefix: {why}")
-        })
-    });
+
+    let prefixes = values.list(flags::AUDIT_LOG_PREFIXES).map(parse_prefix);
     Ok(Some(AuditConfig {
         path,
-        reads: values.bool("audit-log-reads"),
-        is_required: values.bool("audit-log-required"),
+        reads: values.bool(flags::AUDIT_LOG_READS),
+        is_required: values.bool(flags::AUDIT_LOG_REQUIRED),
         stuck_time: STUCK_TIME,
         prefixes: prefixes.collect::<Result<_, _>>()?,
         rotation: log_rotation::read_audit(values)?,
     }))
 }
 
+fn parse_prefix(text: &str) -> Result<Vec<u8>, ConfigError> {
+    unescape(text).ok_or_else(|| {
+        let why = "write % as %25, and other bytes as % and two hexadecimal digits";
+        usage!("--audit-log-prefixes: {text:?} is not a valid prefix: {why}")
+    })
+}
+
 /// Parses a key as the audit log writes it. Returns `None` if a `%` isn't followed by two hexadecimal digits.
 pub(crate) fn unescape(text: &str) -> Option<Vec<u8>> {
-    let is_escape = |rest: &str| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 2;
-    text.split('%')
-        .skip(1)
-        .all(is_escape)
-        .then(|| percent_encoding::percent_decode_str(text).collect())
+    for after_percent in text.split('%').skip(1) {
+        let digits = after_percent.bytes().take_while(u8::is_ascii_hexdigit);
+        if digits.count() < 2 {
+            return None;
+        }
+    }
+
+    Some(percent_encoding::percent_decode_str(text).collect())
 }
 
 #[cfg(test)]
@@ -96,6 +102,7 @@ mod tests {
         .unwrap();
         assert_eq!((&*audit.path, audit.reads), (Path::new("a"), true));
         assert_eq!(audit.prefixes, [&b"/a b/"[..], b"/,\xff"]);
+
         let refused = error(&["--audit-log=a", "--audit-log-prefixes=100%"]);
         assert!(refused.to_string().contains("%25"), "{refused}");
     }
@@ -110,14 +117,17 @@ mod tests {
         };
         let max_backups = |flags: &[&str]| rotation(flags).unwrap().max_backups;
         assert_eq!(rotation(&[]), None);
+
         let all = [
             "--enable-log-rotation",
             r#"--log-rotation-config-json={"maxbackups": 2}"#,
         ];
         assert_eq!(max_backups(&all), Some(2));
+
         let own = r#"--audit-log-rotation-config-json={"maxbackups": 9}"#;
         assert_eq!(max_backups(&[own]), Some(9));
         assert_eq!(max_backups(&[&all[..], &[own]].concat()), Some(9));
+
         let refused = error(&["--audit-log=a", "--audit-log-rotation-config-json=1"]);
         assert!(
             refused

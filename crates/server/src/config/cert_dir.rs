@@ -8,55 +8,61 @@ use std::path::Path;
 use stentor_transport::Url;
 
 use super::error::{ConfigError, refused};
+use super::flags::{self, Flag};
 use super::values::Values;
 
-/// Common name of the certificates of members. Clients have the same CA, and must not pass for members.
+/// Common name in the certificates of members. Clients share the CA, so this name is what keeps them from posing as
+/// members.
 pub(crate) const MEMBER_NAME: &str = "stentor-member";
 
-/// Hosts that the certificates of all members name.
-const EVERYWHERE: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+/// Hosts that appear in every member's certificate, and so identify no member.
+const SHARED_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 
 /// Sets the flags that follow from `--cert-dir`, unless they are given.
 pub(super) fn derive(values: &mut Values) -> Result<(), ConfigError> {
-    let Some(directory) = values.path("cert-dir") else {
+    let Some(directory) = values.path(flags::CERT_DIR) else {
         return Ok(());
     };
-    for side in ["", "peer-"] {
-        for (flag, file) in [
-            ("cert-file", "tls.crt"),
-            ("key-file", "tls.key"),
-            ("trusted-ca-file", "ca.crt"),
-        ] {
-            fill(
-                values,
-                &format!("{side}{flag}"),
-                &directory.join(file).to_string_lossy(),
-            );
+
+    for (for_clients, for_peers, file) in [
+        (flags::CERT_FILE, flags::PEER_CERT_FILE, "tls.crt"),
+        (flags::KEY_FILE, flags::PEER_KEY_FILE, "tls.key"),
+        (
+            flags::TRUSTED_CA_FILE,
+            flags::PEER_TRUSTED_CA_FILE,
+            "ca.crt",
+        ),
+    ] {
+        let path = directory.join(file);
+        set_if_empty(values, for_clients, &path.to_string_lossy());
+        set_if_empty(values, for_peers, &path.to_string_lossy());
+    }
+
+    let revocation_list = directory.join("ca.crl");
+    // If the check itself fails, assume that the file exists, so that reading it reports the error.
+    if revocation_list.try_exists().unwrap_or(true) {
+        for flag in [flags::CLIENT_CRL_FILE, flags::PEER_CRL_FILE] {
+            set_if_empty(values, flag, &revocation_list.to_string_lossy());
         }
     }
-    let revoked = directory.join("ca.crl");
-    // If it is unknown whether the list exists, reading it will tell why.
-    if revoked.try_exists().unwrap_or(true) {
-        for flag in ["client-crl-file", "peer-crl-file"] {
-            fill(values, flag, &revoked.to_string_lossy());
-        }
+
+    set_if_empty(values, flags::CLIENT_CERT_AUTH, "true");
+    if !values.has(flags::PEER_CERT_ALLOWED_HOSTNAME) {
+        set_if_empty(values, flags::PEER_CERT_ALLOWED_CN, MEMBER_NAME);
     }
-    fill(values, "client-cert-auth", "true");
-    if !values.has("peer-cert-allowed-hostname") {
-        fill(values, "peer-cert-allowed-cn", MEMBER_NAME);
-    }
-    let hosts = certified_hosts(Path::new(values.text("peer-cert-file")))?;
+
+    let hosts = certified_hosts(Path::new(values.text(flags::PEER_CERT_FILE)))?;
     derive_urls(values, &hosts)
 }
 
-/// Sets a flag unless it has a value. An empty one doesn't count: it is left over from a template, and must not turn
-/// off a check.
-fn fill(values: &mut Values, name: &str, text: &str) {
-    let given = values.take(name).filter(|given| !given.is_empty());
-    values.derive(name, given.as_deref().unwrap_or(text));
+/// Sets a flag unless it has a non-empty value. An empty value is typically left over from a template, and must not
+/// turn off a check.
+fn set_if_empty<T: Copy>(values: &mut Values, flag: Flag<T>, text: &str) {
+    let given = values.take(flag).filter(|given| !given.is_empty());
+    values.derive(flag, given.as_deref().unwrap_or(text));
 }
 
 #[cfg(feature = "tls")]
@@ -71,84 +77,111 @@ fn certified_hosts(_: &Path) -> Result<Vec<String>, ConfigError> {
     ))
 }
 
-/// Sets the name and the URLs of a member whose certificate names these hosts.
+/// Derives the member's name and URLs from `--initial-cluster` and the `hosts` in its certificate.
 fn derive_urls(values: &mut Values, hosts: &[String]) -> Result<(), ConfigError> {
-    let Some(first_host) = hosts
-        .iter()
-        .find(|host| !is_shared(host) && !host.contains('*'))
-        .or(hosts.first())
-    else {
+    let Some(host) = preferred_host(hosts) else {
         return Err(refused!(
             "--cert-dir: the certificate names no host: use the directory of a member, not that of a client"
         ));
     };
-    let cluster = values.members();
-    if !cluster.is_empty() && !values.is_given("name") {
-        values.derive("name", own_name(&cluster, hosts)?);
-    }
-    let listed = cluster
-        .iter()
-        .filter(|(name, _)| name == values.text("name"))
-        .map(|(_, url)| url.as_str());
-    let listed = listed.collect::<Vec<_>>().join(",");
-    let alone = https(
-        if first_host.contains('*') {
-            "localhost"
-        } else {
-            first_host
-        },
-        PEER_PORT,
-    );
-    values.derive(
-        "initial-advertise-peer-urls",
-        if listed.is_empty() { &alone } else { &listed },
-    );
 
-    let peers = values.peer_urls("initial-advertise-peer-urls")?;
-    if let Some(url) = peers
+    let cluster = values.members();
+    if !cluster.is_empty() && !values.is_given(flags::NAME) {
+        values.derive(flags::NAME, own_name(&cluster, hosts)?);
+    }
+
+    let listed: Vec<_> = cluster
         .iter()
-        .find(|url| !url.is_secure() && !values.is_given("listen-peer-urls"))
+        .filter(|(name, _)| name == values.text(flags::NAME))
+        .map(|(_, url)| url.as_str())
+        .collect();
+    let advertised = if listed.is_empty() {
+        https(host, PEER_PORT)
+    } else {
+        listed.join(",")
+    };
+    values.derive(flags::INITIAL_ADVERTISE_PEER_URLS, &advertised);
+
+    let peers = values.peer_urls(flags::INITIAL_ADVERTISE_PEER_URLS)?;
+    derive_listen_peer_urls(values, &peers)?;
+    derive_client_urls(values, &peers)
+}
+
+/// Chooses the host to advertise for a member that `--initial-cluster` doesn't list.
+fn preferred_host(hosts: &[String]) -> Option<&str> {
+    let specific = hosts
+        .iter()
+        .find(|host| !is_shared(host) && !host.contains('*'));
+    let host = specific.or(hosts.first())?;
+
+    if host.contains('*') {
+        Some("localhost")
+    } else {
+        Some(host)
+    }
+}
+
+/// Listens on all addresses, at the ports of this member's advertised peer URLs.
+fn derive_listen_peer_urls(values: &mut Values, peers: &[Url]) -> Result<(), ConfigError> {
+    if !values.is_given(flags::LISTEN_PEER_URLS)
+        && let Some(url) = peers.iter().find(|url| !url.is_secure())
     {
         return Err(refused!(
             "--cert-dir: members use TLS, so the peer URL {url} must begin with https://"
         ));
     }
+
     let ports: BTreeSet<_> = peers.iter().map(Url::port).collect();
     let listen: Vec<_> = ports
         .into_iter()
         .map(|port| https("0.0.0.0", port))
         .collect();
-    values.derive("listen-peer-urls", &listen.join(","));
-
-    let mut port = CLIENT_PORT;
-    for flag in ["listen-client-urls", "advertise-client-urls"]
-        .into_iter()
-        .filter(|flag| values.is_given(flag))
-    {
-        port = values
-            .urls(flag)?
-            .iter()
-            .find(|url| url.is_secure() && url.socket().is_none())
-            .map_or(port, Url::port);
-    }
-    values.derive("listen-client-urls", &https("0.0.0.0", port));
-    values.derive(
-        "advertise-client-urls",
-        &https(peers.first().map_or("localhost", Url::host), port),
-    );
+    values.derive(flags::LISTEN_PEER_URLS, &listen.join(","));
     Ok(())
 }
 
-/// Returns the only member of the cluster whose host the certificate names.
+/// Listens for clients on all addresses, and advertises the host of this member's first peer URL.
+fn derive_client_urls(values: &mut Values, peers: &[Url]) -> Result<(), ConfigError> {
+    // If only one of the two flags is given, the other gets the same port.
+    let mut port = CLIENT_PORT;
+    for flag in [flags::LISTEN_CLIENT_URLS, flags::ADVERTISE_CLIENT_URLS] {
+        if !values.is_given(flag) {
+            continue;
+        }
+        let urls = values.urls(flag)?;
+        if let Some(url) = urls
+            .iter()
+            .find(|url| url.is_secure() && url.socket().is_none())
+        {
+            port = url.port();
+        }
+    }
+
+    let host = peers.first().map_or("localhost", Url::host);
+    values.derive(flags::LISTEN_CLIENT_URLS, &https("0.0.0.0", port));
+    values.derive(flags::ADVERTISE_CLIENT_URLS, &https(host, port));
+    Ok(())
+}
+
+/// Returns the name of the member whose host is in the certificate. Fails unless exactly one member matches.
 fn own_name<'a>(cluster: &'a [(String, Url)], hosts: &[String]) -> Result<&'a str, ConfigError> {
-    let mut fitting: Vec<_> = cluster
+    let mut matching_members: Vec<_> = cluster
         .iter()
         .filter(|(_, url)| is_certified(hosts, url.host()))
         .collect();
-    if fitting.iter().any(|(_, url)| !is_shared(url.host())) {
-        fitting.retain(|(_, url)| !is_shared(url.host()));
+
+    // Every member's certificate includes localhost, so prefer members that match by another host.
+    if matching_members
+        .iter()
+        .any(|(_, url)| !is_shared(url.host()))
+    {
+        matching_members.retain(|(_, url)| !is_shared(url.host()));
     }
-    let names: BTreeSet<_> = fitting.into_iter().map(|(name, _)| name.as_str()).collect();
+
+    let names: BTreeSet<_> = matching_members
+        .into_iter()
+        .map(|(name, _)| name.as_str())
+        .collect();
     match Vec::from_iter(names).as_slice() {
         [name] => Ok(*name),
         [] => Err(refused!(
@@ -168,20 +201,21 @@ pub(crate) fn is_certified(hosts: &[String], host: &str) -> bool {
     if let Ok(address) = host.parse::<IpAddr>() {
         return hosts
             .iter()
-            .any(|named| named.parse::<IpAddr>() == Ok(address));
+            .any(|certified| certified.parse::<IpAddr>() == Ok(address));
     }
+
     let host = host.trim_end_matches('.');
     let wildcard = host
         .split_once('.')
         .map(|(_, domain)| format!("*.{domain}"))
         .unwrap_or_default();
-    hosts
-        .iter()
-        .any(|named| named.eq_ignore_ascii_case(host) || named.eq_ignore_ascii_case(&wildcard))
+    hosts.iter().any(|certified| {
+        certified.eq_ignore_ascii_case(host) || certified.eq_ignore_ascii_case(&wildcard)
+    })
 }
 
 fn is_shared(host: &str) -> bool {
-    EVERYWHERE.contains(&host)
+    SHARED_HOSTS.contains(&host)
 }
 
 fn https(host: &str, port: u16) -> String {
@@ -208,7 +242,7 @@ mod tests {
     fn load(hosts: &[&str], flags: &[&str]) -> Result<Config, ConfigError> {
         let directory = tempfile::tempdir().unwrap();
         Authority::new()
-            .sign(MEMBER_NAME, &[hosts, &EVERYWHERE].concat())
+            .sign(MEMBER_NAME, &[hosts, &SHARED_HOSTS].concat())
             .write(directory.path(), "tls");
         let flag = format!("--cert-dir={}", directory.path().display());
         let (config, warnings) = run(&[flags, &[flag.as_str()]].concat(), &[])?;

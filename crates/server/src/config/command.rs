@@ -4,10 +4,11 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use super::args::{self, Asked};
+use super::args::{self, RequestedAction};
 use super::bootstrap::{self, KnowsMembers};
 use super::error::{ConfigError, usage};
 use super::journal::{self, JournalConfig};
+use super::relay::ServerRole;
 use super::values::Values;
 use super::{Config, build, cert_dir, demo, file, flags, help, logging, relay, secrets};
 use crate::version;
@@ -33,7 +34,7 @@ impl AuthState {
 
 /// Action to take after parsing the command line.
 #[derive(Debug)]
-pub enum Command {
+pub enum ServerCommand {
     /// Run the server.
     Run {
         /// Settings of the server.
@@ -54,7 +55,7 @@ pub enum Command {
         config: Box<Config>,
         /// Salvage it even if its cluster has other voters.
         is_forced: bool,
-        /// The state of authentication that the operator accepts, if changes of it may be lost.
+        /// The state of authentication that the operator accepts, in case changes to authentication were lost.
         accepted: Option<AuthState>,
     },
     /// Run a throw-away server with the data of an imaginary shop.
@@ -85,7 +86,7 @@ pub enum JournalCommand {
         /// The data directory with a snapshot to restore, or with a cache.
         from: PathBuf,
     },
-    /// Declare that a cache has run on a copy of the database.
+    /// Declare that a cache differs from the journal only because it was used with a copy of the database.
     DeclareForeign {
         /// Id of the cache.
         cache: u64,
@@ -105,16 +106,16 @@ pub enum JournalCommand {
 pub fn load(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<Command, ConfigError> {
+) -> Result<ServerCommand, ConfigError> {
     load_with(args, env, |_, _| false)
 }
 
-/// Like [`load`], but accepts outdated flags for the first start if the data `knows_members`.
+/// Like [`load`], but tolerates outdated bootstrap flags if `knows_members` finds a membership in the data.
 pub(crate) fn load_with(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
     knows_members: KnowsMembers,
-) -> Result<Command, ConfigError> {
+) -> Result<ServerCommand, ConfigError> {
     let args = args
         .into_iter()
         .map(|arg| {
@@ -122,161 +123,298 @@ pub(crate) fn load_with(
                 .map_err(|arg| usage!("argument {arg:?} is not UTF-8"))
         })
         .collect::<Result<Vec<_>, _>>();
-    // Variables of other programs may not be valid text, but those for this server must be.
+
+    // Variables that are not valid text are skipped, since other programs may have set them.
     let env: Vec<_> = env
         .into_iter()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
+
     args.and_then(|args| parse(args, &env, knows_members))
         .map_err(ConfigError::without_secrets)
+}
+
+/// The subcommand and its options. These aren't in the table of flags, so that no variable or file can set them.
+enum ServerSubcommand {
+    /// There is no subcommand, so a member runs.
+    Member,
+    Relay,
+    Salvage {
+        is_forced: bool,
+        accepted: Option<AuthState>,
+    },
+    Journal(JournalArgs),
+}
+
+/// The arguments of `stentor journal`, before they are checked.
+struct JournalArgs {
+    verb: Option<String>,
+    cache: Option<String>,
+    is_forced: bool,
+}
+
+impl ServerSubcommand {
+    /// Removes the subcommand and its options from `args`.
+    fn take(args: &mut Vec<String>) -> ServerSubcommand {
+        match args.first().map(String::as_str) {
+            Some("relay") => {
+                args.remove(0);
+                ServerSubcommand::Relay
+            }
+            Some("salvage") => {
+                args.remove(0);
+                ServerSubcommand::Salvage {
+                    is_forced: take_force(args),
+                    accepted: take_accepted_state(args),
+                }
+            }
+            Some("journal") => {
+                args.remove(0);
+                ServerSubcommand::Journal(JournalArgs::take(args))
+            }
+            _ => ServerSubcommand::Member,
+        }
+    }
+
+    fn help(&self) -> String {
+        match self {
+            ServerSubcommand::Member | ServerSubcommand::Relay => help::text(),
+            ServerSubcommand::Salvage { .. } => help::SALVAGE.to_owned(),
+            ServerSubcommand::Journal(_) => help::JOURNAL.to_owned(),
+        }
+    }
+}
+
+impl JournalArgs {
+    fn take(args: &mut Vec<String>) -> JournalArgs {
+        let verb = take_positional(args);
+        let cache = match verb.as_deref() {
+            Some("declare-foreign") => take_positional(args),
+            _ => None,
+        };
+        let is_forced = verb.as_deref() == Some("delete") && take_force(args);
+
+        JournalArgs {
+            verb,
+            cache,
+            is_forced,
+        }
+    }
+}
+
+/// Removes and returns the first argument, unless it is a flag.
+fn take_positional(args: &mut Vec<String>) -> Option<String> {
+    if args.first()?.starts_with('-') {
+        return None;
+    }
+    Some(args.remove(0))
+}
+
+/// Removes `--force`, and returns whether it was there.
+fn take_force(args: &mut Vec<String>) -> bool {
+    let count_before = args.len();
+    args.retain(|arg| arg != "--force" && arg != "-force");
+    args.len() < count_before
+}
+
+/// Removes `--accept-auth-on` or `--accept-auth-off`. If both are given, one stays, and is later refused as unknown.
+fn take_accepted_state(args: &mut Vec<String>) -> Option<AuthState> {
+    let state = [AuthState::On, AuthState::Off]
+        .into_iter()
+        .find(|state| args.iter().any(|arg| arg == state.flag()))?;
+
+    args.retain(|arg| arg != state.flag());
+    Some(state)
+}
+
+/// Everything that the program was started with.
+struct ProgramInput<'a> {
+    subcommand: ServerSubcommand,
+    /// The arguments without the subcommand.
+    args: Vec<String>,
+    /// The values given in `args`, without those from variables or the file.
+    flag_values: Values,
+    env: &'a [(String, String)],
 }
 
 fn parse(
     mut args: Vec<String>,
     env: &[(String, String)],
     knows_members: KnowsMembers,
-) -> Result<Command, ConfigError> {
+) -> Result<ServerCommand, ConfigError> {
     if args.first().is_some_and(|first| first == "demo") {
         return demo::read(&args[1..]);
     }
-    let is_command = |first: &String| ["relay", "salvage", "journal"].contains(&first.as_str());
-    let command = if args.first().is_some_and(is_command) {
-        args.remove(0)
-    } else {
-        String::new()
-    };
-    let is_relay = command == "relay";
-    let is_salvage = command == "salvage";
-    let is_journal = command == "journal";
-    let verb = args
-        .first()
-        .is_some_and(|verb| is_journal && !verb.starts_with('-'))
-        .then(|| args.remove(0));
-    let cache = args
-        .first()
-        .is_some_and(|cache| verb.as_deref() == Some("declare-foreign") && !cache.starts_with('-'))
-        .then(|| args.remove(0));
-    // These options are not in the table of flags, so that neither a variable nor a file can set them.
-    let is_forced = (is_salvage || verb.as_deref() == Some("delete"))
-        && args
-            .extract_if(.., |arg| arg == "--force" || arg == "-force")
-            .count()
-            > 0;
-    let is_given = |state: &AuthState| is_salvage && args.iter().any(|arg| arg == state.flag());
-    let accepted = [AuthState::On, AuthState::Off].into_iter().find(is_given);
-    args.retain(|arg| accepted.is_none_or(|state| *arg != state.flag()));
-    let args = &args[..];
 
-    let mut by_flag = Values::default();
-    let is_check = match args::read_args(args, &mut by_flag)? {
-        Asked::Version => return Ok(Command::Print(version::text())),
-        Asked::Help if is_salvage => return Ok(Command::Print(help::SALVAGE.to_owned())),
-        Asked::Help if is_journal => return Ok(Command::Print(help::JOURNAL.to_owned())),
-        Asked::Help => return Ok(Command::Print(help::text())),
-        asked => asked == Asked::Check,
-    };
-    let variable = |wanted: &str| {
-        env.iter()
-            .find(|(name, _)| name == wanted)
-            .map(|(_, value)| value.clone())
-    };
-    let path = if by_flag.is_given("config-file") {
-        by_flag.text("config-file").to_owned()
-    } else {
-        ["STENTOR_CONFIG_FILE", "ETCD_CONFIG_FILE"]
-            .into_iter()
-            .filter_map(variable)
-            .find(|path| !path.is_empty())
-            .unwrap_or_default()
+    let subcommand = ServerSubcommand::take(&mut args);
+    let mut flag_values = Values::default();
+    let action = args::read_args(&args, &mut flag_values)?;
+    match action {
+        RequestedAction::Version => return Ok(ServerCommand::Print(version::text())),
+        RequestedAction::Help => return Ok(ServerCommand::Print(subcommand.help())),
+        RequestedAction::Run | RequestedAction::Check => {}
+    }
+
+    let input = ProgramInput {
+        subcommand,
+        args,
+        flag_values,
+        env,
     };
     let mut values = Values::default();
-    let mut warnings;
-    if path.is_empty() {
-        warnings = args::read_env(env, &[args::ETCD, args::STENTOR], &mut values)?;
-        // The arguments are read again, since they take precedence over the environment.
-        args::read_args(args, &mut values)?;
-    } else {
-        warnings = file::read_file(&path, &mut values)?;
-        // etcd ignores flags if there is a file, so they may be leftovers. `STENTOR_` variables can't be.
-        warnings.extend(args::read_env(env, &[args::STENTOR], &mut values)?);
-        if is_journal {
-            args::read_args(args, &mut values)?;
-        } else if let Some(name) = by_flag.names().find(|name| name.starts_with("journal")) {
-            // The member would serve another cluster than the operator expects.
-            let variable = args::variable(name, args::STENTOR);
-            return Err(usage!(
-                "--{name} can't be combined with a configuration file: set it there, or use {variable}"
-            ));
+    let mut warnings = input.read_values(&mut values)?;
+    let config = input.build_config(&mut values, knows_members, &mut warnings)?;
+
+    match &input.subcommand {
+        ServerSubcommand::Journal(journal_args) if action == RequestedAction::Run => {
+            journal_command(journal_args, &input.flag_values, config)
         }
-        warnings.extend(by_flag.names().filter(|name| *name != "config-file").map(|name| {
-            let variable = args::variable(name, args::STENTOR);
-            format!("--{name} is ignored, because there is a configuration file: set it there, or use {variable}")
-        }));
-    }
-    journal::check_flags(&values, is_relay)?;
-    cert_dir::derive(&mut values)?;
-    if !path.is_empty() {
-        // On the command line, etcd requires this flag with --listen-client-urls, but not in a file.
-        values.derive(
-            "advertise-client-urls",
-            flags::default("advertise-client-urls"),
-        );
-    }
-    bootstrap::relax_if_done(&mut values, knows_members, &mut warnings);
-    let config = relay::relay(&values, is_relay, build::build(&values, &mut warnings)?)?;
-    let config = journal::journal(&values, &variable, config)?;
-    if is_journal && !is_check {
-        return journal_command(
-            verb.as_deref(),
-            cache.as_deref(),
-            is_forced,
-            &by_flag,
-            config,
-        );
-    }
-    if is_salvage && config.journal.is_some() {
-        return Err(usage!(
+        ServerSubcommand::Salvage { .. } if config.journal.is_some() => Err(usage!(
             "a member on a journal has only a cache, which it replaces if it is damaged: start the member"
-        ));
+        )),
+        _ => input.server_command(action, &values, config, warnings),
     }
-    let config = Box::new(Config {
-        log: logging::read(&values, &mut warnings)?,
-        ..config
-    });
-    if secrets::hide(by_flag.text("journal")) != by_flag.text("journal") {
-        warnings.push(
-            "other users can see the password in --journal: use PGPASSFILE or STENTOR_JOURNAL"
-                .into(),
-        );
+}
+
+impl ProgramInput<'_> {
+    fn variable(&self, wanted: &str) -> Option<String> {
+        let (_, value) = self.env.iter().find(|(name, _)| name == wanted)?;
+        Some(value.clone())
     }
-    let warnings = warnings
-        .iter()
-        .map(|warning| secrets::hide(warning))
-        .collect();
-    Ok(match (is_check, is_salvage) {
-        (true, _) => Command::Check { config, warnings },
-        (false, true) => Command::Salvage {
-            config,
-            is_forced,
-            accepted,
-        },
-        (false, false) => Command::Run { config, warnings },
-    })
+
+    /// Returns the path of the configuration file, if there is one.
+    fn config_file(&self) -> Option<String> {
+        if self.flag_values.is_given(flags::CONFIG_FILE) {
+            return self
+                .flag_values
+                .non_empty(flags::CONFIG_FILE)
+                .map(str::to_owned);
+        }
+
+        [args::STENTOR, args::ETCD]
+            .into_iter()
+            .filter_map(|prefix| self.variable(&args::variable(flags::CONFIG_FILE, prefix)))
+            .find(|path| !path.is_empty())
+    }
+
+    /// Reads all sources into `values`, from the lowest precedence to the highest. Returns the warnings.
+    fn read_values(&self, values: &mut Values) -> Result<Vec<String>, ConfigError> {
+        let Some(path) = self.config_file() else {
+            let warnings = args::read_env(self.env, &[args::ETCD, args::STENTOR], values)?;
+            args::read_args(&self.args, values)?;
+            return Ok(warnings);
+        };
+
+        // With a file, etcd ignores flags and `ETCD_` variables, so they may be outdated leftovers.
+        // `STENTOR_` variables can't be left over from etcd, and so they apply.
+        let mut warnings = file::read_file(&path, values)?;
+        warnings.extend(args::read_env(self.env, &[args::STENTOR], values)?);
+        match self.subcommand {
+            ServerSubcommand::Journal(_) => {
+                args::read_args(&self.args, values)?;
+            }
+            _ => self.refuse_journal_flags()?,
+        }
+
+        for flag in self.flag_values.given_flags() {
+            if flag != flags::CONFIG_FILE.untyped() {
+                let variable = args::variable(flag, args::STENTOR);
+                warnings.push(format!(
+                    "--{flag} is ignored, because there is a configuration file: set it there, or use {variable}"
+                ));
+            }
+        }
+        Ok(warnings)
+    }
+
+    /// Refuses the journal flags when a configuration file is used. If they were ignored like other flags, the member
+    /// would serve a different cluster than the operator expects.
+    fn refuse_journal_flags(&self) -> Result<(), ConfigError> {
+        for &flag in flags::JOURNAL_SECTION.flags {
+            if self.flag_values.is_given(flag) {
+                let variable = args::variable(flag, args::STENTOR);
+                return Err(usage!(
+                    "--{flag} can't be combined with a configuration file: set it there, or use {variable}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Derives the missing values, and validates all settings except for those of the logger.
+    fn build_config(
+        &self,
+        values: &mut Values,
+        knows_members: KnowsMembers,
+        warnings: &mut Vec<String>,
+    ) -> Result<Config, ConfigError> {
+        let role = match self.subcommand {
+            ServerSubcommand::Relay => ServerRole::Relay,
+            _ => ServerRole::Member,
+        };
+        journal::check_flags(values, role)?;
+
+        cert_dir::derive(values)?;
+        if self.config_file().is_some() {
+            // On the command line, etcd requires this flag with --listen-client-urls, but not in a file.
+            let flag = flags::ADVERTISE_CLIENT_URLS;
+            values.derive(flag, flag.default);
+        }
+        bootstrap::relax_if_done(values, knows_members, warnings);
+
+        let config = build::build(values, warnings)?;
+        let config = relay::relay(values, role, config)?;
+        journal::journal(values, &|name| self.variable(name), config)
+    }
+
+    /// Returns the command that runs, checks or salvages a server.
+    fn server_command(
+        &self,
+        action: RequestedAction,
+        values: &Values,
+        mut config: Config,
+        mut warnings: Vec<String>,
+    ) -> Result<ServerCommand, ConfigError> {
+        config.log = logging::read(values, &mut warnings)?;
+        let config = Box::new(config);
+
+        // `hide` changes a connection string only if it contains a password.
+        let connection_string = self.flag_values.text(flags::JOURNAL);
+        if secrets::hide(connection_string) != connection_string {
+            warnings.push(
+                "other users can see the password in --journal: use PGPASSFILE or STENTOR_JOURNAL"
+                    .into(),
+            );
+        }
+        let warnings = secrets::hide_in_all(&warnings);
+
+        Ok(match self.subcommand {
+            _ if action == RequestedAction::Check => ServerCommand::Check { config, warnings },
+            ServerSubcommand::Salvage {
+                is_forced,
+                accepted,
+            } => ServerCommand::Salvage {
+                config,
+                is_forced,
+                accepted,
+            },
+            _ => ServerCommand::Run { config, warnings },
+        })
+    }
 }
 
 /// Returns the command `stentor journal VERB`.
 fn journal_command(
-    verb: Option<&str>,
-    cache: Option<&str>,
-    is_forced: bool,
-    by_flag: &Values,
+    args: &JournalArgs,
+    flag_values: &Values,
     config: Config,
-) -> Result<Command, ConfigError> {
-    // A variable or a file may name the cluster or the cache of a running member, which is rarely what is meant.
-    let command = match verb {
+) -> Result<ServerCommand, ConfigError> {
+    // `restore` and `delete` need their target as a flag. A variable or a file may name the cluster or the cache of a
+    // running member, which is rarely what the operator means.
+    let command = match args.verb.as_deref() {
         Some("create") => JournalCommand::Create,
         Some("list") => JournalCommand::List,
-        Some("restore") if by_flag.has("data-dir") => JournalCommand::Restore {
+        Some("restore") if flag_values.has(flags::DATA_DIR) => JournalCommand::Restore {
             from: config.data_dir,
         },
         Some("restore") => {
@@ -285,16 +423,17 @@ fn journal_command(
             ));
         }
         Some("declare-foreign") => {
-            let Some(Ok(cache)) = cache.map(|cache| u64::from_str_radix(cache, 16)) else {
+            let Ok(cache) = u64::from_str_radix(args.cache.as_deref().unwrap_or_default(), 16)
+            else {
                 return Err(usage!(
                     "`stentor journal declare-foreign` must be followed by the id of a cache, which `stentor journal list` prints"
                 ));
             };
             JournalCommand::DeclareForeign { cache }
         }
-        Some("delete") if by_flag.is_given("journal-cluster") => {
-            JournalCommand::Delete { is_forced }
-        }
+        Some("delete") if flag_values.is_given(flags::JOURNAL_CLUSTER) => JournalCommand::Delete {
+            is_forced: args.is_forced,
+        },
         Some("delete") => {
             return Err(usage!(
                 "`stentor journal delete` needs the flag --journal-cluster"
@@ -306,8 +445,9 @@ fn journal_command(
             ));
         }
     };
+
     match config.journal {
-        Some(journal) => Ok(Command::Journal { command, journal }),
+        Some(journal) => Ok(ServerCommand::Journal { command, journal }),
         None => Err(usage!(
             "`stentor journal` needs the database: set --journal"
         )),

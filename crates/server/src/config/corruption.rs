@@ -3,22 +3,23 @@
 use stentor_node::CorruptionChecks;
 
 use super::error::{ConfigError, usage};
-use super::flags::{COMPACT_HASH_CHECK, INITIAL_CORRUPT_CHECK};
-use super::gates::Gates;
+use super::flags;
+use super::gates::{COMPACT_HASH_CHECK, Gates, INITIAL_CORRUPT_CHECK};
 use super::values::Values;
 
 pub(super) fn checks(values: &Values, gates: &Gates<'_>) -> Result<CorruptionChecks, ConfigError> {
-    let newest = values.duration("corrupt-check-time");
-    let compacted = values.duration("compact-hash-check-time");
-    if compacted.is_zero() {
+    let newest_interval = values.duration(flags::CORRUPT_CHECK_TIME);
+    let compacted_interval = values.duration(flags::COMPACT_HASH_CHECK_TIME);
+    if compacted_interval.is_zero() {
         return Err(usage!("--compact-hash-check-time must be greater than 0"));
     }
+
     let compares_compacted =
-        values.bool("compact-hash-check-enabled") || gates.is_on(COMPACT_HASH_CHECK);
+        values.bool(flags::COMPACT_HASH_CHECK_ENABLED) || gates.is_on(COMPACT_HASH_CHECK);
     Ok(CorruptionChecks {
-        initial: values.bool("initial-corrupt-check") || gates.is_on(INITIAL_CORRUPT_CHECK),
-        newest: Some(newest).filter(|newest| !newest.is_zero()),
-        compacted: Some(compacted).filter(|_| compares_compacted),
+        initial: values.bool(flags::INITIAL_CORRUPT_CHECK) || gates.is_on(INITIAL_CORRUPT_CHECK),
+        newest: (!newest_interval.is_zero()).then_some(newest_interval),
+        compacted: compares_compacted.then_some(compacted_interval),
     })
 }
 
@@ -44,6 +45,7 @@ mod tests {
             )
         };
         assert_eq!(checks(&[]), (false, None, None));
+
         for prefix in ["--", "--experimental-"] {
             let given = |flag: &str| format!("{prefix}{flag}");
             assert_eq!(
@@ -58,6 +60,7 @@ mod tests {
                 checks(&[&given("initial-corrupt-check")]),
                 (true, None, None)
             );
+
             let enabled = given("compact-hash-check-enabled=true");
             assert_eq!(checks(&[&enabled]), (false, None, Some(60)));
             assert_eq!(
@@ -65,6 +68,7 @@ mod tests {
                 (false, None, Some(5))
             );
         }
+
         let gates = |text: &str| checks(&[&format!("--feature-gates={text}")]);
         assert_eq!(gates("InitialCorruptCheck=true"), (true, None, None));
         assert_eq!(
@@ -90,6 +94,7 @@ mod tests {
         ] {
             assert_eq!(error(args).exit_code(), 2, "{args:?}");
         }
+
         let (_, warnings) = run(
             &["--feature-gates=OfTheFuture=true,CompactHashCheck=true"],
             &[],
@@ -99,6 +104,7 @@ mod tests {
             warnings,
             ["--feature-gates: OfTheFuture has no effect in this version"]
         );
+
         let acts = [
             "--corrupt-check-time=1h",
             "--compact-hash-check-enabled",

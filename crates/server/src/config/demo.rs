@@ -2,8 +2,9 @@
 
 use std::net::SocketAddr;
 
+use super::args::split_value;
 use super::error::{refused, usage};
-use super::{Command, ConfigError};
+use super::{ConfigError, ServerCommand};
 
 const HELP: &str = "\
 Usage: stentor demo [--listen=IP:PORT]
@@ -28,21 +29,17 @@ Fill the quota, find the cause, and free the space:
 ";
 
 /// Reads the arguments after `demo`.
-pub(super) fn read(args: &[String]) -> Result<Command, ConfigError> {
+pub(super) fn read(args: &[String]) -> Result<ServerCommand, ConfigError> {
     let mut args = args.iter();
     let mut listen = None;
+
     while let Some(arg) = args.next() {
-        let (name, inline) = arg
-            .split_once('=')
-            .map_or((arg.as_str(), None), |(name, value)| (name, Some(value)));
+        let (name, inline) = split_value(arg);
         match name {
-            "-h" | "-help" | "--help" => return Ok(Command::Print(HELP.to_owned())),
+            "-h" | "-help" | "--help" => return Ok(ServerCommand::Print(HELP.to_owned())),
             "-listen" | "--listen" => {
-                listen = Some(loopback(
-                    inline
-                        .or_else(|| args.next().map(String::as_str))
-                        .unwrap_or_default(),
-                )?);
+                let value = inline.or_else(|| args.next().map(String::as_str));
+                listen = Some(loopback(value.unwrap_or_default())?);
             }
             _ => {
                 return Err(usage!(
@@ -51,14 +48,13 @@ pub(super) fn read(args: &[String]) -> Result<Command, ConfigError> {
             }
         }
     }
-    Ok(Command::Demo { listen })
+
+    Ok(ServerCommand::Demo { listen })
 }
 
 fn loopback(text: &str) -> Result<SocketAddr, ConfigError> {
-    match text
-        .replace("localhost:", "127.0.0.1:")
-        .parse::<SocketAddr>()
-    {
+    let numeric = text.replace("localhost:", "127.0.0.1:");
+    match numeric.parse::<SocketAddr>() {
         Ok(address) if address.ip().is_loopback() => Ok(address),
         Ok(_) => Err(refused!(
             "anyone could change the demo at {text}, so it listens only on a loopback address, such as 127.0.0.1:2379. \
@@ -81,7 +77,7 @@ mod tests {
                 .map(str::to_owned)
                 .collect::<Vec<_>>(),
         ) {
-            Ok(Command::Demo { listen }) => Ok(listen.map(|address| address.to_string())),
+            Ok(ServerCommand::Demo { listen }) => Ok(listen.map(|address| address.to_string())),
             Ok(other) => panic!("{other:?}"),
             Err(error) => Err(error.exit_code()),
         }

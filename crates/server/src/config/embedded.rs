@@ -1,7 +1,7 @@
 //! The configuration of a server inside another program.
 //!
-//! It is built by the same code as that of the binary. Whatever that code doesn't read, such as the flags of the
-//! logger, can't have an effect, and is reported.
+//! The same code builds it as for the binary. Flags that this code never reads, such as those of the logger, have no
+//! effect, and are reported in a warning.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -9,16 +9,19 @@ use std::net::SocketAddr;
 use stentor_transport::Url;
 use stentor_transport::tls_config::OwnCertificate;
 
-use super::args::{Asked, read_args};
+use super::args::{RequestedAction, read_args};
 use super::bootstrap::{self, KnowsMembers};
 use super::error::{ConfigError, usage};
-use super::values::{Values, is_everywhere, list};
+use super::flags::{self, Flag, Urls};
+use super::relay::ServerRole;
+use super::values::{Values, is_everywhere};
 use super::{Config, DescriptorShare, build, cert_dir, file, journal, relay, secrets};
 
-/// The client URL of a member without sockets. It needs one, since that tells the others that it has started before.
-const NOWHERE: &str = "http://localhost:0";
+/// The client URL that a member without sockets advertises. Every member needs a client URL, since the other members
+/// take it as the sign that the member has started before.
+const PLACEHOLDER_CLIENT_URL: &str = "http://localhost:0";
 
-/// The settings that a program has given.
+/// The settings that the embedding program passed to the builder.
 #[derive(Default)]
 pub(crate) struct Embedding {
     /// Command lines, of which later ones take precedence.
@@ -37,7 +40,8 @@ impl fmt::Debug for Embedding {
 }
 
 impl Embedding {
-    /// Returns the configuration and the warnings about it. `peer_address` is that of a socket that is already bound.
+    /// Returns the configuration and any warnings. `peer_address` is the address of a peer socket that the embedding
+    /// program has already bound.
     pub(crate) fn load(
         &self,
         peer_address: Option<SocketAddr>,
@@ -46,13 +50,7 @@ impl Embedding {
         let (config, warnings) = self
             .build(peer_address, knows_members)
             .map_err(ConfigError::without_secrets)?;
-        Ok((
-            config,
-            warnings
-                .iter()
-                .map(|warning| secrets::hide(warning))
-                .collect(),
-        ))
+        Ok((config, secrets::hide_in_all(&warnings)))
     }
 
     fn build(
@@ -61,37 +59,49 @@ impl Embedding {
         knows_members: KnowsMembers,
     ) -> Result<(Config, Vec<String>), ConfigError> {
         let mut values = Values::embedded();
-        let mut warnings = Vec::new();
-        self.read_flags(&mut values)?;
-        let path = values.text("config-file").to_owned();
-        if !path.is_empty() {
-            warnings = file::read_file(&path, &mut values)?;
-            self.read_flags(&mut values)?;
-        }
+        let mut warnings = self.read_values(&mut values)?;
         self.check_data_location(&values)?;
-        let is_relay = values.has("source");
-        peer_address.map_or(Ok(()), |address| use_peer_socket(&mut values, address))?;
-        journal::check_flags(&values, is_relay)?;
+
+        let role = if values.has(flags::SOURCE) {
+            ServerRole::Relay
+        } else {
+            ServerRole::Member
+        };
+        if let Some(address) = peer_address {
+            use_peer_socket(&mut values, address)?;
+        }
+        journal::check_flags(&values, role)?;
+
         cert_dir::derive(&mut values)?;
         derive_client_urls(&mut values)?;
         derive_peer_urls(&mut values)?;
         if !self.is_in_memory {
             bootstrap::relax_if_done(&mut values, knows_members, &mut warnings);
         }
-        let config = relay::relay(&values, is_relay, build::build(&values, &mut warnings)?)?;
+
+        let config = build::build(&values, &mut warnings)?;
+        let config = relay::relay(&values, role, config)?;
+        // An embedded server reads no environment variables.
         let mut config = journal::journal(&values, &|_| None, config)?;
         config.descriptors = self.descriptors;
-        if config
-            .node
-            .initial_cluster
-            .values()
-            .flatten()
-            .any(|url| url.port() == 0)
-        {
-            return Err(usage!(
-                "other members can't connect to port 0: choose a port, or bind a socket and pass it to `peer_listener`"
-            ));
+        if self.is_in_memory {
+            config.keep_in_memory();
         }
+
+        check_peer_ports(&config)?;
+        self.check_certificates(&config, &mut warnings)?;
+        for flag in values.unread() {
+            warnings.push(format!("--{flag} has no effect in this server"));
+        }
+        Ok((config, warnings))
+    }
+
+    /// Refuses certificates that can't be stored, and warns about those that no socket uses.
+    fn check_certificates(
+        &self,
+        config: &Config,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), ConfigError> {
         let sides = [
             (
                 &config.client_tls,
@@ -104,6 +114,7 @@ impl Embedding {
                 "members",
             ),
         ];
+
         for (tls, is_used, side) in sides {
             let Some(tls) = tls else { continue };
             if self.is_in_memory && matches!(tls.certificate, OwnCertificate::SelfSigned { .. }) {
@@ -117,32 +128,37 @@ impl Embedding {
                 ));
             }
         }
-        if self.is_in_memory {
-            config.keep_in_memory();
-        }
-        warnings.extend(
-            values
-                .unread()
-                .map(|name| format!("--{name} has no effect in this server")),
-        );
-        Ok((config, warnings))
+        Ok(())
+    }
+
+    /// Reads the flags and the configuration file into `values`. Returns the warnings.
+    fn read_values(&self, values: &mut Values) -> Result<Vec<String>, ConfigError> {
+        self.read_flags(values)?;
+        let Some(path) = values.non_empty(flags::CONFIG_FILE).map(str::to_owned) else {
+            return Ok(Vec::new());
+        };
+
+        // The flags are read again, since they take precedence over the file.
+        let warnings = file::read_file(&path, values)?;
+        self.read_flags(values)?;
+        Ok(warnings)
     }
 
     fn read_flags(&self, values: &mut Values) -> Result<(), ConfigError> {
-        self.flags
-            .iter()
-            .try_for_each(|flags| match read_args(flags, values)? {
-                Asked::Run => Ok(()),
-                _ => Err(usage!("{flags:?} don't start a server")),
-            })
+        for flags in &self.flags {
+            if read_args(flags, values)? != RequestedAction::Run {
+                return Err(usage!("{flags:?} don't start a server"));
+            }
+        }
+        Ok(())
     }
 
     fn check_data_location(&self, values: &Values) -> Result<(), ConfigError> {
         match self.is_in_memory {
-            true if values.has("data-dir") || values.has("wal-dir") => Err(usage!(
+            true if values.has(flags::DATA_DIR) || values.has(flags::WAL_DIR) => Err(usage!(
                 "a server in memory has no --data-dir and no --wal-dir: remove them"
             )),
-            false if !values.has("data-dir") => Err(usage!(
+            false if !values.has(flags::DATA_DIR) => Err(usage!(
                 "the server needs a place for its data: call `data_dir` or `in_memory`"
             )),
             _ => Ok(()),
@@ -150,60 +166,89 @@ impl Embedding {
     }
 }
 
-/// By default, the server has no socket for clients, and advertises those that it has.
+fn check_peer_ports(config: &Config) -> Result<(), ConfigError> {
+    if config.initial_peer_urls().any(|url| url.port() == 0) {
+        return Err(usage!(
+            "other members can't connect to port 0: choose a port, or bind a socket and pass it to `peer_listener`"
+        ));
+    }
+    Ok(())
+}
+
+/// Sets the default client URLs: listen on none, and advertise the URLs that the server listens on.
 fn derive_client_urls(values: &mut Values) -> Result<(), ConfigError> {
-    values.derive("listen-client-urls", "");
-    let urls = advertisable(values, "listen-client-urls", "advertise-client-urls")?;
-    values.derive(
-        "advertise-client-urls",
-        if urls.is_empty() { NOWHERE } else { &urls },
-    );
+    values.derive(flags::LISTEN_CLIENT_URLS, "");
+
+    let urls = advertisable_urls(
+        values,
+        flags::LISTEN_CLIENT_URLS,
+        flags::ADVERTISE_CLIENT_URLS,
+    )?;
+    let advertised = if urls.is_empty() {
+        PLACEHOLDER_CLIENT_URL
+    } else {
+        &urls
+    };
+    values.derive(flags::ADVERTISE_CLIENT_URLS, advertised);
     Ok(())
 }
 
 /// Returns the peer URLs that were given for this member, if any.
 fn own_peer_urls(values: &Values) -> String {
-    if values.is_given("initial-advertise-peer-urls") {
-        return values.text("initial-advertise-peer-urls").to_owned();
+    if values.is_given(flags::INITIAL_ADVERTISE_PEER_URLS) {
+        return values
+            .unparsed(flags::INITIAL_ADVERTISE_PEER_URLS)
+            .to_owned();
     }
-    let name = values.text("name");
-    let own = list(values.text("initial-cluster"))
+
+    let name = values.text(flags::NAME);
+    let own_urls = values
+        .list(flags::INITIAL_CLUSTER)
         .filter_map(|item| item.strip_prefix(name)?.strip_prefix('='));
-    own.collect::<Vec<_>>().join(",")
+    own_urls.collect::<Vec<_>>().join(",")
 }
 
 fn use_peer_socket(values: &mut Values, address: SocketAddr) -> Result<(), ConfigError> {
-    if values.is_given("listen-peer-urls") {
+    if values.is_given(flags::LISTEN_PEER_URLS) {
         return Err(usage!(
             "`peer_listener` and --listen-peer-urls can't be combined: remove one of them"
         ));
     }
-    let is_secure = values.has("cert-dir") || own_peer_urls(values).starts_with("https://");
-    values.derive(
-        "listen-peer-urls",
-        &format!("{}://{address}", if is_secure { "https" } else { "http" }),
-    );
+
+    let is_secure = values.has(flags::CERT_DIR) || own_peer_urls(values).starts_with("https://");
+    let scheme = if is_secure { "https" } else { "http" };
+    values.derive(flags::LISTEN_PEER_URLS, &format!("{scheme}://{address}"));
     Ok(())
 }
 
 /// By default, the server listens for other members at the URLs that it advertises to them, and vice versa.
 fn derive_peer_urls(values: &mut Values) -> Result<(), ConfigError> {
-    let own = own_peer_urls(values);
-    values.derive("listen-peer-urls", &own);
-    if own.is_empty() && values.has("listen-peer-urls") {
-        let urls = advertisable(values, "listen-peer-urls", "initial-advertise-peer-urls")?;
-        values.derive("initial-advertise-peer-urls", &urls);
+    let own_urls = own_peer_urls(values);
+    values.derive(flags::LISTEN_PEER_URLS, &own_urls);
+
+    if own_urls.is_empty() && values.has(flags::LISTEN_PEER_URLS) {
+        let urls = advertisable_urls(
+            values,
+            flags::LISTEN_PEER_URLS,
+            flags::INITIAL_ADVERTISE_PEER_URLS,
+        )?;
+        values.derive(flags::INITIAL_ADVERTISE_PEER_URLS, &urls);
     }
     Ok(())
 }
 
-/// Returns the URLs of the flag `listen`. Fails if others can't connect to them, unless `advertise` is given.
-fn advertisable(values: &Values, listen: &str, advertise: &str) -> Result<String, ConfigError> {
+/// Returns the URLs of the flag `listen`, as the default for the flag `advertise`. Fails on an address such as
+/// `0.0.0.0`, unless `advertise` is given.
+fn advertisable_urls(
+    values: &Values,
+    listen: Flag<Urls>,
+    advertise: Flag<Urls>,
+) -> Result<String, ConfigError> {
     match values.listen_urls(listen)?.into_iter().find(is_everywhere) {
         Some(url) if !values.is_given(advertise) => Err(usage!(
             "others can't connect to {url}: set --{advertise} to an address of this machine"
         )),
-        _ => Ok(values.text(listen).to_owned()),
+        _ => Ok(values.unparsed(listen).to_owned()),
     }
 }
 
@@ -236,7 +281,7 @@ mod tests {
         );
         assert_eq!(
             (texts(&config.node.advertise_client_urls), warnings),
-            (vec![NOWHERE], vec![])
+            (vec![PLACEHOLDER_CLIENT_URL], vec![])
         );
     }
 
@@ -248,6 +293,7 @@ mod tests {
         ])
         .unwrap();
         assert_eq!(texts(&config.listen_peer_urls), ["http://10.0.0.1:1"]);
+
         let (config, _) = load(&[
             "--listen-peer-urls=http://10.0.0.1:1",
             "--listen-client-urls=http://[::1]:2",
@@ -284,6 +330,7 @@ mod tests {
             let refused = load(&[flag]).unwrap_err().to_string();
             assert!(refused.contains(why), "{flag}: {refused}");
         }
+
         assert!(
             Embedding::default()
                 .load(None, |_, _| false)
@@ -308,6 +355,7 @@ mod tests {
                 "{flag}: {warnings:?}"
             );
         }
+
         let (_, warnings) = load(&["--cert-file=c", "--key-file=k"]).unwrap();
         assert!(warnings[0].contains("https://"), "{warnings:?}");
     }
@@ -318,23 +366,23 @@ mod tests {
         let needed = "--cert-file=c --key-file=k --trusted-ca-file=a --listen-client-urls=https://127.0.0.1:1 \
                       --peer-cert-file=c --peer-key-file=k --peer-trusted-ca-file=a --listen-peer-urls=https://127.0.0.1:2 \
                       --audit-log=l --enable-log-rotation --snapshot-dir=s";
+        let flags_of_members = sections()
+            .filter(|section| {
+                !section.title.contains("PostgreSQL") && !section.title.contains("Relays")
+            })
+            .flat_map(|section| section.flags)
+            .filter(|flag| flag.effect == Effect::Acts);
+
         let mut reported = Vec::new();
-        let of_members = sections()
-            .filter(|(title, _)| !title.contains("PostgreSQL") && !title.contains("Relays"));
-        for flag in of_members
-            .flat_map(|(_, flags)| *flags)
-            .filter(|flag| flag.effect == Effect::Acts)
-        {
-            let given = format!("--{}={}", flag.name, flag.default);
-            let (_, warnings) = load(
-                &[&*given]
-                    .into_iter()
-                    .chain(needed.split(' '))
-                    .collect::<Vec<_>>(),
-            )
-            .unwrap();
+        for flag in flags_of_members {
+            let given = format!("--{flag}={}", flag.default);
+            let mut args = vec![given.as_str()];
+            args.extend(needed.split(' '));
+
+            let (_, warnings) = load(&args).unwrap();
             reported.extend(warnings.iter().map(|_| flag.name));
         }
+
         assert_eq!(
             reported,
             [

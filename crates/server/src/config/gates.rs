@@ -3,8 +3,24 @@
 use std::collections::BTreeMap;
 
 use super::error::{ConfigError, usage};
-use super::flags::{ALL_ALPHA, GATES_THAT_ACT, LEASE_CHECKPOINT, LEASE_CHECKPOINT_PERSIST};
-use super::values::{Values, list, parse_bool};
+use super::flags::{self, Flag};
+use super::values::{Values, parse_bool};
+
+/// Feature gate that enables all features that etcd calls alpha, which are disabled by default.
+const ALL_ALPHA: &str = "AllAlpha";
+pub(super) const COMPACT_HASH_CHECK: &str = "CompactHashCheck";
+pub(super) const INITIAL_CORRUPT_CHECK: &str = "InitialCorruptCheck";
+const LEASE_CHECKPOINT: &str = "LeaseCheckpoint";
+const LEASE_CHECKPOINT_PERSIST: &str = "LeaseCheckpointPersist";
+
+/// Feature gates that have an effect in Stentor.
+pub(super) const GATES_THAT_ACT: &[&str] = &[
+    ALL_ALPHA,
+    COMPACT_HASH_CHECK,
+    INITIAL_CORRUPT_CHECK,
+    LEASE_CHECKPOINT,
+    LEASE_CHECKPOINT_PERSIST,
+];
 
 /// Feature gates set by `--feature-gates`. If a gate is repeated, the last value is used.
 #[derive(Debug)]
@@ -16,28 +32,44 @@ impl<'v> Gates<'v> {
         warnings: &mut Vec<String>,
     ) -> Result<Gates<'v>, ConfigError> {
         let mut gates = BTreeMap::new();
-        for item in list(values.text("feature-gates")) {
+        for item in values.list(flags::FEATURE_GATES) {
             let (name, value) = item.split_once('=').unwrap_or((item, ""));
-            let invalid =
-                || usage!("--feature-gates: {item:?} is invalid: use NAME=true or NAME=false");
-            gates.insert(name.trim(), parse_bool(value.trim()).ok_or_else(invalid)?);
+            let Some(is_on) = parse_bool(value.trim()) else {
+                return Err(usage!(
+                    "--feature-gates: {item:?} is invalid: use NAME=true or NAME=false"
+                ));
+            };
+            gates.insert(name.trim(), is_on);
         }
-        let without = gates.keys().filter(|name| !GATES_THAT_ACT.contains(name));
-        warnings.extend(
-            without.map(|name| format!("--feature-gates: {name} has no effect in this version")),
-        );
+
+        for name in gates.keys() {
+            if !GATES_THAT_ACT.contains(name) {
+                warnings.push(format!(
+                    "--feature-gates: {name} has no effect in this version"
+                ));
+            }
+        }
         Ok(Gates(gates))
     }
 
     /// Returns whether a feature that is disabled by default is enabled. Its own gate takes precedence over `AllAlpha`.
     pub(super) fn is_on(&self, name: &str) -> bool {
-        self.named(name)
-            .or_else(|| self.named(ALL_ALPHA))
+        self.explicit_value(name)
+            .or_else(|| self.explicit_value(ALL_ALPHA))
             .unwrap_or(false)
     }
 
-    fn named(&self, name: &str) -> Option<bool> {
+    fn explicit_value(&self, name: &str) -> Option<bool> {
         self.0.get(name).copied()
+    }
+
+    /// Returns the value of a gate, falling back to the older flag for the same feature. `None` if neither is given.
+    fn gate_or_flag(&self, gate: &str, flag: Flag<bool>, values: &Values) -> Option<bool> {
+        match self.explicit_value(gate) {
+            Some(is_on) => Some(is_on),
+            None if values.is_given(flag) => Some(values.bool(flag)),
+            None => None,
+        }
     }
 
     /// Returns whether leases are checkpointed, which is the default.
@@ -46,16 +78,19 @@ impl<'v> Gates<'v> {
         values: &Values,
         warnings: &mut Vec<String>,
     ) -> Result<bool, ConfigError> {
-        let asked = |gate, flag| {
-            self.named(gate)
-                .or_else(|| values.is_given(flag).then(|| values.bool(flag)))
-        };
-        let checkpoints =
-            asked(LEASE_CHECKPOINT, "experimental-enable-lease-checkpoint").unwrap_or(true);
-        let persists = asked(
+        let checkpoints = self
+            .gate_or_flag(
+                LEASE_CHECKPOINT,
+                flags::EXPERIMENTAL_ENABLE_LEASE_CHECKPOINT,
+                values,
+            )
+            .unwrap_or(true);
+        let persists = self.gate_or_flag(
             LEASE_CHECKPOINT_PERSIST,
-            "experimental-enable-lease-checkpoint-persist",
+            flags::EXPERIMENTAL_ENABLE_LEASE_CHECKPOINT_PERSIST,
+            values,
         );
+
         match (checkpoints, persists) {
             (false, Some(true)) => Err(usage!(
                 "--feature-gates: {LEASE_CHECKPOINT_PERSIST} needs {LEASE_CHECKPOINT}, which is disabled"
@@ -99,12 +134,14 @@ mod tests {
             assert_eq!(ok(args).node.lease_checkpoints, expected, "{args:?}");
             assert_eq!(run(args, &[]).unwrap().1, Vec::<String>::new(), "{args:?}");
         }
+
         let contradiction =
             error(&["--feature-gates=LeaseCheckpoint=false,LeaseCheckpointPersist=true"]);
         assert!(
             contradiction.to_string().contains("needs LeaseCheckpoint"),
             "{contradiction}"
         );
+
         let (config, warnings) =
             run(&["--feature-gates=LeaseCheckpointPersist=false"], &[]).unwrap();
         assert!(

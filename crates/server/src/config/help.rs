@@ -71,9 +71,14 @@ pub(crate) fn text() -> String {
          --version\n      Print the version\n  \
          --help, -h\n      Print this help\n",
     );
-    for (title, flags) in sections() {
-        let effective = flags.iter().filter(|flag| flag.effect == Effect::Acts);
-        let _ = write!(out, "\n{title}:\n");
+
+    for section in sections() {
+        let _ = write!(out, "\n{}:\n", section.title);
+
+        let effective = section
+            .flags
+            .iter()
+            .filter(|flag| flag.effect == Effect::Acts);
         for flag in effective {
             let default = if flag.default.is_empty() {
                 String::new()
@@ -86,20 +91,23 @@ pub(crate) fn text() -> String {
     out
 }
 
-/// Wraps a description.
+/// Wraps a description into indented lines, each of which starts with a line break.
 fn indented(text: &str) -> String {
     let mut lines = String::new();
-    let mut length = WIDTH;
+    // Starting with a full line puts a line break before the first word.
+    let mut line_length = WIDTH;
+
     for word in text.split(' ') {
-        if length + 1 + word.len() > WIDTH {
+        if line_length + 1 + word.len() > WIDTH {
             lines.push_str(INDENT);
-            length = INDENT.len() - 1;
+            line_length = INDENT.len() - 1;
         } else {
             lines.push(' ');
-            length += 1;
+            line_length += 1;
         }
+
         lines.push_str(word);
-        length += word.len();
+        line_length += word.len();
     }
     lines
 }

@@ -5,31 +5,34 @@ use std::sync::Arc;
 
 use stentor_journal::Database;
 #[cfg(feature = "postgres")]
-use stentor_journal::postgres::{Postgres, Settings};
+use stentor_journal::postgres::{Postgres, PostgresSettings};
 
 use super::Config;
 use super::error::{ConfigError, usage};
+use super::flags::{self, Flag};
+use super::relay::ServerRole;
 use super::values::Values;
 
-/// Maximum length of the name of a cluster. A namespace and a name of Kubernetes fit.
+/// Maximum length of a cluster's name, which leaves room for a Kubernetes namespace and name.
 const MAX_NAME_BYTES: usize = 200;
 
 /// Returns the value of an environment variable.
 pub(super) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Settings of a member on a journal. They are shown without the password.
+/// Settings of a member that keeps its log in a database, the journal, instead of using Raft. `Display` and `Debug`
+/// omit the password.
 #[derive(Clone)]
 pub struct JournalConfig {
     /// Name of the cluster in the database.
     pub(crate) cluster: String,
-    place: Place,
+    location: DatabaseLocation,
 }
 
 #[derive(Clone)]
-enum Place {
+enum DatabaseLocation {
     #[cfg(feature = "postgres")]
     Postgres {
-        settings: Box<Settings>,
+        settings: Box<PostgresSettings>,
         accepts_no_fsync: bool,
     },
     Given(Arc<dyn Database>),
@@ -38,23 +41,23 @@ enum Place {
 impl JournalConfig {
     /// Returns the database, which connects when it is used. Call this in the runtime that uses it.
     pub(crate) fn database(&self) -> Arc<dyn Database> {
-        match &self.place {
+        match &self.location {
             #[cfg(feature = "postgres")]
-            Place::Postgres {
+            DatabaseLocation::Postgres {
                 settings,
                 accepts_no_fsync,
             } => Arc::new(self.connect(settings, *accepts_no_fsync)),
-            Place::Given(database) => database.clone(),
+            DatabaseLocation::Given(database) => database.clone(),
         }
     }
 
-    /// Returns the database with the methods that concern all of its clusters.
+    /// Returns the concrete PostgreSQL client, which can also list and delete clusters.
     #[cfg(all(feature = "binary", feature = "postgres"))]
     pub(crate) fn postgres(&self) -> Option<Postgres> {
-        let Place::Postgres {
+        let DatabaseLocation::Postgres {
             settings,
             accepts_no_fsync,
-        } = &self.place
+        } = &self.location
         else {
             return None;
         };
@@ -62,28 +65,28 @@ impl JournalConfig {
     }
 
     #[cfg(feature = "postgres")]
-    fn connect(&self, settings: &Settings, accepts_no_fsync: bool) -> Postgres {
+    fn connect(&self, settings: &PostgresSettings, accepts_no_fsync: bool) -> Postgres {
         Postgres::new(settings.clone(), &self.cluster).accept_no_fsync(accepts_no_fsync)
     }
 
     /// Checks the files that the connection string names.
     #[cfg(feature = "binary")]
     pub(crate) fn check_files(&self) -> Result<(), ConfigError> {
-        match &self.place {
+        match &self.location {
             #[cfg(feature = "postgres")]
-            Place::Postgres { settings, .. } => settings
+            DatabaseLocation::Postgres { settings, .. } => settings
                 .check_files()
                 .map_err(|error| super::error::refused!("--journal: {error}")),
-            Place::Given(_) => Ok(()),
+            DatabaseLocation::Given(_) => Ok(()),
         }
     }
 
     /// Returns the connection string without its password.
     pub(crate) fn address(&self) -> String {
-        match &self.place {
+        match &self.location {
             #[cfg(feature = "postgres")]
-            Place::Postgres { settings, .. } => settings.to_string(),
-            Place::Given(_) => "a database in this process".to_owned(),
+            DatabaseLocation::Postgres { settings, .. } => settings.to_string(),
+            DatabaseLocation::Given(_) => "a database in this process".to_owned(),
         }
     }
 }
@@ -103,10 +106,10 @@ impl fmt::Debug for JournalConfig {
 impl Config {
     /// Keeps the log in this database, like `--journal`. For tests and the simulation.
     pub fn use_database(&mut self, database: Arc<dyn Database>) {
-        let cluster = super::flags::default("journal-cluster").to_owned();
+        let cluster = flags::JOURNAL_CLUSTER.default.to_owned();
         self.use_journal(JournalConfig {
             cluster,
-            place: Place::Given(database),
+            location: DatabaseLocation::Given(database),
         });
     }
 
@@ -115,54 +118,63 @@ impl Config {
         self.peer_tls = None;
         self.node.initial_advertise_peer_urls.clear();
         self.node.initial_cluster = [(self.node.name.clone(), Vec::new())].into();
+
         self.wal_dir = self.data_dir.clone();
         self.journal = Some(journal);
     }
 }
 
 /// Returns whether a flag concerns only Raft.
-fn needs_raft(flag: &str) -> bool {
-    let others = [
-        "initial-advertise-peer-urls",
-        "listen-peer-urls",
-        "max-learners",
-        "snapshot-catchup-entries",
-        "auto-repair",
-        "keep-log",
-        "learner-serves",
-        "member-id",
-        "read-only-after-disk-failure",
-        "strict-reconfig-check",
-        "wal-dir",
+fn needs_raft(flag: Flag) -> bool {
+    const RAFT_FLAGS: &[Flag] = &[
+        flags::AUTO_REPAIR.untyped(),
+        flags::INITIAL_ADVERTISE_PEER_URLS.untyped(),
+        flags::INITIAL_CLUSTER.untyped(),
+        flags::INITIAL_CLUSTER_STATE.untyped(),
+        flags::INITIAL_CLUSTER_TOKEN.untyped(),
+        flags::KEEP_LOG.untyped(),
+        flags::LEARNER_SERVES.untyped(),
+        flags::LISTEN_PEER_URLS.untyped(),
+        flags::MAX_LEARNERS.untyped(),
+        flags::MEMBER_ID.untyped(),
+        flags::READ_ONLY_AFTER_DISK_FAILURE.untyped(),
+        flags::SNAPSHOT_CATCHUP_ENTRIES.untyped(),
+        flags::STRICT_RECONFIG_CHECK.untyped(),
+        flags::WAL_DIR.untyped(),
     ];
-    flag.starts_with("initial-cluster") || flag.starts_with("peer-") || others.contains(&flag)
+
+    let is_peer_tls_flag = flag.name.starts_with("peer-");
+    is_peer_tls_flag || RAFT_FLAGS.contains(&flag)
 }
 
 /// Refuses flags that contradict each other. Call this before any flag is derived.
-pub(super) fn check_flags(values: &Values, is_relay: bool) -> Result<(), ConfigError> {
-    if !values.is_given("journal") {
-        return match values.is_given("journal-cluster") {
-            true => Err(usage!("--journal-cluster needs --journal")),
-            false => Ok(()),
-        };
+pub(super) fn check_flags(values: &Values, role: ServerRole) -> Result<(), ConfigError> {
+    if !values.is_given(flags::JOURNAL) {
+        if values.is_given(flags::JOURNAL_CLUSTER) {
+            return Err(usage!("--journal-cluster needs --journal"));
+        }
+        return Ok(());
     }
-    if !values.has("journal") {
-        // If a template has left it empty, the member must not create a cluster with Raft.
+
+    if !values.has(flags::JOURNAL) {
+        // An empty value is probably a template's mistake, and must not silently create a Raft cluster.
         return Err(usage!(
             "--journal is empty: set it to a URL such as postgres://USER@HOST/DATABASE, or remove it"
         ));
     }
-    if is_relay {
+    if role == ServerRole::Relay {
         return Err(usage!(
             "a relay has no journal: remove --journal, and name the members in --source"
         ));
     }
-    let of_raft: Vec<_> = values
-        .names()
-        .filter(|flag| needs_raft(flag) && values.has(flag))
+
+    let raft_flags: Vec<_> = values
+        .given_flags()
+        .filter(|&flag| needs_raft(flag) && values.has(flag))
+        .map(|flag| flag.name)
         .collect();
-    if !of_raft.is_empty() {
-        let flags = of_raft.join(", --");
+    if !raft_flags.is_empty() {
+        let flags = raft_flags.join(", --");
         return Err(usage!(
             "members on a journal have no peers and no log on disk: remove --{flags}"
         ));
@@ -176,38 +188,41 @@ pub(super) fn journal(
     variables: Variables<'_>,
     mut config: Config,
 ) -> Result<Config, ConfigError> {
-    if !values.is_given("journal") {
+    if !values.is_given(flags::JOURNAL) {
         return Ok(config);
     }
-    let cluster = values.text("journal-cluster");
-    let is_plain = cluster
+
+    let cluster = values.text(flags::JOURNAL_CLUSTER);
+    let has_valid_characters = cluster
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c));
-    if !is_plain || !(1..=MAX_NAME_BYTES).contains(&cluster.len()) {
+    if !has_valid_characters || !(1..=MAX_NAME_BYTES).contains(&cluster.len()) {
         return Err(usage!(
             "--journal-cluster must consist of 1 to {MAX_NAME_BYTES} letters, digits and the characters - _ . /"
         ));
     }
-    let place = place(values, variables)?;
+
+    let location = location(values, variables)?;
     config.use_journal(JournalConfig {
         cluster: cluster.to_owned(),
-        place,
+        location,
     });
     Ok(config)
 }
 
 #[cfg(feature = "postgres")]
-fn place(values: &Values, variables: Variables<'_>) -> Result<Place, ConfigError> {
-    let settings = Settings::parse(values.text("journal"), variables);
-    let settings = Box::new(settings.map_err(|error| usage!("--journal: {error}"))?);
-    Ok(Place::Postgres {
-        settings,
-        accepts_no_fsync: values.bool("unsafe-no-fsync"),
+fn location(values: &Values, variables: Variables<'_>) -> Result<DatabaseLocation, ConfigError> {
+    let settings = PostgresSettings::parse(values.text(flags::JOURNAL), variables)
+        .map_err(|error| usage!("--journal: {error}"))?;
+
+    Ok(DatabaseLocation::Postgres {
+        settings: Box::new(settings),
+        accepts_no_fsync: values.bool(flags::UNSAFE_NO_FSYNC),
     })
 }
 
 #[cfg(not(feature = "postgres"))]
-fn place(_: &Values, _: Variables<'_>) -> Result<Place, ConfigError> {
+fn location(_: &Values, _: Variables<'_>) -> Result<DatabaseLocation, ConfigError> {
     Err(super::error::refused!(
         "--journal needs the feature `postgres` of stentor-server: enable it"
     ))
@@ -217,7 +232,7 @@ fn place(_: &Values, _: Variables<'_>) -> Result<Place, ConfigError> {
 #[cfg(test)]
 mod tests {
     use super::super::tests::{error, ok, run, run_file};
-    use super::super::{Command, JournalCommand, load};
+    use super::super::{JournalCommand, ServerCommand, load};
 
     const URL: &str = "postgres://u:hunter2@db/d";
     const JOURNAL: &str = "--journal=postgres://u:hunter2@db/d";
@@ -241,6 +256,7 @@ mod tests {
                     .is_some_and(|journal| journal.cluster == "default")
             );
         }
+
         let config = ok(&[
             JOURNAL,
             "--data-dir=d",
@@ -283,6 +299,7 @@ mod tests {
             let refused = error(args).to_string();
             assert!(refused.contains(says), "{args:?}: {refused}");
         }
+
         // The flag would be ignored, and the member would begin a cluster of its own.
         assert!(
             run_file("name: a", &[JOURNAL], &[])
@@ -307,7 +324,7 @@ mod tests {
             "--config-file",
             file.path().to_str().unwrap(),
         ];
-        let Ok(Command::Journal {
+        let Ok(ServerCommand::Journal {
             command, journal, ..
         }) = load(args.map(Into::into), [])
         else {

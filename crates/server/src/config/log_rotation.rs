@@ -4,10 +4,11 @@
 use std::time::Duration;
 
 use serde_json::{Map, Value};
-use stentor_proto::{parse_duration, parse_size};
+use stentor_conventions::{parse_duration, parse_size};
 
 use super::LogRotation;
 use super::error::{ConfigError, usage};
+use super::flags::{self, Flag, Text};
 use super::values::Values;
 
 /// Default value of etcd.
@@ -19,23 +20,21 @@ const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 
 /// Returns the settings of log rotation, if it is enabled.
 pub(crate) fn read(values: &Values) -> Result<Option<LogRotation>, ConfigError> {
-    if !values.bool("enable-log-rotation") {
+    if !values.bool(flags::ENABLE_LOG_ROTATION) {
         return Ok(None);
     }
-    read_flag(values, "log-rotation-config-json").map(Some)
+    read_flag(values, flags::LOG_ROTATION_CONFIG_JSON).map(Some)
 }
 
 /// Returns the settings of log rotation for the audit log: specific ones if given, otherwise the general ones.
 pub(crate) fn read_audit(values: &Values) -> Result<Option<LogRotation>, ConfigError> {
-    const OWN: &str = "audit-log-rotation-config-json";
-    if values.text(OWN).is_empty() {
-        read(values)
-    } else {
-        read_flag(values, OWN).map(Some)
+    if !values.has(flags::AUDIT_LOG_ROTATION_CONFIG_JSON) {
+        return read(values);
     }
+    read_flag(values, flags::AUDIT_LOG_ROTATION_CONFIG_JSON).map(Some)
 }
 
-fn read_flag(values: &Values, flag: &str) -> Result<LogRotation, ConfigError> {
+fn read_flag(values: &Values, flag: Flag<Text>) -> Result<LogRotation, ConfigError> {
     let text = values.text(flag);
     parse(text).map_err(|why| usage!("--{flag}: {text:?} {why}"))
 }
@@ -44,46 +43,64 @@ fn parse(text: &str) -> Result<LogRotation, String> {
     let Ok(Value::Object(fields)) = serde_json::from_str(text) else {
         return Err(format!("is not a JSON object such as {DEFAULT}"));
     };
+
     // Field names are case-insensitive and unknown ones are ignored, as in Go's JSON decoder.
     let fields: Map<String, Value> = fields
         .into_iter()
         .map(|(name, value)| (name.to_ascii_lowercase(), value))
         .collect();
-    let number = |name| match fields.get(name) {
+
+    Ok(LogRotation {
+        max_size: max_size(&fields)?,
+        max_age: max_age(&fields)?,
+        max_backups: match number(&fields, "maxbackups")? {
+            0 => None,
+            count => Some(usize::try_from(count).unwrap_or(usize::MAX)),
+        },
+        local_time: boolean(&fields, "localtime")?,
+        compress: boolean(&fields, "compress")?,
+    })
+}
+
+/// Reads `maxsize`: a number of MiB, or a string with a unit.
+fn max_size(fields: &Map<String, Value>) -> Result<u64, String> {
+    let bytes = match fields.get("maxsize") {
+        Some(Value::String(text)) if text.ends_with(char::is_alphabetic) => {
+            parse_size(text).map_err(|why| format!("has an invalid maxsize: {why}"))?
+        }
+        _ => number(fields, "maxsize")?.saturating_mul(1 << 20),
+    };
+
+    Ok(if bytes == 0 { DEFAULT_SIZE } else { bytes })
+}
+
+/// Reads `maxage`: a number of days, or a string with a unit.
+fn max_age(fields: &Map<String, Value>) -> Result<Option<Duration>, String> {
+    let age = match fields.get("maxage") {
+        Some(Value::String(text)) => {
+            parse_duration(text).map_err(|why| format!("has an invalid maxage: {why}"))?
+        }
+        _ => Duration::from_secs(number(fields, "maxage")?.saturating_mul(SECONDS_PER_DAY)),
+    };
+
+    Ok((!age.is_zero()).then_some(age))
+}
+
+fn number(fields: &Map<String, Value>, name: &str) -> Result<u64, String> {
+    match fields.get(name) {
         None | Some(Value::Null) => Ok(0),
         Some(value) => value
             .as_u64()
             .ok_or_else(|| format!("has a {name} that is not a non-negative integer")),
-    };
-    // A text has its own unit.
-    let text = |name: &str| fields.get(name).and_then(Value::as_str);
-    let size = match text("maxsize") {
-        Some(text) if text.ends_with(char::is_alphabetic) => {
-            parse_size(text).map_err(|why| format!("has an invalid maxsize: {why}"))?
-        }
-        _ => number("maxsize")?.saturating_mul(1 << 20),
-    };
-    let age = match text("maxage") {
-        Some(text) => {
-            parse_duration(text).map_err(|why| format!("has an invalid maxage: {why}"))?
-        }
-        None => Duration::from_secs(number("maxage")?.saturating_mul(SECONDS_PER_DAY)),
-    };
-    let switch = |name| match fields.get(name) {
+    }
+}
+
+fn boolean(fields: &Map<String, Value>, name: &str) -> Result<bool, String> {
+    match fields.get(name) {
         None | Some(Value::Null) => Ok(false),
-        Some(value) => value
-            .as_bool()
-            .ok_or_else(|| format!("has a {name} that is neither true nor false")),
-    };
-    let limit = |number: u64| Some(number).filter(|number| *number > 0);
-    Ok(LogRotation {
-        max_size: limit(size).unwrap_or(DEFAULT_SIZE),
-        max_age: Some(age).filter(|age| !age.is_zero()),
-        max_backups: limit(number("maxbackups")?)
-            .map(|count| usize::try_from(count).unwrap_or(usize::MAX)),
-        local_time: switch("localtime")?,
-        compress: switch("compress")?,
-    })
+        Some(Value::Bool(value)) => Ok(*value),
+        Some(_) => Err(format!("has a {name} that is neither true nor false")),
+    }
 }
 
 #[cfg(test)]

@@ -6,11 +6,23 @@ use std::time::Duration;
 use tracing::level_filters::LevelFilter;
 
 use super::error::{ConfigError, usage};
+use super::flags;
 use super::log_rotation;
-use super::values::{Values, list};
+use super::values::Values;
 
 /// Log target for systemd's journal, which records what services write to stderr.
 const JOURNAL: &str = "systemd/journal";
+
+/// Values of `--log-level`.
+const LEVELS: &[(&str, LevelFilter)] = &[
+    ("debug", LevelFilter::DEBUG),
+    ("info", LevelFilter::INFO),
+    ("warn", LevelFilter::WARN),
+    ("error", LevelFilter::ERROR),
+    ("dpanic", LevelFilter::ERROR),
+    ("panic", LevelFilter::ERROR),
+    ("fatal", LevelFilter::ERROR),
+];
 
 /// Log settings, from the `--log-` flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,20 +85,10 @@ pub enum LogOutput {
 
 /// Reads the settings of the logger, which only the binary has.
 pub(super) fn read(values: &Values, warnings: &mut Vec<String>) -> Result<LogConfig, ConfigError> {
-    if list(values.text("log-outputs")).any(|output| output == JOURNAL) {
-        warnings.push(format!(
-            "--log-outputs: {JOURNAL} is not supported: logging to stderr, which systemd forwards to the journal"
-        ));
-    }
-    let outputs: Vec<_> = list(values.text("log-outputs"))
-        .map(|output| match output {
-            "default" | "stderr" | "/dev/stderr" | JOURNAL => LogOutput::Stderr,
-            "stdout" | "/dev/stdout" => LogOutput::Stdout,
-            path => LogOutput::File(PathBuf::from(path)),
-        })
-        .collect();
+    let outputs = read_outputs(values, warnings);
+
     let rotation = log_rotation::read(values)?;
-    let has_file = values.has("audit-log")
+    let has_file = values.has(flags::AUDIT_LOG)
         || outputs
             .iter()
             .any(|output| matches!(output, LogOutput::File(_)));
@@ -95,34 +97,46 @@ pub(super) fn read(values: &Values, warnings: &mut Vec<String>) -> Result<LogCon
             "--enable-log-rotation needs a log file: add one to --log-outputs, or set --audit-log"
         ));
     }
+
     Ok(LogConfig {
-        level: values.choice(
-            "log-level",
-            &[
-                ("debug", LevelFilter::DEBUG),
-                ("info", LevelFilter::INFO),
-                ("warn", LevelFilter::WARN),
-                ("error", LevelFilter::ERROR),
-                ("dpanic", LevelFilter::ERROR),
-                ("panic", LevelFilter::ERROR),
-                ("fatal", LevelFilter::ERROR),
-            ],
-        )?,
+        level: values.choice(flags::LOG_LEVEL, LEVELS)?,
         format: read_format(values)?,
-        outputs: if outputs.is_empty() {
-            vec![LogOutput::Stderr]
-        } else {
-            outputs
-        },
+        outputs,
         rotation,
     })
 }
 
+fn read_outputs(values: &Values, warnings: &mut Vec<String>) -> Vec<LogOutput> {
+    if values
+        .list(flags::LOG_OUTPUTS)
+        .any(|output| output == JOURNAL)
+    {
+        warnings.push(format!(
+            "--log-outputs: {JOURNAL} is not supported: logging to stderr, which systemd forwards to the journal"
+        ));
+    }
+
+    let outputs: Vec<_> = values
+        .list(flags::LOG_OUTPUTS)
+        .map(|output| match output {
+            "default" | "stderr" | "/dev/stderr" | JOURNAL => LogOutput::Stderr,
+            "stdout" | "/dev/stdout" => LogOutput::Stdout,
+            path => LogOutput::File(PathBuf::from(path)),
+        })
+        .collect();
+
+    if outputs.is_empty() {
+        vec![LogOutput::Stderr]
+    } else {
+        outputs
+    }
+}
+
 fn read_format(values: &Values) -> Result<Option<LogFormat>, ConfigError> {
-    if !values.has("log-format") {
+    if !values.has(flags::LOG_FORMAT) {
         return Ok(None);
     }
 
     let formats = [("json", LogFormat::Json), ("console", LogFormat::Console)];
-    values.choice("log-format", &formats).map(Some)
+    values.choice(flags::LOG_FORMAT, &formats).map(Some)
 }

@@ -3,20 +3,21 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use stentor_node::Memory;
+use stentor_node::MemorySizes;
 
-/// Maximum memory that a member plans with, unless `--memory-bytes` is set.
+/// Memory from which a member sizes its caches and buffers, unless `--memory-bytes` is set or less is available.
 const DEFAULT_BYTES: u64 = 4 << 30;
 
-/// Returns the memory for the flag `--memory-bytes`, where 0 stands for the default.
-pub(super) fn memory(wanted_bytes: u64) -> Memory {
+/// Returns the sizes of caches and buffers for `--memory-bytes`, capped by the available memory. 0 selects the default.
+pub(super) fn memory(wanted_bytes: u64) -> MemorySizes {
     let wanted_bytes = if wanted_bytes == 0 {
         DEFAULT_BYTES
     } else {
         wanted_bytes
     };
+
     let bytes = available_bytes().map_or(wanted_bytes, |available| available.min(wanted_bytes));
-    Memory::of(usize::try_from(bytes).unwrap_or(usize::MAX))
+    MemorySizes::of(usize::try_from(bytes).unwrap_or(usize::MAX))
 }
 
 /// Returns the memory that this process can use, or `None` on systems other than Linux.
@@ -28,16 +29,8 @@ pub(super) fn available_bytes() -> Option<u64> {
 
 /// Returns the memory of the machine, and the limits of the control groups that contain this process.
 fn limits(read: &dyn Fn(&Path) -> String) -> Vec<u64> {
-    let machine = read("/proc/meminfo".as_ref()).lines().find_map(|line| {
-        Some(
-            line.strip_prefix("MemTotal:")?
-                .strip_suffix("kB")?
-                .trim()
-                .parse::<u64>()
-                .ok()?
-                << 10,
-        )
-    });
+    let machine = machine_bytes(&read("/proc/meminfo".as_ref()));
+
     let groups = read("/proc/self/cgroup".as_ref());
     let files = groups.lines().filter_map(limit_files).flatten();
     files
@@ -46,15 +39,27 @@ fn limits(read: &dyn Fn(&Path) -> String) -> Vec<u64> {
         .collect()
 }
 
-/// Returns the files with the limits for a line of `/proc/self/cgroup`: of its group, and of each that contains it. In
-/// a container, only the last of them may exist.
+/// Returns the total memory in the content of `/proc/meminfo`.
+fn machine_bytes(meminfo: &str) -> Option<u64> {
+    meminfo.lines().find_map(|line| {
+        let number = line.strip_prefix("MemTotal:")?.strip_suffix("kB")?;
+        let kib: u64 = number.trim().parse().ok()?;
+        Some(kib << 10)
+    })
+}
+
+/// Takes a line of `/proc/self/cgroup`, and returns the files with the memory limits of that group and of all its
+/// ancestors. In a container, only the root's file may exist.
 fn limit_files(line: &str) -> Option<impl Iterator<Item = PathBuf>> {
-    let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
+    let (_hierarchy, rest) = line.split_once(':')?;
+    let (controllers, group) = rest.split_once(":/")?;
     let file = match controllers {
+        // Lines of cgroup v2 list no controllers.
         "" => "memory.max",
         version_1 if version_1.split(',').any(|name| name == "memory") => "memory.limit_in_bytes",
         _ => return None,
     };
+
     Some(Path::new(group).ancestors().map(move |group| {
         Path::new("/sys/fs/cgroup")
             .join(controllers)

@@ -22,7 +22,7 @@ mod demo;
 pub(crate) mod embedded;
 mod error;
 mod file;
-mod flags;
+pub(crate) mod flags;
 mod gates;
 mod help;
 mod journal;
@@ -53,7 +53,7 @@ use stentor_watch::engine::CompactedStart;
 pub use self::audit::AuditConfig;
 #[cfg(feature = "binary")]
 pub(crate) use self::command::load_with;
-pub use self::command::{AuthState, Command, JournalCommand, load};
+pub use self::command::{AuthState, JournalCommand, ServerCommand, load};
 pub use self::error::ConfigError;
 use self::error::usage;
 pub use self::journal::JournalConfig;
@@ -67,7 +67,7 @@ pub use crate::os::fd_limit::DescriptorShare;
 #[derive(Clone, Debug)]
 pub struct Config {
     /// Settings of the member.
-    pub node: stentor_node::Settings,
+    pub node: stentor_node::NodeSettings,
     /// Data directory, which is created if it doesn't exist. Empty if the data is in memory.
     pub data_dir: PathBuf,
     /// Directory of the write-ahead log.
@@ -90,8 +90,8 @@ pub struct Config {
     pub peer_tls: Option<TlsConfig>,
     /// Addresses that serve other members.
     pub listen_peer_urls: Vec<Url>,
-    /// True if the peer URLs were chosen, or once a start has found other members. Otherwise the
-    /// member runs without them if the default port is taken.
+    /// Whether failing to bind a peer socket is an error. True if the peer URLs were set explicitly, or once the member
+    /// is known to have peers. Otherwise the member runs without peer sockets if the default port is taken.
     pub needs_peer_sockets: bool,
     /// Whether watchers can start below the compacted revision.
     pub compacted_start: CompactedStart,
@@ -168,46 +168,52 @@ impl Config {
     /// Returns a [`ConfigError`] if the flags are invalid, or only ask for help or the version.
     pub fn from_flags(flags: &[&str]) -> Result<Config, ConfigError> {
         match load(flags.iter().map(Into::into), [])? {
-            Command::Run { config, .. } => Ok(*config),
+            ServerCommand::Run { config, .. } => Ok(*config),
             _ => Err(usage!("{flags:?} don't start a server")),
         }
     }
 
     /// Returns the folder with the store, which may be a volume of its own. `None` in memory.
     pub(crate) fn member_dir(&self) -> Option<PathBuf> {
-        (!self.node.is_in_memory).then(|| self.data_dir.join(stentor_proto::layout::MEMBER))
+        (!self.node.is_in_memory).then(|| self.data_dir.join(stentor_conventions::layout::MEMBER))
     }
 
     /// Returns where a browser finds the console, unless it is disabled or only served on unix sockets.
     pub(crate) fn console_url(&self) -> Option<String> {
-        self.console.filter(|_| self.serves_json)?;
+        if self.console.is_none() || !self.serves_json {
+            return None;
+        }
+
         let urls = if self.listen_client_http_urls.is_empty() {
             &self.listen_client_urls
         } else {
             &self.listen_client_http_urls
         };
         let url = urls.iter().find(|url| url.socket().is_none())?;
-        if !values::is_everywhere(url) {
-            return Some(format!("{url}/ui/"));
+        Some(format!("{}/ui/", self.reachable_url(url)))
+    }
+
+    /// Returns a URL at which a browser can reach a TCP listener. An address such as `0.0.0.0` is replaced with the
+    /// matching advertised URL, or with localhost.
+    fn reachable_url(&self, listener: &Url) -> String {
+        if !values::is_everywhere(listener) {
+            return listener.to_string();
         }
-        // A browser can't connect to all addresses.
-        let is_alike =
-            |other: &&Url| other.socket().is_none() && other.is_secure() == url.is_secure();
-        Some(
-            match self
-                .node
-                .advertise_client_urls
-                .iter()
-                .filter(is_alike)
-                .find(|other| other.port() == url.port())
+
+        for url in &self.node.advertise_client_urls {
+            if url.socket().is_none()
+                && url.is_secure() == listener.is_secure()
+                && url.port() == listener.port()
             {
-                Some(advertised) => format!("{advertised}/ui/"),
-                None => format!(
-                    "{}://localhost:{}/ui/",
-                    if url.is_secure() { "https" } else { "http" },
-                    url.port()
-                ),
-            },
-        )
+                return url.to_string();
+            }
+        }
+
+        let scheme = if listener.is_secure() {
+            "https"
+        } else {
+            "http"
+        };
+        format!("{scheme}://localhost:{}", listener.port())
     }
 }

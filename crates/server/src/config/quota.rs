@@ -4,23 +4,25 @@ use stentor_node::Quota;
 use tracing::warn;
 
 use super::{Config, memory};
+use crate::os::files;
 
 /// Ratio of stored data to memory, assuming pairs of about 400 bytes, and 100 bytes of memory for each key.
 const BYTES_PER_MEMORY: u64 = 4;
 
 impl Config {
-    /// Logs a warning if the disk or the memory may be full before the quota, of which `used_bytes` are used.
+    /// Warns if the disk or the memory may run out before the quota is reached. `used_bytes` is the current usage.
     pub(crate) fn warn_about_quota(&self, used_bytes: u64) {
-        // A relay copies whatever its source has, and a member in memory has no directory.
-        let (Quota::Bytes(quota_bytes), None, Some(free_bytes)) = (
-            self.node.quota,
-            &self.relay,
-            self.member_dir()
-                .as_deref()
-                .and_then(crate::os::files::free_bytes),
-        ) else {
+        // The quota doesn't apply to a relay, which copies whatever its source has.
+        if self.relay.is_some() {
+            return;
+        }
+        let Quota::Bytes(quota_bytes) = self.node.quota else {
             return;
         };
+        let Some(free_bytes) = self.member_dir().as_deref().and_then(files::free_bytes) else {
+            return;
+        };
+
         if free_bytes < quota_bytes.saturating_sub(used_bytes) {
             warn!(
                 quota_bytes,
@@ -30,8 +32,9 @@ impl Config {
                  but above used_bytes"
             );
         }
-        if let Some(memory_bytes) =
-            memory::available_bytes().filter(|bytes| *bytes < quota_bytes / BYTES_PER_MEMORY)
+
+        if let Some(memory_bytes) = memory::available_bytes()
+            && memory_bytes < quota_bytes / BYTES_PER_MEMORY
         {
             warn!(
                 quota_bytes,

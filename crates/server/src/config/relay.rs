@@ -3,18 +3,26 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use stentor_conventions::layout;
 use stentor_node::AutoCompaction;
-use stentor_proto::layout;
 
 use super::error::{ConfigError, refused, usage};
-use super::values::{Values, list};
+use super::flags::{self, Flag, Text};
+use super::values::Values;
 use super::{Config, InitialClusterState};
 
 /// Time for which a relay keeps history by default. Older revisions are read from the source.
-const HISTORY: Duration = Duration::from_secs(600);
+const DEFAULT_RETENTION: Duration = Duration::from_secs(600);
 
 /// Subdirectory of the data directory with the copy of the source.
 pub(crate) const COPY: &str = "relay-copy";
+
+/// Whether a server holds its own data, or copies that of another cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ServerRole {
+    Member,
+    Relay,
+}
 
 /// Settings of a relay.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,9 +31,9 @@ pub struct RelayConfig {
     pub source: Vec<String>,
     /// Prefix of the keys that are copied; empty for all.
     pub prefix: String,
-    /// Certificate authorities that sign the certificates of its members.
+    /// Certificate authorities that sign the source's certificates.
     pub trusted_ca_file: Option<PathBuf>,
-    /// Certificate for connections to it, and its key.
+    /// Client certificate for connections to the source, and its key.
     pub identity: Option<(PathBuf, PathBuf)>,
     /// The user, and the file with its password.
     pub user: Option<(String, PathBuf)>,
@@ -34,50 +42,85 @@ pub struct RelayConfig {
 }
 
 /// Checks the flags of a relay, and adapts the other settings to it. Returns `config` unchanged for a normal member.
-pub(crate) fn relay(
+pub(super) fn relay(
     values: &Values,
-    is_relay: bool,
+    role: ServerRole,
     mut config: Config,
 ) -> Result<Config, ConfigError> {
-    let source: Vec<_> = list(values.text("source")).map(str::to_owned).collect();
-    if !is_relay {
-        let given = [
-            "source",
-            "prefix",
-            "source-trusted-ca-file",
-            "source-cert-file",
-            "source-key-file",
-            "source-user",
-        ];
-        return match given.iter().find(|flag| values.has(flag)) {
-            Some(flag) => Err(usage!(
-                "--{flag} needs the command `relay`: stentor relay --source URL"
-            )),
-            None => Ok(config),
-        };
+    if role == ServerRole::Member {
+        refuse_relay_flags(values)?;
+        return Ok(config);
     }
+
+    let source = source_endpoints(values)?;
+    refuse_member_settings(values, &config)?;
+
+    let identity = both_or_neither(values, flags::SOURCE_CERT_FILE, flags::SOURCE_KEY_FILE)?;
+    if identity.is_some() && !values.bool(flags::LEND_SOURCE_CERT) {
+        ensure_clients_need_certificates(&config)?;
+    }
+    let user = both_or_neither(values, flags::SOURCE_USER, flags::SOURCE_PASSWORD_FILE)?;
+
+    let relay = RelayConfig {
+        source,
+        prefix: values.text(flags::PREFIX).to_owned(),
+        trusted_ca_file: values.path(flags::SOURCE_TRUSTED_CA_FILE),
+        identity: identity.map(|(certificate, key)| (certificate.into(), key.into())),
+        user: user.map(|(name, password_file)| (name.into(), password_file.into())),
+        directory: values.path(flags::DATA_DIR),
+    };
+    adapt_to_relay(&mut config, values, relay);
+    Ok(config)
+}
+
+fn refuse_relay_flags(values: &Values) -> Result<(), ConfigError> {
+    for flag in [
+        flags::SOURCE,
+        flags::PREFIX,
+        flags::SOURCE_TRUSTED_CA_FILE,
+        flags::SOURCE_CERT_FILE,
+        flags::SOURCE_KEY_FILE,
+        flags::SOURCE_USER,
+    ] {
+        if values.has(flag) {
+            return Err(usage!(
+                "--{flag} needs the command `relay`: stentor relay --source URL"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the endpoints in `--source`, and checks that they fit the settings for TLS.
+fn source_endpoints(values: &Values) -> Result<Vec<String>, ConfigError> {
+    let source: Vec<_> = values.list(flags::SOURCE).map(str::to_owned).collect();
     if source.is_empty() {
         return Err(usage!(
             "`stentor relay` needs a source: set --source=https://HOST:2379"
         ));
     }
+
     let uses_tls = source
         .iter()
         .any(|endpoint| endpoint.starts_with("https://"));
-    if !uses_tls
-        && let Some(flag) = ["source-trusted-ca-file", "source-cert-file"]
-            .iter()
-            .find(|flag| values.has(flag))
-    {
-        return Err(usage!(
-            "--{flag} has no effect without TLS: use https:// URLs in --source"
-        ));
+    for flag in [flags::SOURCE_TRUSTED_CA_FILE, flags::SOURCE_CERT_FILE] {
+        if !uses_tls && values.has(flag) {
+            return Err(usage!(
+                "--{flag} has no effect without TLS: use https:// URLs in --source"
+            ));
+        }
     }
     if uses_tls && !cfg!(feature = "tls") {
         return Err(usage!(
             "an https:// source needs the feature `tls` of stentor-server: enable it"
         ));
     }
+
+    Ok(source)
+}
+
+/// Refuses the settings that only make sense for a member with its own data.
+fn refuse_member_settings(values: &Values, config: &Config) -> Result<(), ConfigError> {
     if config.node.history_retention.is_some() {
         return Err(usage!(
             "a relay reads history from its source: set --history-retention there"
@@ -88,7 +131,8 @@ pub(crate) fn relay(
             "a relay's copy has no leases or users, so it is no backup: set --snapshot-dir at the source"
         ));
     }
-    if values.is_given("wal-dir") || config.node.force_new_cluster {
+
+    if values.is_given(flags::WAL_DIR) || config.node.force_new_cluster {
         return Err(usage!(
             "`stentor relay` doesn't support --wal-dir and --force-new-cluster: remove them"
         ));
@@ -101,30 +145,28 @@ pub(crate) fn relay(
              several relays behind one name"
         ));
     }
-    let pair = |one: &str, other: &str| match (values.path(one), values.path(other)) {
+    Ok(())
+}
+
+/// Returns the values of two flags that are needed together.
+fn both_or_neither(
+    values: &Values,
+    one: Flag<Text>,
+    other: Flag<Text>,
+) -> Result<Option<(&str, &str)>, ConfigError> {
+    match (values.non_empty(one), values.non_empty(other)) {
         (Some(first), Some(second)) => Ok(Some((first, second))),
         (None, None) => Ok(None),
         _ => Err(usage!("--{one} and --{other} are needed together")),
-    };
-    let identity = pair("source-cert-file", "source-key-file")?;
-    if identity.is_some() && !values.bool("lend-source-cert") {
-        ensure_clients_need_certificates(&config)?;
     }
-    let user =
-        pair("source-user", "source-password-file")?.map(|_| values.text("source-user").to_owned());
-    let directory = values.path("data-dir");
-    let relay = RelayConfig {
-        source,
-        prefix: values.text("prefix").to_owned(),
-        trusted_ca_file: values.path("source-trusted-ca-file"),
-        identity,
-        user: user.zip(values.path("source-password-file")),
-        directory,
-    };
+}
+
+fn adapt_to_relay(config: &mut Config, values: &Values, relay: RelayConfig) {
     config.listen_peer_urls.clear();
-    if !values.is_given("auto-compaction-retention") {
-        config.node.auto_compaction = AutoCompaction::Periodic(HISTORY);
+    if !values.is_given(flags::AUTO_COMPACTION_RETENTION) {
+        config.node.auto_compaction = AutoCompaction::Periodic(DEFAULT_RETENTION);
     }
+
     match &relay.directory {
         Some(directory) => {
             config.data_dir = directory.join(layout::MEMBER).join(COPY);
@@ -135,10 +177,8 @@ pub(crate) fn relay(
             config.node.snapshot_catchup_entries = 1;
         }
     }
-    Ok(Config {
-        relay: Some(relay),
-        ..config
-    })
+
+    config.relay = Some(relay);
 }
 
 /// Refuses a listener on which anyone could use the relay's certificate for the source. Loopback addresses and Unix
@@ -152,6 +192,7 @@ fn ensure_clients_need_certificates(config: &Config) -> Result<(), ConfigError> 
         .listen_client_urls
         .iter()
         .chain(&config.listen_client_http_urls);
+
     match listeners.find(|url| !(url.is_secure() && verifies_clients)) {
         Some(url) => Err(refused!(
             "clients of {url} need no certificate, so any of them could reach the source with --source-cert-file: listen \
@@ -189,6 +230,7 @@ mod tests {
                 .to_string()
                 .contains("--source-password-file")
         );
+
         let config = ok(&["relay", "--source", "https://a:1, b:2"]);
         assert_eq!(config.relay.unwrap().source, ["https://a:1", "b:2"]);
         let (config, _) = run(
@@ -231,6 +273,7 @@ mod tests {
         let secure = "--listen-client-urls=https://0.0.0.0:1";
         let ca = "--trusted-ca-file=ca";
         ok(&[&relay[..], &tls, &[secure, ca]].concat());
+
         for open in [
             &[secure][..],
             &[ca, "--listen-client-urls=http://0.0.0.0:1"],
@@ -259,8 +302,9 @@ mod tests {
         assert!(config.node.is_in_memory);
         assert_eq!(
             config.node.auto_compaction,
-            AutoCompaction::Periodic(HISTORY)
+            AutoCompaction::Periodic(DEFAULT_RETENTION)
         );
+
         let config = ok(&[
             "relay",
             "--source=a:1",

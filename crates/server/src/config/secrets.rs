@@ -2,27 +2,35 @@
 
 const HIDDEN: &str = "***";
 
-/// Replaces what looks like a password in a URL or after `password=`. In doubt, it hides too much.
+/// Masks anything that looks like a password, in a URL or after `password=`. Errs on the side of masking too much.
 pub(super) fn hide(text: &str) -> String {
     let text = hide_in_url(text).unwrap_or_else(|| text.to_owned());
+
     let mut shown = String::new();
     let mut rest = &*text;
     while let Some((before, after)) = rest.split_once("password") {
         shown = format!("{shown}{before}password");
         rest = after;
+
         if let Some(value) = after.trim_start().strip_prefix('=').map(str::trim_start) {
-            let end = match value.starts_with('\'') {
-                true => value
-                    .rfind('\'')
-                    .filter(|quote| *quote > 0)
-                    .map(|quote| quote + 1),
-                false => value.find(' '),
-            };
             shown = format!("{shown}={HIDDEN}");
-            rest = end.map_or("", |end| &value[end..]);
+            rest = skip_value(value);
         }
     }
     shown + rest
+}
+
+/// Applies [`hide`] to each of the messages.
+pub(super) fn hide_in_all(messages: &[String]) -> Vec<String> {
+    messages.iter().map(|message| hide(message)).collect()
+}
+
+/// Returns the text after its first word. A quoted word extends to the last quote.
+fn skip_value(text: &str) -> &str {
+    match text.strip_prefix('\'') {
+        Some(quoted) => quoted.rsplit_once('\'').map_or("", |(_, rest)| rest),
+        None => text.find(' ').map_or("", |end| &text[end..]),
+    }
 }
 
 fn hide_in_url(text: &str) -> Option<String> {

@@ -5,6 +5,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use super::error::{ConfigError, usage};
+use super::flags;
 use super::values::Values;
 
 /// Settings of scheduled snapshots.
@@ -26,17 +27,19 @@ pub(super) fn snapshots(
     data_dir: &Path,
     wal_dir: &Path,
 ) -> Result<Option<SnapshotConfig>, ConfigError> {
-    let Some(directory) = values.path("snapshot-dir") else {
-        let is_changed = |flag: &&str| values.text(flag) != super::flags::default(flag);
-        return match ["snapshot-interval", "snapshot-retention"]
-            .into_iter()
-            .find(is_changed)
-        {
-            Some(flag) => Err(usage!("--{flag} needs --snapshot-dir")),
-            None => Ok(None),
-        };
+    let Some(directory) = values.path(flags::SNAPSHOT_DIR) else {
+        for flag in [
+            flags::SNAPSHOT_INTERVAL.untyped(),
+            flags::SNAPSHOT_RETENTION.untyped(),
+        ] {
+            if values.unparsed(flag) != flag.default {
+                return Err(usage!("--{flag} needs --snapshot-dir"));
+            }
+        }
+        return Ok(None);
     };
-    for (flag, data) in [("data-dir", data_dir), ("wal-dir", wal_dir)] {
+
+    for (flag, data) in [(flags::DATA_DIR, data_dir), (flags::WAL_DIR, wal_dir)] {
         if resolve(&directory).starts_with(resolve(data)) {
             return Err(usage!(
                 "--snapshot-dir is inside --{flag}, so the snapshots would be lost with the data: choose \
@@ -44,13 +47,15 @@ pub(super) fn snapshots(
             ));
         }
     }
-    let interval = values.duration("snapshot-interval");
+
+    let interval = values.duration(flags::SNAPSHOT_INTERVAL);
     if interval.is_zero() || interval.subsec_nanos() != 0 {
         return Err(usage!(
             "--snapshot-interval must be a whole number of seconds above 0, such as 1d or 30m"
         ));
     }
-    let retention = usize::try_from(values.uint("snapshot-retention"))
+
+    let retention = usize::try_from(values.uint(flags::SNAPSHOT_RETENTION))
         .ok()
         .and_then(NonZeroUsize::new);
     Ok(Some(SnapshotConfig {
@@ -62,12 +67,11 @@ pub(super) fn snapshots(
 
 /// Returns an absolute path without links. Unlike [`Path::canonicalize`], this accepts parts that don't exist yet.
 fn resolve(path: &Path) -> PathBuf {
+    let absolute = std::path::absolute(path);
+    let path = absolute.as_deref().unwrap_or(path);
+
     let mut resolved = PathBuf::new();
-    for part in std::path::absolute(path)
-        .as_deref()
-        .unwrap_or(path)
-        .components()
-    {
+    for part in path.components() {
         if part == Component::ParentDir {
             resolved.pop();
         } else {
@@ -88,6 +92,7 @@ mod tests {
     #[test]
     fn snapshots_need_a_directory_and_are_daily_by_default() {
         assert_eq!(ok(&[]).snapshots, None);
+
         let SnapshotConfig {
             interval,
             retention,
@@ -104,6 +109,7 @@ mod tests {
                 .retention,
             None
         );
+
         assert!(
             error(&["--snapshot-interval=1h"])
                 .to_string()

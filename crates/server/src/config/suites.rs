@@ -3,6 +3,7 @@
 use stentor_transport::tls_config::{CipherSuite, Protocols};
 
 use super::error::{ConfigError, refused, usage};
+use super::flags::{self, Flag, Text};
 use super::values::{Values, list};
 
 /// Cipher suites by the names that etcd accepts. The last two are older aliases.
@@ -70,7 +71,7 @@ const WEAK: &[&str] = &[
 ];
 
 #[derive(PartialEq, PartialOrd)]
-enum Version {
+enum TlsVersion {
     Tls12,
     Tls13,
 }
@@ -80,13 +81,14 @@ pub(crate) fn protocols(
     values: &Values,
     warnings: &mut Vec<String>,
 ) -> Result<Protocols, ConfigError> {
-    let least = version(values, "tls-min-version")?.unwrap_or(Version::Tls12);
-    let most = version(values, "tls-max-version")?.unwrap_or(Version::Tls13);
-    if least > most {
+    let min_version = version(values, flags::TLS_MIN_VERSION)?.unwrap_or(TlsVersion::Tls12);
+    let max_version = version(values, flags::TLS_MAX_VERSION)?.unwrap_or(TlsVersion::Tls13);
+    if min_version > max_version {
         return Err(usage!("--tls-min-version is higher than --tls-max-version"));
     }
-    let suites = values.text("cipher-suites");
-    if least == Version::Tls13 {
+
+    let suites = values.text(flags::CIPHER_SUITES);
+    if min_version == TlsVersion::Tls13 {
         return match list(suites).next() {
             None => Ok(Protocols {
                 tls12: Vec::new(),
@@ -97,8 +99,9 @@ pub(crate) fn protocols(
             )),
         };
     }
-    let tls12 = chosen(suites, warnings)?;
-    let tls13 = most == Version::Tls13;
+
+    let tls12 = parse_tls12_suites(suites, warnings)?;
+    let tls13 = max_version == TlsVersion::Tls13;
     if tls12.is_empty() {
         if !tls13 {
             return Err(refused!(
@@ -115,20 +118,24 @@ pub(crate) fn protocols(
     Ok(Protocols { tls12, tls13 })
 }
 
-fn version(values: &Values, name: &str) -> Result<Option<Version>, ConfigError> {
-    match values.text(name) {
+fn version(values: &Values, flag: Flag<Text>) -> Result<Option<TlsVersion>, ConfigError> {
+    match values.text(flag) {
         "" => Ok(None),
-        "TLS1.2" => Ok(Some(Version::Tls12)),
-        "TLS1.3" => Ok(Some(Version::Tls13)),
-        other => Err(usage!("--{name}: {other:?} is neither TLS1.2 nor TLS1.3")),
+        "TLS1.2" => Ok(Some(TlsVersion::Tls12)),
+        "TLS1.3" => Ok(Some(TlsVersion::Tls13)),
+        other => Err(usage!("--{flag}: {other:?} is neither TLS1.2 nor TLS1.3")),
     }
 }
 
 /// Returns the cipher suites for TLS 1.2 in a list, in its order. An empty list selects all of them.
-fn chosen(text: &str, warnings: &mut Vec<String>) -> Result<Vec<CipherSuite>, ConfigError> {
+fn parse_tls12_suites(
+    text: &str,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<CipherSuite>, ConfigError> {
     if list(text).next().is_none() {
         return Ok(CipherSuite::ALL.to_vec());
     }
+
     let mut chosen = Vec::new();
     for name in list(text) {
         if let Some((_, suite)) = TLS12.iter().find(|(known, _)| *known == name) {

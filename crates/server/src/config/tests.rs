@@ -16,7 +16,7 @@ pub(super) fn run(
     let args = args.iter().map(OsString::from);
     let env = env.iter().map(|(name, value)| (name.into(), value.into()));
     match load(args, env)? {
-        Command::Run { config, warnings } => Ok((*config, warnings)),
+        ServerCommand::Run { config, warnings } => Ok((*config, warnings)),
         other => panic!("{other:?} instead of a run"),
     }
 }
@@ -67,6 +67,7 @@ fn defaults_match_etcd() {
         config.node.initial_advertise_peer_urls[0].as_str(),
         "http://localhost:2380"
     );
+
     assert_eq!(config.node.quota, Quota::Bytes(8 << 30));
     assert_eq!(config.node.max_txn_ops, 128);
     assert_eq!(config.node.max_request_bytes, 1_572_864);
@@ -94,10 +95,12 @@ fn flags_have_several_notations() {
     ] {
         assert_eq!(ok(args).node.max_txn_ops, 7, "{args:?}");
     }
+
     assert_eq!(
         ok(&["--quota-backend-bytes", "-1"]).node.quota,
         Quota::Unlimited
     );
+
     for (args, want) in [
         (&["--unsafe-no-fsync"][..], true),
         (&["-unsafe-no-fsync"], true),
@@ -261,6 +264,7 @@ fn unsafe_settings_exit_with_status_1() {
         let error = error(args);
         assert_eq!(error.exit_code(), 1, "{args:?}: {error}");
     }
+
     // These flags have no effect if they are disabled.
     ok(&[
         "--client-cert-auth=false",
@@ -300,6 +304,7 @@ fn signed_tokens_use_the_keys_in_files() {
         "--auth-token=jwt,sign-method=HS512,priv-key={},ttl=1m30s,aud=a,other=1",
         key.display()
     );
+
     let (config, warnings) = run(&[&flag], &[]).unwrap();
     let TokenKind::Jwt(settings) = config.node.tokens else {
         panic!("{:?}", config.node.tokens)
@@ -342,6 +347,7 @@ fn the_members_of_a_cluster_are_read_by_name() {
         "--initial-cluster=c=http://c:1,b=http://b:1,c=http://c:2",
         "--max-learners=3",
     ]);
+
     let found: Vec<_> = config
         .node
         .initial_cluster
@@ -355,6 +361,7 @@ fn the_members_of_a_cluster_are_read_by_name() {
             ("c", vec!["http://c:1", "http://c:2"])
         ]
     );
+
     assert_eq!(
         config.node.initial_advertise_peer_urls[0].as_str(),
         "http://b:1"
@@ -406,12 +413,14 @@ fn parses_cors_origins_and_host_whitelists() {
         ),
         (0, false, HostCheck::Browsers)
     );
+
     let (open, warnings) = run(&["--cors=http://a:1,*", "--host-whitelist=*"], &[]).unwrap();
     let rules = open.browser_rules;
     assert_eq!(
         (rules.allows_any_origin, rules.host_check, warnings.len()),
         (true, HostCheck::Nobody, 2)
     );
+
     let rules = ok(&[
         "--cors=http://A.example,https://b:1/",
         "--host-whitelist=a.example, b",
@@ -419,6 +428,7 @@ fn parses_cors_origins_and_host_whitelists() {
     .browser_rules;
     assert_eq!(rules.origins, ["http://a.example:80", "https://b:1"]);
     assert_eq!(rules.hosts[..2], ["a.example", "b"]);
+
     for bad in ["a.example", "ftp://a", "http://a/path"] {
         let ConfigError::Usage(text) = run(&[&format!("--cors={bad}")], &[]).unwrap_err() else {
             panic!("{bad}")
@@ -482,11 +492,12 @@ fn journald_output_falls_back_to_stderr() {
 #[test]
 fn every_flag_of_the_table_parses() {
     // An empty --journal is refused.
-    for flag in
-        flags::all().filter(|flag| flag.name != "config-file" && !flag.name.starts_with("journal"))
-    {
-        let mut args = vec![format!("--{}={}", flag.name, flag.default)];
-        if flag.name == "listen-client-urls" {
+    let excluded =
+        [flags::CONFIG_FILE, flags::JOURNAL, flags::JOURNAL_CLUSTER].map(flags::Flag::untyped);
+
+    for flag in flags::all().filter(|flag| !excluded.contains(flag)) {
+        let mut args = vec![format!("--{flag}={}", flag.default)];
+        if flag == flags::LISTEN_CLIENT_URLS.untyped() {
             args.push("--advertise-client-urls=http://localhost:2379".into());
         }
         let args: Vec<_> = args.iter().map(String::as_str).collect();
@@ -508,6 +519,7 @@ fn flags_override_stentor_and_etcd_variables() {
         run(&[], &[("ETCD_NAME", "")]).unwrap().0.node.name,
         "default"
     );
+
     let (config, _) = run(&[], &[("ETCD_EXPERIMENTAL_COMPACTION_BATCH_LIMIT", "3")]).unwrap();
     assert_eq!(config.node.compaction_batch_limit, 3);
     let (config, _) = run(
@@ -574,6 +586,7 @@ fn misspelled_flags_get_a_suggestion() {
         let error = error(&[flag]).to_string();
         assert!(error.ends_with(meant), "{flag}: {error}");
     }
+
     let (_, warnings) = run(
         &[],
         &[
@@ -592,11 +605,13 @@ fn misspelled_flags_get_a_suggestion() {
         warnings[2].ends_with("; did you mean STENTOR_MEMORY_BYTES?"),
         "{warnings:?}"
     );
+
     let (_, warnings) = run_file("data-dri: a", &[], &[]).unwrap();
     assert!(
         warnings[0].ends_with("; did you mean data-dir?"),
         "{warnings:?}"
     );
+
     let error = run_file("cert-dri: a", &[], &[]).unwrap_err().to_string();
     assert!(error.ends_with("; did you mean cert-dir?"), "{error}");
     assert!(run_file("stentor-cert-dir: a", &[], &[]).is_err());
@@ -616,6 +631,7 @@ fn a_config_file_replaces_flags_and_variables() {
         &[("ETCD_MAX_REQUEST_BYTES", "1"), ("ETCD_X", "1")],
     )
     .unwrap();
+
     assert_eq!(config.node.name, "from-file");
     assert_eq!(
         (config.node.max_txn_ops, config.node.max_request_bytes),
@@ -638,6 +654,7 @@ fn a_config_file_replaces_flags_and_variables() {
         [LogOutput::Stderr, LogOutput::File("/tmp/x.log".into())]
     );
     assert_eq!(config.node.heartbeat_interval, Duration::from_millis(50));
+
     assert!(
         warnings.len() == 3 && warnings[1].ends_with("or use STENTOR_NAME"),
         "{warnings:?}"
@@ -678,6 +695,7 @@ fn the_schema_of_etcd_is_accepted_and_other_keys_are_reported() {
                 peer-transport-security: {auto-tls: true}\n";
     let (config, warnings) = run_file(text, &[], &[]).unwrap();
     let default = ok(&[]);
+
     assert_eq!(
         (
             &*config.node.name,
@@ -692,6 +710,7 @@ fn the_schema_of_etcd_is_accepted_and_other_keys_are_reported() {
         default.node.initial_cluster_token
     );
     assert!(config.peer_tls.unwrap().compares_addresses);
+
     let unknown: Vec<_> = warnings
         .iter()
         .filter_map(|line| line.split_once("unknown key ")?.1.split(' ').next())
@@ -713,8 +732,9 @@ fn sizes_and_times_have_units_in_every_source() {
         ("auth-token-ttl", "1h"),
         ("max-txn-ops", "0x1_00"),
     ];
+
     let flags = settings.map(|(name, value)| format!("--{name}={value}"));
-    let names = settings.map(|(name, _)| args::variable(name, args::STENTOR));
+    let names = settings.map(|(name, _)| args::variable(flags::find(name).unwrap(), args::STENTOR));
     let variables: Vec<_> = names
         .iter()
         .zip(settings)
@@ -723,6 +743,7 @@ fn sizes_and_times_have_units_in_every_source() {
     let text = settings
         .map(|(name, value)| format!("{name}: {value}\n"))
         .concat();
+
     let week = Duration::from_secs(7 * 86_400);
     for loaded in [
         run(&flags.each_ref().map(String::as_str), &[]),
@@ -801,7 +822,7 @@ fn retention_is_hours_durations_or_a_count() {
 }
 
 #[test]
-fn progress_interval_has_a_floor() {
+fn progress_interval_has_a_minimum() {
     let (config, warnings) = run(&["--watch-progress-notify-interval=1ms"], &[]).unwrap();
     assert_eq!(
         config.watch_progress_notify_interval,
@@ -814,31 +835,36 @@ fn progress_interval_has_a_floor() {
 fn version_and_help_take_precedence() {
     let command = |args: &[&str]| load(args.iter().map(OsString::from), []).unwrap();
     assert!(
-        matches!(command(&["--version"]), Command::Print(text) if text == crate::version::text())
+        matches!(command(&["--version"]), ServerCommand::Print(text) if text == crate::version::text())
     );
     assert!(
-        matches!(command(&["--cert-file=a", "-version"]), Command::Print(text) if text == crate::version::text())
+        matches!(command(&["--cert-file=a", "-version"]), ServerCommand::Print(text) if text == crate::version::text())
     );
-    assert!(matches!(command(&["--version=false"]), Command::Run { .. }));
+    assert!(matches!(
+        command(&["--version=false"]),
+        ServerCommand::Run { .. }
+    ));
+
     assert!(matches!(
         command(&["salvage", "--data-dir=d"]),
-        Command::Salvage {
+        ServerCommand::Salvage {
             is_forced: false,
             ..
         }
     ));
     assert!(matches!(
         command(&["salvage", "--force"]),
-        Command::Salvage {
+        ServerCommand::Salvage {
             is_forced: true,
             ..
         }
     ));
     assert!(
-        matches!(command(&["salvage", "-h"]), Command::Print(text) if text.contains("--force"))
+        matches!(command(&["salvage", "-h"]), ServerCommand::Print(text) if text.contains("--force"))
     );
+
     for args in [&["--help"][..], &["-h"], &["--name", "x", "-help"]] {
-        let Command::Print(text) = command(args) else {
+        let ServerCommand::Print(text) = command(args) else {
             panic!("no help for {args:?}")
         };
         assert_eq!(text, help::text());
@@ -868,6 +894,7 @@ fn the_url_of_the_console_is_one_that_a_browser_can_open() {
             .console_url()
     };
     let advertised = "--advertise-client-urls=http://db.example:1";
+
     for (flags, expected) in [
         (
             "--listen-client-urls=unix://a.sock,http://[::1]:1",

@@ -1,62 +1,66 @@
 //! TLS settings and their validation.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use stentor_transport::Url;
 use stentor_transport::tls_config::{Allowed, FilePair, OwnCertificate, Protocols, TlsConfig};
 
 use super::error::{ConfigError, refused, usage};
+use super::flags::{self, Flag, Text, Urls};
 use super::suites::protocols;
-use super::values::{Values, is_everywhere, list};
+use super::values::{Values, is_everywhere};
 
 /// Maximum validity of a self-signed certificate in years. Longer ones could end at a date that can't be represented.
 const MAX_VALIDITY_YEARS: u64 = 1000;
 
-/// Names of the flags for one kind of connection: with clients, or between members.
-struct Side {
-    certificate: [&'static str; 2],
-    as_client: [&'static str; 2],
-    trusted_ca: &'static str,
-    required: &'static str,
-    crl: &'static str,
-    common_names: &'static str,
-    hosts: &'static str,
-    auto: &'static str,
+/// The flags for one kind of connection: with clients, or between members.
+struct CertificateFlags {
+    /// The certificate and its key.
+    certificate: [Flag<Text>; 2],
+    /// The certificate and the key for outgoing connections.
+    as_client: [Flag<Text>; 2],
+    trusted_ca: Flag<Text>,
+    required: Flag<bool>,
+    crl: Flag<Text>,
+    common_names: Flag<Text>,
+    hosts: Flag<Text>,
+    auto: Flag<bool>,
     /// Flags with listen URLs. A self-signed certificate covers their hosts.
-    listen: &'static [&'static str],
+    listen: &'static [Flag<Urls>],
     /// Flags with other URLs that need a certificate if they use TLS.
-    further: &'static [&'static str],
-    advertise: &'static str,
+    other_urls: &'static [Flag<Urls>],
+    advertise: Flag<Urls>,
+    /// Folder of a self-signed certificate within [`OWN_DIRECTORY`].
     directory: &'static str,
 }
 
-const CLIENTS: Side = Side {
-    certificate: ["cert-file", "key-file"],
-    as_client: ["client-cert-file", "client-key-file"],
-    trusted_ca: "trusted-ca-file",
-    required: "client-cert-auth",
-    crl: "client-crl-file",
-    common_names: "client-cert-allowed-cn",
-    hosts: "client-cert-allowed-hostname",
-    auto: "auto-tls",
-    listen: &["listen-client-urls", "listen-client-http-urls"],
-    further: &["listen-metrics-urls"],
-    advertise: "advertise-client-urls",
+const CLIENTS: CertificateFlags = CertificateFlags {
+    certificate: [flags::CERT_FILE, flags::KEY_FILE],
+    as_client: [flags::CLIENT_CERT_FILE, flags::CLIENT_KEY_FILE],
+    trusted_ca: flags::TRUSTED_CA_FILE,
+    required: flags::CLIENT_CERT_AUTH,
+    crl: flags::CLIENT_CRL_FILE,
+    common_names: flags::CLIENT_CERT_ALLOWED_CN,
+    hosts: flags::CLIENT_CERT_ALLOWED_HOSTNAME,
+    auto: flags::AUTO_TLS,
+    listen: &[flags::LISTEN_CLIENT_URLS, flags::LISTEN_CLIENT_HTTP_URLS],
+    other_urls: &[flags::LISTEN_METRICS_URLS],
+    advertise: flags::ADVERTISE_CLIENT_URLS,
     directory: "client",
 };
 
-const PEERS: Side = Side {
-    certificate: ["peer-cert-file", "peer-key-file"],
-    as_client: ["peer-client-cert-file", "peer-client-key-file"],
-    trusted_ca: "peer-trusted-ca-file",
-    required: "peer-client-cert-auth",
-    crl: "peer-crl-file",
-    common_names: "peer-cert-allowed-cn",
-    hosts: "peer-cert-allowed-hostname",
-    auto: "peer-auto-tls",
-    listen: &["listen-peer-urls"],
-    further: &["initial-advertise-peer-urls"],
-    advertise: "initial-advertise-peer-urls",
+const PEERS: CertificateFlags = CertificateFlags {
+    certificate: [flags::PEER_CERT_FILE, flags::PEER_KEY_FILE],
+    as_client: [flags::PEER_CLIENT_CERT_FILE, flags::PEER_CLIENT_KEY_FILE],
+    trusted_ca: flags::PEER_TRUSTED_CA_FILE,
+    required: flags::PEER_CLIENT_CERT_AUTH,
+    crl: flags::PEER_CRL_FILE,
+    common_names: flags::PEER_CERT_ALLOWED_CN,
+    hosts: flags::PEER_CERT_ALLOWED_HOSTNAME,
+    auto: flags::PEER_AUTO_TLS,
+    listen: &[flags::LISTEN_PEER_URLS],
+    other_urls: &[flags::INITIAL_ADVERTISE_PEER_URLS],
+    advertise: flags::INITIAL_ADVERTISE_PEER_URLS,
     directory: "peer",
 };
 
@@ -72,22 +76,24 @@ pub(crate) fn both(
     let protocols = protocols(values, warnings)?;
     let clients = CLIENTS.build(values, data_dir, protocols.clone(), warnings)?;
     let mut peers = PEERS.build(values, data_dir, protocols, warnings)?;
+
     if let Some(peers) = &mut peers {
-        let own = matches!(peers.certificate, OwnCertificate::SelfSigned { .. });
-        if own && peers.trusted_ca.is_some() {
+        let is_self_signed = matches!(peers.certificate, OwnCertificate::SelfSigned { .. });
+        if is_self_signed && peers.trusted_ca.is_some() {
             return Err(refused!(
                 "--peer-auto-tls and --peer-trusted-ca-file can't be combined, because no CA signs the generated \
                  certificates: remove one of them"
             ));
         }
-        peers.compares_addresses = !values.bool("peer-skip-client-san-verification");
+        peers.compares_addresses = !values.bool(flags::PEER_SKIP_CLIENT_SAN_VERIFICATION);
     } else if let Some((_, url)) = values.members().iter().find(|(_, url)| url.is_secure()) {
-        return Err(PEERS.needs_certificate("initial-cluster", url));
+        return Err(PEERS.needs_certificate(flags::INITIAL_CLUSTER, url));
     }
+
     Ok((clients, peers))
 }
 
-impl Side {
+impl CertificateFlags {
     fn build(
         &self,
         values: &Values,
@@ -95,60 +101,16 @@ impl Side {
         protocols: Protocols,
         warnings: &mut Vec<String>,
     ) -> Result<Option<TlsConfig>, ConfigError> {
-        let trusted_ca = values.path(self.trusted_ca);
-        // A CA alone requires certificates too.
-        let is_required = values.bool(self.required);
-        let crl = values.path(self.crl);
         let allowed = self.allowed(values)?;
-        let as_client = pair(values, self.as_client)?;
-        if trusted_ca.is_none() {
-            let needs = [
-                (self.required, is_required),
-                (self.crl, crl.is_some()),
-                (
-                    self.common_names,
-                    matches!(allowed, Allowed::CommonNames(_)),
-                ),
-                (self.hosts, matches!(allowed, Allowed::Hosts(_))),
-            ];
-            if let Some((flag, _)) = needs.iter().find(|(_, given)| *given) {
-                return Err(refused!(
-                    "--{flag} needs --{}: without a CA, no certificate can be verified",
-                    self.trusted_ca
-                ));
-            }
-        }
-        let [certificate_flag, key_flag] = self.certificate;
+        let as_client = file_pair(values, self.as_client)?;
+        let trusted_ca = self.trusted_ca(values, &allowed)?;
+        let crl = values.path(self.crl);
+
         let Some(certificate) = self.certificate(values, data_dir, warnings)? else {
-            let idle = [
-                (self.trusted_ca, trusted_ca.is_some()),
-                (self.as_client[0], as_client.is_some()),
-            ];
-            if let Some((flag, _)) = idle.iter().find(|(_, given)| *given) {
-                return Err(refused!(
-                    "--{flag} needs --{certificate_flag} and --{key_flag}"
-                ));
-            }
-            for flag in self.listen.iter().chain(self.further) {
-                if let Some(url) = values.urls(flag)?.iter().find(|url| url.is_secure()) {
-                    return Err(self.needs_certificate(flag, url));
-                }
-            }
+            self.check_without_certificate(values)?;
             return Ok(None);
         };
-        for flag in self.listen {
-            for url in values.urls(flag)?.iter().filter(|url| !url.is_secure()) {
-                let what = if trusted_ca.is_some() {
-                    "neither encrypted nor authenticated"
-                } else {
-                    "not encrypted"
-                };
-                warnings.push(format!(
-                    "--{flag}: {url} is {what}, although --{certificate_flag} or --{} is set",
-                    self.auto
-                ));
-            }
-        }
+        self.warn_about_plain_urls(values, warnings)?;
 
         Ok(Some(TlsConfig {
             certificate,
@@ -161,7 +123,78 @@ impl Side {
         }))
     }
 
-    fn needs_certificate(&self, flag: &str, url: &Url) -> ConfigError {
+    /// Returns the file with the CA certificates. Fails if there is none, but another flag needs it.
+    fn trusted_ca(
+        &self,
+        values: &Values,
+        allowed: &Allowed,
+    ) -> Result<Option<PathBuf>, ConfigError> {
+        // Read `required` even though a CA makes certificates required anyway. An embedded server would otherwise
+        // report the flag as having no effect.
+        let dependent_flags = [
+            (self.required.name, values.bool(self.required)),
+            (self.crl.name, values.has(self.crl)),
+            (
+                self.common_names.name,
+                matches!(allowed, Allowed::CommonNames(_)),
+            ),
+            (self.hosts.name, matches!(allowed, Allowed::Hosts(_))),
+        ];
+
+        let trusted_ca = values.path(self.trusted_ca);
+        for (flag, is_set) in dependent_flags {
+            if is_set && trusted_ca.is_none() {
+                return Err(refused!(
+                    "--{flag} needs --{}: without a CA, no certificate can be verified",
+                    self.trusted_ca
+                ));
+            }
+        }
+        Ok(trusted_ca)
+    }
+
+    /// Refuses the flags and URLs that need a certificate.
+    fn check_without_certificate(&self, values: &Values) -> Result<(), ConfigError> {
+        let [certificate, key] = self.certificate;
+        let [client_certificate, _] = self.as_client;
+        for flag in [self.trusted_ca, client_certificate] {
+            if values.has(flag) {
+                return Err(refused!("--{flag} needs --{certificate} and --{key}"));
+            }
+        }
+
+        for &flag in self.listen.iter().chain(self.other_urls) {
+            if let Some(url) = values.urls(flag)?.iter().find(|url| url.is_secure()) {
+                return Err(self.needs_certificate(flag, url));
+            }
+        }
+        Ok(())
+    }
+
+    fn warn_about_plain_urls(
+        &self,
+        values: &Values,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), ConfigError> {
+        let [certificate, _] = self.certificate;
+        let weakness = if values.has(self.trusted_ca) {
+            "neither encrypted nor authenticated"
+        } else {
+            "not encrypted"
+        };
+
+        for &flag in self.listen {
+            for url in values.urls(flag)?.iter().filter(|url| !url.is_secure()) {
+                warnings.push(format!(
+                    "--{flag}: {url} is {weakness}, although --{certificate} or --{} is set",
+                    self.auto
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn needs_certificate<T>(&self, flag: Flag<T>, url: &Url) -> ConfigError {
         let [certificate, key] = self.certificate;
         refused!(
             "--{flag}: {url} requires TLS: set --{certificate} and --{key}, or --{}",
@@ -169,13 +202,14 @@ impl Side {
         )
     }
 
+    /// Returns the certificate from the given files, or the settings of a self-signed one. Files take precedence.
     fn certificate(
         &self,
         values: &Values,
         data_dir: &Path,
         warnings: &mut Vec<String>,
     ) -> Result<Option<OwnCertificate>, ConfigError> {
-        let given = pair(values, self.certificate)?;
+        let given = file_pair(values, self.certificate)?;
         if !values.bool(self.auto) {
             return Ok(given.map(OwnCertificate::Files));
         }
@@ -186,12 +220,14 @@ impl Side {
             ));
             return Ok(Some(OwnCertificate::Files(given)));
         }
-        let years = values.uint("self-signed-cert-validity");
+
+        let years = values.uint(flags::SELF_SIGNED_CERT_VALIDITY);
         if !(1..=MAX_VALIDITY_YEARS).contains(&years) {
             return Err(usage!(
                 "--self-signed-cert-validity: {years} is out of range"
             ));
         }
+
         let directory = data_dir.join(OWN_DIRECTORY).join(self.directory);
         Ok(Some(OwnCertificate::SelfSigned {
             directory,
@@ -203,7 +239,7 @@ impl Side {
     /// Returns the host names and addresses of this member that appear in the flags.
     fn own_hosts(&self, values: &Values) -> Result<Vec<String>, ConfigError> {
         let mut hosts = Vec::new();
-        for flag in self.listen.iter().chain([&self.advertise]) {
+        for &flag in self.listen.iter().chain([&self.advertise]) {
             for url in values.urls(flag)? {
                 if url.socket().is_none()
                     && !is_everywhere(&url)
@@ -217,15 +253,13 @@ impl Side {
     }
 
     fn allowed(&self, values: &Values) -> Result<Allowed, ConfigError> {
-        let words = |flag| {
-            list(values.text(flag))
-                .map(str::to_owned)
-                .collect::<Vec<_>>()
-        };
-        match (words(self.common_names), words(self.hosts)) {
-            (names, hosts) if names.is_empty() && hosts.is_empty() => Ok(Allowed::Any),
-            (names, hosts) if hosts.is_empty() => Ok(Allowed::CommonNames(names)),
-            (names, hosts) if names.is_empty() => Ok(Allowed::Hosts(hosts)),
+        let names: Vec<_> = values.list(self.common_names).map(str::to_owned).collect();
+        let hosts: Vec<_> = values.list(self.hosts).map(str::to_owned).collect();
+
+        match (&names[..], &hosts[..]) {
+            ([], []) => Ok(Allowed::Any),
+            (_, []) => Ok(Allowed::CommonNames(names)),
+            ([], _) => Ok(Allowed::Hosts(hosts)),
             _ => Err(refused!(
                 "--{} and --{} can't be combined: remove one of them",
                 self.common_names,
@@ -236,7 +270,10 @@ impl Side {
 }
 
 /// Returns a certificate with its key, or `None` if neither is given.
-fn pair(values: &Values, [certificate, key]: [&str; 2]) -> Result<Option<FilePair>, ConfigError> {
+fn file_pair(
+    values: &Values,
+    [certificate, key]: [Flag<Text>; 2],
+) -> Result<Option<FilePair>, ConfigError> {
     match (values.path(certificate), values.path(key)) {
         (Some(certificate), Some(key)) => Ok(Some(FilePair { certificate, key })),
         (None, None) => Ok(None),
@@ -291,6 +328,7 @@ mod tests {
             "--client-cert-file=cc",
             "--client-key-file=ck",
         ]);
+
         assert_eq!(tls.certificate, OwnCertificate::Files(files("c", "k")));
         assert_eq!(tls.as_client, Some(files("cc", "ck")));
         assert_eq!(tls.trusted_ca, Some("ca".into()));
@@ -307,6 +345,7 @@ mod tests {
                 tls13: true
             }
         );
+
         // Setting an authority makes client certificates mandatory, as in etcd.
         assert_eq!(
             clients(&["--trusted-ca-file=ca"]).trusted_ca,
@@ -325,6 +364,7 @@ mod tests {
             "--peer-client-key-file=ck",
         ];
         let args = [&PEER_PAIR[..], &rest[..]].concat();
+
         let tls = ok(&args).peer_tls.unwrap();
         assert_eq!(tls.certificate, OwnCertificate::Files(files("c", "k")));
         assert_eq!(tls.as_client, Some(files("cc", "ck")));
@@ -337,6 +377,7 @@ mod tests {
             Allowed::CommonNames(vec!["m1".into(), "m2".into()])
         );
         assert!(tls.compares_addresses);
+
         let args = [&args[..], &["--peer-skip-client-san-verification"]].concat();
         assert!(!ok(&args).peer_tls.unwrap().compares_addresses);
         // Settings for one kind of connection don't affect the other.
@@ -354,6 +395,7 @@ mod tests {
                     client-cert-auth: true\n  allowed-cn: [m]\n  skip-client-san-verification: true\n";
         let (config, warnings) = run_file(text, &[], &[]).unwrap();
         assert_eq!(warnings, Vec::<String>::new());
+
         let clients = config.client_tls.unwrap();
         let peers = config.peer_tls.unwrap();
         assert_eq!(clients.certificate, OwnCertificate::Files(files("c", "k")));
@@ -368,6 +410,7 @@ mod tests {
                 tls13: true
             }
         );
+
         assert_eq!(peers.certificate, OwnCertificate::Files(files("pc", "pk")));
         assert_eq!(peers.allowed, Allowed::CommonNames(vec!["m".into()]));
         assert!(!peers.compares_addresses);
@@ -470,12 +513,14 @@ mod tests {
             warnings.len() == 1 && warnings[0].contains("http://127.0.0.1:1 is not encrypted"),
             "{warnings:?}"
         );
+
         let (_, warnings) =
             run(&[&plain[..], &PAIR, &["--trusted-ca-file=a"]].concat(), &[]).unwrap();
         assert!(
             warnings.len() == 1 && warnings[0].contains("neither encrypted nor authenticated"),
             "{warnings:?}"
         );
+
         // Metrics without TLS are common, so there is no warning.
         let (_, warnings) = with(&["--listen-metrics-urls=http://127.0.0.1:3"]);
         assert_eq!(warnings, Vec::<String>::new());
@@ -549,6 +594,7 @@ mod tests {
                 tls13: true
             }
         );
+
         let (config, warnings) = with(&[
             "--cipher-suites=TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,\
              TLS_RSA_WITH_RC4_128_SHA,TLS_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
@@ -562,6 +608,7 @@ mod tests {
             warnings.len() == 1 && warnings[0].contains("TLS_RSA_WITH_RC4_128_SHA is too weak"),
             "{warnings:?}"
         );
+
         let (config, warnings) = with(&["--cipher-suites=TLS_AES_128_GCM_SHA256"]);
         assert_eq!(
             config.client_tls.unwrap().protocols,
@@ -574,6 +621,7 @@ mod tests {
             warnings.len() == 1 && warnings[0].contains("only TLS 1.3"),
             "{warnings:?}"
         );
+
         for (flags, code) in [
             (&["--tls-min-version=TLS1.1"][..], 2),
             (&["--tls-max-version=SSL3"], 2),

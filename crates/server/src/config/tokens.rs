@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use stentor_node::TokenKind;
 #[cfg(feature = "jwt")]
-use stentor_node::{Jwt, JwtSettings, Key};
+use stentor_node::{Jwt, JwtKey, JwtSettings};
 
 use super::error::{ConfigError, usage};
+use super::flags;
 use super::values::Values;
 
 /// The costs that bcrypt supports.
-const COSTS: std::ops::RangeInclusive<u64> = 4..=31;
+const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 
 /// Returns the kind of tokens that users get.
 ///
@@ -20,8 +21,9 @@ pub(super) fn tokens(
     values: &Values,
     warnings: &mut Vec<String>,
 ) -> Result<TokenKind, ConfigError> {
-    let text = values.text("auth-token");
+    let text = values.text(flags::AUTH_TOKEN);
     let (kind, options) = text.split_once(',').unwrap_or((text, ""));
+
     match kind {
         "simple" => {
             if !options.is_empty() {
@@ -29,9 +31,8 @@ pub(super) fn tokens(
                     "--auth-token: simple tokens have no options, so {options} has no effect"
                 ));
             }
-            Ok(TokenKind::Simple(Duration::from_secs(
-                values.uint("auth-token-ttl").max(1),
-            )))
+            let ttl_seconds = values.uint(flags::AUTH_TOKEN_TTL).max(1);
+            Ok(TokenKind::Simple(Duration::from_secs(ttl_seconds)))
         }
         "jwt" => jwt(options, warnings),
         _ => Err(usage!(
@@ -45,9 +46,11 @@ pub(super) fn tokens(
 /// # Errors
 /// Returns an error if bcrypt doesn't support the cost.
 pub(super) fn bcrypt_cost(values: &Values) -> Result<u32, ConfigError> {
-    let cost = values.uint("bcrypt-cost");
-    let valid = u32::try_from(cost).ok().filter(|_| COSTS.contains(&cost));
-    valid.ok_or_else(|| usage!("--bcrypt-cost={cost} must be from 4 to 31"))
+    let cost = values.uint(flags::BCRYPT_COST);
+    match u32::try_from(cost) {
+        Ok(cost) if COSTS.contains(&cost) => Ok(cost),
+        _ => Err(usage!("--bcrypt-cost={cost} must be from 4 to 31")),
+    }
 }
 
 #[cfg(not(feature = "jwt"))]
@@ -59,11 +62,6 @@ fn jwt(_: &str, _: &mut Vec<String>) -> Result<TokenKind, ConfigError> {
 
 #[cfg(feature = "jwt")]
 fn jwt(options: &str, warnings: &mut Vec<String>) -> Result<TokenKind, ConfigError> {
-    let read = |path: &str| {
-        std::fs::read(path)
-            .map(Key)
-            .map_err(|error| usage!("--auth-token=jwt: {path} can't be read: {error}"))
-    };
     let mut settings = JwtSettings {
         sign_method: String::new(),
         public_key: None,
@@ -71,19 +69,20 @@ fn jwt(options: &str, warnings: &mut Vec<String>) -> Result<TokenKind, ConfigErr
         ttl: Duration::from_secs(300),
         audience: None,
     };
+
     for option in options.split(',').filter(|option| !option.is_empty()) {
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
         match name {
-            // As in etcd.
+            // etcd also ignores these options if they are empty.
             "pub-key" | "priv-key" | "ttl" if value.is_empty() => {}
             "sign-method" => value.clone_into(&mut settings.sign_method),
-            "pub-key" => settings.public_key = Some(read(value)?),
-            "priv-key" => settings.private_key = Some(read(value)?),
+            "pub-key" => settings.public_key = Some(read_key(value)?),
+            "priv-key" => settings.private_key = Some(read_key(value)?),
             // An empty value is left over from a template, and must not turn off the check.
             "aud" if value.is_empty() => return Err(usage!("--auth-token=jwt: aud is empty")),
             "aud" => settings.audience = Some(value.to_owned()),
             "ttl" => {
-                settings.ttl = stentor_proto::parse_duration(value)
+                settings.ttl = stentor_conventions::parse_duration(value)
                     .map_err(|error| usage!("--auth-token=jwt: ttl={value}: {error}"))?;
             }
             _ => warnings.push(format!(
@@ -91,12 +90,21 @@ fn jwt(options: &str, warnings: &mut Vec<String>) -> Result<TokenKind, ConfigErr
             )),
         }
     }
+
     if settings.sign_method.is_empty() {
         return Err(usage!(
             "--auth-token=jwt: sign-method is missing, for example sign-method=RS256"
         ));
     }
-    // Reports invalid keys before anything is started.
+
+    // Parse the keys now, so that invalid ones are reported before anything starts.
     Jwt::new(&settings).map_err(|error| usage!("--auth-token=jwt: {error}"))?;
     Ok(TokenKind::Jwt(settings))
+}
+
+#[cfg(feature = "jwt")]
+fn read_key(path: &str) -> Result<JwtKey, ConfigError> {
+    std::fs::read(path)
+        .map(JwtKey)
+        .map_err(|error| usage!("--auth-token=jwt: {path} can't be read: {error}"))
 }

@@ -1,6 +1,7 @@
 //! Settings of distributed tracing.
 
 use super::error::{ConfigError, usage};
+use super::flags;
 use super::values::Values;
 
 /// The sampling rate at which every call is traced.
@@ -24,19 +25,21 @@ pub(super) fn traces(
     values: &Values,
     warnings: &mut Vec<String>,
 ) -> Result<Option<TraceConfig>, ConfigError> {
-    let rate = values.text("distributed-tracing-sampling-rate");
-    let instance_id = match values.text("distributed-tracing-instance-id") {
-        "" => values.text("name"),
+    // These flags are read even if tracing is disabled, since an embedded server reports unread flags.
+    let instance_id = match values.text(flags::DISTRIBUTED_TRACING_INSTANCE_ID) {
+        "" => values.text(flags::NAME),
         id => id,
     };
     let config = TraceConfig {
-        url: url(values.text("distributed-tracing-address")),
-        service_name: values.text("distributed-tracing-service-name").to_owned(),
+        url: url(values.text(flags::DISTRIBUTED_TRACING_ADDRESS)),
+        service_name: values
+            .text(flags::DISTRIBUTED_TRACING_SERVICE_NAME)
+            .to_owned(),
         instance_id: instance_id.to_owned(),
-        sampling_ratio: rate.parse().unwrap_or(0.0) / MILLION,
+        sampling_ratio: values.float(flags::DISTRIBUTED_TRACING_SAMPLING_RATE) / MILLION,
     };
 
-    if !values.bool("enable-distributed-tracing") {
+    if !values.bool(flags::ENABLE_DISTRIBUTED_TRACING) {
         return Ok(None);
     }
     if !(0.0..=1.0).contains(&config.sampling_ratio) {
@@ -44,6 +47,7 @@ pub(super) fn traces(
             "--distributed-tracing-sampling-rate must be between 0 and {MILLION}"
         ));
     }
+
     if !cfg!(feature = "otlp") {
         warnings.push(
             "--enable-distributed-tracing has no effect in this build: use a release, or enable the feature `otlp` \
@@ -51,7 +55,8 @@ pub(super) fn traces(
         );
         return Ok(None);
     }
-    // etcd starts with any address, so this is no error.
+
+    // Only warn, since etcd starts with any address.
     if !config.url.starts_with("http://") && !config.url.starts_with("unix:") {
         warnings.push(
             "distributed tracing is disabled, since traces are sent without TLS: set --distributed-tracing-address \
@@ -62,7 +67,7 @@ pub(super) fn traces(
     Ok(Some(config))
 }
 
-/// Converts a target of gRPC, which etcd takes, to a URL.
+/// Converts an address in gRPC's target syntax, which etcd accepts, to a URL.
 fn url(address: &str) -> String {
     let address = address.strip_prefix("dns:///").unwrap_or(address);
     if address.contains("://") || address.starts_with("unix:") {
@@ -80,8 +85,8 @@ mod tests {
 
     fn enabled(rate: &str) -> Values {
         let mut values = Values::embedded();
-        values.derive("enable-distributed-tracing", "true");
-        values.derive("distributed-tracing-sampling-rate", rate);
+        values.derive(flags::ENABLE_DISTRIBUTED_TRACING, "true");
+        values.derive(flags::DISTRIBUTED_TRACING_SAMPLING_RATE, rate);
         values
     }
 
@@ -110,7 +115,7 @@ mod tests {
     #[test]
     fn an_address_with_tls_causes_a_warning() {
         let mut values = enabled("0");
-        values.derive("distributed-tracing-address", "https://collector:4317");
+        values.derive(flags::DISTRIBUTED_TRACING_ADDRESS, "https://collector:4317");
 
         let mut warnings = Vec::new();
         assert_eq!(traces(&values, &mut warnings).unwrap(), None);

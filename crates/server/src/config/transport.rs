@@ -4,15 +4,15 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use stentor_proto::grpc::methods::METHODS;
-use stentor_transport::{Keepalive, Settings, Url};
+use stentor_transport::{Keepalive, TransportSettings, Url};
 
 use super::Config;
 
 /// Number of bytes by which a message may exceed the maximum size of a write.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
-/// Silence after which a member's connection is pinged. One that has lost power while sending a store would block other
-/// transfers.
+/// Idle time after which a member's connection is pinged. Without pings, a member that loses power while it sends a
+/// copy of its store would block other transfers.
 const PEER_PING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Paths of the methods whose calls are never reported as slow.
@@ -64,26 +64,30 @@ impl Config {
     }
 
     /// Returns the settings for connections of clients.
-    pub fn client_transport(&self) -> Settings {
-        Settings {
-            // The largest number means that there is no limit, as in etcd.
-            max_concurrent_streams: Some(self.max_concurrent_streams)
-                .filter(|max| *max != u32::MAX),
+    pub fn client_transport(&self) -> TransportSettings {
+        // The largest number means that there is no limit, as in etcd.
+        let max_concurrent_streams = match self.max_concurrent_streams {
+            u32::MAX => None,
+            max => Some(max),
+        };
+
+        TransportSettings {
+            max_concurrent_streams,
             keepalive: self.keepalive,
             max_message_bytes: self.max_message_bytes(),
             max_buffer_bytes: self.node.memory.buffer_bytes,
             slow_call: self.warning_unary_request_duration,
             waiting_calls: &WAITING,
             urgent_calls: URGENT,
-            // Lets about 900 uploads wait, each of which may fill its window.
+            // Sized so that the memory budget holds about 900 waiting uploads with full windows.
             stream_window_bytes: (self.node.memory.buffer_bytes / 2048)
                 .clamp(64 << 10, MAX_CLIENT_WINDOW_BYTES) as u32,
         }
     }
 
     /// Returns the settings for connections of other members.
-    pub fn peer_transport(&self) -> Settings {
-        Settings {
+    pub fn peer_transport(&self) -> TransportSettings {
+        TransportSettings {
             max_concurrent_streams: None,
             // Members may ping as often as they like.
             keepalive: Keepalive {
@@ -95,12 +99,13 @@ impl Config {
             waiting_calls: &[],
             urgent_calls: &[],
             stream_window_bytes: self.link_window_bytes() as u32,
-            // The budget has the same size, but is separate, so that clients can't cause members to be disconnected.
+            // Peers get a separate memory budget of the same size, so that clients can't cause members to be
+            // disconnected.
             ..self.client_transport()
         }
     }
 
-    /// Returns a flow control window that fills a distant link.
+    /// Returns a flow control window that is large enough to saturate a link with a long round trip.
     fn link_window_bytes(&self) -> usize {
         self.node
             .memory

@@ -1,26 +1,25 @@
 //! Moves the files of a damaged member into a folder, so that it can start again without them.
 //!
-//! The folder is named [`MOVING`] until it is complete, and is part of the member until then. A member doesn't start
-//! while that exists, and the next repair continues to fill it. It has the layout of a data directory. Files of a log on
-//! another file system go to a folder of the same name in the log's directory.
+//! The folder has the layout of a data directory. Until it is complete, it is named [`MOVING`] and lives in [`MEMBER`].
+//! A member refuses to start while such a folder exists, and the next repair resumes filling it. If the log is on
+//! another file system, its files go to a folder of the same name in the log's directory.
 //!
-//! A complete folder leaves [`MEMBER`], so that it survives when an operator replaces or deletes that.
+//! A complete folder is moved out of [`MEMBER`], so that it survives when an operator replaces or deletes [`MEMBER`].
 
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use stentor_proto::durable::sync;
-use stentor_proto::layout::{DAMAGED, LOG, LOST_WRITES, MEMBER};
-use stentor_proto::snapshot::MEMBER_FILE;
+use stentor_conventions::durable::sync;
+use stentor_conventions::layout::{DAMAGED, LOG, LOST_WRITES, MEMBER, MEMBER_FILE};
 use stentor_raft::log;
 
 use super::files::{create_private, names, unless_missing};
-use super::member_file::{Found, MemberFile};
+use super::member_file::{MemberFile, MemberFileState};
 use super::{history, stores};
 
-/// Note in the file `identity` of data with lost writes. It gives the folder its name even after an interruption, and
-/// keeps a server from starting there without a salvage.
+/// Damage note in the file `identity`, for data with writes that the cluster lacks. It selects the folder's name, even
+/// if the move is interrupted, and keeps a server from starting on the data without a salvage.
 pub(super) const LOST_WRITES_NOTE: &str = "the cluster has continued without some of these writes";
 
 /// Name of the folder until it is complete.
@@ -36,7 +35,8 @@ pub(crate) fn lost_writes(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
     folders(data_dir, LOST_WRITES)
 }
 
-/// Returns the complete folders with a prefix, including those that [`move_out`] had to leave, oldest first.
+/// Returns the complete folders whose names start with `prefix`, oldest first. This includes folders that [`move_out`]
+/// had to leave in [`MEMBER`].
 fn folders(data_dir: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
     let mut folders = Vec::new();
     for directory in [data_dir, &data_dir.join(MEMBER)] {
@@ -46,114 +46,129 @@ fn folders(data_dir: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
             }
         }
     }
+
     folders.sort_by(|a, b| a.file_name().cmp(&b.file_name()));
     Ok(folders)
 }
 
 /// Returns the names of the stores and the archive, and of the log's end marker.
-fn parts(path: &Path) -> io::Result<Vec<String>> {
-    let is_part = |name: &String| {
+fn data_entries(path: &Path) -> io::Result<Vec<String>> {
+    let mut entries = names(path)?;
+    entries.retain(|name| {
         stores::is_part(name) || name == history::HISTORY || name == log::END_MARKER
-    };
-    Ok(names(path)?.into_iter().filter(is_part).collect())
+    });
+    Ok(entries)
 }
 
 /// Returns whether a store or the archive is still open, in any process.
 pub(super) fn is_any_open(path: &Path) -> io::Result<bool> {
-    Ok(parts(path)?
+    Ok(data_entries(path)?
         .iter()
         .any(|name| stores::is_open(&path.join(name))))
 }
 
-/// Moves the data of a member aside, and replaces its file `identity` by `next`. Other files, such as certificates,
-/// stay. Returns the folder, unless there was nothing to move.
+/// Moves a member's data into a new folder, and replaces its file `identity` with `next_identity`. Other files, such as
+/// certificates, stay. Returns the folder, or `None` if there was nothing to move.
 pub(super) fn set_aside(
     data_dir: &Path,
     log: &Path,
-    next: &MemberFile,
+    next_identity: &MemberFile,
 ) -> io::Result<Option<PathBuf>> {
-    let path = &data_dir.join(MEMBER);
-    let moving = path.join(MOVING);
-    let target = moving.join(MEMBER);
+    let member = &data_dir.join(MEMBER);
+    let moving = member.join(MOVING);
+    let moved_member = moving.join(MEMBER);
     let moving_log = log.join(MOVING);
-    let parts = parts(path)?;
+    let entries = data_entries(member)?;
     let mut log_files = names(log)?;
     log_files.retain(|name| log::is_log_file(name));
-    if parts.is_empty() && log_files.is_empty() && !moving.try_exists()? {
-        return next.write(path).map(|()| None);
+    if entries.is_empty() && log_files.is_empty() && !moving.try_exists()? {
+        next_identity.write(member)?;
+        return Ok(None);
     }
 
-    // The folder comes first: while it exists, no start takes the remaining files for a new or an intact member.
+    // Create the folder first. While it exists, no start mistakes the remaining files for a new or an intact member.
     create_private(&moving)?;
-    create_private(&target)?;
-    // After an interruption, the folder has the original file, which the note below must not replace.
-    if !target.join(MEMBER_FILE).try_exists()? {
-        unless_missing(fs::rename(path.join(MEMBER_FILE), target.join(MEMBER_FILE)))?;
+    create_private(&moved_member)?;
+    // If an earlier attempt already moved the original `identity`, don't overwrite it with the note written below.
+    if !moved_member.join(MEMBER_FILE).try_exists()? {
+        unless_missing(fs::rename(
+            member.join(MEMBER_FILE),
+            moved_member.join(MEMBER_FILE),
+        ))?;
     }
-    // If the move is interrupted, the next start finds the peers here, and doesn't use the remaining files.
-    MemberFile {
+    // Leave a note of damage. If the move is interrupted, the next start then refuses the remaining files, and finds
+    // the peer URLs for another repair in the note.
+    let interrupted = MemberFile {
         damage: Some("a repair was interrupted".to_owned()),
-        ..next.clone()
-    }
-    .write(path)?;
+        ..next_identity.clone()
+    };
+    interrupted.write(member)?;
 
-    move_all(&parts, path, &target)?;
-    match move_all(&log_files, log, &target.join(LOG)) {
+    move_all(&entries, member, &moved_member)?;
+    match move_all(&log_files, log, &moved_member.join(LOG)) {
         Err(error) if error.kind() == ErrorKind::CrossesDevices => {
             move_all(&log_files, log, &moving_log)?
         }
         moved => moved?,
     }
 
-    let name = match MemberFile::read(&target)? {
-        Found::Valid(file) if file.damage.as_deref() == Some(LOST_WRITES_NOTE) => {
-            new_name(LOST_WRITES)
-        }
-        _ => new_name(DAMAGED),
-    };
-    // The folder in the data directory is renamed last, since only that one makes the next repair continue.
-    if log != path {
+    let name = new_name(folder_prefix(&moved_member)?);
+    // Rename the folder in the log's directory first, since only the name `MOVING` in the data directory makes the next
+    // repair resume.
+    if log != member {
         unless_missing(fs::rename(moving_log, log.join(&name)))?;
         sync(log)?;
     }
     let folder = move_out(data_dir, &moving, &name)?;
 
-    // Only now is no old file left that a start could use.
-    next.write(path)?;
+    // All old files are gone, so the note of damage can be removed.
+    next_identity.write(member)?;
     Ok(Some(folder))
 }
 
-/// Moves only these stores from the directory `path` into a new folder, as far as they still exist.
+/// Chooses the prefix of a folder's name from the file `identity` that was moved into its subdirectory `member`.
+fn folder_prefix(member: &Path) -> io::Result<&'static str> {
+    match MemberFile::read(member)? {
+        MemberFileState::Valid(file) if file.damage.as_deref() == Some(LOST_WRITES_NOTE) => {
+            Ok(LOST_WRITES)
+        }
+        _ => Ok(DAMAGED),
+    }
+}
+
+/// Moves the given stores from the directory `path` into a new folder. Skips stores that no longer exist.
 pub(super) fn set_stores_aside(data_dir: &Path, path: &Path, stores: &[PathBuf]) -> io::Result<()> {
-    let mut left = names(path)?;
-    left.retain(|name| stores.contains(&path.join(name)));
-    if left.is_empty() {
+    let mut existing = names(path)?;
+    existing.retain(|name| stores.contains(&path.join(name)));
+    if existing.is_empty() {
         return Ok(());
     }
 
     let name = new_name(DAMAGED);
     let folder = data_dir.join(MEMBER).join(&name);
     create_private(&folder)?;
-    move_all(&left, path, &folder.join(MEMBER))?;
+    move_all(&existing, path, &folder.join(MEMBER))?;
     let folder = move_out(data_dir, &folder, &name)?;
 
     tracing::warn!(folder = %folder.display(), "moved the damaged store aside. Keep it until you have found the cause");
     Ok(())
 }
 
-/// Gives a complete folder in [`MEMBER`] its name and its place beside that. Returns its new path.
+/// Moves a complete folder from [`MEMBER`] up into the data directory, under `name`. Returns its new path.
 fn move_out(data_dir: &Path, folder: &Path, name: &str) -> io::Result<PathBuf> {
     let member = data_dir.join(MEMBER);
     let mut target = data_dir.join(name);
     match fs::rename(folder, &target) {
         Ok(()) => sync(data_dir)?,
-        // If `member` is a volume of its own, the directory around it may be small, or vanish with a container.
+        // `member` is a separate volume. Keep the folder on it, since the parent directory may be small, or vanish with
+        // its container.
         Err(error) if error.kind() == ErrorKind::CrossesDevices => {
             target = member.join(name);
             fs::rename(folder, &target)?;
         }
         Err(error) => return Err(error),
     }
+
     sync(&member)?;
     Ok(target)
 }
@@ -167,15 +182,17 @@ fn new_name(prefix: &str) -> String {
 
 fn move_all(names: &[String], from: &Path, to: &Path) -> io::Result<()> {
     create_private(to)?;
+
     for name in names {
-        // Renaming would replace a file of the same name, which an operator may have put back after an interruption.
+        // Never overwrite a file. A name can occur twice if an operator put a file back after an interruption.
         let mut target = to.join(name);
         while unless_missing(fs::symlink_metadata(&target))?.is_some() {
             target.as_mut_os_string().push(".again");
         }
         fs::rename(from.join(name), target)?;
     }
-    // The new names are synced before the removal of the old ones, so that each file keeps at least one.
+
+    // Sync the target directory first, so that after a crash each file exists in at least one of the two.
     sync(to)?;
     sync(from)
 }
@@ -221,6 +238,7 @@ mod tests {
             let path = &member(data_dir);
             let log = &folder.path().join("wal");
             fill(path, log);
+
             let target = member(&path.join(MOVING));
             for name in [MEMBER_FILE, "history", log::END_MARKER, "store"]
                 .into_iter()
@@ -275,7 +293,7 @@ mod tests {
         );
         assert_eq!(
             MemberFile::read(path).unwrap(),
-            Found::Valid(MemberFile::default())
+            MemberFileState::Valid(MemberFile::default())
         );
     }
 }

@@ -8,14 +8,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use stentor_conventions::durable;
 use stentor_mvcc::engine::EngineError;
-use stentor_node::{Memory, Storage};
-use stentor_proto::durable;
+use stentor_node::{MemorySizes, Storage};
 
 use super::files::{create_private, unless_missing};
 use super::{
-    Contents, DataDirError, Fault, IfMissing, MEMBER, aside, default_log, history, keep_etcd_out,
-    lock, stores,
+    Contents, DataDirError, DataDirFault, IfMissing, MEMBER, aside, default_log, history,
+    lock_and_keep_etcd_out, stores,
 };
 use crate::os::fd_limit::DescriptorShare;
 
@@ -23,26 +23,27 @@ use crate::os::fd_limit::DescriptorShare;
 pub(super) const CACHE: &str = "journal-cache";
 
 /// Maximum number of damaged caches that are kept, so that a member which keeps restarting doesn't fill its disk.
-const MAX_DAMAGED: usize = 3;
+const MAX_DAMAGED_CACHES: usize = 3;
 
-/// Name of a file in the cache that describes damage which a start might not find again.
-const DAMAGE: &str = "damage";
+/// Name of a file in the cache that records damage, since the next start might not detect that damage by itself.
+const DAMAGE_NOTE: &str = "damage";
 
-/// The data directory of a member on a journal, which no other process can use meanwhile.
-pub(crate) struct Cache {
+/// The data directory of a member on a journal. It is locked against other processes while this value exists.
+pub(crate) struct CacheDir {
     path: PathBuf,
     /// The folder [`MEMBER`].
     member: PathBuf,
     _lock: File,
 }
 
-impl Cache {
+impl CacheDir {
     /// Checks that a directory is new, or has a cache. Changes nothing.
     pub(crate) fn check(path: &Path) -> Result<(), DataDirError> {
         let contents = match Contents::of(path, &default_log(path)) {
             Err(DataDirError::OfJournal { .. }) => return Ok(()),
             contents => contents?,
         };
+
         if contents.awaits_restore() {
             Err(DataDirError::RestoreIntoJournal {
                 path: path.to_path_buf(),
@@ -57,13 +58,13 @@ impl Cache {
     }
 
     /// Locks the directory, and creates it if it is missing.
-    pub(crate) fn lock(path: &Path) -> Result<Cache, DataDirError> {
-        Cache::check(path)?;
+    pub(crate) fn lock(path: &Path) -> Result<CacheDir, DataDirError> {
+        CacheDir::check(path)?;
+
         let member = path.join(MEMBER);
-        let lock = lock(path)
-            .and_then(|lock| keep_etcd_out(&member).map(|()| lock))
-            .map_err(|cause| DataDirError::io(path, cause).or_wrong_owner(&[path]))?;
-        Ok(Cache {
+        let lock = lock_and_keep_etcd_out(path)
+            .map_err(|cause| DataDirError::io_or_wrong_owner(path, cause))?;
+        Ok(CacheDir {
             path: path.to_path_buf(),
             member,
             _lock: lock,
@@ -73,72 +74,73 @@ impl Cache {
     /// Opens the store, and creates it if there is none.
     pub(crate) fn open(
         &self,
-        memory: Memory,
+        memory: MemorySizes,
         descriptors: DescriptorShare,
     ) -> Result<Storage, DataDirError> {
         let cache = self.member.join(CACHE);
-        let failed = |cause| self.failed(cause);
-        create_private(&cache).map_err(failed)?;
-        if let Some(damage) = unless_missing(fs::read(cache.join(DAMAGE))).map_err(failed)? {
-            return Err(Fault::Noted(String::from_utf8_lossy(&damage).into_owned()).into());
+        create_private(&cache).map_err(|cause| self.io_error(cause))?;
+
+        let note = unless_missing(fs::read(cache.join(DAMAGE_NOTE)));
+        if let Some(damage) = note.map_err(|cause| self.io_error(cause))? {
+            return Err(DataDirFault::Noted(String::from_utf8_lossy(&damage).into_owned()).into());
         }
-        // The cache has no log of Raft, yet must show after a crash what the database has lost. So it uses the engine's
-        // log: frequent flushes would each leave a table.
+
+        // Enable the engine's own write-ahead log. There is no Raft log, but the cache must keep its writes across a
+        // crash to reveal data that the database has lost. Flushing often instead would create many small tables.
         let mut options = stores::options(memory, descriptors);
         options.write_ahead_log = true;
         let (engine, received) = stores::open(&self.path, &cache, IfMissing::Create, options)
             .map_err(|error| match error {
                 EngineError::NeedsLog(_) => {
-                    Fault::Noted("the cache has an earlier format".to_owned()).into()
+                    DataDirFault::Noted("the cache has an earlier format".to_owned()).into()
                 }
                 error => DataDirError::from(error).or_wrong_owner(&[&cache]),
             })?;
+
         Ok(Storage {
             engine,
             // The log is in the database.
-            log: Arc::new(stentor_raft::log::memory::Disk::new()),
+            log: Arc::new(stentor_raft::log::memory::MemoryLogDisk::new()),
             received: Arc::new(received),
             archive: Arc::new(history::HistoryDir::of(&cache)),
         })
     }
 
-    /// Returns whether a store or the archive is still open. RocksDB writes to its path until then.
+    /// Returns whether a store or the archive is still open. RocksDB writes to its directory until it is closed.
     pub(crate) fn is_open(&self) -> Result<bool, DataDirError> {
-        aside::is_any_open(&self.member.join(CACHE)).map_err(|cause| self.failed(cause))
+        aside::is_any_open(&self.member.join(CACHE)).map_err(|cause| self.io_error(cause))
     }
 
     /// Makes later attempts to open this cache fail.
     pub(crate) fn note_damage(&self, damage: &dyn std::error::Error) -> Result<(), DataDirError> {
-        durable::replace(
-            &self.member.join(CACHE).join(DAMAGE),
-            damage.to_string().as_bytes(),
-            0o666,
-        )
-        .map_err(|cause| self.failed(cause))
+        let note = self.member.join(CACHE).join(DAMAGE_NOTE);
+        durable::replace(&note, damage.to_string().as_bytes(), 0o666)
+            .map_err(|cause| self.io_error(cause))
     }
 
-    /// Moves a damaged cache aside, which must be closed. It can't be compared with the journal, so it may have writes
-    /// that the database lacks.
+    /// Moves a damaged cache aside; it must be closed. It isn't deleted, since it can't be compared with the journal
+    /// and so may contain writes that the database lacks.
     pub(crate) fn set_aside(&self) -> Result<(), DataDirError> {
-        let failed = |cause| self.failed(cause);
-        if aside::earlier(&self.path).map_err(failed)?.len() >= MAX_DAMAGED {
+        let earlier = aside::earlier(&self.path).map_err(|cause| self.io_error(cause))?;
+        if earlier.len() >= MAX_DAMAGED_CACHES {
             return Err(DataDirError::DamagedTooOften {
                 path: self.path.clone(),
             });
         }
+
         aside::set_stores_aside(&self.path, &self.member, &[self.member.join(CACHE)])
-            .map_err(failed)
+            .map_err(|cause| self.io_error(cause))
     }
 
-    fn failed(&self, cause: io::Error) -> DataDirError {
-        DataDirError::io(&self.path, cause).or_wrong_owner(&[&self.path])
+    fn io_error(&self, cause: io::Error) -> DataDirError {
+        DataDirError::io_or_wrong_owner(&self.path, cause)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::tests::member;
-    use super::super::{DataDir, SNAPSHOT, files};
+    use super::super::{DataDir, SNAPSHOT, StartMode, files};
     use super::*;
 
     #[test]
@@ -146,12 +148,13 @@ mod tests {
         let cache = tempfile::tempdir().unwrap();
         let raft = tempfile::tempdir().unwrap();
         let for_raft = |path: &Path| {
-            DataDir::lock(path, &default_log(path))
-                .and_then(|directory| directory.open(false, Memory::of(0), DescriptorShare::All))
+            DataDir::lock(path, &default_log(path)).and_then(|directory| {
+                directory.open(StartMode::Normal, MemorySizes::of(0), DescriptorShare::All)
+            })
         };
-        Cache::lock(cache.path())
+        CacheDir::lock(cache.path())
             .unwrap()
-            .open(Memory::of(0), DescriptorShare::All)
+            .open(MemorySizes::of(0), DescriptorShare::All)
             .unwrap();
         for_raft(raft.path()).unwrap();
         let before = [&cache, &raft].map(|folder| files::names(&member(folder.path())).unwrap());
@@ -161,7 +164,7 @@ mod tests {
             Err(DataDirError::OfJournal { .. })
         ));
         assert!(matches!(
-            Cache::lock(raft.path()),
+            CacheDir::lock(raft.path()),
             Err(DataDirError::OfRaft { .. })
         ));
         assert_eq!(
@@ -178,7 +181,7 @@ mod tests {
         ] {
             let folder = tempfile::tempdir().unwrap();
             fs::write(member(folder.path()).join(name), "").unwrap();
-            let refused = Cache::lock(folder.path()).err().unwrap().to_string();
+            let refused = CacheDir::lock(folder.path()).err().unwrap().to_string();
             assert!(refused.contains(says), "{refused}");
         }
     }
@@ -186,35 +189,42 @@ mod tests {
     #[test]
     fn a_damaged_cache_is_kept_but_not_opened_again() {
         let folder = tempfile::tempdir().unwrap();
-        let cache = Cache::lock(folder.path()).unwrap();
+        let cache = CacheDir::lock(folder.path()).unwrap();
         assert!(matches!(
-            Cache::lock(folder.path()),
+            CacheDir::lock(folder.path()),
             Err(DataDirError::InUse { .. })
         ));
-        let storage = cache.open(Memory::of(0), DescriptorShare::All).unwrap();
+
+        let storage = cache
+            .open(MemorySizes::of(0), DescriptorShare::All)
+            .unwrap();
         assert!(cache.is_open().unwrap());
         drop(storage);
-        cache.note_damage(&Fault::StoreEmpty).unwrap();
+
+        cache.note_damage(&DataDirFault::StoreEmpty).unwrap();
         assert!(
             cache
-                .open(Memory::of(0), DescriptorShare::All)
+                .open(MemorySizes::of(0), DescriptorShare::All)
                 .err()
                 .unwrap()
                 .is_damage()
         );
+
         cache.set_aside().unwrap();
-        cache.open(Memory::of(0), DescriptorShare::All).unwrap();
+        cache
+            .open(MemorySizes::of(0), DescriptorShare::All)
+            .unwrap();
         assert!(
             aside::earlier(folder.path()).unwrap()[0]
                 .join(MEMBER)
                 .join(CACHE)
-                .join(DAMAGE)
+                .join(DAMAGE_NOTE)
                 .exists()
         );
 
-        (1..MAX_DAMAGED).for_each(|number| {
-            fs::create_dir(folder.path().join(format!("damaged.{number}"))).unwrap()
-        });
+        for number in 1..MAX_DAMAGED_CACHES {
+            fs::create_dir(folder.path().join(format!("damaged.{number}"))).unwrap();
+        }
         assert!(matches!(
             cache.set_aside(),
             Err(DataDirError::DamagedTooOften { .. })

@@ -3,22 +3,23 @@
 use std::io;
 use std::path::Path;
 
-use stentor_proto::placeholder;
-use stentor_proto::snapshot::MEMBER_FILE;
+use stentor_conventions::layout::MEMBER_FILE;
+use stentor_conventions::placeholder;
 use stentor_raft::log;
 
 use super::cache::CACHE;
-use super::member_file::{FORMAT, Found, MemberFile, Ownership};
+use super::error::InDirectory as _;
+use super::member_file::{FORMAT, MemberFile, MemberFileState, Ownership};
 use super::{
-    DataDirError, Fault, LOCK, LOG, MEMBER, RESTORING, SNAPSHOT, TAKEN, aside, files, history,
-    salvage, stores,
+    DataDirError, DataDirFault, LOCK, LOG, MEMBER, RESTORING, SNAPSHOT, TAKEN, aside, files,
+    history, salvage, stores,
 };
 use crate::config::relay::COPY;
 
 /// The parts of a member's data that exist.
 #[derive(Debug)]
 pub(crate) struct Contents {
-    pub(super) member: Found,
+    pub(super) member: MemberFileState,
     /// True if there is a store, even an empty one, or a record of which store is the current one.
     pub(super) has_store: bool,
     /// True if there is a file of the log, or its end marker.
@@ -38,63 +39,90 @@ impl Contents {
     /// Fails if a directory can't be read, if etcd or a newer version has written to it, if files of a member are
     /// outside of their folder, or if it is a bare store, the cache of a journal, or the directory of a relay.
     pub(crate) fn of(path: &Path, log: &Path) -> Result<Contents, DataDirError> {
-        let unreadable = |directory| {
-            move |cause| DataDirError::io(directory, cause).or_wrong_owner(&[path, log])
-        };
-        let outside = files::names(path).map_err(unreadable(path))?;
-        if let Some(names) = misplaced(path, log, &outside) {
+        Contents::read(path, log).map_err(|error| error.or_wrong_owner(&[path, log]))
+    }
+
+    fn read(path: &Path, log: &Path) -> Result<Contents, DataDirError> {
+        let top_level_names = files::names(path).in_directory(path)?;
+        if let Some(names) = misplaced_names(path, log, &top_level_names) {
             let path = path.to_path_buf();
             return Err(DataDirError::Misplaced { path, names });
         }
 
         let folder = path.join(MEMBER);
-        let names = files::names(&folder).map_err(unreadable(path))?;
-        let log_names = files::names(log).map_err(unreadable(log))?;
-        let member = MemberFile::read(&folder).map_err(unreadable(path))?;
-        let has = |wanted: &str| names.iter().any(|name| name == wanted);
+        let member_names = files::names(&folder).in_directory(path)?;
+        let log_names = files::names(log).in_directory(log)?;
+        let member = MemberFile::read(&folder).in_directory(path)?;
         let contents = Contents {
-            has_lost_identity: member == Found::Missing
-                && has_traces(&folder).map_err(unreadable(path))?,
+            has_lost_identity: member == MemberFileState::Missing
+                && has_traces_of_use(&folder).in_directory(path)?,
             member,
-            has_store: names.iter().any(|name| stores::is_part(name)),
-            has_log: has(log::END_MARKER) || log_names.iter().any(|name| log::is_log_file(name)),
-            has_snapshot: has(SNAPSHOT) || has(TAKEN),
-            is_half_moved: has(aside::MOVING),
+            has_store: member_names.iter().any(|name| stores::is_part(name)),
+            has_log: has(&member_names, log::END_MARKER)
+                || log_names.iter().any(|name| log::is_log_file(name)),
+            has_snapshot: has(&member_names, SNAPSHOT) || has(&member_names, TAKEN),
+            is_half_moved: has(&member_names, aside::MOVING),
         };
 
-        let is_of_member = contents.is_of_member() || contents.has_log;
-        let has_only =
-            |kind: &str| !is_of_member && names.iter().any(|name| name.starts_with(kind));
-        let is_ours = contents.member != Found::Missing || contents.holds_keys();
-        let has_database = placeholder::has_real_database(&folder).map_err(unreadable(path))?;
-        let is_of_etcd =
-            !is_ours && (has_database || has_log_of_etcd(&folder).map_err(unreadable(path))?);
-        let is_store = ["FORMAT", "CURRENT"]
-            .iter()
-            .all(|wanted| outside.iter().any(|name| name == wanted));
+        contents.refuse_data_of_etcd(path)?;
+        contents.refuse_other_layouts(path, &member_names, &top_level_names)?;
+        Ok(contents)
+    }
 
+    /// Fails if the directory belongs to etcd, or if etcd's database has appeared in a directory of Stentor.
+    fn refuse_data_of_etcd(&self, path: &Path) -> Result<(), DataDirError> {
+        let folder = path.join(MEMBER);
+        let is_ours = self.member != MemberFileState::Missing || self.holds_keys();
+        let has_database = placeholder::has_real_database(&folder).in_directory(path)?;
+
+        if !is_ours && (has_database || has_log_of_etcd(&folder).in_directory(path)?) {
+            return Err(DataDirError::OfEtcd { path: path.into() });
+        }
+        if has_database {
+            return Err(DataDirError::UsedByEtcd { path: path.into() });
+        }
+        Ok(())
+    }
+
+    /// Refuses a newer format, the cache of a journal, the copy of a relay, and a bare store. `member_names` lists the
+    /// folder [`MEMBER`], and `top_level_names` lists the data directory.
+    fn refuse_other_layouts(
+        &self,
+        path: &Path,
+        member_names: &[String],
+        top_level_names: &[String],
+    ) -> Result<(), DataDirError> {
         let path = path.to_path_buf();
-        match contents.member {
-            _ if is_of_etcd => Err(DataDirError::OfEtcd { path }),
-            _ if has_database => Err(DataDirError::UsedByEtcd { path }),
-            Found::Newer(found) => Err(DataDirError::TooNew {
+        if let MemberFileState::Newer(found) = self.member {
+            return Err(DataDirError::TooNew {
                 path,
                 found,
                 supported: FORMAT,
-            }),
-            _ if has_only(CACHE) => Err(DataDirError::OfJournal { path }),
-            _ if has_only(COPY) => Err(DataDirError::OfRelay { path }),
-            // `stentor-watch` would refuse its directory once the files of a member are in it.
-            _ if contents.is_new() && is_store => Err(DataDirError::OfStore { path }),
-            _ => Ok(contents),
+            });
         }
+
+        if !self.is_of_member() && !self.has_log {
+            if member_names.iter().any(|name| name.starts_with(CACHE)) {
+                return Err(DataDirError::OfJournal { path });
+            }
+            if member_names.iter().any(|name| name.starts_with(COPY)) {
+                return Err(DataDirError::OfRelay { path });
+            }
+        }
+
+        // `stentor-watch` would refuse its directory once the files of a member are in it.
+        let is_bare_store = has(top_level_names, "FORMAT") && has(top_level_names, "CURRENT");
+        if self.is_new() && is_bare_store {
+            return Err(DataDirError::OfStore { path });
+        }
+        Ok(())
     }
 
     /// Returns whether nothing of a member exists. Only then may a cluster be created or joined.
     pub(crate) fn is_new(&self) -> bool {
-        let is_unnamed =
-            self.member == Found::Missing || self.member == Found::Valid(MemberFile::default());
-        is_unnamed && self.is_empty() && !self.has_lost_identity
+        let names_no_member = self.member == MemberFileState::Missing
+            || self.member == MemberFileState::Valid(MemberFile::default());
+        names_no_member && self.is_empty() && !self.has_lost_identity
     }
 
     /// Returns whether there is no file that could hold a write.
@@ -120,12 +148,12 @@ impl Contents {
     /// Returns the member that the file `identity` names.
     pub(crate) fn ownership(&self) -> Option<&Ownership> {
         match &self.member {
-            Found::Valid(file) => file.member.as_ref(),
+            MemberFileState::Valid(file) => file.member.as_ref(),
             _ => None,
         }
     }
 
-    /// Returns whether a start has got so far that there must be a complete store.
+    /// Returns whether a complete store must exist, because an earlier start got past creating it.
     pub(super) fn needs_store(&self) -> bool {
         self.has_log
             || self.has_lost_identity
@@ -134,39 +162,45 @@ impl Contents {
                 .is_some_and(|member| member.log_id.is_some())
     }
 
-    /// Returns the damage that shows without opening the store or the log.
-    pub(super) fn fault(&self) -> Option<Fault> {
+    /// Returns the damage that is visible without opening the store or the log.
+    pub(super) fn fault(&self) -> Option<DataDirFault> {
         match &self.member {
-            Found::Valid(MemberFile {
+            MemberFileState::Valid(MemberFile {
                 damage: Some(damage),
                 ..
-            }) => Some(Fault::Noted(damage.clone())),
-            Found::Invalid => Some(Fault::MemberFile),
-            _ if self.is_half_moved => Some(Fault::RepairInterrupted),
-            _ if self.needs_store() && !self.has_store => Some(Fault::StoreMissing),
+            }) => Some(DataDirFault::Noted(damage.clone())),
+            MemberFileState::Invalid => Some(DataDirFault::MemberFile),
+            _ if self.is_half_moved => Some(DataDirFault::RepairInterrupted),
+            _ if self.needs_store() && !self.has_store => Some(DataDirFault::StoreMissing),
             _ => None,
         }
     }
 }
 
-/// Returns those `names` of a data directory that belong in the folder [`MEMBER`], if there are any.
-fn misplaced(path: &Path, log: &Path, names: &[String]) -> Option<Vec<String>> {
-    let mut found = names.to_vec();
-    found.retain(|name| {
-        [
-            MEMBER_FILE,
-            log::END_MARKER,
-            SNAPSHOT,
-            TAKEN,
-            aside::MOVING,
-            CACHE,
-        ]
-        .contains(&name.as_str())
-            || name.starts_with(COPY)
-            || stores::is_part(name)
-    });
+fn has(names: &[String], wanted: &str) -> bool {
+    names.iter().any(|name| name == wanted)
+}
 
-    // Beside a member, a log is that of its --wal-dir, even if this command lacks the flag or spells it differently.
+/// Returns whether only a member, a cache or a copy has a file of this name.
+fn is_name_of_data(name: &str) -> bool {
+    let fixed_names = [
+        MEMBER_FILE,
+        log::END_MARKER,
+        SNAPSHOT,
+        TAKEN,
+        aside::MOVING,
+        CACHE,
+    ];
+    fixed_names.contains(&name) || name.starts_with(COPY) || stores::is_part(name)
+}
+
+/// Returns the top-level `names` of a data directory that belong in its folder [`MEMBER`], or `None` if there are none.
+fn misplaced_names(path: &Path, log: &Path, names: &[String]) -> Option<Vec<String>> {
+    let mut found = names.to_vec();
+    found.retain(|name| is_name_of_data(name));
+
+    // A log next to an existing member is assumed to be that member's --wal-dir, even if this command omits the flag or
+    // spells the path differently.
     let outer_log = path.join(LOG);
     let may_be_wal_dir = outer_log == log || path.join(MEMBER).join(MEMBER_FILE).exists();
     if !may_be_wal_dir && has_log_files(&outer_log) {
@@ -176,12 +210,13 @@ fn misplaced(path: &Path, log: &Path, names: &[String]) -> Option<Vec<String>> {
         return None;
     }
 
-    // These belong there too, but prove nothing alone.
-    let others = [history::HISTORY, history::SET_ASIDE, salvage::WORK, LOCK];
+    // These files belong in the folder too. They are only listed along with the others, since their names alone don't
+    // prove that they are a member's.
+    let related_names = [history::HISTORY, history::SET_ASIDE, salvage::WORK, LOCK];
     found.extend(
         names
             .iter()
-            .filter(|name| others.contains(&name.as_str()))
+            .filter(|name| related_names.contains(&name.as_str()))
             .cloned(),
     );
     Some(found)
@@ -192,9 +227,9 @@ pub(super) fn has_log_files(directory: &Path) -> bool {
     files::names(directory).is_ok_and(|names| names.iter().any(|name| log::is_log_file(name)))
 }
 
-/// Returns whether the folder [`MEMBER`] shows that it was used, apart from its store and its log.
-fn has_traces(folder: &Path) -> io::Result<bool> {
-    // `mv` puts a folder into an existing one of the same name.
+/// Returns whether the folder [`MEMBER`] contains signs of earlier use, other than a store or a log.
+fn has_traces_of_use(folder: &Path) -> io::Result<bool> {
+    // `MEMBER` itself is in the list because `mv` puts a folder into an existing one of the same name.
     for name in [
         placeholder::DATABASE,
         placeholder::WAL,

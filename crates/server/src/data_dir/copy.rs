@@ -4,21 +4,22 @@
 //! can't cost the data of a member.
 
 use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 
-use stentor_proto::durable;
+use stentor_conventions::durable;
 
-use super::{Contents, DataDirError, MEMBER, default_log, keep_etcd_out, lock};
+use super::{Contents, DataDirError, MEMBER, default_log, lock_and_keep_etcd_out};
 use crate::config::relay::COPY;
 use crate::os::files;
 
-/// Name of a copy that is being deleted, so that a part of it is never opened.
+/// Name that a copy has while it is being deleted, so that a partly deleted copy is never opened.
 const REMOVED: &str = "relay-copy.removed";
 
 /// Name of the file with the prefix of the copied keys, which is empty if all keys are copied.
 const PREFIX: &str = "relay-copy.prefix";
 
-/// The data directory of a relay, which no other process can use meanwhile.
+/// The data directory of a relay. It is locked against other processes while this value exists.
 pub(crate) struct CopyDir {
     /// The folder [`MEMBER`].
     member: PathBuf,
@@ -38,22 +39,32 @@ impl CopyDir {
     /// Locks the directory, and creates it if it is missing. Deletes a copy that was made with another prefix.
     pub(crate) fn lock(path: &Path, prefix: &str) -> Result<CopyDir, DataDirError> {
         CopyDir::check(path)?;
-        let failed = |cause| DataDirError::io(path, cause).or_wrong_owner(&[path]);
+
+        let lock = lock_and_keep_etcd_out(path)
+            .map_err(|cause| DataDirError::io_or_wrong_owner(path, cause))?;
         let directory = CopyDir {
             member: path.join(MEMBER),
-            _lock: lock(path).map_err(failed)?,
+            _lock: lock,
         };
-        let member = &directory.member;
-        keep_etcd_out(member).map_err(failed)?;
+        files::remove_all(&directory.member.join(REMOVED))
+            .map_err(|cause| DataDirError::io_or_wrong_owner(path, cause))?;
 
-        files::remove_all(&member.join(REMOVED)).map_err(failed)?;
-        let copied = files::unless_missing(fs::read(member.join(PREFIX))).map_err(failed)?;
+        let copied = directory
+            .copied_prefix()
+            .map_err(|cause| DataDirError::io_or_wrong_owner(path, cause))?;
         if copied.as_deref() != Some(prefix.as_bytes()) {
-            // The copy goes first. After a crash, the new prefix would otherwise vouch for keys that the copy lacks.
+            // Delete the copy before recording the new prefix. Otherwise a crash could leave the old copy labelled with
+            // a prefix whose keys it lacks.
             directory.remove()?;
-            durable::replace(&member.join(PREFIX), prefix.as_bytes(), 0o666).map_err(failed)?;
+            durable::replace(&directory.member.join(PREFIX), prefix.as_bytes(), 0o666)
+                .map_err(|cause| DataDirError::io_or_wrong_owner(path, cause))?;
         }
         Ok(directory)
+    }
+
+    /// Returns the prefix with which the copy was made, if there is a record of it.
+    fn copied_prefix(&self) -> io::Result<Option<Vec<u8>>> {
+        files::unless_missing(fs::read(self.member.join(PREFIX)))
     }
 
     /// Deletes the copy, which must be closed.

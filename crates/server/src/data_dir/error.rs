@@ -61,7 +61,7 @@ pub(crate) enum DataDirError {
         "can't restore from {path}: {why}. Prepare a new directory with `stentorctl snapshot restore FILE --data-dir DIR`"
     )]
     NotRestorable { path: PathBuf, why: &'static str },
-    /// The directory has as many damaged caches as it may.
+    /// The directory already holds the maximum number of damaged caches.
     #[error(
         "the cache is damaged, and {path} already has several damaged ones: check the disk and the memory of this machine. \
          Once another member has all the data, delete the folders `damaged.*` there"
@@ -136,7 +136,7 @@ pub(crate) enum DataDirError {
     OfRelay { path: PathBuf },
     /// The files don't form the data of one member.
     #[error(transparent)]
-    Damaged(#[from] Fault),
+    Damaged(#[from] DataDirFault),
     /// The store can't be opened.
     #[error(transparent)]
     Engine(#[from] EngineError),
@@ -145,9 +145,10 @@ pub(crate) enum DataDirError {
     Store(#[from] stentor_mvcc::Error),
 }
 
-/// Damage that shows in the data directory as a whole. The advice depends on the cluster, so the process adds it.
+/// Damage that is visible in the data directory as a whole. The messages contain no advice, since that depends on the
+/// cluster; the repair adds it.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Fault {
+pub(crate) enum DataDirFault {
     #[error("an earlier run has found damage: {0}")]
     Noted(String),
     #[error("the file `identity` is damaged")]
@@ -164,10 +165,21 @@ pub(crate) enum Fault {
     RepairInterrupted,
 }
 
+/// Adds the directory to the error of a file operation.
+pub(super) trait InDirectory<T> {
+    fn in_directory(self, path: &Path) -> Result<T, DataDirError>;
+}
+
+impl<T> InDirectory<T> for io::Result<T> {
+    fn in_directory(self, path: &Path) -> Result<T, DataDirError> {
+        self.map_err(|cause| DataDirError::io(path, cause))
+    }
+}
+
 impl DataDirError {
     pub(super) fn io(path: &Path, cause: io::Error) -> DataDirError {
         let path = path.to_path_buf();
-        // Only locks give these kinds without a code of the operating system.
+        // These kinds without an OS error code only come from a failed attempt to lock a file.
         match cause.kind() {
             io::ErrorKind::ResourceBusy | io::ErrorKind::WouldBlock
                 if cause.raw_os_error().is_none() =>
@@ -178,16 +190,20 @@ impl DataDirError {
         }
     }
 
-    /// Replaces a lack of permission by its cause, if a file in these directories belongs to another user.
+    /// Like [`DataDirError::io`], but explains a lack of permission if a file in `path` belongs to another user.
+    pub(super) fn io_or_wrong_owner(path: &Path, cause: io::Error) -> DataDirError {
+        DataDirError::io(path, cause).or_wrong_owner(&[path])
+    }
+
+    /// Turns a "permission denied" error into [`DataDirError::WrongOwner`] if a file in these directories belongs to
+    /// another user.
     pub(super) fn or_wrong_owner(self, directories: &[&Path]) -> DataDirError {
         // RocksDB reports errors as text.
         let is_denied = self.to_string().contains("Permission denied");
-        let owner = if is_denied {
-            WrongOwner::find(directories)
-        } else {
-            None
-        };
-        owner.map_or(self, DataDirError::WrongOwner)
+        if is_denied && let Some(owner) = WrongOwner::find(directories) {
+            return DataDirError::WrongOwner(owner);
+        }
+        self
     }
 
     /// Returns true if the error concerns only the store.
@@ -196,7 +212,7 @@ impl DataDirError {
             self,
             DataDirError::Engine(_)
                 | DataDirError::Store(_)
-                | DataDirError::Damaged(Fault::StoreMissing | Fault::StoreEmpty)
+                | DataDirError::Damaged(DataDirFault::StoreMissing | DataDirFault::StoreEmpty)
         )
     }
 

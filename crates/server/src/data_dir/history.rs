@@ -15,7 +15,7 @@ use crate::os::files;
 /// Name of the archive, which is beside the store.
 pub(super) const HISTORY: &str = "history";
 
-/// Name of the archive while it is being deleted, so that a part of it is never opened.
+/// Name that the archive has while it is being deleted, so that a partly deleted archive is never opened.
 const REMOVED: &str = "history.removed";
 
 /// Name of the directory with the archives that were set aside, which are numbered from 1.
@@ -35,59 +35,55 @@ impl HistoryDir {
             parent: parent.to_path_buf(),
         }
     }
+
+    /// Moves the archive into `directory`, under the lowest free number.
+    fn move_into(&self, directory: &Path) -> io::Result<()> {
+        fs::create_dir_all(directory)?;
+
+        let mut number = 1_u64;
+        while directory.join(number.to_string()).try_exists()? {
+            number += 1;
+        }
+
+        fs::rename(
+            self.parent.join(HISTORY),
+            directory.join(number.to_string()),
+        )
+    }
 }
 
 impl ArchiveDisk for HistoryDir {
     fn open(&self) -> Result<Arc<dyn Engine>, EngineError> {
-        files::remove_all(&self.parent.join(REMOVED)).map_err(failed)?;
-        // The archive is rarely read, and its file descriptors come from the reserve.
+        files::remove_all(&self.parent.join(REMOVED)).map_err(engine_error)?;
+
+        // Use small limits: the archive is rarely read, and its file descriptors come from the fixed reserve.
         let options = Options {
             block_cache_bytes: 2 << 20,
             memtable_bytes: 8 << 20,
             max_open_tables: 32,
             ..Options::replayed()
         };
-        Ok(Arc::new(RocksDbEngine::open(
-            self.parent.join(HISTORY),
-            &options,
-        )?))
+        let engine = RocksDbEngine::open(self.parent.join(HISTORY), &options)?;
+        Ok(Arc::new(engine))
     }
 
     fn exists(&self) -> bool {
-        // If that is unknown, opening it will tell why.
+        // If the check fails, opening the archive reports the reason.
         self.parent.join(HISTORY).try_exists().unwrap_or(true)
     }
 
     fn set_aside(&self) -> Result<(), EngineError> {
         let directory = self.parent.join(SET_ASIDE);
-        let failed = |error| {
-            EngineError::from_io(
-                &format!("move {HISTORY} to {}", directory.display()),
-                &error,
-            )
-        };
-        fs::create_dir_all(&directory).map_err(failed)?;
-        let mut number = 1_u64;
-        while directory
-            .join(number.to_string())
-            .try_exists()
-            .map_err(failed)?
-        {
-            number += 1;
-        }
-        fs::rename(
-            self.parent.join(HISTORY),
-            directory.join(number.to_string()),
-        )
-        .map_err(failed)
+        self.move_into(&directory).map_err(|error| {
+            let action = format!("move {HISTORY} to {}", directory.display());
+            EngineError::from_io(&action, &error)
+        })
     }
 
     fn remove_set_aside(&self) -> Result<(), EngineError> {
         let path = self.parent.join(SET_ASIDE);
-        if files::unless_missing(fs::remove_dir_all(&path))
-            .map_err(failed)?
-            .is_some()
-        {
+        let removed = files::unless_missing(fs::remove_dir_all(&path)).map_err(engine_error)?;
+        if removed.is_some() {
             info!(path = %path.display(), "removed the compacted history that was set aside");
         }
         Ok(())
@@ -95,20 +91,20 @@ impl ArchiveDisk for HistoryDir {
 
     fn remove(&self) -> Result<(), EngineError> {
         files::remove_atomically(&self.parent.join(HISTORY), &self.parent.join(REMOVED))
-            .map_err(failed)
+            .map_err(engine_error)
     }
 
     fn space(&self) -> Space {
         match files::free_bytes(&self.parent) {
             Some(..RESERVED_BYTES) => Space::Exhausted,
             Some(RESERVED_BYTES..files::LOW_BYTES) => Space::Low,
-            // A failed write shows a full disk as well.
+            // Unknown free space counts as enough, since a write to a full disk fails anyway.
             _ => Space::Enough,
         }
     }
 }
 
-fn failed(error: io::Error) -> EngineError {
+fn engine_error(error: io::Error) -> EngineError {
     EngineError::Io(error.to_string())
 }
 
@@ -118,7 +114,7 @@ mod tests {
 
     use stentor_mvcc::Store;
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-    use stentor_mvcc::history::{Archive, Retention, Step, Unusable};
+    use stentor_mvcc::history::{Archive, ArchiveStep, Retention, SetAsideReason};
     use stentor_proto::etcdserverpb::PutRequest;
 
     use super::*;
@@ -138,7 +134,10 @@ mod tests {
     }
 
     fn settle(archive: &Archive, store: &Store, now: Duration) {
-        while !matches!(archive.step(store, 1, now).unwrap(), Step::Idle { .. }) {}
+        while !matches!(
+            archive.step(store, 1, now).unwrap(),
+            ArchiveStep::Idle { .. }
+        ) {}
     }
 
     /// Returns a store whose closed archive contains the secret.
@@ -150,6 +149,7 @@ mod tests {
         .unwrap();
         let archive = open(&store, directory).unwrap();
         settle(&archive, &store, Duration::ZERO);
+
         for value in [SECRET, b"replaced", b"again"] {
             store
                 .put(PutRequest {
@@ -159,6 +159,7 @@ mod tests {
                 })
                 .unwrap();
         }
+
         store.compact(store.view().revision()).unwrap();
         settle(&archive, &store, HOUR / 10);
         store
@@ -189,6 +190,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = with_secret(directory.path());
         let path = directory.path().join(HISTORY);
+
         let other_process = HistoryDir::of(directory.path()).open().unwrap();
         assert!(
             open(&store, directory.path())
@@ -216,7 +218,7 @@ mod tests {
             let archive = open(&store, directory.path()).unwrap();
             assert_eq!(
                 archive.step(&store, 1, Duration::ZERO).unwrap(),
-                Step::SetAside(Unusable::Damaged)
+                ArchiveStep::SetAside(SetAsideReason::Damaged)
             );
             settle(&archive, &store, Duration::ZERO);
         }

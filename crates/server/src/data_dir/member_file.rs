@@ -10,11 +10,11 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use sha1::{Digest as _, Sha1};
+use stentor_conventions::durable;
+use stentor_conventions::layout::{MEMBER_FILE, RESTORE_NOTE};
 use stentor_mvcc::engine::Engine;
 use stentor_mvcc::engine::rocksdb::stays_unreadable;
 use stentor_node::Node;
-use stentor_proto::durable;
-use stentor_proto::snapshot::{MEMBER_FILE, RESTORE_NOTE};
 use stentor_proto::storagepb::{Identity, MemberRecord};
 
 /// Version of the layout of the data directory. The store and the log have versions of their own.
@@ -23,13 +23,13 @@ pub(super) const FORMAT: u32 = 1;
 /// The result of reading the file.
 #[derive(Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "there is one at a time")]
-pub(super) enum Found {
+pub(super) enum MemberFileState {
     Missing,
-    /// The note of `stentorctl snapshot restore`.
+    /// The placeholder that `stentorctl snapshot restore` writes in place of the file.
     RestoreNote,
     /// An empty or damaged file.
     Invalid,
-    /// A file of this later format.
+    /// A file in a newer format, with that format's number.
     Newer(u32),
     Valid(MemberFile),
 }
@@ -43,7 +43,7 @@ pub(super) struct MemberFile {
     /// The value of `--wal-dir`, so that a salvage without that flag still finds the log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) wal_dir: Option<String>,
-    /// Damage that was found while the member was running, and that a start might not find again.
+    /// Damage that was found while the member was running. It is recorded because a start might not detect it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) damage: Option<String>,
     /// Damage that was found in the store. A start reads all of the store before it uses it again.
@@ -58,13 +58,14 @@ pub(crate) struct Ownership {
     pub(crate) name: String,
     pub(crate) peer_urls: Vec<String>,
     pub(crate) cluster_id: Id,
-    /// `None` until the member has learned it.
+    /// Id of the cluster's lineage, its unbroken sequence of writes. `None` until the member learns it.
     pub(crate) lineage: Option<Id>,
-    /// `None` from the moment when a repair has moved the old files aside, until there is a new log.
+    /// Id of the member's log. `None` after a repair moved the old files aside, until a new log exists.
     pub(crate) log_id: Option<Id>,
-    /// Term and index of the floor from the last repair, which must outlast the store.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) floor: Option<(u64, u64)>,
+    /// Term and index that a candidate's log must reach to get this member's vote. A repair sets them. They are kept
+    /// here as well as in the store, since they must survive the loss of the store.
+    #[serde(rename = "floor", skip_serializing_if = "Option::is_none")]
+    pub(crate) min_vote_position: Option<(u64, u64)>,
     /// Peer URLs of the other members.
     pub(crate) others: Vec<String>,
 }
@@ -78,23 +79,18 @@ impl Ownership {
         let (own, others): (Vec<_>, Vec<_>) = members
             .into_iter()
             .partition(|member| member.id == identity.member_id);
-        let urls = |members: &[&MemberRecord]| {
-            members
-                .iter()
-                .flat_map(|member| member.peer_urls.clone())
-                .collect()
-        };
+
         Ownership {
             id: Id(identity.member_id),
             name: own.first().map(|own| own.name.clone()).unwrap_or_default(),
-            peer_urls: urls(&own),
+            peer_urls: peer_urls(&own),
             cluster_id: Id(identity.cluster_id),
             lineage: None,
             log_id: identity.log_id.map(Id),
-            floor: identity
+            min_vote_position: identity
                 .repair
-                .map(|repair| (repair.floor_term, repair.floor_index)),
-            others: urls(&others),
+                .map(|repair| (repair.min_vote_term, repair.min_vote_index)),
+            others: peer_urls(&others),
         }
     }
 
@@ -113,12 +109,20 @@ impl Ownership {
         let Some(identity) = stentor_state::identity(engine)? else {
             return Ok(None);
         };
+
         let member = Ownership::new(&identity, stentor_state::members(engine)?.iter());
         Ok(Some(Ownership {
             lineage: Id::unless_zero(stentor_state::lineage(engine)?.id),
             ..member
         }))
     }
+}
+
+fn peer_urls(members: &[&MemberRecord]) -> Vec<String> {
+    members
+        .iter()
+        .flat_map(|member| member.peer_urls.clone())
+        .collect()
 }
 
 /// An id, which is written in hexadecimal as in logs.
@@ -154,39 +158,39 @@ struct AnyFormat {
 
 impl MemberFile {
     /// Reads the file in a directory.
-    pub(super) fn read(directory: &Path) -> io::Result<Found> {
+    pub(super) fn read(directory: &Path) -> io::Result<MemberFileState> {
         match fs::read(directory.join(MEMBER_FILE)) {
-            Ok(bytes) if bytes == RESTORE_NOTE.as_bytes() => Ok(Found::RestoreNote),
-            Ok(bytes) => Ok(decode(&bytes).unwrap_or(Found::Invalid)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Found::Missing),
-            Err(_) if stays_unreadable(&directory.join(MEMBER_FILE)) => Ok(Found::Invalid),
+            Ok(bytes) if bytes == RESTORE_NOTE.as_bytes() => Ok(MemberFileState::RestoreNote),
+            Ok(bytes) => Ok(decode(&bytes).unwrap_or(MemberFileState::Invalid)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(MemberFileState::Missing),
+            Err(_) if stays_unreadable(&directory.join(MEMBER_FILE)) => {
+                Ok(MemberFileState::Invalid)
+            }
             Err(error) => Err(error),
         }
     }
 
     /// Replaces the file in a directory, atomically and durably.
     pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
-        durable::replace(
-            &directory.join(MEMBER_FILE),
-            self.encode()?.as_bytes(),
-            0o666,
-        )
+        let text = self.encode()?;
+        durable::replace(&directory.join(MEMBER_FILE), text.as_bytes(), 0o666)
     }
 
     fn encode(&self) -> serde_json::Result<String> {
         #[derive(Serialize)]
-        struct Written<'a> {
+        struct WithHeader<'a> {
             about: &'a str,
             format: u32,
             #[serde(flatten)]
             file: &'a MemberFile,
         }
-        let about = "This is a data directory of Stentor. Don't edit or remove this file.";
-        let text = serde_json::to_string_pretty(&Written {
-            about,
+
+        let content = WithHeader {
+            about: "This is a data directory of Stentor. Don't edit or remove this file.",
             format: FORMAT,
             file: self,
-        })? + "\n";
+        };
+        let text = serde_json::to_string_pretty(&content)? + "\n";
         Ok(format!("{text}{}", checksum_line(&text)))
     }
 }
@@ -195,15 +199,18 @@ fn checksum_line(text: &str) -> String {
     format!("sha1 {:x}\n", Sha1::digest(text))
 }
 
-fn decode(bytes: &[u8]) -> Option<Found> {
-    let all = std::str::from_utf8(bytes).ok()?;
-    let (text, last_line) = all.split_at_checked(all.strip_suffix('\n')?.rfind('\n')? + 1)?;
-    if last_line != checksum_line(text) {
+/// Parses the file. Returns `None` if its checksum or its JSON is invalid.
+fn decode(bytes: &[u8]) -> Option<MemberFileState> {
+    let content = std::str::from_utf8(bytes).ok()?;
+    let last_line_start = content.strip_suffix('\n')?.rfind('\n')? + 1;
+    let (json, last_line) = content.split_at_checked(last_line_start)?;
+    if last_line != checksum_line(json) {
         return None;
     }
-    match serde_json::from_str::<AnyFormat>(text).ok()?.format {
-        format if format > FORMAT => Some(Found::Newer(format)),
-        _ => serde_json::from_str(text).ok().map(Found::Valid),
+
+    match serde_json::from_str::<AnyFormat>(json).ok()?.format {
+        format if format > FORMAT => Some(MemberFileState::Newer(format)),
+        _ => serde_json::from_str(json).ok().map(MemberFileState::Valid),
     }
 }
 
@@ -235,7 +242,7 @@ mod tests {
     #[test]
     fn every_change_is_noticed() {
         let good = example().encode().unwrap().into_bytes();
-        assert_eq!(decode(&good), Some(Found::Valid(example())));
+        assert_eq!(decode(&good), Some(MemberFileState::Valid(example())));
         for at in 0..good.len() {
             assert_eq!(decode(&good[..at]), None, "cut at {at}");
             for bit in 0..8 {
@@ -251,7 +258,7 @@ mod tests {
         let text = "{\"format\": 7, \"member\": \"something else\"}\n";
         assert_eq!(
             decode(format!("{text}{}", checksum_line(text)).as_bytes()),
-            Some(Found::Newer(7))
+            Some(MemberFileState::Newer(7))
         );
     }
 }

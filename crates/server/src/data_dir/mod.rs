@@ -1,14 +1,13 @@
 //! The data directory: its contents, and how the store in it is opened.
 //!
-//! There are three kinds: [`DataDir`] for a member that uses Raft, [`Cache`] for one on a journal, and [`CopyDir`] for
+//! There are three kinds: [`DataDir`] for a member that uses Raft, [`CacheDir`] for one on a journal, and [`CopyDir`] for
 //! a relay. `contents` tells them apart. `aside` and `salvage` deal with damaged files.
 //!
 //! Each kind keeps all of its state in the folder [`MEMBER`], even its lock. Nothing beside that folder says which
 //! member this is, so an operator can replace it or delete it, as with etcd.
 //!
 //! A first start writes the file `identity` without ids, creates the store and then the log, and finally adds the ids
-//! to the file. So a store without a log may be that of an interrupted first start, but whatever else is missing was
-//! lost.
+//! to the file. So a store without a log can be left by an interrupted first start. Any other missing file was lost.
 
 mod aside;
 mod cache;
@@ -32,27 +31,28 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use stentor_mvcc::Options as StoreOptions;
+use stentor_conventions::layout::{self, LOG, MEMBER, RESTORE_NOTE, SNAPSHOT, default_log};
+use stentor_conventions::{durable, placeholder};
 use stentor_mvcc::engine::Engine;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_mvcc::internal::Uncached;
-use stentor_node::{Damage, Joined, Memory, Node, Storage, begin_restored};
-use stentor_proto::layout::{self, LOG, MEMBER, SNAPSHOT, default_log};
-use stentor_proto::snapshot::{BLOCK, HASH, RESTORE_NOTE, read_restore};
-use stentor_proto::storagepb::Identity;
-use stentor_proto::{durable, placeholder};
+use stentor_mvcc::internal::snapshot_header::{BLOCK, HASH, read_restore};
+use stentor_mvcc::{LogPosition, Options as StoreOptions};
+use stentor_node::{Damage, Joined, MemorySizes, Node, Storage, begin_restored};
+use stentor_proto::storagepb::{Identity, Restore};
 use stentor_raft::log::SystemDisk;
-use stentor_state::Store;
+use stentor_state::StateStore;
 use stentor_state::snapshot::{self, RestoreOptions};
 use tracing::{info, warn};
 
 pub(crate) use self::aside::lost_writes;
-pub(crate) use self::cache::Cache;
+pub(crate) use self::cache::CacheDir;
 pub(crate) use self::contents::Contents;
 pub(crate) use self::copy::CopyDir;
-pub(crate) use self::error::{DataDirError, Fault};
+use self::error::InDirectory as _;
+pub(crate) use self::error::{DataDirError, DataDirFault};
 pub(crate) use self::member_file::Ownership;
-use self::member_file::{Found, Id, MemberFile};
+use self::member_file::{Id, MemberFile, MemberFileState};
 #[cfg(all(feature = "binary", feature = "postgres"))]
 pub(crate) use self::restorable::Restorable;
 use self::stores::IfMissing;
@@ -64,7 +64,7 @@ use crate::os::permissions;
 /// Name of the store within [`MEMBER`].
 const STORE: &str = "store";
 
-/// Name of the snapshot after it was read completely, until the store is in place.
+/// Name that the snapshot gets once it was read completely. It is deleted when the store is in place.
 const TAKEN: &str = "restore.snapshot.taken";
 
 /// Directory into which a snapshot is read before it becomes the store.
@@ -73,7 +73,15 @@ const RESTORING: &str = "store.restoring";
 /// Name of the file that is locked while a process uses the directory.
 const LOCK: &str = "member.lock";
 
-/// A data directory and the directory of its log, which no other process can use meanwhile.
+/// Whether a member starts from its own data, or is about to receive the data from its cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StartMode {
+    Normal,
+    /// The cluster has just admitted the member without data.
+    Joining,
+}
+
+/// A data directory and the directory of its log. Both are locked against other processes while this value exists.
 pub(crate) struct DataDir {
     path: PathBuf,
     /// The folder [`MEMBER`].
@@ -91,16 +99,21 @@ impl DataDir {
     pub(crate) fn lock(path: &Path, log_path: &Path) -> Result<DataDir, DataDirError> {
         // Refuse a directory of etcd or of a newer version before creating any file in it.
         Contents::of(path, log_path)?;
-        let failed = |directory| {
-            move |cause| DataDirError::io(directory, cause).or_wrong_owner(&[path, log_path])
-        };
-        let lock = lock(path).map_err(failed(path))?;
+
+        DataDir::lock_unchecked(path, log_path)
+            .map_err(|error| error.or_wrong_owner(&[path, log_path]))
+    }
+
+    fn lock_unchecked(path: &Path, log_path: &Path) -> Result<DataDir, DataDirError> {
+        let lock = lock(path).in_directory(path)?;
         let member = path.join(MEMBER);
-        let log = create_private(log_path)
-            .and_then(|()| SystemDisk::new(log_path, &member))
-            .map_err(failed(log_path))?;
+
+        create_private(log_path).in_directory(log_path)?;
+        let log = SystemDisk::new(log_path, &member).in_directory(log_path)?;
+
         permissions::protect(&member, |name| name == LOG);
         permissions::protect(log_path, holds_data);
+
         Ok(DataDir {
             path: path.to_path_buf(),
             member,
@@ -110,25 +123,25 @@ impl DataDir {
         })
     }
 
-    /// Opens the store. It is created only if the member has never run, or if it `is_joining` its cluster after a
+    /// Opens the store. It is created only if the member has never run, or if it is joining its cluster after a
     /// repair.
     ///
     /// # Errors
     /// Returns a [`DataDirError`], for example if the files don't belong together.
     pub(crate) fn open(
         &self,
-        is_joining: bool,
-        memory: Memory,
+        mode: StartMode,
+        memory: MemorySizes,
         descriptors: DescriptorShare,
     ) -> Result<Storage, DataDirError> {
-        self.open_if_allowed(is_joining, memory, descriptors)
+        self.check_and_open(mode, memory, descriptors)
             .map_err(|error| error.or_wrong_owner(&[&self.path, &self.log_path]))
     }
 
-    fn open_if_allowed(
+    fn check_and_open(
         &self,
-        is_joining: bool,
-        memory: Memory,
+        mode: StartMode,
+        memory: MemorySizes,
         descriptors: DescriptorShare,
     ) -> Result<Storage, DataDirError> {
         let mut contents = self.contents()?;
@@ -136,48 +149,26 @@ impl DataDir {
             self.restore_snapshot(&contents)?;
             contents = self.contents()?;
         }
-        // This precedes all writes below: a new file `identity` or a new store would hide that the old one was lost.
+
+        // Check for damage before writing anything: a new file `identity` or store would hide that the old one was
+        // lost.
         if let Some(fault) = contents.fault() {
             return Err(fault.into());
         }
-        match contents.member {
-            Found::RestoreNote if !contents.has_store => {
-                return Err(DataDirError::SnapshotMissing {
-                    path: self.path.clone(),
-                });
-            }
-            Found::Missing if contents.is_new() => self.write(&MemberFile::default())?,
-            // A restored folder was copied over this one, and its snapshot was then removed as `Occupied` advises.
-            Found::RestoreNote => self.remove_restore_notes()?,
-            _ if self.has_restored_wal() => {
-                return Err(DataDirError::PartlyRestored {
-                    path: self.member.join(placeholder::WAL),
-                });
-            }
-            Found::Missing => warn!(
-                "the file `identity` is missing: writing it again if the store and the log agree"
-            ),
-            _ => {}
-        }
-        // This precedes the store, so that etcd refuses the directory as soon as it has data.
-        create_placeholder(&self.member).map_err(|cause| self.failed(cause))?;
+        self.prepare_member_file(&contents)?;
+        // Create the placeholder for etcd's database before the store, so that etcd refuses the directory as soon as it
+        // has data.
+        create_placeholder(&self.member).in_directory(&self.path)?;
+
         let if_missing = if contents.needs_store() {
             IfMissing::Fail
         } else {
             IfMissing::Create
         };
-        let (engine, received) = stores::open(
-            &self.path,
-            &self.member,
-            if_missing,
-            stores::options(memory, descriptors),
-        )?;
-        match (contents.ownership(), stentor_state::identity(&*engine)?) {
-            (Some(named), Some(stored)) => compare(named, &stored)?,
-            (Some(named), None) if named.log_id.is_some() => return Err(Fault::StoreEmpty.into()),
-            (Some(_), None) if !is_joining => return Err(Fault::RepairInterrupted.into()),
-            _ => {}
-        }
+        let options = stores::options(memory, descriptors);
+        let (engine, received) = stores::open(&self.path, &self.member, if_missing, options)?;
+        check_identity(contents.ownership(), &*engine, mode)?;
+
         if let Some(damage) = self.read()?.store_damage {
             warn!(
                 damage,
@@ -188,19 +179,43 @@ impl DataDir {
         Ok(self.storage(engine, received))
     }
 
-    /// Uses `engine` in place of the stores in the directory. They are moved aside when a received one is adopted.
+    /// Creates the file `identity` of a new member, and refuses the remains of an incomplete restore.
+    fn prepare_member_file(&self, contents: &Contents) -> Result<(), DataDirError> {
+        match contents.member {
+            MemberFileState::RestoreNote if !contents.has_store => {
+                Err(DataDirError::SnapshotMissing {
+                    path: self.path.clone(),
+                })
+            }
+            MemberFileState::Missing if contents.is_new() => self.write(&MemberFile::default()),
+            // The operator copied a restored folder over this member, and then removed its snapshot to keep the old
+            // data, as the error `Occupied` advises.
+            MemberFileState::RestoreNote => self.remove_restore_notes(),
+            _ if self.has_restored_wal() => Err(DataDirError::PartlyRestored {
+                path: self.member.join(placeholder::WAL),
+            }),
+            MemberFileState::Missing => {
+                warn!(
+                    "the file `identity` is missing: writing it again if the store and the log agree"
+                );
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Opens only the log, with `engine` standing in for the damaged stores. These are moved aside once a store from
+    /// another member replaces them.
     pub(crate) fn open_log(
         &self,
         engine: Arc<dyn Engine>,
-        memory: Memory,
+        memory: MemorySizes,
         descriptors: DescriptorShare,
     ) -> Result<Storage, DataDirError> {
-        let stores = stores::Stores::replacing(
-            &self.path,
-            &self.member,
-            stores::options(memory, descriptors),
-        );
-        Ok(self.storage(engine, stores.map_err(|cause| self.failed(cause))?))
+        let options = stores::options(memory, descriptors);
+        let received = stores::Stores::replacing(&self.path, &self.member, options)
+            .in_directory(&self.path)?;
+        Ok(self.storage(engine, received))
     }
 
     fn storage(&self, engine: Arc<dyn Engine>, received: stores::Stores) -> Storage {
@@ -213,45 +228,53 @@ impl DataDir {
         }
     }
 
-    /// Adds the ids of a member that has just started to the file `identity`, unless it has them.
+    /// Adds the ids of a newly started member to the file `identity`, unless the file already has them.
     pub(crate) fn claim(&self, node: &Node) -> Result<(), DataDirError> {
-        // Prefer the file: after a crash, the store lags behind it until the log is applied.
-        if self
-            .read()?
-            .member
-            .is_none_or(|named| named.log_id.is_none())
-        {
+        // Don't overwrite existing ids: after a crash, the store is older than the file until the log is replayed.
+        let in_file = self.read()?.member;
+        let has_ids = in_file.is_some_and(|in_file| in_file.log_id.is_some());
+        if !has_ids {
             self.record(Ownership::of(node))?;
         }
-        placeholder::complete(&self.member).map_err(|cause| self.failed(cause))
+
+        placeholder::complete(&self.member).in_directory(&self.path)
     }
 
     /// Updates the file `identity`, for a member whose store is intact.
     pub(crate) fn record(&self, mut member: Ownership) -> Result<(), DataDirError> {
         let old = self.read()?;
-        member.lineage = member.lineage.or_else(|| old.member.as_ref()?.lineage);
-        let elsewhere = std::path::absolute(&self.log_path)
-            .ok()
-            .filter(|_| self.log_path != default_log(&self.path));
-        let wal_dir = elsewhere.map(|path| path.display().to_string());
+        if let Some(recorded) = &old.member {
+            member.lineage = member.lineage.or(recorded.lineage);
+        }
+
         let new = MemberFile {
             member: Some(member),
-            wal_dir,
+            wal_dir: self.custom_wal_dir(),
             store_damage: None,
             ..old.clone()
         };
         if new == old { Ok(()) } else { self.write(&new) }
     }
 
-    /// Notes what a running member has found, so that the next start doesn't overlook it.
+    /// Returns the absolute path of the log, unless the log is in its default place.
+    fn custom_wal_dir(&self) -> Option<String> {
+        if self.log_path == default_log(&self.path) {
+            return None;
+        }
+
+        let absolute = std::path::absolute(&self.log_path).ok()?;
+        Some(absolute.display().to_string())
+    }
+
+    /// Records damage that a running member found, so that the next start doesn't overlook it.
     pub(crate) fn note_finding(&self, damage: &Damage) -> Result<(), DataDirError> {
         match damage {
             Damage::Store(_) => self.write(&MemberFile {
                 store_damage: Some(damage.to_string()),
                 ..self.read()?
             }),
-            // No note is needed: every start reads the log and compares it with the others', and this copy may be
-            // the best one by then.
+            // These need no note, since every start reads the log and compares it with the other members' logs. A note
+            // would also rule out this data, which may be the best copy left by then.
             Damage::Log(_) | Damage::Conflict { .. } | Damage::StoreNotReplaced => Ok(()),
             _ => self.note_damage(damage),
         }
@@ -261,18 +284,18 @@ impl DataDir {
     pub(crate) fn note_damage(&self, damage: &dyn std::error::Error) -> Result<(), DataDirError> {
         let old = self.read()?;
         if old.damage.is_some() {
-            Ok(())
-        } else {
-            self.write(&MemberFile {
-                damage: Some(damage.to_string()),
-                ..old
-            })
+            return Ok(());
         }
+
+        self.write(&MemberFile {
+            damage: Some(damage.to_string()),
+            ..old
+        })
     }
 
     /// Notes that the data has writes that the cluster lacks, right before it is [set aside](DataDir::set_aside).
     pub(crate) fn note_lost_writes(&self) -> Result<(), DataDirError> {
-        // A salvage of the folder must not be sent to the log of the repaired member.
+        // Clear `wal_dir`, so that a later salvage of this data doesn't use the log of the repaired member.
         self.write(&MemberFile {
             damage: Some(aside::LOST_WRITES_NOTE.to_owned()),
             wal_dir: None,
@@ -280,58 +303,60 @@ impl DataDir {
         })
     }
 
-    /// Returns the member that damaged data belongs to. Returns `None` if neither the file `identity` nor the store
-    /// says so, or if they contradict each other: either may be a copy from elsewhere.
+    /// Returns the member that damaged data belongs to, according to the file `identity` and the store. Returns `None`
+    /// if neither names a member, or if they disagree, since either may have been copied from elsewhere.
     pub(crate) fn ownership(&self) -> Result<Option<Ownership>, DataDirError> {
         let file = self.read()?;
         if file.damage.is_some() {
             return Ok(file.member);
         }
-        let stored = stores::open(
-            &self.path,
-            &self.member,
-            IfMissing::Fail,
-            stores::options(Memory::of(0), DescriptorShare::All),
-        )
-        .ok()
-        .and_then(|(engine, _)| Ownership::stored(&*engine).ok()?);
-        Ok(match (file.member, stored) {
-            (Some(named), Some(stored))
-                if (named.cluster_id, named.id) != (stored.cluster_id, stored.id) =>
+
+        Ok(match (file.member, self.stored_ownership()) {
+            (Some(in_file), Some(in_store))
+                if (in_file.cluster_id, in_file.id) != (in_store.cluster_id, in_store.id) =>
             {
                 None
             }
-            // The store may have a newer floor, since it is written there first.
-            (Some(named), Some(stored)) => Some(Ownership {
-                floor: named.floor.max(stored.floor),
-                ..named
+            // The position is written to the store first, so the store may have a newer one.
+            (Some(in_file), Some(in_store)) => Some(Ownership {
+                min_vote_position: in_file.min_vote_position.max(in_store.min_vote_position),
+                ..in_file
             }),
-            (named, stored) => named.or(stored),
+            (in_file, in_store) => in_file.or(in_store),
         })
+    }
+
+    /// Returns the member that the store names, if the store can be read.
+    fn stored_ownership(&self) -> Option<Ownership> {
+        let options = stores::options(MemorySizes::of(0), DescriptorShare::All);
+        let (engine, _) = stores::open(&self.path, &self.member, IfMissing::Fail, options).ok()?;
+        Ownership::stored(&*engine).ok()?
     }
 
     /// Returns the folders with the files that earlier repairs have moved aside, oldest first.
     pub(crate) fn earlier_repairs(&self) -> Result<Vec<PathBuf>, DataDirError> {
-        aside::earlier(&self.path).map_err(|cause| self.failed(cause))
+        aside::earlier(&self.path).in_directory(&self.path)
     }
 
     /// Returns whether a store or the archive is still open, in any process.
     pub(crate) fn is_open(&self) -> Result<bool, DataDirError> {
-        aside::is_any_open(&self.member).map_err(|cause| self.failed(cause))
+        aside::is_any_open(&self.member).in_directory(&self.path)
     }
 
-    /// Copies the floor of a damaged store to the file `identity`, since the operator may move that store away
-    /// before another has the floor.
-    pub(crate) fn note_floor(&self, floor: (u64, u64)) -> Result<(), DataDirError> {
+    /// Saves the [`Ownership::min_vote_position`] in the file `identity`, unless the file has a later one. The operator
+    /// may remove the damaged store before a new store holds the position.
+    pub(crate) fn note_min_vote_position(&self, position: LogPosition) -> Result<(), DataDirError> {
         let mut file = self.read()?;
-        let Some(member) = file
-            .member
-            .as_mut()
-            .filter(|it| it.floor.unwrap_or_default() < floor)
-        else {
+        let Some(member) = &mut file.member else {
             return Ok(());
         };
-        member.floor = Some(floor);
+
+        let position = (position.term, position.index);
+        if position <= member.min_vote_position.unwrap_or_default() {
+            return Ok(());
+        }
+
+        member.min_vote_position = Some(position);
         self.write(&file)
     }
 
@@ -347,32 +372,35 @@ impl DataDir {
             member: Some(Ownership::new(&identity, &joined.members)),
             ..MemberFile::default()
         };
-        aside::set_aside(&self.path, &self.log_path, &next).map_err(|cause| self.failed(cause))
+
+        aside::set_aside(&self.path, &self.log_path, &next).in_directory(&self.path)
     }
 
     pub(crate) fn contents(&self) -> Result<Contents, DataDirError> {
         Contents::of(&self.path, &self.log_path)
     }
 
-    /// Returns what the file `identity` says, which is nothing unless it is valid.
+    /// Reads the file `identity`. A missing or invalid file reads as empty.
     fn read(&self) -> Result<MemberFile, DataDirError> {
-        match MemberFile::read(&self.member).map_err(|cause| self.failed(cause))? {
-            Found::Valid(file) => Ok(file),
+        match MemberFile::read(&self.member).in_directory(&self.path)? {
+            MemberFileState::Valid(file) => Ok(file),
             _ => Ok(MemberFile::default()),
         }
     }
 
     fn write(&self, file: &MemberFile) -> Result<(), DataDirError> {
-        self.ensure_in_place()
-            .and_then(|()| file.write(&self.member))
-            .map_err(|cause| self.failed(cause))
+        self.ensure_in_place().in_directory(&self.path)?;
+        file.write(&self.member).in_directory(&self.path)
     }
 
-    /// Fails if the folder [`MEMBER`] is no longer the one that was locked. Runbooks for static pods replace it without
-    /// waiting for the process, which must not claim the restored one as it stops.
+    /// Fails if the folder [`MEMBER`] is no longer the one that was locked.
+    ///
+    /// Restore procedures for Kubernetes static pods replace the folder without waiting for the process to exit. The
+    /// stopping process must not write its own ids into the restored folder.
     fn ensure_in_place(&self) -> io::Result<()> {
         let locked = self.lock.metadata()?;
         let found = files::unless_missing(fs::metadata(self.member.join(LOCK)))?;
+
         match found {
             Some(found) if (found.dev(), found.ino()) == (locked.dev(), locked.ino()) => Ok(()),
             _ => Err(io::Error::other(
@@ -381,22 +409,18 @@ impl DataDir {
         }
     }
 
-    fn failed(&self, cause: io::Error) -> DataDirError {
-        DataDirError::io(&self.path, cause)
-    }
-
+    /// Returns whether the placeholder for etcd's log was written by `stentorctl snapshot restore`.
     fn has_restored_wal(&self) -> bool {
         fs::read(self.member.join(placeholder::WAL))
             .is_ok_and(|note| note == RESTORE_NOTE.as_bytes())
     }
 
-    /// Removes the notes of `stentorctl snapshot restore`. That in `wal` goes first, since it would
-    /// be refused without the other one.
+    /// Removes the notes that `stentorctl snapshot restore` left in `wal` and `identity`, in that order. If only the
+    /// note in `wal` remained, a start would fail with `PartlyRestored`.
     fn remove_restore_notes(&self) -> Result<(), DataDirError> {
         if self.has_restored_wal() {
-            fs::remove_file(self.member.join(placeholder::WAL))
-                .and_then(|()| placeholder::complete(&self.member))
-                .map_err(|cause| self.failed(cause))?;
+            fs::remove_file(self.member.join(placeholder::WAL)).in_directory(&self.path)?;
+            placeholder::complete(&self.member).in_directory(&self.path)?;
         }
         self.write(&MemberFile::default())
     }
@@ -405,12 +429,12 @@ impl DataDir {
     /// place. After an interruption, either the snapshot is restored again, or the complete store is recognized.
     fn restore_snapshot(&self, contents: &Contents) -> Result<(), DataDirError> {
         let path = &self.member;
-        let failed = |cause| self.failed(cause);
-        let file = path.join(SNAPSHOT);
+        let snapshot = path.join(SNAPSHOT);
         let taken = path.join(TAKEN);
         let restoring = path.join(RESTORING);
-        let is_untouched = file.try_exists().map_err(failed)?;
-        if contents.ownership().is_some() || (contents.has_store && is_untouched) {
+
+        let has_unread_snapshot = snapshot.try_exists().in_directory(&self.path)?;
+        if contents.ownership().is_some() || (contents.has_store && has_unread_snapshot) {
             return Err(DataDirError::Occupied { path: path.clone() });
         }
         if contents.has_log {
@@ -418,20 +442,25 @@ impl DataDir {
                 path: self.log_path.clone(),
             });
         }
+
         if !contents.has_store {
-            let source = if is_untouched { &file } else { &taken };
-            build(path, source, &restoring)?;
-            // Rename the snapshot first. After a crash, a store beside a snapshot with its original name is taken for
-            // unrelated data, and the start is refused as `Occupied`.
-            durable::rename(source, &taken).map_err(failed)?;
-            durable::rename(&restoring, &path.join(STORE)).map_err(failed)?;
+            let source = if has_unread_snapshot {
+                &snapshot
+            } else {
+                &taken
+            };
+            build_store(path, source, &restoring)?;
+            // Rename the snapshot before the store. After a crash, a store next to a snapshot with its original name
+            // would look like unrelated data, and the start would fail with `Occupied`.
+            durable::rename(source, &taken).in_directory(&self.path)?;
+            durable::rename(&restoring, &path.join(STORE)).in_directory(&self.path)?;
         }
-        // Replace the note of `stentorctl snapshot restore` first: without a snapshot, it is refused as
+
+        // Remove the notes before the snapshot, since a note without a snapshot can fail a start with
         // `SnapshotMissing`.
         self.remove_restore_notes()?;
-        fs::remove_file(&taken)
-            .and_then(|()| durable::sync(path))
-            .map_err(failed)
+        fs::remove_file(&taken).in_directory(&self.path)?;
+        durable::sync(path).in_directory(&self.path)
     }
 }
 
@@ -460,12 +489,13 @@ fn holds_data(name: &str) -> bool {
         || stentor_raft::log::is_log_file(name)
 }
 
-/// Returns a path as one word of a shell command that works in any directory.
+/// Returns a path in absolute form, quoted for a shell command if necessary.
 pub(crate) fn quoted(path: &Path) -> String {
     let path = std::path::absolute(path)
         .unwrap_or_else(|_| path.to_path_buf())
         .display()
         .to_string();
+
     let is_plain = path
         .chars()
         .all(|c| c.is_alphanumeric() || "/._-".contains(c));
@@ -476,25 +506,41 @@ pub(crate) fn quoted(path: &Path) -> String {
     }
 }
 
+/// Checks that a store belongs to the member that the file `identity` names, if any.
+fn check_identity(
+    in_file: Option<&Ownership>,
+    engine: &dyn Engine,
+    mode: StartMode,
+) -> Result<(), DataDirError> {
+    let in_store = stentor_state::identity(engine)?;
+    let Some(in_file) = in_file else {
+        return Ok(());
+    };
+
+    match in_store {
+        Some(in_store) => Ok(compare(in_file, &in_store)?),
+        None if in_file.log_id.is_some() => Err(DataDirFault::StoreEmpty.into()),
+        None if mode == StartMode::Joining => Ok(()),
+        None => Err(DataDirFault::RepairInterrupted.into()),
+    }
+}
+
 /// Checks the ids of a store against those in the file `identity`. [`Node::start`] checks the log against the store.
 ///
-/// The lineage is not compared: when a new one begins, either may learn of it first.
-fn compare(named: &Ownership, stored: &Identity) -> Result<(), Fault> {
-    if named.cluster_id.0 != stored.cluster_id {
-        Err(Fault::Differs("cluster"))
-    } else if named.id.0 != stored.member_id {
-        Err(Fault::Differs("member"))
-    } else if named
-        .log_id
-        .is_some_and(|id| stored.log_id.map(Id) != Some(id))
-    {
-        Err(Fault::Differs("log"))
+/// The lineage isn't compared, since a new lineage may reach either the file or the store first.
+fn compare(in_file: &Ownership, in_store: &Identity) -> Result<(), DataDirFault> {
+    if in_file.cluster_id.0 != in_store.cluster_id {
+        Err(DataDirFault::Differs("cluster"))
+    } else if in_file.id.0 != in_store.member_id {
+        Err(DataDirFault::Differs("member"))
+    } else if in_file.log_id.is_some() && in_file.log_id != in_store.log_id.map(Id) {
+        Err(DataDirFault::Differs("log"))
     } else {
         Ok(())
     }
 }
 
-/// Creates the file at the path of etcd's database.
+/// Creates a placeholder at the path of etcd's database, which makes etcd refuse the directory.
 fn create_placeholder(member: &Path) -> io::Result<()> {
     placeholder::create(member)?;
     #[cfg(target_os = "linux")]
@@ -502,13 +548,19 @@ fn create_placeholder(member: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes etcd refuse a folder [`MEMBER`] whose data is only in a subdirectory.
-fn keep_etcd_out(member: &Path) -> io::Result<()> {
-    if MemberFile::read(member)? == Found::Missing {
+/// Like [`lock`], but also creates the placeholders that make etcd refuse the directory. For journal caches and relay
+/// copies, which keep their data in a subdirectory of [`MEMBER`].
+fn lock_and_keep_etcd_out(path: &Path) -> io::Result<File> {
+    let lock = lock(path)?;
+
+    let member = &path.join(MEMBER);
+    if MemberFile::read(member)? == MemberFileState::Missing {
         MemberFile::default().write(member)?;
     }
+
     create_placeholder(member)?;
-    placeholder::complete(member)
+    placeholder::complete(member)?;
+    Ok(lock)
 }
 
 /// Returns whether the data contains a membership; false if it can't be read. Changes nothing.
@@ -535,44 +587,48 @@ pub(crate) fn awaits_repair(storage: &Storage) -> Result<bool, DataDirError> {
     let engine = &*storage.engine;
     let has_rejoined =
         stentor_state::identity(engine)?.is_some_and(|identity| identity.repair.is_some());
-    Ok(has_rejoined
-        && stentor_mvcc::applied_position(engine)?.is_none_or(|applied| applied.index == 0))
+    if !has_rejoined {
+        return Ok(false);
+    }
+
+    let applied = stentor_mvcc::applied_position(engine)?;
+    Ok(applied.is_none_or(|applied| applied.index == 0))
 }
 
-/// Restores the snapshot `source` to the directory `restoring`, and syncs it to disk.
-fn build(path: &Path, source: &Path, restoring: &Path) -> Result<(), DataDirError> {
-    let failed = |cause| DataDirError::io(path, cause);
-    files::remove_all(restoring).map_err(failed)?;
-    let file = File::open(source).map_err(failed)?;
+/// Builds a store in the directory `restoring` from the snapshot file `source`, and syncs it to disk. `path` is the
+/// directory to name in errors.
+fn build_store(path: &Path, source: &Path, restoring: &Path) -> Result<(), DataDirError> {
+    files::remove_all(restoring).in_directory(path)?;
+
+    let file = File::open(source).in_directory(path)?;
     let mut source = BufReader::with_capacity(1 << 20, Uncached::new(&file));
-    let unreadable = |cause| DataDirError::Restore {
-        path: path.to_path_buf(),
-        cause,
-    };
+    // `stentorctl snapshot restore` puts its options into a header in front of the snapshot.
     let restore = read_restore(&mut source)
-        .map_err(|error| unreadable(error.into()))?
+        .map_err(|error| DataDirError::Restore {
+            path: path.to_path_buf(),
+            cause: error.into(),
+        })?
         .unwrap_or_default();
-    let len = file
-        .metadata()
-        .and_then(|file| Ok(file.len() - source.stream_position()?))
-        .map_err(failed)?;
-    let options = RestoreOptions {
-        // A saved snapshot ends with its hash. A file copied in another way may lack it.
-        trailer: len % BLOCK == HASH && !restore.skip_hash_check,
-        drop_alarms: true,
-        bump_revision: restore.bump_revision,
-        mark_compacted: restore.mark_compacted,
-        ..RestoreOptions::default()
-    };
+    let file_bytes = file.metadata().in_directory(path)?.len();
+    let header_bytes = source.stream_position().in_directory(path)?;
+    let options = restore_options(&restore, file_bytes - header_bytes);
+
     let engine = Arc::new(RocksDbEngine::open(restoring, &Options::replayed())?);
-    let restored = snapshot::restore(&mut source, &*engine, &options).map_err(unreadable)?;
-    let store = Store::open_shared(engine.clone(), StoreOptions::default())?;
+    let restored = snapshot::restore(&mut source, &*engine, &options).map_err(|cause| {
+        DataDirError::Restore {
+            path: path.to_path_buf(),
+            cause,
+        }
+    })?;
+
+    let store = StateStore::open_shared(engine.clone(), StoreOptions::default())?;
     begin_restored(&store, &restore).map_err(|cause| DataDirError::Restored {
         path: path.to_path_buf(),
         cause,
     })?;
     drop(store);
-    // The engine has no log of its own, and the caller deletes the snapshot.
+
+    // Flush now, since the engine has no write-ahead log and the caller deletes the snapshot.
     engine.flush()?;
     info!(
         snapshot_revision = restored.header.revision,
@@ -582,19 +638,33 @@ fn build(path: &Path, source: &Path, restoring: &Path) -> Result<(), DataDirErro
     Ok(())
 }
 
+fn restore_options(restore: &Restore, snapshot_bytes: u64) -> RestoreOptions {
+    // A snapshot consists of whole blocks, followed by its hash if it was saved through the API.
+    let has_hash = snapshot_bytes % BLOCK == HASH;
+
+    RestoreOptions {
+        trailer: has_hash && !restore.skip_hash_check,
+        drop_alarms: true,
+        bump_revision: restore.bump_revision,
+        mark_compacted: restore.mark_compacted,
+        ..RestoreOptions::default()
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use stentor_conventions::layout::{MEMBER_FILE, RESTORE_NOTE};
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+    use stentor_mvcc::internal::snapshot_header::encode_restore;
     use stentor_proto::Revision;
     use stentor_proto::etcdserverpb::PutRequest;
-    use stentor_proto::snapshot::{MEMBER_FILE, RESTORE_NOTE, encode_restore};
+    use stentor_proto::storagepb::MemberRecord;
     use stentor_proto::storagepb::log_entry::Op;
-    use stentor_proto::storagepb::{MemberRecord, Restore};
 
     use super::*;
 
     fn open(path: &Path, log: &Path) -> Result<Storage, DataDirError> {
-        DataDir::lock(path, log)?.open(false, Memory::of(0), DescriptorShare::All)
+        DataDir::lock(path, log)?.open(StartMode::Normal, MemorySizes::of(0), DescriptorShare::All)
     }
 
     /// Returns the folder [`MEMBER`], and creates it if it is missing.
@@ -621,7 +691,7 @@ mod tests {
 
     /// Creates a snapshot of a single pair, without its hash.
     fn snapshot() -> Vec<u8> {
-        let store = Store::open(
+        let store = StateStore::open(
             MemoryEngine::open(&Disk::new()).unwrap(),
             StoreOptions::default(),
         )
@@ -633,6 +703,7 @@ mod tests {
                 ..PutRequest::default()
             }))
             .unwrap();
+
         let mut reader = store.snapshot("test").unwrap();
         let mut bytes = Vec::new();
         while let Some(chunk) = reader.next_chunk(1 << 20).unwrap() {
@@ -642,9 +713,9 @@ mod tests {
     }
 
     /// Opens the directory, and checks that the store has the data of the snapshot and that no temporary files remain.
-    fn holds_it(path: &Path) {
+    fn assert_restored(path: &Path) {
         let engine = open(path, &default_log(path)).unwrap().engine;
-        let view = Store::open_shared(engine, StoreOptions::default())
+        let view = StateStore::open_shared(engine, StoreOptions::default())
             .unwrap()
             .view();
         assert_eq!(
@@ -654,6 +725,7 @@ mod tests {
                 .value,
             "v"
         );
+
         assert_eq!(
             files::names(&member(path)).unwrap(),
             [MEMBER_FILE, LOG, LOCK, "snap", STORE]
@@ -665,26 +737,29 @@ mod tests {
     fn a_snapshot_is_restored_once() {
         let folder = tempfile::tempdir().unwrap();
         fs::write(member(folder.path()).join(SNAPSHOT), snapshot()).unwrap();
-        holds_it(folder.path());
-        holds_it(folder.path());
+        assert_restored(folder.path());
+        assert_restored(folder.path());
     }
 
     #[test]
     fn an_interrupted_restore_is_completed_at_the_next_start() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
+
         // An interruption while the store was being built.
         fs::write(member(path).join(SNAPSHOT), snapshot()).unwrap();
         fs::create_dir(member(path).join(RESTORING)).unwrap();
         fs::write(member(path).join(RESTORING).join("CURRENT"), "half").unwrap();
-        holds_it(path);
+        assert_restored(path);
+
         // An interruption before the store was moved.
         fs::remove_dir_all(member(path).join(STORE)).unwrap();
         fs::write(member(path).join(TAKEN), snapshot()).unwrap();
-        holds_it(path);
+        assert_restored(path);
+
         // An interruption after the store was moved.
         fs::write(member(path).join(TAKEN), "of no use any more").unwrap();
-        holds_it(path);
+        assert_restored(path);
     }
 
     #[test]
@@ -692,7 +767,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
         fs::write(member(path).join(SNAPSHOT), snapshot()).unwrap();
-        holds_it(path);
+        assert_restored(path);
+
         fs::write(member(path).join(SNAPSHOT), snapshot()).unwrap();
         fs::write(member(path).join(MEMBER_FILE), RESTORE_NOTE).unwrap();
         let refused = open(path, &default_log(path)).err().unwrap();
@@ -700,8 +776,9 @@ mod tests {
             matches!(refused, DataDirError::Occupied { .. }),
             "{refused}"
         );
+
         fs::remove_file(member(path).join(SNAPSHOT)).unwrap();
-        holds_it(path);
+        assert_restored(path);
     }
 
     #[test]
@@ -712,6 +789,7 @@ mod tests {
         let middle = bytes.len() / 2;
         bytes[..middle].reverse();
         fs::write(member(path).join(SNAPSHOT), &bytes).unwrap();
+
         for _ in 0..2 {
             let refused = open(path, &default_log(path)).err().unwrap();
             assert!(matches!(refused, DataDirError::Restore { .. }), "{refused}");
@@ -748,12 +826,14 @@ mod tests {
             let engine = open(folder.path(), &default_log(folder.path()))
                 .unwrap()
                 .engine;
-            let store = Store::open_shared(engine, StoreOptions::default()).unwrap();
+            let store = StateStore::open_shared(engine, StoreOptions::default()).unwrap();
+
             let view = store.view();
             assert_eq!(
                 (view.revision().get(), view.compacted()),
                 (1_002, Some(view.revision()))
             );
+
             let names: Vec<_> = view
                 .members()
                 .iter()
@@ -763,6 +843,7 @@ mod tests {
             let hash = view.hash(stentor_mvcc::Hashed::History(None)).unwrap().hash;
             ((own.cluster_id, names, view.applied(), hash), own.member_id)
         };
+
         let (a, a_id) = begun(&restore_of("a", &members, b"one"));
         let (b, b_id) = begun(&restore_of("b", &members, b"one"));
         assert_eq!(a, b);
@@ -771,6 +852,7 @@ mod tests {
             a.1.contains(&(a_id, "a".to_owned())) && a.1.contains(&(b_id, "b".to_owned())),
             "{a:?}"
         );
+
         let (other, _) = begun(&restore_of("a", &members, b"another"));
         assert_ne!(
             other.0, a.0,
@@ -804,11 +886,13 @@ mod tests {
         let [a, b, log, other_log] =
             ["a", "b", "log", "other"].map(|name| folder.path().join(name));
         let locked = DataDir::lock(&a, &log).unwrap();
+
         for (path, log) in [(&b, &log), (&a, &other_log)] {
             let refused = open(path, log).err().unwrap();
             assert!(matches!(refused, DataDirError::InUse { .. }), "{refused}");
             assert!(is_new(path));
         }
+
         drop(locked);
         open(&b, &log).unwrap();
     }
@@ -874,7 +958,7 @@ mod tests {
             let path = folder.path();
             for refused in [
                 open(path, &default_log(path)).err(),
-                Cache::lock(path).err(),
+                CacheDir::lock(path).err(),
                 CopyDir::lock(path, "").err(),
             ] {
                 assert!(
@@ -926,7 +1010,7 @@ mod tests {
         directory
             .record(Ownership::new(&Identity::default(), []))
             .unwrap_err();
-        holds_it(path);
+        assert_restored(path);
     }
 
     #[test]
@@ -957,16 +1041,18 @@ mod tests {
             [],
         );
         directory.record(member.clone()).unwrap();
+
         assert!(
             directory
-                .open(false, Memory::of(0), DescriptorShare::All)
+                .open(StartMode::Normal, MemorySizes::of(0), DescriptorShare::All)
                 .err()
                 .unwrap()
                 .is_damage()
         );
         assert_eq!(directory.ownership().unwrap(), Some(member));
+
         directory
-            .open(true, Memory::of(0), DescriptorShare::All)
+            .open(StartMode::Joining, MemorySizes::of(0), DescriptorShare::All)
             .unwrap();
     }
 
@@ -981,7 +1067,7 @@ mod tests {
             "{refused}"
         );
         fs::write(member(path).join(SNAPSHOT), snapshot()).unwrap();
-        holds_it(path);
+        assert_restored(path);
     }
 
     #[test]
@@ -995,7 +1081,7 @@ mod tests {
             matches!(refused, DataDirError::LogBeforeRestore { .. }),
             "{refused}"
         );
-        holds_it(folder.path());
+        assert_restored(folder.path());
     }
 
     #[test]
@@ -1003,11 +1089,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
         assert!(is_new(path));
+
         let storage = open(path, &default_log(path)).unwrap();
         assert!(!is_new(path) && is_unclaimed(&storage).unwrap());
         stentor_state::set_identity(&*storage.engine, &Default::default()).unwrap();
         assert!(!is_unclaimed(&storage).unwrap());
         drop(storage);
+
         // A restored snapshot counts as data, although it belongs to no cluster yet.
         fs::remove_dir_all(member(path).join(STORE)).unwrap();
         fs::write(member(path).join(SNAPSHOT), snapshot()).unwrap();

@@ -18,18 +18,24 @@ impl WrongOwner {
     }
 
     fn find_by(directories: &[&Path], uid: u32, gid: u32) -> Option<WrongOwner> {
-        directories.iter().find_map(|root| {
-            let (path, owner) = foreign_file(root, uid)?;
-            let name = name_of(owner);
-            // Never advise running as root.
-            let alternative = if owner == 0 { String::new() } else { format!(", or start the server as {name}") };
-            Some(WrongOwner(format!(
-                "{} belongs to {name}, and this process runs as {}: run `chown -R {uid}:{gid} {}`{alternative}",
-                path.display(),
-                name_of(uid),
-                root.display()
-            )))
-        })
+        let (root, (path, owner)) = directories
+            .iter()
+            .find_map(|root| Some((root, foreign_file(root, uid)?)))?;
+
+        let name = name_of(owner);
+        // Never advise running as root.
+        let alternative = if owner == 0 {
+            String::new()
+        } else {
+            format!(", or start the server as {name}")
+        };
+
+        Some(WrongOwner(format!(
+            "{} belongs to {name}, and this process runs as {}: run `chown -R {uid}:{gid} {}`{alternative}",
+            path.display(),
+            name_of(uid),
+            root.display()
+        )))
     }
 }
 
@@ -42,6 +48,7 @@ fn foreign_file(path: &Path, uid: u32) -> Option<(PathBuf, u32)> {
     if !metadata.is_dir() {
         return None;
     }
+
     let entries = fs::read_dir(path).ok()?;
     entries
         .flatten()
@@ -51,12 +58,16 @@ fn foreign_file(path: &Path, uid: u32) -> Option<(PathBuf, u32)> {
 /// Looks up a user name in /etc/passwd.
 fn name_of(uid: u32) -> String {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let name = users.lines().find_map(|line| {
-        let mut fields = line.split(':');
-        let name = fields.next()?;
-        (fields.nth(1)?.parse() == Ok(uid)).then(|| name.to_owned())
-    });
-    name.unwrap_or_else(|| format!("the user {uid}"))
+    for line in users.lines() {
+        let fields: Vec<_> = line.split(':').collect();
+        if let [name, _password, id, ..] = fields[..]
+            && id.parse() == Ok(uid)
+        {
+            return name.to_owned();
+        }
+    }
+
+    format!("the user {uid}")
 }
 
 #[cfg(test)]
@@ -69,8 +80,10 @@ mod tests {
         let file = folder.path().join("store").join("CURRENT");
         fs::create_dir(folder.path().join("store")).unwrap();
         fs::write(&file, "").unwrap();
+
         let own = geteuid().as_raw();
         assert!(WrongOwner::find_by(&[folder.path()], own, 7).is_none());
+
         let other = WrongOwner::find_by(&[folder.path()], own + 54_321, 7)
             .unwrap()
             .to_string();

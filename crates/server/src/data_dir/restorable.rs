@@ -5,91 +5,106 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
-use stentor_state::Store;
+use stentor_state::StateStore;
 
 use super::cache::CACHE;
+use super::error::InDirectory as _;
 use super::member_file::MemberFile;
 use super::{
-    Cache, Contents, DataDirError, MEMBER, RESTORING, SNAPSHOT, build, default_log, files, lock,
-    snapshot_has_members,
+    CacheDir, Contents, DataDirError, MEMBER, RESTORING, SNAPSHOT, build_store, default_log, files,
+    lock, snapshot_has_members,
 };
 use crate::os::fd_limit::DescriptorShare;
 
 /// The store in a directory that `stentorctl snapshot restore` has prepared, or in the cache of a stopped member.
 pub(crate) struct Restorable {
-    pub(crate) store: Store,
-    /// Dropped after the store.
-    source: Source,
+    pub(crate) store: StateStore,
+    /// Holds the directory's lock. Declared after `store`, so that it is dropped last.
+    source: RestoreSource,
 }
 
-enum Source {
+enum RestoreSource {
     Snapshot { member: PathBuf, _lock: fs::File },
-    Cache { _lock: Cache },
+    Cache { _lock: CacheDir },
 }
 
 impl Restorable {
     /// Opens the store, and locks the directory. A snapshot stays in place until [`Restorable::finish`].
     pub(crate) fn open(path: &Path) -> Result<Restorable, DataDirError> {
-        let unusable = |why| DataDirError::NotRestorable {
-            path: path.to_path_buf(),
-            why,
-        };
-        let (engine, source) = match Contents::of(path, &default_log(path)) {
-            Err(DataDirError::OfJournal { .. }) => {
-                let cache = Cache::lock(path)?;
-                (
-                    cache
-                        .open(stentor_node::Memory::of(0), DescriptorShare::All)?
-                        .engine,
-                    Source::Cache { _lock: cache },
-                )
-            }
-            Ok(contents) if contents.awaits_restore() => {
-                let failed = |cause| DataDirError::io(path, cause).or_wrong_owner(&[path]);
-                let lock = lock(path).map_err(failed)?;
-                if snapshot_has_members(path).map_err(failed)? {
-                    return Err(unusable(
-                        "its snapshot was restored with --initial-cluster, for members that use Raft",
-                    ));
-                }
-                let member = path.join(MEMBER);
-                build(&member, &member.join(SNAPSHOT), &member.join(RESTORING))?;
-                let engine =
-                    RocksDbEngine::open_existing(member.join(RESTORING), &Options::replayed())?;
-                (
-                    Arc::new(engine) as _,
-                    Source::Snapshot {
-                        member,
-                        _lock: lock,
-                    },
-                )
-            }
-            Ok(_) => {
-                return Err(unusable(
-                    "it contains neither a snapshot to restore nor the cache of a journal",
-                ));
-            }
-            Err(error) => return Err(error),
-        };
-        let store = Store::open_shared(engine, stentor_mvcc::Options::default())?;
-        if matches!(source, Source::Cache { .. }) && store.view().applied().index == 0 {
-            return Err(unusable("its cache is empty"));
+        match Contents::of(path, &default_log(path)) {
+            Err(DataDirError::OfJournal { .. }) => Restorable::from_cache(path),
+            Ok(contents) if contents.awaits_restore() => Restorable::from_snapshot(path),
+            Ok(_) => Err(not_restorable(
+                path,
+                "it contains neither a snapshot to restore nor the cache of a journal",
+            )),
+            Err(error) => Err(error),
         }
-        Ok(Restorable { store, source })
+    }
+
+    fn from_cache(path: &Path) -> Result<Restorable, DataDirError> {
+        let cache = CacheDir::lock(path)?;
+        let engine = cache
+            .open(stentor_node::MemorySizes::of(0), DescriptorShare::All)?
+            .engine;
+
+        let store = StateStore::open_shared(engine, stentor_mvcc::Options::default())?;
+        if store.view().applied().index == 0 {
+            return Err(not_restorable(path, "its cache is empty"));
+        }
+
+        Ok(Restorable {
+            store,
+            source: RestoreSource::Cache { _lock: cache },
+        })
+    }
+
+    fn from_snapshot(path: &Path) -> Result<Restorable, DataDirError> {
+        let lock = lock(path).map_err(|cause| DataDirError::io_or_wrong_owner(path, cause))?;
+        let has_members = snapshot_has_members(path)
+            .map_err(|cause| DataDirError::io_or_wrong_owner(path, cause))?;
+        if has_members {
+            return Err(not_restorable(
+                path,
+                "its snapshot was restored with --initial-cluster, for members that use Raft",
+            ));
+        }
+
+        let member = path.join(MEMBER);
+        let restoring = member.join(RESTORING);
+        build_store(&member, &member.join(SNAPSHOT), &restoring)?;
+
+        let engine = RocksDbEngine::open_existing(restoring, &Options::replayed())?;
+        let store = StateStore::open_shared(Arc::new(engine), stentor_mvcc::Options::default())?;
+        Ok(Restorable {
+            store,
+            source: RestoreSource::Snapshot {
+                member,
+                _lock: lock,
+            },
+        })
     }
 
     /// Removes a snapshot that was restored, and leaves an empty cache in its place. A cache is kept.
     pub(crate) fn finish(self) -> Result<(), DataDirError> {
         let Restorable { store, source } = self;
         drop(store);
-        let Source::Snapshot { member, .. } = &source else {
+        let RestoreSource::Snapshot { member, .. } = &source else {
             return Ok(());
         };
-        // The cache precedes the new file `identity`, so that a start without --journal never finds the directory new.
-        files::remove_all(&member.join(RESTORING))
-            .and_then(|()| fs::create_dir(member.join(CACHE)))
-            .and_then(|()| fs::remove_file(member.join(SNAPSHOT)))
-            .and_then(|()| MemberFile::default().write(member))
-            .map_err(|cause| DataDirError::io(member, cause))
+
+        // Create the cache before replacing the file `identity`, so that a start without --journal never mistakes the
+        // directory for a new one.
+        files::remove_all(&member.join(RESTORING)).in_directory(member)?;
+        fs::create_dir(member.join(CACHE)).in_directory(member)?;
+        fs::remove_file(member.join(SNAPSHOT)).in_directory(member)?;
+        MemberFile::default().write(member).in_directory(member)
+    }
+}
+
+fn not_restorable(path: &Path, why: &'static str) -> DataDirError {
+    DataDirError::NotRestorable {
+        path: path.to_path_buf(),
+        why,
     }
 }

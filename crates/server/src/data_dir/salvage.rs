@@ -1,33 +1,37 @@
 //! Saves what is readable in a damaged data directory, for `stentor salvage`.
 //!
-//! All work is done on copies of the stores in the folder [`WORK`], so nothing changes until the result is complete.
-//! The result stays in that folder while the old files are moved aside. If this is interrupted, the next attempt finds
-//! it there, like any other store.
+//! A salvage replays the log on the best store that is completely readable. If that doesn't recover everything, it also
+//! *mends* the damaged stores: it copies their readable records to a new store, and replays the log on that.
+//!
+//! All work is done on copies in the folder [`WORK`], so nothing changes until the result is complete. The result stays
+//! in that folder while the old files are moved aside. If the move is interrupted, the next attempt finds the result
+//! there, like any other store.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
+use stentor_conventions::durable;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine, stays_unreadable};
 use stentor_mvcc::engine::{Durability, EngineError};
 use stentor_mvcc::internal::Losses;
 use stentor_mvcc::{LogPosition, Options as StoreOptions};
 use stentor_node::{BEFORE_FIRST, Environment};
+use stentor_proto::Revision;
 use stentor_proto::log_entry::{self, LogEntryError};
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{Identity, LogEntry, MemberChange, MemberRecord};
-use stentor_proto::{Revision, durable};
 use stentor_raft::Payload;
 use stentor_raft::log::{self, Log, LogError, ReadError, ReadOnlyLog, SalvagedLog};
-use stentor_state::{Store, Tables};
+use stentor_state::{StateStore, Tables};
 
 use super::contents::has_log_files;
-use super::member_file::{Found, MemberFile};
-use super::{
-    Contents, DataDir, DataDirError, Ownership, STORE, aside, compare, default_log, files, stores,
-};
+use super::error::InDirectory as _;
+use super::member_file::{MemberFile, MemberFileState};
+use super::{Contents, DataDir, DataDirError, STORE, aside, compare, default_log, files, stores};
 use crate::config::{AuthState, Config};
 
 /// Name of the folder with the copies.
@@ -49,7 +53,7 @@ pub(crate) enum SalvageError {
         .0.join(", ")
     )]
     HasOthers(Vec<String>),
-    /// Contains what the result would be.
+    /// The operator hasn't accepted the resulting state of authentication. Contains what the salvage would save.
     #[error(
         "the lost writes may have changed users, passwords or permissions, or enabled authentication"
     )]
@@ -79,9 +83,9 @@ pub(crate) struct Salvaged {
     pub(crate) keys: u64,
     /// True if the log is intact, and all of it was applied.
     pub(crate) is_complete: bool,
-    /// Number of entries from a gap in the log to the last readable one.
+    /// Number of entries that weren't applied, from the first gap in the log to its last readable entry.
     pub(crate) skipped_entries: u64,
-    /// What a damaged store has lost, without the keys that the log has written again.
+    /// Data lost from a damaged store, except for keys that the replay of the log wrote again.
     pub(crate) losses: Losses,
     /// The revision after which the log was applied.
     pub(crate) replayed_after: i64,
@@ -93,36 +97,37 @@ pub(crate) struct Salvaged {
 }
 
 impl Salvaged {
-    /// Returns whether a client may regain access that was taken away. An unreadable entry may have been anything.
+    /// Returns whether changes to users or permissions may be lost, so that a client could regain revoked access. Any
+    /// unreadable entry or record could have been such a change.
     pub(crate) fn may_change_access(&self) -> bool {
         !self.is_complete || self.losses.has_lost_records
     }
 }
 
-/// A store in [`WORK`], all of which is readable.
-struct Candidate {
-    /// The store that it is a copy of, if any.
+/// A completely readable store in [`WORK`], which may become the result of the salvage.
+struct CandidateStore {
+    /// The store that this is a copy of; `None` if it was created empty.
     original: Option<PathBuf>,
     path: PathBuf,
-    store: Store,
+    store: StateStore,
     identity: Option<Identity>,
     /// Its revision before the log was applied.
     replayed_after: Revision,
     /// Index of the last readable entry of its log.
     log_end: u64,
-    /// Set if the original is damaged.
+    /// The data that couldn't be copied; `None` unless the store was mended.
     losses: Option<Losses>,
 }
 
-impl Candidate {
+impl CandidateStore {
     fn new(
         original: Option<PathBuf>,
         path: PathBuf,
-        store: Store,
-    ) -> Result<Candidate, stentor_mvcc::Error> {
+        store: StateStore,
+    ) -> Result<CandidateStore, stentor_mvcc::Error> {
         let identity = store.identity()?;
         let replayed_after = store.view().revision();
-        Ok(Candidate {
+        Ok(CandidateStore {
             original,
             path,
             store,
@@ -136,19 +141,98 @@ impl Candidate {
     fn log_id(&self) -> Option<u64> {
         self.identity.and_then(|identity| identity.log_id)
     }
+
+    fn applied(&self) -> LogPosition {
+        self.store.view().applied()
+    }
+
+    /// Returns whether this store began empty, and no entry has written to it yet.
+    fn is_still_empty(&self) -> bool {
+        self.original.is_none() && self.store.view().revision().get() <= 1
+    }
+
+    /// Returns whether `log` is intact, belongs to this store, and was applied completely.
+    fn has_applied_all(&self, log: Option<&Log>) -> bool {
+        let Some(log) = log else {
+            return false;
+        };
+
+        let is_own_log = self.original.is_none() || self.log_id() == Some(log.id());
+        is_own_log && log.last() == self.applied()
+    }
+
+    /// Returns the data lost from the original, except for keys that the replay of the log wrote again.
+    fn remaining_losses(&self) -> Losses {
+        let view = self.store.view();
+        let mut losses = self.losses.clone().unwrap_or_default();
+
+        for keys in [&mut losses.stale, &mut losses.doubtful] {
+            keys.retain(|key| {
+                let last_change = view.index().change_at(key, view.revision());
+                last_change.is_none_or(|change| change.id.revision <= self.replayed_after)
+            });
+        }
+        losses
+    }
+
+    /// Describes the result of adopting this store.
+    fn describe(&self, damage: Vec<String>, is_complete: bool) -> Salvaged {
+        let view = self.store.view();
+        let auth = view.auth();
+
+        let mut users = Vec::new();
+        for name in auth.user_names().iter() {
+            let roles = auth.user(name).map(|user| user.roles().to_vec());
+            users.push((name.clone(), roles.unwrap_or_default()));
+        }
+
+        Salvaged {
+            damage,
+            revision: view.revision().get(),
+            keys: view.keys(),
+            is_complete,
+            skipped_entries: self.log_end.saturating_sub(view.applied().index),
+            losses: self.remaining_losses(),
+            replayed_after: self.replayed_after.get(),
+            auth: if auth.is_enabled() {
+                AuthState::On
+            } else {
+                AuthState::Off
+            },
+            users,
+            aside: None,
+        }
+    }
+}
+
+/// A store, and the readable entries of the log that follow it.
+struct ReplayPlan {
+    candidate: CandidateStore,
+    readable_log: Option<SalvagedLog>,
+}
+
+impl ReplayPlan {
+    /// Returns the index of the last entry that the store will have applied after the replay.
+    fn last_index(&self) -> u64 {
+        match &self.readable_log {
+            Some(readable_log) => readable_log.last().index,
+            None => self.candidate.applied().index,
+        }
+    }
 }
 
 /// A salvage in progress. Dropping it removes its copies.
 struct Salvage<'a> {
     directory: &'a DataDir,
     contents: Contents,
-    /// Directories that this attempt has created in [`WORK`].
+    /// Directories that this attempt created in [`WORK`].
     copies: Vec<PathBuf>,
+    /// Descriptions of the damage found so far.
     damage: Vec<String>,
     /// Stores that can't be read completely.
-    damaged: Vec<PathBuf>,
-    /// Names of the members that have announced themselves in the applied entries.
-    announced: BTreeSet<String>,
+    damaged_stores: Vec<PathBuf>,
+    /// Names that members published in the replayed entries.
+    announced_names: BTreeSet<String>,
 }
 
 impl Drop for Salvage<'_> {
@@ -161,14 +245,35 @@ impl Drop for Salvage<'_> {
     }
 }
 
-/// Replaces damaged data by the part that is readable. Returns `None` and changes nothing if the data is intact.
-/// `is_forced` allows this for a member of a cluster with other voters. If access may change, the result must have the
-/// `accepted` state.
+/// Replaces damaged data with the part that is readable. Returns `None` and changes nothing if the data is intact.
+///
+/// `is_forced` allows salvaging a member whose cluster has other voters. If changes to authentication may be lost,
+/// `accepted` must equal the resulting state of authentication.
 pub(crate) fn salvage(
     config: &Config,
     is_forced: bool,
     accepted: Option<AuthState>,
 ) -> Result<Option<Salvaged>, SalvageError> {
+    // Check before locking, because locking creates the directories.
+    check_directories(config)?;
+
+    let directory = &DataDir::lock(&config.data_dir, &config.wal_dir)?;
+    let contents = directory.contents()?;
+    let damage = contents.fault().iter().map(ToString::to_string).collect();
+
+    let salvage = Salvage {
+        directory,
+        contents,
+        copies: Vec::new(),
+        damage,
+        damaged_stores: Vec::new(),
+        announced_names: BTreeSet::new(),
+    };
+    salvage.run(config, is_forced, accepted)
+}
+
+/// Checks that the flags name the data and the log of a member. Changes nothing.
+fn check_directories(config: &Config) -> Result<(), SalvageError> {
     let contents = Contents::of(&config.data_dir, &config.wal_dir)?;
     if contents.is_new() {
         return Err(SalvageError::NoData);
@@ -176,30 +281,21 @@ pub(crate) fn salvage(
     if contents.has_snapshot && !contents.has_store {
         return Err(SalvageError::Restoring);
     }
-    let recorded = match &contents.member {
-        Found::Valid(MemberFile {
-            wal_dir: Some(recorded),
+
+    let recorded_wal_dir = match &contents.member {
+        MemberFileState::Valid(MemberFile {
+            wal_dir: Some(recorded_wal_dir),
             ..
-        }) => PathBuf::from(recorded),
+        }) => PathBuf::from(recorded_wal_dir),
         _ => default_log(&config.data_dir),
     };
-    // Otherwise a forgotten --wal-dir would look like a lost log, and its writes would be given up.
-    if !has_log_files(&config.wal_dir) && has_log_files(&recorded) {
-        return Err(SalvageError::LogElsewhere(recorded.display().to_string()));
+    // Without this check, a forgotten --wal-dir would look like a lost log, and its writes would be discarded.
+    if !has_log_files(&config.wal_dir) && has_log_files(&recorded_wal_dir) {
+        return Err(SalvageError::LogElsewhere(
+            recorded_wal_dir.display().to_string(),
+        ));
     }
-    let directory = &DataDir::lock(&config.data_dir, &config.wal_dir)?;
-    // Look again under the lock. The checks above precede it, because locking creates the directories.
-    let contents = directory.contents()?;
-    let damage = contents.fault().iter().map(ToString::to_string).collect();
-    Salvage {
-        directory,
-        contents,
-        copies: Vec::new(),
-        damage,
-        damaged: Vec::new(),
-        announced: BTreeSet::new(),
-    }
-    .run(config, is_forced, accepted)
+    Ok(())
 }
 
 impl Salvage<'_> {
@@ -209,172 +305,179 @@ impl Salvage<'_> {
         is_forced: bool,
         accepted: Option<AuthState>,
     ) -> Result<Option<Salvaged>, SalvageError> {
-        let reading = match ReadOnlyLog::open(Arc::new(self.directory.log.clone())) {
-            Err(error @ (LogError::Corrupt { .. } | LogError::Io { .. })) => {
-                self.damage.push(error.to_string());
-                None
-            }
-            reading => reading?,
-        };
-        let log = reading.as_ref().map(ReadOnlyLog::log);
-        // Opening a store and applying the log write to it, so only copies are opened.
-        let candidates = self.copy_stores()?;
-        // Compare before the replay, which moves the stores to other positions than a start would find.
-        if self.damage.is_empty() {
-            self.damage.extend(self.mismatch(&candidates, log, config));
-        }
-        let mut best = match self.best(candidates)? {
-            Some(best) => self.replay(best)?,
-            None if self.damage.is_empty() => None,
-            None => {
-                let empty = self.empty_store(config)?;
-                self.replay(empty)?
-            }
-        };
-        // Only now is the data known to be intact, since the replay may find an unreadable entry.
+        let intact_log = self.open_log()?;
+        let log = intact_log.as_ref().map(ReadOnlyLog::log);
+        let mut best = self.replay_readable_store(log, config)?;
+        // Check for damage only after the replay, which may find an unreadable entry.
         if self.damage.is_empty() {
             return Ok(None);
         }
-        let is_complete = |best: &Candidate| {
-            let is_own = |log: &Log| best.original.is_none() || best.log_id() == Some(log.id());
-            log.is_some_and(|log| is_own(log) && log.last() == best.store.view().applied())
-        };
-        // Mending is the last resort: unlike a replay, it may give a state that the cluster never had.
-        if !best.as_ref().is_some_and(is_complete) {
-            for original in std::mem::take(&mut self.damaged) {
-                // If the revisions are equal, this prefers the candidate that was not mended, since it has lost
-                // nothing.
-                best = self
-                    .mend(original, config)?
-                    .into_iter()
-                    .chain(best)
-                    .max_by_key(|it| it.store.view().revision());
-            }
+
+        // Copying the readable records out of damaged stores is the last resort. Unlike a replay, it may produce a
+        // state that the cluster never had.
+        let needs_no_mending = best.as_ref().is_some_and(|best| best.has_applied_all(log));
+        if !needs_no_mending {
+            best = self.mend_all(best, config)?;
         }
-        // This follows the replay, since the log may add or remove voters.
-        let others = self.other_voters(best.as_ref());
-        if !others.is_empty() && !is_forced {
-            return Err(SalvageError::HasOthers(others));
+
+        // Look for other voters only after the replay, since the log may add or remove some.
+        let other_voters = self.other_voters(best.as_ref());
+        if !other_voters.is_empty() && !is_forced {
+            return Err(SalvageError::HasOthers(other_voters));
         }
+
+        let damage = std::mem::take(&mut self.damage);
         let Some(best) = best else {
-            return Err(SalvageError::NothingLeft(std::mem::take(&mut self.damage)));
+            return Err(SalvageError::NothingLeft(damage));
         };
-        let view = best.store.view();
-        let mut losses = best.losses.clone().unwrap_or_default();
-        for keys in [&mut losses.stale, &mut losses.doubtful] {
-            let last_change = |key: &[u8]| view.index().change_at(key, view.revision());
-            keys.retain(|key| {
-                last_change(key).is_none_or(|change| change.id.revision <= best.replayed_after)
-            });
-        }
-        let roles = |name: &str| {
-            view.auth()
-                .user(name)
-                .map(|user| user.roles().to_vec())
-                .unwrap_or_default()
-        };
-        let salvaged = Salvaged {
-            damage: std::mem::take(&mut self.damage),
-            revision: view.revision().get(),
-            keys: view.keys(),
-            is_complete: others.is_empty() && is_complete(&best),
-            skipped_entries: best.log_end.saturating_sub(view.applied().index),
-            losses,
-            replayed_after: best.replayed_after.get(),
-            auth: if view.auth().is_enabled() {
-                AuthState::On
-            } else {
-                AuthState::Off
-            },
-            users: view
-                .auth()
-                .user_names()
-                .iter()
-                .map(|name| (name.clone(), roles(name)))
-                .collect(),
-            aside: None,
-        };
-        drop(view);
+        let is_complete = other_voters.is_empty() && best.has_applied_all(log);
+        let mut salvaged = best.describe(damage, is_complete);
         if salvaged.may_change_access() && accepted != Some(salvaged.auth) {
             return Err(SalvageError::NotAccepted(Box::new(salvaged)));
         }
-        Ok(Some(Salvaged {
-            aside: self.adopt(best)?,
-            ..salvaged
-        }))
+
+        salvaged.aside = self.adopt(best)?;
+        Ok(Some(salvaged))
     }
 
-    /// Builds a store from what is readable in a damaged one, and applies the log. Returns `None` if that gives no
-    /// data.
+    /// Opens the log. Returns `None` if it is missing or damaged.
+    fn open_log(&mut self) -> Result<Option<ReadOnlyLog>, LogError> {
+        match ReadOnlyLog::open(Arc::new(self.directory.log.clone())) {
+            Err(error @ (LogError::Corrupt { .. } | LogError::Io { .. })) => {
+                self.damage.push(error.to_string());
+                Ok(None)
+            }
+            opened => opened,
+        }
+    }
+
+    /// Applies the log to the best store that is completely readable, or to an empty one.
+    fn replay_readable_store(
+        &mut self,
+        log: Option<&Log>,
+        config: &Config,
+    ) -> Result<Option<CandidateStore>, SalvageError> {
+        // Opening a store and applying the log write to it, so only copies are opened.
+        let candidates = self.copy_stores()?;
+
+        // Check consistency before the replay, which advances the stores beyond the positions that a start would see.
+        if self.damage.is_empty() {
+            self.damage
+                .extend(self.find_inconsistency(&candidates, log, config));
+        }
+
+        let plan = match self.best_plan(candidates)? {
+            Some(plan) => plan,
+            None if self.damage.is_empty() => return Ok(None),
+            None => self.empty_store(config)?,
+        };
+        self.replay(plan)
+    }
+
+    /// [Mends](Self::mend) each damaged store. Returns the store with the highest revision among the results and
+    /// `best`.
+    fn mend_all(
+        &mut self,
+        mut best: Option<CandidateStore>,
+        config: &Config,
+    ) -> Result<Option<CandidateStore>, SalvageError> {
+        for original in std::mem::take(&mut self.damaged_stores) {
+            let Some(mended) = self.mend(original, config)? else {
+                continue;
+            };
+
+            // If the revisions are equal, a store that was not mended is better, since it has lost nothing.
+            let revision = mended.store.view().revision();
+            if best
+                .as_ref()
+                .is_none_or(|best| revision > best.store.view().revision())
+            {
+                best = Some(mended);
+            }
+        }
+        Ok(best)
+    }
+
+    /// Builds a store from the readable records of a damaged one, and replays the log on it. Returns `None` if no keys
+    /// are recovered.
     fn mend(
         &mut self,
         original: PathBuf,
         config: &Config,
-    ) -> Result<Option<Candidate>, SalvageError> {
-        let path = self.new_copy()?;
-        let engine =
-            RocksDbEngine::open(&path, &Options::replayed()).map_err(DataDirError::from)?;
-        let disk = &self.directory.log;
-        let named_log = self.named_log();
-        let can_replay = |after| {
-            SalvagedLog::find(disk, named_log, after).is_ok_and(|remains| remains.last() > after)
-        };
-        let losses = stentor_mvcc::internal::salvage::<Tables>(
-            &original,
-            &self.new_copy()?,
-            &engine,
-            &can_replay,
-        );
-        let mut candidate =
-            match losses.and_then(|losses| Ok((losses, Store::open(engine, store_options())?))) {
-                Ok((losses, store)) => Candidate {
-                    losses: Some(losses),
-                    ..Candidate::new(Some(original), path, store)?
-                },
-                Err(error) if error.is_damage() => {
-                    self.damage.push(error.to_string());
-                    return Ok(None);
-                }
-                Err(error) => return Err(error.into()),
-            };
-        let has_position = candidate.store.view().applied() != LogPosition::default();
-        self.complete(&mut candidate, config)?;
-        let Some((candidate, remains)) = self.best(vec![candidate])? else {
+    ) -> Result<Option<CandidateStore>, SalvageError> {
+        let Some(mut candidate) = self.copy_readable_parts(original)? else {
             return Ok(None);
         };
-        let candidate = self.replay((candidate, remains.filter(|_| has_position)))?;
+
+        let has_position = candidate.applied() != LogPosition::default();
+        self.fill_missing_metadata(&mut candidate, config)?;
+        let Some(mut plan) = self.best_plan(vec![candidate])? else {
+            return Ok(None);
+        };
+        // Skip the replay if the store lost its applied position, since it is unknown which entries it contains.
+        if !has_position {
+            plan.readable_log = None;
+        }
+
+        let candidate = self.replay(plan)?;
         Ok(candidate.filter(|candidate| candidate.store.view().keys() > 0))
     }
 
-    /// Copies and verifies all stores, and returns the readable ones.
-    fn copy_stores(&mut self) -> Result<Vec<Candidate>, SalvageError> {
-        let path = &self.directory.member;
-        let failed = |cause| self.directory.failed(cause);
-        let mut originals = stores::complete(path).map_err(failed)?;
-        let work = path.join(WORK);
-        // Until an interrupted attempt has begun to move the old files, its stores may be unfinished.
-        if originals.is_empty() || path.join(aside::MOVING).exists() {
-            originals.extend(
-                files::names(&work)
-                    .map_err(failed)?
-                    .iter()
-                    .map(|name| work.join(name)),
-            );
+    /// Copies the readable records of a damaged store to a new one. Returns `None` if the damage prevents that.
+    fn copy_readable_parts(
+        &mut self,
+        original: PathBuf,
+    ) -> Result<Option<CandidateStore>, SalvageError> {
+        let path = self.new_copy_path()?;
+        let engine =
+            RocksDbEngine::open(&path, &Options::replayed()).map_err(DataDirError::from)?;
+        let scratch = self.new_copy_path()?;
+
+        let losses =
+            stentor_mvcc::internal::salvage::<Tables>(&original, &scratch, &engine, &|position| {
+                self.has_entries_after(position)
+            });
+        let opened =
+            losses.and_then(|losses| Ok((losses, StateStore::open(engine, store_options())?)));
+
+        match opened {
+            Ok((losses, store)) => Ok(Some(CandidateStore {
+                losses: Some(losses),
+                ..CandidateStore::new(Some(original), path, store)?
+            })),
+            Err(error) if error.is_damage() => {
+                self.damage.push(error.to_string());
+                Ok(None)
+            }
+            Err(error) => Err(error.into()),
         }
+    }
+
+    fn has_entries_after(&self, position: LogPosition) -> bool {
+        SalvagedLog::find(&self.directory.log, self.recorded_log_id(), position)
+            .is_ok_and(|readable_log| readable_log.last() > position)
+    }
+
+    /// Copies and verifies all stores, and returns the readable ones.
+    fn copy_stores(&mut self) -> Result<Vec<CandidateStore>, SalvageError> {
+        let work = self.directory.member.join(WORK);
+        let originals =
+            original_stores(&self.directory.member).in_directory(&self.directory.path)?;
+
         let mut candidates = Vec::new();
         for original in originals {
-            let copy = self.new_copy()?;
+            let copy = self.new_copy_path()?;
             match copy_store(&original, &copy).and_then(|()| open_verified(&copy)) {
-                Ok(store) => candidates.push(Candidate::new(Some(original), copy, store)?),
-                // An earlier attempt was interrupted while it made this copy.
+                Ok(store) => candidates.push(CandidateStore::new(Some(original), copy, store)?),
+                // This is an unfinished copy from an interrupted salvage, not damage to the member's data.
                 Err(error) if error.is_damage() && original.starts_with(&work) => {}
                 Err(error) if error.is_damage() => {
-                    self.damage.push(
-                        error
-                            .to_string()
-                            .replace(&*copy.to_string_lossy(), &original.to_string_lossy()),
-                    );
-                    self.damaged.push(original);
+                    // The operator knows the store by its original path.
+                    let message = error
+                        .to_string()
+                        .replace(&*copy.to_string_lossy(), &original.to_string_lossy());
+                    self.damage.push(message);
+                    self.damaged_stores.push(original);
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -382,24 +485,27 @@ impl Salvage<'_> {
         Ok(candidates)
     }
 
-    /// Returns the path for another store in [`WORK`].
-    fn new_copy(&mut self) -> Result<PathBuf, DataDirError> {
+    /// Returns an unused path for a store in [`WORK`], and registers it for removal on drop.
+    fn new_copy_path(&mut self) -> Result<PathBuf, DataDirError> {
         let work = self.directory.member.join(WORK);
-        let names = files::create_private(&work).and_then(|()| files::names(&work));
-        let names = names.map_err(|cause| self.directory.failed(cause))?;
+        files::create_private(&work).in_directory(&self.directory.path)?;
+
+        let names = files::names(&work).in_directory(&self.directory.path)?;
         let last = names
             .iter()
             .filter_map(|name| name.parse::<u64>().ok())
             .max();
-        let copy = work.join(last.map_or(0, |last| last.saturating_add(1)).to_string());
+        let number = last.map_or(0, |last| last.saturating_add(1));
+
+        let copy = work.join(number.to_string());
         self.copies.push(copy.clone());
         Ok(copy)
     }
 
-    /// Returns why a member can't start with these stores and this log, although they are readable.
-    fn mismatch(
+    /// Returns the reason why the stores, the log and the file `identity` don't fit together, if they don't.
+    fn find_inconsistency(
         &self,
-        candidates: &[Candidate],
+        candidates: &[CandidateStore],
         log: Option<&Log>,
         config: &Config,
     ) -> Option<String> {
@@ -413,231 +519,252 @@ impl Salvage<'_> {
         else {
             return Some("the store is missing".to_owned());
         };
+
         let identity = present.identity.unwrap_or_default();
-        if let Some(Err(fault)) = self
-            .contents
-            .ownership()
-            .map(|named| compare(named, &identity))
+        if let Some(recorded) = self.contents.ownership()
+            && let Err(fault) = compare(recorded, &identity)
         {
             return Some(fault.to_string());
         }
+
         // The log may have been reset to a received store that is not the current one yet.
-        let is_next = |received: &&Candidate| {
-            let is_received = received.original.as_ref().and_then(|path| path.parent())
-                == Some(&self.directory.member);
-            is_received
-                && log.is_some_and(|log| {
-                    (received.log_id(), received.store.view().applied())
-                        == (Some(log.id()), log.start())
-                })
-        };
-        let store = &candidates.iter().find(is_next).unwrap_or(present).store;
+        let received = log.and_then(|log| self.store_at_start_of(log, candidates));
+        let store = &received.unwrap_or(present).store;
         if let Err(error) = stentor_node::diagnose(store, log, &config.node) {
             return Some(error.to_string());
         }
-        log.filter(|log| log.hard_state().commit > log.last().index)
-            .map(|_| "the log contradicts itself".to_owned())
+
+        if let Some(log) = log
+            && log.hard_state().commit > log.last().index
+        {
+            return Some("the log contradicts itself".to_owned());
+        }
+        None
     }
 
-    /// Returns the store of this member from which the log can be replayed furthest.
-    fn best(
+    /// Returns the member's store that ends exactly where the log begins. Copies of an earlier salvage don't count.
+    fn store_at_start_of<'c>(
         &self,
-        candidates: Vec<Candidate>,
-    ) -> Result<Option<(Candidate, Option<SalvagedLog>)>, SalvageError> {
+        log: &Log,
+        candidates: &'c [CandidateStore],
+    ) -> Option<&'c CandidateStore> {
+        candidates.iter().find(|candidate| {
+            let folder = candidate.original.as_deref().and_then(Path::parent);
+            folder == Some(&self.directory.member)
+                && candidate.log_id() == Some(log.id())
+                && candidate.applied() == log.start()
+        })
+    }
+
+    /// Returns the plan whose replay gets furthest. Skips stores that are empty or belong to another member.
+    fn best_plan(
+        &self,
+        candidates: Vec<CandidateStore>,
+    ) -> Result<Option<ReplayPlan>, SalvageError> {
         let disk = &self.directory.log;
-        // A store belongs to another member if the file `identity` and the log match each other, but not the store.
-        let named = self.named_log();
-        let agreed = match named {
-            Some(_) if SalvagedLog::find(disk, named, LogPosition::default())?.is_found() => named,
+        // If the log has the id that the file `identity` records, a store with a different log id belongs to another
+        // member.
+        let recorded = self.recorded_log_id();
+        let confirmed_log_id = match recorded {
+            Some(_) if SalvagedLog::find(disk, recorded, LogPosition::default())?.is_found() => {
+                recorded
+            }
             _ => None,
         };
-        let mut usable = Vec::new();
+
+        let mut plans = Vec::new();
         for candidate in candidates {
-            let applied = candidate.store.view().applied();
-            let id = candidate.log_id();
+            let applied = candidate.applied();
+            let log_id = candidate.log_id();
             let holds_data = candidate.identity.is_some() && applied != LogPosition::default();
-            if holds_data && agreed.is_none_or(|agreed| id == Some(agreed)) {
-                let remains = id
-                    .map(|id| SalvagedLog::find(disk, Some(id), applied))
-                    .transpose()?;
-                usable.push((
-                    remains.as_ref().map_or(applied, SalvagedLog::last).index,
-                    candidate,
-                    remains,
-                ));
+            let is_foreign = confirmed_log_id.is_some() && log_id != confirmed_log_id;
+            if !holds_data || is_foreign {
+                continue;
             }
+
+            let readable_log = match log_id {
+                Some(_) => Some(SalvagedLog::find(disk, log_id, applied)?),
+                None => None,
+            };
+            plans.push(ReplayPlan {
+                candidate,
+                readable_log,
+            });
         }
-        Ok(usable
-            .into_iter()
-            .max_by_key(|(last, ..)| *last)
-            .map(|(_, candidate, remains)| (candidate, remains)))
+
+        Ok(plans.into_iter().max_by_key(ReplayPlan::last_index))
     }
 
-    fn named_log(&self) -> Option<u64> {
+    /// Returns the id of the log according to the file `identity`.
+    fn recorded_log_id(&self) -> Option<u64> {
         Some(self.contents.ownership()?.log_id?.0)
     }
 
-    /// Creates the store with which a new cluster begins, and finds the entries that follow.
-    fn empty_store(
-        &mut self,
-        config: &Config,
-    ) -> Result<(Candidate, Option<SalvagedLog>), SalvageError> {
-        let path = self.new_copy()?;
+    /// Returns a plan that replays the log from its first entry on an empty store.
+    fn empty_store(&mut self, config: &Config) -> Result<ReplayPlan, SalvageError> {
+        let path = self.new_copy_path()?;
         let engine =
             RocksDbEngine::open(&path, &Options::replayed()).map_err(DataDirError::from)?;
-        let mut candidate = Candidate::new(None, path, Store::open(engine, store_options())?)?;
-        self.complete(&mut candidate, config)?;
-        Ok((
+        let mut candidate =
+            CandidateStore::new(None, path, StateStore::open(engine, store_options())?)?;
+        self.fill_missing_metadata(&mut candidate, config)?;
+
+        let readable_log =
+            SalvagedLog::find(&self.directory.log, self.recorded_log_id(), BEFORE_FIRST)?;
+        Ok(ReplayPlan {
             candidate,
-            Some(SalvagedLog::find(
-                &self.directory.log,
-                self.named_log(),
-                BEFORE_FIRST,
-            )?),
-        ))
+            readable_log: Some(readable_log),
+        })
     }
 
-    /// Gives a store an identity, a position and a member, as far as it lacks them.
-    fn complete(
+    /// Gives a store an identity, an applied position and a member list, where these are missing.
+    fn fill_missing_metadata(
         &self,
-        candidate: &mut Candidate,
+        candidate: &mut CandidateStore,
         config: &Config,
     ) -> Result<(), stentor_mvcc::Error> {
-        let (cluster_id, id, name, peer_urls) = match self.contents.ownership().cloned() {
-            Some(Ownership {
-                cluster_id,
-                id,
-                name,
-                peer_urls,
-                ..
-            }) => (cluster_id.0, id.0, name, peer_urls),
-            None => {
-                let some_id = || (Environment::system().random)().max(1);
-                let urls = config
-                    .node
-                    .initial_advertise_peer_urls
-                    .iter()
-                    .map(ToString::to_string);
-                (
-                    some_id(),
-                    some_id(),
-                    config.node.name.clone(),
-                    urls.collect(),
-                )
-            }
-        };
-        let identity = Identity {
-            cluster_id,
-            member_id: id,
-            log_id: self.named_log(),
+        let recorded = self.contents.ownership();
+        let fallback = Identity {
+            cluster_id: recorded.map_or_else(random_id, |recorded| recorded.cluster_id.0),
+            member_id: recorded.map_or_else(random_id, |recorded| recorded.id.0),
+            log_id: self.recorded_log_id(),
             ..Identity::default()
         };
-        let id = candidate.identity.get_or_insert(identity).member_id;
+        let member_id = candidate.identity.get_or_insert(fallback).member_id;
+
         let store = &candidate.store;
         if store.view().applied() == LogPosition::default() {
             store.apply(&[], BEFORE_FIRST)?;
         }
         if store.view().members().is_empty() {
-            store.set_members(&[MemberRecord {
-                id,
-                name,
-                peer_urls,
-                ..MemberRecord::default()
-            }])?;
+            store.set_members(&[self.own_record(member_id, config)])?;
         }
         Ok(())
     }
 
-    /// Applies the remaining entries. Returns `None` if the store was empty, and they don't give it any data.
-    fn replay(
-        &mut self,
-        (candidate, remains): (Candidate, Option<SalvagedLog>),
-    ) -> Result<Option<Candidate>, SalvageError> {
-        let store = &candidate.store;
-        let was_empty = candidate.original.is_none();
-        let is_unwritten = || store.view().revision().get() <= 1;
-        let Some(remains) = remains else {
+    /// Describes this member according to the file `identity`, or else the flags.
+    fn own_record(&self, id: u64, config: &Config) -> MemberRecord {
+        let (name, peer_urls) = match self.contents.ownership() {
+            Some(recorded) => (&recorded.name, recorded.peer_urls.clone()),
+            None => {
+                let urls = config.node.initial_advertise_peer_urls.iter();
+                (&config.node.name, urls.map(ToString::to_string).collect())
+            }
+        };
+
+        MemberRecord {
+            id,
+            name: name.clone(),
+            peer_urls,
+            ..MemberRecord::default()
+        }
+    }
+
+    /// Applies the plan's entries to its store. Returns `None` if the store was created empty and still has no data.
+    fn replay(&mut self, plan: ReplayPlan) -> Result<Option<CandidateStore>, SalvageError> {
+        let mut candidate = plan.candidate;
+        let Some(readable_log) = plan.readable_log else {
             return Ok(Some(candidate));
         };
-        'replay: while store.view().applied().index < remains.last().index {
-            for entry in remains.entries(store.view().applied().index + 1)? {
-                let position = entry.position;
-                let entry = match decode(entry) {
-                    Ok(entry) => entry,
-                    Err(Some(error @ (LogEntryError::TooNew(_) | LogEntryError::UnknownKind))) => {
-                        return Err(SalvageError::Entry(error));
-                    }
-                    Err(_) => {
-                        // Later entries are not applied either, since their effect may depend on this one.
-                        self.damage
-                            .push(format!("entry {} of the log is unreadable", position.index));
-                        break 'replay;
-                    }
-                };
-                match entry.as_ref().and_then(|entry| entry.op.as_ref()) {
-                    // This comes before the first write if the store is from a backup, whose data is not in the log.
-                    Some(Op::BeginLineage(_)) if was_empty && is_unwritten() => break 'replay,
-                    Some(Op::Member(MemberChange {
-                        change: Some(Change::Publish(member)),
-                        ..
-                    })) => {
-                        self.announced.insert(member.name.clone());
-                    }
-                    _ => {}
+
+        'replay: while candidate.applied().index < readable_log.last().index {
+            for entry in readable_log.entries(candidate.applied().index + 1)? {
+                if self.replay_entry(&candidate, entry)?.is_break() {
+                    break 'replay;
                 }
-                store.apply_and_respond(entry.map(Replayed), position, |outcomes| {
-                    outcomes.map(drop)
-                })?;
             }
         }
-        if was_empty && is_unwritten() {
+
+        if candidate.is_still_empty() {
             self.damage.push(
                 "the log no longer has the first writes, so it can't replace the store".to_owned(),
             );
             return Ok(None);
         }
-        Ok(Some(Candidate {
-            log_end: remains.end(),
-            ..candidate
-        }))
+        candidate.log_end = readable_log.end();
+        Ok(Some(candidate))
+    }
+
+    /// Applies an entry. Returns `Break`, without applying the entry, if the replay must stop there.
+    fn replay_entry(
+        &mut self,
+        candidate: &CandidateStore,
+        entry: log::RaftLogEntry,
+    ) -> Result<ControlFlow<()>, SalvageError> {
+        let position = entry.position;
+        let entry = match decode(entry) {
+            Ok(entry) => entry,
+            Err(Some(error @ (LogEntryError::TooNew(_) | LogEntryError::UnknownKind))) => {
+                return Err(SalvageError::Entry(error));
+            }
+            Err(_) => {
+                // Later entries are not applied either, since their effect may depend on this one.
+                self.damage
+                    .push(format!("entry {} of the log is unreadable", position.index));
+                return Ok(ControlFlow::Break(()));
+            }
+        };
+
+        match entry.as_ref().and_then(|entry| entry.op.as_ref()) {
+            // A new lineage before the first write means that the cluster was restored from a backup. The backup's data
+            // isn't in the log, so an empty store can't be brought up to date.
+            Some(Op::BeginLineage(_)) if candidate.is_still_empty() => {
+                return Ok(ControlFlow::Break(()));
+            }
+            Some(Op::Member(MemberChange {
+                change: Some(Change::Publish(member)),
+                ..
+            })) => {
+                self.announced_names.insert(member.name.clone());
+            }
+            _ => {}
+        }
+
+        let store = &candidate.store;
+        store.apply_and_respond(entry.map(Replayed), position, |outcomes| outcomes.map(drop))?;
+        Ok(ControlFlow::Continue(()))
     }
 
     /// Returns the peer URLs or the names of the other voters, as far as they are still known.
-    fn other_voters(&self, best: Option<&Candidate>) -> Vec<String> {
+    fn other_voters(&self, best: Option<&CandidateStore>) -> Vec<String> {
         let stored = best.and_then(|best| Some((best.store.view(), best.identity?)));
-        let mut named = self.contents.ownership();
+
+        // Start with the members in the file `identity`, unless it names a different cluster than the store.
+        let mut recorded = self.contents.ownership();
         if let Some((_, identity)) = &stored {
-            named = named.filter(|named| named.cluster_id.0 == identity.cluster_id);
+            recorded = recorded.filter(|recorded| recorded.cluster_id.0 == identity.cluster_id);
         }
-        let mut others: BTreeSet<String> = named
+        let mut others: BTreeSet<String> = recorded
             .iter()
-            .flat_map(|named| named.others.clone())
+            .flat_map(|recorded| recorded.others.clone())
             .collect();
+
+        // Only the store knows which of the members are learners.
         if let Some((view, identity)) = &stored {
-            for member in view
-                .members()
-                .iter()
-                .filter(|member| member.id != identity.member_id)
-            {
-                match member.is_learner {
-                    true => others.retain(|url| !member.peer_urls.contains(url)),
-                    false => others.extend(member.peer_urls.clone()),
+            for member in view.members().iter() {
+                if member.id == identity.member_id {
+                    continue;
+                }
+                if member.is_learner {
+                    others.retain(|url| !member.peer_urls.contains(url));
+                } else {
+                    others.extend(member.peer_urls.clone());
                 }
             }
         }
-        if named.is_none()
-            && best.is_none_or(|best| best.original.is_none())
-            && self.announced.len() > 1
-        {
-            others.extend(self.announced.clone());
+
+        // If both the file and the store are lost, fall back to the names that members published in the log.
+        let has_original_store = best.is_some_and(|best| best.original.is_some());
+        if recorded.is_none() && !has_original_store && self.announced_names.len() > 1 {
+            others.extend(self.announced_names.clone());
         }
         others.into_iter().collect()
     }
 
     /// Moves the old files aside, and makes the candidate the store. Returns the folder with the old files.
-    fn adopt(&mut self, best: Candidate) -> Result<Option<PathBuf>, SalvageError> {
-        let Candidate {
-            path: result,
+    fn adopt(&mut self, best: CandidateStore) -> Result<Option<PathBuf>, SalvageError> {
+        let CandidateStore {
+            path: store_path,
             store,
             identity,
             ..
@@ -647,10 +774,12 @@ impl Salvage<'_> {
             member_id,
             ..
         } = identity.unwrap_or_default();
-        // Clients may have seen revisions that are lost. The mark is in the store before that is in place, so no crash
-        // lets the member use these revisions again.
+
+        // Clients may have seen revisions that are now lost. A new lineage makes the next start jump to a much higher
+        // revision. Require it before moving the store into place, so that lost revisions aren't reused even after a
+        // crash.
         store.require_new_lineage()?;
-        // Without the id of a log, the next start creates one.
+        // Drop the log id from the identity, so that the next start creates a new log.
         store.set_identity(&Identity {
             cluster_id,
             member_id,
@@ -658,47 +787,68 @@ impl Salvage<'_> {
         })?;
         store.flush()?;
         drop(store);
-        // This disk has damaged data before, so read the result back while the old files are still in place.
-        drop(open_verified(&result)?);
 
-        let DataDir {
-            path,
-            member,
-            log_path,
-            ..
-        } = self.directory;
-        let work = member.join(WORK);
-        // From here on, an error must not delete the result: the old files may have been moved already.
+        // This disk has damaged data before, so read the result back while the old files are still in place.
+        drop(open_verified(&store_path)?);
+
+        // Disarm the cleanup in `drop`. Once the old files start to move, an error must not delete the result.
         self.copies.clear();
-        let replace = || {
-            // Once the move has begun, the next attempt trusts each store in the folder. So the result must be durable,
-            // and the only one, before that.
-            sync_store(&result)?;
-            durable::sync(&work)?;
-            for other in files::names(&work)?
-                .iter()
-                .map(|name| work.join(name))
-                .filter(|other| *other != result)
-            {
-                fs::remove_dir_all(other)?;
-            }
-            let interrupted = MemberFile {
-                damage: Some("a salvage was interrupted".to_owned()),
-                ..MemberFile::default()
-            };
-            let aside = aside::set_aside(path, log_path, &interrupted)?;
-            durable::rename(&result, &member.join(STORE))?;
-            // The note of damage goes last. Without it and without a store, the member would start as a new one.
-            MemberFile::default().write(member).map(|()| aside)
-        };
-        Ok(replace().map_err(|cause| self.directory.failed(cause))?)
+        let aside =
+            replace_old_files(self.directory, &store_path).in_directory(&self.directory.path)?;
+        Ok(aside)
     }
+}
+
+/// Returns the paths of the stores that a salvage of the folder `member` starts from.
+fn original_stores(member: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut originals = stores::complete(member)?;
+
+    // Use the stores of an interrupted salvage only if it had started to move the old files. Before that point, they
+    // may be unfinished.
+    if originals.is_empty() || member.join(aside::MOVING).exists() {
+        let work = member.join(WORK);
+        for name in files::names(&work)? {
+            originals.push(work.join(name));
+        }
+    }
+    Ok(originals)
+}
+
+/// Moves the old files aside, and the closed store `result` into their place. Returns the folder with the old files.
+fn replace_old_files(directory: &DataDir, result: &Path) -> io::Result<Option<PathBuf>> {
+    // Once the move has begun, a later attempt trusts every store in `WORK`. So first make the result durable, and
+    // delete all other copies.
+    let work = directory.member.join(WORK);
+    sync_store(result)?;
+    durable::sync(&work)?;
+    for name in files::names(&work)? {
+        let copy = work.join(name);
+        if copy != result {
+            fs::remove_dir_all(copy)?;
+        }
+    }
+
+    let interrupted = MemberFile {
+        damage: Some("a salvage was interrupted".to_owned()),
+        ..MemberFile::default()
+    };
+    let aside = aside::set_aside(&directory.path, &directory.log_path, &interrupted)?;
+    durable::rename(result, &directory.member.join(STORE))?;
+
+    // Clear the note of damage last. With neither the note nor a store, the member would start as a new one.
+    MemberFile::default().write(&directory.member)?;
+    Ok(aside)
+}
+
+/// Returns an id other than 0, which stands for "none" in the protocol.
+fn random_id() -> u64 {
+    (Environment::system().random)().max(1)
 }
 
 /// An entry that no client waits for, so its transaction needn't build a response.
 struct Replayed(LogEntry);
 
-impl stentor_state::Input for Replayed {
+impl stentor_state::ApplyInput for Replayed {
     fn entry(&self) -> &LogEntry {
         &self.0
     }
@@ -708,14 +858,17 @@ impl stentor_state::Input for Replayed {
     }
 }
 
-/// Returns what a member would apply for an entry of the log. The error is `None` if Raft's part is invalid.
-fn decode(entry: log::Entry) -> Result<Option<LogEntry>, Option<LogEntryError>> {
+/// Decodes a Raft entry into the entry that a member would apply, or `None` if it carries no data. The error is `None`
+/// if the Raft payload itself is malformed.
+fn decode(entry: log::RaftLogEntry) -> Result<Option<LogEntry>, Option<LogEntryError>> {
     let term = entry.position.term;
-    let (Payload::Entry(data) | Payload::Change(_, data)) = Payload::of(entry).map_err(|_| None)?
-    else {
+    let payload = Payload::of(entry).map_err(|_| None)?;
+    let (Payload::Entry(data) | Payload::Change(_, data)) = payload else {
         return Ok(None);
     };
+
     let mut entry = log_entry::decode(log_entry::split(data)?.1)?;
+    // An operation that is restricted to one term is a no-op if it was appended in another.
     if entry.only_in_term != 0 && entry.only_in_term != term {
         entry.op = None;
     }
@@ -731,39 +884,48 @@ fn store_options() -> StoreOptions {
 }
 
 /// Opens a store, after reading all of it.
-fn open_verified(path: &Path) -> Result<Store, stentor_mvcc::Error> {
+fn open_verified(path: &Path) -> Result<StateStore, stentor_mvcc::Error> {
     let engine = RocksDbEngine::open_existing(path, &Options::replayed())?;
     stentor_mvcc::verify(&engine)?;
-    Store::open(engine, store_options())
+    StateStore::open(engine, store_options())
 }
 
-/// Copies the directory of a store. Tables never change, so they are linked if possible, and take no space.
+/// Copies the directory of a store. RocksDB's tables are immutable, so they are hard-linked if possible, to save space.
 fn copy_store(from: &Path, to: &Path) -> Result<(), stentor_mvcc::Error> {
-    let failed = |path: &Path, error| match stays_unreadable(path) {
-        true => EngineError::Corrupt(format!("{} is unreadable: {error}", path.display())),
-        false => EngineError::from_io(&format!("copy {}", path.display()), &error),
-    };
-    for name in files::create_private(to)
-        .and_then(|()| files::names(from))
-        .map_err(|error| failed(from, error))?
-    {
+    files::create_private(to).map_err(|error| copy_error(from, &error))?;
+    let names = files::names(from).map_err(|error| copy_error(from, &error))?;
+
+    for name in names {
         let from = from.join(&name);
         let to = to.join(&name);
         if from.is_dir() {
             copy_store(&from, &to)?;
-        } else if !name.ends_with(".sst") || fs::hard_link(&from, &to).is_err() {
-            fs::copy(&from, &to).map_err(|error| failed(&from, error))?;
+            continue;
+        }
+
+        let is_linked = name.ends_with(".sst") && fs::hard_link(&from, &to).is_ok();
+        if !is_linked {
+            fs::copy(&from, &to).map_err(|error| copy_error(&from, &error))?;
         }
     }
     Ok(())
 }
 
+/// Reports a failed copy as damage if the file stays unreadable.
+fn copy_error(path: &Path, error: &io::Error) -> EngineError {
+    if stays_unreadable(path) {
+        EngineError::Corrupt(format!("{} is unreadable: {error}", path.display()))
+    } else {
+        EngineError::from_io(&format!("copy {}", path.display()), error)
+    }
+}
+
 /// Makes a copy durable.
 fn sync_store(path: &Path) -> io::Result<()> {
     if path.is_dir() {
-        files::names(path)?
-            .iter()
-            .try_for_each(|name| sync_store(&path.join(name)))?;
+        for name in files::names(path)? {
+            sync_store(&path.join(name))?;
+        }
     }
     durable::sync(path)
 }

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use stentor_conventions::durable;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine, stays_unreadable};
 use stentor_mvcc::engine::{Engine, EngineError};
-use stentor_node::{Memory, Received};
-use stentor_proto::durable;
+use stentor_node::{MemorySizes, Received};
 use tracing::warn;
 
 use super::{STORE, aside, files};
@@ -38,11 +38,11 @@ pub(super) fn is_part(name: &str) -> bool {
 }
 
 fn is_store(name: &str) -> bool {
-    name == STORE || number(Path::new(name)).is_some()
+    name == STORE || received_number(Path::new(name)).is_some()
 }
 
 /// Returns the paths of all stores.
-fn all(path: &Path) -> io::Result<impl Iterator<Item = PathBuf>> {
+fn all_stores(path: &Path) -> io::Result<impl Iterator<Item = PathBuf>> {
     Ok(files::names(path)?
         .into_iter()
         .filter(|name| is_store(name))
@@ -51,49 +51,57 @@ fn all(path: &Path) -> io::Result<impl Iterator<Item = PathBuf>> {
 
 /// Returns the paths of all stores, except for those that were not received completely.
 pub(super) fn complete(path: &Path) -> io::Result<Vec<PathBuf>> {
-    Ok(all(path)?
+    Ok(all_stores(path)?
         .filter(|store| !store.join(UNFINISHED).exists())
         .collect())
 }
 
-/// Returns the name of the current store according to [`PRESENT`], which may be damaged.
-fn recorded(path: &Path) -> io::Result<String> {
-    let content = match files::unless_missing(fs::read(path.join(PRESENT))) {
-        Err(_) if stays_unreadable(&path.join(PRESENT)) => Some(Vec::new()),
-        content => content?,
-    };
-    Ok(content.map_or_else(
-        || STORE.to_owned(),
-        |name| String::from_utf8_lossy(&name).into_owned(),
-    ))
+/// Returns the name of the current store according to the file [`PRESENT`]. If that file is damaged, the name may be
+/// empty or invalid.
+fn recorded_name(path: &Path) -> io::Result<String> {
+    let file = path.join(PRESENT);
+    match files::unless_missing(fs::read(&file)) {
+        Ok(Some(name)) => Ok(String::from_utf8_lossy(&name).into_owned()),
+        Ok(None) => Ok(STORE.to_owned()),
+        Err(_) if stays_unreadable(&file) => Ok(String::new()),
+        Err(error) => Err(error),
+    }
 }
 
-/// Returns the path of the current store. It is missing only if there has never been one.
+/// Returns the path of the current store. The path doesn't exist yet if there has never been a store.
 pub(super) fn present(path: &Path) -> Result<PathBuf, EngineError> {
-    let failed =
-        |error| EngineError::from_io(&format!("find the store in {}", path.display()), &error);
-    let recorded = recorded(path).map_err(failed)?;
-    let mut stores = files::names(path).map_err(failed)?;
-    stores.retain(|name| is_store(name));
-    if stores.contains(&recorded) || (stores.is_empty() && recorded == STORE) {
-        return Ok(path.join(recorded));
-    }
-    match &stores[..] {
-        // Guessing is safe: a wrong store doesn't match the log, and is refused later.
-        [only]
-            if !path
-                .join(only)
-                .join(UNFINISHED)
-                .try_exists()
-                .map_err(failed)? =>
-        {
-            Ok(path.join(only))
-        }
-        _ => Err(EngineError::Corrupt(format!(
+    match find_current(path) {
+        Ok(Some(store)) => Ok(store),
+        Err(error) => Err(EngineError::from_io(
+            &format!("find the store in {}", path.display()),
+            &error,
+        )),
+        Ok(None) => Err(EngineError::Corrupt(format!(
             "the current store in {} is missing, or the file {PRESENT} that names it is missing or damaged",
             path.display()
         ))),
     }
+}
+
+/// Returns the path of the current store, or `None` if it can't be determined.
+fn find_current(path: &Path) -> io::Result<Option<PathBuf>> {
+    let recorded = recorded_name(path)?;
+    let mut stores = files::names(path)?;
+    stores.retain(|name| is_store(name));
+
+    let is_first_start = stores.is_empty() && recorded == STORE;
+    if is_first_start || stores.contains(&recorded) {
+        return Ok(Some(path.join(recorded)));
+    }
+
+    // The record is missing or damaged, but there may be only one store. Guessing is safe, since a wrong store doesn't
+    // match the log and is refused later.
+    if let [only] = &stores[..]
+        && !path.join(only).join(UNFINISHED).try_exists()?
+    {
+        return Ok(Some(path.join(only)));
+    }
+    Ok(None)
 }
 
 /// What [`open`] does if there is no store.
@@ -102,7 +110,8 @@ pub(super) enum IfMissing {
     Fail,
 }
 
-/// Opens the current store in `path`, which is below `data_dir`, and the storage for received ones.
+/// Opens the current store in `path`, which is below `data_dir`. Also returns the [`Stores`] that manages stores
+/// received from other members.
 pub(super) fn open(
     data_dir: &Path,
     path: &Path,
@@ -110,17 +119,12 @@ pub(super) fn open(
     options: Options,
 ) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
     let present = present(path)?;
-    let used = Used {
+    let roles = StoreRoles {
         present: present.clone(),
-        ..Used::default()
+        ..StoreRoles::default()
     };
-    let stores = Stores {
-        data_dir: data_dir.to_path_buf(),
-        path: path.to_path_buf(),
-        original: File::open(path).ok(),
-        options,
-        used: Mutex::new(used),
-    };
+    let stores = Stores::new(data_dir, path, options, roles);
+
     // Incomplete stores are removed first, since opening the engine needs free space.
     if let Err(error) = stores.remove_unfinished() {
         warn!(%error, "can't remove an incomplete store");
@@ -129,17 +133,19 @@ pub(super) fn open(
         IfMissing::Fail => RocksDbEngine::open_existing(&present, &stores.options)?,
         IfMissing::Create => RocksDbEngine::open(&present, &stores.options)?,
     });
-    // Only a store that could be opened is recorded, so that a wrong guess doesn't become a fact.
-    if !recorded(path).is_ok_and(|name| path.join(name) == present) {
+
+    // Correct the record only after the store was opened, so that a wrong guess isn't made permanent.
+    if !recorded_name(path).is_ok_and(|name| path.join(name) == present) {
         warn!(store = %present.display(), "the file {PRESENT} is missing or damaged: using the only store");
         record_current(path, &present)?;
     }
+
     stores.track_engine(present, &engine);
     Ok((engine, stores))
 }
 
 /// Options for opening a store. It keeps as many tables open as the file descriptors allow.
-pub(super) fn options(memory: Memory, descriptors: DescriptorShare) -> Options {
+pub(super) fn options(memory: MemorySizes, descriptors: DescriptorShare) -> Options {
     Options {
         // Pairs that are read repeatedly have a cache of their own, so the block cache can be small.
         block_cache_bytes: memory.unit_bytes / 4,
@@ -154,14 +160,15 @@ pub(super) struct Stores {
     data_dir: PathBuf,
     /// The directory that contains the stores.
     path: PathBuf,
-    /// The directory that was at `path` in the beginning, if any.
+    /// A handle to the directory that was at `path` at startup, to detect if it is replaced.
     original: Option<File>,
     options: Options,
-    used: Mutex<Used>,
+    roles: Mutex<StoreRoles>,
 }
 
 #[derive(Default)]
-struct Used {
+struct StoreRoles {
+    /// The current store.
     present: PathBuf,
     /// Stores that are kept until another one is adopted, and then moved aside.
     damaged: Vec<PathBuf>,
@@ -169,30 +176,36 @@ struct Used {
     candidate: Option<PathBuf>,
     /// Stores that were found and rejected.
     rejected: Vec<PathBuf>,
-    /// Stores that were opened, to find out whether they still are.
+    /// The engines that were opened, by directory. A store is still open while its engine is alive.
     engines: Vec<(PathBuf, Weak<dyn Engine>)>,
 }
 
 impl Stores {
-    /// Returns the storage for a store that replaces all present ones.
+    /// Creates a [`Stores`] that treats all existing stores as damaged, to be replaced by a received one.
     pub(super) fn replacing(data_dir: &Path, path: &Path, options: Options) -> io::Result<Stores> {
-        let used = Used {
+        let roles = StoreRoles {
             damaged: complete(path)?,
-            ..Used::default()
+            ..StoreRoles::default()
         };
-        Ok(Stores {
+        Ok(Stores::new(data_dir, path, options, roles))
+    }
+
+    fn new(data_dir: &Path, path: &Path, options: Options, roles: StoreRoles) -> Stores {
+        Stores {
             data_dir: data_dir.to_path_buf(),
             path: path.to_path_buf(),
             original: File::open(path).ok(),
             options,
-            used: Mutex::new(used),
-        })
+            roles: Mutex::new(roles),
+        }
     }
 
+    /// Returns whether the directory was deleted, or another one was put in its place.
     fn was_replaced(&self) -> bool {
         let Some(original) = &self.original else {
             return false;
         };
+
         match (original.metadata(), fs::metadata(&self.path)) {
             (Ok(original), Ok(found)) => {
                 (original.dev(), original.ino()) != (found.dev(), found.ino())
@@ -202,28 +215,31 @@ impl Stores {
     }
 
     fn track_engine(&self, directory: PathBuf, engine: &Arc<dyn Engine>) {
-        let mut used = self.used.lock();
-        used.engines.retain(|(_, engine)| engine.strong_count() > 0);
-        used.engines.push((directory, Arc::downgrade(engine)));
+        let mut roles = self.roles.lock();
+        roles
+            .engines
+            .retain(|(_, engine)| engine.strong_count() > 0);
+        roles.engines.push((directory, Arc::downgrade(engine)));
     }
 
     /// Returns the paths of all stores except for the current one and the damaged ones.
-    fn others(&self) -> io::Result<Vec<PathBuf>> {
-        let used = self.used.lock();
-        let is_other = |path: &PathBuf| *path != used.present && !used.damaged.contains(path);
-        let mut others: Vec<_> = all(&self.path)?.filter(is_other).collect();
+    fn other_stores(&self) -> io::Result<Vec<PathBuf>> {
+        let roles = self.roles.lock();
+        let mut others: Vec<_> = all_stores(&self.path)?
+            .filter(|path| *path != roles.present && !roles.damaged.contains(path))
+            .collect();
+
         // The initial store has no number, and is sorted first.
-        others.sort_by_key(|path| number(path));
+        others.sort_by_key(|path| received_number(path));
         Ok(others)
     }
 
     /// Finishes the interrupted deletion of stores.
     fn remove_leftovers(&self) -> io::Result<()> {
-        for name in files::names(&self.path)?
-            .iter()
-            .filter(|name| name.starts_with(REMOVED))
-        {
-            fs::remove_dir_all(self.path.join(name))?;
+        for name in files::names(&self.path)? {
+            if name.starts_with(REMOVED) {
+                fs::remove_dir_all(self.path.join(name))?;
+            }
         }
         Ok(())
     }
@@ -231,7 +247,7 @@ impl Stores {
     /// Removes stores that were incomplete when the member ended.
     fn remove_unfinished(&self) -> io::Result<()> {
         self.remove_leftovers()?;
-        for directory in self.others()? {
+        for directory in self.other_stores()? {
             if directory.join(UNFINISHED).exists() && !is_open(&directory) {
                 self.remove(&directory)?;
             }
@@ -245,9 +261,30 @@ impl Stores {
         files::remove_atomically(directory, &self.path.join(format!("{REMOVED}{name}")))
     }
 
-    fn begin_at(&self, directory: PathBuf) -> Result<Arc<dyn Engine>, EngineError> {
+    /// Chooses the directory for the next received store.
+    ///
+    /// Two kinds of names are skipped even if no such directory exists:
+    ///
+    /// - The name recorded as the current store, since a start would open the new store while it is unfinished.
+    /// - The name of a damaged store, since `adopt` would move the new store aside.
+    fn free_directory(&self) -> io::Result<PathBuf> {
+        let damaged = self.roles.lock().damaged.clone();
+        let current = self.path.join(recorded_name(&self.path)?);
+
+        let mut number = 1_u64;
+        loop {
+            let directory = self.path.join(format!("{RECEIVED}{number}"));
+            if !directory.exists() && directory != current && !damaged.contains(&directory) {
+                return Ok(directory);
+            }
+            number += 1;
+        }
+    }
+
+    fn open_candidate(&self, directory: PathBuf) -> Result<Arc<dyn Engine>, EngineError> {
         // The path is recorded before the store is opened, so that it is not deleted as unused.
-        self.used.lock().candidate = Some(directory.clone());
+        self.roles.lock().candidate = Some(directory.clone());
+
         let engine: Arc<dyn Engine> = Arc::new(RocksDbEngine::open(&directory, &self.options)?);
         self.track_engine(directory, &engine);
         Ok(engine)
@@ -258,87 +295,91 @@ impl Received for Stores {
     fn begin(&self) -> Result<Arc<dyn Engine>, EngineError> {
         self.reject();
         self.tidy();
-        // The directory of a store that is still open can't be reused. Nor can that of a lost current one, which a
-        // start would open even if it were unfinished, or that of a damaged one that was moved away, which `adopt` sets aside.
-        let damaged = self.used.lock().damaged.clone();
-        let current = self.path.join(recorded(&self.path).map_err(failed)?);
-        let free = (1_u64..)
-            .map(|number| self.path.join(format!("{RECEIVED}{number}")))
-            .find(|path| !path.exists() && *path != current && !damaged.contains(path));
-        let directory = free.unwrap_or_else(|| self.path.join(RECEIVED));
+
+        let directory = self.free_directory().map_err(receive_error)?;
         // The path is recorded before the directory exists, so that it is not deleted as unused.
-        self.used.lock().candidate = Some(directory.clone());
-        // The mark precedes the first file of the engine. Otherwise a crash could leave half a store that looks whole.
-        make_unfinished(&self.path, &directory).map_err(failed)?;
-        self.begin_at(directory)
+        self.roles.lock().candidate = Some(directory.clone());
+
+        // Create the `UNFINISHED` file before the engine's files, or a crash could leave half a store that looks whole.
+        make_unfinished(&self.path, &directory).map_err(receive_error)?;
+        self.open_candidate(directory)
     }
 
     fn complete(&self) -> Result<(), EngineError> {
-        let Some(candidate) = self.used.lock().candidate.clone() else {
+        let Some(candidate) = self.roles.lock().candidate.clone() else {
             return Ok(());
         };
-        fs::remove_file(candidate.join(UNFINISHED))
-            .and_then(|()| durable::sync(&candidate))
-            .map_err(failed)
+
+        fs::remove_file(candidate.join(UNFINISHED)).map_err(receive_error)?;
+        durable::sync(&candidate).map_err(receive_error)
     }
 
     fn find(&self) -> Result<Option<Arc<dyn Engine>>, EngineError> {
-        let mut found = self.others().map_err(failed)?;
-        // The initial store was not received. Numbers are reused, so they don't show which received store is the
-        // newest.
-        found.retain(|path| number(path).is_some() && !self.used.lock().rejected.contains(path));
-        found
-            .pop()
-            .map(|directory| self.begin_at(directory))
-            .transpose()
+        let mut found = self.other_stores().map_err(receive_error)?;
+        // Skip the initial store, which wasn't received. Numbers are reused, so the highest one isn't necessarily the
+        // newest store: the caller checks the store, and rejects it if it doesn't fit.
+        found.retain(|path| {
+            received_number(path).is_some() && !self.roles.lock().rejected.contains(path)
+        });
+
+        match found.pop() {
+            Some(directory) => self.open_candidate(directory).map(Some),
+            None => Ok(None),
+        }
     }
 
     fn adopt(&self) -> Result<(), EngineError> {
         // The store remains the candidate until the change is on disk, since the log already depends on it.
-        let Some(candidate) = self.used.lock().candidate.clone() else {
+        let Some(candidate) = self.roles.lock().candidate.clone() else {
             return Ok(());
         };
+
         // Move the damaged stores first: after a crash, a start would delete any store beside the current one.
-        aside::set_stores_aside(&self.data_dir, &self.path, &self.used.lock().damaged)
-            .map_err(failed)?;
+        aside::set_stores_aside(&self.data_dir, &self.path, &self.roles.lock().damaged)
+            .map_err(receive_error)?;
         record_current(&self.path, &candidate)?;
-        let mut used = self.used.lock();
-        used.damaged.clear();
-        used.present = candidate;
-        used.candidate = None;
+
+        let mut roles = self.roles.lock();
+        roles.damaged.clear();
+        roles.present = candidate;
+        roles.candidate = None;
         Ok(())
     }
 
     fn reject(&self) {
-        let mut used = self.used.lock();
-        let candidate = used.candidate.take();
-        used.rejected.extend(candidate);
+        let mut roles = self.roles.lock();
+        let candidate = roles.candidate.take();
+        roles.rejected.extend(candidate);
     }
 
     fn movable_folders(&self) -> Vec<PathBuf> {
-        // This is only advice, so a directory that can't be listed adds nothing.
+        // The list is only advice for the operator, so errors are ignored.
         let mut folders = aside::earlier(&self.data_dir).unwrap_or_default();
         folders.extend(aside::lost_writes(&self.data_dir).unwrap_or_default());
-        folders.extend_from_slice(&self.used.lock().damaged);
+        folders.extend_from_slice(&self.roles.lock().damaged);
         folders.retain(|folder| folder.exists());
         folders
     }
 
     fn tidy(&self) {
-        // The stores of a folder that was put in place of this one only seem unused.
+        // If the operator replaced the directory, the stores in the new one look unused but must not be deleted.
         if self.was_replaced() {
             return;
         }
-        let Ok(others) = self.others() else { return };
+
+        let Ok(others) = self.other_stores() else {
+            return;
+        };
         for directory in others {
-            let used = self.used.lock();
-            let is_open = used
+            let roles = self.roles.lock();
+            let is_open = roles
                 .engines
                 .iter()
                 .any(|(path, engine)| *path == directory && engine.strong_count() > 0);
-            if is_open || used.candidate.as_ref() == Some(&directory) {
+            if is_open || roles.candidate.as_ref() == Some(&directory) {
                 continue;
             }
+
             if let Err(error) = self.remove(&directory) {
                 warn!(path = %directory.display(), %error, "can't remove an unused store");
             }
@@ -346,16 +387,13 @@ impl Received for Stores {
     }
 }
 
-fn number(store: &Path) -> Option<u64> {
-    store
-        .file_name()?
-        .to_str()?
-        .strip_prefix(RECEIVED)?
-        .parse()
-        .ok()
+/// Returns the number in the name of a received store, or `None` for any other name.
+fn received_number(store: &Path) -> Option<u64> {
+    let name = store.file_name()?.to_str()?;
+    name.strip_prefix(RECEIVED)?.parse().ok()
 }
 
-fn failed(error: io::Error) -> EngineError {
+fn receive_error(error: io::Error) -> EngineError {
     EngineError::from_io("receive a store", &error)
 }
 
@@ -365,7 +403,7 @@ pub(super) fn is_open(store: &Path) -> bool {
     format.is_ok_and(|format| matches!(format.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
-/// Creates the directory of a store, with the mark that the store is incomplete.
+/// Durably creates the directory of a store, with an [`UNFINISHED`] file in it.
 fn make_unfinished(path: &Path, directory: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(directory)?;
     File::create(directory.join(UNFINISHED))?;
@@ -383,7 +421,7 @@ fn record_current(path: &Path, store: &Path) -> Result<(), EngineError> {
 #[cfg(test)]
 mod tests {
     use stentor_mvcc::{LogPosition, applied_position};
-    use stentor_state::Store;
+    use stentor_state::StateStore;
 
     use super::*;
 
@@ -392,12 +430,12 @@ mod tests {
             path,
             path,
             IfMissing::Create,
-            options(Memory::of(0), DescriptorShare::All),
+            options(MemorySizes::of(0), DescriptorShare::All),
         )
     }
 
     fn fill(engine: &Arc<dyn Engine>, index: u64) {
-        let store = Store::open_shared(engine.clone(), Default::default()).unwrap();
+        let store = StateStore::open_shared(engine.clone(), Default::default()).unwrap();
         store.apply(&[], LogPosition { term: 1, index }).unwrap();
         store.flush().unwrap();
     }
@@ -438,6 +476,7 @@ mod tests {
         assert_eq!(index(&engine), 1);
         let received = stores.find().unwrap().unwrap();
         assert_eq!(index(&received), 7);
+
         stores.adopt().unwrap();
         stores.tidy();
         assert!(path.join(STORE).is_dir(), "the old store is still in use");
@@ -449,6 +488,7 @@ mod tests {
         let (engine, stores) = open(path).unwrap();
         assert_eq!(index(&engine), 7);
         assert!(stores.find().unwrap().is_none());
+
         // A new transfer never reuses the directory of an earlier one.
         let first = stores.begin().unwrap();
         let second = stores.begin().unwrap();
@@ -456,7 +496,7 @@ mod tests {
         drop((first, second));
         stores.tidy();
         assert_eq!(
-            stores.others().unwrap().len(),
+            stores.other_stores().unwrap().len(),
             1,
             "the last received store must remain"
         );
@@ -488,12 +528,13 @@ mod tests {
         for number in [9, 10] {
             fill(
                 &stores
-                    .begin_at(path.join(format!("{RECEIVED}{number}")))
+                    .open_candidate(path.join(format!("{RECEIVED}{number}")))
                     .unwrap(),
                 number,
             );
         }
         drop((engine, stores));
+
         // Simulates an end of the process during the removal.
         fs::rename(
             path.join("store.received.10"),
@@ -501,13 +542,15 @@ mod tests {
         )
         .unwrap();
         fs::remove_file(path.join("store.removed.store.received.10/CURRENT")).unwrap();
+
         let (_engine, stores) = open(path).unwrap();
         assert!(!path.join("store.removed.store.received.10").exists());
         assert_eq!(stores.find().unwrap().map(|engine| index(&engine)), Some(9));
+
         // While a store is being removed, its directory has a name that no store uses.
         stores.reject();
         stores.tidy();
-        assert!(stores.others().unwrap().is_empty() && stores.find().unwrap().is_none());
+        assert!(stores.other_stores().unwrap().is_empty() && stores.find().unwrap().is_none());
         let names: Vec<_> = fs::read_dir(path)
             .unwrap()
             .map(|entry| entry.unwrap().file_name())
@@ -524,11 +567,13 @@ mod tests {
                 None => fs::remove_file(path.join(PRESENT)).unwrap(),
                 Some(content) => fs::write(path.join(PRESENT), content).unwrap(),
             };
+
             let (engine, stores) = open(path).unwrap();
             fill(&stores.begin().unwrap(), 7);
             stores.complete().and_then(|()| stores.adopt()).unwrap();
             drop(engine);
             stores.tidy();
+
             lose();
             let (engine, stores) = open(path).unwrap();
             stores.tidy();
@@ -543,7 +588,7 @@ mod tests {
                 matches!(open(path), Err(EngineError::Corrupt(_))),
                 "{content:?}"
             );
-            assert!(stores.others().unwrap().len() == 1 && !path.join(STORE).exists());
+            assert!(stores.other_stores().unwrap().len() == 1 && !path.join(STORE).exists());
         }
     }
 
@@ -556,12 +601,13 @@ mod tests {
         for (number, index) in [(1, 7), (2, 3), (3, 2)] {
             fill(
                 &stores
-                    .begin_at(path.join(format!("{RECEIVED}{number}")))
+                    .open_candidate(path.join(format!("{RECEIVED}{number}")))
                     .unwrap(),
                 index,
             );
         }
         drop((engine, stores));
+
         let (_engine, stores) = open(path).unwrap();
         for expected in [2, 3] {
             assert_eq!(
@@ -570,6 +616,7 @@ mod tests {
             );
             stores.reject();
         }
+
         assert_eq!(stores.find().unwrap().map(|engine| index(&engine)), Some(7));
         stores.adopt().unwrap();
         stores.tidy();
@@ -590,6 +637,7 @@ mod tests {
             open(path).is_err() && unfinished.exists(),
             "a second process must not remove it"
         );
+
         drop((engine, received, stores));
         let format = path.join(STORE).join(FORMAT);
         let content = fs::read(&format).unwrap();

@@ -1,14 +1,14 @@
 //! Makes `cp member/snap/db` fail, so that a backup job written for etcd doesn't keep useless copies.
 //!
-//! The placeholder becomes a socket on which nothing listens. Nothing else will do: k0s rejects a directory and a broken
-//! link, root can read a file without permissions, and a pipe would make the job hang.
+//! The placeholder becomes a socket on which nothing listens. No other kind of file works: k0s rejects a directory or a
+//! broken link, root can read a file without permissions, and a pipe would make the job hang.
 
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 use std::{fs, io};
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
-use stentor_proto::{durable, placeholder};
+use stentor_conventions::{durable, placeholder};
 use tracing::warn;
 
 use super::files::unless_missing;
@@ -31,7 +31,7 @@ fn replace_by_socket(path: &Path) -> io::Result<()> {
         return Ok(());
     }
 
-    // Unlike binding a socket, this works with a path of any length.
+    // `mknodat` accepts a path of any length, unlike binding a socket.
     let temporary = path.with_extension("tmp");
     unless_missing(fs::remove_file(&temporary))?;
     mknodat(

@@ -9,9 +9,12 @@ use stentor_node::{Disks, Environment};
 use stentor_transport::MemoryPort;
 use tracing::warn;
 
-use super::{Error, Failure, Host, Server, Threads};
+use super::{Error, Host, Server, ServerFailure, Threads};
 use crate::config::embedded::Embedding;
+use crate::config::flags::{self, Flag, Text};
 use crate::config::{Config, ConfigError, DescriptorShare};
+#[cfg(feature = "rocksdb")]
+use crate::data_dir::knows_members;
 
 /// Configures and starts a [`Server`].
 ///
@@ -45,7 +48,7 @@ pub struct ServerBuilder {
     peer_listener: Option<TcpListener>,
     allows_warnings: bool,
     threads: Threads,
-    /// The first setting that can't be written as a flag.
+    /// The first invalid argument of a builder method. It is reported when the server starts.
     invalid: Option<ConfigError>,
 }
 
@@ -55,7 +58,7 @@ impl ServerBuilder {
     ///
     /// A directory of etcd or of the crate `stentor-watch` is refused. Other files in the directory are ignored.
     pub fn data_dir(self, path: impl AsRef<Path>) -> Self {
-        self.path("data-dir", path.as_ref())
+        self.path(flags::DATA_DIR, path.as_ref())
     }
 
     /// Keeps the data in memory, so that it is lost when the server stops. A member of a cluster gets it back from the
@@ -72,7 +75,7 @@ impl ServerBuilder {
     pub fn listen(mut self, address: impl AsRef<str>) -> Self {
         self.listen.push(url(address.as_ref()));
         let urls = self.listen.join(",");
-        self.flag("listen-client-urls", &urls)
+        self.flag(flags::LISTEN_CLIENT_URLS, &urls)
     }
 
     /// Sets the address that the list of members gives to clients (`--advertise-client-urls`). By default these are the
@@ -80,12 +83,12 @@ impl ServerBuilder {
     ///
     /// The address may be that of a proxy, so it opens no socket, and `https://` doesn't enable TLS.
     pub fn advertise(self, address: impl AsRef<str>) -> Self {
-        self.flag("advertise-client-urls", &url(address.as_ref()))
+        self.flag(flags::ADVERTISE_CLIENT_URLS, &url(address.as_ref()))
     }
 
     /// Sets the name of this member, which must be unique within its cluster (`--name`); `default` by default.
     pub fn name(self, name: impl AsRef<str>) -> Self {
-        self.flag("name", name.as_ref())
+        self.flag(flags::NAME, name.as_ref())
     }
 
     /// Makes the server a member of a cluster (`--initial-cluster`). `members` are the names of all members, this one
@@ -121,20 +124,23 @@ impl ServerBuilder {
         let members = members
             .into_iter()
             .map(|(name, address)| format!("{}={}", name.as_ref(), url(address.as_ref())));
-        self.flag("initial-cluster", &members.collect::<Vec<_>>().join(","))
+        self.flag(
+            flags::INITIAL_CLUSTER,
+            &members.collect::<Vec<_>>().join(","),
+        )
     }
 
     /// Joins the running cluster in [`initial_cluster`](Self::initial_cluster) instead of creating it
     /// (`--initial-cluster-state=existing`). Call [`Client::member_add`](stentor_client::Client::member_add) first. A
     /// member that has data resumes, with or without this setting.
     pub fn join_existing(self) -> Self {
-        self.flag("initial-cluster-state", "existing")
+        self.flag(flags::INITIAL_CLUSTER_STATE, "existing")
     }
 
     /// Listens for other members at this `HOST:PORT` or URL (`--listen-peer-urls`). A server that starts alone needs
     /// this before members can be added to it.
     pub fn listen_for_peers(self, address: impl AsRef<str>) -> Self {
-        self.flag("listen-peer-urls", &url(address.as_ref()))
+        self.flag(flags::LISTEN_PEER_URLS, &url(address.as_ref()))
     }
 
     /// Listens for other members on a socket that is already bound. This is the way to let the system choose their
@@ -154,7 +160,7 @@ impl ServerBuilder {
             .into_iter()
             .map(|endpoint| endpoint.as_ref().to_owned())
             .collect();
-        self.flag("source", &endpoints.join(","))
+        self.flag(flags::SOURCE, &endpoints.join(","))
     }
 
     /// Keeps the data in a PostgreSQL database instead of using Raft (`--journal`). All servers with the same database
@@ -172,7 +178,7 @@ impl ServerBuilder {
     /// # }
     /// ```
     pub fn journal(self, connection_string: impl AsRef<str>) -> Self {
-        self.flag("journal", connection_string.as_ref())
+        self.flag(flags::JOURNAL, connection_string.as_ref())
     }
 
     /// Requires TLS with certificates from clients and other members (`--cert-dir`). The directory has the files
@@ -182,7 +188,7 @@ impl ServerBuilder {
     /// certificate: the server takes the name that has its host in [`initial_cluster`](Self::initial_cluster), and
     /// listens on all addresses of the machine, with port 2379 for clients.
     pub fn cert_dir(self, path: impl AsRef<Path>) -> Self {
-        self.path("cert-dir", path.as_ref())
+        self.path(flags::CERT_DIR, path.as_ref())
     }
 
     /// Adds flags of the program `stentor`, such as `["--max-txn-ops=512"]` or `["--max-txn-ops", "512"]`. If a setting
@@ -190,19 +196,15 @@ impl ServerBuilder {
     ///
     /// A flag that only adjusts a feature doesn't enable it: `--tls-min-version` is accepted without TLS, for example.
     pub fn flags(mut self, flags: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        self.embedding.flags.push(
-            flags
-                .into_iter()
-                .map(|flag| flag.as_ref().to_owned())
-                .collect(),
-        );
+        let command_line = flags.into_iter().map(|flag| flag.as_ref().to_owned());
+        self.embedding.flags.push(command_line.collect());
         self
     }
 
     /// Reads settings from a YAML file whose keys are the names of the flags (`--config-file`). All other settings of
     /// this builder take precedence over it.
     pub fn config_file(self, path: impl AsRef<Path>) -> Self {
-        self.path("config-file", path.as_ref())
+        self.path(flags::CONFIG_FILE, path.as_ref())
     }
 
     /// Starts the server despite warnings about its settings, and logs them instead.
@@ -247,8 +249,8 @@ impl ServerBuilder {
     /// Creates an empty cluster in the database of [`journal`](Self::journal), like `stentor journal create`, and
     /// starts no server. Returns false, and changes nothing, if the cluster exists. Needs a tokio runtime.
     ///
-    /// Call this when your program is set up, **not at each start**. A copy of it that started while the database is
-    /// being restored would put an empty cluster in the place of the real one.
+    /// Call this when your program is installed, **not at each start**. An instance that started while the database is
+    /// being restored would create an empty cluster in place of the real one.
     ///
     /// # Errors
     /// Fails if a setting is invalid, if the database can't be used, or if it has only parts of the cluster.
@@ -257,14 +259,14 @@ impl ServerBuilder {
     /// The cluster may have been created or not. It is safe to call this again.
     pub async fn create_journal(self) -> Result<bool, Error> {
         let (config, _) = self.finish()?;
-        let missing = || {
-            Failure::Config(ConfigError::Usage(
-                "there is no database: call `journal`".to_owned(),
-            ))
+        let Some(journal) = config.journal else {
+            let missing = ConfigError::Usage("there is no database: call `journal`".to_owned());
+            return Err(ServerFailure::Config(missing).into());
         };
-        let database = config.journal.ok_or_else(missing)?.database();
+
+        let database = journal.database();
         let created = stentor_node::journal::create(&*database, &Environment::system()).await;
-        Ok(created.map_err(Failure::Journal)?)
+        Ok(created.map_err(ServerFailure::Journal)?)
     }
 
     /// Checks the settings, and starts the server in the background. This needs no runtime. Errors of the start itself,
@@ -288,55 +290,52 @@ impl ServerBuilder {
         environment: Environment,
     ) -> Result<Server, Error> {
         let (config, host) = self.in_memory().finish()?;
-        Ok(Server::spawn_task(
-            config,
-            Host { port, ..host },
-            disks,
-            environment,
-        ))
+        let host = Host { port, ..host };
+        Ok(Server::spawn_task(config, host, disks, environment))
     }
 
-    fn finish(self) -> Result<(Config, Host), Failure> {
-        self.invalid.map_or(Ok(()), Err)?;
-        let peer_address = self
-            .peer_listener
-            .as_ref()
-            .map(TcpListener::local_addr)
-            .transpose()?;
-        #[cfg(feature = "rocksdb")]
-        let knows_members = crate::data_dir::knows_members;
-        #[cfg(not(feature = "rocksdb"))]
-        let knows_members = |_: &Path, _: &Path| false;
+    /// Validates the settings, and returns them with the state that the server shares with its runs.
+    fn finish(self) -> Result<(Config, Host), ServerFailure> {
+        if let Some(error) = self.invalid {
+            return Err(error.into());
+        }
+
+        let peer_address = match &self.peer_listener {
+            Some(listener) => Some(listener.local_addr()?),
+            None => None,
+        };
         let (config, warnings) = self.embedding.load(peer_address, knows_members)?;
-        if !(warnings.is_empty() || self.allows_warnings) {
+
+        if !warnings.is_empty() && !self.allows_warnings {
             let why = format!(
                 "{}. Change these settings, or call `allow_warnings`",
                 warnings.join(". ")
             );
             return Err(ConfigError::Refused(why).into());
         }
-        warnings.iter().for_each(|warning| warn!("{warning}"));
-        Ok((
-            config,
-            Host {
-                peer_listener: Mutex::new(self.peer_listener),
-                ..Host::default()
-            },
-        ))
+        for warning in warnings {
+            warn!("{warning}");
+        }
+
+        let host = Host {
+            peer_listener: Mutex::new(self.peer_listener),
+            ..Host::default()
+        };
+        Ok((config, host))
     }
 
-    fn flag(self, name: &str, value: &str) -> Self {
+    fn flag<T>(self, flag: Flag<T>, value: &str) -> Self {
         if value.is_empty() {
             // An empty flag would select the default.
-            return self.refuse(format!("--{name} is empty"));
+            return self.refuse(format!("--{flag} is empty"));
         }
-        self.flags([format!("--{name}={value}")])
+        self.flags([format!("--{flag}={value}")])
     }
 
-    fn path(self, name: &str, path: &Path) -> Self {
+    fn path(self, flag: Flag<Text>, path: &Path) -> Self {
         match path.to_str() {
-            Some(text) => self.flag(name, text),
-            None => self.refuse(format!("--{name}: {} is not UTF-8", path.display())),
+            Some(text) => self.flag(flag, text),
+            None => self.refuse(format!("--{flag}: {} is not UTF-8", path.display())),
         }
     }
 
@@ -344,6 +343,12 @@ impl ServerBuilder {
         self.invalid.get_or_insert(ConfigError::Usage(why));
         self
     }
+}
+
+/// Without RocksDB, no data directory can be read.
+#[cfg(not(feature = "rocksdb"))]
+fn knows_members(_data_dir: &Path, _wal_dir: &Path) -> bool {
+    false
 }
 
 fn url(address: &str) -> String {

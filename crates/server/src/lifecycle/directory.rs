@@ -10,25 +10,32 @@ use tokio::time::{Instant, sleep};
 use tonic::async_trait;
 use tracing::{error, warn};
 
-use super::data::{Data, Opened};
-use super::wait::Wait;
-use super::{Failure, repair};
+use super::data::{MemberData, OpenedData};
+use super::wait::RepairWait;
+use super::{ServerFailure, repair};
 use crate::config::Config;
-use crate::data_dir::{self, Cache, Contents, DataDir, DataDirError, Ownership};
+use crate::data_dir::{self, CacheDir, Contents, DataDir, DataDirError, Ownership, StartMode};
 
 /// Interval at which changes of the membership are copied to the file `identity`.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The data directory. It is locked from when it is opened until it is dropped.
 #[derive(Default)]
-pub(super) struct Directory {
-    of_raft: Option<DataDir>,
-    of_journal: Option<Cache>,
+pub(super) struct DirectoryData {
+    raft_dir: Option<DataDir>,
+    cache_dir: Option<CacheDir>,
+}
+
+impl DirectoryData {
+    fn lock_for_raft(&mut self, config: &Config) -> Result<&DataDir, DataDirError> {
+        let directory = DataDir::lock(&config.data_dir, &config.wal_dir)?;
+        Ok(self.raft_dir.insert(directory))
+    }
 }
 
 #[async_trait]
-impl Data for Directory {
-    fn is_new(&self, config: &Config) -> Result<bool, Failure> {
+impl MemberData for DirectoryData {
+    fn is_new(&self, config: &Config) -> Result<bool, ServerFailure> {
         Ok(Contents::of(&config.data_dir, &config.wal_dir)?.is_new())
     }
 
@@ -42,12 +49,15 @@ impl Data for Directory {
         &mut self,
         config: &Config,
         dialer: &Dialer,
-        is_joining: bool,
-    ) -> Result<Opened, Failure> {
-        let directory = self
-            .of_raft
-            .insert(DataDir::lock(&config.data_dir, &config.wal_dir)?);
-        let storage = directory.open(is_joining, config.node.memory, config.descriptors)?;
+        joined: Option<&Joined>,
+    ) -> Result<OpenedData, ServerFailure> {
+        let mode = match joined {
+            Some(_) => StartMode::Joining,
+            None => StartMode::Normal,
+        };
+        let directory = self.lock_for_raft(config)?;
+        let storage = directory.open(mode, config.node.memory, config.descriptors)?;
+
         if let Some(member) = Ownership::stored(&*storage.engine).map_err(DataDirError::from)? {
             repair::ensure_same_cluster(config, dialer, &member).await?;
         }
@@ -62,75 +72,79 @@ impl Data for Directory {
             )
             .await?;
         }
-        Ok(Opened {
+
+        Ok(OpenedData {
             is_unclaimed: data_dir::is_unclaimed(&storage)?,
             awaits_repair: data_dir::awaits_repair(&storage)?,
             storage,
         })
     }
 
-    fn open_log(&mut self, config: &Config, engine: Arc<dyn Engine>) -> Result<Storage, Failure> {
-        let directory = self
-            .of_raft
-            .insert(DataDir::lock(&config.data_dir, &config.wal_dir)?);
+    fn open_log(
+        &mut self,
+        config: &Config,
+        engine: Arc<dyn Engine>,
+    ) -> Result<Storage, ServerFailure> {
+        let directory = self.lock_for_raft(config)?;
         Ok(directory.open_log(engine, config.node.memory, config.descriptors)?)
     }
 
-    async fn rejoin(&mut self, wait: Wait<'_>) -> Result<Option<Joined>, Failure> {
+    async fn rejoin(&mut self, wait: RepairWait<'_>) -> Result<Option<Joined>, ServerFailure> {
         // The repair locks the directory itself, which fails while this lock exists.
-        self.of_raft = None;
+        self.raft_dir = None;
         repair::rejoin(wait).await
     }
 
-    async fn open_cache(&mut self, config: &Config, is_damaged: bool) -> Result<Storage, Failure> {
-        self.of_journal = None;
-        let cache = self.of_journal.insert(Cache::lock(&config.data_dir)?);
-        // Threads of the previous run may still use it.
-        let deadline = Instant::now() + repair::CLOSE_TIME;
-        while cache.is_open()? {
-            if Instant::now() >= deadline {
-                return Err(DataDirError::InUse {
-                    path: config.data_dir.clone(),
-                }
-                .into());
-            }
-            sleep(repair::CLOSE_PAUSE).await;
-        }
-        if is_damaged {
+    async fn open_cache(
+        &mut self,
+        config: &Config,
+        damage: Option<&ServerFailure>,
+    ) -> Result<Storage, ServerFailure> {
+        // The lock of an earlier attempt would make the new one fail.
+        self.cache_dir = None;
+        let cache = self.cache_dir.insert(CacheDir::lock(&config.data_dir)?);
+        wait_until_closed(cache, config).await?;
+
+        if damage.is_some() {
             cache.set_aside()?;
         }
         Ok(cache.open(config.node.memory, config.descriptors)?)
     }
 
-    fn claim(&self, node: &Node) -> Result<(), Failure> {
-        Ok(self
-            .of_raft
-            .iter()
-            .try_for_each(|directory| directory.claim(node))?)
+    fn claim(&self, node: &Node) -> Result<(), ServerFailure> {
+        if let Some(directory) = &self.raft_dir {
+            directory.claim(node)?;
+        }
+        Ok(())
     }
 
     fn record(&self, node: &Node) -> bool {
-        // Recording would erase the note of a damaged store, and copy the members from it.
-        let Some(directory) = self
-            .of_raft
-            .as_ref()
-            .filter(|_| node.integrity.damage().is_none())
-        else {
+        let Some(directory) = &self.raft_dir else {
             return true;
         };
-        let recorded = directory.record(Ownership::of(node));
-        recorded
-            .inspect_err(|error| warn!(%error, "can't update the file `identity`"))
-            .is_ok()
+        // Recording would erase the note of a damaged store, and copy the members from that store.
+        if node.integrity.damage().is_some() {
+            return true;
+        }
+
+        if let Err(error) = directory.record(Ownership::of(node)) {
+            warn!(%error, "can't update the file `identity`");
+            return false;
+        }
+        true
     }
 
     async fn keep_recording(&self, config: &Config, node: &Node) -> Infallible {
         let mut recorded = None;
-        // No such folder appears while the member runs, so an ordinary one looks only once.
-        let mut has_lost_writes = true;
+        // Folders with lost writes are only created between runs, so stop looking once there are none.
+        let mut may_have_lost_writes = true;
+
         loop {
-            has_lost_writes = has_lost_writes && report_lost_writes(config, node).await;
+            if may_have_lost_writes {
+                may_have_lost_writes = report_lost_writes(config, node).await;
+            }
             sleep(RECORD_INTERVAL).await;
+
             let current = Some(Ownership::of(node));
             if current != recorded && self.record(node) {
                 recorded = current;
@@ -142,12 +156,13 @@ impl Data for Directory {
         let Some(damage) = node.integrity.damage() else {
             return;
         };
-        if let Some(directory) = &self.of_raft
+
+        if let Some(directory) = &self.raft_dir
             && let Err(error) = directory.note_finding(&damage)
         {
             error!(%error, "can't note the damage in the file `identity`: a later start may not notice it at once");
         }
-        if let Some(cache) = &self.of_journal
+        if let Some(cache) = &self.cache_dir
             && let Err(error) = cache.note_damage(&damage)
         {
             error!(%error, "can't note the damage in the cache: a later start may not notice it at once");
@@ -155,26 +170,41 @@ impl Data for Directory {
     }
 }
 
-/// Reports the folders with writes that the cluster has lost. Returns false if there are certainly none.
+/// Waits until the threads of the previous run have closed the cache.
+async fn wait_until_closed(cache: &CacheDir, config: &Config) -> Result<(), DataDirError> {
+    let deadline = Instant::now() + repair::CLOSE_TIME;
+    while cache.is_open()? {
+        if Instant::now() >= deadline {
+            return Err(DataDirError::InUse {
+                path: config.data_dir.clone(),
+            });
+        }
+        sleep(repair::CLOSE_PAUSE).await;
+    }
+    Ok(())
+}
+
+/// Updates the gauge of folders with writes that the cluster lost, and logs the folders once. Returns false if there
+/// are certainly none.
 async fn report_lost_writes(config: &Config, node: &Node) -> bool {
     let path = config.data_dir.clone();
     let Ok(Ok(folders)) = tokio::task::spawn_blocking(move || data_dir::lost_writes(&path)).await
     else {
         return true;
     };
-    let was_reported = node
-        .local
-        .metrics
-        .corruption
-        .lost_writes
-        .set(folders.len() as i64)
-        > 0;
-    for folder in folders.iter().filter(|_| !was_reported) {
-        error!(
-            folder = %folder.display(),
-            help = "keep it, and see `Get lost writes back` in docs/guides/recovery.md",
-            "this folder may have the only copy of acknowledged writes, which the cluster has continued without"
-        );
+
+    let gauge = &node.local.metrics.corruption.lost_writes;
+    // `set` returns the gauge's previous value.
+    let was_reported = gauge.set(folders.len() as i64) > 0;
+    if !was_reported {
+        for folder in &folders {
+            error!(
+                folder = %folder.display(),
+                help = "keep it, and see `Get lost writes back` in docs/guides/recovery.md",
+                "this folder may have the only copy of acknowledged writes, which the cluster has continued without"
+            );
+        }
     }
+
     !folders.is_empty()
 }

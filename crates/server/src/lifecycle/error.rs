@@ -18,7 +18,7 @@ use crate::os::fd_limit;
 /// flags of the program `stentor`.
 #[derive(Clone, thiserror::Error)]
 #[error(transparent)]
-pub struct Error(pub(crate) Arc<Failure>);
+pub struct Error(pub(crate) Arc<ServerFailure>);
 
 /// The kind of an [`Error`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,17 +45,19 @@ impl Error {
     pub fn kind(&self) -> ErrorKind {
         match &*self.0 {
             failure if failure.is_damage() || failure.is_loss() => ErrorKind::Damaged,
-            Failure::Unrepaired { .. } | Failure::Check(InitialCheckError::Differs { .. }) => {
-                ErrorKind::Damaged
+            ServerFailure::Unrepaired { .. }
+            | ServerFailure::Check(InitialCheckError::Differs { .. }) => ErrorKind::Damaged,
+            ServerFailure::Config(_)
+            | ServerFailure::Tls(_)
+            | ServerFailure::Source(_)
+            | ServerFailure::IsCopy => ErrorKind::Settings,
+            ServerFailure::Io(error) if error.kind() == io::ErrorKind::AddrInUse => {
+                ErrorKind::InUse
             }
-            Failure::Config(_) | Failure::Tls(_) | Failure::Source(_) | Failure::IsCopy => {
-                ErrorKind::Settings
-            }
-            Failure::Io(error) if error.kind() == io::ErrorKind::AddrInUse => ErrorKind::InUse,
             #[cfg(feature = "rocksdb")]
-            Failure::DataDir(DataDirError::InUse { .. }) => ErrorKind::InUse,
+            ServerFailure::DataDir(DataDirError::InUse { .. }) => ErrorKind::InUse,
             #[cfg(feature = "rocksdb")]
-            Failure::DataDir(
+            ServerFailure::DataDir(
                 DataDirError::OfStore { .. }
                 | DataDirError::OfEtcd { .. }
                 | DataDirError::OfJournal { .. }
@@ -66,15 +68,15 @@ impl Error {
             failure if matches!(failure.of_journal(), Some(JournalError::Database(_))) => {
                 ErrorKind::Settings
             }
-            Failure::Join(_) => ErrorKind::Join,
-            Failure::Removed => ErrorKind::Removed,
+            ServerFailure::Join(_) => ErrorKind::Join,
+            ServerFailure::Removed => ErrorKind::Removed,
             _ => ErrorKind::Other,
         }
     }
 }
 
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Error {
+impl From<ServerFailure> for Error {
+    fn from(failure: ServerFailure) -> Error {
         Error(Arc::new(failure))
     }
 }
@@ -88,7 +90,7 @@ impl fmt::Debug for Error {
 
 /// The cause of an [`Error`].
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum ServerFailure {
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// An address can't be bound, or a file or a thread can't be created.
@@ -121,7 +123,7 @@ pub(crate) enum Failure {
     IsCopy,
     #[error("writes have failed permanently, so the server must be restarted: {0}")]
     Failed(Halt),
-    /// The journal doesn't continue what the running member has applied.
+    /// The journal doesn't match the entries that the running member has applied.
     #[error(transparent)]
     Journal(JournalError),
     /// The running member has found damage.
@@ -134,39 +136,40 @@ pub(crate) enum Failure {
         "this member was removed from its cluster: add it as a new member, with an empty data directory"
     )]
     Removed,
-    /// The binary never gets this far, since its panic hook ends the process.
+    /// A task panicked. This only occurs in embedded servers, since the binary's panic hook aborts the process.
     #[error("a task of the server has panicked: please report it, and start the server again")]
     Panicked,
 }
 
 /// Not `#[from]`, which would repeat the message as the source.
-impl From<stentor_client::Error> for Failure {
-    fn from(error: stentor_client::Error) -> Failure {
-        Failure::Source(error)
+impl From<stentor_client::Error> for ServerFailure {
+    fn from(error: stentor_client::Error) -> ServerFailure {
+        ServerFailure::Source(error)
     }
 }
 
-impl From<Halt> for Failure {
-    fn from(halt: Halt) -> Failure {
+impl From<Halt> for ServerFailure {
+    fn from(halt: Halt) -> ServerFailure {
         match halt {
-            Halt::Journal(error) => Failure::Journal(error),
-            halt if halt.is_damage() => Failure::Damaged(halt),
+            Halt::Journal(error) => ServerFailure::Journal(error),
+            halt if halt.is_damage() => ServerFailure::Damaged(halt),
             // `Failed` would advise a restart, which doesn't help here.
-            halt if halt.is_too_new() => Failure::Member(StartError::Halted(halt)),
-            halt => Failure::Failed(halt),
+            halt if halt.is_too_new() => ServerFailure::Member(StartError::Halted(halt)),
+            halt => ServerFailure::Failed(halt),
         }
     }
 }
 
-impl Failure {
+impl ServerFailure {
     /// Returns true if stored data is damaged, and no repair was tried yet.
     pub(crate) fn is_damage(&self) -> bool {
         match self {
             #[cfg(feature = "rocksdb")]
-            Failure::DataDir(error) => error.is_damage(),
-            Failure::Check(InitialCheckError::Store(error)) => error.is_damage(),
-            Failure::Member(StartError::Damaged(_)) | Failure::Join(JoinError::Damaged(_)) => true,
-            Failure::Damaged(_) => true,
+            ServerFailure::DataDir(error) => error.is_damage(),
+            ServerFailure::Check(InitialCheckError::Store(error)) => error.is_damage(),
+            ServerFailure::Member(StartError::Damaged(_))
+            | ServerFailure::Join(JoinError::Damaged(_)) => true,
+            ServerFailure::Damaged(_) => true,
             _ => false,
         }
     }
@@ -174,26 +177,26 @@ impl Failure {
     /// Returns true if the store or the log needs a newer release.
     pub(super) fn is_too_new(&self) -> bool {
         match self {
-            Failure::Member(StartError::Store(error)) => {
+            ServerFailure::Member(StartError::Store(error)) => {
                 matches!(error, stentor_mvcc::Error::TooNew { .. })
             }
-            Failure::Member(StartError::Halted(halt)) => halt.is_too_new(),
+            ServerFailure::Member(StartError::Halted(halt)) => halt.is_too_new(),
             _ => false,
         }
     }
 
-    /// Returns the damage that the member has found, unless it is in the layout of the directory.
+    /// Returns the damage that the node reported. `None` for other failures, including a damaged directory layout.
     pub(super) fn finding(&self) -> Option<Damage> {
         match self {
-            Failure::Member(StartError::Damaged(damage))
-            | Failure::Join(JoinError::Damaged(damage)) => Some(damage.clone()),
-            Failure::Damaged(halt) => halt.damage(),
+            ServerFailure::Member(StartError::Damaged(damage))
+            | ServerFailure::Join(JoinError::Damaged(damage)) => Some(damage.clone()),
+            ServerFailure::Damaged(halt) => halt.damage(),
             _ => None,
         }
     }
 
-    /// Returns true if this damage was read from the disk, which may have failed only for a moment. Damage that a
-    /// comparison with other members has shown is permanent, and a start without them would overlook it.
+    /// Returns true if reading the disk again may make this damage disappear, because the disk failed only briefly.
+    /// Damage found by comparing with other members is permanent, and a start without those members would overlook it.
     pub(super) fn may_be_transient(&self) -> bool {
         !matches!(
             self.finding(),
@@ -203,24 +206,28 @@ impl Failure {
 
     /// Returns true if this damage gives no reason to distrust the log.
     pub(super) fn leaves_log_intact(&self) -> bool {
-        let is_of_store = |damage: &Damage| match damage {
-            Damage::Store(_) | Damage::StoreMissing | Damage::StoreNotReplaced => true,
-            Damage::StoreOutsideLog { applied, start, .. } => applied.index < start.index,
-            _ => false,
-        };
         match self {
             #[cfg(feature = "rocksdb")]
-            Failure::DataDir(error) => error.is_of_store(),
-            Failure::Check(InitialCheckError::Store(_)) => true,
-            _ => self.finding().as_ref().is_some_and(is_of_store),
+            ServerFailure::DataDir(error) => error.is_of_store(),
+            ServerFailure::Check(InitialCheckError::Store(_)) => true,
+            _ => self.finding().as_ref().is_some_and(concerns_only_store),
         }
     }
 
     /// Returns the error for this damage if it can't be repaired.
-    pub(crate) fn unrepaired(&self, help: impl fmt::Display) -> Failure {
-        Failure::Unrepaired {
+    pub(crate) fn unrepaired(&self, help: impl fmt::Display) -> ServerFailure {
+        ServerFailure::Unrepaired {
             damage: self.to_string(),
             help: help.to_string(),
         }
+    }
+}
+
+fn concerns_only_store(damage: &Damage) -> bool {
+    match damage {
+        Damage::Store(_) | Damage::StoreMissing | Damage::StoreNotReplaced => true,
+        // A store that ends before the log begins is outdated. If it is ahead of the log, the log is at fault.
+        Damage::StoreOutsideLog { applied, start, .. } => applied.index < start.index,
+        _ => false,
     }
 }

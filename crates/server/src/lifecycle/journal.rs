@@ -7,11 +7,11 @@ use stentor_node::journal::{JournalError, attach};
 use stentor_node::{Environment, Halt, StartError};
 use tracing::warn;
 
-use super::data::Data;
+use super::data::MemberData;
 use super::discovery::report_waiting;
-use super::{Failure, Host};
+use super::{Host, ServerFailure};
 use crate::config::{Config, JournalConfig};
-use crate::member::Origin;
+use crate::member::MemberOrigin;
 
 /// Maximum number of damaged caches that one server replaces. After that, the operator must check the disk.
 const MAX_REPLACED: usize = 3;
@@ -21,11 +21,11 @@ const MAX_REPLACED: usize = 3;
 pub(super) async fn open(
     config: &Config,
     journal: &JournalConfig,
-    data: &mut dyn Data,
+    data: &mut dyn MemberData,
     environment: &Environment,
     host: &Host,
-    damage: Option<&Failure>,
-) -> Result<Origin<'static>, Failure> {
+    damage: Option<&ServerFailure>,
+) -> Result<MemberOrigin<'static>, ServerFailure> {
     if let Some(damage) = damage {
         if host.replaced_caches.fetch_add(1, Ordering::Relaxed) >= MAX_REPLACED {
             return Err(damage.unrepaired(format!(
@@ -35,26 +35,31 @@ pub(super) async fn open(
         }
         warn!(error = %damage, "replacing the damaged cache from the database");
     }
-    let storage = data.open_cache(config, damage.is_some()).await?;
+
+    let storage = data.open_cache(config, damage).await?;
     let received = storage.received.clone();
+
     let attaching = attach(storage, journal.database(), &config.node, environment);
     let attached = tokio::select! {
         biased;
         attached = attaching => attached?,
         never = report_waiting(config, host) => match never {},
     };
-    Ok(Origin::Journal {
+
+    Ok(MemberOrigin::Journal {
         attached: Box::new(attached),
         received,
     })
 }
 
-impl Failure {
-    /// Returns what is wrong with the journal, if that has ended the member or kept it from starting.
+impl ServerFailure {
+    /// Returns the journal's error, if that is the cause of this failure.
     pub(super) fn of_journal(&self) -> Option<&JournalError> {
         match self {
-            Failure::Member(StartError::Journal(error)) | Failure::Journal(error) => Some(error),
-            Failure::Member(StartError::Halted(Halt::Journal(error))) => Some(error),
+            ServerFailure::Member(StartError::Journal(error)) | ServerFailure::Journal(error) => {
+                Some(error)
+            }
+            ServerFailure::Member(StartError::Halted(Halt::Journal(error))) => Some(error),
             _ => None,
         }
     }
@@ -68,8 +73,9 @@ impl Failure {
         )
     }
 
-    /// Adds the place of the cache to the report of a loss. Returns other failures as they are.
-    pub(super) fn with_cache(self, directory: Option<&Path>) -> Failure {
+    /// If the database may have lost writes, adds advice that names the cache's `directory`. Returns other failures
+    /// unchanged.
+    pub(super) fn with_cache(self, directory: Option<&Path>) -> ServerFailure {
         if !self.is_loss() {
             return self;
         }
@@ -79,9 +85,13 @@ impl Failure {
             _ => "The database has lost data",
         };
         let guide = format!("see `{section}` in docs/guides/postgresql.md");
-        self.unrepaired(directory.map_or(guide.clone(), |directory| {
-            let directory = directory.display();
-            format!("the cache in {directory} may have writes that the database lacks. Before you delete it, {guide}")
-        }))
+
+        let Some(directory) = directory else {
+            return self.unrepaired(guide);
+        };
+        self.unrepaired(format!(
+            "the cache in {} may have writes that the database lacks. Before you delete it, {guide}",
+            directory.display()
+        ))
     }
 }

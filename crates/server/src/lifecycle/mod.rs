@@ -45,8 +45,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 pub use self::builder::ServerBuilder;
-use self::data::Memory;
-pub(crate) use self::error::Failure;
+use self::data::MemoryData;
+pub(crate) use self::error::ServerFailure;
 pub use self::error::{Error, ErrorKind};
 use crate::config::Config;
 use crate::member::ServePeers;
@@ -94,14 +94,14 @@ pub(crate) struct Host {
     stop: CancellationToken,
     /// If set, running calls get no time to finish.
     should_abort: AtomicBool,
-    /// Number of damaged caches of a journal that were replaced.
+    /// Number of times that a damaged journal cache was replaced.
     replaced_caches: AtomicUsize,
     state: watch::Sender<Lifecycle>,
     /// The port for clients in this process.
     port: MemoryPort,
-    /// A socket that the program has bound for other members. Later runs bind its address again.
+    /// A peer socket that the embedding program bound. The first run takes it, and later runs bind its address again.
     peer_listener: Mutex<Option<TcpListener>>,
-    /// Serves other members on listeners that are no sockets, while the member has no data.
+    /// Serves other members on in-memory listeners while the member has no data. For tests and the simulation.
     serve_peers: Option<ServePeers>,
     client_urls: Mutex<Vec<String>>,
     node: Arc<Mutex<Weak<Node>>>,
@@ -113,7 +113,7 @@ pub(crate) struct Host {
 pub(crate) enum Lifecycle {
     #[default]
     Starting,
-    /// It has waited for other members for longer than `--experimental-wait-cluster-ready-timeout`.
+    /// The member has waited for its cluster for longer than `--experimental-wait-cluster-ready-timeout`.
     Waiting,
     Serving,
     Ended(Result<(), Error>),
@@ -140,16 +140,18 @@ impl Server {
     pub(crate) fn spawn(config: Config, host: Host, threads: Threads) -> Result<Server, Error> {
         let host = Arc::new(host);
         let shared = host.clone();
+
         let thread = thread::Builder::new()
             .name("stentor".to_owned())
             .stack_size(STACK_BYTES)
             .spawn(move || {
                 let ended = catch_unwind(AssertUnwindSafe(|| supervise(config, &shared, threads)));
-                shared.end(ended.unwrap_or(Err(Failure::Panicked)));
+                shared.end(ended.unwrap_or(Err(ServerFailure::Panicked)));
             });
+
         Ok(Server {
             host,
-            thread: Some(thread.map_err(Failure::Io)?),
+            thread: Some(thread.map_err(ServerFailure::Io)?),
         })
     }
 
@@ -162,16 +164,14 @@ impl Server {
     ) -> Server {
         let host = Arc::new(host);
         let shared = host.clone();
+
         tokio::spawn(async move {
-            let mut data = Memory::new(disks, &std::convert::identity);
+            let mut data = MemoryData::new(disks, &std::convert::identity);
             let running = run::run(&mut config, &mut data, &environment, &shared, None);
-            shared.end(
-                AssertUnwindSafe(running)
-                    .catch_unwind()
-                    .await
-                    .unwrap_or(Err(Failure::Panicked)),
-            );
+            let ended = AssertUnwindSafe(running).catch_unwind().await;
+            shared.end(ended.unwrap_or(Err(ServerFailure::Panicked)));
         });
+
         Server { host, thread: None }
     }
 
@@ -187,11 +187,13 @@ impl Server {
     /// # Cancel safety
     /// Dropping the future has no effect on the server.
     pub async fn ready(&self) -> Result<(), Error> {
-        match self
+        let state = self
             .wait_for(|state| matches!(state, Lifecycle::Serving | Lifecycle::Ended(_)))
-            .await
-        {
-            Lifecycle::Ended(ended) => ended.and(Err(Failure::Removed.into())),
+            .await;
+
+        match state {
+            Lifecycle::Ended(Ok(())) => Err(ServerFailure::Removed.into()),
+            Lifecycle::Ended(Err(error)) => Err(error),
             _ => Ok(()),
         }
     }
@@ -216,10 +218,11 @@ impl Server {
     /// # Cancel safety
     /// Dropping the future has no effect on the server.
     pub async fn stopped(&self) -> Result<(), Error> {
-        match self
+        let state = self
             .wait_for(|state| matches!(state, Lifecycle::Ended(_)))
-            .await
-        {
+            .await;
+
+        match state {
             Lifecycle::Ended(ended) => ended,
             _ => Ok(()),
         }
@@ -291,11 +294,9 @@ impl Server {
 
     /// Opens the file of `--audit-log` again, after another program has moved it. The binary does this on SIGHUP.
     pub fn reopen_audit_log(&self) {
-        self.host
-            .reopen_audit_log
-            .lock()
-            .iter()
-            .for_each(|reopen| reopen());
+        if let Some(reopen) = &*self.host.reopen_audit_log.lock() {
+            reopen();
+        }
     }
 
     /// Returns the node of the running member, for the testkit.
@@ -309,6 +310,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         self.host.should_abort.store(true, Ordering::Relaxed);
         self.host.stop.cancel();
+
         // RocksDB crashes if `main` returns while another thread closes a store.
         if let Some(thread) = self.thread.take() {
             // The thread catches its panics.
@@ -328,48 +330,46 @@ impl fmt::Debug for Server {
 }
 
 impl Host {
-    fn end(&self, result: Result<(), Failure>) {
+    fn end(&self, result: Result<(), ServerFailure>) {
         *self.peer_listener.lock() = None;
         self.state
             .send_replace(Lifecycle::Ended(result.map_err(Error::from)));
     }
 }
 
-/// Runs the member, and names its cache in a failure that concerns it.
-fn supervise(config: Config, host: &Host, threads: Threads) -> Result<(), Failure> {
+/// Like [`keep_running`], but adds the cache's directory to errors about writes that a journal lost.
+fn supervise(config: Config, host: &Host, threads: Threads) -> Result<(), ServerFailure> {
     let cache = (!config.node.is_in_memory).then(|| config.data_dir.clone());
     keep_running(config, host, threads).map_err(|failure| failure.with_cache(cache.as_deref()))
 }
 
-/// Runs the member, and starts it again after it has given up its data.
-fn keep_running(mut config: Config, host: &Host, threads: Threads) -> Result<(), Failure> {
+/// Runs the member until it stops. Restarts it after failures that new data can fix: damage, a replaced journal, or a
+/// relay's unusable copy of its source.
+fn keep_running(mut config: Config, host: &Host, threads: Threads) -> Result<(), ServerFailure> {
     let mut disks = Disks::new();
     let mut damage = None;
     let environment = Environment::system();
-    let mut copy = config
-        .relay
-        .as_ref()
-        .map(relay::CopyLocation::lock)
-        .transpose()?;
+    let mut relay_copy = match &config.relay {
+        Some(relay) => Some(relay::CopyLocation::lock(relay)?),
+        None => None,
+    };
+
     loop {
         let mut data = data::of(&config, &disks)?;
-        let Err(failure) = threads.block_on(run::run(
-            &mut config,
-            &mut *data,
-            &environment,
-            host,
-            damage.take(),
-        )) else {
+        let running = run::run(&mut config, &mut *data, &environment, host, damage.take());
+        let Err(failure) = threads.block_on(running) else {
             return Ok(());
         };
-        match &mut copy {
-            Some(copy) => {
-                copy.discard(failure)?;
+
+        match &mut relay_copy {
+            Some(relay_copy) => {
+                relay_copy.discard(failure)?;
                 disks = Disks::new();
                 if host.stop.is_cancelled() {
                     return Ok(());
                 }
             }
+            // The next run begins with a repair.
             None if failure.is_damage() => damage = Some(failure),
             None if matches!(failure.of_journal(), Some(JournalError::Replaced(_))) => {
                 warn!(error = %failure, "starting again");
@@ -381,22 +381,25 @@ fn keep_running(mut config: Config, host: &Host, threads: Threads) -> Result<(),
 
 impl Threads {
     /// Runs a future in a new runtime, so that none of its tasks outlives it.
-    fn block_on(self, work: BoxFuture<'_, Result<(), Failure>>) -> Result<(), Failure> {
+    fn block_on(self, work: BoxFuture<'_, Result<(), ServerFailure>>) -> Result<(), ServerFailure> {
         let workers = self
             .workers
             .unwrap_or_else(|| thread::available_parallelism().map_or(1, usize::from));
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            // Tasks may block on the disk, so there is one more thread. If both the log and the store hang, a third one
-            // must be left to tell the clients.
+            // Add one thread, since tasks may block on the disk. Use at least three, so that one can still respond to
+            // clients if both the log and the store hang.
             .worker_threads((workers + 1).max(3))
             .enable_all()
             .thread_name("serve")
             .build()?;
+
         if let Some(watchdog) = self.watchdog {
             runtime.spawn(watchdog());
         }
         let ended = runtime.block_on(work);
-        // Aborted tasks may still hold the store. RocksDB crashes if the process ends while a thread closes it.
+
+        // Wait for the runtime's threads, since aborted tasks may still hold the store. RocksDB crashes if the process
+        // exits while a thread is closing it.
         match self.stop_time {
             Some(limit) => runtime.shutdown_timeout(limit),
             None => drop(runtime),

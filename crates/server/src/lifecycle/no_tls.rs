@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use stentor_node::Dialer;
 use stentor_transport::tls_config::TlsConfig;
-use stentor_transport::{App, Limited, Metrics, Server, SocketAcceptor, Url};
+use stentor_transport::{App, Limited, SocketAcceptor, TransportMetrics, TransportServer, Url};
 use tokio::task::JoinSet;
 
 use super::Host;
@@ -39,7 +39,7 @@ fn refuse<T>(tls: Option<&TlsConfig>) -> Result<Option<T>, TlsError> {
 }
 
 pub(super) fn serve(
-    server: &Server,
+    server: &TransportServer,
     socket: Limited<SocketAcceptor>,
     allows: Allows,
     app: &App,
@@ -52,6 +52,6 @@ pub(super) fn serve(
     Ok(())
 }
 
-pub(super) fn watch_expiry(_: &Config, _: &Arc<Metrics>) -> JoinSet<()> {
+pub(super) fn watch_expiry(_: &Config, _: &Arc<TransportMetrics>) -> JoinSet<()> {
     JoinSet::new()
 }

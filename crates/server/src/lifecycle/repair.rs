@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use stentor_conventions::layout;
 use stentor_mvcc::LogPosition;
 use stentor_node::{Damage, Dialer, JoinError, Joined, KeptLog, RejoinError, Remembered};
-use stentor_proto::layout;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
-use super::Failure;
-use super::wait::Wait;
+use super::ServerFailure;
+use super::wait::RepairWait;
 use crate::config::{Config, InitialClusterState};
 use crate::data_dir::{DataDir, DataDirError, Ownership, quoted};
 
@@ -20,7 +20,7 @@ const MAX_REPAIRS: usize = 3;
 /// Maximum time for the threads of the stopped member to close its files.
 pub(super) const CLOSE_TIME: Duration = Duration::from_secs(30);
 
-/// Delay before checking again whether they have.
+/// Delay between two checks of whether the files are closed.
 pub(super) const CLOSE_PAUSE: Duration = Duration::from_millis(20);
 
 /// All advice begins with this step, which can do no harm.
@@ -75,86 +75,112 @@ enum Unrepaired {
 }
 
 /// Waits until the cluster lets this member rejoin, and then moves its files aside, unless it keeps its log. Returns
-/// `None` if the files should be read again instead.
+/// `None` if the caller should try to open the existing files again instead.
 ///
 /// # Errors
-/// Returns [`Failure::Unrepaired`] if the operator must decide.
-pub(super) async fn rejoin(wait: Wait<'_>) -> Result<Option<Joined>, Failure> {
-    let Wait {
+/// Returns [`ServerFailure::Unrepaired`] if the operator must decide.
+pub(super) async fn rejoin(wait: RepairWait<'_>) -> Result<Option<Joined>, ServerFailure> {
+    let RepairWait {
         config,
         dialer,
         damage,
         ..
     } = wait;
     let directory = lock_when_closed(config).await?;
-    // No member could replace the store. The storage of all of them may have failed for a moment, so read it again.
+    // No member could replace the store. Their storage may have failed only briefly, so try this store again.
     if matches!(damage.finding(), Some(Damage::StoreNotReplaced)) {
         return Ok(None);
     }
+
     let member = directory.ownership()?;
-    // This precedes the check for blockers: their advice, such as a salvage, is wrong for the directory of another
-    // cluster.
+    // Check the cluster first. The advice of a blocker, such as a salvage, would be wrong for a directory that belongs
+    // to another cluster.
     if let Some(member) = &member {
         ensure_same_cluster(config, dialer, member).await?;
     }
-    if let Some(blocker) = blocker(config, member.as_ref(), directory.earlier_repairs()?) {
+    if let Some(blocker) = repair_blocker(config, member.as_ref(), directory.earlier_repairs()?) {
         return Err(damage.unrepaired(blocker));
     }
+
     let remembered = member
-        .map(|member| remembered(member, damage))
+        .map(|member| trusted_state(member, damage))
         .unwrap_or_default();
     error!(error = %damage, keeps_log = remembered.log.is_some(), "repairing this member: asking the others for their data");
     if config.initial_cluster_state == InitialClusterState::New && directory.contents()?.is_new() {
-        // Otherwise a start at which no other member responds would take this member for a new one.
+        // Mark the empty directory as damaged. Otherwise a restart while no other member responds would mistake this
+        // member for a new one.
         directory.note_damage(damage)?;
     }
 
-    // Ask before moving any file. If no majority is intact, this damaged copy may be the best one that is left. The log
-    // also holds this member's votes and acknowledgements, which Raft needs on stable storage (figure 2 of its paper).
-    // They may be forgotten only once the others have committed a floor without this member.
-    let is_empty = || {
-        directory
-            .contents()
-            .is_ok_and(|contents| contents.is_empty())
+    // Ask the cluster before moving any file. If no majority is intact, this damaged data may be the best that is left.
+    // The log also holds this member's votes and acknowledgements, which Raft needs on stable storage (figure 2 of its
+    // paper). They may be discarded only once the others have committed a new entry without this member.
+    let admitted = wait
+        .until_admitted(&remembered, &|| is_certainly_empty(&directory))
+        .await?;
+    let joined = match admitted {
+        Ok(Some(joined)) => joined,
+        Ok(None) => return Ok(None),
+        Err(cause) => return Err(damage.unrepaired(advice_for_refusal(config, cause))),
     };
-    let joined = wait.until_admitted(&remembered, &is_empty).await?;
-    let Some(joined) = joined.map_err(|cause| damage.unrepaired(refusal(config, cause)))? else {
-        return Ok(None);
-    };
-    // A member that keeps its log also keeps its damaged store, until it has a new one.
-    if let Some(KeptLog { floor, .. }) = joined.kept_log {
-        directory.note_floor((floor.term, floor.index))?;
-    } else if matches!(damage.finding(), Some(Damage::Conflict { .. })) {
-        directory.note_lost_writes()?;
-        directory.set_aside(&joined)?;
-    } else if let Some(folder) = directory.set_aside(&joined)? {
-        warn!(folder = %folder.display(), "moved the damaged data aside. Keep it until you have found the cause: if other members have lost data \
-             too, it may have writes that the cluster lacks");
-    }
+
+    prepare_for_new_data(&directory, &joined, damage)?;
     info!("starting again, to receive the data");
     Ok(Some(joined))
 }
 
-/// Locks the data directory once the member has closed its files. RocksDB writes to the path of a store until then.
+fn is_certainly_empty(directory: &DataDir) -> bool {
+    directory
+        .contents()
+        .is_ok_and(|contents| contents.is_empty())
+}
+
+/// Prepares the directory to receive the cluster's data, after the member was allowed to rejoin.
+fn prepare_for_new_data(
+    directory: &DataDir,
+    joined: &Joined,
+    damage: &ServerFailure,
+) -> Result<(), DataDirError> {
+    // A member that keeps its log also keeps its damaged store, until it has a new one.
+    if let Some(kept) = joined.kept_log {
+        return directory.note_min_vote_position(kept.min_vote_position);
+    }
+
+    if matches!(damage.finding(), Some(Damage::Conflict { .. })) {
+        directory.note_lost_writes()?;
+        directory.set_aside(joined)?;
+    } else if let Some(folder) = directory.set_aside(joined)? {
+        warn!(
+            folder = %folder.display(),
+            "moved the damaged data aside. Keep it until you have found the cause: if other members have lost data \
+             too, it may have writes that the cluster lacks"
+        );
+    }
+    Ok(())
+}
+
+/// Locks the data directory once the previous run has closed its files. RocksDB writes to a store's directory until it
+/// is closed.
 async fn lock_when_closed(config: &Config) -> Result<DataDir, DataDirError> {
     let deadline = Instant::now() + CLOSE_TIME;
     loop {
-        let locked =
-            DataDir::lock(&config.data_dir, &config.wal_dir).and_then(|directory| match directory
-                .is_open()?
-            {
-                true => Err(DataDirError::InUse {
-                    path: config.data_dir.clone(),
-                }),
-                false => Ok(directory),
-            });
-        match locked {
+        match lock_if_closed(config) {
             Err(DataDirError::InUse { .. }) if Instant::now() < deadline => {
                 sleep(CLOSE_PAUSE).await
             }
             locked => return locked,
         }
     }
+}
+
+fn lock_if_closed(config: &Config) -> Result<DataDir, DataDirError> {
+    let directory = DataDir::lock(&config.data_dir, &config.wal_dir)?;
+    if directory.is_open()? {
+        return Err(DataDirError::InUse {
+            path: config.data_dir.clone(),
+        });
+    }
+    Ok(directory)
 }
 
 /// Refuses to start if the data and the flags describe different clusters. Only the operator knows which is wanted.
@@ -166,6 +192,7 @@ pub(super) async fn ensure_same_cluster(
     let mut advertised = config.node.initial_advertise_peer_urls.iter();
     let has_same_url = advertised.any(|url| member.peer_urls.iter().any(|own| own == url.as_str()));
     let is_unexpectedly_alone = member.others.is_empty() && config.node.initial_cluster.len() > 1;
+
     // Usually the flags match the data, and the start needn't wait for other members.
     if config.node.force_new_cluster || (has_same_url && !is_unexpectedly_alone) {
         return Ok(());
@@ -173,61 +200,63 @@ pub(super) async fn ensure_same_cluster(
     stentor_node::ensure_cluster(&config.node, dialer, member.cluster_id.0).await
 }
 
-/// Returns the reason not to ask the other members, if there is one.
-fn blocker(
+/// Returns the reason why no automatic repair may be attempted, if there is one.
+fn repair_blocker(
     config: &Config,
     member: Option<&Ownership>,
-    earlier: Vec<PathBuf>,
+    earlier_repairs: Vec<PathBuf>,
 ) -> Option<Unrepaired> {
-    // The flags may still name the members that a node has left behind.
-    let is_alone = member.map_or(config.node.initial_cluster.len() == 1, |member| {
-        member.others.is_empty()
-    });
+    // Prefer the recorded members, since the flags may still list members that have left the cluster.
+    let is_alone = match member {
+        Some(member) => member.others.is_empty(),
+        None => config.node.initial_cluster.len() == 1,
+    };
+
     if is_alone {
         Some(Unrepaired::Alone {
-            salvage: salvage(config),
+            salvage: salvage_command(config),
         })
     } else if config.node.force_new_cluster {
         Some(Unrepaired::Forced {
-            salvage: salvage(config),
+            salvage: salvage_command(config),
         })
     } else if !config.auto_repair {
         Some(Unrepaired::TurnedOff)
     } else {
-        earlier
-            .into_iter()
-            .rev()
-            .nth(MAX_REPAIRS - 1)
-            .map(|oldest| Unrepaired::TooOften { oldest })
+        // This is `None` if there are fewer than `MAX_REPAIRS` folders.
+        let oldest = earlier_repairs.into_iter().nth_back(MAX_REPAIRS - 1)?;
+        Some(Unrepaired::TooOften { oldest })
     }
 }
 
-fn refusal(config: &Config, cause: RejoinError) -> Unrepaired {
+fn advice_for_refusal(config: &Config, cause: RejoinError) -> Unrepaired {
     match cause {
         RejoinError::Alone => Unrepaired::Alone {
-            salvage: salvage(config),
+            salvage: salvage_command(config),
         },
         RejoinError::TooFewVoters { .. } => Unrepaired::NoMajority {
             cause,
-            salvage: salvage(config),
+            salvage: salvage_command(config),
         },
         RejoinError::NotAMember => Unrepaired::NotAMember(cause),
         _ => Unrepaired::Foreign(cause),
     }
 }
 
-fn remembered(member: Ownership, damage: &Failure) -> Remembered {
-    let (term, index) = member.floor.unwrap_or_default();
-    let kept = |id| KeptLog {
-        id,
-        lineage_id: member.lineage.map_or(0, |id| id.0),
-        floor: LogPosition { term, index },
+/// Returns the member's ids and peers for its request to rejoin, and its log if the damage doesn't affect the log.
+fn trusted_state(member: Ownership, damage: &ServerFailure) -> Remembered {
+    let (term, index) = member.min_vote_position.unwrap_or_default();
+    let log = match member.log_id {
+        Some(log_id) if damage.leaves_log_intact() => Some(KeptLog {
+            id: log_id.0,
+            lineage_id: member.lineage.map_or(0, |id| id.0),
+            min_vote_position: LogPosition { term, index },
+        }),
+        _ => None,
     };
+
     Remembered {
-        log: member
-            .log_id
-            .filter(|_| damage.leaves_log_intact())
-            .map(|id| kept(id.0)),
+        log,
         cluster_id: Some(member.cluster_id.0),
         lineage_id: member.lineage.map(|id| id.0),
         member_id: Some(member.id.0),
@@ -235,8 +264,8 @@ fn remembered(member: Ownership, damage: &Failure) -> Remembered {
     }
 }
 
-/// Returns the command that keeps what is readable in this member's directories.
-fn salvage(config: &Config) -> String {
+/// Returns the `stentor salvage` command for this member's directories.
+fn salvage_command(config: &Config) -> String {
     let mut command = format!("stentor salvage --data-dir {}", quoted(&config.data_dir));
     if config.wal_dir != layout::default_log(&config.data_dir) {
         command += &format!(" --wal-dir {}", quoted(&config.wal_dir));

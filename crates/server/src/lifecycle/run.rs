@@ -4,51 +4,56 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use futures::future::{BoxFuture, Either};
+use futures::future::BoxFuture;
 use stentor_node::{Environment, Halt, StartError};
 use stentor_transport::{ConnectionLimit, Port};
 use tokio::time::timeout;
 use tracing::info;
 
-use super::data::Data;
-use super::sockets::{ClientSockets, attach};
-use super::start::{Started, start};
-use super::{Failure, Host, Lifecycle, relay, tls};
+use super::data::MemberData;
+use super::sockets::{Bound, ClientSockets, attach};
+use super::start::{ClientPorts, Started, start};
+use super::tls::Acceptor;
+use super::{Host, Lifecycle, ServerFailure, relay, tls};
 use crate::config::Config;
 use crate::member::Member;
 
-/// Runs the member until it is stopped, removed from its cluster, or fails. `damage` has ended the previous run.
+/// Runs the member until it is stopped, removed from its cluster, or fails. `damage` is the failure that ended the
+/// previous run, if any.
 pub(super) fn run<'a>(
     config: &'a mut Config,
-    data: &'a mut dyn Data,
+    data: &'a mut dyn MemberData,
     environment: &'a Environment,
     host: &'a Host,
-    damage: Option<Failure>,
-) -> BoxFuture<'a, Result<(), Failure>> {
+    damage: Option<ServerFailure>,
+) -> BoxFuture<'a, Result<(), ServerFailure>> {
     Box::pin(async move {
         let environment = Environment {
             stop_opening: host.stop.clone(),
             ..environment.clone()
         };
+
         let started = tokio::select! {
-            // If the member can't be repaired, that is reported even during a shutdown.
+            // Poll the start first, so that a failed repair is reported even during a shutdown.
             biased;
             started = start(config, data, environment, host, damage) => match started {
-                Err(Failure::Member(StartError::Stopped)) => return Ok(()),
+                Err(ServerFailure::Member(StartError::Stopped)) => return Ok(()),
                 started => started?,
             },
             () = host.stop.cancelled() => return Ok(()),
         };
+
         serve(config, data, host, started).await
     })
 }
 
+/// Opens a started member's ports step by step, serves until the run ends, and then stops the member.
 async fn serve(
     config: &Config,
-    data: &dyn Data,
+    data: &dyn MemberData,
     host: &Host,
     started: Started,
-) -> Result<(), Failure> {
+) -> Result<(), ServerFailure> {
     let Started {
         member,
         connections,
@@ -58,81 +63,158 @@ async fn serve(
         client_tls,
         peer_tls,
     } = started;
+
     let node = member.node.clone();
     let metrics = &member.metrics.transport;
     *host.node.lock() = Arc::downgrade(&node);
     let _expiry = tls::watch_expiry(config, metrics);
-    let for_clients = ConnectionLimit::new(Port::Clients, connections.clients, metrics);
-    let for_members = ConnectionLimit::new(Port::Members, connections.members, metrics);
-    let for_metrics = ConnectionLimit::new(Port::Metrics, connections.metrics, metrics);
+    let run = MemberRun {
+        config,
+        data,
+        host,
+        member: &member,
+        client_limit: ConnectionLimit::new(Port::Clients, connections.clients, metrics),
+        peer_limit: ConnectionLimit::new(Port::Members, connections.members, metrics),
+        metrics_limit: ConnectionLimit::new(Port::Metrics, connections.metrics, metrics),
+        client_tls,
+        peer_tls,
+    };
+
     let mut has_served = false;
     let serving = async {
-        // Probes and metrics come first, since the steps below wait for other members without a time limit.
-        attach(
-            &member.clients,
-            metrics_only,
-            &for_metrics,
-            &member.metrics_app(),
-            client_tls.as_ref(),
-        )?;
-        // Claim before listening to members. Until the file `identity` has the ids, lost files may be taken for an
-        // interrupted first start, and created again without the votes and entries that they held.
-        data.claim(&node)?;
-        node.check_against_others().await?;
-        // The leader sends its entries to these sockets, so catching up needs them.
-        attach(
-            &member.peers,
+        // Probes and metrics come first, since the later steps wait for other members without a time limit.
+        run.serve_metrics(metrics_only)?;
+        run.serve_peers(peers).await?;
+        run.catch_up().await?;
+
+        // Clients come last: until the member has caught up, its data may differ from the cluster's.
+        run.serve_clients(clients).await?;
+        has_served = true;
+        run.announce_ready();
+        // This never returns, so `serving` only ends with an error.
+        match data.keep_recording(config, &node).await {}
+    };
+    let ended = tokio::select! {
+        failed = serving => failed,
+        () = host.stop.cancelled() => Ok(()),
+        () = node.membership.removed() => Ok(()),
+        () = member.tasks.panicked() => Err(ServerFailure::Panicked),
+        failure = run.failed() => Err(failure),
+        failure = relay::copy(&member) => Err(failure),
+    };
+
+    host.state.send_replace(Lifecycle::Starting);
+    if has_served {
+        run.step_down().await;
+    }
+    // Wait for the member's tasks in either case, since exiting while they use the store could crash the process.
+    if host.should_abort.load(Ordering::Relaxed) {
+        member.abort().await;
+    } else if !member.stop().await {
+        info!("aborted unfinished calls");
+    }
+
+    // Record damage after the stop, to include damage that the last calls found.
+    data.note_damage(&node);
+    ended
+}
+
+/// A started member, with the steps to start and stop serving.
+struct MemberRun<'a> {
+    config: &'a Config,
+    data: &'a dyn MemberData,
+    host: &'a Host,
+    member: &'a Member,
+    client_limit: ConnectionLimit,
+    peer_limit: ConnectionLimit,
+    metrics_limit: ConnectionLimit,
+    client_tls: Option<Acceptor>,
+    peer_tls: Option<Acceptor>,
+}
+
+impl MemberRun<'_> {
+    fn serve_metrics(&self, sockets: Vec<Bound>) -> Result<(), ServerFailure> {
+        let server = &self.member.clients;
+        let app = self.member.metrics_app();
+        let tls = self.client_tls.as_ref();
+        Ok(attach(server, sockets, &self.metrics_limit, &app, tls)?)
+    }
+
+    /// Checks the data, and then serves the other members.
+    async fn serve_peers(&self, sockets: Vec<Bound>) -> Result<(), ServerFailure> {
+        let Member {
+            node,
             peers,
-            &for_members,
-            &member.peer_app,
-            peer_tls.as_ref(),
-        )?;
+            peer_app,
+            ..
+        } = self.member;
+
+        // Record the member's ids before accepting messages from peers. Until the file `identity` has the ids, lost
+        // files look like an interrupted first start, and would be recreated without their votes and entries.
+        self.data.claim(node)?;
+        node.check_against_others().await?;
+
+        let tls = self.peer_tls.as_ref();
+        Ok(attach(peers, sockets, &self.peer_limit, peer_app, tls)?)
+    }
+
+    /// Waits until the member has the data of its cluster. The leader sends its entries to the peer sockets, so those
+    /// must be served first.
+    async fn catch_up(&self) -> Result<(), ServerFailure> {
+        let node = &self.member.node;
+
         let mut caught_up = pin!(node.leadership.caught_up());
-        match timeout(config.wait_cluster_ready_timeout, &mut caught_up).await {
+        match timeout(self.config.wait_cluster_ready_timeout, &mut caught_up).await {
             Ok(caught_up) => caught_up?,
             Err(_) => {
-                host.state.send_replace(Lifecycle::Waiting);
+                self.host.state.send_replace(Lifecycle::Waiting);
                 caught_up.await?;
             }
         }
-        relay::ready(&member).await?;
-        data.record(&node);
-        config.warn_about_quota(node.view().used_bytes());
-        // Clients come last: before it has caught up, the member may lack its lineage, or differ from the others.
-        let clients = match clients {
-            Either::Left(sockets) => sockets,
-            Either::Right(standby) => {
+        relay::ready(self.member).await?;
+
+        self.data.record(node);
+        self.config.warn_about_quota(node.view().used_bytes());
+        Ok(())
+    }
+
+    async fn serve_clients(&self, ports: ClientPorts) -> Result<(), ServerFailure> {
+        let sockets = match ports {
+            ClientPorts::Bound(sockets) => sockets,
+            ClientPorts::OnStandby(standby) => {
                 standby.stop().await;
-                ClientSockets::bind(config).await?
+                ClientSockets::bind(self.config).await?
             }
         };
-        let client_app = if clients.http.is_empty() {
-            member.app()
+
+        // If HTTP has its own sockets, the main sockets serve only gRPC.
+        let main_app = if sockets.http.is_empty() {
+            self.member.app()
         } else {
-            member.grpc_app()
+            self.member.grpc_app()
         };
-        attach(
-            &member.clients,
-            clients.grpc,
-            &for_clients,
-            &client_app,
-            client_tls.as_ref(),
-        )?;
-        attach(
-            &member.clients,
-            clients.http,
-            &for_clients,
-            &member.app().with_local_grpc_only(),
-            client_tls.as_ref(),
-        )?;
-        member.clients.serve(host.port.listen(), client_app);
-        member.set_serving().await;
-        has_served = true;
-        let urls: Vec<_> = config
+        let http_app = self.member.app().with_local_grpc_only();
+
+        let server = &self.member.clients;
+        let tls = self.client_tls.as_ref();
+        attach(server, sockets.grpc, &self.client_limit, &main_app, tls)?;
+        attach(server, sockets.http, &self.client_limit, &http_app, tls)?;
+        server.serve(self.host.port.listen(), main_app);
+
+        self.member.set_serving().await;
+        Ok(())
+    }
+
+    /// Tells the operator and the [`Server`](super::Server) that clients are served.
+    fn announce_ready(&self) {
+        let node = &self.member.node;
+        let urls: Vec<_> = self
+            .config
             .listen_client_urls
             .iter()
             .map(ToString::to_string)
             .collect();
+
         info!(
             revision = node.view().revision().get(),
             cluster_id = format!("{:x}", node.identity().cluster_id),
@@ -140,49 +222,37 @@ async fn serve(
             urls = urls.join(","),
             "ready to serve client requests"
         );
-        if let Some(url) = config.console_url() {
+        if let Some(url) = self.config.console_url() {
             info!("the console is at {url}");
         }
-        *host.client_urls.lock() = urls;
-        host.state.send_replace(Lifecycle::Serving);
-        match data.keep_recording(config, &node).await {}
-    };
-    let ended = tokio::select! {
-        failed = serving => failed,
-        () = host.stop.cancelled() => Ok(()),
-        () = node.membership.removed() => Ok(()),
-        () = member.tasks.panicked() => Err(Failure::Panicked),
-        failure = failed(&member, config, data) => Err(failure),
-        failure = relay::copy(&member) => Err(failure),
-    };
-    host.state.send_replace(Lifecycle::Starting);
-    if has_served {
-        // Both need the other members, so they precede the stop. Only the leader knows how much time leases have left,
-        // so it records that before it hands over.
-        node.leases.checkpoint(config.node.hand_over_time()).await;
-        node.leadership
-            .hand_over(config.node.hand_over_time())
-            .await;
-        member.set_stopping().await;
-        data.record(&node);
-    }
-    // If the process ended while threads use the store, it could crash.
-    if host.should_abort.load(Ordering::Relaxed) {
-        member.abort().await;
-    } else if !member.stop().await {
-        info!("aborted unfinished calls");
-    }
-    // This follows the stop, so that it includes what the last calls have found.
-    data.note_damage(&node);
-    ended
-}
 
-/// Waits for damage or a permanent write failure. With `--read-only-after-disk-failure`, waits only for damage.
-async fn failed(member: &Member, config: &Config, data: &dyn Data) -> Failure {
-    let halt = match config.read_only_after_disk_failure {
-        true => Halt::Damaged(member.node.integrity.damaged().await),
-        false => member.node.writes.failed().await,
-    };
-    data.note_damage(&member.node);
-    halt.into()
+        *self.host.client_urls.lock() = urls;
+        self.host.state.send_replace(Lifecycle::Serving);
+    }
+
+    /// Waits for damage or a permanent write failure. With `--read-only-after-disk-failure`, waits only for damage.
+    async fn failed(&self) -> ServerFailure {
+        let node = &self.member.node;
+        let halt = if self.config.read_only_after_disk_failure {
+            Halt::Damaged(node.integrity.damaged().await)
+        } else {
+            node.writes.failed().await
+        };
+
+        self.data.note_damage(node);
+        halt.into()
+    }
+
+    /// Hands leadership to another member, and makes health checks fail. Call this before the peer connections close.
+    async fn step_down(&self) {
+        let node = &self.member.node;
+        let time_limit = self.config.node.hand_over_time();
+
+        // Only the leader knows how much time leases have left, so it records that before it hands over.
+        node.leases.checkpoint(time_limit).await;
+        node.leadership.hand_over(time_limit).await;
+
+        self.member.set_stopping().await;
+        self.data.record(node);
+    }
 }

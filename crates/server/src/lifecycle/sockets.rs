@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use stentor_transport::{
-    App, ConnectionLimit, Limited, Listener as _, Server, SocketAcceptor, TcpAcceptor, Url,
+    App, ConnectionLimit, Limited, Listener as _, SocketAcceptor, TcpAcceptor, TransportServer, Url,
 };
 use tokio::time::{Instant, sleep};
 use tracing::info;
@@ -19,12 +19,13 @@ use crate::os::permissions;
 
 /// Maximum time for retries if an address is in use. After a process was killed, the kernel needs a moment to release
 /// its ports.
-const BIND_TIME: Duration = Duration::from_secs(2);
+const BIND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay between two attempts to bind.
 const BIND_PAUSE: Duration = Duration::from_millis(20);
 
 /// The sockets for clients.
+#[derive(Default)]
 pub(super) struct ClientSockets {
     /// Sockets for gRPC. They also serve HTTP unless it has its own.
     pub(super) grpc: Vec<Bound>,
@@ -34,30 +35,26 @@ pub(super) struct ClientSockets {
 impl ClientSockets {
     pub(super) async fn bind(config: &Config) -> io::Result<ClientSockets> {
         let grpc = bind(&config.listen_client_urls).await?;
-        Ok(ClientSockets {
-            grpc,
-            http: bind(&config.listen_client_http_urls).await?,
-        })
+        let http = bind(&config.listen_client_http_urls).await?;
+        Ok(ClientSockets { grpc, http })
     }
 
-    /// Replaces port 0 in the client URLs by the port that the system has chosen, which later runs then bind again.
+    /// Replaces port 0 in the client URLs with the port that the system chose, so that later runs bind the same port.
     pub(super) fn record_ports(&self, config: &mut Config) {
         for (urls, sockets) in [
             (&mut config.listen_client_urls, &self.grpc),
             (&mut config.listen_client_http_urls, &self.http),
         ] {
-            sockets
-                .iter()
-                .for_each(|bound| urls[bound.index].choose_port(bound.socket.local_addr().port()));
+            for bound in sockets {
+                urls[bound.index].choose_port(bound.socket.local_addr().port());
+            }
         }
+
+        // An advertised URL gets the port of the listen URL at the same position, or else that of the first one.
         let listening = &config.listen_client_urls;
         for (number, url) in config.node.advertise_client_urls.iter_mut().enumerate() {
-            url.choose_port(
-                listening
-                    .get(number)
-                    .or(listening.first())
-                    .map_or(0, Url::port),
-            );
+            let listener = listening.get(number).or(listening.first());
+            url.choose_port(listener.map_or(0, Url::port));
         }
     }
 }
@@ -65,13 +62,14 @@ impl ClientSockets {
 /// Binds the peer sockets. A single member without explicit peer URLs runs without them if the default ports are taken.
 pub(super) async fn bind_peers(config: &Config) -> io::Result<Vec<Bound>> {
     let is_optional = !config.needs_peer_sockets;
-    // The client ports were free, and the kernel releases all ports of a killed process together, so there is no need
-    // to wait.
+    // Don't retry an optional port. The client ports were free, and the kernel releases all ports of a killed process
+    // together, so a port in use belongs to a running process.
     let retry_time = if is_optional {
         Duration::ZERO
     } else {
-        BIND_TIME
+        BIND_TIMEOUT
     };
+
     match bind_within(&config.listen_peer_urls, retry_time).await {
         Err(error) if is_optional => {
             info!(%error, "not listening for other members: set --listen-peer-urls before you add one");
@@ -89,33 +87,52 @@ pub(super) struct Bound {
     allows: Allows,
 }
 
-/// The kinds of connections of a socket; at least one.
+/// The kinds of connections that a socket accepts. At least one is true.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Allows {
     pub(super) tls: bool,
     pub(super) plain: bool,
 }
 
-/// Binds a socket for each address in the URLs. Retries addresses that are in use for [`BIND_TIME`].
+impl Allows {
+    /// Returns the kinds of connections of `url`, and of all `urls` that share its socket.
+    fn of(url: &Url, urls: &[Url]) -> Allows {
+        let mut allows = Allows {
+            tls: url.is_secure(),
+            plain: !url.is_secure(),
+        };
+
+        for other in urls.iter().filter(|other| other.is_same_socket(url)) {
+            allows.tls |= other.is_secure();
+            allows.plain |= !other.is_secure();
+        }
+        allows
+    }
+}
+
+/// Binds a socket for each address in the URLs. Retries addresses that are in use for [`BIND_TIMEOUT`].
 pub(super) async fn bind(urls: &[Url]) -> io::Result<Vec<Bound>> {
-    bind_within(urls, BIND_TIME).await
+    bind_within(urls, BIND_TIMEOUT).await
 }
 
 async fn bind_within(urls: &[Url], retry_time: Duration) -> io::Result<Vec<Bound>> {
     let deadline = Instant::now() + retry_time;
     let mut bound = Vec::new();
     let mut has_logged = false;
+
     for (index, url) in urls.iter().enumerate() {
-        if urls[..index]
+        let is_bound = urls[..index]
             .iter()
-            .any(|earlier| earlier.is_same_socket(url))
-        {
+            .any(|earlier| earlier.is_same_socket(url));
+        if is_bound {
             continue;
         }
+
         let socket = loop {
             match SocketAcceptor::bind(url) {
                 Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
-                    if !std::mem::replace(&mut has_logged, true) {
+                    if !has_logged {
+                        has_logged = true;
                         info!(%error, "an address is still in use: retrying for up to two seconds");
                     }
                     sleep(BIND_PAUSE).await;
@@ -126,27 +143,20 @@ async fn bind_within(urls: &[Url], retry_time: Duration) -> io::Result<Vec<Bound
         if let Some(path) = url.socket() {
             permissions::share_socket(path)?;
         }
-        let sharing = || {
-            urls.iter()
-                .filter(|other| other.is_same_socket(url))
-                .chain([url])
-                .map(Url::is_secure)
-        };
-        let allows = Allows {
-            tls: sharing().any(|tls| tls),
-            plain: sharing().any(|tls| !tls),
-        };
+
         bound.push(Bound {
             socket,
             index,
-            allows,
+            allows: Allows::of(url, urls),
         });
     }
+
     Ok(bound)
 }
 
+/// Lets `server` serve an app on these sockets.
 pub(super) fn attach(
-    server: &Server,
+    server: &TransportServer,
     sockets: Vec<Bound>,
     limit: &ConnectionLimit,
     app: &App,
@@ -159,7 +169,7 @@ pub(super) fn attach(
     Ok(())
 }
 
-/// Takes over a socket that the program has bound for the only peer URL.
+/// Wraps a socket that the embedding program bound for the member's only peer URL.
 pub(super) fn adopt_peer_listener(config: &Config, listener: TcpListener) -> io::Result<Bound> {
     let socket = TcpAcceptor::from_std(listener)?;
     let tls = config.listen_peer_urls.iter().any(Url::is_secure);
@@ -172,14 +182,13 @@ pub(super) fn adopt_peer_listener(config: &Config, listener: TcpListener) -> io:
 
 /// Closes all connections that arrive. Never returns.
 pub(super) async fn reject_connections(sockets: &mut [Bound]) -> Infallible {
-    // After an error, connections wait until the socket is served.
-    join_all(
-        sockets
-            .iter_mut()
-            .map(|bound| accept_and_close(&mut bound.socket))
-            .collect::<Vec<_>>(),
-    )
-    .await;
+    let rejecting: Vec<_> = sockets
+        .iter_mut()
+        .map(|bound| accept_and_close(&mut bound.socket))
+        .collect();
+    join_all(rejecting).await;
+
+    // Accepting failed on all sockets. Further connections stay queued until the member serves them.
     std::future::pending().await
 }
 
@@ -194,6 +203,7 @@ pub(super) fn connections(config: &Config) -> Result<Connections, TooFew> {
         .chain(&config.listen_peer_urls)
         .next()
         .is_some();
+
     if has_sockets {
         fd_limit::connections(config.descriptors.count())
     } else {

@@ -8,16 +8,16 @@ use axum::body::Body;
 use axum::routing::any;
 use stentor_node::Consistency;
 use stentor_state::AlarmKind;
-use stentor_transport::{App, ConnectionLimit, Port, Server};
+use stentor_transport::{App, ConnectionLimit, Port, TransportServer};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::service::Routes;
 
 use super::sockets::{self, Bound, ClientSockets, attach};
-use super::{Failure, Host, tls};
+use super::{Host, ServerFailure, tls};
 use crate::api::http::{self, Probe};
 use crate::config::Config;
-use crate::ops::metrics::Metrics;
+use crate::ops::metrics::MemberMetrics;
 
 /// Maximum time for health checks to finish when the member takes over.
 const STOP_TIME: Duration = Duration::from_millis(100);
@@ -32,18 +32,19 @@ pub(super) const NO_DATA: &str = "this member has no data yet";
 pub(super) const NO_JOURNAL: &str = "this member has not read its journal yet";
 
 /// A server that has no data. It tells clients to try another member.
-pub(super) struct Standby(Server);
+pub(super) struct Standby(TransportServer);
 
 impl Standby {
-    /// Serves these sockets. Clients are told the `state`, and health checks also the `detail`.
+    /// Starts to serve these sockets. Calls fail with the message `state`, and readiness checks with `state` and
+    /// `detail`.
     pub(super) fn start(
         config: &Config,
-        metrics: &Metrics,
+        metrics: &MemberMetrics,
         state: &str,
         detail: &str,
         clients: ClientSockets,
         metrics_only: Vec<Bound>,
-    ) -> Result<Standby, Failure> {
+    ) -> Result<Standby, ServerFailure> {
         let probe = Arc::new(NotReady(format!("{state}: {detail}")));
         let grpc = refuse_all(Status::unavailable(state));
         let gateway = Router::new().route(
@@ -55,58 +56,53 @@ impl Standby {
         let metrics_app = App::http_only(http::router(probe, metrics.clone(), Router::new()))
             .with_browser_rules(config.metrics_browser_rules());
 
-        let server = Server::new(
+        let server = TransportServer::new(
             config.client_transport(),
             metrics.transport.clone(),
             CancellationToken::new(),
         );
         let tls = tls::for_clients(config)?;
         let connections = sockets::connections(config)?;
-        let for_clients =
+        let client_limit =
             ConnectionLimit::new(Port::Clients, connections.clients, &metrics.transport);
-        let for_metrics =
+        let metrics_limit =
             ConnectionLimit::new(Port::Metrics, connections.metrics, &metrics.transport);
-        attach(&server, clients.grpc, &for_clients, &app, tls.as_ref())?;
-        attach(&server, clients.http, &for_clients, &app, tls.as_ref())?;
+
+        attach(&server, clients.grpc, &client_limit, &app, tls.as_ref())?;
+        attach(&server, clients.http, &client_limit, &app, tls.as_ref())?;
         attach(
             &server,
             metrics_only,
-            &for_metrics,
+            &metrics_limit,
             &metrics_app,
             tls.as_ref(),
         )?;
         Ok(Standby(server))
     }
 
-    /// Refuses all calls of other members with this status.
+    /// Starts to serve the peer sockets, and fails all calls of other members with `status`.
     pub(super) fn for_members(
         config: &Config,
         host: &Host,
-        metrics: &Metrics,
+        metrics: &MemberMetrics,
         status: Status,
         peers: Vec<Bound>,
-    ) -> Result<Standby, Failure> {
+    ) -> Result<Standby, ServerFailure> {
         let app = App::new(refuse_all(status), Router::new());
-        let server = Server::new(
+        let server = TransportServer::new(
             config.peer_transport(),
             metrics.transport.clone(),
             CancellationToken::new(),
         );
-        let limit = ConnectionLimit::new(
-            Port::Members,
-            sockets::connections(config)?.members,
-            &metrics.transport,
-        );
-        attach(
-            &server,
-            peers,
-            &limit,
-            &app,
-            tls::for_peers(config, host)?.as_ref(),
-        )?;
-        host.serve_peers
-            .iter()
-            .for_each(|serve| serve(&server, &app));
+
+        let connections = sockets::connections(config)?;
+        let limit = ConnectionLimit::new(Port::Members, connections.members, &metrics.transport);
+        let tls = tls::for_peers(config, host)?;
+        attach(&server, peers, &limit, &app, tls.as_ref())?;
+
+        if let Some(serve_peers) = &host.serve_peers {
+            serve_peers(&server, &app);
+        }
         Ok(Standby(server))
     }
 
@@ -118,8 +114,8 @@ impl Standby {
 
 /// Returns services that refuse every call with this status.
 fn refuse_all(status: Status) -> Routes {
-    let refuse = move || std::future::ready(status.clone().into_http::<Body>());
-    Routes::from(Router::new().route("/{service}/{method}", any(refuse)))
+    let refuse = any(move || std::future::ready(status.clone().into_http::<Body>()));
+    Routes::from(Router::new().route("/{service}/{method}", refuse))
 }
 
 /// Fails all reads with a reason.
@@ -136,7 +132,7 @@ impl Probe for NotReady {
     }
 
     fn has_leader(&self) -> bool {
-        // The check then fails at the read, with a more useful reason than "no leader".
+        // Claim a leader, so that /health fails at its read, which gives a more useful reason than "no leader".
         true
     }
 

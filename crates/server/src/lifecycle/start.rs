@@ -3,37 +3,75 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use futures::future::{BoxFuture, Either};
+use futures::future::BoxFuture;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_node::{Damage, Disks, Environment, Joined, StartError, Storage};
+use stentor_node::{Damage, Dialer, Disks, Environment, Joined, StartError, Storage};
+use stentor_relay::SourceCluster;
 use stentor_transport::Url;
 use tokio::time::Instant;
 
-use super::data::{Data, Memory, Opened};
+use super::data::{MemberData, MemoryData, OpenedData};
 use super::discovery::discover;
 use super::sockets::{self, Bound, ClientSockets, bind, bind_peers};
 use super::standby::{NO_DATA, NO_JOURNAL, REPAIRING, Standby};
 use super::tls::{self, Acceptor};
-use super::wait::{Wait, explain_delay};
-use super::{Error, Failure, Host, journal, relay};
+use super::wait::{RepairWait, warn_if_repair_stalls};
+use super::{Error, Host, ServerFailure, journal, relay};
 use crate::config::{Config, InitialClusterState, JournalConfig};
-use crate::member::{Member, Origin, ServePeers};
+use crate::member::{Member, MemberOrigin, ServePeers};
 use crate::ops::audit::AuditLog;
-use crate::ops::metrics::Metrics;
+use crate::ops::metrics::MemberMetrics;
 use crate::os::fd_limit::Connections;
 
-/// Factor by which the wait for a repair exceeds the last check of the files, which takes minutes for a large store.
-const WAIT_PER_CHECK: u32 = 10;
+/// While a member waits for a repair, the pause between two checks of its files is at least this many times the
+/// duration of the last check. A check takes minutes for a large store.
+const RECHECK_PAUSE_FACTOR: u32 = 10;
 
 /// A member that has started, and the sockets that it doesn't serve yet.
 pub(super) struct Started {
     pub(super) member: Member,
     pub(super) connections: Connections,
-    pub(super) clients: Either<ClientSockets, Standby>,
+    pub(super) clients: ClientPorts,
     pub(super) metrics_only: Vec<Bound>,
     pub(super) peers: Vec<Bound>,
     pub(super) client_tls: Option<Acceptor>,
     pub(super) peer_tls: Option<Acceptor>,
+}
+
+/// The ports for clients, until the member serves them.
+pub(super) enum ClientPorts {
+    /// Nothing accepts connections yet.
+    Bound(ClientSockets),
+    /// A standby server refuses calls, and responds to health checks.
+    OnStandby(Standby),
+}
+
+/// The sockets of a member that uses Raft.
+struct MemberSockets {
+    clients: ClientSockets,
+    metrics_only: Vec<Bound>,
+    peers: Vec<Bound>,
+}
+
+impl MemberSockets {
+    async fn bind(config: &mut Config, host: &Host) -> Result<MemberSockets, ServerFailure> {
+        let clients = ClientSockets::bind(config).await?;
+        // The member announces its client URLs when it starts, and a later bind must get the same ports.
+        clients.record_ports(config);
+        let metrics_only = bind(&config.listen_metrics_urls).await?;
+
+        let peer_listener = host.peer_listener.lock().take();
+        let peers = match peer_listener {
+            Some(listener) => vec![sockets::adopt_peer_listener(config, listener)?],
+            None => bind_peers(config).await?,
+        };
+
+        Ok(MemberSockets {
+            clients,
+            metrics_only,
+            peers,
+        })
+    }
 }
 
 impl Member {
@@ -68,68 +106,64 @@ impl Member {
     ) -> BoxFuture<'a, Result<Member, Error>> {
         Box::pin(async move {
             let mut config = config.clone();
-            let mut data = Memory::new(disks.clone(), adapt);
+            config.clear_listen_urls();
+            let mut data = MemoryData::new(disks.clone(), adapt);
             let host = Host {
                 serve_peers,
                 ..Host::default()
             };
-            config.clear_listen_urls();
             let damage = damage.map(|damage| StartError::Damaged(damage).into());
-            Ok(start(&mut config, &mut data, environment, &host, damage)
-                .await?
-                .member)
+
+            let started = start(&mut config, &mut data, environment, &host, damage).await?;
+            Ok(started.member)
         })
     }
 }
 
-/// Starts a member. Its data is repaired first if the previous run has ended with `damage`, or if it turns out to be
-/// damaged. Ports that the system has chosen are written to `config`. Cancel safe.
+/// Starts a member. Its data is repaired first if the previous run ended with `damage`, or if it turns out to be
+/// damaged. Ports that the system chose are written to `config`. Cancel safe.
 pub(super) async fn start(
     config: &mut Config,
-    data: &mut dyn Data,
+    data: &mut dyn MemberData,
     mut environment: Environment,
     host: &Host,
-    mut damage: Option<Failure>,
-) -> Result<Started, Failure> {
+    damage: Option<ServerFailure>,
+) -> Result<Started, ServerFailure> {
     if let Some(journal) = config.journal.clone() {
-        loop {
-            match attempt_on_journal(config, &journal, data, &environment, host, damage.as_ref())
-                .await
-            {
-                Err(failure) if failure.is_damage() => damage = Some(failure),
-                started => return started,
-            }
-        }
+        return start_on_journal(config, &journal, data, &environment, host, damage).await;
     }
-    // A damaged copy is replaced, and not repaired.
+    // A relay needs no repair. If its data is damaged, the caller deletes it, and the next run copies the source again.
     if config.relay.is_some() {
-        return attempt(config, data, &environment, host, None).await;
+        return try_start(config, data, &environment, host, None).await;
     }
 
-    let others = other_peer_urls(config, data);
-    config.needs_peer_sockets |= !others.is_empty();
+    let other_urls = other_peer_urls(config, data);
+    config.needs_peer_sockets |= !other_urls.is_empty();
     // The dialer is set up first, since a repair also calls the other members.
-    if let Some(dialer) = tls::dialer(config, &others)? {
+    if let Some(dialer) = tls::dialer(config, &other_urls)? {
         environment.dialer = dialer;
     }
 
+    // Unless damage is already known, try a normal start.
     let damage = match damage {
         Some(damage) => damage,
-        None => match attempt(config, data, &environment, host, None).await {
+        None => match try_start(config, data, &environment, host, None).await {
             Err(failure) if failure.is_damage() => failure,
             started => return started,
         },
     };
-    let delay = explain_delay(config.wait_cluster_ready_timeout, host);
+
+    // The warning runs alongside the repair, and never completes.
+    let stall_warning = warn_if_repair_stalls(config.wait_cluster_ready_timeout, host);
     tokio::select! {
         biased;
         started = repair(config, data, &environment, host, damage) => started,
-        never = delay => match never {},
+        never = stall_warning => match never {},
     }
 }
 
-/// Returns the peer URLs of the other members. `--initial-cluster` counts only until the data has them.
-fn other_peer_urls(config: &Config, data: &dyn Data) -> Vec<Url> {
+/// Returns the peer URLs of the other members, as recorded with the data, or else from `--initial-cluster`.
+fn other_peer_urls(config: &Config, data: &dyn MemberData) -> Vec<Url> {
     if config.node.force_new_cluster {
         return Vec::new();
     }
@@ -142,222 +176,269 @@ fn other_peer_urls(config: &Config, data: &dyn Data) -> Vec<Url> {
     initial.into_values().flatten().collect()
 }
 
-/// Starts a member once its data is replaced, or has become readable again.
+/// Repairs and starts a damaged member. Alternates between waiting for the cluster to readmit the member, and checking
+/// whether its own data has become readable again.
 async fn repair(
     config: &mut Config,
-    data: &mut dyn Data,
+    data: &mut dyn MemberData,
     environment: &Environment,
     host: &Host,
-    mut damage: Failure,
-) -> Result<Started, Failure> {
+    mut damage: ServerFailure,
+) -> Result<Started, ServerFailure> {
     let mut recheck_after = config.node.repair_timeout();
     loop {
-        let joined = match data
-            .rejoin(Wait {
-                config,
-                dialer: &environment.dialer,
-                host,
-                damage: &damage,
-                recheck_after,
-            })
-            .await
-        {
-            // Another repair would fail in the same way.
+        let wait = RepairWait {
+            config,
+            dialer: &environment.dialer,
+            host,
+            damage: &damage,
+            recheck_after,
+        };
+        let joined = match data.rejoin(wait).await {
+            // The repair itself ran into damage. Make the error final, since another repair would fail in the same way.
             Err(failure) if failure.is_damage() => return Err(damage.unrepaired(failure)),
             joined => joined?,
         };
-        // Without a repair, the data is only checked again. Damage right after a repair ends this run, unless it calls
-        // for a larger repair.
-        let is_check = joined.is_none();
+
+        // If the cluster hasn't readmitted the member, this start only checks the existing data again.
+        let is_recheck = joined.is_none();
         let begun = Instant::now();
-        match attempt(config, data, environment, host, joined).await {
-            Err(failure) if failure.is_damage() && is_check => damage = failure,
-            // The log that was to be kept is damaged too.
-            Err(failure)
-                if failure.is_damage()
-                    && damage.leaves_log_intact()
-                    && !failure.leaves_log_intact() =>
-            {
-                damage = failure
-            }
+        let failure = match try_start(config, data, environment, host, joined).await {
+            Err(failure) if failure.is_damage() => failure,
             started => return started,
+        };
+        // Damage right after a repair ends this run, with one exception: if the repair kept the log and the log turns
+        // out to be damaged too, repair again without it.
+        let is_kept_log_damaged = damage.leaves_log_intact() && !failure.leaves_log_intact();
+        if !is_recheck && !is_kept_log_damaged {
+            return Err(failure);
         }
+
+        damage = failure;
+        let check_time = begun.elapsed();
         recheck_after = config
             .node
             .repair_timeout()
-            .max(begun.elapsed() * WAIT_PER_CHECK);
+            .max(check_time * RECHECK_PAUSE_FACTOR);
     }
 }
 
-/// Starts a member on its data as it is. `joined` is the result of a repair.
-async fn attempt(
+/// Makes one attempt to start a member on its current data. `joined` is set if the cluster has just readmitted the
+/// member for a repair.
+async fn try_start(
     config: &mut Config,
-    data: &mut dyn Data,
+    data: &mut dyn MemberData,
     environment: &Environment,
     host: &Host,
     mut joined: Option<Joined>,
-) -> Result<Started, Failure> {
-    let metrics = Metrics::new(config.metrics);
+) -> Result<Started, ServerFailure> {
+    let metrics = MemberMetrics::new(config.metrics);
     let audit_log = open_audit_log(config, host, &metrics)?;
     let connections = sockets::connections(config)?;
     // Addresses are bound before the data is opened, which may take longer, so that conflicts are reported early.
-    let mut clients = ClientSockets::bind(config).await?;
-    // The member announces its client URLs when it starts, and a later bind must get the same ports.
-    clients.record_ports(config);
-    let mut metrics_only = bind(&config.listen_metrics_urls).await?;
-    let peer_listener = host.peer_listener.lock().take();
-    let mut peers = match peer_listener {
-        Some(listener) => vec![sockets::adopt_peer_listener(config, listener)?],
-        None => bind_peers(config).await?,
-    };
+    let mut sockets = MemberSockets::bind(config, host).await?;
     let client_tls = tls::for_clients(config)?;
     let peer_tls = tls::for_peers(config, host)?;
 
     let dialer = &environment.dialer;
     let mut is_new = joined.is_none() && data.is_new(config)?;
-    // The other members are asked first, so that a refused start leaves no files behind. Only they can tell a new
-    // member from one that has lost its disk, and that could vote twice in a term if it started as new.
+    // A member without data asks the others before it creates any file, so that a refused start leaves nothing behind.
+    // Only they can tell a new member from one that lost its disk, which could vote twice in a term if it started as
+    // new.
     if is_new && config.initial_cluster_state == InitialClusterState::Auto {
+        (sockets, joined) = discover_on_standby(config, dialer, host, &metrics, sockets).await?;
+        // The wait has no limit, so the operator may have restored a snapshot meanwhile.
+        is_new = data.is_new(config)?;
+        if !is_new {
+            joined = None;
+        }
+    } else if is_new {
+        joined = discover(config, dialer, host, &metrics, &mut sockets.peers).await?;
+    }
+
+    let opened = open_data(config, data, dialer, joined.as_ref()).await?;
+    let clients = if opened.awaits_repair {
+        // Receiving the store takes a while. Answer probes meanwhile, or a supervisor would kill the process.
+        let detail = "receiving the data";
         let standby = Standby::start(
             config,
             &metrics,
-            NO_DATA,
-            "waiting for the other members",
-            clients,
-            metrics_only,
-        )?;
-        joined = discover(config, dialer, host, &metrics, &mut peers).await?;
-        standby.stop().await;
-        clients = ClientSockets::bind(config).await?;
-        metrics_only = bind(&config.listen_metrics_urls).await?;
-        // The wait has no limit, so the operator may have restored a snapshot meanwhile.
-        is_new = data.is_new(config)?;
-        joined = joined.filter(|_| is_new);
-    } else if is_new {
-        joined = discover(config, dialer, host, &metrics, &mut peers).await?;
-    }
-    let has_rejoined = joined.as_ref().is_some_and(|joined| joined.floor.index > 0);
-    let Opened {
-        storage,
-        is_unclaimed,
-        awaits_repair,
-    } = match joined.as_ref().and_then(|joined| joined.kept_log) {
-        Some(_) => {
-            // The intact log has all votes and acknowledgements of this member, so it may vote without a store.
-            let storage = data.open_log(config, Arc::new(MemoryEngine::open(&Disk::new())?))?;
-            Opened {
-                storage,
-                is_unclaimed: false,
-                awaits_repair: true,
-            }
-        }
-        None => data.open(config, dialer, joined.is_some()).await?,
-    };
-    // Receiving the store takes a while, and a supervisor would end that if its probes got no response.
-    let clients = match has_rejoined || awaits_repair {
-        true => Either::Right(Standby::start(
-            config,
-            &metrics,
             REPAIRING,
-            "receiving the data",
-            clients,
+            detail,
+            sockets.clients,
             Vec::new(),
-        )?),
-        false => Either::Left(clients),
+        )?;
+        ClientPorts::OnStandby(standby)
+    } else {
+        ClientPorts::Bound(sockets.clients)
     };
+
     let source = config.relay.as_ref().map(relay::source).transpose()?;
-    // The next run may find another source.
+    // A store that belongs to no cluster yet needs its ids. A relay takes the cluster id of its source, which goes into
+    // a clone of the settings because the next run may find another source.
     let mut config = Cow::Borrowed(&*config);
-    if joined.is_none() && is_unclaimed {
+    if joined.is_none() && opened.is_unclaimed {
         if let Some(source) = &source {
-            // The responses of a relay carry the ID of the source.
             let id = relay::cluster_id(source).await;
             config.to_mut().node.cluster_id = Some(id);
         } else if !is_new {
-            // An earlier start was interrupted.
-            joined = discover(&config, dialer, host, &metrics, &mut peers).await?;
+            // An interrupted first start left files behind, so the discovery above was skipped.
+            joined = discover(&config, dialer, host, &metrics, &mut sockets.peers).await?;
         }
     }
 
     // Nothing is awaited from here on, so a cancelled start leaves no member behind.
-    let origin = Origin::Raft {
-        storage,
+    let origin = MemberOrigin::Raft {
+        storage: opened.storage,
         joined: joined.as_ref(),
     };
-    let mut member = Member::open(origin, &config, environment.clone(), metrics)?;
-    if let Some(source) = source {
-        member = relay::attach(member, source);
-    }
-    // The audit log is the outermost layer, so that it also records the calls that a relay forwards.
-    if let Some(log) = audit_log {
-        member = member.with_audit_log(log);
-    }
+    let member = Member::open(origin, &config, environment.clone(), metrics)?;
     Ok(Started {
-        member,
+        member: add_layers(member, source, audit_log),
         connections,
         clients,
-        metrics_only,
-        peers,
+        metrics_only: sockets.metrics_only,
+        peers: sockets.peers,
         client_tls,
         peer_tls,
     })
 }
 
-/// Starts a member on a journal. Its cache is emptied first if there is `damage`.
-async fn attempt_on_journal(
+/// Like [`discover`], but answers clients and probes from a standby server meanwhile. The standby consumes their
+/// sockets, so this returns newly bound ones.
+async fn discover_on_standby(
+    config: &Config,
+    dialer: &Dialer,
+    host: &Host,
+    metrics: &MemberMetrics,
+    sockets: MemberSockets,
+) -> Result<(MemberSockets, Option<Joined>), ServerFailure> {
+    let MemberSockets {
+        clients,
+        metrics_only,
+        mut peers,
+    } = sockets;
+
+    let detail = "waiting for the other members";
+    let standby = Standby::start(config, metrics, NO_DATA, detail, clients, metrics_only)?;
+    let joined = discover(config, dialer, host, metrics, &mut peers).await?;
+    standby.stop().await;
+
+    let sockets = MemberSockets {
+        clients: ClientSockets::bind(config).await?,
+        metrics_only: bind(&config.listen_metrics_urls).await?,
+        peers,
+    };
+    Ok((sockets, joined))
+}
+
+/// Opens the member's data. If a repair keeps the log, opens only the log, with an empty store in memory.
+async fn open_data(
+    config: &Config,
+    data: &mut dyn MemberData,
+    dialer: &Dialer,
+    joined: Option<&Joined>,
+) -> Result<OpenedData, ServerFailure> {
+    if let Some(joined) = joined
+        && joined.kept_log.is_some()
+    {
+        // The intact log has all votes and acknowledgements of this member, so it may vote without a store.
+        let empty_store = Arc::new(MemoryEngine::open(&Disk::new())?);
+        return Ok(OpenedData {
+            storage: data.open_log(config, empty_store)?,
+            is_unclaimed: false,
+            awaits_repair: true,
+        });
+    }
+
+    let mut opened = data.open(config, dialer, joined).await?;
+    // Only a member that rejoins for a repair is given a minimum position for its votes.
+    let has_just_rejoined = joined.is_some_and(|joined| joined.min_vote_position.index > 0);
+    opened.awaits_repair |= has_just_rejoined;
+    Ok(opened)
+}
+
+/// Wraps a member's services in the relay layer and the audit log, if these are configured.
+fn add_layers(
+    mut member: Member,
+    source: Option<SourceCluster>,
+    audit_log: Option<AuditLog>,
+) -> Member {
+    if let Some(source) = source {
+        member = relay::attach(member, source);
+    }
+
+    // The audit log is the outermost layer, so that it also records the calls that a relay forwards.
+    if let Some(log) = audit_log {
+        member = member.with_audit_log(log);
+    }
+    member
+}
+
+/// Starts a member on a journal, with a new cache whenever the present one turns out to be damaged.
+async fn start_on_journal(
     config: &mut Config,
     journal: &JournalConfig,
-    data: &mut dyn Data,
+    data: &mut dyn MemberData,
     environment: &Environment,
     host: &Host,
-    damage: Option<&Failure>,
-) -> Result<Started, Failure> {
-    let metrics = Metrics::new(config.metrics);
+    mut damage: Option<ServerFailure>,
+) -> Result<Started, ServerFailure> {
+    loop {
+        match try_start_on_journal(config, journal, data, environment, host, damage.as_ref()).await
+        {
+            Err(failure) if failure.is_damage() => damage = Some(failure),
+            started => return started,
+        }
+    }
+}
+
+/// Starts a member on a journal. Its cache is emptied first if there is `damage`.
+async fn try_start_on_journal(
+    config: &mut Config,
+    journal: &JournalConfig,
+    data: &mut dyn MemberData,
+    environment: &Environment,
+    host: &Host,
+    damage: Option<&ServerFailure>,
+) -> Result<Started, ServerFailure> {
+    let metrics = MemberMetrics::new(config.metrics);
     let audit_log = open_audit_log(config, host, &metrics)?;
     let connections = sockets::connections(config)?;
     let client_tls = tls::for_clients(config)?;
+
     let clients = ClientSockets::bind(config).await?;
     clients.record_ports(config);
     let metrics_only = bind(&config.listen_metrics_urls).await?;
 
-    // The database may be down, and reading the store from it takes a while. Probes must get a response meanwhile.
-    let standby = |clients, metrics_only| {
-        Standby::start(
-            config,
-            &metrics,
-            NO_JOURNAL,
-            "its log says why if this takes long",
-            clients,
-            metrics_only,
-        )
-    };
-    let for_clients = standby(clients, Vec::new())?;
-    let for_metrics = standby(
-        ClientSockets {
-            grpc: Vec::new(),
-            http: Vec::new(),
-        },
+    // The database may be down, and reading the store from it takes a while, so standby servers answer probes
+    // meanwhile. There are two, since the member takes over the metrics sockets before the client sockets.
+    let detail = "its log says why if this takes long";
+    let client_standby = Standby::start(config, &metrics, NO_JOURNAL, detail, clients, Vec::new())?;
+    let metrics_standby = Standby::start(
+        config,
+        &metrics,
+        NO_JOURNAL,
+        detail,
+        ClientSockets::default(),
         metrics_only,
     )?;
+
     let origin = journal::open(config, journal, data, environment, host, damage).await?;
-    // Later runs must not accept another loss.
+    // On a journal, --force-new-cluster accepts a loss of data. That applies once, and not to later runs.
     config.node.force_new_cluster = false;
-    for_metrics.stop().await;
+
+    metrics_standby.stop().await;
     let metrics_only = bind(&config.listen_metrics_urls).await?;
 
     // Nothing is awaited from here on, so a cancelled start leaves no member behind.
-    let mut member = Member::open(origin, config, environment.clone(), metrics)?;
-    if let Some(log) = audit_log {
-        member = member.with_audit_log(log);
-    }
-    let clients = Either::Right(for_clients);
-    let peers = Vec::new();
+    let member = Member::open(origin, config, environment.clone(), metrics)?;
     Ok(Started {
-        member,
+        member: add_layers(member, None, audit_log),
         connections,
-        clients,
+        clients: ClientPorts::OnStandby(client_standby),
         metrics_only,
-        peers,
+        peers: Vec::new(),
         client_tls,
         peer_tls: None,
     })
@@ -366,13 +447,13 @@ async fn attempt_on_journal(
 fn open_audit_log(
     config: &Config,
     host: &Host,
-    metrics: &Metrics,
-) -> Result<Option<AuditLog>, Failure> {
-    let audit_log = config
-        .audit
-        .as_ref()
-        .map(|settings| AuditLog::open(settings, &metrics.audit))
-        .transpose()?;
+    metrics: &MemberMetrics,
+) -> Result<Option<AuditLog>, ServerFailure> {
+    let audit_log = match &config.audit {
+        Some(settings) => Some(AuditLog::open(settings, &metrics.audit)?),
+        None => None,
+    };
+
     *host.reopen_audit_log.lock() = audit_log.as_ref().map(|log| Box::new(log.reopener()) as _);
     Ok(audit_log)
 }

@@ -1,7 +1,8 @@
 //! Warns if history is about to fill the quota because nothing compacts it.
 //!
-//! The warning comes when history is as large as the free part of the quota. It then takes half of the room that the
-//! current keys leave. A fixed share of the quota would never be reached in a store with many current keys.
+//! The warning is logged when history grows larger than the free part of the quota, that is, when it takes half of the
+//! space that the current keys leave. A fixed share of the quota would never be reached in a store with many current
+//! keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,17 +19,19 @@ use super::prefix_usage::{self, Measurement};
 /// Interval of the check, which only reads a counter while the store is less than half full.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Time without a warning after a compaction or another warning. Automatic compaction runs about this often at least.
+/// How long warnings are suppressed after a compaction or a warning. Automatic compaction runs at least about this
+/// often.
 const QUIET_TIME: Duration = Duration::from_secs(3600);
 
-/// Time without a warning after the start of a store that was compacted at an unknown time. Kubernetes compacts sooner.
+/// How long warnings are suppressed after startup if the store was compacted before, at an unknown time. Kubernetes
+/// compacts more often than this.
 const QUIET_START_TIME: Duration = Duration::from_secs(600);
 
 /// Checks the size of history until stopped. `quota_bytes` is 0 if there is no quota.
 ///
 /// This future must not be dropped, or a measurement on another thread would keep the engine open after the stop.
 pub(crate) async fn run(local: Arc<LocalState>, quota_bytes: u64, stop: CancellationToken) {
-    let mut policy = Policy::new(quota_bytes, local.view().compacted(), Instant::now());
+    let mut policy = WarningPolicy::new(quota_bytes, local.view().compacted(), Instant::now());
 
     while let Some(()) = stop.run_until_cancelled(sleep(CHECK_INTERVAL)).await {
         let compacted = local.view().compacted();
@@ -37,10 +40,10 @@ pub(crate) async fn run(local: Arc<LocalState>, quota_bytes: u64, stop: Cancella
         }
 
         let Some(measured) = measure(local.clone()).await else {
-            policy.quiet_until = Instant::now() + QUIET_TIME;
+            policy.next_measurement_at = Instant::now() + QUIET_TIME;
             continue;
         };
-        policy.quiet_until = Instant::now() + measured.pause;
+        policy.next_measurement_at = Instant::now() + measured.pause;
 
         let used_bytes = measured.used_bytes;
         let history_bytes = measured.breakdown.total.history_bytes.value;
@@ -59,42 +62,46 @@ pub(crate) async fn run(local: Arc<LocalState>, quota_bytes: u64, stop: Cancella
 
 async fn measure(local: Arc<LocalState>) -> Option<Measurement> {
     let workers = local.environment.workers;
-    workers
-        .blocking(move || prefix_usage::measure(&local, b"", Precision::Sampled, &[]))
-        .await
-        .ok()?
-        .inspect_err(|error| warn!(%error, "can't measure the size of history"))
-        .ok()
+    let measuring =
+        workers.blocking(move || prefix_usage::measure(&local, b"", Precision::Sampled, &[]));
+
+    match measuring.await.ok()? {
+        Ok(measured) => Some(measured),
+        Err(error) => {
+            warn!(%error, "can't measure the size of history");
+            None
+        }
+    }
 }
 
 /// Decides when to measure history, and when to warn.
-struct Policy {
+struct WarningPolicy {
     quota_bytes: u64,
     /// The compacted revision at the previous check.
     compacted: Option<Revision>,
-    quiet_until: Instant,
+    next_measurement_at: Instant,
 }
 
-impl Policy {
-    fn new(quota_bytes: u64, compacted: Option<Revision>, now: Instant) -> Policy {
-        let quiet_until = match compacted {
+impl WarningPolicy {
+    fn new(quota_bytes: u64, compacted: Option<Revision>, now: Instant) -> WarningPolicy {
+        let next_measurement_at = match compacted {
             Some(_) => now + QUIET_START_TIME,
             None => now,
         };
-        Policy {
+        WarningPolicy {
             quota_bytes,
             compacted,
-            quiet_until,
+            next_measurement_at,
         }
     }
 
     fn should_measure(&mut self, used: u64, compacted: Option<Revision>, now: Instant) -> bool {
         if compacted != self.compacted {
             self.compacted = compacted;
-            self.quiet_until = now + QUIET_TIME;
+            self.next_measurement_at = now + QUIET_TIME;
         }
 
-        self.quota_bytes > 0 && used >= self.quota_bytes / 2 && now >= self.quiet_until
+        self.quota_bytes > 0 && used >= self.quota_bytes / 2 && now >= self.next_measurement_at
     }
 
     fn should_warn(&mut self, used: u64, history: u64, now: Instant) -> bool {
@@ -102,7 +109,7 @@ impl Policy {
             return false;
         }
 
-        self.quiet_until = now + QUIET_TIME;
+        self.next_measurement_at = now + QUIET_TIME;
         true
     }
 }
@@ -114,7 +121,7 @@ mod tests {
     /// Returns the minutes in which a store warns during three hours. `compacted` gives a revision for each minute.
     fn warnings(quota: u64, current: u64, history: u64, compacted: fn(u32) -> u32) -> Vec<u32> {
         let start = Instant::now();
-        let mut policy = Policy::new(quota, None, start);
+        let mut policy = WarningPolicy::new(quota, None, start);
         let used = current + history;
 
         let minutes = (0..180).filter(|&minute| {
@@ -139,7 +146,7 @@ mod tests {
     fn a_compaction_before_the_start_delays_the_warning_only_briefly() {
         let start = Instant::now();
         let compacted = Revision::new(2);
-        let mut policy = Policy::new(100, compacted, start);
+        let mut policy = WarningPolicy::new(100, compacted, start);
 
         assert!(!policy.should_measure(90, compacted, start));
         assert!(policy.should_measure(90, compacted, start + QUIET_START_TIME));

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stentor_mvcc::history::{Breakdown, Error, Precision, usage};
+use stentor_mvcc::history::{Breakdown, Error, KeyspaceUsage, Precision, usage};
 use stentor_node::LocalState;
 use stentor_proto::Revision;
 use stentor_proto::peerpb::WatchedRanges;
@@ -12,7 +12,7 @@ use stentor_watch::engine::Hub;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use crate::ops::metrics::Metrics;
+use crate::ops::metrics::MemberMetrics;
 
 /// Pause after a measurement, as a multiple of its duration. Measuring then takes at most 0.5 % of a CPU.
 const PAUSE_FACTOR: u32 = 200;
@@ -27,14 +27,14 @@ const MIN_PAUSE: Duration = Duration::from_secs(2);
 const METRICS_PAUSE: Duration = Duration::from_secs(15);
 
 /// Number of prefixes that are exported as metrics.
-const EXPORTED: usize = 20;
+const EXPORTED_PREFIXES: usize = 20;
 
 /// Result of [`measure`].
 pub(crate) struct Measurement {
     pub(crate) revision: Revision,
     /// Bytes of the whole store that count towards the quota.
     pub(crate) used_bytes: u64,
-    /// The part of that for leases.
+    /// The part of `used_bytes` that leases take.
     pub(crate) lease_bytes: u64,
     pub(crate) breakdown: Breakdown,
     /// Time to wait before the next measurement.
@@ -67,14 +67,17 @@ pub(crate) fn measure(
         view.clock_jumps(),
         watched,
     )?;
-    // Finding the watchers was part of the work.
+
+    // The watchers were counted before this call, so add an estimate of that time.
     let watchers = u32::try_from(breakdown.total.watchers.value).unwrap_or(u32::MAX);
+    let work_time = begun.elapsed() + TIME_PER_WATCHER * watchers;
+
     Ok(Measurement {
         revision: view.revision(),
         used_bytes: view.used_bytes(),
         lease_bytes: view.used_bytes() - view.counted_bytes(),
         breakdown,
-        pause: MIN_PAUSE.max((begun.elapsed() + TIME_PER_WATCHER * watchers) * PAUSE_FACTOR),
+        pause: MIN_PAUSE.max(work_time * PAUSE_FACTOR),
     })
 }
 
@@ -83,28 +86,31 @@ pub(crate) async fn export(
     local: Arc<LocalState>,
     hub: Arc<Hub>,
     prefix: String,
-    metrics: Metrics,
+    metrics: MemberMetrics,
 ) {
     loop {
         let watched = [watched(&local, &hub, prefix.as_bytes())];
         let pause = match measure(&local, prefix.as_bytes(), Precision::Sampled, &watched) {
-            Ok(Measurement {
-                breakdown: Breakdown { mut rows, .. },
-                pause,
-                ..
-            }) => {
-                // Single keys come and go, and each one would be a new time series.
-                rows.retain(|row| row.is_prefix);
-                rows.sort_by_cached_key(|row| Reverse(row.stored_bytes.value));
-                rows.truncate(EXPORTED);
-                metrics.prefixes.set(rows);
-                pause.max(METRICS_PAUSE)
+            Ok(measured) => {
+                metrics
+                    .prefixes
+                    .set(largest_prefixes(measured.breakdown.rows));
+                measured.pause.max(METRICS_PAUSE)
             }
             Err(error) => {
                 warn!(%error, "can't measure the prefixes for --prefix-metrics");
                 METRICS_PAUSE
             }
         };
+
         sleep(pause).await;
     }
+}
+
+fn largest_prefixes(mut rows: Vec<KeyspaceUsage>) -> Vec<KeyspaceUsage> {
+    // Single keys come and go, and each one would be a new time series.
+    rows.retain(|row| row.is_prefix);
+    rows.sort_by_cached_key(|row| Reverse(row.stored_bytes.value));
+    rows.truncate(EXPORTED_PREFIXES);
+    rows
 }

@@ -14,16 +14,14 @@ pub(crate) struct Rows {
 impl Rows {
     /// Returns the number of rows for a request, in which 0 selects the default.
     pub(crate) fn limit(&self, requested: u32) -> usize {
-        (if requested == 0 {
-            self.default
-        } else {
-            requested.min(self.max)
-        }) as usize
+        match requested {
+            0 => self.default as usize,
+            _ => requested.min(self.max) as usize,
+        }
     }
 }
 
-/// Returns a copy of the key, or of its beginning. A slice would keep the larger buffer that contains the key in
-/// memory.
+/// Truncates a key to [`KEY_BYTES`]. The truncated key is a copy, since a slice would keep the whole key in memory.
 pub(crate) fn beginning(key: Bytes) -> Bytes {
     if key.len() <= KEY_BYTES {
         key

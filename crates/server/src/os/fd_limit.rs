@@ -7,16 +7,17 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 
 /// Descriptors reserved for the log, connections to other members, certificates, snapshots, compacted history and
 /// libraries. etcd reserves as many.
-const RESERVE: u64 = 150;
+const RESERVED_DESCRIPTORS: u64 = 150;
 
-/// Number of open tables up to which a store gets an eighth of the descriptors.
+/// A store gets an eighth of the descriptors for its tables, up to this number. With a very high limit, it gets a 32nd
+/// instead.
 const FEW_TABLES: u64 = 512;
 
 /// Maximum number of tables that a store keeps open.
 const MAX_TABLES: u64 = 16_384;
 
 /// Maximum number of stores that are open at a time: the current one, and one received from another member.
-const STORES: u64 = 2;
+const MAX_OPEN_STORES: u64 = 2;
 
 /// Maximum number of connections from other members, each of which needs a few.
 const MEMBER_CONNECTIONS: u64 = 64;
@@ -25,7 +26,7 @@ const MEMBER_CONNECTIONS: u64 = 64;
 /// listeners must respond even if clients have used up their own connections.
 const METRICS_CONNECTIONS: u64 = 16;
 
-/// Minimum number of client connections to start with.
+/// The server refuses to start if fewer descriptors than this are left for clients.
 const MIN_CLIENT_CONNECTIONS: u64 = 16;
 
 /// The part of the process's file descriptors that a server may use.
@@ -47,7 +48,7 @@ impl DescriptorShare {
     fn of(self, limit: u64) -> u64 {
         match self {
             DescriptorShare::All => limit,
-            DescriptorShare::AtMost(count) => count.max(needed()).min(limit),
+            DescriptorShare::AtMost(count) => count.max(min_limit()).min(limit),
         }
     }
 }
@@ -90,7 +91,9 @@ fn limit() -> u64 {
 /// Returns the number of tables that a store keeps open. RocksDB closes and reopens the others as needed, which
 /// makes a read several times slower.
 pub(crate) fn open_tables(limit: u64) -> u16 {
-    u16::try_from((limit / 8).min(FEW_TABLES).max(limit / 32).min(MAX_TABLES)).unwrap_or(u16::MAX)
+    let eighth = (limit / 8).min(FEW_TABLES);
+    let tables = eighth.max(limit / 32).min(MAX_TABLES);
+    u16::try_from(tables).unwrap_or(u16::MAX)
 }
 
 /// Divides the descriptors that are not reserved among the listeners.
@@ -98,27 +101,31 @@ pub(crate) fn open_tables(limit: u64) -> u16 {
 /// # Errors
 /// [`TooFew`] if clients would get fewer than [`MIN_CLIENT_CONNECTIONS`].
 pub(crate) fn connections(limit: u64) -> Result<Connections, TooFew> {
-    let kept =
-        RESERVE + STORES * u64::from(open_tables(limit)) + MEMBER_CONNECTIONS + METRICS_CONNECTIONS;
-    let clients = limit.saturating_sub(kept);
+    let reserved = RESERVED_DESCRIPTORS
+        + MAX_OPEN_STORES * u64::from(open_tables(limit))
+        + MEMBER_CONNECTIONS
+        + METRICS_CONNECTIONS;
+    let clients = limit.saturating_sub(reserved);
     if clients < MIN_CLIENT_CONNECTIONS {
         return Err(TooFew {
             limit,
-            needed: needed(),
+            needed: min_limit(),
         });
     }
-    let count = |number| usize::try_from(number).unwrap_or(usize::MAX);
+
     Ok(Connections {
-        clients: count(clients),
-        members: count(MEMBER_CONNECTIONS),
-        metrics: count(METRICS_CONNECTIONS),
+        clients: usize::try_from(clients).unwrap_or(usize::MAX),
+        members: MEMBER_CONNECTIONS as usize,
+        metrics: METRICS_CONNECTIONS as usize,
     })
 }
 
 /// Returns the lowest limit that leaves enough for clients.
-fn needed() -> u64 {
-    // A quarter of all descriptors is for tables.
-    (RESERVE + MEMBER_CONNECTIONS + METRICS_CONNECTIONS + MIN_CLIENT_CONNECTIONS).div_ceil(3) * 4
+fn min_limit() -> u64 {
+    // Two stores take an eighth of the descriptors each, so everything else must fit into three quarters.
+    (RESERVED_DESCRIPTORS + MEMBER_CONNECTIONS + METRICS_CONNECTIONS + MIN_CLIENT_CONNECTIONS)
+        .div_ceil(3)
+        * 4
 }
 
 #[cfg(test)]
@@ -127,14 +134,14 @@ mod tests {
 
     #[test]
     fn descriptors_stay_below_the_limit() {
-        for limit in [needed(), 1024, 4096, 65_536, 1 << 20] {
+        for limit in [min_limit(), 1024, 4096, 65_536, 1 << 20] {
             let Connections {
                 clients,
                 members,
                 metrics,
             } = connections(limit).unwrap();
-            let all = RESERVE
-                + STORES * u64::from(open_tables(limit))
+            let all = RESERVED_DESCRIPTORS
+                + MAX_OPEN_STORES * u64::from(open_tables(limit))
                 + (clients + members + metrics) as u64;
             assert_eq!(all, limit);
         }
@@ -159,9 +166,9 @@ mod tests {
     fn a_descriptor_limit_without_room_for_clients_is_refused() {
         let refused = connections(256).unwrap_err().to_string();
         assert!(
-            refused.contains("limit is 256") && refused.contains(&needed().to_string()),
+            refused.contains("limit is 256") && refused.contains(&min_limit().to_string()),
             "{refused}"
         );
-        assert!(connections(needed() - 8).is_err());
+        assert!(connections(min_limit() - 8).is_err());
     }
 }

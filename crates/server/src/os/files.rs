@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-use stentor_proto::durable;
+use stentor_conventions::durable;
 
 /// Turns the error for a missing file into `None`.
 pub(crate) fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
@@ -17,14 +17,16 @@ pub(crate) fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> 
 
 /// Returns the names in a directory, in order. A missing directory has none.
 pub(crate) fn names(directory: &Path) -> io::Result<Vec<String>> {
+    let Some(entries) = unless_missing(fs::read_dir(directory))? else {
+        return Ok(Vec::new());
+    };
+
     let mut names = Vec::new();
-    for entry in unless_missing(fs::read_dir(directory))?
-        .into_iter()
-        .flatten()
-    {
-        // All of our names are valid UTF-8.
+    for entry in entries {
+        // Skip names that aren't UTF-8, since the server creates no such files.
         names.extend(entry?.file_name().into_string().ok());
     }
+
     names.sort_unstable();
     Ok(names)
 }
@@ -57,7 +59,8 @@ pub(crate) fn create_private(path: &Path) -> io::Result<()> {
     if path.try_exists()? {
         return Ok(());
     }
+
     DirBuilder::new().mode(0o700).recursive(true).create(path)?;
-    // The parent directory is synced, since it contains all data acknowledged later.
+    // Sync the parent, or a crash could lose the new directory along with data that is later acknowledged.
     durable::sync(durable::parent(path))
 }

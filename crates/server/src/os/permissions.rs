@@ -1,7 +1,7 @@
 //! Protects the data from other users of the machine.
 //!
-//! Stores and the files of the log are created private, and the program's umask covers all other files. What came from
-//! elsewhere, for example from `cp -r`, is made private at the start.
+//! Stores and log files are created private, and the binary's umask covers all other files. Files that came from
+//! elsewhere, for example from `cp -r`, are made private at startup.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -13,51 +13,61 @@ use rustix::fs::Mode;
 use tracing::warn;
 
 /// The permissions of the group and of others.
-const SHARED: u32 = 0o077;
+const GROUP_AND_OTHERS: u32 = 0o077;
 
 /// The umask with which the process was started.
-static INHERITED: OnceLock<Mode> = OnceLock::new();
+static INHERITED_UMASK: OnceLock<Mode> = OnceLock::new();
 
 /// Makes everything private that this process creates from now on.
 pub(crate) fn set_umask() {
-    INHERITED.get_or_init(|| rustix::process::umask(Mode::RWXG | Mode::RWXO));
+    INHERITED_UMASK.get_or_init(|| rustix::process::umask(Mode::RWXG | Mode::RWXO));
 }
 
-/// Gives a unix socket the permissions that the operator's umask asks for, since they decide who may connect.
+/// Gives a unix socket the permissions of the umask that the process was started with, since they decide who may
+/// connect.
 pub(crate) fn share_socket(path: &Path) -> io::Result<()> {
-    let Some(inherited) = INHERITED.get() else {
+    let Some(inherited) = INHERITED_UMASK.get() else {
         return Ok(());
     };
-    Ok(rustix::fs::chmod(
-        path,
-        (Mode::RWXU | Mode::RWXG | Mode::RWXO).difference(*inherited),
-    )?)
+
+    let everyone = Mode::RWXU | Mode::RWXG | Mode::RWXO;
+    Ok(rustix::fs::chmod(path, everyone.difference(*inherited))?)
 }
 
-/// Makes the entries of a directory private that `is_ours` selects by name, and warns if the directory itself isn't.
-/// That is left to the operator, who may use it for other things too.
+/// Makes private the entries of a directory whose names `is_ours` accepts. If the directory itself isn't private, only
+/// warns, since the operator may use it for other files too.
 pub(crate) fn protect(directory: &Path, is_ours: impl Fn(&str) -> bool) {
     // An unreadable directory is reported when the data is opened.
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-        let Ok(found) = entry.metadata() else {
-            continue;
-        };
-        let mode = found.permissions().mode();
-        if mode & SHARED != 0
-            && !found.is_symlink()
-            && entry.file_name().to_str().is_some_and(&is_ours)
-            && let Err(error) =
-                fs::set_permissions(entry.path(), Permissions::from_mode(mode & !SHARED))
+        if entry.file_name().to_str().is_some_and(&is_ours)
+            && let Err(error) = make_private(&entry)
         {
             warn!(path = %entry.path().display(), %error, "can't make data private: other users may be able to read it");
         }
     }
+
     let mode = fs::metadata(directory).map_or(0, |found| found.permissions().mode() & 0o777);
-    if mode & SHARED != 0 {
+    if mode & GROUP_AND_OTHERS != 0 {
         warn!(
             path = %directory.display(),
             mode = format!("{mode:o}"),
             "other users have access to a directory with data: run `chmod 700` on it, unless they need it for other files"
         );
     }
+}
+
+/// Removes the permissions of the group and of others. Skips links, and entries that can't be examined.
+fn make_private(entry: &fs::DirEntry) -> io::Result<()> {
+    let Ok(metadata) = entry.metadata() else {
+        return Ok(());
+    };
+
+    let mode = metadata.permissions().mode();
+    if mode & GROUP_AND_OTHERS == 0 || metadata.is_symlink() {
+        return Ok(());
+    }
+    fs::set_permissions(
+        entry.path(),
+        Permissions::from_mode(mode & !GROUP_AND_OTHERS),
+    )
 }

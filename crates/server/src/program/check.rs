@@ -7,49 +7,51 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use rustix::fs::{Access, access};
-use stentor_proto::layout::MEMBER;
+use stentor_conventions::layout::MEMBER;
 use stentor_transport::Url;
 use stentor_transport::tls::{self, TlsError};
 use stentor_transport::tls_config::{Allowed, OwnCertificate, TlsConfig};
 
 use super::output::{complain, print};
 use crate::config::cert_dir::{MEMBER_NAME, is_certified};
-use crate::config::{Config, JournalConfig, LogOutput};
-use crate::data_dir::{Cache, Contents, CopyDir};
+use crate::config::flags::{self, Flag, Urls};
+use crate::config::{Config, LogOutput};
+use crate::data_dir::{CacheDir, Contents, CopyDir};
 use crate::lifecycle::relay;
 
-type Checked = Result<(), Box<dyn Error>>;
+type CheckResult = Result<(), Box<dyn Error>>;
 
 /// Prints the main settings, and all problems and warnings. Returns status 1 if there is a problem.
 pub(super) fn run(config: &Config, mut warnings: Vec<String>) -> ExitCode {
     let results = [
-        addresses(config),
-        client_tls(config, &mut warnings),
-        peer_tls(config, &mut warnings),
-        data(config, &mut warnings),
-        directories(config, &mut warnings),
-        log_files(config, &mut warnings),
-        source(config),
-        config
-            .journal
-            .iter()
-            .try_for_each(JournalConfig::check_files)
-            .map_err(Into::into),
+        check_addresses(config),
+        check_client_tls(config, &mut warnings),
+        check_peer_tls(config, &mut warnings),
+        check_data_dir(config, &mut warnings),
+        check_directories(config, &mut warnings),
+        check_log_files(config, &mut warnings),
+        check_relay_source(config),
+        check_journal_files(config),
     ];
     let mut problems: Vec<_> = results
         .into_iter()
         .filter_map(Result::err)
         .map(|error| error.to_string())
         .collect();
-    // Clients and members often share their files.
+
+    // Client and peer TLS often use the same files, which would be reported twice.
     problems.dedup();
     warnings.sort();
     warnings.dedup();
+
     print(&summary(config));
-    warnings
-        .iter()
-        .for_each(|warning| complain(format!("warning: {warning}")));
-    problems.iter().for_each(complain);
+    for warning in &warnings {
+        complain(format!("warning: {warning}"));
+    }
+    for problem in &problems {
+        complain(problem);
+    }
+
     if !problems.is_empty() {
         return ExitCode::FAILURE;
     }
@@ -62,7 +64,7 @@ pub(super) fn run(config: &Config, mut warnings: Vec<String>) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Returns the settings that may have been derived from others, as in the configuration file.
+/// Formats the main settings, which may have been derived from others, in the syntax of the configuration file.
 fn summary(config: &Config) -> String {
     let mut text = format!("name: {}\n", config.node.name);
     if let Some(journal) = &config.journal {
@@ -76,93 +78,100 @@ fn summary(config: &Config) -> String {
     if !config.node.is_in_memory {
         let _ = writeln!(text, "data-dir: {}", config.data_dir.display());
     }
+
     for (flag, urls) in [
-        ("listen-client-urls", &config.listen_client_urls),
-        ("advertise-client-urls", &config.node.advertise_client_urls),
-        ("listen-peer-urls", &config.listen_peer_urls),
+        (flags::LISTEN_CLIENT_URLS, &config.listen_client_urls),
         (
-            "initial-advertise-peer-urls",
+            flags::ADVERTISE_CLIENT_URLS,
+            &config.node.advertise_client_urls,
+        ),
+        (flags::LISTEN_PEER_URLS, &config.listen_peer_urls),
+        (
+            flags::INITIAL_ADVERTISE_PEER_URLS,
             &config.node.initial_advertise_peer_urls,
         ),
     ] {
         if config.journal.is_some() && urls.is_empty() {
             continue;
         }
-        let _ = writeln!(
-            text,
-            "{flag}: {}",
-            urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",")
-        );
+        let urls: Vec<_> = urls.iter().map(Url::as_str).collect();
+        let _ = writeln!(text, "{flag}: {}", urls.join(","));
     }
     text
 }
 
 /// Checks that no two listeners need the same socket. The URLs of one flag may share one.
-fn addresses(config: &Config) -> Checked {
-    // A single member does without the default peer URL if it is taken.
-    let needs_peers = config.needs_peer_sockets || config.node.initial_cluster.len() > 1;
-    let mut earlier: Vec<(&str, &Url)> = Vec::new();
-    for (flag, urls) in [
-        ("listen-client-urls", &config.listen_client_urls[..]),
-        (
-            "listen-client-http-urls",
-            &config.listen_client_http_urls[..],
-        ),
-        ("listen-metrics-urls", &config.listen_metrics_urls[..]),
-        (
-            "listen-peer-urls",
-            if needs_peers {
-                &config.listen_peer_urls[..]
-            } else {
-                &[]
-            },
-        ),
-    ] {
-        for url in urls {
-            let is_shared =
-                |other_flag: &str, other: &Url| other_flag == flag && url.is_same_socket(other);
-            if let Some((of, other)) = earlier
-                .iter()
-                .find(|(of, other)| url.overlaps(other) && !is_shared(of, other))
-            {
+fn check_addresses(config: &Config) -> CheckResult {
+    let listeners = required_listeners(config);
+
+    for (index, (flag, url)) in listeners.iter().enumerate() {
+        for (other_flag, other) in &listeners[..index] {
+            let is_shared = other_flag.name == flag.name && url.is_same_socket(other);
+            if url.overlaps(other) && !is_shared {
                 return Err(format!(
-                    "{other} of --{of} and {url} of --{flag} can't use the same address"
+                    "{other} of --{other_flag} and {url} of --{flag} can't use the same address"
                 )
                 .into());
             }
-            earlier.push((flag, url));
         }
     }
     Ok(())
 }
 
-fn client_tls(config: &Config, warnings: &mut Vec<String>) -> Checked {
+/// Returns the URLs that the server must bind, each with its flag.
+fn required_listeners(config: &Config) -> Vec<(Flag<Urls>, &Url)> {
+    let mut by_flag = vec![
+        (flags::LISTEN_CLIENT_URLS, &config.listen_client_urls),
+        (
+            flags::LISTEN_CLIENT_HTTP_URLS,
+            &config.listen_client_http_urls,
+        ),
+        (flags::LISTEN_METRICS_URLS, &config.listen_metrics_urls),
+    ];
+    // A single member runs without the default peer URL if its port is taken.
+    if config.needs_peer_sockets || config.node.initial_cluster.len() > 1 {
+        by_flag.push((flags::LISTEN_PEER_URLS, &config.listen_peer_urls));
+    }
+
+    by_flag
+        .into_iter()
+        .flat_map(|(flag, urls)| urls.iter().map(move |url| (flag, url)))
+        .collect()
+}
+
+fn check_journal_files(config: &Config) -> CheckResult {
+    if let Some(journal) = &config.journal {
+        journal.check_files()?;
+    }
+    Ok(())
+}
+
+fn check_client_tls(config: &Config, warnings: &mut Vec<String>) -> CheckResult {
     let Some(settings) = &config.client_tls else {
         return Ok(());
     };
-    certificates(settings, &config.node.advertise_client_urls, warnings)
+    check_certificates(settings, &config.node.advertise_client_urls, warnings)
 }
 
-fn peer_tls(config: &Config, warnings: &mut Vec<String>) -> Checked {
+fn check_peer_tls(config: &Config, warnings: &mut Vec<String>) -> CheckResult {
     let Some(settings) = &config.peer_tls else {
         return Ok(());
     };
-    certificates(settings, &config.node.initial_advertise_peer_urls, warnings)?;
-    let connects = config.node.initial_cluster.len() > 1
-        && config
-            .node
-            .initial_cluster
-            .values()
-            .flatten()
-            .any(Url::is_secure);
-    if connects
+    check_certificates(settings, &config.node.initial_advertise_peer_urls, warnings)?;
+
+    let connects_with_tls =
+        config.node.initial_cluster.len() > 1 && config.initial_peer_urls().any(Url::is_secure);
+    if connects_with_tls
         && settings.trusted_ca.is_none()
         && matches!(settings.certificate, OwnCertificate::Files(_))
     {
         return Err(TlsError::NoAuthority.into());
     }
+
+    // Check whether a peer with the same settings would accept this member's certificate.
     match tls::check_as_member(settings) {
-        // With --cert-dir, all members have the same CA and rules. Otherwise theirs may differ.
+        // With --cert-dir, all members have the same CA and rules, so they would reject it too. Otherwise their rules
+        // may differ.
         Err(error) if settings.allowed == Allowed::CommonNames(vec![MEMBER_NAME.into()]) => {
             return Err(error.into());
         }
@@ -172,8 +181,13 @@ fn peer_tls(config: &Config, warnings: &mut Vec<String>) -> Checked {
     Ok(())
 }
 
-fn certificates(settings: &TlsConfig, advertised: &[Url], warnings: &mut Vec<String>) -> Checked {
+fn check_certificates(
+    settings: &TlsConfig,
+    advertised: &[Url],
+    warnings: &mut Vec<String>,
+) -> CheckResult {
     tls::check_files(settings, warnings)?;
+
     let OwnCertificate::Files(files) = &settings.certificate else {
         return Ok(());
     };
@@ -194,12 +208,13 @@ fn certificates(settings: &TlsConfig, advertised: &[Url], warnings: &mut Vec<Str
 }
 
 /// Checks that the data directory is neither etcd's nor that of a newer version or another kind of member.
-fn data(config: &Config, warnings: &mut Vec<String>) -> Checked {
+fn check_data_dir(config: &Config, warnings: &mut Vec<String>) -> CheckResult {
     if config.node.is_in_memory {
         return Ok(());
     }
-    if std::fs::read_dir(config.data_dir.join(MEMBER))
-        .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+
+    if let Err(error) = std::fs::read_dir(config.data_dir.join(MEMBER))
+        && error.kind() == ErrorKind::PermissionDenied
     {
         warnings.push(format!(
             "{} was not checked, because this user can't read it",
@@ -207,33 +222,35 @@ fn data(config: &Config, warnings: &mut Vec<String>) -> Checked {
         ));
         return Ok(());
     }
-    match config
-        .relay
-        .as_ref()
-        .and_then(|relay| relay.directory.as_ref())
+
+    if let Some(relay) = &config.relay
+        && let Some(directory) = &relay.directory
     {
-        Some(directory) => CopyDir::check(directory)?,
-        None if config.journal.is_some() => Cache::check(&config.data_dir)?,
-        None => drop(Contents::of(&config.data_dir, &config.wal_dir)?),
+        CopyDir::check(directory)?;
+    } else if config.journal.is_some() {
+        CacheDir::check(&config.data_dir)?;
+    } else {
+        Contents::of(&config.data_dir, &config.wal_dir)?;
     }
     Ok(())
 }
 
 /// Checks that the directories exist or can be created.
-fn directories(config: &Config, warnings: &mut Vec<String>) -> Checked {
-    let data = [&config.data_dir, &config.wal_dir]
-        .into_iter()
-        .filter(|_| !config.node.is_in_memory);
-    for directory in data.chain(
-        config
-            .snapshots
-            .as_ref()
-            .map(|snapshots| &snapshots.directory),
-    ) {
+fn check_directories(config: &Config, warnings: &mut Vec<String>) -> CheckResult {
+    let mut directories = Vec::new();
+    if !config.node.is_in_memory {
+        directories.extend([&config.data_dir, &config.wal_dir]);
+    }
+    if let Some(snapshots) = &config.snapshots {
+        directories.push(&snapshots.directory);
+    }
+
+    for directory in directories {
         let existing = directory
             .ancestors()
             .find(|path| path.exists())
             .unwrap_or(Path::new("."));
+
         if !existing.is_dir() {
             return Err(format!(
                 "can't use {}: {} is not a directory",
@@ -242,12 +259,14 @@ fn directories(config: &Config, warnings: &mut Vec<String>) -> Checked {
             )
             .into());
         }
+
         warn_unless_writable(existing, warnings);
     }
     Ok(())
 }
 
-/// This is only a warning, since the server may run as another user, or systemd may create its directories.
+/// Warns if this user can't write to `path`. That isn't an error, since the server may run as another user, or systemd
+/// may create its directories.
 fn warn_unless_writable(path: &Path, warnings: &mut Vec<String>) {
     if let Err(error) = access(path, Access::WRITE_OK) {
         warnings.push(format!(
@@ -257,13 +276,14 @@ fn warn_unless_writable(path: &Path, warnings: &mut Vec<String>) {
     }
 }
 
-fn log_files(config: &Config, warnings: &mut Vec<String>) -> Checked {
+fn check_log_files(config: &Config, warnings: &mut Vec<String>) -> CheckResult {
     let outputs = config.log.outputs.iter().filter_map(|output| match output {
         LogOutput::File(path) => Some(path),
         _ => None,
     });
+
     for file in outputs.chain(config.audit.as_ref().map(|audit| &audit.path)) {
-        let directory = stentor_proto::durable::parent(file);
+        let directory = stentor_conventions::durable::parent(file);
         if file.is_dir() || !directory.is_dir() {
             return Err(format!(
                 "can't write to {}: it must be a file in an existing directory",
@@ -271,19 +291,23 @@ fn log_files(config: &Config, warnings: &mut Vec<String>) -> Checked {
             )
             .into());
         }
-        warn_unless_writable(if file.exists() { file } else { directory }, warnings);
+
+        let existing = if file.exists() { file } else { directory };
+        warn_unless_writable(existing, warnings);
     }
     Ok(())
 }
 
 /// Checks the endpoints and the files with which a relay connects to its source.
-fn source(config: &Config) -> Checked {
+fn check_relay_source(config: &Config) -> CheckResult {
     let Some(settings) = &config.relay else {
         return Ok(());
     };
+
     if let Some((_, file)) = &settings.user {
         std::fs::read(file).map_err(|error| format!("can't read {}: {error}", file.display()))?;
     }
+
     // The runtime never runs, so the client doesn't connect.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

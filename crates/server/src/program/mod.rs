@@ -20,8 +20,8 @@ use tokio::time::interval;
 use tracing::{error, info, warn};
 
 use self::output::{complain, print};
-use crate::config::{self, Command, Config, ConfigError};
-use crate::lifecycle::{Error, Failure, Host, Lifecycle, Server, Threads};
+use crate::config::{self, Config, ConfigError, ServerCommand};
+use crate::lifecycle::{Error, Host, Lifecycle, Server, ServerFailure, Threads};
 use crate::ops::logging::{self, Logger};
 use crate::os::{fd_limit, permissions};
 use crate::{data_dir, version};
@@ -38,24 +38,26 @@ pub fn main() -> ExitCode {
             return error.exit_code().into();
         }
     };
+
     let outcome = match command {
-        Command::Run { config, warnings } => return run(&config, &warnings),
-        Command::Check { config, warnings } => return check::run(&config, warnings),
-        Command::Print(text) => Ok(text),
-        Command::Salvage {
+        ServerCommand::Run { config, warnings } => return run(&config, &warnings),
+        ServerCommand::Check { config, warnings } => return check::run(&config, warnings),
+        ServerCommand::Print(text) => Ok(text),
+        ServerCommand::Salvage {
             config,
             is_forced,
             accepted,
         } => salvage::run(&config, is_forced, accepted),
-        Command::Demo { listen } => match demo::run(listen) {
+        ServerCommand::Demo { listen } => match demo::run(listen) {
             Ok(()) => return ExitCode::SUCCESS,
             Err(error) => Err(format!("the demo has failed: {error}").into()),
         },
         #[cfg(feature = "postgres")]
-        Command::Journal { command, journal } => journal::run(&command, &journal),
+        ServerCommand::Journal { command, journal } => journal::run(&command, &journal),
         #[cfg(not(feature = "postgres"))]
-        Command::Journal { .. } => unreachable!("--journal is refused without the feature"),
+        ServerCommand::Journal { .. } => unreachable!("--journal is refused without the feature"),
     };
+
     match outcome {
         Ok(text) => {
             print(&text);
@@ -72,7 +74,7 @@ pub fn main() -> ExitCode {
 ///
 /// # Errors
 /// Returns a [`ConfigError`] with a message of one line and the exit status.
-pub fn read_command() -> Result<Command, ConfigError> {
+pub fn read_command() -> Result<ServerCommand, ConfigError> {
     config::load_with(
         env::args_os().skip(1),
         env::vars_os(),
@@ -90,14 +92,16 @@ pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+
     let status = run_with_log(config, warnings, &log);
     log.flush();
     status
 }
 
 fn run_with_log(config: &Config, warnings: &[String], log: &Logger) -> ExitCode {
-    // This follows opening the log, which holds no data, and which other users may have to collect.
+    // Set the umask only after the log is open. The log holds no stored data, and other users may have to collect it.
     permissions::set_umask();
+
     for warning in warnings {
         warn!("{warning}");
     }
@@ -109,38 +113,44 @@ fn run_with_log(config: &Config, warnings: &[String], log: &Logger) -> ExitCode 
         journal = config.journal.as_ref().map(tracing::field::display),
         "starting"
     );
+
     fd_limit::raise_limit();
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(Failure::Io);
-    let Err(error) = runtime
-        .map_err(Error::from)
-        .and_then(|runtime| runtime.block_on(serve(config, log)))
-    else {
+    let Err(error) = serve_in_new_runtime(config, log) else {
         info!("stopped");
         return ExitCode::SUCCESS;
     };
+
     match &*error.0 {
-        Failure::Unrepaired { damage, help } => error!(error = damage, help, "server failed"),
+        ServerFailure::Unrepaired { damage, help } => error!(error = damage, help, "server failed"),
         _ => error!(%error, "server failed"),
     }
     ExitCode::FAILURE
 }
 
+fn serve_in_new_runtime(config: &Config, log: &Logger) -> Result<(), Error> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(ServerFailure::Io)?;
+    runtime.block_on(serve(config, log))
+}
+
+/// Starts the server, and connects it to signals and systemd until it has stopped.
 async fn serve(config: &Config, log: &Logger) -> Result<(), Error> {
-    let listen = |kind| signal(kind).map_err(Failure::Io);
-    let mut terminate = listen(SignalKind::terminate())?;
-    let mut interrupt = listen(SignalKind::interrupt())?;
-    let mut hangup = listen(SignalKind::hangup())?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(ServerFailure::Io)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(ServerFailure::Io)?;
+    let mut hangup = signal(SignalKind::hangup()).map_err(ServerFailure::Io)?;
+
     let threads = Threads {
         stop_time: Some(RUNTIME_STOP_TIME),
         watchdog: Some(|| Box::pin(systemd::ping_watchdog())),
         ..Threads::default()
     };
     let server = Server::spawn(config.clone(), Host::default(), threads)?;
+
     let mut states = server.states();
     let mut timer = interval(logging::REPORT_SUPPRESSED_EVERY);
+    // The state may have changed before the subscription, so handle the current one too.
     states.mark_changed();
     let signal = loop {
         tokio::select! {
@@ -158,13 +168,14 @@ async fn serve(config: &Config, log: &Logger) -> Result<(), Error> {
             }
             _ = states.changed() => match states.borrow_and_update().clone() {
                 Lifecycle::Starting => {}
-                // `systemctl start` must not block on a member that waits for others, since it would end the member
-                // after a while.
+                // Also report a member that waits for its cluster as ready, or systemd would eventually time out and
+                // kill it.
                 Lifecycle::Waiting | Lifecycle::Serving => systemd::notify(NotifyState::Ready),
                 Lifecycle::Ended(ended) => return ended,
             },
         }
     };
+
     info!(signal, "stopping");
     systemd::notify(NotifyState::Stopping);
     server.shutdown().await

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 
 /// The text that a command prints, or why it has failed.
-pub(super) type Outcome = Result<String, Box<dyn std::error::Error>>;
+pub(super) type CommandResult = Result<String, Box<dyn std::error::Error>>;
 
 /// Writes to standard output. `print!` would panic if the reader has gone.
 pub(super) fn print(text: &str) {

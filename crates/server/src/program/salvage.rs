@@ -2,25 +2,27 @@
 
 use stentor_mvcc::internal::Losses;
 
-use super::output::Outcome;
+use super::output::CommandResult;
 use crate::config::{AuthState, Config};
 use crate::data_dir::quoted;
 use crate::data_dir::salvage::{SalvageError, Salvaged, salvage};
 use crate::os::{fd_limit, permissions};
 
-const NEXT: &str = "Start the server with its usual flags. It will be the only member of its cluster, and continue at a \
-                    much higher revision with all history compacted, so that watchers list their keys again.";
+const NEXT_STEPS: &str = "Start the server with its usual flags. It will be the only member of its cluster, and \
+                    continue at a much higher revision with all history compacted, so that watchers list \
+                    their keys again.";
 
 /// Salvages the data directory of a stopped member. Succeeds if the member can be started afterwards.
 /// `is_forced` allows this for a member of a cluster with other voters. If changes of users may be lost, the result
 /// must have the `accepted` state.
-pub(super) fn run(config: &Config, is_forced: bool, accepted: Option<AuthState>) -> Outcome {
+pub(super) fn run(config: &Config, is_forced: bool, accepted: Option<AuthState>) -> CommandResult {
     permissions::set_umask();
     fd_limit::raise_limit();
+
     let path = config.data_dir.display();
     match salvage(config, is_forced, accepted) {
         Ok(None) => Ok(format!("The data in {path} is intact. Nothing was changed.\n")),
-        Ok(Some(salvaged)) => Ok(format!("{}\n{NEXT}\n", report(&salvaged, "Saved"))),
+        Ok(Some(salvaged)) => Ok(format!("{}\n{NEXT_STEPS}\n", report(&salvaged, "Saved"))),
         Err(ref error @ SalvageError::NotAccepted(ref result)) => Err(format!(
             "nothing was changed in {path}, because {error}.\n{}\nTo accept this, run the command again with {}",
             report(result, "Would save"),
@@ -34,17 +36,10 @@ pub(super) fn run(config: &Config, is_forced: bool, accepted: Option<AuthState>)
     }
 }
 
+/// Describes the result of a salvage. `verb` is "Saved", or "Would save" if nothing was changed.
 fn report(salvaged: &Salvaged, verb: &str) -> String {
-    let Salvaged {
-        damage,
-        revision,
-        keys,
-        is_complete,
-        losses,
-        aside,
-        ..
-    } = salvaged;
-    let mut lines: Vec<_> = damage
+    let mut lines: Vec<_> = salvaged
+        .damage
         .iter()
         .map(|damage| format!("Found: {damage}"))
         .collect();
@@ -55,50 +50,59 @@ fn report(salvaged: &Salvaged, verb: &str) -> String {
             salvaged.skipped_entries
         ));
     }
-    let (saved, loss) = match *losses == Losses::default() {
-        true => ("everything", "No write was lost."),
-        false => ("everything else", "There were no later writes."),
-    };
-    let loss = if *is_complete {
-        loss
-    } else {
-        "Any later writes are lost, even acknowledged ones."
-    };
-    lines.push(format!(
-        "{verb} {saved} up to revision {revision}, with {keys} keys. {loss}"
-    ));
-    lines.extend(
-        aside
-            .iter()
-            .map(|aside| format!("The old files are in {}.", aside.display())),
-    );
+
+    lines.push(describe_saved(salvaged, verb));
+    if let Some(aside) = &salvaged.aside {
+        lines.push(format!("The old files are in {}.", aside.display()));
+    }
+
     if salvaged.may_change_access() {
-        let describe = |(name, roles): &(String, Vec<String>)| {
-            format!("User {name:?} has the roles {roles:?}.")
-        };
-        lines.extend(salvaged.users.iter().map(describe));
-        let state = match salvaged.auth {
-            AuthState::On => {
-                "on, but deleted users, old passwords and revoked permissions may work again"
-            }
-            AuthState::Off => "OFF, so every client can read and change all keys",
-        };
-        lines.push(format!(
-            "Authentication will be {state}. Keep clients out until you have checked that."
-        ));
+        lines.extend(describe_access(salvaged));
     }
     lines.join("\n")
 }
 
-/// Describes what a damaged store has lost. The keys come first, since there may be millions.
-fn list_losses(
-    Salvaged {
-        losses,
-        revision,
-        replayed_after,
-        ..
-    }: &Salvaged,
-) -> Vec<String> {
+fn describe_saved(salvaged: &Salvaged, verb: &str) -> String {
+    let has_losses = salvaged.losses != Losses::default();
+    let saved = if has_losses {
+        "everything else"
+    } else {
+        "everything"
+    };
+    let later_writes = if !salvaged.is_complete {
+        "Any later writes are lost, even acknowledged ones."
+    } else if has_losses {
+        "There were no later writes."
+    } else {
+        "No write was lost."
+    };
+
+    let Salvaged { revision, keys, .. } = salvaged;
+    format!("{verb} {saved} up to revision {revision}, with {keys} keys. {later_writes}")
+}
+
+/// Describes who can use the salvaged store.
+fn describe_access(salvaged: &Salvaged) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (name, roles) in &salvaged.users {
+        lines.push(format!("User {name:?} has the roles {roles:?}."));
+    }
+
+    let state = match salvaged.auth {
+        AuthState::On => {
+            "on, but deleted users, old passwords and revoked permissions may work again"
+        }
+        AuthState::Off => "OFF, so every client can read and change all keys",
+    };
+    lines.push(format!(
+        "Authentication will be {state}. Keep clients out until you have checked that."
+    ));
+    lines
+}
+
+/// Describes the data lost from a damaged store. The keys come first, since there may be millions, which would push the
+/// summary off the screen.
+fn list_losses(salvaged: &Salvaged) -> Vec<String> {
     let Losses {
         revisions,
         changes,
@@ -106,29 +110,30 @@ fn list_losses(
         unknown_until,
         doubtful,
         has_lost_records,
-    } = losses;
-    let mut lines = Vec::from_iter(
-        doubtful
-            .iter()
-            .map(|key| format!("May be stale: {}", key.escape_ascii())),
-    );
-    lines.extend(
-        changes
-            .iter()
-            .map(|(id, key)| format!("Lost: revision {} of {}", id.revision, key.escape_ascii())),
-    );
-    lines.extend(
-        stale
-            .iter()
-            .map(|key| format!("Stale or missing: {}", key.escape_ascii())),
-    );
-    lines.extend(revisions.iter().map(|lost| {
-        format!(
+    } = &salvaged.losses;
+
+    let mut lines = Vec::new();
+    for key in doubtful {
+        lines.push(format!("May be stale: {}", key.escape_ascii()));
+    }
+    for (id, key) in changes {
+        lines.push(format!(
+            "Lost: revision {} of {}",
+            id.revision,
+            key.escape_ascii()
+        ));
+    }
+    for key in stale {
+        lines.push(format!("Stale or missing: {}", key.escape_ascii()));
+    }
+
+    for lost in revisions {
+        lines.push(format!(
             "Lost: changes in revisions {} to {}",
             lost.start(),
             lost.end()
-        )
-    }));
+        ));
+    }
     match unknown_until {
         Some(until) => lines.push(format!(
             "Not all keys of these changes are known. The {} keys that were last written by revision {until} may be \
@@ -138,7 +143,9 @@ fn list_losses(
         None if revisions.is_empty() => {}
         None => lines.push(format!("All keys of these changes are known, and {} are stale or missing.", stale.len())),
     }
-    if (*has_lost_records || !revisions.is_empty()) && replayed_after < revision {
+
+    let replayed_after = salvaged.replayed_after;
+    if (*has_lost_records || !revisions.is_empty()) && replayed_after < salvaged.revision {
         lines.push(format!(
             "The writes after revision {replayed_after} were repeated from the log. If one depended on a lost value, it \
              and later ones may have had other results than their clients were told."
@@ -155,11 +162,13 @@ fn how_to_restore(config: &Config) -> String {
     if !config.wal_dir.starts_with(&config.data_dir) {
         directories.push(&config.wal_dir);
     }
+
     let moves = directories.iter().map(|path| {
-        // Without a final slash, so that the suffix names a sibling.
+        // A final slash is removed, so that the suffix names a sibling.
         let path = quoted(path.components().as_path());
         format!("  mv {path} {path}.damaged\n")
     });
+
     format!(
         "\nNothing was changed. Restore a backup, then start the server with its usual flags:\n{}  stentorctl snapshot \
          restore BACKUP --data-dir {}",

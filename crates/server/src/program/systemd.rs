@@ -14,23 +14,21 @@ pub(crate) fn notify(state: NotifyState<'_>) {
     }
 }
 
-/// Asks the service manager to wait for a start that takes longer than `TimeoutStartSec=`. The next call must follow
-/// after `period`. Ending such a start wouldn't help, since the next one would have the same work.
+/// Asks the service manager to keep waiting for a start that exceeds `TimeoutStartSec=`. Call this again after each
+/// `period`. Killing a slow start wouldn't help, since the next one would have the same work to do.
 pub(crate) fn extend_start(period: Duration) {
-    notify(NotifyState::ExtendTimeoutUsec(
-        u32::try_from(3 * period.as_micros()).unwrap_or(u32::MAX),
-    ));
+    let extension_us = u32::try_from(3 * period.as_micros()).unwrap_or(u32::MAX);
+    notify(NotifyState::ExtendTimeoutUsec(extension_us));
 }
 
 /// Pings the watchdog at half of its interval (`WatchdogSec=`) while the runtime is responsive. Never returns.
 pub(crate) async fn ping_watchdog() {
-    let every = sd_notify::watchdog_enabled()
-        .map(|timeout| timeout / 2)
-        .filter(|every| !every.is_zero());
-    let Some(every) = every else {
+    let period = sd_notify::watchdog_enabled().unwrap_or_default() / 2;
+    if period.is_zero() {
         return pending().await;
-    };
-    let mut timer = interval(every);
+    }
+
+    let mut timer = interval(period);
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         timer.tick().await;

@@ -32,7 +32,9 @@ use tonic::Code;
 
 use super::permissions::{next, watch};
 use super::{Token, auth, kv, log_in, revoke, start_member};
-use crate::harness::{Setup, TestMember, get, prefixed, put, refused};
+use crate::harness::{
+    Setup, TestMember, compact_at, delete, get, get_at, prefixed, put, put_with_lease, refused,
+};
 
 /// Directory with an audit log.
 struct Log(TempDir);
@@ -82,23 +84,16 @@ impl Log {
 
 fn stable(mut record: Value) -> Value {
     let fields = record.as_object_mut().unwrap();
-    assert!(
-        fields
-            .remove("ts")
-            .unwrap()
-            .as_str()
-            .unwrap()
-            .ends_with('Z')
-    );
+    let time = fields.remove("ts").unwrap();
+    assert!(time.as_str().unwrap().ends_with('Z'));
+
     if let Some(remote) = fields.remove("remote") {
-        assert_eq!(
-            remote,
-            if fields.contains_key("event") {
-                "127.0.0.1"
-            } else {
-                "127.0.0.1:1"
-            }
-        );
+        let expected = if fields.contains_key("event") {
+            "127.0.0.1"
+        } else {
+            "127.0.0.1:1"
+        };
+        assert_eq!(remote, expected);
     }
     record
 }
@@ -121,11 +116,28 @@ fn ops(requests: Vec<Op>) -> Vec<RequestOp> {
         .collect()
 }
 
+/// Returns a transaction without conditions.
+fn txn(requests: Vec<Op>) -> TxnRequest {
+    TxnRequest {
+        success: ops(requests),
+        ..Default::default()
+    }
+}
+
+fn put_op(key: &str) -> Op {
+    Op::RequestPut(put(key, "1"))
+}
+
+fn delete_op(key: &str) -> Op {
+    Op::RequestDeleteRange(delete(key))
+}
+
 #[tokio::test(start_paused = true)]
 async fn writes_and_logins_are_recorded_with_their_user() {
     let log = Log::new();
     let server = start_member(&[&log.flag()]).await;
     let alice = log_in(server.channel(), "alice").await;
+
     kv(&server, &alice).put(put("a/1", "1")).await.unwrap();
     kv(&server, &alice).range(get("a/1")).await.unwrap();
     let delete = DeleteRangeRequest {
@@ -134,6 +146,7 @@ async fn writes_and_logins_are_recorded_with_their_user() {
         prev_kv: false,
     };
     kv(&server, &alice).delete_range(delete).await.unwrap();
+
     let records = after_set_up(log.records(server).await);
     let want = [
         json!({"method": "/etcdserverpb.Auth/Authenticate", "result": "OK", "revision": 1, "account": "alice"}),
@@ -149,14 +162,25 @@ async fn writes_and_logins_are_recorded_with_their_user() {
     );
 }
 
+/// Returns the expected record of a refused call. `user` is empty if the caller isn't logged in.
+fn refusal_record(method: &str, user: &str, error: EtcdError, details: Value) -> Value {
+    let mut record = details;
+    record["method"] = format!("/etcdserverpb.{method}").into();
+    record["result"] = format!("{:?}", error.code()).into();
+    record["error"] = error.text().into();
+    if !user.is_empty() {
+        record["user"] = user.into();
+    }
+    record
+}
+
 #[tokio::test(start_paused = true)]
 async fn refused_calls_are_recorded_even_if_they_only_read() {
     let log = Log::new();
     let server = start_member(&[&log.flag()]).await;
-    let (root, alice) = (
-        log_in(server.channel(), "root").await,
-        log_in(server.channel(), "alice").await,
-    );
+    let root = log_in(server.channel(), "root").await;
+    let alice = log_in(server.channel(), "alice").await;
+
     let mut lease = LeaseClient::with_interceptor(server.channel(), root.clone());
     for id in [1, 2] {
         lease
@@ -165,10 +189,7 @@ async fn refused_calls_are_recorded_even_if_they_only_read() {
             .unwrap();
     }
     kv(&server, &root)
-        .put(PutRequest {
-            lease: 2,
-            ..put("x", "1")
-        })
+        .put(put_with_lease("x", "1", 2))
         .await
         .unwrap();
     let begun = server.revision();
@@ -181,6 +202,7 @@ async fn refused_calls_are_recorded_even_if_they_only_read() {
         AuthClient::new(server.channel()).authenticate(login).await,
         EtcdError::AuthFailed,
     );
+
     refused(
         kv(&server, &alice).range(prefixed("x")).await,
         EtcdError::PermissionDenied,
@@ -189,6 +211,7 @@ async fn refused_calls_are_recorded_even_if_they_only_read() {
         kv(&server, &alice).put(put("x", "2")).await,
         EtcdError::PermissionDenied,
     );
+
     // These are refused before the service is called.
     refused(
         kv(&server, &alice)
@@ -206,6 +229,7 @@ async fn refused_calls_are_recorded_even_if_they_only_read() {
             .await,
         EtcdError::InvalidAuthToken,
     );
+
     // A refusal ends only this watcher.
     assert!(
         next(&mut watch(&server, &alice, vec![("x", "")]).await)
@@ -213,6 +237,7 @@ async fn refused_calls_are_recorded_even_if_they_only_read() {
             .unwrap()
             .canceled
     );
+
     // The first renewal succeeds.
     let (renew, renewals) = futures::channel::mpsc::unbounded();
     renew
@@ -225,67 +250,51 @@ async fn refused_calls_are_recorded_even_if_they_only_read() {
         .unbounded_send(LeaseKeepAliveRequest { id: 2 })
         .unwrap();
     renewed.message().await.unwrap_err();
-    // A failure that is no refusal.
+
+    // This read fails, but not for lack of permission, so it isn't recorded.
     refused(
-        kv(&server, &alice)
-            .range(RangeRequest {
-                revision: 99,
-                ..get("a")
-            })
-            .await,
+        kv(&server, &alice).range(get_at("a", 99)).await,
         EtcdError::FutureRev,
     );
     assert_eq!(server.revision(), begun);
 
     let mut records = after_set_up(log.records(server).await);
     records.retain(|record| record["result"] != "OK");
-    let record = |method: &str, user: &str, error: EtcdError, details: Value| {
-        let result = format!("{:?}", error.code());
-        let error = error.text();
-        let mut record =
-            json!({"method": format!("/etcdserverpb.{method}"), "result": result, "error": error});
-        let fields = record.as_object_mut().unwrap();
-        if !user.is_empty() {
-            fields.insert("user".to_owned(), user.into());
-        }
-        fields.extend(details.as_object().unwrap().clone());
-        record
-    };
     let denied = EtcdError::PermissionDenied;
     let want = [
-        record(
+        refusal_record(
             "Auth/Authenticate",
             "",
             EtcdError::AuthFailed,
             json!({"account": "alice"}),
         ),
-        record(
+        refusal_record(
             "KV/Range",
             "alice",
             denied,
             json!({"read": [{"prefix": "x"}]}),
         ),
-        record("KV/Put", "alice", denied, json!({"put": [{"key": "x"}]})),
-        record("KV/Compact", "alice", denied, json!({})),
-        record(
+        refusal_record("KV/Put", "alice", denied, json!({"put": [{"key": "x"}]})),
+        refusal_record("KV/Compact", "alice", denied, json!({})),
+        refusal_record(
             "KV/Range",
             "",
             EtcdError::UserEmpty,
             json!({"read": [{"key": "a"}]}),
         ),
-        record(
+        refusal_record(
             "KV/Put",
             "",
             EtcdError::InvalidAuthToken,
             json!({"put": [{"key": "a"}]}),
         ),
-        record(
+        refusal_record(
             "Watch/Watch",
             "alice",
             denied,
             json!({"watch": [{"key": "x"}]}),
         ),
-        record(
+        refusal_record(
             "Lease/LeaseKeepAlive",
             "alice",
             denied,
@@ -295,11 +304,21 @@ async fn refused_calls_are_recorded_even_if_they_only_read() {
     assert_eq!(records, want);
 }
 
+/// Returns the expected record of a successful call by root.
+fn root_record(method: &str, details: Value) -> Value {
+    let mut record = details;
+    record["method"] = format!("/etcdserverpb.{method}").into();
+    record["user"] = "root".into();
+    record["result"] = "OK".into();
+    record
+}
+
 #[tokio::test(start_paused = true)]
 async fn reads_are_recorded_if_requested() {
     let log = Log::new();
     let server = start_member(&[&log.flag(), "--audit-log-reads"]).await;
     let root = log_in(server.channel(), "root").await;
+
     kv(&server, &root)
         .range(RangeRequest {
             revision: 1,
@@ -315,37 +334,31 @@ async fn reads_are_recorded_if_requested() {
         .message()
         .await
         .unwrap();
+
     let mut watching = watch(&server, &root, vec![("a", ""), ("b", "\0")]).await;
     assert!(
         next(&mut watching).await.unwrap().created && next(&mut watching).await.unwrap().created
     );
     drop(watching);
+
     auth(&server, &root)
         .user_list(AuthUserListRequest {})
         .await
         .unwrap();
+
     let records = after_set_up(log.records(server).await).split_off(1);
-    let record = |method: &str, details: Value| {
-        let mut record =
-            json!({"method": format!("/etcdserverpb.{method}"), "user": "root", "result": "OK"});
-        record
-            .as_object_mut()
-            .unwrap()
-            .extend(details.as_object().unwrap().clone());
-        record
-    };
     let want = [
-        record(
+        root_record(
             "KV/Range",
             json!({"revision": 1, "read": [{"prefix": "a"}], "requested_revision": 1}),
         ),
-        record(
+        root_record(
             "KV/RangeStream",
             json!({"revision": 1, "read": [{"key": "a"}]}),
         ),
-        record("Watch/Watch", json!({"watch": [{"key": "a"}]})),
-        record("Watch/Watch", json!({"watch": [{"from": "b"}]})),
-        record("Auth/UserList", json!({"revision": 1})),
+        root_record("Watch/Watch", json!({"watch": [{"key": "a"}]})),
+        root_record("Watch/Watch", json!({"watch": [{"from": "b"}]})),
+        root_record("Auth/UserList", json!({"revision": 1})),
     ];
     assert_eq!(records, want);
 }
@@ -354,14 +367,14 @@ async fn reads_are_recorded_if_requested() {
 async fn watchers_that_lose_their_permission_are_recorded() {
     let log = Log::new();
     let server = start_member(&[&log.flag()]).await;
-    let (root, alice) = (
-        log_in(server.channel(), "root").await,
-        log_in(server.channel(), "alice").await,
-    );
+    let root = log_in(server.channel(), "root").await;
+    let alice = log_in(server.channel(), "alice").await;
     let mut watching = watch(&server, &alice, vec![("a", "")]).await;
     assert!(next(&mut watching).await.unwrap().created);
+
     revoke(&server, &root).await;
     assert!(next(&mut watching).await.unwrap().canceled);
+
     let records = log.records(server).await;
     let [revoked, ended] = &records[records.len() - 2..] else {
         panic!("{records:?}")
@@ -382,25 +395,18 @@ async fn watchers_that_lose_their_permission_are_recorded() {
 async fn only_operations_on_selected_prefixes_are_recorded() {
     let log = Log::new();
     let server = TestMember::start(&[&log.flag(), "--audit-log-prefixes=a/,b%2C/"]).await;
+
     for key in ["a/1", "a", "b,/1", "c/1"] {
         server.put(key, "1").await;
     }
-    let put_op = |key| Op::RequestPut(put(key, "1"));
-    let both = TxnRequest {
-        success: ops(vec![put_op("c/2"), put_op("a/2"), put_op("b,/2")]),
-        ..Default::default()
-    };
-    let other = TxnRequest {
-        success: ops(vec![put_op("c/3")]),
-        ..Default::default()
-    };
-    let read = TxnRequest {
-        success: ops(vec![Op::RequestRange(get("a/1"))]),
-        ..Default::default()
-    };
-    for txn in [both, other, read] {
-        server.kv().txn(txn).await.unwrap();
+
+    let both = txn(vec![put_op("c/2"), put_op("a/2"), put_op("b,/2")]);
+    let other = txn(vec![put_op("c/3")]);
+    let read = txn(vec![Op::RequestRange(get("a/1"))]);
+    for request in [both, other, read] {
+        server.kv().txn(request).await.unwrap();
     }
+
     // This range has keys with and without the prefix.
     server
         .kv()
@@ -411,8 +417,10 @@ async fn only_operations_on_selected_prefixes_are_recorded() {
         })
         .await
         .unwrap();
+
     // Calls that access no keys are always recorded.
     let id = server.grant(0, 60).await;
+
     let records = log.records(server).await;
     let keys: Vec<_> = records
         .iter()
@@ -434,6 +442,7 @@ async fn snapshots_and_maintenance_are_recorded() {
     let log = Log::new();
     let server = TestMember::start(&[&log.flag()]).await;
     let revision = server.put("a", "1").await;
+
     let mut snapshot = server
         .maintenance()
         .snapshot(SnapshotRequest {})
@@ -441,19 +450,14 @@ async fn snapshots_and_maintenance_are_recorded() {
         .unwrap()
         .into_inner();
     while snapshot.message().await.unwrap().is_some() {}
-    server
-        .kv()
-        .compact(CompactionRequest {
-            revision,
-            physical: false,
-        })
-        .await
-        .unwrap();
+
+    server.kv().compact(compact_at(revision)).await.unwrap();
     server
         .lease()
         .lease_revoke(LeaseRevokeRequest { id: 0x1f })
         .await
         .unwrap_err();
+
     // This stream is open until the server stops.
     let renewals =
         futures::stream::iter([LeaseKeepAliveRequest { id: 1 }]).chain(futures::stream::pending());
@@ -464,7 +468,8 @@ async fn snapshots_and_maintenance_are_recorded() {
         .unwrap()
         .into_inner();
     renewed.message().await.unwrap().unwrap();
-    // These only read.
+
+    // These calls only read, so they aren't recorded.
     MaintenanceClient::new(server.channel())
         .status(StatusRequest {})
         .await
@@ -473,6 +478,7 @@ async fn snapshots_and_maintenance_are_recorded() {
         .member_list(MemberListRequest::default())
         .await
         .unwrap();
+
     let records = log.records(server).await;
     let methods: Vec<_> = records
         .iter()
@@ -500,6 +506,7 @@ async fn the_log_has_no_values_passwords_or_tokens() {
     let log = Log::new();
     let server = start_member(&[&log.flag(), "--audit-log-reads"]).await;
     let alice = log_in(server.channel(), "alice").await;
+
     let value = "a-secret-value";
     kv(&server, &alice)
         .put(PutRequest {
@@ -508,12 +515,10 @@ async fn the_log_has_no_values_passwords_or_tokens() {
         })
         .await
         .unwrap();
-    let txn = TxnRequest {
-        success: ops(vec![Op::RequestPut(put("a", value))]),
-        ..Default::default()
-    };
-    kv(&server, &alice).txn(txn).await.unwrap();
+    let write = txn(vec![Op::RequestPut(put("a", value))]);
+    kv(&server, &alice).txn(write).await.unwrap();
     kv(&server, &alice).range(get("a")).await.unwrap();
+
     let login = AuthenticateRequest {
         name: "alice".to_owned(),
         password: "a-wrong-password".to_owned(),
@@ -522,6 +527,7 @@ async fn the_log_has_no_values_passwords_or_tokens() {
         .authenticate(login)
         .await
         .unwrap_err();
+
     let calls = log.records(server).await.len();
     let text = fs::read_to_string(log.path()).unwrap();
     for secret in [value, "alice's", "root's", "a-wrong-password", &alice.0] {
@@ -544,6 +550,7 @@ async fn counter(server: &TestMember, name: &str) -> u64 {
 #[tokio::test(start_paused = true)]
 async fn a_stalled_disk_does_not_delay_writes() {
     const PUTS: usize = 1_000;
+
     let log = Log::new();
     let pipe = log.stall();
     let server = TestMember::start(&[&log.flag()]).await;
@@ -571,6 +578,15 @@ fn count_lines(pipe: File, text: String) -> JoinHandle<usize> {
     std::thread::spawn(move || lines.filter(|line| line.contains(&text)).count())
 }
 
+/// Reads the log up to the line that contains `end`, and counts the records of the key "padded".
+fn padded_puts_before(pipe: &mut BufReader<File>, end: &str) -> usize {
+    pipe.lines()
+        .map(Result::unwrap)
+        .take_while(|line| !line.contains(end))
+        .filter(|line| line.contains("padded"))
+        .count()
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_client_that_outruns_the_log_waits_alone() {
     let log = Log::new();
@@ -579,21 +595,15 @@ async fn a_client_that_outruns_the_log_waits_alone() {
     // The log's thread runs in real time.
     setup.config.audit.as_mut().unwrap().stuck_time = Duration::MAX;
     let server = setup.start().await;
-    // This line is longer than the pipe.
-    let success = ops((0..100)
-        .map(|key| Op::RequestPut(put(&format!("{key:01000}"), "")))
-        .collect());
-    server
-        .kv()
-        .txn(TxnRequest {
-            success,
-            ..Default::default()
-        })
-        .await
-        .unwrap();
+
+    // The record of this transaction is a line that doesn't fit into the pipe.
+    let puts = (0..100).map(|key| Op::RequestPut(put(&format!("{key:01000}"), "")));
+    server.kv().txn(txn(puts.collect())).await.unwrap();
+
     // Once that line has begun to arrive, the thread takes no more entries.
     pipe.skip_until(b'\n').unwrap();
     pipe.fill_buf().unwrap();
+
     let kv = server.kv();
     let mut served = 0;
     let waiting = loop {
@@ -607,46 +617,30 @@ async fn a_client_that_outruns_the_log_waits_alone() {
         assert!(served < 55, "all puts were served");
     };
     server.put("other", vec![0; 100_000]).await;
+
     // Reading on this thread keeps the paused clock from running ahead of the log.
-    let mut padded_before = |end: &str| {
-        let lines = (&mut pipe)
-            .lines()
-            .map(Result::unwrap)
-            .take_while(|line| !line.contains(end));
-        lines.filter(|line| line.contains("padded")).count()
-    };
-    assert_eq!(padded_before("other"), served);
+    assert_eq!(padded_puts_before(&mut pipe, "other"), served);
     waiting.await;
     server.stop().await;
-    assert_eq!(padded_before("closed"), 1);
+    assert_eq!(padded_puts_before(&mut pipe, "closed"), 1);
+}
+
+/// Returns a nested transaction that deletes 100 keys with this prefix.
+fn hundred_deletes(prefix: &str) -> Op {
+    let deletes = (0..100).map(|n| delete_op(&format!("{prefix}{n}")));
+    Op::RequestTxn(txn(deletes.collect()))
 }
 
 #[tokio::test(start_paused = true)]
 async fn every_key_of_a_transaction_is_identified() {
     let log = Log::new();
     let server = TestMember::start(&[&log.flag()]).await;
-    let delete = |key: String| {
-        Op::RequestDeleteRange(DeleteRangeRequest {
-            key: key.into(),
-            ..Default::default()
-        })
-    };
-    let txn = |requests| TxnRequest {
-        success: ops(requests),
-        ..Default::default()
-    };
-    let dummies = |outer| {
-        Op::RequestTxn(txn((0..100)
-            .map(|inner| delete(format!("{outer}/{inner}")))
-            .collect()))
-    };
+
     let long = "k".repeat(2_000);
-    let last = Op::RequestTxn(txn(vec![delete("victim".to_owned()), delete(long.clone())]));
-    server
-        .kv()
-        .txn(txn(vec![dummies(0), dummies(1), last]))
-        .await
-        .unwrap();
+    let last = Op::RequestTxn(txn(vec![delete_op("victim"), delete_op(&long)]));
+    let request = txn(vec![hundred_deletes("0/"), hundred_deletes("1/"), last]);
+    server.kv().txn(request).await.unwrap();
+
     let records = log.records(server).await;
     let cut = format!("{}%sha256:{:x}", &long[..1024], Sha256::digest(&long));
     let deleted = records[0]["delete"].as_array().unwrap();
@@ -664,7 +658,8 @@ async fn a_client_that_leaves_or_reads_no_response_is_recorded() {
         name: "jobs".into(),
         lease,
     };
-    let (owner, waiter) = (server.grant(1, 600).await, server.grant(2, 600).await);
+    let owner = server.grant(1, 600).await;
+    let waiter = server.grant(2, 600).await;
     let mut locks = LockClient::new(server.channel());
     locks.lock(lock(owner)).await.unwrap();
     timeout(Duration::from_secs(1), locks.lock(lock(waiter)))
@@ -700,35 +695,38 @@ async fn a_client_that_leaves_or_reads_no_response_is_recorded() {
 #[tokio::test(start_paused = true)]
 async fn a_flood_of_refusals_is_counted_and_hides_nobody_else() {
     const CALLS: usize = 1_000;
+
     let log = Log::new();
     let server = start_member(&[&log.flag(), "--audit-log-reads"]).await;
     let nobody = Token(String::new());
     let alice = log_in(server.channel(), "alice").await;
+
     let mut watching = watch(&server, &nobody, vec![("x", ""); CALLS]).await;
     let mut anonymous = kv(&server, &nobody);
     for _ in 0..CALLS {
         assert!(next(&mut watching).await.unwrap().canceled);
-        // This is invalid, which is noticed before the missing user.
+        // The server notices the empty key before the missing user.
         anonymous.put(put("", "")).await.unwrap_err();
     }
     drop(watching);
+
     refused(
         kv(&server, &alice).put(put("x", "")).await,
         EtcdError::PermissionDenied,
     );
+
     let records = after_set_up(log.records(server).await);
     assert!(fs::metadata(log.path()).unwrap().len() < 70 << 10);
+
     for method in ["/etcdserverpb.Watch/Watch", "/etcdserverpb.KV/Put"] {
-        let anonymous = records
+        let anonymous_calls: u64 = records
             .iter()
-            .filter(|record| record["method"] == method && record["user"].is_null());
-        assert_eq!(
-            anonymous
-                .map(|record| record["count"].as_u64().unwrap_or(1))
-                .sum::<u64>(),
-            CALLS as u64
-        );
+            .filter(|record| record["method"] == method && record["user"].is_null())
+            .map(|record| record["count"].as_u64().unwrap_or(1))
+            .sum();
+        assert_eq!(anonymous_calls, CALLS as u64);
     }
+
     assert!(
         records
             .iter()
@@ -740,17 +738,10 @@ async fn a_flood_of_refusals_is_counted_and_hides_nobody_else() {
 #[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 async fn a_required_log_refuses_writes_but_allows_repairs() {
     let server = TestMember::start(&["--audit-log=/dev/full", "--audit-log-required"]).await;
-    let txn = |request| TxnRequest {
-        success: ops(vec![request]),
-        ..Default::default()
-    };
+
     let refusals = [
         server.kv().put(put("a", "1")).await.unwrap_err(),
-        server
-            .kv()
-            .txn(txn(Op::RequestPut(put("a", "1"))))
-            .await
-            .unwrap_err(),
+        server.kv().txn(txn(vec![put_op("a")])).await.unwrap_err(),
         LockClient::new(server.channel())
             .lock(LockRequest {
                 name: "a".into(),
@@ -766,20 +757,11 @@ async fn a_required_log_refuses_writes_but_allows_repairs() {
         );
     }
     assert_eq!(server.revision(), 1);
+
     server.kv().range(get("a")).await.unwrap();
-    server
-        .kv()
-        .txn(txn(Op::RequestRange(get("a"))))
-        .await
-        .unwrap();
-    server
-        .kv()
-        .compact(CompactionRequest {
-            revision: 1,
-            physical: false,
-        })
-        .await
-        .unwrap();
+    let read = txn(vec![Op::RequestRange(get("a"))]);
+    server.kv().txn(read).await.unwrap();
+    server.kv().compact(compact_at(1)).await.unwrap();
     server.stop().await;
 }
 

@@ -4,7 +4,7 @@ use stentor_proto::EtcdError;
 use stentor_proto::authpb::Permission;
 use stentor_proto::authpb::permission::Type;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
-use stentor_proto::etcdserverpb::{AuthRoleGrantPermissionRequest, LeaseGrantRequest, PutRequest};
+use stentor_proto::etcdserverpb::{AuthRoleGrantPermissionRequest, LeaseGrantRequest};
 use stentor_proto::historypb::history_client::HistoryClient;
 use stentor_proto::historypb::{
     BrowseRequest, ChangesRequest, DiffRequest, RangeAtRequest, SearchRequest, VersionsRequest,
@@ -14,7 +14,7 @@ use stentor_proto::introspectionpb::{LeasesRequest, QueuesRequest};
 use tonic::Status;
 
 use super::{Calls, Token, auth, kv, log_in, start_member};
-use crate::harness::{TestMember, put, refused};
+use crate::harness::{TestMember, put, put_with_lease, refused};
 
 fn history(server: &TestMember, token: &Token) -> HistoryClient<Calls> {
     HistoryClient::with_interceptor(server.channel(), token.clone())
@@ -35,6 +35,7 @@ async fn read(
             }
         };
     }
+
     [
         history
             .versions(VersionsRequest {
@@ -56,38 +57,28 @@ async fn read(
     ]
 }
 
+fn is_denied(result: Result<(), Status>) -> bool {
+    let denied = Status::from(EtcdError::PermissionDenied);
+    result.is_err_and(|status| status.message() == denied.message())
+}
+
 #[tokio::test(start_paused = true)]
 async fn history_needs_permission_for_the_whole_range() {
     let server = start_member(&[]).await;
     let alice = log_in(server.channel(), "alice").await;
-    let denied = Status::from(EtcdError::PermissionDenied);
-    let is_denied = |result: Result<(), Status>| {
-        result.is_err_and(|status| status.message() == denied.message())
-    };
-    assert!(
-        read(history(&server, &alice), "b", "c")
-            .await
-            .iter()
-            .all(Result::is_ok)
-    );
-    assert_eq!(
-        read(history(&server, &alice), "c", "d")
-            .await
-            .map(is_denied),
-        [true; 5]
-    );
-    assert_eq!(
-        read(history(&server, &alice), "b", "d")
-            .await
-            .map(is_denied),
-        [false, true, true, true, false]
-    );
-    assert!(
-        read(history(&server, &Token(String::new())), "b", "c")
-            .await
-            .iter()
-            .all(Result::is_err)
-    );
+
+    let inside = read(history(&server, &alice), "b", "c").await;
+    assert!(inside.iter().all(Result::is_ok));
+
+    let outside = read(history(&server, &alice), "c", "d").await;
+    assert_eq!(outside.map(is_denied), [true; 5]);
+
+    // `Versions` and `Browse` don't take the end of the range.
+    let overlapping = read(history(&server, &alice), "b", "d").await;
+    assert_eq!(overlapping.map(is_denied), [false, true, true, true, false]);
+
+    let anonymous = read(history(&server, &Token(String::new())), "b", "c").await;
+    assert!(anonymous.iter().all(Result::is_err));
     server.stop().await;
 }
 
@@ -96,37 +87,30 @@ async fn versions_name_their_users_only_with_an_audit_log() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("audit.log");
     let flag = format!("--audit-log={}", path.display());
+
     for (flags, expected) in [
         (&[][..], ["", ""]),
         (&[&flag[..], "--audit-log-reads"][..], ["root", "alice"]),
     ] {
         let server = start_member(flags).await;
         for user in ["alice", "root"] {
-            kv(&server, &log_in(server.channel(), user).await)
-                .put(put("b", user))
-                .await
-                .unwrap();
+            let token = log_in(server.channel(), user).await;
+            kv(&server, &token).put(put("b", user)).await.unwrap();
         }
+
         let server = server.crash().await;
         let request = VersionsRequest {
             key: "b".into(),
             ..Default::default()
         };
-        let found = history(&server, &log_in(server.channel(), "alice").await)
-            .versions(request)
-            .await
-            .unwrap();
-        assert_eq!(
-            found
-                .get_ref()
-                .versions
-                .iter()
-                .map(|version| &version.user)
-                .collect::<Vec<_>>(),
-            expected
-        );
+        let alice = log_in(server.channel(), "alice").await;
+        let found = history(&server, &alice).versions(request).await.unwrap();
+        let versions = &found.get_ref().versions;
+        let users: Vec<_> = versions.iter().map(|version| &version.user).collect();
+        assert_eq!(users, expected);
         server.stop().await;
     }
+
     let log = std::fs::read_to_string(path).unwrap();
     assert!(
         log.lines()
@@ -139,6 +123,7 @@ async fn versions_name_their_users_only_with_an_audit_log() {
 async fn a_search_shows_nothing_of_keys_that_the_caller_may_not_read() {
     let server = start_member(&[]).await;
     let root = log_in(server.channel(), "root").await;
+
     for (kind, key, range_end) in [
         (Type::Read, "b", "d"),
         (Type::Write, "d", "e"),
@@ -158,15 +143,16 @@ async fn a_search_shows_nothing_of_keys_that_the_caller_may_not_read() {
             .await
             .unwrap();
     }
+
     for key in ["0", "a", "b", "c", "d", "e", "f", "f1"] {
         kv(&server, &root).put(put(key, "a secret")).await.unwrap();
     }
+
     let mut alice = history(&server, &log_in(server.channel(), "alice").await);
-    let (key, range_end, text) = ("\0".into(), "\0".into(), "SECRET".into());
     let request = SearchRequest {
-        key,
-        range_end,
-        text,
+        key: "\0".into(),
+        range_end: "\0".into(),
+        text: "SECRET".into(),
         in_values: true,
         limit: 3,
         ..Default::default()
@@ -187,35 +173,32 @@ async fn a_search_shows_nothing_of_keys_that_the_caller_may_not_read() {
         (&b"f"[..], 3, 1)
     );
     assert!(first.restricted && first.matches[0].excerpt == "a secret");
-    let second = alice
-        .search(SearchRequest {
-            key: first.next_key,
-            ..request.clone()
-        })
-        .await
-        .unwrap()
-        .into_inner();
+
+    let rest = SearchRequest {
+        key: first.next_key,
+        ..request.clone()
+    };
+    let second = alice.search(rest).await.unwrap().into_inner();
     assert_eq!((second.matches.len(), second.next_key.len()), (1, 0));
-    refused(
-        alice
-            .search(SearchRequest {
-                key: "g".into(),
-                ..request.clone()
-            })
-            .await,
-        EtcdError::PermissionDenied,
-    );
+
+    let forbidden = SearchRequest {
+        key: "g".into(),
+        ..request.clone()
+    };
+    refused(alice.search(forbidden).await, EtcdError::PermissionDenied);
     refused(
         history(&server, &Token(String::new()))
             .search(request.clone())
             .await,
         EtcdError::UserEmpty,
     );
+
+    let unlimited = SearchRequest {
+        limit: 0,
+        ..request
+    };
     let all = history(&server, &root)
-        .search(SearchRequest {
-            limit: 0,
-            ..request
-        })
+        .search(unlimited)
         .await
         .unwrap()
         .into_inner();
@@ -227,6 +210,7 @@ async fn a_search_shows_nothing_of_keys_that_the_caller_may_not_read() {
 async fn leases_and_locks_with_forbidden_keys_are_left_out() {
     let server = start_member(&[]).await;
     let root = log_in(server.channel(), "root").await;
+
     for (id, key) in [(1, "b/1"), (2, "x/2")] {
         let mut leases = LeaseClient::with_interceptor(server.channel(), root.clone());
         leases
@@ -234,13 +218,11 @@ async fn leases_and_locks_with_forbidden_keys_are_left_out() {
             .await
             .unwrap();
         kv(&server, &root)
-            .put(PutRequest {
-                lease: id,
-                ..put(key, "")
-            })
+            .put(put_with_lease(key, "", id))
             .await
             .unwrap();
     }
+
     for (token, count, restricted) in [
         (log_in(server.channel(), "alice").await, 1, true),
         (root, 2, false),
@@ -259,6 +241,7 @@ async fn leases_and_locks_with_forbidden_keys_are_left_out() {
             ),
             (count, count, restricted)
         );
+
         let queues = introspection
             .queues(QueuesRequest::default())
             .await
@@ -269,6 +252,7 @@ async fn leases_and_locks_with_forbidden_keys_are_left_out() {
             (count, restricted)
         );
     }
+
     let mut anonymous = IntrospectionClient::new(server.channel());
     refused(
         anonymous.leases(LeasesRequest::default()).await,

@@ -75,82 +75,95 @@ pub(crate) async fn time_to_log_in(channel: Channel, name: &str) -> Duration {
 /// Guesses the password of `root` with ten calls at a time, each for another claimed address, until the result is dropped.
 pub(crate) fn guess(server: &TestMember, host: u8) -> JoinSet<()> {
     let channel = channel_from(server, host);
-    let guesser = |number: u32| {
-        let mut auth = AuthClient::new(channel.clone());
-        async move {
-            for round in 0.. {
-                let password = format!("{host} {number} {round}");
-                let mut request = tonic::Request::new(AuthenticateRequest {
-                    name: "root".to_owned(),
-                    password,
-                });
-                request.metadata_mut().insert(
-                    "x-forwarded-for",
-                    format!("11.0.{number}.{round}").parse().unwrap(),
-                );
-                auth.authenticate(request).await.unwrap_err();
-            }
+    (0..10)
+        .map(|guesser| keep_guessing(channel.clone(), host, guesser))
+        .collect()
+}
+
+/// Tries new passwords for root without end, and claims to forward each attempt for another address.
+async fn keep_guessing(channel: Channel, host: u8, guesser: u32) {
+    let mut auth = AuthClient::new(channel);
+    for round in 0.. {
+        let mut request = tonic::Request::new(AuthenticateRequest {
+            name: "root".to_owned(),
+            password: format!("{host} {guesser} {round}"),
+        });
+        let address = format!("11.0.{guesser}.{round}").parse().unwrap();
+        request.metadata_mut().insert("x-forwarded-for", address);
+
+        auth.authenticate(request).await.unwrap_err();
+    }
+}
+
+fn new_user(name: &str, hashed: &str) -> AuthUserAddRequest {
+    AuthUserAddRequest {
+        name: name.to_owned(),
+        hashed_password: hashed.to_owned(),
+        ..Default::default()
+    }
+}
+
+fn alice_password(password: &str, hashed: &str) -> AuthUserChangePasswordRequest {
+    AuthUserChangePasswordRequest {
+        name: "alice".to_owned(),
+        password: password.to_owned(),
+        hashed_password: hashed.to_owned(),
+    }
+}
+
+/// Tries five passwords for a user, and returns those that work.
+async fn accepted_passwords(server: &TestMember, name: &str) -> Vec<&'static str> {
+    let mut accepted = Vec::new();
+    for password in ["", "\0", "alice's", "hashed", "plain"] {
+        if is_right(server.channel(), name, password).await {
+            accepted.push(password);
         }
-    };
-    (0..10).map(guesser).collect()
+    }
+    accepted
 }
 
 #[tokio::test(start_paused = true)]
 async fn hashed_passwords_are_used_and_missing_ones_match_nothing() {
     let server = start_member(&[]).await;
     let mut auth = auth(&server, &log_in(server.channel(), "root").await);
-    let add = |name: &str, hashed: &str| AuthUserAddRequest {
-        name: name.to_owned(),
-        hashed_password: hashed.to_owned(),
-        ..Default::default()
-    };
-    let change = |password: &str, hashed: &str| AuthUserChangePasswordRequest {
-        name: "alice".to_owned(),
-        password: password.to_owned(),
-        hashed_password: hashed.to_owned(),
-    };
-    let accepted = async |name: &str| {
-        let mut accepted = Vec::new();
-        for password in ["", "\0", "alice's", "hashed", "plain"] {
-            accepted.extend(
-                is_right(server.channel(), name, password)
-                    .await
-                    .then_some(password),
-            );
-        }
-        accepted
-    };
-    auth.user_change_password(change("", HASHED)).await.unwrap();
-    assert_eq!(accepted("alice").await, ["hashed"]);
-    auth.user_change_password(change("plain", HASHED))
+
+    auth.user_change_password(alice_password("", HASHED))
+        .await
+        .unwrap();
+    assert_eq!(accepted_passwords(&server, "alice").await, ["hashed"]);
+
+    auth.user_change_password(alice_password("plain", HASHED))
         .await
         .unwrap();
     for invalid in ["not base64", "bm90IGJjcnlwdA=="] {
         refused(
-            auth.user_change_password(change("", invalid)).await,
+            auth.user_change_password(alice_password("", invalid)).await,
             EtcdError::InvalidAuthMgmt,
         );
         refused(
-            auth.user_add(add("bob", invalid)).await,
+            auth.user_add(new_user("bob", invalid)).await,
             EtcdError::InvalidAuthMgmt,
         );
     }
-    assert_eq!(accepted("alice").await, ["plain"]);
-    auth.user_change_password(change("", "")).await.unwrap();
-    assert_eq!(accepted("alice").await, [""; 0]);
-    auth.user_add(add("bob", HASHED)).await.unwrap();
-    assert_eq!(accepted("bob").await, ["hashed"]);
-    auth.user_add(add("carol", "")).await.unwrap();
-    assert_eq!(accepted("carol").await, [""; 0]);
+    assert_eq!(accepted_passwords(&server, "alice").await, ["plain"]);
+
+    auth.user_change_password(alice_password("", ""))
+        .await
+        .unwrap();
+    assert_eq!(accepted_passwords(&server, "alice").await, [""; 0]);
+
+    auth.user_add(new_user("bob", HASHED)).await.unwrap();
+    assert_eq!(accepted_passwords(&server, "bob").await, ["hashed"]);
+    auth.user_add(new_user("carol", "")).await.unwrap();
+    assert_eq!(accepted_passwords(&server, "carol").await, [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_permission_of_an_unknown_type_grants_nothing() {
     let server = start_member(&[]).await;
-    let (root, alice) = (
-        log_in(server.channel(), "root").await,
-        log_in(server.channel(), "alice").await,
-    );
+    let root = log_in(server.channel(), "root").await;
+    let alice = log_in(server.channel(), "alice").await;
+
     let perm = Some(Permission {
         perm_type: 3,
         key: "x".into(),
@@ -164,6 +177,7 @@ async fn a_permission_of_an_unknown_type_grants_nothing() {
         .role_grant_permission(granted)
         .await
         .unwrap();
+
     refused(
         kv(&server, &alice).range(get("x")).await,
         EtcdError::PermissionDenied,
@@ -193,22 +207,18 @@ async fn a_remembered_password_is_not_revealed_to_a_guesser_that_does_not_wait()
 #[tokio::test(start_paused = true)]
 async fn wrong_passwords_lock_nobody_out_and_reveal_no_names() {
     let server = start_member(&[]).await;
+
     let mut times = Vec::new();
     for (host, name) in [(1, "root"), (2, "nobody")] {
         let begun = Instant::now();
         for number in 0..12 {
-            assert!(
-                !is_right(
-                    channel_from(&server, host),
-                    name,
-                    &format!("wrong {number}")
-                )
-                .await
-            );
+            let password = format!("wrong {number}");
+            assert!(!is_right(channel_from(&server, host), name, &password).await);
         }
         times.push(begun.elapsed().as_millis() / 100);
     }
     assert_eq!(times, [10, 10], "tenths of a second");
+
     assert!(time_to_log_in(channel_from(&server, 3), "root").await < AT_ONCE);
     assert!(time_to_log_in(channel_from(&server, 2), "root").await < Duration::from_secs(1));
 }
@@ -235,6 +245,7 @@ pub(crate) async fn old_passwords_delay_nobody(server: &TestMember) {
         sleep(Duration::from_secs(1)).await;
     }
     assert_eq!(metric(server, FAILED), 150);
+
     let change = AuthUserChangePasswordRequest {
         name: "alice".into(),
         password: "old".into(),
@@ -279,22 +290,22 @@ async fn many_right_passwords_from_one_address_are_not_delayed() {
 #[tokio::test(start_paused = true)]
 async fn guesses_in_json_count_against_the_same_address() {
     let server = start_member(&[]).await;
+
     for number in 0..10 {
         let body = format!(r#"{{"name":"user {number}","password":"wrong"}}"#);
         let head = "POST /v3/auth/authenticate HTTP/1.1\r\nHost: localhost\r\nConnection: close";
+        let request = format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         let mut pipe = server.pipe();
+        pipe.write_all(request.as_bytes()).await.unwrap();
+
         let mut response = String::new();
-        pipe.write_all(
-            format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
-        )
-        .await
-        .unwrap();
         pipe.read_to_string(&mut response).await.unwrap();
         assert!(
             response.contains(EtcdError::AuthFailed.text()),
             "{response}"
         );
     }
+
     assert!(time_to_log_in(channel_from(&server, 1), "root").await < AT_ONCE);
     assert!(time_to_log_in(server.channel(), "root").await > AT_ONCE);
 }

@@ -24,7 +24,7 @@ use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::{Status, Streaming};
 
 use super::{Token, auth, kv, log_in, revoke, start_member};
-use crate::harness::{TestMember, get, prefixed, put, refused};
+use crate::harness::{TestMember, get, prefixed, put, put_with_lease, refused};
 
 /// Checks that every call is refused with an error.
 macro_rules! all_refused {
@@ -37,6 +37,7 @@ macro_rules! all_refused {
 async fn administration_needs_the_role_root() {
     let server = start_member(&[]).await;
     let alice = log_in(server.channel(), "alice").await;
+
     for (token, error) in [
         (alice, EtcdError::PermissionDenied),
         (Token(String::new()), EtcdError::UserEmpty),
@@ -44,6 +45,7 @@ async fn administration_needs_the_role_root() {
         let mut maintenance = MaintenanceClient::with_interceptor(server.channel(), token.clone());
         let mut cluster = ClusterClient::with_interceptor(server.channel(), token.clone());
         let mut auth = auth(&server, &token);
+
         all_refused![error;
             kv(&server, &token).compact(CompactionRequest::default()),
             maintenance.alarm(AlarmRequest { action: 1, member_id: 1, alarm: 1 }),
@@ -68,6 +70,7 @@ async fn administration_needs_the_role_root() {
 async fn every_user_may_see_the_cluster_and_itself() {
     let server = start_member(&[]).await;
     let alice = log_in(server.channel(), "alice").await;
+
     let mut maintenance = MaintenanceClient::with_interceptor(server.channel(), alice.clone());
     maintenance.status(StatusRequest {}).await.unwrap();
     maintenance.alarm(AlarmRequest::default()).await.unwrap();
@@ -76,36 +79,23 @@ async fn every_user_may_see_the_cluster_and_itself() {
         .member_list(MemberListRequest::default())
         .await
         .unwrap();
+
     let mut auth = auth(&server, &alice);
-    let own = auth
-        .user_get(AuthUserGetRequest {
-            name: "alice".to_owned(),
-        })
-        .await
-        .unwrap()
-        .into_inner();
+    let request = AuthUserGetRequest {
+        name: "alice".to_owned(),
+    };
+    let own = auth.user_get(request).await.unwrap().into_inner();
     assert_eq!(own.roles, ["app"]);
-    assert_eq!(
-        auth.role_get(AuthRoleGetRequest {
-            role: "app".to_owned()
-        })
-        .await
-        .unwrap()
-        .into_inner()
-        .perm
-        .len(),
-        1
-    );
+    let request = AuthRoleGetRequest {
+        role: "app".to_owned(),
+    };
+    let role = auth.role_get(request).await.unwrap().into_inner();
+    assert_eq!(role.perm.len(), 1);
+
     // Clients without a token can find out that they need one.
     let mut anonymous = super::auth(&server, &Token(String::new()));
-    assert!(
-        anonymous
-            .auth_status(AuthStatusRequest {})
-            .await
-            .unwrap()
-            .into_inner()
-            .enabled
-    );
+    let status = anonymous.auth_status(AuthStatusRequest {}).await.unwrap();
+    assert!(status.get_ref().enabled);
     refused(
         server.maintenance().status(StatusRequest {}).await,
         EtcdError::UserEmpty,
@@ -115,10 +105,9 @@ async fn every_user_may_see_the_cluster_and_itself() {
 #[tokio::test(start_paused = true)]
 async fn leases_need_permission_for_their_keys() {
     let server = start_member(&[]).await;
-    let (root, alice) = (
-        log_in(server.channel(), "root").await,
-        log_in(server.channel(), "alice").await,
-    );
+    let root = log_in(server.channel(), "root").await;
+    let alice = log_in(server.channel(), "alice").await;
+
     let mut lease = LeaseClient::with_interceptor(server.channel(), alice.clone());
     for id in [1, 2] {
         lease
@@ -127,31 +116,27 @@ async fn leases_need_permission_for_their_keys() {
             .unwrap();
     }
     kv(&server, &alice)
-        .put(PutRequest {
-            lease: 1,
-            ..put("a", "1")
-        })
+        .put(put_with_lease("a", "1", 1))
         .await
         .unwrap();
     kv(&server, &root)
-        .put(PutRequest {
-            lease: 2,
-            ..put("secret", "1")
-        })
+        .put(put_with_lease("secret", "1", 2))
         .await
         .unwrap();
+
     refused(
-        kv(&server, &alice)
-            .put(PutRequest {
-                lease: 2,
-                ..put("a", "1")
-            })
-            .await,
+        kv(&server, &alice).put(put_with_lease("a", "1", 2)).await,
         EtcdError::PermissionDenied,
     );
-    let time = |id, keys| LeaseTimeToLiveRequest { id, keys };
-    lease.lease_time_to_live(time(1, true)).await.unwrap();
-    lease.lease_time_to_live(time(2, false)).await.unwrap();
+    lease
+        .lease_time_to_live(LeaseTimeToLiveRequest { id: 1, keys: true })
+        .await
+        .unwrap();
+    lease
+        .lease_time_to_live(LeaseTimeToLiveRequest { id: 2, keys: false })
+        .await
+        .unwrap();
+
     let renewals = stream! {
         for id in [1, 2] {
             yield LeaseKeepAliveRequest { id };
@@ -162,8 +147,9 @@ async fn leases_need_permission_for_their_keys() {
     assert_eq!(renewed.message().await.unwrap().unwrap().ttl, 60);
     let renewal = renewed.message().await.unwrap_err();
     assert_eq!(renewal.message(), EtcdError::PermissionDenied.text());
+
     all_refused![EtcdError::PermissionDenied;
-        lease.lease_time_to_live(time(2, true)),
+        lease.lease_time_to_live(LeaseTimeToLiveRequest { id: 2, keys: true }),
         lease.lease_leases(LeaseLeasesRequest {}),
         lease.lease_revoke(LeaseRevokeRequest { id: 2 }),
     ];
@@ -178,6 +164,7 @@ async fn keys_need_permission() {
     let server = start_member(&[]).await;
     let alice = log_in(server.channel(), "alice").await;
     let mut kv = kv(&server, &alice);
+
     kv.put(PutRequest {
         prev_kv: true,
         ..put("b", "1")
@@ -191,6 +178,7 @@ async fn keys_need_permission() {
     .await
     .unwrap();
     kv.range_stream(prefixed("a")).await.unwrap();
+
     all_refused![EtcdError::PermissionDenied;
         kv.put(put("c", "1")),
         kv.range(RangeRequest { range_end: "c\0".into(), ..get("a") }),
@@ -198,6 +186,7 @@ async fn keys_need_permission() {
         kv.range(RangeRequest { serializable: true, ..get("c") }),
         kv.range_stream(prefixed("c")),
     ];
+
     // The server refuses large reads as well, which it serves on another thread.
     let root = log_in(server.channel(), "root").await;
     for n in 0..100 {
@@ -245,6 +234,7 @@ async fn refused_watchers_learn_the_reason() {
     let server = start_member(&[]).await;
     let alice = log_in(server.channel(), "alice").await;
     let invalid = Token("abcdefghijklmnop.1".to_owned());
+
     for (token, reason) in [
         (invalid, EtcdError::InvalidAuthToken),
         (Token(String::new()), EtcdError::UserEmpty),
@@ -259,6 +249,7 @@ async fn refused_watchers_learn_the_reason() {
         );
         assert_eq!(response.cancel_reason, grpc_text(reason));
     }
+
     // The stream's other watchers continue.
     let mut watching = watch(&server, &alice, vec![("x", ""), ("a", "")]).await;
     assert!(
@@ -272,24 +263,32 @@ async fn refused_watchers_learn_the_reason() {
 #[tokio::test(start_paused = true)]
 async fn a_watcher_gets_no_event_after_its_permission_was_revoked() {
     let server = start_member(&[]).await;
-    let (root, alice) = (
-        log_in(server.channel(), "root").await,
-        log_in(server.channel(), "alice").await,
-    );
+    let root = log_in(server.channel(), "root").await;
+    let alice = log_in(server.channel(), "alice").await;
+
     let mut watching = watch(&server, &alice, vec![("a", "")]).await;
     let mut other = watch(&server, &root, vec![("a", "")]).await;
     assert!(next(&mut watching).await.unwrap().created && next(&mut other).await.unwrap().created);
     kv(&server, &alice).put(put("a", "1")).await.unwrap();
     assert_eq!(next(&mut watching).await.unwrap().events.len(), 1);
+
     revoke(&server, &root).await;
     let canceled = next(&mut watching).await.unwrap();
     assert_eq!(
         (canceled.canceled, canceled.cancel_reason),
         (true, grpc_text(EtcdError::PermissionDenied))
     );
+
     kv(&server, &root).put(put("a", "2")).await.unwrap();
     for _ in 0..2 {
         assert_eq!(next(&mut other).await.unwrap().events.len(), 1);
+    }
+}
+
+fn lock_request(name: &str) -> LockRequest {
+    LockRequest {
+        name: name.to_owned().into(),
+        lease: 0,
     }
 }
 
@@ -298,16 +297,19 @@ async fn a_watcher_gets_no_event_after_its_permission_was_revoked() {
 async fn locks_and_elections_need_permission_for_their_keys() {
     let server = start_member(&[]).await;
     let alice = log_in(server.channel(), "alice").await;
+
     let mut locks = LockClient::with_interceptor(server.channel(), alice.clone());
-    let lock = |name: &str| LockRequest {
-        name: name.to_owned().into(),
-        lease: 0,
-    };
-    let key = locks.lock(lock("a")).await.unwrap().into_inner().key;
+    let key = locks
+        .lock(lock_request("a"))
+        .await
+        .unwrap()
+        .into_inner()
+        .key;
     locks.unlock(UnlockRequest { key }).await.unwrap();
+
     let mut elections = ElectionClient::with_interceptor(server.channel(), alice);
     for refusal in [
-        locks.lock(lock("x")).await.map(drop),
+        locks.lock(lock_request("x")).await.map(drop),
         locks
             .unlock(UnlockRequest { key: "x/1".into() })
             .await

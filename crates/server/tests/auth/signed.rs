@@ -77,18 +77,21 @@ async fn tokens_follow_a_corrected_clock_at_once() {
         "--auth-token=jwt,sign-method=HS256,priv-key={},ttl=5m",
         file.path().display()
     );
+
     let offset_ms = Arc::new(AtomicI64::new(20 * 365 * 86_400_000));
     let server = Setup::new(&["--bcrypt-cost=4", &flag])
         .with_clock_offset(offset_ms.clone())
         .start()
         .await;
     set_up(server.channel()).await;
+
     offset_ms.store(0, Ordering::Relaxed);
     let own = log_in(server.channel(), "alice").await;
     let from_elsewhere = log_in(start_signing("HS256", "a secret").await.channel(), "alice").await;
     for token in [&own, &from_elsewhere] {
         kv(&server, token).range(get("a")).await.unwrap();
     }
+
     sleep(Duration::from_secs(301)).await;
     refused(
         kv(&server, &own).range(get("a")).await,
@@ -115,6 +118,7 @@ async fn an_expired_token_starts_nothing_on_open_streams() {
     let server = start_signing("HS256", "a secret").await;
     let alice = log_in(server.channel(), "alice").await;
     let mut watching = Watching::open_as(server.channel(), &alice).await;
+
     let mut leases = LeaseClient::with_interceptor(server.channel(), alice);
     let id = leases
         .lease_grant(LeaseGrantRequest { id: 0, ttl: 600 })

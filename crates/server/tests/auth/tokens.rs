@@ -39,6 +39,7 @@ async fn failed_logins_reveal_nothing_and_are_counted() {
         ..Default::default()
     };
     auth(&server, &root).user_add(by_certificate).await.unwrap();
+
     for (name, password) in [
         ("alice", "wrong"),
         ("alice", ""),
@@ -53,6 +54,7 @@ async fn failed_logins_reveal_nothing_and_are_counted() {
             "{name} {password}"
         );
     }
+
     let metrics = server.http("/metrics").await;
     assert!(
         metrics.contains("stentor_failed_logins_total 5"),
@@ -80,10 +82,9 @@ async fn tokens_expire_when_they_are_not_used() {
 #[tokio::test(start_paused = true)]
 async fn changes_of_users_and_roles_leave_other_tokens_valid() {
     let server = start_member(&[]).await;
-    let (root, alice) = (
-        log_in(server.channel(), "root").await,
-        log_in(server.channel(), "alice").await,
-    );
+    let root = log_in(server.channel(), "root").await;
+    let alice = log_in(server.channel(), "alice").await;
+
     let new = AuthUserAddRequest {
         name: "bob".to_owned(),
         password: "bob's".to_owned(),
@@ -91,6 +92,7 @@ async fn changes_of_users_and_roles_leave_other_tokens_valid() {
     };
     auth(&server, &root).user_add(new).await.unwrap();
     let bob = log_in(server.channel(), "bob").await;
+
     let password = AuthUserChangePasswordRequest {
         name: "bob".to_owned(),
         password: "bob's new one".to_owned(),
@@ -105,12 +107,14 @@ async fn changes_of_users_and_roles_leave_other_tokens_valid() {
         EtcdError::InvalidAuthToken,
     );
     kv(&server, &alice).put(put("a", "1")).await.unwrap();
+
     // New permissions apply to the same token.
     revoke(&server, &root).await;
     refused(
         kv(&server, &alice).put(put("a", "1")).await,
         EtcdError::PermissionDenied,
     );
+
     auth(&server, &root)
         .user_delete(AuthUserDeleteRequest {
             name: "alice".to_owned(),
@@ -131,19 +135,16 @@ async fn disabling_authentication_ends_all_tokens() {
         .auth_disable(AuthDisableRequest {})
         .await
         .unwrap();
+
     // Tokens are ignored, and logins fail.
     server.kv().put(put("z", "1")).await.unwrap();
     kv(&server, &Token("invalid".to_owned()))
         .put(put("z", "1"))
         .await
         .unwrap();
-    assert_eq!(
-        attempt(&server, "root", "root's")
-            .await
-            .unwrap_err()
-            .message(),
-        EtcdError::AuthNotEnabled.text()
-    );
+    let refusal = attempt(&server, "root", "root's").await.unwrap_err();
+    assert_eq!(refusal.message(), EtcdError::AuthNotEnabled.text());
+
     AuthClient::new(server.channel())
         .auth_enable(AuthEnableRequest {})
         .await

@@ -1,7 +1,7 @@
 //! Watchers and waiting calls outlive their token, but not their user or its permissions.
 
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::{AuthDisableRequest, AuthEnableRequest, DeleteRangeRequest};
+use stentor_proto::etcdserverpb::{AuthDisableRequest, AuthEnableRequest};
 use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
 use stentor_proto::introspectionpb::read_access_request::Range;
 use stentor_proto::introspectionpb::{Account, ReadAccessRequest};
@@ -11,7 +11,7 @@ use stentor_proto::v3lockpb::lock_client::LockClient;
 use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
 
 use super::{Token, auth, kv, log_in, revoke, set_password, start_member};
-use crate::harness::{TestMember, get, put, refused, until};
+use crate::harness::{TestMember, delete, get, put, refused, until};
 use crate::watch::client::{Watching, key, metric};
 
 /// Returns a member, and the tokens of `root` and `alice`.
@@ -88,10 +88,7 @@ async fn an_observer_outlives_its_password_but_not_its_permission() {
         elections.observe(election).await,
         EtcdError::InvalidAuthToken,
     );
-    let resign = DeleteRangeRequest {
-        key: "a/1".into(),
-        ..Default::default()
-    };
+    let resign = delete("a/1");
     kv(&server, &root).delete_range(resign).await.unwrap();
     let leader = leaders.message().await.unwrap().unwrap();
     assert_eq!(leader.kv.unwrap().key, "a/2");

@@ -68,6 +68,7 @@ impl Attacker<'_> {
             term,
             ..message
         };
+
         let first = MessagesRequest {
             sender: self.sender(message.from, to),
             ..Default::default()
@@ -79,6 +80,7 @@ impl Attacker<'_> {
                 ..Default::default()
             },
         ];
+
         let mut responses = self
             .client(to)
             .messages(tokio_stream::iter(requests))
@@ -93,6 +95,22 @@ impl Attacker<'_> {
     }
 }
 
+fn message_of(kind: u32) -> RaftMessage {
+    RaftMessage {
+        kind,
+        ..RaftMessage::default()
+    }
+}
+
+fn raft_entry(data: &'static str, index: u64, term: u64) -> RaftEntry {
+    RaftEntry {
+        data: data.into(),
+        index,
+        term,
+        ..RaftEntry::default()
+    }
+}
+
 /// Without these checks, a few such messages would stop every member, and again at each start.
 #[tokio::test(start_paused = true)]
 async fn forged_messages_do_not_stop_members() {
@@ -100,38 +118,30 @@ async fn forged_messages_do_not_stop_members() {
     cluster.put(1, "k", "before").await.unwrap();
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let attacker = Attacker::new(&cluster).await;
-    let of = |kind| RaftMessage {
-        kind,
-        ..RaftMessage::default()
-    };
-    let entry = |data: &'static str, index, term| RaftEntry {
-        data: data.into(),
-        index,
-        term,
-        ..RaftEntry::default()
-    };
+
     let far = 1 << 40;
     for to in 1..=3 {
         // Followers receive these messages from their leader, and the leader receives them from a follower.
         let from = if to == leader { leader % 3 + 1 } else { leader };
         let last_term = RaftMessage {
             term: u64::MAX,
-            ..of(HEARTBEAT)
+            ..message_of(HEARTBEAT)
         };
         let commit = RaftMessage {
             commit: far,
-            ..of(HEARTBEAT)
+            ..message_of(HEARTBEAT)
         };
         let gap = RaftMessage {
             index: far,
             log_term: 1,
-            entries: vec![entry("", far + 7, 1)],
-            ..of(APPEND)
+            entries: vec![raft_entry("", far + 7, 1)],
+            ..message_of(APPEND)
         };
         let no_entry = RaftMessage {
-            entries: vec![entry("no entry", 0, 0)],
-            ..of(PROPOSE)
+            entries: vec![raft_entry("no entry", 0, 0)],
+            ..message_of(PROPOSE)
         };
+
         for (message, reason) in [
             (last_term, "term"),
             (commit, if to == leader { "not_leader" } else { "commit" }),
@@ -144,15 +154,16 @@ async fn forged_messages_do_not_stop_members() {
                 },
             ),
             (no_entry, "entry"),
-            (of(TRANSFER_LEADER), "kind"),
-            (of(SNAPSHOT), "address"),
-            (of(99), "unreadable"),
+            (message_of(TRANSFER_LEADER), "kind"),
+            (message_of(SNAPSHOT), "address"),
+            (message_of(99), "unreadable"),
         ] {
             let before = attacker.rejected(to, reason);
             attacker.say(from, to, message).await.unwrap();
             until(|| attacker.rejected(to, reason) > before).await;
         }
     }
+
     assert_eq!(
         cluster.until_leader(&[1, 2, 3]).await,
         leader,
@@ -161,6 +172,7 @@ async fn forged_messages_do_not_stop_members() {
     for number in 1..=3 {
         cluster.put(number, "k", "after").await.unwrap();
     }
+
     for number in 1..=3 {
         cluster.kill(number).await;
         cluster.restart(number).await;
@@ -179,6 +191,7 @@ async fn forged_claims_of_lost_data_take_no_member_down() {
     let victim = leader % 3 + 1;
     let other = (leader + 1) % 3 + 1;
     let attacker = Attacker::new(&cluster).await;
+
     let ahead = Some(LogMark {
         term: 1,
         index: 1 << 40,
@@ -193,32 +206,22 @@ async fn forged_claims_of_lost_data_take_no_member_down() {
         sender: attacker.sender(cluster.id(other), leader),
         log,
     };
-    assert!(
-        attacker
-            .client(leader)
-            .compare_logs(claim)
-            .await
-            .unwrap()
-            .into_inner()
-            .conflicts
-    );
+    let compared = attacker.client(leader).compare_logs(claim).await.unwrap();
+    assert!(compared.get_ref().conflicts);
+
     let rejoin = RejoinRequest {
         sender: attacker.sender(cluster.id(victim), leader),
     };
     let mut client = attacker.client(leader);
-    assert!(
-        client
-            .rejoin(rejoin)
-            .await
-            .unwrap_err()
-            .message()
-            .contains("still running")
-    );
+    let refusal = client.rejoin(rejoin).await.unwrap_err();
+    assert!(refusal.message().contains("still running"));
+
     // For a member that is down, the request can't be told from a real one.
     cluster.stop(victim).await;
     while client.rejoin(rejoin).await.is_err() {
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
+
     cluster.restart(victim).await;
     cluster.put(victim, "k", "v").await.unwrap();
     cluster.kill(leader).await;
@@ -231,6 +234,7 @@ async fn the_peer_port_serves_only_members() {
     let cluster = TestCluster::start(3, &[]).await;
     let attacker = Attacker::new(&cluster).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
+
     for stranger in [7, 0, cluster.id(leader)] {
         let sender = attacker.sender(stranger, leader);
         let mut client = attacker.client(leader);
@@ -242,6 +246,7 @@ async fn the_peer_port_serves_only_members() {
             sender,
             ..SnapshotRequest::default()
         }]);
+
         let refusals = [
             client.messages(stream).await.map(drop),
             client.snapshot(store).await.map(drop),
@@ -271,6 +276,7 @@ async fn the_peer_port_serves_only_members() {
             );
         }
     }
+
     assert_eq!(attacker.rejected(leader, "sender"), 12.0);
 }
 
@@ -281,11 +287,11 @@ async fn invalid_snapshots_are_rejected_before_their_transfer() {
     let attacker = Attacker::new(&cluster).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let to = leader % 3 + 1;
-    let all = |number| cluster.id(number);
+
     let possible = RaftSnapshot {
         term: 1,
         index: 1 << 20,
-        voters: [1, 2, 3].map(all).to_vec(),
+        voters: [1, 2, 3].map(|number| cluster.id(number)).to_vec(),
         learners: Vec::new(),
     };
     for snapshot in [
@@ -298,12 +304,12 @@ async fn invalid_snapshots_are_rejected_before_their_transfer() {
             ..possible.clone()
         },
         RaftSnapshot {
-            voters: vec![all(leader)],
+            voters: vec![cluster.id(leader)],
             ..possible
         },
     ] {
-        let from = all(leader);
-        let receiver = all(to);
+        let from = cluster.id(leader);
+        let receiver = cluster.id(to);
         let term = attacker.term;
         let message = RaftMessage {
             kind: SNAPSHOT,
@@ -318,11 +324,13 @@ async fn invalid_snapshots_are_rejected_before_their_transfer() {
             message: Some(message),
             ..Default::default()
         };
+
         // The stream remains open, as if the store were to follow.
         let requests =
             tokio_stream::StreamExt::chain(tokio_stream::iter([first]), tokio_stream::pending());
         let refusal = attacker.client(to).snapshot(requests).await.unwrap_err();
         assert_eq!(refusal.code(), Code::InvalidArgument, "{refusal:?}");
     }
+
     assert_eq!(attacker.rejected(to, "snapshot"), 3.0);
 }

@@ -27,6 +27,7 @@ async fn tokens_and_permissions_apply_on_every_member_at_once() {
     set_up(cluster.channel(leader)).await;
     let root = log_in(cluster.channel(leader), "root").await;
     let mut auth = AuthClient::with_interceptor(cluster.channel(leader), root);
+
     for round in 0..10 {
         for member in 1..=3 {
             let name = format!("user{round}{member}");
@@ -41,6 +42,7 @@ async fn tokens_and_permissions_apply_on_every_member_at_once() {
                 role: "app".to_owned(),
             };
             auth.user_grant_role(role).await.unwrap();
+
             let token = log_in(cluster.channel(member), &name).await;
             for other in [1, 2, 3] {
                 kv(&cluster, other, &token)
@@ -48,6 +50,7 @@ async fn tokens_and_permissions_apply_on_every_member_at_once() {
                     .await
                     .unwrap();
             }
+
             let key = format!("x{name}");
             let perm = Permission {
                 perm_type: Type::Write.into(),
@@ -79,18 +82,21 @@ async fn a_member_that_received_the_store_has_the_permissions() {
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let lagging = leader % 3 + 1;
     let others = cluster.others(lagging);
+
     cluster.network.set_reachable(lagging, &others, false);
-    let has = cluster.member(lagging).node.view().applied().index;
+    let applied = cluster.member(lagging).node.view().applied().index;
     set_up(cluster.channel(leader)).await;
     let alice = log_in(cluster.channel(leader), "alice").await;
-    until(|| cluster.member(leader).node.leadership.log_start() > has).await;
+    until(|| cluster.member(leader).node.leadership.log_start() > applied).await;
     cluster.network.set_reachable(lagging, &others, true);
     cluster.until_caught_up(lagging, leader).await;
+
     // The lagging member has not seen the login, whose entry is gone. The client logs in again.
     refused(
         kv(&cluster, lagging, &alice).range(get("a")).await,
         EtcdError::InvalidAuthToken,
     );
+
     let alice = log_in(cluster.channel(lagging), "alice").await;
     kv(&cluster, lagging, &alice).range(get("a")).await.unwrap();
     refused(

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::engine::{
-    Batch, Blob, BlobWriter, DamageSignal, Durability, Engine, EngineError, Family, Op, Read, Scan,
-    Sizes,
+    Batch, BatchOp, Blob, BlobWriter, DamageSignal, Durability, Engine, EngineError, Family, Read,
+    Scan, Sizes,
 };
 use stentor_node::Received;
 
@@ -48,7 +48,7 @@ impl Backlog {
 
 impl Way {
     fn take(&self, batch: &Batch) {
-        if !matches!(batch.ops().next(), Some(Op::Put(Family::History, ..))) {
+        if !matches!(batch.ops().next(), Some(BatchOp::Put(Family::History, ..))) {
             return;
         }
         let written = self

@@ -6,21 +6,19 @@ use stentor_harness::in_process::{TestCluster, TestMember, until_within};
 use stentor_harness::requests::prefixed;
 use stentor_mvcc::ChangeId;
 use stentor_mvcc::engine::Family;
-use stentor_state::{Alarm, AlarmKind, Store};
+use stentor_state::{Alarm, AlarmKind, StateStore};
 
 use stentor_node::{Damage, InitialCheckError, Integrity};
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use stentor_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, MemberRemoveRequest, RangeRequest,
-};
+use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, MemberRemoveRequest, RangeRequest};
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{Empty, Lineage, MessagesRequest, PeerCall, Sender, peer_call};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
 use tokio::time::sleep;
 
-use crate::harness::{compact, put, quick_or_full, refused, until};
+use crate::harness::{compact, compact_at, put, quick_or_full, refused, until};
 use crate::watch::client::{Watching, everything, from};
 
 const PERIOD: Duration = Duration::from_secs(5);
@@ -39,14 +37,21 @@ fn alarms(cluster: &TestCluster, number: usize) -> Vec<u64> {
     corrupt.map(|Alarm { member_id, .. }| member_id).collect()
 }
 
-/// Returns the numbers of comparisons by result: all equal, incomplete, and different.
-fn compared(cluster: &TestCluster, number: usize) -> [u64; 3] {
+/// Numbers of comparisons between the members, by their result.
+#[derive(Debug, Default, PartialEq)]
+struct Comparisons {
+    equal: u64,
+    incomplete: u64,
+    different: u64,
+}
+
+fn compared(cluster: &TestCluster, number: usize) -> Comparisons {
     let metrics = &cluster.metrics(number).node.corruption;
-    [
-        metrics.equal.get(),
-        metrics.incomplete.get(),
-        metrics.different.get(),
-    ]
+    Comparisons {
+        equal: metrics.equal.get(),
+        incomplete: metrics.incomplete.get(),
+        different: metrics.different.get(),
+    }
 }
 
 async fn disarm(cluster: &TestCluster, number: usize, member_id: u64) {
@@ -64,7 +69,7 @@ async fn disarm(cluster: &TestCluster, number: usize, member_id: u64) {
 }
 
 /// Creates a revision that only this store has.
-fn write_alone(store: &Store) {
+fn write_alone(store: &StateStore) {
     let entry = LogEntry {
         op: Some(Op::Put(put("k-alone", "v"))),
         ..LogEntry::default()
@@ -143,25 +148,14 @@ async fn a_member_that_diverges_stops_serving_within_a_second() {
 async fn a_starting_member_is_compared_before_it_serves() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let victim = cluster.until_leader(&[1, 2, 3]).await % 3 + 1;
+
     cluster.stop(victim).await;
-    write_alone(
-        &Store::open_shared(
-            cluster.disks(victim).storage().unwrap().engine,
-            Default::default(),
-        )
-        .unwrap(),
-    );
+    let engine = cluster.disks(victim).storage().unwrap().engine;
+    write_alone(&StateStore::open_shared(engine, Default::default()).unwrap());
+
     cluster.restart(victim).await;
-    assert!(
-        cluster
-            .member(victim)
-            .node
-            .leadership
-            .caught_up()
-            .await
-            .is_err()
-            && has_diverged(&cluster, victim)
-    );
+    let caught_up = cluster.member(victim).node.leadership.caught_up().await;
+    assert!(caught_up.is_err() && has_diverged(&cluster, victim));
 }
 
 #[tokio::test(start_paused = true)]
@@ -186,6 +180,7 @@ async fn removing_one_of_two_members_ends_their_dispute() {
     let cluster = TestCluster::start(2, &[]).await;
     let leader = cluster.until_leader(&[1, 2]).await;
     let trusted = 3 - leader;
+
     diverge(&cluster, leader).await;
     until(|| {
         [1, 2]
@@ -193,6 +188,7 @@ async fn removing_one_of_two_members_ends_their_dispute() {
             .all(|number| integrity(&cluster, *number).is_disputed())
     })
     .await;
+
     cluster
         .membership(trusted)
         .member_remove(MemberRemoveRequest {
@@ -209,6 +205,7 @@ async fn removing_one_of_two_members_ends_their_dispute() {
 async fn forged_claims_of_a_difference_stop_nobody() {
     let cluster = TestCluster::start(3, &[]).await;
     cluster.put(1, "k", "v").await.unwrap();
+
     let node = &cluster.member(1).node;
     let lineage = Some(Lineage {
         id: node.view().lineage().id,
@@ -235,6 +232,7 @@ async fn forged_claims_of_a_difference_stop_nobody() {
             },
             claim,
         ]);
+
         let mut client = PeerClient::new(cluster.peer_channel(99, 1));
         client
             .messages(requests)
@@ -252,6 +250,7 @@ async fn forged_claims_of_a_difference_stop_nobody() {
             .await
             .unwrap();
     }
+
     sleep(PERIOD).await;
     assert!(serves(&cluster, 1).await);
 }
@@ -264,12 +263,14 @@ async fn an_idle_leader_that_cannot_send_its_store_steps_down() {
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let behind = leader % 3 + 1;
     let intact = (leader + 1) % 3 + 1;
+
     cluster.stop(behind).await;
     let first = cluster.put(leader, "k", "v").await.unwrap();
     while cluster.member(leader).node.leadership.log_start() < 20 {
         cluster.put(leader, "k", "v").await.unwrap();
         sleep(Duration::from_millis(20)).await;
     }
+
     cluster
         .disks(leader)
         .engine()
@@ -279,6 +280,7 @@ async fn an_idle_leader_that_cannot_send_its_store_steps_down() {
         integrity(&cluster, leader).damaged().await,
         Damage::Store(_)
     ));
+
     assert_eq!(cluster.until_leader(&[behind, intact]).await, intact);
     cluster.until_caught_up(behind, intact).await;
     only_this_is_repaired(&mut cluster, leader).await;
@@ -358,13 +360,15 @@ async fn different_hashes_without_a_majority_raise_the_alarm() {
 #[tokio::test(start_paused = true)]
 async fn equal_members_never_raise_the_corrupt_alarm() {
     let mut cluster = TestCluster::start(3, &[&[NEWEST][..], &COMPACTED].concat()).await;
+
     let mut equal = 0;
     let mut revision = 0;
     let (rounds, pause_ms) = quick_or_full((4, 250), (12, 10));
     for round in 0..rounds {
         let leader = cluster.until_leader(&[1, 2, 3]).await;
-        let [before, ..] = compared(&cluster, leader);
+        let before = compared(&cluster, leader).equal;
         let begun = tokio::time::Instant::now();
+
         // Comparisons run concurrently with writes and compactions. Some of them are lost with a leader.
         while begun.elapsed() < 3 * PERIOD {
             for number in [1, 2, 3] {
@@ -373,20 +377,21 @@ async fn equal_members_never_raise_the_corrupt_alarm() {
                     .await
                     .unwrap_or(revision);
             }
-            let compact = CompactionRequest {
-                revision: revision - 2,
-                physical: false,
-            };
-            let _ = cluster.kv(leader % 3 + 1).compact(compact).await;
+            let _ = cluster
+                .kv(leader % 3 + 1)
+                .compact(compact_at(revision - 2))
+                .await;
             sleep(Duration::from_millis(pause_ms)).await;
         }
-        equal += compared(&cluster, leader)[0] - before;
-        assert_eq!(compared(&cluster, leader)[2], 0, "in round {round}");
+
+        equal += compared(&cluster, leader).equal - before;
+        assert_eq!(compared(&cluster, leader).different, 0, "in round {round}");
         if round % 3 == 2 {
             cluster.kill(leader).await;
             cluster.restart(leader).await;
         }
     }
+
     assert!(equal >= rounds, "{equal} comparisons");
     for number in [1, 2, 3] {
         assert_eq!(alarms(&cluster, number), [0; 0]);
@@ -395,59 +400,64 @@ async fn equal_members_never_raise_the_corrupt_alarm() {
 
 #[tokio::test(start_paused = true)]
 async fn lagging_members_are_not_considered_corrupt() {
-    let mut cluster = TestCluster::start(
-        3,
-        &[
-            &[
-                NEWEST,
-                "--snapshot-count=10",
-                "--snapshot-catchup-entries=10",
-            ][..],
-            &COMPACTED,
-        ]
-        .concat(),
-    )
-    .await;
+    let flags = [
+        NEWEST,
+        "--snapshot-count=10",
+        "--snapshot-catchup-entries=10",
+    ];
+    let mut cluster = TestCluster::start(3, &[&flags[..], &COMPACTED].concat()).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let behind = leader % 3 + 1;
     let others = cluster.others(behind);
+
     cluster.network.set_reachable(behind, &others, false);
     let mut last = 0;
     for n in 0..100 {
         last = cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
     }
-    let [equal, ..] = compared(&cluster, leader);
+
+    let equal = compared(&cluster, leader).equal;
     compact(cluster.channel(leader), last).await;
-    until(|| compared(&cluster, leader)[1] >= 2).await;
+    until(|| compared(&cluster, leader).incomplete >= 2).await;
     assert_eq!(
-        compared(&cluster, leader)[0],
+        compared(&cluster, leader).equal,
         equal,
         "a comparison without one member is incomplete"
     );
+
     cluster.network.set_reachable(behind, &others, true);
     // Two comparisons are made: one at the latest revision, and one at the compacted revision.
-    until(|| compared(&cluster, leader)[0] >= equal + 2).await;
+    until(|| compared(&cluster, leader).equal >= equal + 2).await;
+
     // A member that can't write still responds, but makes no progress.
-    let [equal, in_part, _] = compared(&cluster, leader);
+    let before = compared(&cluster, leader);
     cluster
         .disks(behind)
         .log
         .fail_sync(0, std::io::ErrorKind::Other);
     cluster.put(leader, "k", "v").await.unwrap();
-    until(|| compared(&cluster, leader)[1] >= in_part + 2).await;
+    until(|| compared(&cluster, leader).incomplete >= before.incomplete + 2).await;
     assert_eq!(
-        (compared(&cluster, leader)[2], alarms(&cluster, leader)),
+        (
+            compared(&cluster, leader).different,
+            alarms(&cluster, leader)
+        ),
         (0, vec![])
     );
+
     cluster.kill(behind).await;
     cluster.restart(behind).await;
-    until(|| compared(&cluster, leader)[0] > equal).await;
+    until(|| compared(&cluster, leader).equal > before.equal).await;
+
     // A new learner has no data yet.
     let learner = cluster.add_and_join(true).await.unwrap();
-    let [equal, ..] = compared(&cluster, leader);
-    until(|| compared(&cluster, leader)[0] > equal).await;
+    let equal = compared(&cluster, leader).equal;
+    until(|| compared(&cluster, leader).equal > equal).await;
     assert_eq!(
-        (compared(&cluster, leader)[2], alarms(&cluster, learner)),
+        (
+            compared(&cluster, leader).different,
+            alarms(&cluster, learner)
+        ),
         (0, vec![])
     );
 }
@@ -462,14 +472,20 @@ async fn members_are_compared_once_for_each_compaction() {
     sleep(3 * PERIOD).await;
     assert_eq!(
         compared(&cluster, leader),
-        [0, 0, 0],
+        Comparisons::default(),
         "nothing is compacted"
     );
+
     for (revision, times) in [(3, 1), (5, 2)] {
         compact(cluster.channel(leader), revision).await;
         sleep(4 * PERIOD).await;
-        assert_eq!(compared(&cluster, leader), [times, 0, 0]);
+        let expected = Comparisons {
+            equal: times,
+            ..Comparisons::default()
+        };
+        assert_eq!(compared(&cluster, leader), expected);
     }
+
     let victim = leader % 3 + 1;
     cluster.corrupt(victim, 4);
     sleep(2 * PERIOD).await;
@@ -477,6 +493,7 @@ async fn members_are_compared_once_for_each_compaction() {
         !has_diverged(&cluster, victim),
         "the damage is found only after the next compaction"
     );
+
     compact(cluster.channel(leader), 6).await;
     until(|| has_diverged(&cluster, victim)).await;
 }

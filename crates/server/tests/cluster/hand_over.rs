@@ -47,6 +47,7 @@ async fn leadership_transfers_do_not_lose_delay_or_repeat_writes() {
             ));
         }
     }
+
     for round in 0..60 {
         let leader = cluster.until_leader(&[1, 2, 3]).await;
         let target_id = cluster.id((leader + round % 2) % 3 + 1);
@@ -56,6 +57,7 @@ async fn leadership_transfers_do_not_lose_delay_or_repeat_writes() {
         moved.unwrap();
         sleep(Duration::from_millis(round as u64 % 7)).await;
     }
+
     stop.cancel();
     let written = finish(&mut writers).await;
     has_all(&cluster, written).await;
@@ -79,13 +81,16 @@ async fn stopping_leaders_do_not_lose_or_delay_writes() {
                 ));
             }
         }
+
         sleep(Duration::from_millis(20 + round)).await;
         cluster.stop(leader).await;
         sleep(Duration::from_millis(20)).await;
+
         stop.cancel();
         written += finish(&mut writers).await;
         cluster.restart(leader).await;
     }
+
     has_all(&cluster, written).await;
 }
 
@@ -103,13 +108,15 @@ async fn a_stopping_leader_skips_members_that_are_down() {
             .into_iter()
             .filter(|number| *number != down)
             .collect();
+
         let begun = Instant::now();
         is_relieved_in_time(&mut cluster, leader, &left).await;
-        // Asking a member takes at least that long if it doesn't respond.
+        // Asking a member that doesn't respond takes at least 100 ms.
         assert!(
             begun.elapsed() < Duration::from_millis(100),
             "a member that is down was asked"
         );
+
         cluster.restart(down).await;
         cluster.restart(leader).await;
     }
@@ -122,7 +129,8 @@ async fn a_stopping_leader_tries_the_next_member() {
     for round in 0..4 {
         let leader = cluster.until_leader(&[1, 2, 3]).await;
         let others = cluster.others(leader);
-        let (mute, able) = (others[round % 2], others[(round + 1) % 2]);
+        let mute = others[round % 2];
+        let able = others[(round + 1) % 2];
         cluster.network.set_receives(leader, &[mute], false);
         cluster.network.set_receives(able, &[mute], false);
         is_relieved_in_time(&mut cluster, leader, &[able]).await;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
-use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::historypb::history_client::HistoryClient;
 use stentor_proto::historypb::moment::At;
 use stentor_proto::historypb::{Moment, VersionsRequest};
@@ -12,8 +11,8 @@ use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
 use stentor_proto::introspectionpb::{ReplicationRequest, ReplicationResponse};
 use stentor_state::version::SUPPORTED;
 
-use crate::harness::compact;
 use crate::harness::history::value_at;
+use crate::harness::{compact, compact_at};
 
 #[tokio::test(start_paused = true)]
 async fn all_members_have_the_same_history() {
@@ -23,14 +22,8 @@ async fn all_members_have_the_same_history() {
         revision = cluster.put(member, "k", value).await.unwrap();
         tokio::time::advance(Duration::from_millis(50)).await;
     }
-    cluster
-        .kv(1)
-        .compact(CompactionRequest {
-            revision,
-            physical: false,
-        })
-        .await
-        .unwrap();
+    cluster.kv(1).compact(compact_at(revision)).await.unwrap();
+
     let mut histories = Vec::new();
     for member in 1..=3 {
         let request = VersionsRequest {
@@ -46,11 +39,10 @@ async fn all_members_have_the_same_history() {
         let at = Some(Moment {
             at: Some(At::UnixMs(versions[2].unix_ms)),
         });
-        histories.push((
-            value_at(cluster.channel(member), "k", at).await.unwrap(),
-            versions,
-        ));
+        let value = value_at(cluster.channel(member), "k", at).await.unwrap();
+        histories.push((value, versions));
     }
+
     assert!(
         histories[0].1.len() == 4 && histories.iter().all(|history| *history == histories[0]),
         "{histories:?}"
@@ -84,6 +76,7 @@ async fn every_member_reports_one_that_is_down_and_behind() {
     for _ in 0..5 {
         cluster.put(leader, "k", "v").await.unwrap();
     }
+
     for asked in [1, 2] {
         let response = IntrospectionClient::new(cluster.channel(asked))
             .replication(ReplicationRequest { details: true })
@@ -99,6 +92,7 @@ async fn every_member_reports_one_that_is_down_and_behind() {
             (cluster.member(leader).node.view().lineage().id, SUPPORTED)
         );
         assert_eq!(members.len(), 3);
+
         for member in members {
             let is_up = [1, 2].iter().any(|number| cluster.id(*number) == member.id);
             let expected = (is_up, !is_up, member.id == cluster.id(leader));
@@ -107,6 +101,7 @@ async fn every_member_reports_one_that_is_down_and_behind() {
                 expected,
                 "{member:?}"
             );
+
             let details = member
                 .details
                 .as_ref()

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
+use stentor_proto::etcdserverpb::LeaseGrantRequest;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
-use stentor_proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
 use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
 use stentor_proto::introspectionpb::{
     Coverage, LeasesRequest, QueuesRequest, TopRequest, WatchersRequest,
 };
 
-use crate::harness::put;
+use crate::harness::put_with_lease;
 use crate::watch::client::{Watching, key};
 
 fn missing(coverage: Option<Coverage>) -> Vec<u64> {
@@ -34,6 +34,7 @@ async fn watchers_of_all_members_are_listed_and_silent_members_are_named() {
         watching.watch(key("/app/a")).await;
         streams.push(watching);
     }
+
     let mut introspection = IntrospectionClient::new(cluster.channel(1));
     let request = WatchersRequest {
         cluster: true,
@@ -57,14 +58,12 @@ async fn watchers_of_all_members_are_listed_and_silent_members_are_named() {
             .iter()
             .any(|watcher| watcher.member_id == cluster.id(number))
     }));
-    let one = introspection
-        .watchers(WatchersRequest {
-            limit: 1,
-            ..request.clone()
-        })
-        .await
-        .unwrap()
-        .into_inner();
+
+    let limited = WatchersRequest {
+        limit: 1,
+        ..request.clone()
+    };
+    let one = introspection.watchers(limited).await.unwrap().into_inner();
     assert_eq!(
         (
             one.totals.unwrap().matching,
@@ -73,12 +72,14 @@ async fn watchers_of_all_members_are_listed_and_silent_members_are_named() {
         ),
         (3, 1, 1)
     );
+
     let own = introspection
         .watchers(WatchersRequest::default())
         .await
         .unwrap()
         .into_inner();
     assert_eq!((own.watchers.len(), missing(own.coverage).len()), (1, 2));
+
     let row = introspection
         .top(TopRequest::default())
         .await
@@ -116,6 +117,7 @@ async fn a_member_with_too_many_watchers_to_send_says_so() {
     for n in 0..300 {
         watching.watch(key(format!("{n:01000}"))).await;
     }
+
     let mut introspection = IntrospectionClient::new(cluster.channel(1));
     let request = WatchersRequest {
         cluster: true,
@@ -131,6 +133,7 @@ async fn a_member_with_too_many_watchers_to_send_says_so() {
             .all(|member| member.truncated == (member.id == cluster.id(2))),
         "{members:?}"
     );
+
     let top = introspection
         .top(TopRequest::default())
         .await
@@ -161,22 +164,19 @@ async fn leases_and_locks_are_listed_in_pages_by_every_member() {
     for (lease, key) in keys {
         cluster
             .kv(1)
-            .put(PutRequest {
-                lease,
-                ..put(key, "v")
-            })
+            .put(put_with_lease(key, "v", lease))
             .await
             .unwrap();
     }
     tokio::time::sleep(Duration::from_secs(10)).await;
+
     for number in 1..=3 {
         let mut introspection = IntrospectionClient::new(cluster.channel(number));
-        let mut leases = async |request| introspection.leases(request).await.unwrap().into_inner();
-        let first = leases(LeasesRequest {
+        let request = LeasesRequest {
             limit: 2,
             ..Default::default()
-        })
-        .await;
+        };
+        let first = introspection.leases(request).await.unwrap().into_inner();
         assert_eq!(
             (
                 first.total,
@@ -194,17 +194,19 @@ async fn leases_and_locks_are_listed_in_pages_by_every_member() {
                 .all(|lease| (45_000..=50_000).contains(&lease.remaining_ms)),
             "{first:?}"
         );
-        let second = leases(LeasesRequest {
+
+        let request = LeasesRequest {
             start_id: first.next_id,
             ..Default::default()
-        })
-        .await;
+        };
+        let second = introspection.leases(request).await.unwrap().into_inner();
         assert_eq!((second.leases.len(), second.next_id), (1, 0));
-        let voters = leases(LeasesRequest {
+
+        let request = LeasesRequest {
             key_prefix: "/vote/".into(),
             ..Default::default()
-        })
-        .await;
+        };
+        let voters = introspection.leases(request).await.unwrap().into_inner();
         assert_eq!(
             (
                 voters.total,
@@ -214,14 +216,11 @@ async fn leases_and_locks_are_listed_in_pages_by_every_member() {
             (1, 3, &b"/vote/3"[..])
         );
 
-        let first = introspection
-            .queues(QueuesRequest {
-                limit: 1,
-                ..Default::default()
-            })
-            .await
-            .unwrap()
-            .into_inner();
+        let request = QueuesRequest {
+            limit: 1,
+            ..Default::default()
+        };
+        let first = introspection.queues(request).await.unwrap().into_inner();
         let turns: Vec<_> = first.queues[0]
             .first
             .iter()
@@ -231,13 +230,12 @@ async fn leases_and_locks_are_listed_in_pages_by_every_member() {
             (&first.queues[0].name[..], first.queues[0].length, turns),
             (&b"/lock/"[..], 3, vec![0x1f, -2, 3])
         );
-        let rest = introspection
-            .queues(QueuesRequest {
-                start_name: first.next_name,
-                limit: 0,
-            })
-            .await
-            .unwrap();
+
+        let request = QueuesRequest {
+            start_name: first.next_name,
+            limit: 0,
+        };
+        let rest = introspection.queues(request).await.unwrap();
         assert_eq!(
             rest.get_ref()
                 .queues

@@ -3,13 +3,14 @@
 use std::future::ready;
 use std::time::Duration;
 
+use bytes::Bytes;
 use stentor_client::{Client, KeyRange};
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::database::{Fate, Mishap, Replication, Service, Tables};
 use stentor_harness::in_process::{Disks, Setup, TestCluster};
-use stentor_journal::ErrorKind;
-use stentor_node::Halt;
+use stentor_journal::DatabaseErrorKind;
 use stentor_node::journal::JournalError;
+use stentor_node::{Environment, Halt};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
@@ -17,7 +18,7 @@ use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
     CompactionRequest, Compare, LeaseGrantRequest, MemberListRequest, MemberRemoveRequest,
-    MoveLeaderRequest, PutRequest, RequestOp, TxnRequest,
+    MoveLeaderRequest, RequestOp, TxnRequest,
 };
 use stentor_proto::historypb::Moment;
 use stentor_proto::historypb::moment::At;
@@ -25,10 +26,11 @@ use stentor_proto::introspectionpb::DiagnosticsRequest;
 use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
 use stentor_proto::v3lockpb::lock_client::LockClient;
 use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
-use stentor_relay::requests::Requests;
-use stentor_relay::{Relay, RelayMetrics, Source};
+use stentor_relay::requests::RelayLayer;
+use stentor_relay::{Relay, RelayMetrics, SourceCluster};
 use stentor_server::config::Config;
 use stentor_server::member::Member;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
@@ -36,7 +38,7 @@ use super::leader::{ask, with_leader};
 use super::leases::{grant_many, keep_alive, leases, renew_many};
 use crate::harness::auth::{log_in, set_up};
 use crate::harness::history::value_at;
-use crate::harness::{TIMEOUT, get, put, refused, until};
+use crate::harness::{TIMEOUT, get, put, put_with_lease, refused, until};
 use crate::watch::client::{Watching, everything, from, with_notes};
 
 const MEMBERS: [usize; 3] = [1, 2, 3];
@@ -67,42 +69,42 @@ async fn names(cluster: &TestCluster, asked: usize) -> Vec<String> {
     names
 }
 
+/// Writes the key "k" through a member if the key has this version. Returns whether it had.
+async fn compare_and_swap(cluster: &TestCluster, member: usize, version: i64) -> bool {
+    let has_version = Compare {
+        key: "k".into(),
+        target: CompareTarget::Version.into(),
+        target_union: Some(TargetUnion::Version(version)),
+        ..Compare::default()
+    };
+    let write = RequestOp {
+        request: Some(Request::RequestPut(put("k", version.to_string()))),
+    };
+    let request = TxnRequest {
+        compare: vec![has_version],
+        success: vec![write],
+        failure: Vec::new(),
+    };
+
+    let response = cluster.kv(member).txn(request).await.unwrap();
+    response.get_ref().succeeded
+}
+
 #[tokio::test(start_paused = true)]
 async fn one_of_competing_transactions_wins_and_every_member_has_the_same_history() {
     let (cluster, _) = start(&[]).await;
     let mut watching = Watching::open(cluster.channel(3)).await;
     let id = watching.watch(everything()).await;
+
     for version in 0..5 {
-        let swap = async |member: usize| {
-            let target = CompareTarget::Version.into();
-            let target_union = Some(TargetUnion::Version(version));
-            let compare = vec![Compare {
-                key: "k".into(),
-                target,
-                target_union,
-                ..Compare::default()
-            }];
-            let success = vec![RequestOp {
-                request: Some(Request::RequestPut(put("k", version.to_string()))),
-            }];
-            let request = TxnRequest {
-                compare,
-                success,
-                failure: Vec::new(),
-            };
-            cluster
-                .kv(member)
-                .txn(request)
-                .await
-                .unwrap()
-                .into_inner()
-                .succeeded
-        };
-        let won = futures::future::join_all(MEMBERS.map(swap)).await;
+        let attempts = MEMBERS.map(|member| compare_and_swap(&cluster, member, version));
+        let won = futures::future::join_all(attempts).await;
         assert_eq!(won.iter().filter(|won| **won).count(), 1, "{won:?}");
     }
+
     watching.until_revision(id, 6).await;
     assert_eq!(watching.revisions(id), [2, 3, 4, 5, 6]);
+
     for member in MEMBERS {
         assert_eq!(cluster.get(member, "k").await.unwrap().unwrap(), "4");
         let at = Some(Moment {
@@ -125,16 +127,15 @@ async fn a_lease_lives_while_any_member_renews_it_and_expires_under_another_lead
         .unwrap();
     cluster
         .kv(2)
-        .put(PutRequest {
-            lease: 7,
-            ..put("k", "v")
-        })
+        .put(put_with_lease("k", "v", 7))
         .await
         .unwrap();
+
     for member in [1, 2, 3, 1, 2, 3] {
         sleep(Duration::from_secs(1)).await;
         assert_eq!(keep_alive(&cluster, member, 7).await, 2);
     }
+
     let leader = cluster.until_leader(&MEMBERS).await;
     cluster.kill(leader).await;
     let other = cluster.others(leader)[0];
@@ -142,35 +143,34 @@ async fn a_lease_lives_while_any_member_renews_it_and_expires_under_another_lead
     until(|| cluster.member(other).node.view().keys() == 0).await;
 }
 
+/// Takes the lock "k" through a member, with a lease whose id is the member's number. The task returns the lock's key.
+fn spawn_lock(cluster: &TestCluster, member: usize) -> JoinHandle<Bytes> {
+    let mut leases = leases(cluster, member);
+    let mut locks = LockClient::new(cluster.channel(member));
+    let id = member as i64;
+
+    tokio::spawn(async move {
+        leases
+            .lease_grant(LeaseGrantRequest { id, ttl: 3600 })
+            .await
+            .unwrap();
+        let request = LockRequest {
+            name: "k".into(),
+            lease: id,
+        };
+        locks.lock(request).await.unwrap().into_inner().key
+    })
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_lock_passes_between_clients_of_different_members() {
     let (cluster, _) = start(&[]).await;
-    let lock = |member: usize| {
-        let mut leases = leases(&cluster, member);
-        let mut locks = LockClient::new(cluster.channel(member));
-        tokio::spawn(async move {
-            leases
-                .lease_grant(LeaseGrantRequest {
-                    id: member as i64,
-                    ttl: 3600,
-                })
-                .await
-                .unwrap();
-            locks
-                .lock(LockRequest {
-                    name: "k".into(),
-                    lease: member as i64,
-                })
-                .await
-                .unwrap()
-                .into_inner()
-                .key
-        })
-    };
-    let key = lock(1).await.unwrap();
-    let waiting = lock(2);
+
+    let key = spawn_lock(&cluster, 1).await.unwrap();
+    let waiting = spawn_lock(&cluster, 2);
     until(|| cluster.member(3).node.view().keys() == 2).await;
     assert!(!waiting.is_finished());
+
     LockClient::new(cluster.channel(3))
         .unlock(UnlockRequest { key })
         .await
@@ -213,6 +213,7 @@ async fn a_relay_copies_and_forwards() {
         .connector(move |_| ready(port.connect()))
         .build()
         .unwrap();
+
     let mut requests = None;
     let relay = Setup::new(&[&format!(
         "--cluster-id={}",
@@ -221,15 +222,16 @@ async fn a_relay_copies_and_forwards() {
     .start_with(|member| {
         let relay = Relay::new(
             member.node.clone(),
-            Source::new(client),
+            SourceCluster::new(client),
             RelayMetrics::default(),
         );
-        member.with_requests(requests.insert(Requests::new(relay)))
+        member.with_requests(requests.insert(RelayLayer::new(relay)))
     })
     .await;
     let requests = requests.unwrap();
     tokio::spawn(requests.relay().clone().run());
     requests.ready().await;
+
     let mut watching = Watching::open(relay.channel()).await;
     let id = watching.watch(everything()).await;
     let revisions = [
@@ -286,10 +288,16 @@ async fn reads_and_watches_continue_while_the_database_is_down() {
     let (cluster, database) = start(&[]).await;
     let mut watching = Watching::open(cluster.channel(2)).await;
     let id = watching.watch(everything()).await;
+
     let mut revisions = Vec::new();
-    for outage in [ErrorKind::Unreachable, ErrorKind::ReadOnly, ErrorKind::Full] {
+    for outage in [
+        DatabaseErrorKind::Unreachable,
+        DatabaseErrorKind::ReadOnly,
+        DatabaseErrorKind::Full,
+    ] {
         revisions.push(cluster.put(1, "k", "v").await.unwrap());
         cluster.until_caught_up(2, 1).await;
+
         database.set_outage(Some(outage));
         let failures = [
             cluster.put(2, "k", "lost").await.unwrap_err(),
@@ -302,10 +310,12 @@ async fn reads_and_watches_continue_while_the_database_is_down() {
                 "{failure}"
             );
         }
-        // Longer than a member that can't write to its disk counts as alive.
+
+        // A member that can't write to its disk would no longer count as alive after this time.
         sleep(Duration::from_secs(70)).await;
         assert_eq!(cluster.list(2, true).await.kvs[0].value, "v");
         assert!(cluster.http(2, "/livez").await.starts_with("HTTP/1.1 200"));
+
         let mut introspection = IntrospectionClient::new(cluster.channel(2));
         for report in [
             cluster.http(2, "/readyz").await,
@@ -328,6 +338,7 @@ async fn reads_and_watches_continue_while_the_database_is_down() {
         cluster.until_leader(&MEMBERS).await;
         assert!(cluster.http(2, "/readyz").await.starts_with("HTTP/1.1 200"));
     }
+
     revisions.push(cluster.put(3, "k", "v").await.unwrap());
     watching.until_revision(id, revisions[3]).await;
     assert_eq!(watching.revisions(id), revisions);
@@ -401,6 +412,7 @@ async fn a_failover_that_drops_only_bookkeeping_is_no_loss() {
         .unwrap();
     let revision = cluster.put(1, "k", "kept").await.unwrap();
     set_up(cluster.channel(1)).await;
+
     database.set_replication(Replication::Lagging);
     // A client logs in, the leader checkpoints the lease, and a member departs.
     log_in(cluster.channel(1), "root").await;
@@ -408,6 +420,7 @@ async fn a_failover_that_drops_only_bookkeeping_is_no_loss() {
     cluster.stop(3).await;
     sleep(Duration::from_secs(2)).await;
     database.fail_over();
+
     for member in [1, 2] {
         let halt = timeout(TIMEOUT, cluster.member(member).node.writes.failed())
             .await
@@ -418,21 +431,14 @@ async fn a_failover_that_drops_only_bookkeeping_is_no_loss() {
         );
         cluster.stop(member).await;
     }
+
     for member in MEMBERS {
         cluster.restart(member).await;
     }
-    let mut kv =
-        KvClient::with_interceptor(cluster.channel(3), log_in(cluster.channel(3), "root").await);
-    assert_eq!(
-        kv.put(put("k", "next"))
-            .await
-            .unwrap()
-            .into_inner()
-            .header
-            .unwrap()
-            .revision,
-        revision + 1
-    );
+    let root = log_in(cluster.channel(3), "root").await;
+    let mut kv = KvClient::with_interceptor(cluster.channel(3), root);
+    let next = kv.put(put("k", "next")).await.unwrap().into_inner();
+    assert_eq!(next.header.unwrap().revision, revision + 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -596,37 +602,45 @@ async fn a_disagreement_is_found_after_its_rows_were_trimmed_and_is_kept_after_a
         .await;
 }
 
+fn environment(seed: u64) -> Environment {
+    Setup::new(&[]).with_seed(seed).environment()
+}
+
+/// Starts a member whose messages to and from the database take 10 ms, and waits until it has caught up.
+async fn start_with_latency(database: &Service, seed: u64) -> Member {
+    let connection = database.connect();
+    // Otherwise the first member would be ready before the second has begun.
+    let delay = Duration::from_millis(10);
+    connection.set_fates(move || Fate {
+        there: delay,
+        back: delay,
+        mishap: None,
+    });
+
+    let mut config = Config::from_flags(&[]).unwrap();
+    config.use_database(connection);
+    let member = Member::start(&Disks::new(), &config, environment(seed), None, &|it| it)
+        .await
+        .unwrap();
+    timeout(TIMEOUT, member.node.leadership.caught_up())
+        .await
+        .unwrap()
+        .unwrap();
+    member
+}
+
 /// Neither is listed as a member until the lineage has begun, which needs the clocks of both.
 #[tokio::test(start_paused = true)]
 async fn members_of_a_restored_cluster_can_start_together() {
     let old = Setup::new(&[]).start().await;
     let saved = old.put("k", "saved").await;
     let database = Service::new();
-    let environment = |seed| Setup::new(&[]).with_seed(seed).environment();
     stentor_node::journal::restore(old.node.store(), &*database.connect(), &environment(100))
         .await
         .unwrap();
-    let start = async |seed| {
-        let connection = database.connect();
-        // Otherwise the first member would be ready before the second has begun.
-        let delay = Duration::from_millis(10);
-        connection.set_fates(move || Fate {
-            there: delay,
-            back: delay,
-            mishap: None,
-        });
-        let mut config = Config::from_flags(&[]).unwrap();
-        config.use_database(connection);
-        let member = Member::start(&Disks::new(), &config, environment(seed), None, &|it| it)
-            .await
-            .unwrap();
-        timeout(TIMEOUT, member.node.leadership.caught_up())
-            .await
-            .unwrap()
-            .unwrap();
-        member
-    };
-    for member in futures::future::join_all([101, 102].map(start)).await {
+
+    let starts = [101, 102].map(|seed| start_with_latency(&database, seed));
+    for member in futures::future::join_all(starts).await {
         let view = member.node.view();
         assert!(view.revision().get() > saved && view.keys() == 1);
     }
@@ -638,18 +652,13 @@ async fn members_leave_an_emptied_database_alone_until_it_is_restored() {
     let revision = cluster.put(1, "k", "v").await.unwrap();
     let dump = database.backup();
     database.restore(Tables::default());
+
     for flags in [&[][..], &["--force-new-cluster"]] {
         let mut config = Config::from_flags(flags).unwrap();
         config.use_database(database.connect());
-        let environment = Setup::new(&[]).with_seed(101).environment();
-        assert!(
-            timeout(
-                TIMEOUT,
-                Member::start(&Disks::new(), &config, environment, None, &|it| it)
-            )
-            .await
-            .is_err()
-        );
+        let disks = Disks::new();
+        let starting = Member::start(&disks, &config, environment(101), None, &|it| it);
+        assert!(timeout(TIMEOUT, starting).await.is_err());
     }
     assert!(database.with_tables(|tables| tables.head.is_none() && tables.heartbeats.is_empty()));
     assert!(cluster.http(2, "/readyz").await.contains("has no journal"));
@@ -719,7 +728,7 @@ async fn a_lost_message_is_repeated_soon() {
         .await
         .unwrap();
     let follower = cluster.others(cluster.until_leader(&MEMBERS).await)[0];
-    database.set_outage(Some(ErrorKind::Unreachable));
+    database.set_outage(Some(DatabaseErrorKind::Unreachable));
     let recover = async {
         sleep(Duration::from_millis(50)).await;
         database.set_outage(None);
@@ -735,9 +744,10 @@ async fn a_watch_that_requires_a_leader_waits_a_minute_for_the_database_in_silen
     let (cluster, database) = start(&["--watch-progress-notify-interval=5s"]).await;
     let mut watching = Watching::open_with(cluster.channel(2), ask).await.unwrap();
     let id = watching.watch(with_notes(everything())).await;
+
     // Outages don't add up.
     for _ in 0..2 {
-        database.set_outage(Some(ErrorKind::Unreachable));
+        database.set_outage(Some(DatabaseErrorKind::Unreachable));
         sleep(Duration::from_secs(2)).await;
         refused(
             cluster.kv(2).range(with_leader(get("k"))).await,
@@ -750,13 +760,14 @@ async fn a_watch_that_requires_a_leader_waits_a_minute_for_the_database_in_silen
                 .await
                 .is_err()
         );
+
         database.set_outage(None);
         assert_eq!(watching.response().await.watch_id, -1);
-        watching
-            .until_revision(id, cluster.put(1, "k", "v").await.unwrap())
-            .await;
+        let revision = cluster.put(1, "k", "v").await.unwrap();
+        watching.until_revision(id, revision).await;
     }
-    database.set_outage(Some(ErrorKind::Unreachable));
+
+    database.set_outage(Some(DatabaseErrorKind::Unreachable));
     let begun = Instant::now();
     assert!(
         timeout(Duration::from_secs(50), watching.next())
@@ -772,6 +783,8 @@ async fn a_watch_that_requires_a_leader_waits_a_minute_for_the_database_in_silen
 
 #[tokio::test(start_paused = true)]
 async fn our_client_leaves_a_member_without_a_database_within_seconds_and_resumes() {
+    const STREAMS: &str = "etcd_debugging_mvcc_watch_stream_total";
+
     let (cluster, database) = start(&[]).await;
     let port = cluster.port(1);
     let client = Client::builder(["member:1"])
@@ -783,15 +796,12 @@ async fn our_client_leaves_a_member_without_a_database_within_seconds_and_resume
         .await
         .unwrap()
         .into_events();
-    let streams = async || {
-        cluster
-            .scrape(1, "etcd_debugging_mvcc_watch_stream_total")
-            .await
-    };
-    assert_eq!(streams().await, Some(1.0));
-    database.set_outage(Some(ErrorKind::Unreachable));
+    assert_eq!(cluster.scrape(1, STREAMS).await, Some(1.0));
+
+    database.set_outage(Some(DatabaseErrorKind::Unreachable));
     sleep(Duration::from_secs(6)).await;
-    assert_eq!(streams().await, Some(0.0));
+    assert_eq!(cluster.scrape(1, STREAMS).await, Some(0.0));
+
     sleep(Duration::from_secs(30)).await;
     database.set_outage(None);
     cluster.put(2, "k", "resumed").await.unwrap();
@@ -815,12 +825,12 @@ async fn a_start_waits_for_the_database_unless_that_refuses_it() {
         )
     };
 
-    database.set_outage(Some(ErrorKind::Refused));
+    database.set_outage(Some(DatabaseErrorKind::Refused));
     assert_eq!(
         start(1).await.err().unwrap().kind(),
         stentor_server::ErrorKind::Settings
     );
-    database.set_outage(Some(ErrorKind::Unreachable));
+    database.set_outage(Some(DatabaseErrorKind::Unreachable));
     let mut starting = start(2);
     assert!(timeout(TIMEOUT, &mut starting).await.is_err());
     database.set_outage(None);

@@ -5,9 +5,9 @@ use stentor_harness::in_process::TestCluster;
 use stentor_mvcc::engine::memory::Fault;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use stentor_proto::etcdserverpb::{MoveLeaderRequest, StatusRequest};
+use stentor_proto::etcdserverpb::{MoveLeaderRequest, MoveLeaderResponse};
 use tokio::time::{Duration, Instant, sleep_until};
-use tonic::Request;
+use tonic::{Request, Response, Status};
 
 use crate::harness::{get, put, refused, status, until};
 use crate::watch::client::{self, Watching};
@@ -26,37 +26,40 @@ pub(super) fn ask<T>(request: &mut Request<T>) {
         .insert("hasleader", "true".parse().unwrap());
 }
 
+/// Asks a member to hand the leadership over to the member with this id.
+async fn move_leader(
+    cluster: &TestCluster,
+    asked: usize,
+    target_id: u64,
+) -> Result<Response<MoveLeaderResponse>, Status> {
+    MaintenanceClient::new(cluster.channel(asked))
+        .move_leader(MoveLeaderRequest { target_id })
+        .await
+}
+
 #[tokio::test(start_paused = true)]
 async fn leadership_moves_on_request() {
     let cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let next = leader % 3 + 1;
-    let move_to = |target_id| MoveLeaderRequest { target_id };
-    let maintenance = |number| MaintenanceClient::new(cluster.channel(number));
+
     refused(
-        maintenance(next)
-            .move_leader(move_to(cluster.id(next)))
-            .await,
+        move_leader(&cluster, next, cluster.id(next)).await,
         EtcdError::NotLeader,
     );
     refused(
-        maintenance(leader).move_leader(move_to(7)).await,
+        move_leader(&cluster, leader, 7).await,
         EtcdError::BadLeaderTransferee,
     );
-    maintenance(leader)
-        .move_leader(move_to(cluster.id(leader)))
-        .await
-        .unwrap();
-    maintenance(leader)
-        .move_leader(move_to(cluster.id(next)))
-        .await
-        .unwrap();
+
+    for target in [leader, next] {
+        move_leader(&cluster, leader, cluster.id(target))
+            .await
+            .unwrap();
+    }
     assert_eq!(cluster.until_leader(&[1, 2, 3]).await, next);
-    let status = maintenance(leader)
-        .status(StatusRequest {})
-        .await
-        .unwrap()
-        .into_inner();
+
+    let status = status(cluster.channel(leader)).await;
     assert_eq!((status.leader, status.errors.len()), (cluster.id(next), 0));
     cluster.put(leader, "k", "v").await.unwrap();
 }
@@ -86,12 +89,12 @@ async fn clients_that_require_a_leader_receive_an_error_without_one() {
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let alone = leader % 3 + 1;
     let others = cluster.others(alone);
-    let mut asks = Watching::open_with(cluster.channel(alone), ask)
+    let mut requiring = Watching::open_with(cluster.channel(alone), ask)
         .await
         .unwrap();
-    let mut stays = Watching::open(cluster.channel(alone)).await;
-    let asking = asks.watch(client::range("k", "l")).await;
-    let staying = stays.watch(client::range("k", "l")).await;
+    let mut plain = Watching::open(cluster.channel(alone)).await;
+    let requiring_id = requiring.watch(client::range("k", "l")).await;
+    let plain_id = plain.watch(client::range("k", "l")).await;
 
     // A planned leadership transfer doesn't count as a loss of the leader.
     let mut maintenance = MaintenanceClient::new(cluster.channel(leader));
@@ -108,12 +111,12 @@ async fn clients_that_require_a_leader_receive_an_error_without_one() {
         .unwrap();
     cluster.until_leader(&[1, 2, 3]).await;
     cluster.put(next, "k", "v").await.unwrap();
-    asks.until_revision(asking, 2).await;
-    stays.until_revision(staying, 2).await;
+    requiring.until_revision(requiring_id, 2).await;
+    plain.until_revision(plain_id, 2).await;
 
     cluster.network.set_reachable(alone, &others, false);
     let begun = tokio::time::Instant::now();
-    let end = asks.next().await.unwrap_err();
+    let end = requiring.next().await.unwrap_err();
     assert_eq!(
         (end.code(), end.message()),
         (tonic::Code::Unavailable, EtcdError::NoLeader.text())
@@ -124,6 +127,7 @@ async fn clients_that_require_a_leader_receive_an_error_without_one() {
             && took < std::time::Duration::from_secs(3),
         "{took:?}"
     );
+
     refused(
         cluster.kv(alone).put(with_leader(put("k", "v"))).await,
         EtcdError::NoLeader,
@@ -137,7 +141,7 @@ async fn clients_that_require_a_leader_receive_an_error_without_one() {
     // Clients without this requirement continue when there is a leader again.
     cluster.put(next, "k2", "v").await.unwrap();
     cluster.network.set_reachable(alone, &others, true);
-    stays.until_revision(staying, 3).await;
+    plain.until_revision(plain_id, 3).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -146,15 +150,17 @@ async fn a_leader_whose_disk_fails_is_replaced() {
         let cluster = TestCluster::start(3, &[]).await;
         let leader = cluster.until_leader(&[1, 2, 3]).await;
         let others = cluster.others(leader);
-        let mut asks = Watching::open_with(cluster.channel(leader), ask)
+
+        let mut requiring = Watching::open_with(cluster.channel(leader), ask)
             .await
             .unwrap();
-        let mut stays = Watching::open(cluster.channel(leader)).await;
-        asks.watch(client::range("k", "l")).await;
-        stays.watch(client::range("k", "l")).await;
+        let mut plain = Watching::open(cluster.channel(leader)).await;
+        requiring.watch(client::range("k", "l")).await;
+        plain.watch(client::range("k", "l")).await;
         cluster.put(leader, "k", "v").await.unwrap();
-        asks.next().await.unwrap();
-        stays.next().await.unwrap();
+        requiring.next().await.unwrap();
+        plain.next().await.unwrap();
+
         if fails_store {
             cluster.disks(leader).engine().fail_next_write(Fault::Io);
         } else {
@@ -165,31 +171,35 @@ async fn a_leader_whose_disk_fails_is_replaced() {
         }
         let lost = cluster.put(leader, "k", "w").await.unwrap_err();
         assert_eq!(lost.code(), tonic::Code::Internal, "{lost:?}");
+
         cluster.until_leader(&others).await;
         cluster.put(others[0], "k2", "v").await.unwrap();
         until(|| cluster.member(leader).node.leadership.leader().is_none()).await;
+
         // No more events will arrive here, so clients must not keep waiting.
-        for mut watching in [asks, stays] {
+        for mut watching in [requiring, plain] {
             assert_eq!(
                 watching.next().await.unwrap_err().message(),
                 EtcdError::NoLeader.text()
             );
         }
+
         refused(
             cluster.kv(leader).put(with_leader(put("k", "v"))).await,
             EtcdError::NoLeader,
         );
         refused(cluster.kv(leader).range(get("k")).await, EtcdError::Stopped);
-        assert!(
-            cluster
-                .metrics(leader)
-                .node
-                .server
-                .read_indexes_failed
-                .get()
-                > 0
-        );
+        let metrics = &cluster.metrics(leader).node.server;
+        assert!(metrics.read_indexes_failed.get() > 0);
     }
+}
+
+/// Returns the first of these members that considers itself the leader.
+fn leader_among(cluster: &TestCluster, members: &[usize]) -> Option<usize> {
+    members
+        .iter()
+        .copied()
+        .find(|&number| cluster.member(number).node.leadership.leader() == Some(cluster.id(number)))
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,35 +213,29 @@ async fn a_leader_without_disk_space_hands_over_and_comes_back() {
             true => cluster.disks(leader).engine().set_full(is_full),
             false => cluster.disks(leader).log.set_full(is_full),
         };
+
         set_full(true);
         let begun = Instant::now();
         let mut kv = cluster.kv(leader);
         let waiting = tokio::spawn(async move { kv.put(put("k2", "v")).await });
-        until(|| {
-            others.iter().any(|number| {
-                cluster.member(*number).node.leadership.leader() == Some(cluster.id(*number))
-            })
-        })
-        .await;
+        until(|| leader_among(&cluster, &others).is_some()).await;
         // No election timeout was necessary.
         assert!(
             begun.elapsed() < Duration::from_millis(271),
             "{:?}",
             begun.elapsed()
         );
+
         cluster.until_leader(&others).await;
         cluster.put(others[0], "k3", "v").await.unwrap();
         assert_eq!(
             cluster.get(others[1], "k2").await.unwrap().as_deref(),
             Some("v"),
-            "it was sent before it was written"
+            "the leader must send an entry before it has written the entry itself"
         );
-        let new_leader = || {
-            others.iter().copied().find(|number| {
-                cluster.member(*number).node.leadership.leader() == Some(cluster.id(*number))
-            })
-        };
-        let mut maintenance = MaintenanceClient::new(cluster.channel(new_leader().unwrap()));
+
+        let new_leader = leader_among(&cluster, &others).unwrap();
+        let mut maintenance = MaintenanceClient::new(cluster.channel(new_leader));
         let back = MoveLeaderRequest {
             target_id: cluster.id(leader),
         };
@@ -246,8 +250,10 @@ async fn a_leader_without_disk_space_hands_over_and_comes_back() {
             cluster.get(leader, "k3").await.unwrap().as_deref(),
             Some("v")
         );
-        // It may lead again, so the members can run out of space one after the other.
-        let mut maintenance = MaintenanceClient::new(cluster.channel(new_leader().unwrap()));
+
+        // The former leader may lead again, so the members can run out of space one after the other.
+        let new_leader = leader_among(&cluster, &others).unwrap();
+        let mut maintenance = MaintenanceClient::new(cluster.channel(new_leader));
         maintenance.move_leader(back).await.unwrap();
     }
 }
@@ -262,16 +268,24 @@ async fn auto_compaction_continues_after_a_leader_change() {
     for n in 0..5 {
         cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
     }
-    let compacted = |number| cluster.member(number).node.view().compacted();
+
     // The policy is checked every ten seconds, starting immediately.
     sleep_until(begun + Duration::from_millis(99_900)).await;
     cluster.network.set_reachable(leader, &others, false);
     sleep_until(begun + Duration::from_secs(105)).await;
     assert_eq!(
-        others.iter().filter_map(|number| compacted(*number)).next(),
+        others
+            .iter()
+            .filter_map(|number| cluster.member(*number).node.view().compacted())
+            .next(),
         None,
         "the disconnected leader can't compact"
     );
+
     sleep_until(begun + Duration::from_secs(125)).await;
-    assert!(others.iter().all(|number| compacted(*number).is_some()));
+    assert!(
+        others
+            .iter()
+            .all(|number| cluster.member(*number).node.view().compacted().is_some())
+    );
 }

@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::harness::{TIMEOUT, get, prefixed, put, refused, status, until};
+use super::knows_all_client_urls;
+use crate::harness::{TIMEOUT, get, prefixed, put, refused, serializable, status, until};
 use crate::watch::client::{self, Watching};
 
 /// Promotes a learner as soon as it has caught up.
@@ -27,6 +28,7 @@ async fn promote(cluster: &TestCluster, learner: usize) {
         assert!(Instant::now() < due, "it does not catch up");
         sleep(Duration::from_millis(1)).await;
     }
+
     until(|| {
         cluster
             .member(learner)
@@ -58,10 +60,12 @@ async fn growing_by_learners_never_blocks_writes() {
     let mut cluster = TestCluster::start(1, &[]).await;
     let stop = CancellationToken::new();
     let writing = tokio::spawn(write(cluster.kv(1), stop.clone()));
+
     for _ in 0..2 {
         let learner = cluster.add_and_join(true).await.unwrap();
         promote(&cluster, learner).await;
     }
+
     stop.cancel();
     let (longest, count) = writing.await.unwrap();
     // The heartbeat interval is 29 ms, and the election timeout is 271 ms.
@@ -72,6 +76,7 @@ async fn growing_by_learners_never_blocks_writes() {
     for number in [1, 2, 3] {
         assert_eq!(cluster.list(number, false).await.kvs.len(), count);
     }
+
     // Any two members continue without the third.
     cluster.kill(1).await;
     cluster.until_leader(&[2, 3]).await;
@@ -95,6 +100,7 @@ async fn learners_serve_few_calls() {
     cluster.put(1, "k", "v").await.unwrap();
     let learner = cluster.add_and_join(true).await.unwrap();
     cluster.until_caught_up(learner, 1).await;
+
     let unsupported = EtcdError::NotSupportedForLearner;
     assert_eq!(
         unsupported.text(),
@@ -103,13 +109,7 @@ async fn learners_serve_few_calls() {
     refused(cluster.kv(learner).put(put("k", "w")).await, unsupported);
     refused(cluster.kv(learner).range(get("k")).await, unsupported);
     refused(
-        cluster
-            .kv(learner)
-            .range_stream(RangeRequest {
-                serializable: true,
-                ..get("k")
-            })
-            .await,
+        cluster.kv(learner).range_stream(serializable("k")).await,
         unsupported,
     );
     let list = MemberListRequest {
@@ -119,6 +119,7 @@ async fn learners_serve_few_calls() {
         cluster.membership(learner).member_list(list).await,
         unsupported,
     );
+
     let watch = Watching::open_with(cluster.channel(learner), |_| ())
         .await
         .map(|_| ())
@@ -128,22 +129,15 @@ async fn learners_serve_few_calls() {
         (unsupported.code() as i32, unsupported.text())
     );
     assert_eq!(cluster.list(learner, true).await.kvs.len(), 1);
+
     // Operators find the learner through the other members, and can see its progress.
-    until(|| {
-        cluster
-            .member(1)
-            .node
-            .view()
-            .members()
-            .iter()
-            .all(|member| !member.client_urls.is_empty())
-    })
-    .await;
+    until(|| knows_all_client_urls(&cluster, 1)).await;
     let status = status(cluster.channel(learner)).await;
     assert!(
         status.is_learner && status.raft_applied_index >= 2,
         "{status:?}"
     );
+
     cluster.put(1, "k2", "v").await.unwrap();
     promote(&cluster, learner).await;
     assert_eq!(cluster.list(learner, false).await.kvs.len(), 2);
@@ -160,6 +154,7 @@ async fn learners_can_serve_watches_and_ranges() {
     cluster.put(1, "k1", "v").await.unwrap();
     let learner = cluster.add_and_join(true).await.unwrap();
     cluster.until_caught_up(learner, 1).await;
+
     let mut watching = Watching::open(cluster.channel(learner)).await;
     let id = watching
         .watch(client::from(2, client::range("k", "l")))
@@ -167,6 +162,7 @@ async fn learners_can_serve_watches_and_ranges() {
     cluster.put(1, "k2", "v").await.unwrap();
     watching.until_revision(id, 3).await;
     assert_eq!(watching.revisions(id), [2, 3]);
+
     let serializable = RangeRequest {
         serializable: true,
         ..prefixed("k")
@@ -185,6 +181,7 @@ async fn learners_can_serve_watches_and_ranges() {
         .range_response
         .unwrap();
     assert_eq!(first.kvs.len(), 2);
+
     refused(
         cluster.kv(learner).put(put("k", "v")).await,
         EtcdError::NotSupportedForLearner,
@@ -207,6 +204,7 @@ async fn a_cluster_can_have_two_learners() {
         cluster.add_and_join(true).await.unwrap(),
         cluster.add_and_join(true).await.unwrap(),
     ];
+
     let third = MemberAddRequest {
         peer_ur_ls: vec!["http://m9:9".to_owned()],
         is_learner: true,
@@ -215,30 +213,26 @@ async fn a_cluster_can_have_two_learners() {
         cluster.membership(1).member_add(third).await,
         EtcdError::TooManyLearners,
     );
+
     cluster.put(1, "k2", "v").await.unwrap();
     for learner in learners {
         cluster.until_caught_up(learner, 1).await;
         assert_eq!(cluster.list(learner, true).await.kvs.len(), 2);
-        assert_eq!(
-            cluster
-                .member(learner)
-                .node
-                .view()
-                .members()
-                .learners()
-                .count(),
-            2
-        );
+        let view = cluster.member(learner).node.view();
+        assert_eq!(view.members().learners().count(), 2);
     }
+
     // Neither of these members is needed for a majority.
     cluster.kill(2).await;
     cluster.kill(3).await;
     cluster.put(1, "k3", "v").await.unwrap();
+
     cluster.restart(2).await;
     cluster.restart(3).await;
     for learner in [3, 2] {
         promote(&cluster, learner).await;
     }
+
     cluster.kill(1).await;
     cluster.until_leader(&learners).await;
     cluster.put(2, "k4", "v").await.unwrap();
@@ -251,6 +245,7 @@ async fn updating_peer_urls_keeps_a_learner_a_learner() {
     let mut cluster = TestCluster::start(1, &[]).await;
     let learner = cluster.add_and_join(true).await.unwrap();
     cluster.until_caught_up(learner, 1).await;
+
     let id = cluster.id(learner);
     let update = MemberUpdateRequest {
         id,
@@ -271,6 +266,7 @@ async fn updating_peer_urls_keeps_a_learner_a_learner() {
         updated.is_learner && updated.peer_ur_ls[0].contains("other"),
         "{updated:?}"
     );
+
     cluster.put(1, "k", "v").await.unwrap();
     for number in [1, learner] {
         cluster.until_caught_up(number, 1).await;
@@ -284,6 +280,7 @@ async fn updating_peer_urls_keeps_a_learner_a_learner() {
             (1, vec![id])
         );
     }
+
     // The log also has a single voter, which decides without the learner.
     cluster.kill(learner).await;
     cluster.put(1, "k", "w").await.unwrap();
@@ -305,10 +302,12 @@ async fn a_learner_is_added_while_one_of_three_is_down() {
     cluster.kill(down).await;
     let others = cluster.others(down);
     cluster.until_leader(&others).await;
+
     cluster.add(true).await.unwrap();
     let learner = cluster.join(&[down]).await;
     cluster.until_caught_up(learner, leader).await;
     assert_eq!(cluster.list(learner, true).await.kvs.len(), 1);
+
     // Adding a voter would change the majority, so it is refused.
     let voter = MemberAddRequest {
         peer_ur_ls: vec!["http://m9:9".to_owned()],

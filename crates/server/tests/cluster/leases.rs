@@ -9,12 +9,12 @@ use stentor_harness::network::Mode;
 use stentor_mvcc::LeaseId;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, PutRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest,
 };
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
-use crate::harness::{put, until};
+use crate::harness::{put, put_with_lease, until};
 
 const TTL: i64 = 5;
 
@@ -49,10 +49,7 @@ async fn with_key(cluster: &TestCluster, number: usize, id: i64) {
         .unwrap();
     cluster
         .kv(number)
-        .put(PutRequest {
-            lease: id,
-            ..put("k", "v")
-        })
+        .put(put_with_lease("k", "v", id))
         .await
         .unwrap();
 }
@@ -70,13 +67,10 @@ async fn any_member_renews_a_lease() {
             assert_eq!(keep_alive(&cluster, by, id).await, TTL);
             assert_eq!(time_to_live(&cluster, by, id).await, TTL);
         }
-        assert_eq!(
-            (
-                keep_alive(&cluster, number, 99).await,
-                time_to_live(&cluster, number, 99).await
-            ),
-            (0, -1)
-        );
+
+        // No lease has this id.
+        assert_eq!(keep_alive(&cluster, number, 99).await, 0);
+        assert_eq!(time_to_live(&cluster, number, 99).await, -1);
     }
 }
 
@@ -119,26 +113,28 @@ pub(crate) async fn renew_many(mut client: LeaseClient<Channel>) {
     }
 }
 
+/// Counts the leases whose remaining time member 1 has stored.
+fn checkpointed_leases(cluster: &TestCluster) -> usize {
+    let view = cluster.member(1).node.view();
+    view.leases()
+        .iter()
+        .filter(|(_, lease)| lease.remaining_seconds.is_some())
+        .count()
+}
+
 #[tokio::test(start_paused = true)]
 async fn renewals_share_their_round_trips_and_the_reset_of_their_checkpoints() {
     let cluster = TestCluster::start(3, &["--max-request-bytes=1000"]).await;
     grant_many(leases(&cluster, 1)).await;
-    let checkpoints = || {
-        let view = cluster.member(1).node.view();
-        view.leases()
-            .iter()
-            .filter(|(_, lease)| lease.remaining_seconds.is_some())
-            .count()
-    };
     sleep(Duration::from_secs(70)).await;
-    assert_eq!(checkpoints(), 500);
+    assert_eq!(checkpointed_leases(&cluster), 500);
     cluster
         .network
         .set_all(&[1, 2, 3], Mode::Slow(Duration::from_millis(100)));
     for number in [1, 2, 3] {
         renew_many(leases(&cluster, number)).await;
     }
-    assert_eq!(checkpoints(), 0);
+    assert_eq!(checkpointed_leases(&cluster), 0);
 }
 
 /// etcd 13932: right after the grant a keep-alive through another member said that there is no such lease. That member
@@ -150,6 +146,7 @@ async fn a_new_lease_is_found_through_a_lagging_member() {
     let deaf = leader % 3 + 1;
     let others = cluster.others(deaf);
     cluster.network.set_receives(deaf, &others, false);
+
     leases(&cluster, leader)
         .lease_grant(LeaseGrantRequest { id: 7, ttl: TTL })
         .await
@@ -163,6 +160,7 @@ async fn a_new_lease_is_found_through_a_lagging_member() {
             .get(LeaseId::new(7).unwrap())
             .is_none()
     );
+
     assert_eq!(keep_alive(&cluster, deaf, 7).await, TTL);
 }
 
@@ -180,7 +178,8 @@ async fn leases_keep_their_full_time_across_a_leader_change() {
     let led = Instant::now();
     let has_key = |number: usize| cluster.member(number).node.view().keys() == 1;
     until(|| !has_key(left[0])).await;
-    let (life, since_led) = (granted.elapsed(), led.elapsed());
+    let life = granted.elapsed();
+    let since_led = led.elapsed();
     assert!(life >= Duration::from_secs(5), "{life:?}");
     assert!(since_led < Duration::from_secs(7), "{since_led:?}");
 }
@@ -208,6 +207,7 @@ async fn a_former_leader_expires_no_leases() {
     let others = cluster.others(old);
     with_key(&cluster, old, 7).await;
     sleep(Duration::from_secs(4)).await;
+
     cluster.network.set_reachable(old, &others, false);
     // The lease has expired by the clock of the old leader, but the new leader has renewed it.
     let new = cluster.until_leader(&others).await;
@@ -215,6 +215,7 @@ async fn a_former_leader_expires_no_leases() {
         assert_eq!(keep_alive(&cluster, others[0], 7).await, TTL);
         sleep(Duration::from_secs(2)).await;
     }
+
     cluster.network.set_reachable(old, &others, true);
     cluster.until_leader(&[1, 2, 3]).await;
     cluster.put(old, "k2", "v").await.unwrap();
@@ -224,6 +225,7 @@ async fn a_former_leader_expires_no_leases() {
         Some("v"),
         "the key must still exist"
     );
+
     // The lease is no longer renewed.
     until(|| cluster.member(new).node.view().keys() == 1).await;
 }
@@ -237,10 +239,12 @@ async fn a_leader_with_a_stalled_disk_expires_no_leases() {
     let others = cluster.others(old);
     with_key(&cluster, old, 7).await;
     let granted = Instant::now();
+
     cluster.stall(old).set(true);
     let mut kv = cluster.kv(old);
     let stuck = tokio::spawn(async move { kv.put(put("k-stuck", "v")).await });
     until(|| cluster.stall(old).is_blocking()).await;
+
     // This request goes to the old leader, which may be unable to respond.
     let early = keep_alive(&cluster, others[0], 7);
     let (new, early) = tokio::join!(cluster.until_leader(&others), early);
@@ -249,12 +253,14 @@ async fn a_leader_with_a_stalled_disk_expires_no_leases() {
         assert_eq!(keep_alive(&cluster, others[0], 7).await, TTL);
         sleep(Duration::from_millis(100)).await;
     }
+
     cluster.stall(old).set(false);
     // The outcome of this write is unspecified.
     let _ = stuck.await.unwrap();
     cluster.until_leader(&[1, 2, 3]).await;
     cluster.put(old, "k2", "v").await.unwrap();
     cluster.until_caught_up(new, old).await;
+
     assert_eq!(cluster.get(old, "k").await.unwrap().as_deref(), Some("v"));
     assert!(time_to_live(&cluster, new, 7).await >= 0);
 }

@@ -3,13 +3,12 @@
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{Empty, Lineage, MessagesRequest, PeerCall, Sender, peer_call};
-use stentor_state::Store;
+use stentor_state::StateStore;
 use tonic::Code;
 
-use crate::harness::{get, refused, until};
+use crate::harness::{refused, serializable, until};
 
 /// The revision that the wall clock of the harness stands for at the start of a cluster.
 const START_BY_TIME: i64 = 12_216_320_000_000;
@@ -45,33 +44,35 @@ async fn all_members_have_the_same_lineage() {
     }
 }
 
+/// Returns the sender of a message from member 2 to member 1 that claims the lineage with this id.
+fn sender_with_lineage(cluster: &TestCluster, id: u64) -> Option<Sender> {
+    Some(Sender {
+        cluster_id: cluster.member(1).node.identity().cluster_id,
+        member_id: cluster.id(2),
+        to: cluster.id(1),
+        lineage: Some(Lineage {
+            id,
+            ..Lineage::default()
+        }),
+    })
+}
+
 #[tokio::test(start_paused = true)]
 async fn calls_and_open_streams_of_another_lineage_are_refused() {
     let cluster = TestCluster::start(3, &[]).await;
     let own = lineage(&cluster, 1).await;
-    let cluster_id = cluster.member(1).node.identity().cluster_id;
-    let sender = |id| {
-        let lineage = Some(Lineage {
-            id,
-            ..Lineage::default()
-        });
-        Some(Sender {
-            cluster_id,
-            member_id: cluster.id(2),
-            to: cluster.id(1),
-            lineage,
-        })
-    };
+
     let mut peer = PeerClient::new(cluster.peer_channel(9, 1));
     let call = peer
         .call(PeerCall {
-            sender: sender(own ^ 1),
+            sender: sender_with_lineage(&cluster, own ^ 1),
             request: Some(peer_call::Request::Progress(Empty {})),
         })
         .await
         .unwrap_err();
+
     let requests = [0, own ^ 1].map(|id| MessagesRequest {
-        sender: sender(id),
+        sender: sender_with_lineage(&cluster, id),
         ..MessagesRequest::default()
     });
     let mut opened = peer
@@ -79,12 +80,14 @@ async fn calls_and_open_streams_of_another_lineage_are_refused() {
         .await
         .unwrap()
         .into_inner();
+
     for status in [call, opened.message().await.unwrap_err()] {
         assert!(
             status.code() == Code::FailedPrecondition && status.message().contains("lineage"),
             "{status}"
         );
     }
+
     // Anybody can claim another lineage, so that must not keep the member from serving.
     cluster.put(1, "k", "v").await.unwrap();
 }
@@ -96,26 +99,19 @@ async fn the_members_that_a_forced_one_has_left_stop_serving() {
     cluster.stop(1).await;
     cluster.until_leader(&[2, 3]).await;
     cluster.put(2, "k", "lost").await.unwrap();
+
     cluster.restart_with(1, "--force-new-cluster").await;
     assert_ne!(lineage(&cluster, 1).await, old);
     let (revision, compacted) = revisions(&cluster, 1);
     assert!(revision >= START_BY_TIME && compacted == Some(revision));
+
     for number in [2, 3] {
-        until(|| {
-            !cluster
-                .member(number)
-                .node
-                .leadership
-                .watch()
-                .has_current_lineage()
-        })
-        .await;
-        let read = RangeRequest {
-            serializable: true,
-            ..get("k")
-        };
+        let leadership = &cluster.member(number).node.leadership;
+        until(|| !leadership.watch().has_current_lineage()).await;
+        let read = serializable("k");
         refused(cluster.kv(number).range(read).await, EtcdError::NoLeader);
     }
+
     // The original members have lost nothing, and continue if the operator chooses them.
     cluster.stop(1).await;
     for number in [2, 3] {
@@ -148,23 +144,24 @@ async fn an_unfinished_fork_is_completed_once() {
     for number in [1, 2, 3] {
         cluster.kill(number).await;
     }
+
     let engine = cluster.disks(1).storage().unwrap().engine;
-    Store::open_shared(engine, Default::default())
+    StateStore::open_shared(engine, Default::default())
         .unwrap()
         .require_new_lineage()
         .unwrap();
     cluster.disks(1).close();
+
     cluster.restart(1).await;
     let new = lineage(&cluster, 1).await;
-    let bumped = revisions(&cluster, 1);
-    assert!(new != old && bumped.0 >= START_BY_TIME && bumped.1 == Some(bumped.0));
+    let (revision, compacted) = revisions(&cluster, 1);
+    assert!(new != old && revision >= START_BY_TIME && compacted == Some(revision));
+
     cluster.add(true).await.unwrap();
     cluster.kill(1).await;
     cluster.restart(1).await;
-    assert_eq!(
-        (lineage(&cluster, 1).await, revisions(&cluster, 1)),
-        (new, bumped)
-    );
+    assert_eq!(lineage(&cluster, 1).await, new);
+    assert_eq!(revisions(&cluster, 1), (revision, compacted));
     assert_eq!(cluster.member(1).node.view().members().iter().count(), 2);
     assert_eq!(
         cluster.get(1, "k").await.unwrap().as_deref(),

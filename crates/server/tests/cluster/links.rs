@@ -13,6 +13,13 @@ use tokio::time::{Instant, sleep, timeout};
 use super::leases::{keep_alive, leases};
 use crate::harness::refused;
 
+/// Renews lease 7 through every member, which makes the followers call the leader.
+async fn renew_through_every_member(cluster: &TestCluster, ttl: i64) {
+    for number in [1, 2, 3] {
+        assert_eq!(keep_alive(cluster, number, 7).await, ttl);
+    }
+}
+
 /// Calls to the leader use the same working URL as Raft messages.
 #[tokio::test(start_paused = true)]
 async fn members_are_reached_through_any_working_peer_url() {
@@ -22,6 +29,7 @@ async fn members_are_reached_through_any_working_peer_url() {
         .lease_grant(LeaseGrantRequest { id: 7, ttl: 1_000 })
         .await
         .unwrap();
+
     let peer_ur_ls = vec![
         "http://nowhere:9".to_owned(),
         format!("http://m{leader}:{leader}"),
@@ -35,15 +43,15 @@ async fn members_are_reached_through_any_working_peer_url() {
         .member_update(update)
         .await
         .unwrap();
-    // Connections that work are kept.
+
+    // A member keeps a working connection, so it uses the new URLs only after a cut.
     for follower in [1, 2, 3].into_iter().filter(|number| *number != leader) {
         cluster.until_caught_up(follower, leader).await;
         cluster.network.link(follower, leader).cut();
     }
     sleep(Duration::from_secs(5)).await;
-    for number in [1, 2, 3] {
-        assert_eq!(keep_alive(&cluster, number, 7).await, 1_000);
-    }
+
+    renew_through_every_member(&cluster, 1_000).await;
 }
 
 /// Connections of members are exempt from the limits for clients: they may stay open indefinitely and ping every
@@ -51,23 +59,21 @@ async fn members_are_reached_through_any_working_peer_url() {
 #[tokio::test(start_paused = true)]
 async fn links_between_members_are_long_lived() {
     const TTL: i64 = 1_000;
+
     let cluster = TestCluster::start(3, &[]).await;
     leases(&cluster, 1)
         .lease_grant(LeaseGrantRequest { id: 7, ttl: TTL })
         .await
         .unwrap();
-    let call_each_other = async || {
-        for number in [1, 2, 3] {
-            assert_eq!(keep_alive(&cluster, number, 7).await, TTL);
-        }
-    };
-    call_each_other().await;
+
+    renew_through_every_member(&cluster, TTL).await;
     // Some connections are opened only when they are first needed.
     sleep(Duration::from_secs(60)).await;
     let made = cluster.network.accepted();
     assert!(made >= 6, "{made} connections");
+
     sleep(Duration::from_secs(5 * 60)).await;
-    call_each_other().await;
+    renew_through_every_member(&cluster, TTL).await;
     assert_eq!(cluster.network.accepted(), made);
 }
 
@@ -105,14 +111,14 @@ async fn a_blackout_within_the_election_timeout_breaks_no_link_and_fails_no_writ
         // Some connections are opened only when they are first needed.
         sleep(Duration::from_secs(60)).await;
         let made = cluster.network.accepted();
+
         cluster.network.set_all(&[1, 2, 3], Mode::Held);
         let blackout = async {
             sleep(Duration::from_secs(seconds)).await;
             cluster.network.heal();
         };
-        tokio::join!(cluster.put(follower, "k", "v"), blackout)
-            .0
-            .unwrap();
+        let (written, ()) = tokio::join!(cluster.put(follower, "k", "v"), blackout);
+        written.unwrap();
         assert_eq!(cluster.network.accepted(), made, "{flag}");
     }
 }
@@ -195,6 +201,7 @@ async fn a_link_is_opened_again_if_one_of_its_connections_falls_silent() {
 #[tokio::test(start_paused = true)]
 async fn megabytes_reach_distant_members_in_one_round_trip() {
     const ROUND_TRIP: Duration = Duration::from_millis(100);
+
     let cluster =
         TestCluster::start(3, &["--memory-bytes=256MiB", "--election-timeout=1000"]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;

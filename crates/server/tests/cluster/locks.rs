@@ -67,17 +67,20 @@ async fn callers_keep_waiting_while_there_is_no_leader() {
     lock(&cluster, leader, 1).await.unwrap();
     let waiting = tokio::spawn(lock(&cluster, followers[0], 2));
     until(|| queue(&cluster, followers[0]).len() == 2).await;
+
     cluster.network.set_reachable(leader, &followers, false);
     cluster
         .network
         .set_reachable(followers[0], &followers[1..], false);
     sleep(Duration::from_secs(30)).await;
+
     cluster.network.set_reachable(leader, &followers, true);
     cluster
         .network
         .set_reachable(followers[0], &followers[1..], true);
     cluster.until_leader(&MEMBERS).await;
     assert!(!waiting.is_finished());
+
     let unlocked = LockClient::new(cluster.channel(followers[1]))
         .unlock(UnlockRequest { key: "k/1".into() })
         .await;

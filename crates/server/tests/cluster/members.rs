@@ -13,35 +13,49 @@ use stentor_proto::etcdserverpb::{
 use tokio::task::JoinSet;
 use tokio::time::{Duration, Instant};
 
+use super::knows_all_client_urls;
 use crate::harness::{refused, until};
 
+/// Returns whether a member has learned the names of all members.
+fn knows_all_names(cluster: &TestCluster, number: usize) -> bool {
+    let view = cluster.member(number).node.view();
+    view.members().iter().all(|member| !member.name.is_empty())
+}
+
+fn voter_at(url: &str) -> MemberAddRequest {
+    MemberAddRequest {
+        peer_ur_ls: vec![url.to_owned()],
+        is_learner: false,
+    }
+}
+
+fn learner_at(url: &str) -> MemberAddRequest {
+    MemberAddRequest {
+        is_learner: true,
+        ..voter_at(url)
+    }
+}
+
 #[tokio::test(start_paused = true)]
-async fn a_single_member_grows_to_three_under_load() {
+async fn a_single_member_grows_to_three_between_writes() {
     let mut cluster = TestCluster::start(1, &[]).await;
     for n in 0..20 {
         cluster.put(1, &format!("k{n}"), "v").await.unwrap();
     }
+
     for _ in 0..2 {
         let number = cluster.add_and_join(false).await.unwrap();
         cluster.put(1, &format!("k-{number}"), "v").await.unwrap();
         cluster.until_caught_up(number, 1).await;
         // A member counts as started once it has published its name.
-        until(|| {
-            cluster
-                .member(1)
-                .node
-                .view()
-                .members()
-                .iter()
-                .all(|member| !member.name.is_empty())
-        })
-        .await;
+        until(|| knows_all_names(&cluster, 1)).await;
         cluster
             .put(number, &format!("k-by-{number}"), "v")
             .await
             .unwrap();
     }
     assert_eq!(cluster.list(3, false).await.kvs.len(), 24);
+
     let list = cluster
         .membership(2)
         .member_list(MemberListRequest { linearizable: true })
@@ -62,6 +76,7 @@ async fn a_single_member_grows_to_three_under_load() {
             ("m3", "http://client3:1")
         ]
     );
+
     // Any two members continue without the third.
     cluster.kill(1).await;
     cluster.until_leader(&[2, 3]).await;
@@ -76,23 +91,17 @@ async fn a_single_member_grows_to_three_under_load() {
 #[tokio::test(start_paused = true)]
 async fn a_member_that_lost_its_data_does_not_start_as_new() {
     let mut cluster = TestCluster::start(3, &[]).await;
-    until(|| {
-        cluster
-            .member(1)
-            .node
-            .view()
-            .members()
-            .iter()
-            .all(|member| !member.client_urls.is_empty())
-    })
-    .await;
+    until(|| knows_all_client_urls(&cluster, 1)).await;
+
     cluster.kill(3).await;
     assert!(!cluster.may_start_as_new(3).await);
+
     cluster.kill(1).await;
     assert!(
         !cluster.may_start_as_new(3).await,
         "one member that knows this one is sufficient"
     );
+
     cluster.kill(2).await;
     assert!(
         cluster.may_start_as_new(3).await,
@@ -126,21 +135,19 @@ async fn a_returning_member_catches_up_from_an_unknown_leader() {
 #[tokio::test(start_paused = true)]
 async fn membership_changes_that_endanger_the_majority_are_refused() {
     let mut cluster = TestCluster::start(1, &[]).await;
-    let add = |url: &str, is_learner| MemberAddRequest {
-        peer_ur_ls: vec![url.to_owned()],
-        is_learner,
-    };
+
     refused(
-        cluster.membership(1).member_add(add("no url", false)).await,
+        cluster.membership(1).member_add(voter_at("no url")).await,
         EtcdError::MemberBadURLs,
     );
     refused(
         cluster
             .membership(1)
-            .member_add(add("http://m1:1", false))
+            .member_add(voter_at("http://m1:1"))
             .await,
         EtcdError::PeerURLExist,
     );
+
     let remove = MemberRemoveRequest { id: cluster.id(1) };
     refused(
         cluster.membership(1).member_remove(remove).await,
@@ -153,6 +160,7 @@ async fn membership_changes_that_endanger_the_majority_are_refused() {
             .await,
         EtcdError::MemberNotFound,
     );
+
     refused(
         cluster
             .membership(1)
@@ -165,11 +173,12 @@ async fn membership_changes_that_endanger_the_majority_are_refused() {
         cluster.membership(1).member_promote(promote).await,
         EtcdError::MemberNotLearner,
     );
+
     cluster.add_and_join(true).await.unwrap();
     refused(
         cluster
             .membership(1)
-            .member_add(add("http://m9:9", true))
+            .member_add(learner_at("http://m9:9"))
             .await,
         EtcdError::TooManyLearners,
     );
@@ -178,23 +187,18 @@ async fn membership_changes_that_endanger_the_majority_are_refused() {
 #[tokio::test(start_paused = true)]
 async fn concurrent_membership_changes_all_succeed() {
     let cluster = TestCluster::start(3, &["--max-learners=9"]).await;
+
     let begun = Instant::now();
     let mut calls = JoinSet::new();
     for n in 0..9 {
         let mut members = cluster.membership(n % 3 + 1);
         let url = format!("http://m9:{}", n + 10);
-        calls.spawn(async move {
-            members
-                .member_add(MemberAddRequest {
-                    peer_ur_ls: vec![url],
-                    is_learner: true,
-                })
-                .await
-        });
+        calls.spawn(async move { members.member_add(learner_at(&url)).await });
     }
     for added in calls.join_all().await {
         added.unwrap();
     }
+
     // No change had to wait until another one timed out.
     assert!(
         begun.elapsed() < Duration::from_secs(1),
@@ -211,37 +215,21 @@ async fn concurrent_membership_changes_all_succeed() {
 #[tokio::test(start_paused = true)]
 async fn concurrent_changes_that_endanger_the_majority_are_refused() {
     let cluster = TestCluster::start(3, &[]).await;
-    until(|| {
-        (1..=3).all(|n| {
-            cluster
-                .member(n)
-                .node
-                .view()
-                .members()
-                .iter()
-                .all(|m| !m.name.is_empty())
-        })
-    })
-    .await;
+    until(|| (1..=3).all(|number| knows_all_names(&cluster, number))).await;
+
     let mut calls = JoinSet::new();
     for n in 1..=3 {
         let mut members = cluster.membership(n);
         let url = format!("http://m9:{}", n + 10);
-        calls.spawn(async move {
-            members
-                .member_add(MemberAddRequest {
-                    peer_ur_ls: vec![url],
-                    is_learner: false,
-                })
-                .await
-        });
+        calls.spawn(async move { members.member_add(voter_at(&url)).await });
     }
+
     let (added, others): (Vec<_>, Vec<_>) =
         calls.join_all().await.into_iter().partition(Result::is_ok);
     assert_eq!((added.len(), others.len()), (2, 1));
-    others
-        .into_iter()
-        .for_each(|response| refused(response, EtcdError::MemberNotEnoughStarted));
+    for response in others {
+        refused(response, EtcdError::MemberNotEnoughStarted);
+    }
     assert_eq!(cluster.member(1).node.view().members().voters().count(), 5);
 }
 
@@ -251,10 +239,7 @@ async fn a_removed_member_can_be_added_again_immediately() {
     let cluster = TestCluster::start(1, &[]).await;
     let mut ids = BTreeSet::new();
     for _ in 0..3 {
-        let add = MemberAddRequest {
-            peer_ur_ls: vec!["http://m9:9".to_owned()],
-            is_learner: true,
-        };
+        let add = learner_at("http://m9:9");
         let added = cluster
             .membership(1)
             .member_add(add.clone())
@@ -265,6 +250,7 @@ async fn a_removed_member_can_be_added_again_immediately() {
             cluster.membership(1).member_add(add).await,
             EtcdError::PeerURLExist,
         );
+
         let id = added.member.unwrap().id;
         cluster
             .membership(1)
@@ -273,6 +259,7 @@ async fn a_removed_member_can_be_added_again_immediately() {
             .unwrap();
         ids.insert(id);
     }
+
     assert_eq!(ids.len(), 3);
 }
 
@@ -288,16 +275,8 @@ async fn a_removed_member_stops_and_is_ignored() {
         };
         let others = cluster.others(victim);
         let id = cluster.id(victim);
-        until(|| {
-            cluster
-                .member(others[0])
-                .node
-                .view()
-                .members()
-                .iter()
-                .all(|m| !m.client_urls.is_empty())
-        })
-        .await;
+        until(|| knows_all_client_urls(&cluster, others[0])).await;
+
         cluster
             .membership(others[0])
             .member_remove(MemberRemoveRequest { id })
@@ -305,8 +284,10 @@ async fn a_removed_member_stops_and_is_ignored() {
             .unwrap();
         cluster.member(victim).node.membership.removed().await;
         cluster.stop(victim).await;
+
         cluster.until_leader(&others).await;
         cluster.put(others[1], "k", "v").await.unwrap();
+
         // The member still has its old data, but no longer belongs to the cluster. It learns this even if it was
         // offline when it was removed.
         cluster.restart(victim).await;
@@ -335,6 +316,7 @@ async fn a_member_that_missed_its_removal_learns_of_it_from_the_others() {
 async fn updated_peer_urls_are_used() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let id = cluster.id(2);
+
     // This is the same address under another name.
     let update = MemberUpdateRequest {
         id,
@@ -352,6 +334,7 @@ async fn updated_peer_urls_are_used() {
         .find(|member| member.id == id)
         .map(|member| &member.peer_ur_ls[..]);
     assert_eq!(urls, Some(&["http://other:2".to_owned()][..]));
+
     let taken = MemberUpdateRequest {
         id,
         peer_ur_ls: vec!["http://m1:1".to_owned()],
@@ -360,6 +343,7 @@ async fn updated_peer_urls_are_used() {
         cluster.membership(1).member_update(taken).await,
         EtcdError::PeerURLExist,
     );
+
     cluster.stop(2).await;
     cluster.restart(2).await;
     cluster.until_leader(&[1, 2, 3]).await;
@@ -380,19 +364,11 @@ async fn a_surviving_member_can_become_a_new_cluster_with_all_data() {
         for _ in 0..2 {
             let number = cluster.add_and_join(false).await.unwrap();
             cluster.until_caught_up(number, 1).await;
-            until(|| {
-                cluster
-                    .member(1)
-                    .node
-                    .view()
-                    .members()
-                    .iter()
-                    .all(|m| !m.name.is_empty())
-            })
-            .await;
+            until(|| knows_all_names(&cluster, 1)).await;
         }
         cluster.put(3, "k2", "v").await.unwrap();
         cluster.until_caught_up(1, 3).await;
+
         let id = cluster.id(1);
         cluster.kill(2).await;
         cluster.kill(3).await;
@@ -402,12 +378,14 @@ async fn a_surviving_member_can_become_a_new_cluster_with_all_data() {
         } else {
             cluster.stop(1).await;
         }
+
         cluster.restart_with(1, "--force-new-cluster").await;
         assert_eq!(cluster.until_leader(&[1]).await, 1);
         assert!(
             cluster.member(1).node.view().compacted().is_some(),
             "the others may have had more writes"
         );
+
         cluster.put(1, "k3", "v").await.unwrap();
         cluster.kill(1).await;
         cluster.restart(1).await;
@@ -416,19 +394,16 @@ async fn a_surviving_member_can_become_a_new_cluster_with_all_data() {
             (cluster.id(1), cluster.list(1, false).await.kvs.len()),
             (id, 3)
         );
+
         let list = cluster
             .membership(1)
             .member_list(MemberListRequest { linearizable: true })
             .await
             .unwrap()
             .into_inner();
-        assert_eq!(
-            list.members
-                .iter()
-                .map(|member| member.id)
-                .collect::<Vec<_>>(),
-            [id]
-        );
+        let ids: Vec<_> = list.members.iter().map(|member| member.id).collect();
+        assert_eq!(ids, [id]);
+
         // The cluster can grow again.
         let number = cluster.add_and_join(false).await.unwrap();
         cluster.until_caught_up(number, 1).await;

@@ -7,14 +7,14 @@ use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
 use stentor_node::Received;
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::{MemberPromoteRequest, PutRequest};
+use stentor_proto::etcdserverpb::MemberPromoteRequest;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{RaftMessage, RaftSnapshot, Sender, SnapshotRequest};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use crate::harness::{put, refused, until};
+use crate::harness::{put_with_lease, refused, until};
 
 /// Raft's type of a message that accompanies a store.
 const SNAPSHOT: u32 = 7;
@@ -22,13 +22,16 @@ const SNAPSHOT: u32 = 7;
 #[tokio::test(start_paused = true)]
 async fn learner_progress_is_a_metric() {
     const IS_LEARNER: &str = "etcd_server_is_learner";
+
     let mut cluster = TestCluster::start(1, &[]).await;
     for n in 0..20 {
         cluster.put(1, &format!("k{n}"), "v").await.unwrap();
     }
+
     let id = cluster.add(true).await.unwrap();
-    let follower = |what: &str| format!("stentor_follower_{what}{{member=\"{id:x}\"}}");
-    let (matched, missing) = (follower("matched_index"), follower("missing_entries"));
+    let matched = format!("stentor_follower_matched_index{{member=\"{id:x}\"}}");
+    let missing = format!("stentor_follower_missing_entries{{member=\"{id:x}\"}}");
+
     // The member was added but has not started.
     cluster
         .until_metric(1, &matched, |value| value == Some(0.0))
@@ -53,6 +56,7 @@ async fn learner_progress_is_a_metric() {
         "only leaders report followers"
     );
     assert_eq!(cluster.scrape(learner, IS_LEARNER).await, Some(1.0));
+
     cluster
         .membership(1)
         .member_promote(MemberPromoteRequest { id })
@@ -73,24 +77,26 @@ async fn traffic_between_members_is_counted() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let other = leader % 3 + 1;
-    let to = |what: &str| format!("etcd_network_peer_{what}{{To=\"{:x}\"}}", cluster.id(other));
-    let (sent, failed) = (to("sent_bytes_total"), to("sent_failures_total"));
-    let responses = to("round_trip_time_seconds_count");
+
+    let to = format!("{{To=\"{:x}\"}}", cluster.id(other));
+    let sent = format!("etcd_network_peer_sent_bytes_total{to}");
+    let failed = format!("etcd_network_peer_sent_failures_total{to}");
+    let responses = format!("etcd_network_peer_round_trip_time_seconds_count{to}");
     let received = format!(
         "etcd_network_peer_received_bytes_total{{From=\"{:x}\"}}",
         cluster.id(leader)
     );
-    let before = (
-        cluster.metric(leader, &sent).unwrap(),
-        cluster.metric(other, &received).unwrap(),
-    );
+
+    let sent_before = cluster.metric(leader, &sent).unwrap();
+    let received_before = cluster.metric(other, &received).unwrap();
     cluster.put(leader, "k", &"v".repeat(10_000)).await.unwrap();
     cluster.until_caught_up(other, leader).await;
-    assert!(cluster.metric(leader, &sent).unwrap() >= before.0 + 10_000.0);
-    assert!(cluster.metric(other, &received).unwrap() >= before.1 + 10_000.0);
+    assert!(cluster.metric(leader, &sent).unwrap() >= sent_before + 10_000.0);
+    assert!(cluster.metric(other, &received).unwrap() >= received_before + 10_000.0);
     cluster
         .until_metric(leader, &responses, |value| value >= Some(2.0))
         .await;
+
     let failures = cluster.metric(leader, &failed);
     cluster.kill(other).await;
     cluster
@@ -101,15 +107,13 @@ async fn traffic_between_members_is_counted() {
 #[tokio::test(start_paused = true)]
 async fn each_write_without_a_result_is_one_failed_proposal() {
     const FAILED: &str = "etcd_server_proposals_failed_total";
+
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let mut expected = cluster.metric(leader, FAILED).unwrap();
 
     cluster.put(leader, "k", "v").await.unwrap();
-    let with_lease = PutRequest {
-        lease: 7,
-        ..put("k", "v")
-    };
+    let with_lease = put_with_lease("k", "v", 7);
     let response = cluster.kv(leader).put(with_lease).await;
     refused(response, EtcdError::LeaseNotFound);
     assert_eq!(cluster.metric(leader, FAILED), Some(expected));
@@ -131,6 +135,14 @@ async fn each_write_without_a_result_is_one_failed_proposal() {
     }
 }
 
+/// Returns whether a line of `/metrics` belongs to this metric and has all of these labels.
+fn is_series_of(line: &str, metric: &str, labels: &[&str]) -> bool {
+    line.split(['{', ' ']).next() == Some(metric)
+        && labels
+            .iter()
+            .all(|label| line.contains(&format!("{label}=\"")))
+}
+
 /// Checks the metrics and labels selected by the alerts and panels of etcd's mixin.
 #[tokio::test(start_paused = true)]
 async fn metrics_match_the_queries_of_etcds_mixin() {
@@ -144,6 +156,7 @@ async fn metrics_match_the_queries_of_etcds_mixin() {
         Some(1.0)
     );
     let text = cluster.metrics(leader).text();
+
     let selected: [(&str, &[&str]); 18] = [
         ("etcd_server_has_leader", &[]),
         ("etcd_server_leader_changes_seen_total", &[]),
@@ -176,25 +189,25 @@ async fn metrics_match_the_queries_of_etcds_mixin() {
         ),
         ("process_resident_memory_bytes", &[]),
     ];
+
     for (metric, labels) in selected {
-        let has_labels = |line: &str| {
-            labels
-                .iter()
-                .all(|label| line.contains(&format!("{label}=\"")))
-        };
-        let is_found =
-            |line: &str| line.split(['{', ' ']).next() == Some(metric) && has_labels(line);
         assert!(
-            text.lines().any(is_found),
+            text.lines().any(|line| is_series_of(line, metric, labels)),
             "{metric} with {labels:?} is missing in\n{text}"
         );
     }
-    let handled = |service: &str, method: &str| {
-        let labels =
-            format!("{{grpc_method=\"{method}\",grpc_service=\"{service}\",grpc_type=\"unary\"}}");
-        text.contains(&format!("grpc_server_handling_seconds_count{labels} 1\n"))
-    };
-    assert!(handled("etcdserverpb.KV", "Put"), "{text}");
+
+    let labels = r#"{grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
+    let one_put = format!("grpc_server_handling_seconds_count{labels} 1\n");
+    assert!(text.contains(&one_put), "{text}");
+}
+
+/// Returns what the member `asked` reports about the member `about` in its gauge of "known" or "active" peers.
+async fn peer_gauge(cluster: &TestCluster, asked: usize, kind: &str, about: usize) -> Option<f64> {
+    let local = cluster.id(asked);
+    let remote = cluster.id(about);
+    let series = format!(r#"etcd_network_{kind}_peers{{Local="{local:x}",Remote="{remote:x}"}}"#);
+    cluster.scrape(asked, &series).await
 }
 
 #[tokio::test(start_paused = true)]
@@ -202,32 +215,30 @@ async fn peer_metrics_follow_reachability() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let other = leader % 3 + 1;
-    let (local, remote) = (cluster.id(leader), cluster.id(other));
-    let series = |kind: &str, remote: u64| {
-        format!("etcd_network_{kind}_peers{{Local=\"{local:x}\",Remote=\"{remote:x}\"}}")
-    };
+
     assert_eq!(
-        cluster.scrape(leader, &series("known", local)).await,
+        peer_gauge(&cluster, leader, "known", leader).await,
         Some(1.0)
     );
     assert_eq!(
-        cluster.scrape(leader, &series("known", remote)).await,
+        peer_gauge(&cluster, leader, "known", other).await,
         Some(1.0)
     );
     assert_eq!(
-        cluster.scrape(leader, &series("active", remote)).await,
+        peer_gauge(&cluster, leader, "active", other).await,
         Some(1.0)
     );
-    assert_eq!(cluster.scrape(leader, &series("active", local)).await, None);
+    assert_eq!(peer_gauge(&cluster, leader, "active", leader).await, None);
+
     cluster.kill(other).await;
     let is_lost = async {
-        while cluster.scrape(leader, &series("active", remote)).await != Some(0.0) {
+        while peer_gauge(&cluster, leader, "active", other).await != Some(0.0) {
             sleep(Duration::from_millis(10)).await;
         }
     };
     timeout(Duration::from_secs(60), is_lost).await.unwrap();
     assert_eq!(
-        cluster.scrape(leader, &series("known", remote)).await,
+        peer_gauge(&cluster, leader, "known", other).await,
         Some(1.0)
     );
 }
@@ -237,14 +248,8 @@ async fn store_transfers_are_visible_in_metrics() {
     let cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let to = leader % 3 + 1;
-    let receiving = || {
-        cluster
-            .metrics(to)
-            .node
-            .server
-            .snapshot_apply_in_progress
-            .get()
-    };
+    let receiving = &cluster.metrics(to).node.server.snapshot_apply_in_progress;
+
     let identity = cluster.member(leader).node.identity();
     let sender = Sender {
         cluster_id: identity.cluster_id,
@@ -267,6 +272,7 @@ async fn store_transfers_are_visible_in_metrics() {
         }),
         ..RaftMessage::default()
     };
+
     let (send, requests) = mpsc::unbounded_channel();
     send.send(SnapshotRequest {
         sender: Some(sender),
@@ -280,11 +286,12 @@ async fn store_transfers_are_visible_in_metrics() {
             .snapshot(UnboundedReceiverStream::new(requests))
             .await
     });
-    until(|| receiving() == 1).await;
+    until(|| receiving.get() == 1).await;
+
     // The transfer ends early.
     drop(send);
     sending.await.unwrap().unwrap_err();
-    assert_eq!(receiving(), 0);
+    assert_eq!(receiving.get(), 0);
     assert!(
         cluster.disks(to).find().unwrap().is_none(),
         "an incomplete store must be removed"

@@ -35,6 +35,26 @@ use stentor_proto::EtcdError;
 use crate::harness::{put, refused, until};
 use crate::watch::client::{self, Watching};
 
+/// Waits until the leader has dropped entries from its log that the lagging member lacks, so that only a store
+/// transfer can bring that member up to date. Returns the index that the lagging member has applied.
+async fn until_needs_store(cluster: &TestCluster, lagging: usize, leader: usize) -> u64 {
+    let applied = cluster.member(lagging).node.view().applied().index;
+    until(|| log_start(cluster, leader) > applied).await;
+    applied
+}
+
+fn log_start(cluster: &TestCluster, number: usize) -> u64 {
+    cluster.member(number).node.leadership.log_start()
+}
+
+/// Returns whether a member has learned the client URLs of all members.
+fn knows_all_client_urls(cluster: &TestCluster, number: usize) -> bool {
+    let view = cluster.member(number).node.view();
+    view.members()
+        .iter()
+        .all(|member| !member.client_urls.is_empty())
+}
+
 #[tokio::test(start_paused = true)]
 async fn members_agree_on_all_writes() {
     let cluster = TestCluster::start(3, &[]).await;
@@ -95,6 +115,7 @@ async fn an_isolated_leader_acknowledges_nothing_and_catches_up_later() {
 #[tokio::test(start_paused = true)]
 async fn acknowledged_writes_survive_power_loss() {
     let mut cluster = TestCluster::start(3, &[]).await;
+
     for round in 0..6 {
         let leader = cluster.until_leader(&[1, 2, 3]).await;
         let victim = if round % 2 == 0 {
@@ -106,6 +127,7 @@ async fn acknowledged_writes_survive_power_loss() {
             .put(victim, &format!("k{round}"), "v")
             .await
             .unwrap();
+
         cluster.kill(victim).await;
         let left = cluster.others(victim);
         cluster.until_leader(&left).await;
@@ -115,6 +137,7 @@ async fn acknowledged_writes_survive_power_loss() {
             .unwrap();
         cluster.restart(victim).await;
     }
+
     // Finally, kill all members at once.
     for number in [1, 2, 3] {
         cluster.kill(number).await;
@@ -122,6 +145,7 @@ async fn acknowledged_writes_survive_power_loss() {
     for number in [1, 2, 3] {
         cluster.restart(number).await;
     }
+
     cluster.until_leader(&[1, 2, 3]).await;
     for number in [1, 2, 3] {
         assert_eq!(cluster.list(number, false).await.kvs.len(), 6);
@@ -138,18 +162,18 @@ async fn a_lagging_member_receives_the_store_and_its_watchers_miss_nothing() {
     let others = cluster.others(lagging);
     let mut watching = Watching::open(cluster.channel(lagging)).await;
     let id = watching.watch(client::range("k", "l")).await;
+
     cluster.network.set_reachable(lagging, &others, false);
     for n in 0..100 {
         cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
     }
-    // The log no longer contains the entries that this member lacks.
-    let first = || cluster.member(leader).node.leadership.log_start();
-    let has = cluster.member(lagging).node.view().applied().index;
-    until(|| first() > has).await;
+    until_needs_store(&cluster, lagging, leader).await;
+
     cluster.network.set_reachable(lagging, &others, true);
     cluster.put(leader, "k-last", "v").await.unwrap();
     watching.until_revision(id, 102).await;
     assert_eq!(watching.revisions(id), (2..=102).collect::<Vec<_>>());
+
     cluster.until_caught_up(lagging, leader).await;
     assert!(cluster.hash(lagging) == cluster.hash(leader));
 }

@@ -18,6 +18,7 @@ async fn a_restarted_member_is_ready_after_catching_up() {
         let mut cluster = TestCluster::start(3, flags).await;
         let leader = cluster.until_leader(&[1, 2, 3]).await;
         let away = leader % 3 + 1;
+
         cluster.stop(away).await;
         let mut last = 0;
         for n in 0..200 {
@@ -26,12 +27,14 @@ async fn a_restarted_member_is_ready_after_catching_up() {
                 .await
                 .unwrap();
         }
+
         // With this rate limit, catching up takes several seconds.
         cluster.throttle(away, 50_000);
         cluster.restart(away).await;
         let node = &cluster.member(away).node;
         node.leadership.caught_up().await.unwrap();
         assert_eq!(node.view().revision().get(), last);
+
         let mut watching = Watching::open(cluster.channel(away)).await;
         let id = watching.watch(client::range("k", "l")).await;
         let next = cluster.put(leader, "k", "next").await.unwrap();
@@ -48,6 +51,7 @@ async fn a_member_without_a_majority_is_not_ready() {
     for number in [1, 2, 3] {
         cluster.stop(number).await;
     }
+
     cluster.restart(1).await;
     let waiting = timeout(
         Duration::from_secs(30),
@@ -58,6 +62,7 @@ async fn a_member_without_a_majority_is_not_ready() {
         waiting.is_err(),
         "a member must not be ready without a majority"
     );
+
     cluster.restart(2).await;
     for number in [1, 2] {
         cluster
@@ -80,6 +85,7 @@ async fn a_learner_can_be_promoted_as_soon_as_it_is_ready() {
             .await
             .unwrap();
     }
+
     cluster.throttle(2, 50_000);
     let learner = cluster.add_and_join(true).await.unwrap();
     cluster
@@ -90,6 +96,7 @@ async fn a_learner_can_be_promoted_as_soon_as_it_is_ready() {
         .await
         .unwrap();
     assert_eq!(cluster.list(learner, true).await.kvs.len(), 200);
+
     cluster
         .membership(1)
         .member_promote(MemberPromoteRequest {

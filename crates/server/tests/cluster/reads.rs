@@ -82,6 +82,7 @@ impl Number {
 async fn linearizable_reads_during_a_leader_change_are_not_stale() {
     let cluster = TestCluster::start(3, &[]).await;
     cluster.put(1, "k", "00000000").await.unwrap();
+
     let number = Number::default();
     let reads = Arc::new(AtomicU64::new(0));
     let mut callers = JoinSet::new();
@@ -93,7 +94,8 @@ async fn linearizable_reads_during_a_leader_change_are_not_stale() {
     for member in [1, 2, 3, 1, 2, 3] {
         callers.spawn(number.clone().read(cluster.kv(member), reads.clone()));
     }
-    let mut unheard = 0;
+
+    let mut unnoticed_transfers = 0;
     let rounds: usize = quick_or_full(6, 60);
     for round in 0..rounds {
         let leader = cluster.until_leader(&[1, 2, 3]).await;
@@ -105,33 +107,38 @@ async fn linearizable_reads_during_a_leader_change_are_not_stale() {
                 .move_leader(MoveLeaderRequest { target_id })
                 .await
         });
+
         for _ in 0..round {
             tokio::task::yield_now().await;
         }
         cluster.network.set_receives(leader, &others, false);
-        let replaced = || {
-            others
-                .iter()
-                .all(|member| cluster.member(*member).node.leadership.leader() == Some(target_id))
-        };
+
         // The leader may have changed by a transfer or by an election.
         let _ = moving.await.unwrap();
         cluster.until_leader(&others).await;
-        unheard += u64::from(replaced());
+        let target_leads = others
+            .iter()
+            .all(|member| cluster.member(*member).node.leadership.leader() == Some(target_id));
+        unnoticed_transfers += u64::from(target_leads);
         sleep(Duration::from_millis(300)).await;
         cluster.network.set_receives(leader, &others, true);
+
         // A reader ends only if it has read stale data.
         if let Some(ended) = callers.try_join_next() {
             ended.unwrap();
         }
     }
+
     let written = number.0.load(Ordering::SeqCst);
     let reads = reads.load(Ordering::Relaxed);
     assert!(
         written > rounds as u64 / 2 && reads > 100,
         "{written} written, {reads} reads"
     );
-    assert!(unheard > 0, "no leader was replaced while it was isolated");
+    assert!(
+        unnoticed_transfers > 0,
+        "no leader was replaced while it was isolated"
+    );
 }
 
 /// New proposals arrive before the previous ones are acknowledged; reads must not wait for a pause.
@@ -139,8 +146,10 @@ async fn linearizable_reads_during_a_leader_change_are_not_stale() {
 async fn linearizable_reads_are_served_under_continuous_writes() {
     const WRITERS: u64 = 64;
     const WRITES: u64 = 100;
+
     let cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
+
     let written = Arc::new(AtomicU64::new(0));
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
@@ -153,12 +162,14 @@ async fn linearizable_reads_are_served_under_continuous_writes() {
             }
         });
     }
+
     let mut reader = cluster.kv(leader);
     for _ in 0..10 {
         reader.range(get("k")).await.unwrap();
     }
     let meanwhile = written.load(Ordering::Relaxed);
     assert!(meanwhile < WRITERS * WRITES, "{meanwhile}");
+
     while let Some(ended) = writers.join_next().await {
         ended.unwrap();
     }

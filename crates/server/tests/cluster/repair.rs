@@ -7,13 +7,12 @@ use stentor_harness::in_process::{Disks, TestCluster};
 use stentor_harness::network::Mode;
 use stentor_mvcc::engine::memory;
 use stentor_node::Damage;
-use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
-use stentor_raft::log::Disk as _;
+use stentor_raft::log::LogDisk as _;
 use tokio::time::timeout;
 use tonic::Code;
 
-use crate::harness::{get, until};
+use crate::harness::{serializable, until};
 
 /// Time in which members would have elected a leader many times.
 const LONG: Duration = Duration::from_secs(10);
@@ -92,17 +91,21 @@ async fn a_member_is_repaired_whatever_it_has_lost() {
         |own, other| Disks::of(other.engine(), own.log),
         |_, other| other,
     ];
+
     for lose in losses {
         let (mut cluster, [a, b, c]) = started().await;
         write(&cluster, a).await;
         let id = cluster.id(a);
+
         cluster.stop(c).await;
         let other = copy(&cluster, c);
         cluster.restart(c).await;
         cluster.until_caught_up(c, b).await;
+
         cluster.stop(a).await;
         cluster.set_disks(a, lose(copy(&cluster, a), other));
         cluster.restart(a).await;
+
         assert_eq!(cluster.id(a), id);
         assert_repaired(&mut cluster, a).await;
     }
@@ -127,16 +130,19 @@ async fn a_damaged_member_waits_for_the_one_that_has_the_writes() {
             disks.clone()
         },
     ];
+
     for damage in damages {
         let (mut cluster, [a, b, c]) = started().await;
         write_without(&mut cluster, [a, b, c]).await;
         cluster.set_disks(b, damage(cluster.disks(b)));
+
         cluster.restart(c).await;
         assert_waits(&mut cluster, b).await;
         assert!(
             !cluster.disks(b).log.list().unwrap().is_empty(),
             "its files stay in place"
         );
+
         cluster.restart(a).await;
         cluster.restart(b).await;
         assert_repaired(&mut cluster, b).await;
@@ -168,27 +174,24 @@ async fn an_empty_member_that_has_started_as_new_never_votes() {
     assert_loss_is_noticed(cluster, members, Disks::new()).await;
 }
 
+/// Returns the index up to which the member `id` has stored the log, according to the member `asked`.
+fn durable_index(cluster: &TestCluster, asked: usize, id: u64) -> u64 {
+    let view = cluster.member(asked).node.view();
+    view.members().get(id).unwrap().durable_index
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_member_with_an_older_copy_of_its_data_never_votes() {
     let (mut cluster, [a, b, c]) = started().await;
     cluster.until_caught_up(b, a).await;
     let id = cluster.id(b);
     let last = cluster.member(a).node.view().applied().index;
+
     cluster.stop(b).await;
     let older = copy(&cluster, b);
     cluster.restart(b).await;
-    until(|| {
-        cluster
-            .member(c)
-            .node
-            .view()
-            .members()
-            .get(id)
-            .unwrap()
-            .durable_index
-            > last
-    })
-    .await;
+    until(|| durable_index(&cluster, c, id) > last).await;
+
     assert_loss_is_noticed(cluster, [a, b, c], older).await;
 }
 
@@ -240,16 +243,19 @@ async fn the_newest_copy_wins_if_all_members_start_together() {
 async fn a_member_that_contradicts_its_leader_stops() {
     let (mut cluster, [a, b, c]) = started().await;
     let older = copy(&cluster, b);
+
     cluster.kill(c).await;
     for _ in 0..2 * KEYS {
         cluster.put(a, "k-lost", "v").await.unwrap();
     }
+
     cluster.kill(a).await;
     cluster.kill(b).await;
     cluster.set_disks(b, older);
     cluster.restart(b).await;
     cluster.restart(c).await;
     write(&cluster, cluster.until_leader(&[b, c]).await).await;
+
     cluster.restart(a).await;
     assert!(matches!(
         cluster.stop_when_damaged(a).await,
@@ -266,15 +272,10 @@ async fn a_damaged_leader_hands_over_and_serves_nothing() {
     let watching = WatchClient::new(cluster.channel(a))
         .watch(tokio_stream::pending())
         .await;
+
     let reported = tokio::time::Instant::now();
     cluster.member(a).node.integrity.report(Damage::LogMissing);
-    let read = cluster
-        .kv(a)
-        .range(RangeRequest {
-            serializable: true,
-            ..get("k0")
-        })
-        .await;
+    let read = cluster.kv(a).range(serializable("k0")).await;
     assert_eq!(read.unwrap_err().code(), Code::Unavailable);
     assert_eq!(
         watching
@@ -287,11 +288,13 @@ async fn a_damaged_leader_hands_over_and_serves_nothing() {
         Code::Unavailable
     );
     assert_eq!(cluster.metric(a, "stentor_data_damaged"), Some(1.0));
+
     cluster.until_leader(&[b, c]).await;
     assert!(
         reported.elapsed() < Duration::from_millis(200),
         "the others have waited for an election timeout"
     );
+
     cluster.stop_when_damaged(a).await;
     cluster.restart(a).await;
     assert_repaired(&mut cluster, a).await;
@@ -303,19 +306,26 @@ async fn a_repair_survives_crashes_of_the_member_and_the_leader() {
     write(&cluster, a).await;
     cluster.kill(b).await;
     cluster.set_disks(b, Disks::new());
+
     // The member can call the others, but receives no store.
     let inbound = [a, c].map(|from| cluster.network.link(from, b));
-    inbound.iter().for_each(|link| link.set(Mode::Down));
+    for link in &inbound {
+        link.set(Mode::Down);
+    }
     cluster.restart(b).await;
     cluster.kill(b).await;
     cluster.kill(a).await;
-    inbound.iter().for_each(|link| link.set(Mode::Open));
+
+    for link in &inbound {
+        link.set(Mode::Open);
+    }
     cluster.restart(b).await;
     assert_eq!(
         cluster.until_leader(&[b, c]).await,
         c,
-        "only that log has the floor"
+        "only that log has the minimum vote position"
     );
+
     cluster.restart(a).await;
     assert_repaired(&mut cluster, b).await;
 }
@@ -356,18 +366,8 @@ async fn a_learner_is_repaired() {
     write(&cluster, a).await;
     let learner = cluster.add_and_join(true).await.unwrap();
     let id = cluster.id(learner);
-    until(|| {
-        cluster
-            .member(a)
-            .node
-            .view()
-            .members()
-            .get(id)
-            .unwrap()
-            .durable_index
-            > 0
-    })
-    .await;
+    until(|| durable_index(&cluster, a, id) > 0).await;
+
     cluster.kill(learner).await;
     cluster.set_disks(learner, Disks::new());
     cluster.restart(learner).await;

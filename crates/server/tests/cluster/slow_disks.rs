@@ -44,6 +44,7 @@ async fn with_syncs_of(time: Duration) -> (TestCluster, usize) {
 #[tokio::test(start_paused = true)]
 async fn a_put_waits_for_one_sync_and_for_the_one_under_way() {
     const SYNC: Duration = Duration::from_millis(100);
+
     let (cluster, leader) = with_syncs_of(SYNC).await;
 
     let begun = Instant::now();
@@ -82,6 +83,7 @@ async fn reads_renewals_and_the_leader_go_on_while_all_disks_stall() {
 #[tokio::test(start_paused = true)]
 async fn a_renewal_waits_for_the_leaders_disk_only_after_a_change_of_its_lease() {
     const SYNC: Duration = Duration::from_millis(20);
+
     let (cluster, leader) = with_syncs_of(Duration::ZERO).await;
     let follower = cluster.others(leader)[0];
     let mut client = leases(&cluster, follower);
@@ -133,6 +135,7 @@ async fn an_election_ends_although_a_sync_takes_most_of_its_timeout() {
 #[tokio::test(start_paused = true)]
 async fn heartbeats_count_as_late_after_a_pause_but_not_after_a_slow_sync() {
     const LATE: &str = "etcd_server_heartbeat_send_failures_total";
+
     let (cluster, leader) = with_syncs_of(Duration::from_secs(1)).await;
     cluster.put(leader, "k", "v").await.unwrap();
     assert_eq!(cluster.metric(leader, LATE), Some(0.0));
@@ -146,6 +149,7 @@ async fn heartbeats_count_as_late_after_a_pause_but_not_after_a_slow_sync() {
 #[tokio::test(start_paused = true)]
 async fn watches_and_renewals_outlast_an_election_that_waits_for_all_disks() {
     const STALL: Duration = Duration::from_secs(20);
+
     let (cluster, leader) = with_syncs_of(Duration::ZERO).await;
     let follower = leader % 3 + 1;
     let mut watches = Vec::new();
@@ -192,6 +196,7 @@ async fn a_follower_whose_disk_hangs_does_not_keep_a_leader_in_office() {
 #[tokio::test(start_paused = true)]
 async fn forwarded_writes_wait_while_the_leader_has_no_room_for_them() {
     const SYNC: Duration = Duration::from_millis(200);
+
     let cluster = TestCluster::start(5, &["--memory-bytes=1GiB"]).await;
     let leader = cluster.until_leader(&[1, 2, 3, 4, 5]).await;
     let followers = cluster.others(leader);

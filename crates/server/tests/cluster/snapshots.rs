@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use stentor_harness::cluster::Cluster as _;
@@ -64,12 +64,22 @@ fn last_success(member: &TestMember) -> i64 {
     member.metrics.snapshots.last_success.get() - START
 }
 
+fn mode(path: &Path) -> u32 {
+    fs::metadata(path).unwrap().permissions().mode() & 0o777
+}
+
+fn first_file(backups: &Backups) -> fs::DirEntry {
+    let mut files = fs::read_dir(&backups.path).unwrap();
+    files.next().unwrap().unwrap()
+}
+
 #[tokio::test(start_paused = true)]
 async fn each_period_has_one_snapshot_despite_restarts() {
     let backups = Backups::new();
     let mut member = TestMember::start(&backups.flags()).await;
     until(|| last_success(&member) == 0).await;
     member.put("k", "v").await;
+
     for _ in 0..3 {
         member = member.restart().await;
         sleep(Duration::from_secs(3)).await;
@@ -82,6 +92,7 @@ async fn each_period_has_one_snapshot_despite_restarts() {
         );
         assert_eq!(backups.names(""), ["default-2023-11-14T22-13-20Z-r1"]);
     }
+
     sleep(INTERVAL + Duration::from_secs(3)).await;
     assert_eq!(
         backups.names(""),
@@ -98,13 +109,7 @@ async fn each_period_has_one_snapshot_despite_restarts() {
         (20, 0)
     );
 
-    let file = fs::read_dir(&backups.path)
-        .unwrap()
-        .next()
-        .unwrap()
-        .unwrap()
-        .path();
-    let mode = |path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    let file = first_file(&backups).path();
     assert_eq!((mode(&backups.path), mode(&file)), (0o700, 0o600));
 }
 
@@ -126,19 +131,14 @@ async fn a_snapshot_from_the_future_does_not_suspend_the_schedule() {
     let backups = Backups::new();
     let member = TestMember::start(&backups.flags()).await;
     until(|| last_success(&member) == 0).await;
-    let name = fs::read_dir(&backups.path)
-        .unwrap()
-        .next()
-        .unwrap()
-        .unwrap()
-        .file_name()
-        .into_string()
-        .unwrap();
+
+    let name = first_file(&backups).file_name().into_string().unwrap();
     fs::rename(
         backups.path.join(&name),
         backups.path.join(name.replace("-2023-", "-2099-")),
     )
     .unwrap();
+
     member.put("k", "v").await;
     let member = member.restart().await;
     until(|| last_success(&member) == 0).await;
@@ -149,6 +149,7 @@ async fn a_snapshot_from_the_future_does_not_suspend_the_schedule() {
             "default-2099-11-14T22-13-20Z-r1"
         ]
     );
+
     sleep(INTERVAL + Duration::from_secs(1)).await;
     assert_eq!(
         backups.names(""),

@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::backlog::Backlog;
+use super::{log_start, until_needs_store};
 use crate::harness::{put, until};
 
 /// Counts received stores that have replaced a member's store.
@@ -36,6 +37,7 @@ async fn one_left_behind(
     flags: &[&str],
 ) -> (TestCluster, usize, usize, Arc<Received>) {
     const VALUE_BYTES: usize = 500_000;
+
     let flags = [
         &["--snapshot-count=5", "--snapshot-catchup-entries=5"][..],
         flags,
@@ -46,6 +48,7 @@ async fn one_left_behind(
     let lagging = leader % 3 + 1;
     let received = Arc::new(Received::default());
     cluster.member(lagging).node.store().observe(&received);
+
     set_reachable(&cluster, lagging, false);
     for n in 0..(bytes / VALUE_BYTES).max(10) {
         cluster
@@ -53,8 +56,7 @@ async fn one_left_behind(
             .await
             .unwrap();
     }
-    let has = cluster.member(lagging).node.view().applied().index;
-    until(|| cluster.member(leader).node.leadership.log_start() > has).await;
+    until_needs_store(&cluster, lagging, leader).await;
     (cluster, leader, lagging, received)
 }
 
@@ -74,6 +76,7 @@ async fn a_leader_keeps_the_entries_that_a_follower_lacks_although_the_store_is_
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let lagging = leader % 3 + 1;
     let other = lagging % 3 + 1;
+
     set_reachable(&cluster, lagging, false);
     for _ in 0..8 {
         let revision = cluster
@@ -89,12 +92,12 @@ async fn a_leader_keeps_the_entries_that_a_follower_lacks_although_the_store_is_
             .await
             .unwrap();
     }
-    let has = cluster.member(lagging).node.view().applied().index;
-    let log_start = |number| cluster.member(number).node.leadership.log_start();
-    until(|| log_start(other) > has).await;
+
+    let applied = cluster.member(lagging).node.view().applied().index;
+    until(|| log_start(&cluster, other) > applied).await;
     // Time is paused, so this lets the leader finish any purge without a real wait.
     sleep(Duration::from_secs(60)).await;
-    assert!(log_start(leader) <= has);
+    assert!(log_start(&cluster, leader) <= applied);
 }
 
 #[tokio::test(start_paused = true)]
@@ -128,6 +131,7 @@ async fn a_store_is_sent_even_if_the_leader_keeps_its_log() {
 async fn store_transfers_use_bounded_memory() {
     const VALUES: u64 = 200;
     const VALUE_BYTES: u64 = 256 << 10;
+
     let mut cluster = TestCluster::start(
         1,
         &[
@@ -143,6 +147,7 @@ async fn store_transfers_use_bounded_memory() {
             .await
             .unwrap();
     }
+
     let id = cluster.add(true).await.unwrap();
     let sent = cluster
         .metrics(1)
@@ -155,15 +160,11 @@ async fn store_transfers_use_bounded_memory() {
     let learner = cluster.join(&[]).await;
     cluster.until_caught_up(learner, 1).await;
     assert!(cluster.hash(learner) == cluster.hash(1));
+
     let most = backlog.most();
     let all = VALUES * VALUE_BYTES;
-    let window = cluster
-        .member(learner)
-        .node
-        .local
-        .settings
-        .memory
-        .replication_window_bytes() as u64;
+    let memory = &cluster.member(learner).node.local.settings.memory;
+    let window = memory.replication_window_bytes() as u64;
     assert!(
         (1..window + all / 10).contains(&most),
         "{most} bytes of {all} at once"
@@ -202,6 +203,7 @@ async fn consecutive_store_transfers_succeed() {
     let others = cluster.others(lagging);
     let received = Arc::new(Received::default());
     cluster.member(lagging).node.store().observe(&received);
+
     for round in 0..20 {
         cluster.network.set_reachable(lagging, &others, false);
         for n in 0..30 {
@@ -210,16 +212,17 @@ async fn consecutive_store_transfers_succeed() {
                 .await
                 .unwrap();
         }
-        let has = cluster.member(lagging).node.view().applied().index;
-        until(|| cluster.member(leader).node.leadership.log_start() > has).await;
+        until_needs_store(&cluster, lagging, leader).await;
+
         cluster.network.set_reachable(lagging, &others, true);
-        if round % 3 != 2 {
-            // Depending on the round, this ends before, during or after the transfer.
+        if round % 3 == 2 {
+            cluster.until_caught_up(lagging, leader).await;
+        } else {
+            // Depending on the round, the pause ends before, during or after the transfer.
             sleep(Duration::from_millis(10 + 13 * round as u64)).await;
-            continue;
         }
-        cluster.until_caught_up(lagging, leader).await;
     }
+
     cluster.until_caught_up(lagging, leader).await;
     let received = received.0.load(Ordering::Relaxed);
     assert!(received >= 10, "{received} stores were received");
@@ -236,12 +239,13 @@ async fn a_received_store_survives_a_restart_before_its_adoption() {
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let lagging = leader % 3 + 1;
     let others = cluster.others(lagging);
+
     cluster.network.set_reachable(lagging, &others, false);
     for n in 0..30 {
         cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
     }
-    let has = cluster.member(lagging).node.view().applied().index;
-    until(|| cluster.member(leader).node.leadership.log_start() > has).await;
+    let applied = until_needs_store(&cluster, lagging, leader).await;
+
     let log = cluster.disks(lagging).log.clone();
     log.fail_sync(0, io::ErrorKind::Other);
     cluster.network.set_reachable(lagging, &others, true);
@@ -249,9 +253,10 @@ async fn a_received_store_survives_a_restart_before_its_adoption() {
     assert_eq!(log.clear_faults(), 0, "the sync has failed");
     assert_eq!(
         cluster.member(lagging).node.view().applied().index,
-        has,
+        applied,
         "the store is not in use"
     );
+
     cluster.stop(lagging).await;
     cluster.restart(lagging).await;
     cluster.until_caught_up(lagging, leader).await;
@@ -330,9 +335,11 @@ async fn the_only_intact_store_may_lag() {
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let follower = leader % 3 + 1;
     let lagging = (leader + 1) % 3 + 1;
+
     cluster.put(lagging, "k-early", "v").await.unwrap();
     cluster.stop(lagging).await;
     cluster.put(follower, "k-late", "v").await.unwrap();
+
     for number in [leader, follower] {
         cluster
             .member(number)
@@ -341,6 +348,7 @@ async fn the_only_intact_store_may_lag() {
             .report(Damage::StoreMissing);
         cluster.stop_when_damaged(number).await;
     }
+
     for number in [lagging, leader, follower] {
         cluster.restart(number).await;
     }
@@ -366,21 +374,22 @@ async fn a_member_without_a_store_may_be_behind_the_log_of_the_leader() {
     assert!(cluster.hash(lagging) == cluster.hash(leader));
 }
 
+fn flushes(cluster: &TestCluster) -> f64 {
+    cluster
+        .metric(1, "etcd_snap_fsync_duration_seconds_count")
+        .unwrap()
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_lone_write_is_flushed_within_seconds_and_an_idle_store_never() {
     let cluster = TestCluster::start(1, &[]).await;
     let store = cluster.member(1).node.store();
-    let flushes = || {
-        cluster
-            .metric(1, "etcd_snap_fsync_duration_seconds_count")
-            .unwrap()
-    };
     cluster.put(1, "k", "v").await.unwrap();
     sleep(Duration::from_secs(5)).await;
     assert_eq!(
-        (store.persisted_position().unwrap(), flushes()),
+        (store.persisted_position().unwrap(), flushes(&cluster)),
         (store.view().applied(), 1.0)
     );
     sleep(Duration::from_secs(600)).await;
-    assert_eq!(flushes(), 1.0);
+    assert_eq!(flushes(&cluster), 1.0);
 }

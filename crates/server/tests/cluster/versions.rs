@@ -72,6 +72,7 @@ async fn the_version_rises_when_all_members_support_it() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let learner = cluster.add_and_join(true).await.unwrap();
     cluster.until_caught_up(learner, 1).await;
+
     // Until the last member is upgraded, each one can go back.
     for (number, version) in [
         (1, NEXT),
@@ -83,6 +84,7 @@ async fn the_version_rises_when_all_members_support_it() {
         install(&mut cluster, number, version).await;
         assert_eq!(cluster.member(number).node.view().version(), SUPPORTED);
     }
+
     install(&mut cluster, 1, NEXT).await;
     until(|| {
         cluster
@@ -162,12 +164,14 @@ async fn an_old_member_on_a_journal_stops_without_loading_a_newer_snapshot() {
         );
         sleep(Duration::from_millis(200)).await;
     }
+
     let mut config = Config::from_flags(&[]).unwrap();
     config.use_database(database.connect());
     let environment = Setup::new(&[]).with_seed(100).environment();
     let old = Member::start(&Disks::new(), &config, environment, None, &|it| it)
         .await
         .unwrap();
+
     let halt = timeout(TIMEOUT, old.node.writes.failed()).await.unwrap();
     assert!(halt.is_too_new(), "{halt}");
     assert_eq!(old.node.view().applied().index, 0);

@@ -5,10 +5,11 @@ use std::sync::mpsc;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::{DeleteRangeRequest, WatchCreateRequest};
+use stentor_proto::etcdserverpb::WatchCreateRequest;
 
 use super::leader::ask;
-use crate::harness::{TIMEOUT, compact, until};
+use super::{log_start, until_needs_store};
+use crate::harness::{TIMEOUT, compact, delete, until};
 use crate::watch::client::{self, Watching};
 
 fn from(start_revision: i64) -> WatchCreateRequest {
@@ -96,18 +97,20 @@ async fn a_future_watch_receives_no_old_events_from_a_received_store() {
     let others = cluster.others(lagging);
     let mut watching = Watching::open(cluster.channel(lagging)).await;
     let id = watching.watch(from(200)).await;
+
     cluster.network.set_reachable(lagging, &others, false);
     for n in 0..100 {
         cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
     }
-    let has = cluster.member(lagging).node.view().applied().index;
-    until(|| cluster.member(leader).node.leadership.log_start() > has).await;
+    let applied = until_needs_store(&cluster, lagging, leader).await;
+
     cluster.network.set_reachable(lagging, &others, true);
     cluster.until_caught_up(lagging, leader).await;
     assert!(
-        cluster.member(lagging).node.leadership.log_start() > has,
-        "the member must have caught up through the log"
+        log_start(&cluster, lagging) > applied,
+        "the member must have received a store"
     );
+
     watching.progress();
     let mut last = 0;
     while last < 210 {
@@ -121,16 +124,10 @@ async fn a_future_watch_receives_no_old_events_from_a_received_store() {
 async fn a_new_member_knows_which_watchers_have_missed_nothing() {
     let mut cluster = TestCluster::start(1, &[]).await;
     let first = cluster.put(1, "gone", "v").await.unwrap();
-    cluster
-        .kv(1)
-        .delete_range(DeleteRangeRequest {
-            key: "gone".into(),
-            ..Default::default()
-        })
-        .await
-        .unwrap();
+    cluster.kv(1).delete_range(delete("gone")).await.unwrap();
     let revision = cluster.put(1, "k", "v").await.unwrap();
     compact(cluster.channel(1), revision).await;
+
     let new = cluster.add_and_join(false).await.unwrap();
     cluster.until_caught_up(new, 1).await;
     assert!(
@@ -145,21 +142,11 @@ async fn a_new_member_knows_which_watchers_have_missed_nothing() {
         .watch(client::from(first, client::key("gone")))
         .await;
     assert_eq!(watching.until_compacted(missed).await, revision);
-    assert_eq!(
-        cluster
-            .scrape(
-                new,
-                r#"stentor_watch_survived_compaction_total{by="quiet"}"#
-            )
-            .await,
-        Some(1.0)
-    );
-    assert_eq!(
-        cluster
-            .scrape(new, r#"stentor_watch_canceled_total{reason="compaction"}"#)
-            .await,
-        Some(1.0)
-    );
+
+    let survived = r#"stentor_watch_survived_compaction_total{by="quiet"}"#;
+    let canceled = r#"stentor_watch_canceled_total{reason="compaction"}"#;
+    assert_eq!(cluster.scrape(new, survived).await, Some(1.0));
+    assert_eq!(cluster.scrape(new, canceled).await, Some(1.0));
 }
 
 /// Checks that a follower ends its watches while a part of it hangs, and serves them again afterwards. `hang` blocks that
@@ -173,6 +160,7 @@ async fn ends_watches_while<F: FnOnce()>(hang: impl FnOnce(&TestCluster, usize) 
         .await
         .unwrap();
     watching.watch(from(0)).await;
+
     let release = hang(&cluster, hung);
     cluster.put(leader, "other", "v").await.unwrap();
     assert_eq!(

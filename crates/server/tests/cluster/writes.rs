@@ -12,14 +12,12 @@ use stentor_mvcc::Hashed;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::request_op::Request as Op;
-use stentor_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest,
-};
+use stentor_proto::etcdserverpb::{DeleteRangeRequest, RequestOp, TxnRequest};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
-use crate::harness::{get, put, quick_or_full, refused, until};
+use crate::harness::{compact_at, get_at, put, quick_or_full, refused, revision, until};
 
 /// Waits until these members have applied the same entries, and checks that they have the same data.
 async fn are_one(cluster: &TestCluster, members: &[usize]) {
@@ -41,10 +39,7 @@ async fn are_one(cluster: &TestCluster, members: &[usize]) {
 fn put_and_look_back(key: &str, revision: i64) -> TxnRequest {
     let ops = [
         Op::RequestPut(put(key, "v")),
-        Op::RequestRange(RangeRequest {
-            revision,
-            ..get("k1")
-        }),
+        Op::RequestRange(get_at("k1", revision)),
     ];
     let success = ops
         .into_iter()
@@ -63,25 +58,18 @@ async fn a_transaction_at_a_compacted_revision_has_no_effect_on_any_member() {
     for n in 0..10 {
         cluster.put(1, &format!("k{n}"), "v").await.unwrap();
     }
-    let compact = CompactionRequest {
-        revision: 5,
-        physical: false,
-    };
-    cluster.kv(2).compact(compact).await.unwrap();
+    cluster.kv(2).compact(compact_at(5)).await.unwrap();
+
     for number in [1, 2, 3] {
         let key = format!("k-refused-{number}");
         refused(
             cluster.kv(number).txn(put_and_look_back(&key, 4)).await,
             EtcdError::Compacted,
         );
-        assert_eq!(
-            (
-                cluster.get(number, &key).await.unwrap(),
-                cluster.list(number, false).await.kvs.len()
-            ),
-            (None, 10)
-        );
+        assert_eq!(cluster.get(number, &key).await.unwrap(), None);
+        assert_eq!(cluster.list(number, false).await.kvs.len(), 10);
     }
+
     // While history is compacted, each transaction is applied completely or not at all, and equally on all members.
     let mut done = 0;
     let mut refusals = 0;
@@ -98,15 +86,17 @@ async fn a_transaction_at_a_compacted_revision_has_no_effect_on_any_member() {
                 )
             });
         }
+
         let mut kv = cluster.kv(round % 3 + 1);
-        let compact = CompactionRequest {
-            revision: newest,
-            physical: false,
-        };
-        kv.compact(compact).await.unwrap();
+        kv.compact(compact_at(newest)).await.unwrap();
+
         while let Some(call) = calls.join_next().await {
             let (number, is_done) = call.unwrap();
-            *if is_done { &mut done } else { &mut refusals } += 1;
+            if is_done {
+                done += 1;
+            } else {
+                refusals += 1;
+            }
             let found = cluster
                 .get(number % 3 + 1, &format!("k-{round}-{number}"))
                 .await
@@ -114,6 +104,7 @@ async fn a_transaction_at_a_compacted_revision_has_no_effect_on_any_member() {
             assert_eq!(found.is_some(), is_done);
         }
     }
+
     assert!(done > 0 && refusals > 0, "{done} done, {refusals} refused");
     are_one(&cluster, &[1, 2, 3]).await;
 }
@@ -158,9 +149,11 @@ async fn a_single_put_needs_one_log_sync_per_member() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn concurrent_puts_share_a_log_sync() {
     const PUTS: i64 = 100;
+
     let cluster = TestCluster::start(1, &[]).await;
     let log = &cluster.disks(1).log;
     let before = log.syncs();
+
     cluster.stall(1).set(true);
     let mut puts = JoinSet::new();
     let kv = cluster.kv(1);
@@ -169,10 +162,12 @@ async fn concurrent_puts_share_a_log_sync() {
         puts.spawn(async move { kv.put(put(&format!("k{n}"), "v")).await });
     }
     until(|| cluster.metrics(1).node.server.proposals_pending.get() >= PUTS).await;
+
     cluster.stall(1).set(false);
     while let Some(done) = puts.join_next().await {
         done.unwrap().unwrap();
     }
+
     // There is one sync for the delayed write, one for the next group, and possibly one left over from the start.
     let syncs = log.syncs() - before;
     assert!(syncs <= 8, "{syncs} syncs for {PUTS} puts");
@@ -183,7 +178,9 @@ async fn concurrent_puts_share_a_log_sync() {
 async fn cancelled_writes_do_not_pile_up_before_a_slow_log() {
     const PUTS: usize = 48;
     const REQUEST_BYTES: &str = "stentor_unfinished_request_bytes";
+
     let cluster = TestCluster::start(1, &[]).await;
+
     cluster.stall(1).set(true);
     let mut puts = JoinSet::new();
     for n in 0..PUTS {
@@ -193,20 +190,15 @@ async fn cancelled_writes_do_not_pile_up_before_a_slow_log() {
     cluster
         .until_metric(1, REQUEST_BYTES, |bytes| bytes >= Some((PUTS << 20) as f64))
         .await;
+
     puts.shutdown().await;
     cluster
         .until_metric(1, REQUEST_BYTES, |bytes| bytes == Some(0.0))
         .await;
+
     cluster.stall(1).set(false);
-    let last = cluster
-        .kv(1)
-        .put(put("last", "v"))
-        .await
-        .unwrap()
-        .into_inner()
-        .header
-        .unwrap()
-        .revision;
+    let response = cluster.kv(1).put(put("last", "v")).await.unwrap();
+    let last = revision(response.into_inner().header);
     assert!(last < 40, "the store has reached revision {last}");
 }
 
@@ -229,6 +221,7 @@ async fn write(mut kv: KvClient<Channel>, mut random: StdRng, acknowledged: Arc<
                 .is_ok(),
         };
         acknowledged.fetch_add(is_done.into(), Ordering::Relaxed);
+
         // Paused time advances only when all tasks are idle.
         sleep(Duration::from_millis(1)).await;
     }
@@ -245,6 +238,7 @@ async fn members_killed_under_load_have_equal_histories() {
     .await;
     let mut random = StdRng::seed_from_u64(13766);
     let acknowledged = Arc::new(AtomicU64::new(0));
+
     let rounds = quick_or_full(3, 25);
     for _ in 0..rounds {
         let mut writers = JoinSet::new();
@@ -255,6 +249,7 @@ async fn members_killed_under_load_have_equal_histories() {
             }
         }
         sleep(Duration::from_millis(random.random_range(20..300))).await;
+
         let mut victims = vec![1, 2, 3];
         victims.retain(|_| random.random_bool(0.5));
         for victim in &victims {
@@ -265,6 +260,7 @@ async fn members_killed_under_load_have_equal_histories() {
             cluster.kill(*victim).await;
             sleep(Duration::from_millis(random.random_range(0..50))).await;
         }
+
         for victim in &victims {
             cluster.restart(*victim).await;
         }
@@ -272,6 +268,7 @@ async fn members_killed_under_load_have_equal_histories() {
         writers.shutdown().await;
         are_one(&cluster, &[1, 2, 3]).await;
     }
+
     let acknowledged = acknowledged.load(Ordering::Relaxed);
     assert!(acknowledged > 20 * rounds, "{acknowledged} writes");
 }

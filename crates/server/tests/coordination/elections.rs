@@ -90,6 +90,7 @@ async fn start() -> TestMember {
 async fn candidates_lead_one_after_another() {
     let server = start().await;
     unknown(leader(&server).await, "election: no leader");
+
     let first = campaign(&server, 1, "one").await.unwrap();
     let key = LeaderKey {
         name: "e".into(),
@@ -98,6 +99,7 @@ async fn candidates_lead_one_after_another() {
         lease: 1,
     };
     assert_eq!(first, key);
+
     let second = tokio::spawn({
         let mut client = client(&server);
         async move {
@@ -112,6 +114,7 @@ async fn candidates_lead_one_after_another() {
     });
     until(|| queue(&server, "e").len() == 2).await;
     assert_eq!(leader(&server).await.unwrap(), "one");
+
     assert_eq!(
         proclaim(&server, &first, "uno").await.unwrap(),
         server.revision()
@@ -119,14 +122,16 @@ async fn candidates_lead_one_after_another() {
     assert_eq!(leader(&server).await.unwrap(), "uno");
     settle().await;
     assert!(!second.is_finished());
+
     resign(&server, &first).await;
     let second = second.await.unwrap();
     assert_eq!(leader(&server).await.unwrap(), "two");
+
     unknown(
         proclaim(&server, &first, "late").await,
         "election: not leader",
     );
-    // Not an error, as in etcd, and without an effect on the new leader.
+    // As in etcd, resigning again is no error. It has no effect on the new leader.
     resign(&server, &first).await;
     assert_eq!(queue(&server, "e"), [text(&second.key)]);
     server.stop().await;
@@ -171,6 +176,7 @@ async fn refusals_have_the_texts_of_etcd() {
         client(&server).resign(ResignRequest::default()).await,
         MISSING,
     );
+
     campaign(&server, 1, "one").await.unwrap();
     let waiting = tokio::spawn({
         let mut client = client(&server);
@@ -185,10 +191,11 @@ async fn refusals_have_the_texts_of_etcd() {
 #[tokio::test(start_paused = true)]
 async fn observers_see_every_leader_and_proclamation_in_order() {
     let server = start().await;
+    // Neither observer reads anything until all rounds are over.
     let mut early = observe(&server).await;
-    // Doesn't read anything until the end.
     let mut slow = observe(&server).await;
     settle().await;
+
     let mut expected = Vec::new();
     for round in 0..20 {
         let leader = campaign(&server, 1 + round % 3, &format!("{round}"))
@@ -200,11 +207,13 @@ async fn observers_see_every_leader_and_proclamation_in_order() {
         resign(&server, &leader).await;
         expected.extend([format!("{round}"), format!("{round}, busy")]);
     }
+
     for leaders in [&mut early, &mut slow] {
         for expected in &expected {
             assert_eq!(&observed(leaders).await, expected);
         }
     }
+
     campaign(&server, 1, "last").await.unwrap();
     assert_eq!(observed(&mut early).await, "last");
     let mut late = observe(&server).await;
@@ -216,6 +225,7 @@ async fn observers_see_every_leader_and_proclamation_in_order() {
 #[tokio::test(start_paused = true)]
 async fn an_observer_that_stops_reading_misses_nothing() {
     const VALUES: usize = 24;
+
     let server = start().await;
     let value = |n: usize| format!("{n}{}", "x".repeat(1 << 20));
     let leader = campaign(&server, 1, "one").await.unwrap();
@@ -258,6 +268,7 @@ async fn observers_continue_after_a_compaction() {
     let first = campaign(&server, 1, "one").await.unwrap();
     let mut leaders = observe(&server).await;
     assert_eq!(observed(&mut leaders).await, "one");
+
     for n in 0..10 {
         server.put("other", format!("{n}")).await;
     }
@@ -268,6 +279,7 @@ async fn observers_continue_after_a_compaction() {
     server.kv().compact(request).await.unwrap();
     proclaim(&server, &first, "uno").await.unwrap();
     assert_eq!(observed(&mut leaders).await, "uno");
+
     resign(&server, &first).await;
     settle().await;
     let request = CompactionRequest {

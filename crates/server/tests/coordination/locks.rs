@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::{LeaseTimeToLiveRequest, PutRequest};
+use stentor_proto::etcdserverpb::LeaseTimeToLiveRequest;
 use stentor_proto::v3lockpb::lock_client::LockClient;
 use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
 
 use super::{lock, pairs, queue, revoke, settle, unknown, unlock, wait_for_lock};
-use crate::harness::{TestMember, put, revision};
+use crate::harness::{TestMember, put_with_lease, revision};
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_is_a_key_with_the_id_of_its_lease() {
@@ -25,6 +25,7 @@ async fn a_lock_is_a_key_with_the_id_of_its_lease() {
             .await
             .unwrap()
             .into_inner();
+
         assert_eq!(
             (&response.key[..], revision(response.header)),
             (key.as_bytes(), server.revision())
@@ -57,26 +58,23 @@ async fn callers_hold_a_lock_one_after_another() {
     for lease in 1..=4 {
         server.grant(lease, 3600).await;
     }
+
     let first = lock(server.channel(), "l", 1).await.unwrap();
     let second = wait_for_lock(&server, "l", 2).await;
     // Clients without this service write the same keys themselves.
-    server
-        .kv()
-        .put(PutRequest {
-            lease: 3,
-            ..put("l/3", "")
-        })
-        .await
-        .unwrap();
+    server.kv().put(put_with_lease("l/3", "", 3)).await.unwrap();
     let fourth = wait_for_lock(&server, "l", 4).await;
     assert_eq!(queue(&server, "l"), ["l/1", "l/2", "l/3", "l/4"]);
     settle().await;
     assert!(!second.is_finished());
+
     unlock(&server, &first).await;
     assert_eq!(second.await.unwrap().unwrap(), "l/2");
+
     unlock(&server, "l/2").await;
     settle().await;
     assert!(!fourth.is_finished(), "l/3 holds the lock");
+
     revoke(&server, 3).await;
     assert_eq!(fourth.await.unwrap().unwrap(), "l/4");
     server.stop().await;
@@ -124,10 +122,12 @@ async fn a_caller_without_a_lease_gets_one_of_a_minute() {
     server.grant(1, 3600).await;
     lock(server.channel(), "l", 1).await.unwrap();
     let waiting = wait_for_lock(&server, "l", 0).await;
+
     // etcd lets the lease expire while the caller waits.
     tokio::time::sleep(Duration::from_secs(600)).await;
     unlock(&server, "l/1").await;
     let key = waiting.await.unwrap().unwrap();
+
     let id = i64::from_str_radix(key.strip_prefix("l/").unwrap(), 16).unwrap();
     let request = LeaseTimeToLiveRequest { id, keys: false };
     let lease = server
@@ -141,6 +141,7 @@ async fn a_caller_without_a_lease_gets_one_of_a_minute() {
         (60, true),
         "{lease:?}"
     );
+
     // The lease is not renewed from now on.
     tokio::time::sleep(Duration::from_secs(62)).await;
     assert!(queue(&server, "l").is_empty());
@@ -159,7 +160,8 @@ async fn refusals_have_the_texts_of_etcd() {
         client.unlock(UnlockRequest::default()).await,
         EtcdError::EmptyKey.text(),
     );
-    // Not an error, as in etcd.
+
+    // As in etcd, unlocking a missing key is no error.
     client
         .unlock(UnlockRequest {
             key: "missing".into(),
@@ -170,15 +172,25 @@ async fn refusals_have_the_texts_of_etcd() {
     server.stop().await;
 }
 
+async fn events_sent(server: &TestMember) -> i64 {
+    let metrics = server.http("/metrics").await;
+    let line = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix("etcd_debugging_mvcc_events_total "));
+    line.unwrap().trim().parse::<i64>().unwrap()
+}
+
 /// A release must not wake all callers: each one waits only for the key before its own.
 #[tokio::test(start_paused = true)]
 async fn a_release_wakes_only_the_next_of_a_thousand_callers() {
     const CALLERS: i64 = 1000;
+
     let server = TestMember::start(&[]).await;
     let channel = server.channel();
     for lease in 1..=CALLERS {
         server.grant(lease, 1 << 20).await;
     }
+
     let mut waiting = tokio::task::JoinSet::new();
     for lease in 1..=CALLERS {
         waiting.spawn(lock(channel.clone(), "l", lease));
@@ -186,19 +198,13 @@ async fn a_release_wakes_only_the_next_of_a_thousand_callers() {
     let mut holder = waiting.join_next().await.unwrap().unwrap().unwrap();
     settle().await;
     assert_eq!(queue(&server, "l").len(), CALLERS as usize);
-    let sent = async || {
-        let metrics = server.http("/metrics").await;
-        let line = metrics
-            .lines()
-            .find_map(|line| line.strip_prefix("etcd_debugging_mvcc_events_total "));
-        line.unwrap().trim().parse::<i64>().unwrap()
-    };
-    let before = sent().await;
+
+    let before = events_sent(&server).await;
     for _ in 1..CALLERS {
         assert_eq!(queue(&server, "l")[0], holder);
         unlock(&server, &holder).await;
         holder = waiting.join_next().await.unwrap().unwrap().unwrap();
     }
-    assert_eq!(sent().await - before, CALLERS - 1);
+    assert_eq!(events_sent(&server).await - before, CALLERS - 1);
     server.stop().await;
 }

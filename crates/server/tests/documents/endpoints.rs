@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use stentor_proto::grpc::methods::METHODS;
-use stentor_proto::grpc::{Audit, Handling, Method};
+use stentor_proto::grpc::{Audit, GrpcMethod, Handling};
 
 const BEGIN: &str = "<!-- Generated: STENTOR_UPDATE_DOCS=1 cargo test -p stentor-server --test main reference -->\n";
 const END: &str = "<!-- End of the generated part. -->\n";
@@ -24,8 +24,23 @@ const OTHERS: &str = "\
 ";
 
 /// Returns the cells of a method, without its name.
-fn cells(method: &Method) -> [&'static str; 7] {
+fn cells(method: &GrpcMethod) -> [&'static str; 7] {
     let service = short_service(method);
+    let requests = if method.kind.client_streams() {
+        "stream"
+    } else {
+        "message"
+    };
+    let has_large_responses = service == "KV" && method.name != "Compact";
+    let responses = if has_large_responses {
+        "response"
+    } else {
+        "buffer"
+    };
+
+    let writes = method.audit == Audit::Always
+        && !["Snapshot", "Defragment", "MoveLeader", "Downgrade"].contains(&method.name);
+    let write_work = if writes { "turns" } else { "–" };
     let read_work = match (service, method.name) {
         ("KV", "Compact") => "small",
         ("KV" | "Watch" | "History", _) | ("Lease", "LeaseTimeToLive" | "LeaseLeases") => "turns",
@@ -36,44 +51,31 @@ fn cells(method: &Method) -> [&'static str; 7] {
         ("Auth", "UserAdd" | "UserChangePassword") => "root",
         _ => "small",
     };
-    let has_large_responses = service == "KV" && method.name != "Compact";
-    let writes = method.audit == Audit::Always
-        && !["Snapshot", "Defragment", "MoveLeader", "Downgrade"].contains(&method.name);
+
+    let audit = match method.audit {
+        Audit::Always => "call",
+        Audit::Reads => "read",
+        Audit::Refusals => "refusal",
+        Audit::Never => "log",
+    };
+    let relay = match method.relay_handling {
+        Handling::Local
+        | Handling::Administration
+        | Handling::Range
+        | Handling::Watch
+        | Handling::MemberList => "local",
+        Handling::Refused => "refused",
+        Handling::Alarm => "refused if it writes",
+        Handling::Transaction => "forwarded if it writes",
+        _ => "forwarded",
+    };
+
     [
-        if method.kind.client_streams() {
-            "stream"
-        } else {
-            "message"
-        },
-        if has_large_responses {
-            "response"
-        } else {
-            "buffer"
-        },
-        if writes { "turns" } else { "–" },
-        read_work,
-        match method.audit {
-            Audit::Always => "call",
-            Audit::Reads => "read",
-            Audit::Refusals => "refusal",
-            Audit::Never => "log",
-        },
-        "client",
-        match method.relay {
-            Handling::Local
-            | Handling::Administration
-            | Handling::Range
-            | Handling::Watch
-            | Handling::MemberList => "local",
-            Handling::Refused => "refused",
-            Handling::Alarm => "refused if it writes",
-            Handling::Transaction => "forwarded if it writes",
-            _ => "forwarded",
-        },
+        requests, responses, write_work, read_work, audit, "client", relay,
     ]
 }
 
-fn short_service(method: &Method) -> &'static str {
+fn short_service(method: &GrpcMethod) -> &'static str {
     method.service.rsplit('.').next().unwrap()
 }
 
@@ -102,10 +104,8 @@ fn table() -> String {
 fn the_reference_of_endpoints_is_current() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/design/security.md");
     let text = std::fs::read_to_string(&path).unwrap();
-    let (before, after) = (
-        text.split_once(BEGIN).unwrap().0,
-        text.split_once(END).unwrap().1,
-    );
+    let before = text.split_once(BEGIN).unwrap().0;
+    let after = text.split_once(END).unwrap().1;
     stentor_harness::assert_current(
         &path,
         &format!("{before}{BEGIN}\n{}\n{END}{after}", table()),

@@ -53,34 +53,46 @@ fn leads_somewhere(document: &Path, link: &str) -> bool {
     path.exists() && (wanted.is_empty() || has_anchor())
 }
 
+/// Returns the targets of the Markdown links that aren't URLs.
+fn relative_links(text: &str) -> impl Iterator<Item = &str> {
+    text.split("](")
+        .skip(1)
+        .filter_map(|rest| Some(rest.split_once(')')?.0))
+        .filter(|link| !link.contains("://"))
+}
+
+/// Returns the paths below `crates/` and `docs/` that stand in backticks.
+fn repository_paths(text: &str) -> impl Iterator<Item = &str> {
+    named_in(text)
+        .into_iter()
+        .filter(|path| path.starts_with("crates/") || path.starts_with("docs/"))
+}
+
 #[test]
 fn every_link_and_path_exists() {
     let mut documents = Vec::new();
+    documents_below(&root(), &mut documents);
+
     let mut checked = 0;
     let mut broken = Vec::new();
-    documents_below(&root(), &mut documents);
     for document in &documents {
         let text = prose(document);
-        let links = text
-            .split("](")
-            .skip(1)
-            .filter_map(|rest| Some(rest.split_once(')')?.0));
-        let links = links
-            .filter(|link| !link.contains("://"))
-            .map(|link| (link, leads_somewhere(document, link)));
-        let paths = named_in(&text)
-            .into_iter()
-            .filter(|path| path.starts_with("crates/") || path.starts_with("docs/"));
-        for (target, exists) in links.chain(paths.map(|path| (path, root().join(path).exists()))) {
+        let name = document.strip_prefix(root()).unwrap().display();
+
+        for link in relative_links(&text) {
             checked += 1;
-            if !exists {
-                broken.push(format!(
-                    "{}: {target}",
-                    document.strip_prefix(root()).unwrap().display()
-                ));
+            if !leads_somewhere(document, link) {
+                broken.push(format!("{name}: {link}"));
+            }
+        }
+        for path in repository_paths(&text) {
+            checked += 1;
+            if !root().join(path).exists() {
+                broken.push(format!("{name}: {path}"));
             }
         }
     }
+
     assert!(checked > 100, "only {checked} links and paths were found");
     assert!(
         broken.is_empty(),

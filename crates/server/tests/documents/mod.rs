@@ -45,28 +45,29 @@ fn tests_below(directory: &Path, found: &mut Vec<(String, String)>) {
 /// Returns the test functions in a source file with their documentation.
 fn tests_in(source: &str) -> BTreeMap<String, String> {
     let mut is_test = false;
-    let mut says = String::new();
+    let mut documentation = String::new();
     let mut found = BTreeMap::new();
+
     for line in source.lines().map(str::trim_start) {
         if let Some(text) = line.strip_prefix("///") {
-            says.push_str(text);
+            documentation.push_str(text);
         } else if line.starts_with("#[") {
             is_test |= line.starts_with("#[test]") || line.starts_with("#[tokio::test");
         } else {
-            let name = line
-                .strip_prefix("async fn ")
-                .or_else(|| line.strip_prefix("fn "));
-            if let Some(name) = name
-                .and_then(|name| name.split('(').next())
-                .filter(|_| is_test)
-            {
-                found.insert(name.to_owned(), std::mem::take(&mut says));
+            if is_test && let Some(name) = function_name(line) {
+                found.insert(name.to_owned(), std::mem::take(&mut documentation));
             }
             is_test = false;
-            says.clear();
+            documentation.clear();
         }
     }
     found
+}
+
+/// Returns the name of the private function that begins in this line.
+fn function_name(line: &str) -> Option<&str> {
+    let line = line.strip_prefix("async ").unwrap_or(line);
+    line.strip_prefix("fn ")?.split('(').next()
 }
 
 /// Returns the name and the file of each link to a test.
@@ -98,6 +99,7 @@ fn every_promise_names_tests_that_exist() {
         "only {} promises were found",
         promises.len()
     );
+
     for promise in promises {
         let tests = linked_tests(promise);
         assert!(!tests.is_empty(), "no test is named for {promise}");

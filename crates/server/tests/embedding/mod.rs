@@ -4,6 +4,7 @@
 mod example;
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::fs;
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
@@ -51,20 +52,21 @@ fn the_example_of_a_cluster_runs() {
 async fn data_and_the_audit_log_are_written_and_port_0_is_announced() {
     let folder = tempfile::tempdir().unwrap();
     let audit = folder.path().join("audit");
-    let builder = || Server::builder().data_dir(folder.path().join("data"));
+    let data_dir = folder.path().join("data");
     let server = start(
-        builder()
+        Server::builder()
+            .data_dir(&data_dir)
             .listen("127.0.0.1:0")
             .flags([format!("--audit-log={}", audit.display())]),
     )
     .await;
+
     let client = Client::connect(server.client_urls()).await.unwrap();
     client.put("by-socket", "1").await.unwrap();
     server.client().put("in-process", "2").await.unwrap();
-    assert_eq!(
-        builder().start().await.unwrap_err().kind(),
-        ErrorKind::InUse
-    );
+    let second = Server::builder().data_dir(&data_dir).start().await;
+    assert_eq!(second.unwrap_err().kind(), ErrorKind::InUse);
+
     let announced = async {
         while client.member_list().await.unwrap()[0].client_urls != server.client_urls() {}
     };
@@ -76,28 +78,27 @@ async fn data_and_the_audit_log_are_written_and_port_0_is_announced() {
         audit.contains("by-socket") && audit.contains("in-process"),
         "{audit}"
     );
-    assert_eq!(
-        value(&start(builder()).await.client(), "in-process")
-            .await
-            .unwrap(),
-        "2"
-    );
+
+    let restarted = start(Server::builder().data_dir(&data_dir)).await;
+    assert_eq!(value(&restarted.client(), "in-process").await.unwrap(), "2");
+}
+
+fn spawn_on(disks: &Disks, environment: Environment) -> Server {
+    Server::builder()
+        .spawn_task(disks.clone(), Default::default(), environment)
+        .unwrap()
 }
 
 #[tokio::test]
 async fn a_server_can_be_stopped_while_it_opens_a_large_store() {
     let disks = Disks::new();
-    let spawn = |environment| {
-        Server::builder()
-            .spawn_task(disks.clone(), Default::default(), environment)
-            .unwrap()
-    };
     let environment = Environment {
         workers: Workers::Tasks,
         ..Environment::system()
     };
-    let server = spawn(environment.clone());
+    let server = spawn_on(&disks, environment.clone());
     server.ready().await.unwrap();
+
     for _ in 0..6 {
         server
             .client()
@@ -108,15 +109,20 @@ async fn a_server_can_be_stopped_while_it_opens_a_large_store() {
     server.node().unwrap().store().flush().unwrap();
     server.shutdown().await.unwrap();
 
-    // Its task first runs after it was told to stop. Only a member with an open store needs random numbers.
+    // The server's task first runs after the call of `shutdown`. Only a member with an open store needs random numbers.
     let random = Arc::new(|| -> u64 { panic!("the store was opened") });
-    spawn(Environment {
+    let environment = Environment {
         random,
         ..environment
-    })
-    .shutdown()
-    .await
-    .unwrap();
+    };
+    spawn_on(&disks, environment).shutdown().await.unwrap();
+}
+
+fn file_names(store: &Path) -> BTreeSet<OsString> {
+    fs::read_dir(store)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name())
+        .collect()
 }
 
 #[tokio::test]
@@ -127,22 +133,18 @@ async fn the_directory_of_a_store_is_refused_and_left_unchanged() {
         .shutdown()
         .await
         .unwrap();
-    // It has the same files as a directory of `stentor-watch`.
+
+    // The store has the same files as a directory of `stentor-watch`.
     let store = folder.path().join("member/store");
-    let names = || {
-        fs::read_dir(&store)
-            .unwrap()
-            .map(|entry| entry.unwrap().file_name())
-            .collect::<BTreeSet<_>>()
-    };
-    let before = names();
+    let before = file_names(&store);
+
     let error = Server::builder()
         .data_dir(&store)
         .start()
         .await
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Settings, "{error}");
-    assert_eq!(names(), before);
+    assert_eq!(file_names(&store), before);
 }
 
 #[tokio::test]
@@ -157,39 +159,40 @@ async fn an_invalid_source_is_reported_once() {
     assert!(std::error::Error::source(&error).is_none(), "{error}");
 }
 
+async fn assert_cannot_connect(builder: client::ClientBuilder) {
+    builder
+        .call_timeout(Duration::from_millis(300))
+        .connect()
+        .await
+        .unwrap_err();
+}
+
 #[tokio::test]
 async fn sockets_need_certificates_and_all_clients_need_a_login() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new();
-    let (ca, own) = (
-        authority.write(folder.path(), "ca"),
-        authority
-            .sign("own", &["127.0.0.1"])
-            .write(folder.path(), "own"),
-    );
-    let builder = || {
-        Server::builder().in_memory().flags([
-            format!("--cert-file={}", own.certificate.display()),
-            format!("--key-file={}", own.key.display()),
-            format!("--trusted-ca-file={}", ca.display()),
-            "--client-cert-auth".to_owned(),
-            "--bcrypt-cost=4".to_owned(),
-        ])
-    };
-    assert_eq!(
-        builder().listen("127.0.0.1:0").spawn().unwrap_err().kind(),
-        ErrorKind::Settings
-    );
-    let server = start(builder().listen("https://127.0.0.1:0")).await;
+    let ca = authority.write(folder.path(), "ca");
+    let own = authority
+        .sign("own", &["127.0.0.1"])
+        .write(folder.path(), "own");
+    let flags = [
+        format!("--cert-file={}", own.certificate.display()),
+        format!("--key-file={}", own.key.display()),
+        format!("--trusted-ca-file={}", ca.display()),
+        "--client-cert-auth".to_owned(),
+        "--bcrypt-cost=4".to_owned(),
+    ];
+
+    let builder = Server::builder().in_memory().flags(&flags);
+    let unencrypted = builder.listen("127.0.0.1:0").spawn();
+    assert_eq!(unencrypted.unwrap_err().kind(), ErrorKind::Settings);
+
+    let builder = Server::builder().in_memory().flags(&flags);
+    let server = start(builder.listen("https://127.0.0.1:0")).await;
     let urls = server.client_urls();
-    let briefly =
-        |builder: client::ClientBuilder| builder.call_timeout(Duration::from_millis(300)).connect();
-    briefly(Client::builder([urls[0].replace("https", "http")]))
-        .await
-        .unwrap_err();
-    briefly(Client::builder(&urls).tls(Tls::new().ca_file(&ca)))
-        .await
-        .unwrap_err();
+    assert_cannot_connect(Client::builder([urls[0].replace("https", "http")])).await;
+    assert_cannot_connect(Client::builder(&urls).tls(Tls::new().ca_file(&ca))).await;
+
     let tls = Tls::new()
         .ca_file(&ca)
         .identity_files(&own.certificate, &own.key);
@@ -223,30 +226,29 @@ async fn sockets_need_certificates_and_all_clients_need_a_login() {
     server.shutdown().await.unwrap();
 }
 
+fn with_log_level() -> ServerBuilder {
+    Server::builder()
+        .in_memory()
+        .flags(["--log-level", "debug"])
+}
+
 #[tokio::test]
 async fn a_setting_without_effect_is_refused_unless_warnings_are_allowed() {
-    let builder = || {
-        Server::builder()
-            .in_memory()
-            .flags(["--log-level", "debug"])
-    };
-    let refused = builder().spawn().unwrap_err();
+    let refused = with_log_level().spawn().unwrap_err();
     assert!(
         refused.kind() == ErrorKind::Settings && refused.to_string().contains("--log-level"),
         "{refused}"
     );
-    start(builder().allow_warnings())
+
+    start(with_log_level().allow_warnings())
         .await
         .shutdown()
         .await
         .unwrap();
+
+    let with_empty_path = Server::builder().in_memory().data_dir("");
     assert_eq!(
-        Server::builder()
-            .in_memory()
-            .data_dir("")
-            .spawn()
-            .unwrap_err()
-            .kind(),
+        with_empty_path.spawn().unwrap_err().kind(),
         ErrorKind::Settings
     );
 }
@@ -269,47 +271,51 @@ async fn damage_reaches_the_program() {
     );
 }
 
+/// Configures a member in memory. `members` has the names and peer addresses of its cluster.
+fn member_of(members: &[(&str, String)], name: &str) -> ServerBuilder {
+    let builder = Server::builder()
+        .in_memory()
+        .name(name)
+        .initial_cluster(members.to_vec());
+    // Otherwise the members must have been connected for five seconds before each change.
+    builder
+        .flags(QUICK_ELECTIONS)
+        .flags(["--strict-reconfig-check=false"])
+        .allow_warnings()
+}
+
 #[tokio::test]
 async fn members_in_memory_join_get_their_data_back_and_leave() {
     let [(a, a_address), (b, b_address), (c, c_address)] = [(); 3].map(|()| peer_socket());
     let members = [("a", a_address), ("b", b_address), ("c", c_address)];
-    let builder = |name: &str, count: usize| {
-        let builder = Server::builder()
-            .in_memory()
-            .name(name)
-            .initial_cluster(members[..count].to_vec());
-        // Otherwise the members must have been connected for five seconds before each change.
-        builder
-            .flags(QUICK_ELECTIONS)
-            .flags(["--strict-reconfig-check=false"])
-            .allow_warnings()
-    };
+
     let (a, _b) = tokio::join!(
-        start(builder("a", 2).peer_listener(a)),
-        start(builder("b", 2).peer_listener(b))
+        start(member_of(&members[..2], "a").peer_listener(a)),
+        start(member_of(&members[..2], "b").peer_listener(b))
     );
     let client = a.client();
     client.put("k", "v").await.unwrap();
+
     let id = client
         .member_add([format!("http://{}", members[2].1)])
         .await
         .unwrap()
         .member
         .id;
-    let c = start(builder("c", 3).peer_listener(c).join_existing()).await;
+    let c = start(member_of(&members, "c").peer_listener(c).join_existing()).await;
     let has_started = async {
         while client
             .member_list()
             .await
             .unwrap()
             .iter()
-            .any(|one| one.client_urls.is_empty())
+            .any(|member| member.client_urls.is_empty())
         {}
     };
     timeout(TIMEOUT, has_started).await.unwrap();
     c.shutdown().await.unwrap();
 
-    let c = start(builder("c", 3)).await;
+    let c = start(member_of(&members, "c")).await;
     assert_eq!(value(&c.client(), "k").await.unwrap(), "v");
     client.member_remove(id).await.unwrap();
     timeout(TIMEOUT, c.stopped()).await.unwrap().unwrap();
@@ -328,6 +334,7 @@ fn nothing_is_left_however_a_server_ends() {
             .unwrap();
         return runtime.block_on(end_in_all_ways(Path::new(&folder)));
     }
+
     let folder = tempfile::tempdir().unwrap();
     let ended = Command::new(std::env::current_exe().unwrap())
         .args([
@@ -340,12 +347,20 @@ fn nothing_is_left_however_a_server_ends() {
         .env("ETCD_MAX_TXN_OPS", "many")
         .output()
         .unwrap();
+
     assert!(
         ended.status.success(),
         "{}",
         String::from_utf8_lossy(&ended.stderr)
     );
     assert!(folder.path().join("data").exists());
+}
+
+fn with_audit_and_history(folder: &Path) -> ServerBuilder {
+    let audit = format!("--audit-log={}", folder.join("audit").display());
+    Server::builder()
+        .data_dir(folder.join("data"))
+        .flags([&audit, "--history-retention=1h"])
 }
 
 async fn end_in_all_ways(folder: &Path) {
@@ -357,26 +372,8 @@ async fn end_in_all_ways(folder: &Path) {
         .unwrap();
     let before = resources();
     let settings = process_settings();
-    let is_clean = async |step: &str| {
-        assert_eq!(resources(), before, "{step}");
-        // The kernel lists a thread for a moment after it was joined. The test and `main` have one each.
-        let others = || {
-            threads()
-                .into_iter()
-                .filter(|name| !name.starts_with("rocksdb"))
-                .collect::<Vec<_>>()
-        };
-        let have_ended = timeout(TIMEOUT / 2, until(|| others().len() <= 2)).await;
-        assert!(have_ended.is_ok(), "{step}: {:?}", others());
-    };
-    let audit = format!("--audit-log={}", folder.join("audit").display());
-    let builder = || {
-        Server::builder()
-            .data_dir(folder.join("data"))
-            .flags([&audit, "--history-retention=1h"])
-    };
 
-    let server = start(builder().listen("127.0.0.1:0")).await;
+    let server = start(with_audit_and_history(folder).listen("127.0.0.1:0")).await;
     let relay = start(
         Server::builder()
             .data_dir(folder.join("relay"))
@@ -394,25 +391,28 @@ async fn end_in_all_ways(folder: &Path) {
     client.put("k", "1").await.unwrap();
     events.next().await.unwrap().unwrap();
     assert_eq!(process_settings(), settings);
+
     relay.shutdown().await.unwrap();
     server.shutdown().await.unwrap();
     TcpStream::connect(address).unwrap_err();
-    is_clean("shutdown").await;
+    assert_nothing_is_left(&before, "shutdown").await;
     client
         .with_call_timeout(Duration::from_millis(50))
         .get("k")
         .await
         .unwrap_err();
 
-    let server = start(builder()).await;
+    let server = start(with_audit_and_history(folder)).await;
     server.client().put("k", "2").await.unwrap();
     drop(server);
-    is_clean("drop").await;
+    assert_nothing_is_left(&before, "drop").await;
 
-    drop(builder().start().now_or_never());
-    is_clean("a cancelled start").await;
+    drop(with_audit_and_history(folder).start().now_or_never());
+    assert_nothing_is_left(&before, "a cancelled start").await;
     assert_eq!(
-        value(&start(builder()).await.client(), "k").await.unwrap(),
+        value(&start(with_audit_and_history(folder)).await.client(), "k")
+            .await
+            .unwrap(),
         "2"
     );
 
@@ -427,14 +427,33 @@ async fn end_in_all_ways(folder: &Path) {
     until(|| waiting.node().is_some()).await;
     assert!(waiting.ready().now_or_never().is_none());
     waiting.shutdown().await.unwrap();
-    is_clean("waiting for a majority").await;
+    assert_nothing_is_left(&before, "waiting for a majority").await;
 
     Server::builder()
         .data_dir(folder.join("audit"))
         .start()
         .await
         .unwrap_err();
-    is_clean("a failed start").await;
+    assert_nothing_is_left(&before, "a failed start").await;
+}
+
+/// Checks that the process has the same resources as before, and that the threads of all servers end.
+async fn assert_nothing_is_left(before: &BTreeSet<String>, step: &str) {
+    assert_eq!(&resources(), before, "{step}");
+
+    // The kernel lists a thread for a moment after it was joined. The test and `main` have one each.
+    let have_ended = timeout(TIMEOUT / 2, until(|| threads_outside_rocksdb().len() <= 2)).await;
+    assert!(
+        have_ended.is_ok(),
+        "{step}: {:?}",
+        threads_outside_rocksdb()
+    );
+}
+
+fn threads_outside_rocksdb() -> Vec<String> {
+    let mut names = threads();
+    names.retain(|name| !name.starts_with("rocksdb"));
+    names
 }
 
 fn threads() -> Vec<String> {
@@ -471,6 +490,7 @@ async fn data_is_private_in_directories_that_are_not() {
         fs::create_dir(directory).unwrap();
         fs::set_permissions(directory, fs::Permissions::from_mode(0o755)).unwrap();
     }
+
     let flags = [
         &format!("--wal-dir={}", wal.display()),
         "--history-retention=1h",
@@ -478,6 +498,7 @@ async fn data_is_private_in_directories_that_are_not() {
     let server = start(Server::builder().data_dir(&data).flags(flags)).await;
     server.client().put("k", "secret").await.unwrap();
     until(|| data.join("member/history").exists()).await;
+
     let files = fs::read_dir(&wal).unwrap().map(|file| file.unwrap().path());
     let segments: Vec<_> = files
         .filter(|file| file.extension() == Some("log".as_ref()))

@@ -5,13 +5,11 @@ use std::time::Duration;
 
 use stentor_mvcc::engine::memory::Fault;
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::{
-    AlarmRequest, CompactionRequest, DeleteRangeRequest, HashKvRequest, StatusRequest,
-};
+use stentor_proto::etcdserverpb::{AlarmRequest, CompactionRequest, HashKvRequest, StatusRequest};
 use tokio::time::timeout;
 use tonic::Code;
 
-use crate::harness::{TIMEOUT, TestMember, get, prefixed, put};
+use crate::harness::{TIMEOUT, TestMember, compact_at, delete, get, prefixed, put};
 
 /// Kind of disk failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,16 +64,12 @@ async fn after_a_disk_failure_reads_continue_and_a_restart_keeps_acknowledged_wr
         for n in 0..20 {
             server.put(&format!("k{n:02}"), "v").await;
         }
+
         failing.fail(&server);
         let mut kv = server.kv();
         let first = kv.put(put("k00", "lost")).await.unwrap_err();
-        assert!(
-            server
-                .http("/metrics")
-                .await
-                .contains("stentor_disk_unwritable 1"),
-            "{failing:?}"
-        );
+        let metrics = server.http("/metrics").await;
+        assert!(metrics.contains("stentor_disk_unwritable 1"), "{failing:?}");
         let code = first.code();
         assert!(
             matches!(code, Code::Internal | Code::ResourceExhausted),
@@ -94,25 +88,16 @@ async fn after_a_disk_failure_reads_continue_and_a_restart_keeps_acknowledged_wr
                 "{failing:?}: {later:?}"
             );
         }
-        kv.delete_range(DeleteRangeRequest {
-            key: "k01".into(),
-            ..Default::default()
-        })
-        .await
-        .unwrap_err();
-        kv.compact(CompactionRequest {
-            revision: 5,
-            physical: false,
-        })
-        .await
-        .unwrap_err();
+        kv.delete_range(delete("k01")).await.unwrap_err();
+
+        kv.compact(compact_at(5)).await.unwrap_err();
         let physical = kv.compact(CompactionRequest {
             revision: 5,
             physical: true,
         });
         timeout(TIMEOUT, physical)
             .await
-            .expect("a physical one returns too")
+            .expect("a physical compaction must return too")
             .unwrap_err();
 
         // Reads return the previous state, with a matching revision.
@@ -155,6 +140,7 @@ async fn disk_failures_affect_health_but_not_liveness() {
     for failing in ALL {
         let server = TestMember::start(&[]).await;
         assert!(server.http("/readyz").await.ends_with("\r\n\r\nok\n"));
+
         failing.fail(&server);
         server.kv().put(put("k", "")).await.unwrap_err();
         let ready = server.http("/readyz").await;
@@ -168,6 +154,7 @@ async fn disk_failures_affect_health_but_not_liveness() {
             health.starts_with("HTTP/1.1 503") && health.contains("restart"),
             "{health}"
         );
+
         assert!(server.http("/livez").await.ends_with("\r\n\r\nok\n"));
         assert!(
             server
@@ -175,9 +162,11 @@ async fn disk_failures_affect_health_but_not_liveness() {
                 .await
                 .ends_with("\r\n\r\nok\n")
         );
+
         // A second attempt doesn't clear the failure.
         server.kv().put(put("k", "")).await.unwrap_err();
         assert!(server.http("/health").await.starts_with("HTTP/1.1 503"));
+
         let server = server.crash().await;
         assert!(
             server
@@ -209,10 +198,12 @@ async fn writes_resume_after_a_full_disk_is_freed() {
     for part in [Part::Log, Part::Store] {
         let server = TestMember::start(&[]).await;
         server.put("ka", "before").await;
+
         part.set_full(&server, true);
         let mut kv = server.kv();
         let waiting = tokio::spawn(async move { kv.put(put("kb", "waited")).await });
         until_ready(&server, false).await;
+
         // New writes are rejected immediately, and reads continue.
         let begun = tokio::time::Instant::now();
         let refused = server.kv().put(put("kc", "refused")).await.unwrap_err();
@@ -243,6 +234,7 @@ async fn writes_resume_after_a_full_disk_is_freed() {
             (4, 3),
             "{part:?}"
         );
+
         let server = server.crash().await;
         assert_eq!(
             (server.revision(), server.list("k").await.count),
@@ -254,7 +246,7 @@ async fn writes_resume_after_a_full_disk_is_freed() {
 
 #[tokio::test(start_paused = true)]
 async fn liveness_fails_after_a_minute_without_writes() {
-    for (flags, stays) in [
+    for (flags, stays_alive) in [
         (&[][..], false),
         (&["--read-only-after-disk-failure"][..], true),
     ] {
@@ -264,13 +256,15 @@ async fn liveness_fails_after_a_minute_without_writes() {
             let timed_out = server.kv().put(put("a", "")).await.unwrap_err();
             assert_eq!(timed_out.message(), EtcdError::Timeout.text(), "{part:?}");
             assert!(server.http("/livez").await.starts_with("HTTP/1.1 200"));
+
             tokio::time::sleep(Duration::from_secs(60)).await;
             let alive = server.http("/livez").await;
             assert_eq!(
                 alive.starts_with("HTTP/1.1 200"),
-                stays,
+                stays_alive,
                 "{part:?}: {alive}"
             );
+
             part.set_full(&server, false);
             until_ready(&server, true).await;
             assert!(server.http("/livez").await.starts_with("HTTP/1.1 200"));
@@ -334,6 +328,7 @@ async fn a_failing_physical_compaction_returns_an_error() {
     for n in 0..200 {
         server.put("k", format!("{n}")).await;
     }
+
     let now = server.revision();
     let mut kv = server.kv();
     let physical = tokio::spawn(async move {
@@ -351,13 +346,15 @@ async fn a_failing_physical_compaction_returns_an_error() {
             .is_some_and(|r| r.get() == now)
     })
     .await;
+
     server.disk().fail_next_write(Fault::Io);
-    let told = timeout(Duration::from_secs(60), physical)
+    let error = timeout(Duration::from_secs(60), physical)
         .await
         .expect("waits for ever")
         .unwrap()
         .unwrap_err();
-    assert!(told.message().contains("restart"), "{told:?}");
+    assert!(error.message().contains("restart"), "{error:?}");
+
     let server = server.crash().await;
     assert_eq!(
         server.kv().range(get("k")).await.unwrap().into_inner().kvs[0].value,

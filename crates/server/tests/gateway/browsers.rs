@@ -13,6 +13,7 @@ async fn pages_of_other_origins_are_refused() {
     for flags in [&[][..], &["--cors=http://a.example"]] {
         let server = TestMember::start(flags).await;
         let before = server.revision();
+
         for page in [
             ("Origin", "http://evil.example"),
             ("Origin", "null"),
@@ -27,6 +28,7 @@ async fn pages_of_other_origins_are_refused() {
                 let response = Response::to(&server, request, &[LOCAL, page], PUT).await;
                 assert_eq!(response.status, 403, "{request} with {page:?}");
             }
+
             let upgrade = [
                 LOCAL,
                 page,
@@ -49,6 +51,7 @@ async fn pages_of_other_origins_are_refused() {
             call.metadata_mut().insert(name, page.1.parse().unwrap());
             server.kv().put(call).await.unwrap_err();
         }
+
         assert_eq!(server.revision(), before);
         server.stop().await;
     }
@@ -68,6 +71,7 @@ async fn cors_lets_other_origins_read_responses() {
         let server = TestMember::start(&[flag]).await;
         for request in ["POST /v3/kv/put", "OPTIONS /v3/kv/put", "OPTIONS *"] {
             let response = Response::to(&server, request, &[LOCAL, ("Origin", origin)], PUT).await;
+
             let allowed = response
                 .headers
                 .get("access-control-allow-origin")
@@ -86,6 +90,7 @@ async fn cors_lets_other_origins_read_responses() {
 async fn only_browsers_must_use_an_advertised_name() {
     let server = TestMember::start(&["--advertise-client-urls=http://db.example:2379"]).await;
     server.put("a", "").await;
+
     for (host, for_browsers) in [
         ("db.example:2379", 200),
         ("localhost:2379", 200),
@@ -96,21 +101,11 @@ async fn only_browsers_must_use_an_advertised_name() {
             ("POST /v3/kv/put", ("Origin", &origin[..])),
             ("GET /watch?key=a&rev=1", ("Accept-Language", "en")),
         ] {
-            let status = async |header| {
-                Response::to(&server, request, &[("Host", host), header], PUT)
-                    .await
-                    .status
-            };
-            assert_eq!(
-                status(("User-Agent", "curl/8.5.0")).await,
-                200,
-                "{request} at {host}"
-            );
-            assert_eq!(
-                status(of_browser).await,
-                for_browsers,
-                "{request} at {host}"
-            );
+            let of_curl = ("User-Agent", "curl/8.5.0");
+            for (header, expected) in [(of_curl, 200), (of_browser, for_browsers)] {
+                let response = Response::to(&server, request, &[("Host", host), header], PUT).await;
+                assert_eq!(response.status, expected, "{request} at {host}");
+            }
         }
     }
     server.stop().await;
@@ -119,6 +114,7 @@ async fn only_browsers_must_use_an_advertised_name() {
 #[tokio::test(start_paused = true)]
 async fn websocket_libraries_may_use_any_name() {
     let server = TestMember::start(&[]).await;
+
     // The handshake of Python's websocket-client.
     let handshake = [
         ("Host", "service:2379"),
@@ -133,6 +129,7 @@ async fn websocket_libraries_may_use_any_name() {
             .status,
         101
     );
+
     for of_browser in [
         ("Pragma", "no-cache"),
         ("Accept-Language", "en"),

@@ -34,19 +34,20 @@ impl Response {
         headers: &[(&str, &str)],
         body: &str,
     ) -> Response {
-        let host = headers
+        let has_host = headers.iter().any(|(name, _)| *name == "Host");
+        let mut headers: String = headers
             .iter()
-            .all(|(name, _)| *name != "Host")
-            .then_some(&("Host", "x"));
-        let headers: String = headers
-            .iter()
-            .chain(host)
             .map(|(name, value)| format!("{name}: {value}\r\n"))
             .collect();
+        if !has_host {
+            headers.push_str("Host: x\r\n");
+        }
+
         let length = body.len();
         let text = format!("{request} HTTP/1.1\r\n{headers}Content-Length: {length}\r\n\r\n{body}");
         // The server refuses a large body before it has received all of it.
         let _ = pipe.write_all(text.as_bytes()).await;
+
         let mut response = Response {
             status: 0,
             headers: BTreeMap::new(),
@@ -54,15 +55,10 @@ impl Response {
             received: Vec::new(),
         };
         let head = response.until(b"\r\n\r\n").await;
+
         let mut lines = head.split("\r\n");
-        response.status = lines
-            .next()
-            .unwrap()
-            .split(' ')
-            .nth(1)
-            .unwrap()
-            .parse()
-            .unwrap();
+        let status_line = lines.next().unwrap();
+        response.status = status_line.split(' ').nth(1).unwrap().parse().unwrap();
         let headers = lines.filter_map(|line| line.split_once(": "));
         response.headers = headers
             .map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned()))

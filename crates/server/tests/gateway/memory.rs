@@ -69,8 +69,10 @@ fn count(json: &str, pointer: &str) -> usize {
 #[tokio::test(start_paused = true)]
 async fn stalled_watchers_hold_only_a_part_of_a_large_revision() {
     const CLIENTS: usize = 12;
+
     let server = filled().await;
     delete_all(&server).await;
+
     let mut watches = Vec::new();
     for _ in 0..CLIENTS {
         watches.push(Response::to(&server, "POST /v3/watch", &[], WATCH).await);
@@ -81,6 +83,7 @@ async fn stalled_watchers_hold_only_a_part_of_a_large_revision() {
         (CLIENTS * VALUE_BYTES..CLIENTS * KEYS * VALUE_BYTES / 2).contains(&held),
         "{held}"
     );
+
     // While there was plenty of memory, the revision was kept in one chunk.
     for (mut watch, is_whole) in [(watches.remove(0), true), (watches.pop().unwrap(), false)] {
         assert!(watch.chunk().await.contains("created"));
@@ -97,6 +100,7 @@ async fn stalled_watchers_hold_only_a_part_of_a_large_revision() {
 async fn a_large_revision_passes_through_a_websocket_in_pieces() {
     let server = filled().await;
     delete_all(&server).await;
+
     let (mut socket, _) = client_async("ws://localhost/v3/watch", server.pipe())
         .await
         .unwrap();
@@ -105,20 +109,17 @@ async fn a_large_revision_passes_through_a_websocket_in_pieces() {
         .await
         .unwrap();
     settle().await;
+
     let held = metric(&server, "stentor_unsent_response_bytes").await;
     assert!((VALUE_BYTES..8 * VALUE_BYTES).contains(&held), "{held}");
     assert!(
         metric(&server, "stentor_unfinished_request_bytes").await > 300_000,
         "the buffer for requests has grown"
     );
+
     socket.next().await.unwrap().unwrap();
-    assert_eq!(
-        count(
-            socket.next().await.unwrap().unwrap().to_text().unwrap(),
-            "/result/events"
-        ),
-        KEYS
-    );
+    let events = socket.next().await.unwrap().unwrap();
+    assert_eq!(count(events.to_text().unwrap(), "/result/events"), KEYS);
 }
 
 #[tokio::test(start_paused = true)]

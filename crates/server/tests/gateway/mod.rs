@@ -40,6 +40,7 @@ async fn responses_are_those_of_etcd() {
     let server = TestMember::start(&[]).await;
     let mut responses = 0;
     let mut errors = 0;
+
     for case in include_str!("etcd-3.7.txt").split("\n\n").skip(1) {
         let (request, expected) = case.split_once('\n').unwrap();
         let (path, body) = request
@@ -48,6 +49,7 @@ async fn responses_are_those_of_etcd() {
             .split_once(' ')
             .unwrap();
         let (status, response) = post(&server, path, body).await;
+
         let lines: Vec<_> = expected
             .lines()
             .map(|line| line.split_once(' ').unwrap())
@@ -62,10 +64,8 @@ async fn responses_are_those_of_etcd() {
             );
             responses += 1;
         } else {
-            let (expected, response): (Value, Value) = (
-                serde_json::from_str(lines[0].1).unwrap(),
-                serde_json::from_str(&response).unwrap(),
-            );
+            let expected: Value = serde_json::from_str(lines[0].1).unwrap();
+            let response: Value = serde_json::from_str(&response).unwrap();
             assert_eq!(
                 (&response["code"], &response["error"]),
                 (&expected["code"], &response["message"]),
@@ -77,6 +77,7 @@ async fn responses_are_those_of_etcd() {
             errors += 1;
         }
     }
+
     assert!(
         responses > 60 && errors > 40,
         "{responses} responses and {errors} errors"
@@ -84,17 +85,23 @@ async fn responses_are_those_of_etcd() {
     server.stop().await;
 }
 
+async fn post_json(server: &TestMember, path: &str, body: &str) -> Value {
+    serde_json::from_str::<Value>(&post(server, path, body).await.1).unwrap()
+}
+
 #[tokio::test(start_paused = true)]
 async fn history_and_introspection_are_served_as_json() {
     let server = TestMember::start(&[]).await;
     server.put("k", "old").await;
     server.put("k", "new").await;
-    let json = async |path, body| {
-        serde_json::from_str::<Value>(&post(&server, path, body).await.1).unwrap()
-    };
-    let old = json("/v3/history/range", r#"{"key":"aw==","at":{"revision":2}}"#).await;
+    let old = post_json(
+        &server,
+        "/v3/history/range",
+        r#"{"key":"aw==","at":{"revision":2}}"#,
+    )
+    .await;
     assert_eq!(old["versions"][0]["kv"]["value"], "b2xk", "{old}");
-    let top = json("/v3/introspection/top", "{}").await;
+    let top = post_json(&server, "/v3/introspection/top", "{}").await;
     assert_eq!(top["total"]["versions"], "2", "{top}");
     server.stop().await;
 }
@@ -102,6 +109,7 @@ async fn history_and_introspection_are_served_as_json() {
 #[tokio::test(start_paused = true)]
 async fn other_methods_and_paths_are_refused() {
     let server = TestMember::start(&[]).await;
+
     for (request, status, body) in [
         (
             "GET /v3/kv/range",
@@ -128,6 +136,7 @@ async fn other_methods_and_paths_are_refused() {
             "{request}"
         );
     }
+
     let moved = Response::to(&server, "POST /v3//kv/range", &[], "{}").await;
     assert_eq!(
         (moved.status, &moved.headers["location"][..]),
@@ -152,23 +161,27 @@ async fn the_gateway_can_be_disabled() {
 #[tokio::test(start_paused = true)]
 async fn calls_pass_the_interceptor_metrics_and_limits() {
     let server = TestMember::start(&["--max-request-bytes=1000"]).await;
+
     let too_large = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(4000));
     let (status, body) = post(&server, "/v3/kv/put", &too_large).await;
     assert!(
         status == 400 && body.contains("etcdserver: request is too large"),
         "{status} {body}"
     );
+
     let far_too_large = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(1_000_000));
     let (status, body) = post(&server, "/v3/kv/put", &far_too_large).await;
     assert!(
         status == 429 && body.contains("grpc: received message larger than max (750"),
         "{status} {body}"
     );
+
     let (status, body) = post(&server, "/v3/kv/put", &" ".repeat(5_000_000)).await;
     assert!(
         status == 429 && body.contains("the body is larger than"),
         "{status} {body}"
     );
+
     let version = [
         ("Grpc-Metadata-Client-Api-Version", "3.7"),
         ("Grpc-Timeout", "5S"),
@@ -179,15 +192,18 @@ async fn calls_pass_the_interceptor_metrics_and_limits() {
             .status,
         200
     );
+
     let metrics = server.http("/metrics").await;
-    let handled = |method: &str, code: &str| {
+    for (method, code) in [
+        ("Put", "InvalidArgument"),
+        ("Put", "ResourceExhausted"),
+        ("Range", "OK"),
+    ] {
         let labels = format!(
             r#"grpc_code="{code}",grpc_method="{method}",grpc_service="etcdserverpb.KV",grpc_type="unary""#
         );
-        metrics.contains(&format!("grpc_server_handled_total{{{labels}}} 1\n"))
-    };
-    assert!(handled("Put", "InvalidArgument") && handled("Put", "ResourceExhausted"));
-    assert!(handled("Range", "OK"));
+        assert!(metrics.contains(&format!("grpc_server_handled_total{{{labels}}} 1\n")));
+    }
     server.stop().await;
 }
 
@@ -203,6 +219,7 @@ async fn large_responses_are_complete() {
             .await
             .unwrap();
     }
+
     let mut response = Response::to(
         &server,
         "POST /v3/kv/range",
@@ -211,6 +228,7 @@ async fn large_responses_are_complete() {
     )
     .await;
     assert_eq!(response.headers["transfer-encoding"], "chunked");
+
     let body: Value = serde_json::from_str(&response.body().await).unwrap();
     assert_eq!(
         (&body["count"], body["kvs"].as_array().unwrap().len()),

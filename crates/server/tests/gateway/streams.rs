@@ -140,16 +140,17 @@ async fn websockets_carry_requests_and_responses() {
         );
         assert_eq!(text(&mut socket).await, created, "{id}");
     }
+
     server.put("a", "1").await;
     assert!(text(&mut socket).await.contains(r#""mod_revision":"2""#));
     until_watchers(&server, 2).await;
+
     socket.close(None).await.unwrap();
     // The event of the second watcher comes first.
-    let last = socket
-        .by_ref()
-        .map(Result::unwrap)
-        .fold(None, async |_, message| Some(message))
-        .await;
+    let mut last = None;
+    while let Some(message) = socket.next().await {
+        last = Some(message.unwrap());
+    }
     assert!(matches!(last, Some(Message::Close(_))), "{last:?}");
     until_watchers(&server, 0).await;
     server.stop().await;
@@ -166,6 +167,7 @@ async fn websockets_close_after_an_error() {
         let mut socket = websocket(&server, path, "").await;
         // The server may have closed the connection already.
         let _ = socket.send(Message::text(request)).await;
+
         assert!(
             text(&mut socket)
                 .await

@@ -279,6 +279,7 @@ async fn a_follower_needs_permission_for_its_whole_range() {
 #[tokio::test(start_paused = true)]
 async fn a_member_without_a_leader_ends_and_refuses_streams() {
     const NO_LEADER: [&str; 2] = ["error etcdserver: no leader", "end"];
+
     let cluster = TestCluster::start(3, &[]).await;
     let member = cluster.until_leader(&cluster.members()).await;
     let mut events = Events::of(watch(&cluster, member, "*/*").await);

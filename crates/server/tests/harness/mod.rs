@@ -1,6 +1,7 @@
 //! What both test programs share, and the parts of `stentor-harness` that most tests use.
 
 pub(crate) mod history;
+mod requests;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
 
@@ -12,6 +13,8 @@ use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{CompactionRequest, StatusRequest, StatusResponse};
 use tonic::transport::Channel;
+
+pub(crate) use self::requests::{compact_at, delete, get_at, put_with_lease, serializable, txn_of};
 
 /// Compacts the history, and waits until it is removed.
 pub(crate) async fn compact(channel: Channel, revision: i64) {

@@ -114,6 +114,7 @@ async fn one_wrong_clock_of_three_has_no_effect() {
         } else {
             cluster.others(leader)[0]
         };
+
         cluster.set_clock_offset(wrong, offset_ms);
         writer.write_to_all(&cluster).await;
         assert_eq!(
@@ -227,12 +228,14 @@ async fn a_clock_that_is_ahead_does_not_expire_retained_history() {
     let (mut server, offset) = start_alone(&[RETENTION]).await;
     break_config(&server).await;
     compact(&server).await;
+
     for days in [1, 2] {
         offset.store(days * DAY_MS, Ordering::Relaxed);
         if days == 2 {
             server = server.restart().await;
         }
         sleep(Duration::from_secs(120)).await;
+
         let second = Some(Moment {
             at: Some(At::Revision(2)),
         });

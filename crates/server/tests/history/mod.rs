@@ -4,7 +4,7 @@ mod clocks;
 
 use std::time::Duration;
 
-use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
+use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::historypb::history_client::HistoryClient;
 use stentor_proto::historypb::moment::At;
 use stentor_proto::historypb::{
@@ -16,7 +16,7 @@ use stentor_proto::{EtcdError, KeyInterval};
 use tonic::Code;
 
 use crate::harness::history::value_at;
-use crate::harness::{Setup, TestMember, get, put, refused, status, until};
+use crate::harness::{Setup, TestMember, delete, get, put, refused, status, until};
 
 const RETENTION: &str = "--history-retention=1h";
 
@@ -56,6 +56,7 @@ async fn compact(server: &TestMember) {
 async fn each_method_reads_the_past() {
     let server = TestMember::start(&[]).await;
     break_config(&server).await;
+
     let mut history = HistoryClient::new(server.channel());
     let resolved = history
         .resolve(ResolveRequest { at: ago(300) })
@@ -64,13 +65,10 @@ async fn each_method_reads_the_past() {
         .into_inner();
     let revisions =
         [resolved.oldest, resolved.at, resolved.newest].map(|stamp| stamp.unwrap().revision);
-    assert_eq!(
-        (
-            revisions,
-            (resolved.now_unix_ms - resolved.at.unwrap().unix_ms) / 1_000
-        ),
-        ([1, 2, 4], 600)
-    );
+    assert_eq!(revisions, [1, 2, 4]);
+    let age_ms = resolved.now_unix_ms - resolved.at.unwrap().unix_ms;
+    assert_eq!(age_ms / 1_000, 600);
+
     assert_eq!(
         value_at(server.channel(), "/app/config", ago(300))
             .await
@@ -105,14 +103,12 @@ async fn each_method_reads_the_past() {
         ),
         (true, 3, 0, 6)
     );
-    let second = history
-        .versions(VersionsRequest {
-            before_revision: 3,
-            ..request
-        })
-        .await
-        .unwrap()
-        .into_inner();
+
+    let older = VersionsRequest {
+        before_revision: 3,
+        ..request
+    };
+    let second = history.versions(older).await.unwrap().into_inner();
     assert_eq!((second.more, second.versions[0].value_bytes), (false, 4));
 
     let request = DiffRequest {
@@ -169,6 +165,7 @@ async fn each_method_reads_the_past() {
         (&entries[0].key[..], entries[0].is_prefix, entries[0].keys),
         (&b"/app/"[..], true, 1)
     );
+
     refused(
         history.versions(VersionsRequest::default()).await,
         EtcdError::EmptyKey,
@@ -194,11 +191,19 @@ async fn compacted_history_is_refused_with_the_time_at_which_history_starts() {
     server.stop().await;
 }
 
+fn is_archive_empty(server: &TestMember) -> bool {
+    server
+        .metrics
+        .text()
+        .contains("\nstentor_history_bytes 0\n")
+}
+
 #[tokio::test(start_paused = true)]
 async fn retained_history_is_compacted_for_etcd_calls_and_expires() {
     let server = TestMember::start(&[RETENTION]).await;
     break_config(&server).await;
     compact(&server).await;
+
     let mut old = get("/app/config");
     old.revision = 2;
     refused(server.kv().range(old).await, EtcdError::Compacted);
@@ -208,15 +213,10 @@ async fn retained_history_is_compacted_for_etcd_calls_and_expires() {
             .unwrap(),
         "good"
     );
-    let is_empty = || {
-        server
-            .metrics
-            .text()
-            .contains("\nstentor_history_bytes 0\n")
-    };
-    until(|| !is_empty()).await;
+
+    until(|| !is_archive_empty(&server)).await;
     tokio::time::sleep(Duration::from_secs(3_600)).await;
-    until(is_empty).await;
+    until(|| is_archive_empty(&server)).await;
     let expired = value_at(server.channel(), "/app/config", ago(3_900)).await;
     assert_eq!(expired.unwrap_err().code(), Code::OutOfRange);
     server.stop().await;
@@ -230,6 +230,7 @@ async fn retained_history_survives_a_crash_and_a_start_without_the_flag() {
     let server = TestMember::start(&[RETENTION]).await;
     break_config(&server).await;
     compact(&server).await;
+
     let server = server.crash().await;
     assert_eq!(
         value_at(server.channel(), "/app/config", second)
@@ -237,6 +238,7 @@ async fn retained_history_survives_a_crash_and_a_start_without_the_flag() {
             .unwrap(),
         "good"
     );
+
     let disks = server.disks().clone();
     server.stop().await;
     Setup::on_disks(disks.clone(), &[])
@@ -282,13 +284,11 @@ async fn the_newest_changes_come_first_and_a_diff_has_the_deletion() {
     break_config(&server).await;
     server
         .kv()
-        .delete_range(DeleteRangeRequest {
-            key: "/app/config".into(),
-            ..Default::default()
-        })
+        .delete_range(delete("/app/config"))
         .await
         .unwrap();
     server.put("/other", "1").await;
+
     let mut history = HistoryClient::new(server.channel());
     let (key, range_end) = KeyInterval::prefix("/app/").to_wire();
     let mut request = ChangesRequest {
@@ -314,20 +314,14 @@ async fn the_newest_changes_come_first_and_a_diff_has_the_deletion() {
         );
         request.start = page.next;
     }
+
     let request = DiffRequest {
         key: "/app/config".into(),
         from: ago(300),
         ..Default::default()
     };
-    let deletion = history
-        .diff(request)
-        .await
-        .unwrap()
-        .into_inner()
-        .differences
-        .remove(0)
-        .deletion
-        .unwrap();
+    let mut diff = history.diff(request).await.unwrap().into_inner();
+    let deletion = diff.differences.remove(0).deletion.unwrap();
     assert_eq!(
         (deletion.deleted, deletion.kv.unwrap().mod_revision),
         (true, 5)
@@ -335,28 +329,26 @@ async fn the_newest_changes_come_first_and_a_diff_has_the_deletion() {
     server.stop().await;
 }
 
+async fn used_bytes(server: &TestMember) -> u64 {
+    status(server.channel()).await.db_size as u64
+}
+
 #[tokio::test(start_paused = true)]
 async fn history_is_named_as_the_cause_of_a_full_store() {
     let server = TestMember::start(&["--quota-backend-bytes=5000000"]).await;
     server.put("/innocent/a", vec![0; 50_000]).await;
     server.grant(1, 60).await;
+
     while server
         .kv()
         .put(put("/hog/a", vec![0; 1_000_000]))
         .await
         .is_ok()
     {
-        server
-            .kv()
-            .delete_range(DeleteRangeRequest {
-                key: "/hog/a".into(),
-                ..Default::default()
-            })
-            .await
-            .unwrap();
+        server.kv().delete_range(delete("/hog/a")).await.unwrap();
     }
-    let used = async || status(server.channel()).await.db_size as u64;
-    let full = used().await;
+
+    let full = used_bytes(&server).await;
     let mut history_bytes = 0;
     for exact in [false, true] {
         let request = TopRequest {
@@ -384,8 +376,9 @@ async fn history_is_named_as_the_cause_of_a_full_store() {
         );
         history_bytes = total.history_bytes;
     }
+
     compact(&server).await;
-    assert_eq!(full - used().await, history_bytes);
+    assert_eq!(full - used_bytes(&server).await, history_bytes);
     server.stop().await;
 }
 
@@ -395,6 +388,7 @@ async fn the_largest_prefixes_are_listed_and_exported() {
     for (key, size) in [("/many/1", 1), ("/many/2", 1), ("/large\"/1", 1_000)] {
         server.put(key, vec![0; size]).await;
     }
+
     let mut introspection = IntrospectionClient::new(server.channel());
     for (order, first) in [
         (top_request::Order::Bytes, "/large\"/"),
@@ -415,6 +409,7 @@ async fn the_largest_prefixes_are_listed_and_exported() {
             (1, first.as_bytes(), 3)
         );
     }
+
     pass(15).await;
     until(|| {
         server

@@ -25,6 +25,7 @@ async fn a_watcher_misses_nothing_when_members_are_killed() {
         .await
         .unwrap()
         .into_events();
+
     for victim in cluster.members() {
         let mut written = vec![cluster.put(victim, "k", "before").await.unwrap()];
         cluster[victim].kill();
@@ -32,6 +33,7 @@ async fn a_watcher_misses_nothing_when_members_are_killed() {
         for _ in 0..10 {
             written.push(cluster.put(leader, "k", "after").await.unwrap());
         }
+
         for revision in written {
             let event = timeout(TIMEOUT, events.next())
                 .await
@@ -42,5 +44,6 @@ async fn a_watcher_misses_nothing_when_members_are_killed() {
         }
         cluster[victim].restart().unwrap();
     }
+
     cluster.converge().await.unwrap();
 }

@@ -6,8 +6,7 @@ use stentor_proto::etcdserverpb::{
     CompactionRequest, DefragmentRequest, HashKvRequest, HashKvResponse,
 };
 
-use super::delete;
-use crate::harness::{TestMember, compact, put, status, until};
+use crate::harness::{TestMember, compact, compact_at, delete, put, status, until};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -34,28 +33,22 @@ async fn a_physical_compaction_returns_after_freeing_the_space() {
     }
     let before = in_use(&server).await;
     assert!(before > 500 * 1000);
+
     let mut kv = server.kv();
     let half = server.revision() / 2;
-    kv.compact(CompactionRequest {
-        revision: half,
-        physical: false,
-    })
-    .await
-    .unwrap();
+    kv.compact(compact_at(half)).await.unwrap();
     let finished = server.node.store().compaction_finished().get();
     assert!(
         finished < half,
         "returned before the space work: {finished}"
     );
+
     let all = server.revision();
-    let response = kv
-        .compact(CompactionRequest {
-            revision: all,
-            physical: true,
-        })
-        .await
-        .unwrap()
-        .into_inner();
+    let physical = CompactionRequest {
+        revision: all,
+        physical: true,
+    };
+    let response = kv.compact(physical).await.unwrap().into_inner();
     assert_eq!(response.header.unwrap().revision, all);
     assert_eq!(server.node.store().compaction_finished().get(), all);
     let after = in_use(&server).await;
@@ -68,16 +61,11 @@ async fn an_interrupted_compaction_continues_after_a_crash() {
     for _ in 0..200 {
         server.put("k", vec![b'v'; 1000]).await;
     }
+
     let now = server.revision();
-    server
-        .kv()
-        .compact(CompactionRequest {
-            revision: now,
-            physical: false,
-        })
-        .await
-        .unwrap();
+    server.kv().compact(compact_at(now)).await.unwrap();
     assert!(server.node.store().compaction_finished().get() < now);
+
     let server = server.crash().await;
     assert_eq!(server.revision(), now);
     until(|| server.node.store().compaction_finished().get() == now).await;
@@ -96,6 +84,7 @@ async fn hashes_at_a_revision_are_the_same_before_and_after_compaction() {
     server.kv().delete_range(delete("k3")).await.unwrap();
     let at = server.revision();
     server.put("k4", "after").await;
+
     let before = hash(&server, at).await;
     assert_eq!(
         (before.hash_revision, before.header.unwrap().revision),
@@ -105,14 +94,7 @@ async fn hashes_at_a_revision_are_the_same_before_and_after_compaction() {
     assert_ne!(hash(&server, at - 1).await.hash, before.hash);
 
     // The hash is the same before and after space is reclaimed, and after a defragmentation.
-    server
-        .kv()
-        .compact(CompactionRequest {
-            revision: at,
-            physical: false,
-        })
-        .await
-        .unwrap();
+    server.kv().compact(compact_at(at)).await.unwrap();
     let compacted = hash(&server, at).await;
     assert_eq!(
         (compacted.hash, compacted.compact_revision),
@@ -152,20 +134,15 @@ async fn compaction_steps_respect_the_configured_interval() {
     for _ in 0..101 {
         server.put("k", "v").await;
     }
+
     let begun = tokio::time::Instant::now();
     let all = server.revision();
-    server
-        .kv()
-        .compact(CompactionRequest {
-            revision: all,
-            physical: false,
-        })
-        .await
-        .unwrap();
+    server.kv().compact(compact_at(all)).await.unwrap();
     while server.node.store().compaction_finished().get() < all {
         assert!(begun.elapsed() < HOUR * 100);
         tokio::time::sleep(HOUR / 10).await;
     }
+
     let took = begun.elapsed();
     assert!(
         (HOUR * 9..HOUR * 13).contains(&took),
@@ -199,6 +176,7 @@ async fn periodic_compaction_keeps_the_configured_history() {
             i64::from(minute) + 2,
             "one a minute"
         );
+
         let compacted = hash(&server, 0).await.compact_revision;
         if minute < 120 {
             assert_eq!(compacted, -1, "minute {minute}");
@@ -210,6 +188,7 @@ async fn periodic_compaction_keeps_the_configured_history() {
                 "minute {minute}: {age} minutes are kept"
             );
         }
+
         tokio::time::sleep_until(begun + Duration::from_secs(60) * (minute + 1)).await;
     }
 }

@@ -7,23 +7,31 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::response_op::Response;
 use stentor_proto::etcdserverpb::{
     AlarmRequest, AuthStatusRequest, DefragmentRequest, DeleteRangeRequest, DowngradeRequest,
-    HashKvRequest, MemberListRequest, RangeRequest, ResponseHeader,
+    DowngradeResponse, HashKvRequest, MemberListRequest, RangeRequest, ResponseHeader,
 };
 
-use super::{always, delete};
-use crate::harness::{TestMember, get, prefixed, put, status};
+use super::always;
+use crate::harness::{TestMember, delete, get, prefixed, put, status};
+
+/// Returns the header that member `a1` of cluster `c1` sends in term 2.
+fn header(revision: i64) -> Option<ResponseHeader> {
+    Some(ResponseHeader {
+        cluster_id: 0xc1,
+        member_id: 0xa1,
+        revision,
+        raft_term: 2,
+    })
+}
+
+async fn header_of_a_read(server: &TestMember) -> ResponseHeader {
+    let response = server.kv().range(get("a")).await.unwrap();
+    response.into_inner().header.unwrap()
+}
 
 #[tokio::test(start_paused = true)]
 async fn headers_contain_cluster_member_term_and_revision() {
     let server = TestMember::start(&["--cluster-id=0xc1", "--member-id=0xa1"]).await;
-    let header = |revision| {
-        Some(ResponseHeader {
-            cluster_id: 0xc1,
-            member_id: 0xa1,
-            revision,
-            raft_term: 2,
-        })
-    };
+
     let mut kv = server.kv();
     assert_eq!(
         kv.range(get("a")).await.unwrap().into_inner().header,
@@ -37,6 +45,7 @@ async fn headers_contain_cluster_member_term_and_revision() {
         kv.put(put("b", "1")).await.unwrap().into_inner().header,
         header(3)
     );
+
     // Reads at an old revision, and writes that change nothing, return the latest revision.
     let old = RangeRequest {
         revision: 2,
@@ -57,21 +66,14 @@ async fn headers_contain_cluster_member_term_and_revision() {
         .unwrap()
         .into_inner();
     assert_eq!(read.header, header(4));
+
     let status = status(server.channel()).await;
     assert_eq!(
         (status.header, status.storage_version.as_str()),
         (header(4), "3.7.0")
     );
-    assert_eq!(
-        server
-            .maintenance()
-            .alarm(AlarmRequest::default())
-            .await
-            .unwrap()
-            .into_inner()
-            .header,
-        header(4)
-    );
+    let alarms = server.maintenance().alarm(AlarmRequest::default()).await;
+    assert_eq!(alarms.unwrap().get_ref().header, header(4));
     let hash = server
         .maintenance()
         .hash_kv(HashKvRequest { revision: 2 })
@@ -79,16 +81,9 @@ async fn headers_contain_cluster_member_term_and_revision() {
         .unwrap()
         .into_inner();
     assert_eq!(hash.header, header(2), "the revision hashed");
-    assert_eq!(
-        server
-            .maintenance()
-            .defragment(DefragmentRequest {})
-            .await
-            .unwrap()
-            .into_inner()
-            .header,
-        None
-    );
+    let defragmented = server.maintenance().defragment(DefragmentRequest {}).await;
+    assert_eq!(defragmented.unwrap().get_ref().header, None);
+
     let auth = AuthClient::new(server.channel())
         .auth_status(AuthStatusRequest {})
         .await
@@ -108,50 +103,44 @@ async fn headers_contain_cluster_member_term_and_revision() {
         assert_eq!(list.header, header(0));
         assert_eq!(list.members[0].id, 0xa1);
     }
+
     // The ids remain the same, and the term increases.
     let server = server.restart().await;
-    let after = server
-        .kv()
-        .range(get("a"))
-        .await
-        .unwrap()
-        .into_inner()
-        .header
-        .unwrap();
+    let after = header_of_a_read(&server).await;
     assert_eq!(
         (after.cluster_id, after.member_id, after.revision),
         (0xc1, 0xa1, 4)
     );
     let term = after.raft_term;
     assert!(term >= 2);
+
     server.put("c", "").await;
     let server = server.crash().await;
-    let after = server
-        .kv()
-        .range(get("a"))
-        .await
-        .unwrap()
-        .into_inner()
-        .header
-        .unwrap();
+    let after = header_of_a_read(&server).await;
     assert!(after.raft_term > term && after.revision == 5);
+}
+
+async fn downgrade(
+    server: &TestMember,
+    action: DowngradeAction,
+    version: &str,
+) -> tonic::Result<tonic::Response<DowngradeResponse>> {
+    server
+        .maintenance()
+        .downgrade(DowngradeRequest {
+            action: action.into(),
+            version: version.into(),
+        })
+        .await
 }
 
 #[tokio::test(start_paused = true)]
 async fn downgrades_are_refused_with_etcds_errors() {
     let server = TestMember::start(&[]).await;
-    let downgrade = async |action: DowngradeAction, version: &str| {
-        server
-            .maintenance()
-            .downgrade(DowngradeRequest {
-                action: action.into(),
-                version: version.into(),
-            })
-            .await
-    };
+
     for action in [DowngradeAction::Validate, DowngradeAction::Enable] {
         for version in ["3.6", "3.6.0"] {
-            let refused = downgrade(action, version).await.unwrap_err();
+            let refused = downgrade(&server, action, version).await.unwrap_err();
             assert_eq!(
                 refused.message(),
                 "etcdserver: invalid downgrade target version",
@@ -159,7 +148,7 @@ async fn downgrades_are_refused_with_etcds_errors() {
             );
         }
         for version in ["", "3", "x", "3.6.", "3.6.0.0"] {
-            let refused = downgrade(action, version).await.unwrap_err();
+            let refused = downgrade(&server, action, version).await.unwrap_err();
             assert_eq!(
                 refused.message(),
                 "etcdserver: wrong downgrade target version format",
@@ -167,7 +156,8 @@ async fn downgrades_are_refused_with_etcds_errors() {
             );
         }
     }
-    let cancelled = downgrade(DowngradeAction::Cancel, "")
+
+    let cancelled = downgrade(&server, DowngradeAction::Cancel, "")
         .await
         .unwrap()
         .into_inner();
@@ -190,11 +180,28 @@ async fn generated_ids_survive_restarts() {
     );
 }
 
+fn inner_header(response: &Response) -> Option<ResponseHeader> {
+    match response {
+        Response::ResponseRange(r) => r.header,
+        Response::ResponsePut(r) => r.header,
+        Response::ResponseDeleteRange(r) => r.header,
+        Response::ResponseTxn(r) => r.header,
+    }
+}
+
+fn only_revision(revision: i64) -> Option<ResponseHeader> {
+    Some(ResponseHeader {
+        revision,
+        ..ResponseHeader::default()
+    })
+}
+
 /// Responses within a transaction contain only the revision. The header of a nested transaction is empty.
 #[tokio::test(start_paused = true)]
 async fn inner_headers_of_a_transaction() {
     let server = TestMember::start(&[]).await;
     server.put("a", "1").await;
+
     let nested = always(vec![
         Request::RequestPut(put("c", "1")),
         Request::RequestRange(get("c")),
@@ -208,41 +215,31 @@ async fn inner_headers_of_a_transaction() {
     let response = server.kv().txn(txn).await.unwrap().into_inner();
     assert_eq!(response.header.unwrap().revision, 3);
     assert!(response.succeeded);
-    let inner = |response: &Response| match response {
-        Response::ResponseRange(r) => r.header,
-        Response::ResponsePut(r) => r.header,
-        Response::ResponseDeleteRange(r) => r.header,
-        Response::ResponseTxn(r) => r.header,
-    };
+
     let responses: Vec<_> = response
         .responses
         .into_iter()
         .map(|r| r.response.unwrap())
         .collect();
-    let revision = |revision| {
-        Some(ResponseHeader {
-            revision,
-            ..ResponseHeader::default()
-        })
-    };
-    let headers: Vec<_> = responses.iter().map(inner).collect();
+    let headers: Vec<_> = responses.iter().map(inner_header).collect();
     // A read within a transaction returns the revision of the transaction, starting with its first change.
     assert_eq!(
         headers,
         [
-            revision(2),
-            revision(3),
-            revision(3),
+            only_revision(2),
+            only_revision(3),
+            only_revision(3),
             Some(ResponseHeader::default())
         ]
     );
+
     let Some(Response::ResponseTxn(nested)) = responses.last() else {
         panic!("{responses:?}")
     };
     let nested: Vec<_> = nested
         .responses
         .iter()
-        .map(|r| inner(r.response.as_ref().unwrap()))
+        .map(|r| inner_header(r.response.as_ref().unwrap()))
         .collect();
-    assert_eq!(nested, [revision(3), revision(3)]);
+    assert_eq!(nested, [only_revision(3), only_revision(3)]);
 }

@@ -2,7 +2,7 @@
 
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, TxnRequest};
+use stentor_proto::etcdserverpb::{DeleteRangeRequest, TxnRequest};
 use tonic::{Code, Response, Status};
 
 use super::always;
@@ -30,12 +30,14 @@ async fn a_message_above_the_limit_is_refused_by_grpc() {
     ] {
         let server = TestMember::start(flags).await;
         let limit = max_request + OVERHEAD;
+
         for more in [1, 100_000] {
             let key = "k".repeat(limit + more);
             let mut kv = server.kv();
             // This covers a method with a generated stub, and all methods with a custom implementation.
             let request = put(&key, "");
             too_large(kv.put(request.clone()).await, request.encoded_len(), limit);
+
             let request = get(&key);
             too_large(
                 kv.range(request.clone()).await,
@@ -47,6 +49,7 @@ async fn a_message_above_the_limit_is_refused_by_grpc() {
                 request.encoded_len(),
                 limit,
             );
+
             let request = DeleteRangeRequest {
                 key: key.clone().into(),
                 ..DeleteRangeRequest::default()
@@ -56,18 +59,14 @@ async fn a_message_above_the_limit_is_refused_by_grpc() {
                 request.encoded_len(),
                 limit,
             );
+
             let request: TxnRequest = always(vec![Request::RequestRange(get(&key))]);
             too_large(kv.txn(request.clone()).await, request.encoded_len(), limit);
         }
+
         // There is no additional limit for reads just below this size.
-        let none = server
-            .kv()
-            .range(RangeRequest {
-                ..get(&"k".repeat(limit - 100))
-            })
-            .await
-            .unwrap()
-            .into_inner();
+        let request = get(&"k".repeat(limit - 100));
+        let none = server.kv().range(request).await.unwrap().into_inner();
         assert_eq!(none.count, 0);
     }
 }
@@ -77,6 +76,7 @@ async fn a_write_above_the_limit_is_refused_by_the_server() {
     let server = TestMember::start(&["--max-request-bytes=10000"]).await;
     let mut kv = server.kv();
     kv.put(put("fits", vec![b'v'; 9_900])).await.unwrap();
+
     refused(
         kv.put(put("k", vec![b'v'; 10_000])).await,
         EtcdError::RequestTooLarge,
@@ -92,6 +92,7 @@ async fn a_write_above_the_limit_is_refused_by_the_server() {
     };
     refused(kv.delete_range(long).await, EtcdError::RequestTooLarge);
     assert_eq!(server.revision(), 2);
+
     // The limit applies only to writes, and responses have none.
     for n in 0..20 {
         server.put(&format!("many/{n:02}"), vec![b'v'; 9_000]).await;

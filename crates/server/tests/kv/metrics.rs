@@ -21,15 +21,17 @@ async fn value(server: &TestMember, name: &str) -> f64 {
 #[tokio::test(start_paused = true)]
 async fn metrics_of_space_are_right_after_a_compaction_without_another_write() {
     const QUOTA: f64 = 1_000_000.0;
+
     let server = TestMember::start(&["--quota-backend-bytes=1000000"]).await;
     for _ in 0..100 {
         server.put("k", vec![b'v'; 1000]).await;
     }
-    for (all, most) in [
+
+    for (revision, most) in [
         (server.revision() - 50, 60_000.0),
         (server.revision(), 3_000.0),
     ] {
-        compact(server.channel(), all).await;
+        compact(server.channel(), revision).await;
         let used = value(&server, "etcd_mvcc_db_total_size_in_use_in_bytes").await;
         assert!((1_000.0..most).contains(&used), "{used}");
         assert_eq!(
@@ -38,8 +40,9 @@ async fn metrics_of_space_are_right_after_a_compaction_without_another_write() {
         );
         assert_eq!(
             value(&server, "etcd_debugging_mvcc_compact_revision").await,
-            all as f64
+            revision as f64
         );
+
         // The alert etcdDatabaseQuotaLowSpace divides these two metrics.
         assert_eq!(
             value(&server, "etcd_mvcc_db_total_size_in_bytes").await,
@@ -50,6 +53,7 @@ async fn metrics_of_space_are_right_after_a_compaction_without_another_write() {
             QUOTA
         );
     }
+
     let unlimited = TestMember::start(&["--quota-backend-bytes=-1"]).await;
     for name in [
         "etcd_server_quota_backend_bytes",
@@ -75,6 +79,7 @@ async fn requests_are_measured_by_what_they_do() {
             .await,
         EtcdError::LeaseExist,
     );
+
     for (series, count) in [
         (
             r#"etcd_server_request_duration_seconds_count{type="Put",success="true"}"#,
@@ -108,6 +113,7 @@ async fn requests_are_measured_by_what_they_do() {
     ] {
         assert_eq!(value(&server, series).await, count, "{series}");
     }
+
     assert!(value(&server, "etcd_disk_wal_write_bytes_total").await > 100.0);
     assert!(value(&server, "etcd_disk_wal_write_duration_seconds_count").await > 2.0);
 }
@@ -131,6 +137,7 @@ async fn every_metric_of_the_disk_and_the_store_moves() {
     for name in moved {
         assert_eq!(value(&server, name).await, 0.0, "{name}");
     }
+
     let before = [
         value(&server, groups[0]).await,
         value(&server, groups[1]).await,
@@ -145,6 +152,7 @@ async fn every_metric_of_the_disk_and_the_store_moves() {
     }
     let put = value(&server, "etcd_debugging_mvcc_total_put_size_in_bytes").await;
     assert!((1001.0..1100.0).contains(&put), "{put}");
+
     compact(server.channel(), 2).await;
     let mut maintenance = server.maintenance();
     maintenance.hash(HashRequest {}).await.unwrap();
@@ -159,6 +167,7 @@ async fn every_metric_of_the_disk_and_the_store_moves() {
         .unwrap()
         .into_inner();
     while snapshot.message().await.unwrap().is_some() {}
+
     for name in moved {
         assert!(value(&server, name).await > 0.0, "{name}");
     }

@@ -11,7 +11,7 @@ mod work;
 
 use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{Compare, DeleteRangeRequest, RequestOp, TxnRequest};
+use stentor_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
 fn op(request: Request) -> RequestOp {
     RequestOp {
@@ -35,12 +35,5 @@ fn version_is(key: &str, version: i64) -> Compare {
         result: CompareResult::Equal.into(),
         target_union: Some(TargetUnion::Version(version)),
         ..Compare::default()
-    }
-}
-
-fn delete(key: &str) -> DeleteRangeRequest {
-    DeleteRangeRequest {
-        key: key.to_owned().into(),
-        ..DeleteRangeRequest::default()
     }
 }

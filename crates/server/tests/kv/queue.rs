@@ -10,7 +10,7 @@ use stentor_harness::in_process::TestCluster;
 use stentor_mvcc::{Commit, Observer};
 use stentor_proto::EtcdError;
 
-use crate::harness::{Setup, TIMEOUT, get, put, refused, revision, until};
+use crate::harness::{Setup, TIMEOUT, TestMember, get, put, refused, revision, until};
 
 /// Blocks the task that applies writes until it is dropped.
 struct Hold {
@@ -24,9 +24,19 @@ impl Observer for Hold {
     }
 }
 
+/// Returns whether the server has received exactly this number of puts.
+fn has_received_puts(server: &TestMember, count: usize) -> bool {
+    server.metrics.text().lines().any(|line| {
+        line.starts_with("grpc_server_msg_received_total")
+            && line.contains("\"Put\"")
+            && line.ends_with(&format!(" {count}"))
+    })
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_beyond_the_queue_wait_for_their_turn() {
     const WRITES: usize = 12_000;
+
     let server = Setup::new(&["--election-timeout=50000", "--memory-bytes=768MiB"])
         .on_threads()
         .start()
@@ -36,35 +46,28 @@ async fn writes_beyond_the_queue_wait_for_their_turn() {
         open: Mutex::new(opened),
     });
     server.node.store().observe(&hold);
+
     let kv = server.kv();
-    let write = |n: usize| {
+    let writes = (0..WRITES).map(|n| {
         let mut kv = kv.clone();
         async move { kv.put(put(&format!("{n}"), "")).await }
-    };
-    let writes = tokio::spawn(join_all((0..WRITES).map(write)));
-    let have_arrived = |count: usize| {
-        let is_counter = |line: &&str| {
-            line.starts_with("grpc_server_msg_received_total") && line.contains("\"Put\"")
-        };
-        server
-            .metrics
-            .text()
-            .lines()
-            .filter(is_counter)
-            .any(|line| line.ends_with(&format!(" {count}")))
-    };
-    until(|| have_arrived(WRITES)).await;
+    });
+    let writes = tokio::spawn(join_all(writes));
+    until(|| has_received_puts(&server, WRITES)).await;
+
     // Reads don't queue.
     server.kv().range(get("0")).await.unwrap();
     let mut other = server.kv();
     let other = tokio::spawn(async move { other.put(put("other", "")).await });
-    until(|| have_arrived(WRITES + 1)).await;
+    until(|| has_received_puts(&server, WRITES + 1)).await;
+
     drop(open);
     let ahead = revision(other.await.unwrap().unwrap().into_inner().header);
     assert!(
         ahead < WRITES as i64,
         "another client overtakes the waiting writes"
     );
+
     assert!(writes.await.unwrap().iter().all(Result::is_ok));
     assert_eq!(server.revision(), 2 + WRITES as i64);
     assert!(

@@ -2,10 +2,10 @@
 
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use stentor_proto::etcdserverpb::{CompactionRequest, RangeRequest, RangeResponse};
+use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use tonic::{Code, Status};
 
-use crate::harness::{TestMember, compact, prefixed, put, refused};
+use crate::harness::{TestMember, compact, compact_at, delete, prefixed, put, refused};
 
 async fn chunks(server: &TestMember, request: RangeRequest) -> Result<Vec<RangeResponse>, Status> {
     let mut stream = server.kv().range_stream(request).await?.into_inner();
@@ -25,6 +25,7 @@ async fn is_the_range(server: &TestMember, request: RangeRequest) -> Vec<RangeRe
         .unwrap()
         .into_inner();
     let chunks = chunks(server, request.clone()).await.unwrap();
+
     let (last, others) = chunks.split_last().expect("at least one chunk");
     for chunk in others {
         assert!(!chunk.kvs.is_empty());
@@ -35,9 +36,14 @@ async fn is_the_range(server: &TestMember, request: RangeRequest) -> Vec<RangeRe
         (whole.header, whole.more, whole.count),
         "{request:?}"
     );
+
     let pairs: Vec<_> = chunks.iter().flat_map(|chunk| chunk.kvs.clone()).collect();
     assert_eq!(pairs, whole.kvs, "{request:?}");
     chunks
+}
+
+fn sizes(chunks: &[RangeResponse]) -> Vec<usize> {
+    chunks.iter().map(|c| c.kvs.len()).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -46,31 +52,28 @@ async fn streamed_chunks_equal_the_range() {
     for n in 0..300 {
         server.put(&format!("k/{n:03}"), vec![b'v'; n]).await;
     }
+
     let all = prefixed("k/");
-    let sizes = |chunks: &[RangeResponse]| chunks.iter().map(|c| c.kvs.len()).collect::<Vec<_>>();
     let first = is_the_range(&server, all.clone()).await;
     assert_eq!(sizes(&first)[..3], [10, 20, 40], "small ones first");
+
     for limit in [0, 1, 9, 10, 11, 30, 299, 300, 301, -5] {
-        is_the_range(
-            &server,
-            RangeRequest {
-                limit,
-                ..all.clone()
-            },
-        )
-        .await;
-    }
-    // The header contains the latest revision even if the request specifies an older one.
-    let pinned = is_the_range(
-        &server,
-        RangeRequest {
-            revision: 100,
-            limit: 20,
+        let limited = RangeRequest {
+            limit,
             ..all.clone()
-        },
-    )
-    .await;
+        };
+        is_the_range(&server, limited).await;
+    }
+
+    // The header contains the latest revision even if the request specifies an older one.
+    let old = RangeRequest {
+        revision: 100,
+        limit: 20,
+        ..all.clone()
+    };
+    let pinned = is_the_range(&server, old).await;
     assert_eq!(pinned.last().unwrap().header.unwrap().revision, 301);
+
     for request in [
         RangeRequest {
             keys_only: true,
@@ -107,20 +110,21 @@ async fn streamed_chunks_equal_the_range() {
     ] {
         is_the_range(&server, request).await;
     }
+
     assert_eq!(sizes(&is_the_range(&server, prefixed("none")).await), [0]);
-    assert_eq!(
-        sizes(
-            &is_the_range(
-                &server,
-                RangeRequest {
-                    count_only: true,
-                    ..all
-                }
-            )
-            .await
-        ),
-        [0]
-    );
+    let count_only = RangeRequest {
+        count_only: true,
+        ..all
+    };
+    assert_eq!(sizes(&is_the_range(&server, count_only).await), [0]);
+}
+
+fn pair_bytes(chunk: &RangeResponse) -> usize {
+    chunk
+        .kvs
+        .iter()
+        .map(|p| p.key.len() + p.value.len())
+        .sum::<usize>()
 }
 
 /// Chunks grow up to the maximum size of a request, and shrink when pairs are large.
@@ -133,23 +137,28 @@ async fn chunks_grow_and_shrink_with_the_pairs() {
     for n in 0..30 {
         server.put(&format!("k/b{n:03}"), vec![b'v'; 30_000]).await;
     }
+
     let chunks = is_the_range(&server, prefixed("k/")).await;
-    let bytes = |chunk: &RangeResponse| {
-        chunk
-            .kvs
-            .iter()
-            .map(|p| p.key.len() + p.value.len())
-            .sum::<usize>()
-    };
     let largest_of_small = chunks
         .iter()
         .filter(|c| c.kvs.iter().all(|p| p.value.len() == 100))
-        .map(bytes)
+        .map(pair_bytes)
         .max();
     assert!(
         (15_000..80_000).contains(&largest_of_small.unwrap()),
         "{largest_of_small:?}"
     );
+
+    // Once the values are large, a chunk has few of them.
+    let last = chunks.iter().rfind(|chunk| !chunk.kvs.is_empty()).unwrap();
+    assert!(last.kvs.len() <= 3, "{} pairs", last.kvs.len());
+}
+
+fn list_at(revision: i64) -> RangeRequest {
+    RangeRequest {
+        revision,
+        ..prefixed("k")
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -157,14 +166,8 @@ async fn unsupported_range_streams_are_refused() {
     let server = TestMember::start(&[]).await;
     assert_eq!(server.put("k", "").await, 2);
     server.put("k", "").await;
-    server
-        .kv()
-        .compact(CompactionRequest {
-            revision: 3,
-            physical: false,
-        })
-        .await
-        .unwrap();
+    server.kv().compact(compact_at(3)).await.unwrap();
+
     let refusals = [
         RangeRequest {
             sort_order: SortOrder::Descend.into(),
@@ -204,27 +207,21 @@ async fn unsupported_range_streams_are_refused() {
             "{request:?}: {status:?}"
         );
     }
+
     let mut kv = server.kv();
-    let at = |revision| RangeRequest {
-        revision,
-        ..prefixed("k")
+    refused(kv.range_stream(list_at(2)).await, EtcdError::Compacted);
+    refused(kv.range_stream(list_at(4)).await, EtcdError::FutureRev);
+    let without_key = RangeRequest {
+        key: "".into(),
+        ..list_at(0)
     };
-    refused(kv.range_stream(at(2)).await, EtcdError::Compacted);
-    refused(kv.range_stream(at(4)).await, EtcdError::FutureRev);
+    refused(kv.range_stream(without_key).await, EtcdError::EmptyKey);
+    let unknown_order = RangeRequest {
+        sort_order: 9,
+        ..list_at(0)
+    };
     refused(
-        kv.range_stream(RangeRequest {
-            key: "".into(),
-            ..at(0)
-        })
-        .await,
-        EtcdError::EmptyKey,
-    );
-    refused(
-        kv.range_stream(RangeRequest {
-            sort_order: 9,
-            ..at(0)
-        })
-        .await,
+        kv.range_stream(unknown_order).await,
         EtcdError::InvalidSortOption,
     );
 }
@@ -236,33 +233,27 @@ async fn all_chunks_read_one_revision() {
     for n in 0..200 {
         server.put(&format!("k/{n:03}"), vec![b'v'; 100_000]).await;
     }
+
     let mut stream = server
         .kv()
         .range_stream(prefixed("k/"))
         .await
         .unwrap()
         .into_inner();
-    let first = stream
-        .message()
-        .await
-        .unwrap()
-        .unwrap()
-        .range_response
-        .unwrap();
-    let mut kvs = first.kvs;
+    let first = stream.message().await.unwrap().unwrap();
+    let mut kvs = first.range_response.unwrap().kvs;
+
     server.kv().put(put("k/199", "changed")).await.unwrap();
     server.put("k/1995", "new").await;
-    server
-        .kv()
-        .delete_range(super::delete("k/198"))
-        .await
-        .unwrap();
+    server.kv().delete_range(delete("k/198")).await.unwrap();
+
     let mut last = None;
     while let Some(chunk) = stream.message().await.unwrap() {
         let chunk = chunk.range_response.unwrap();
         kvs.extend(chunk.kvs.clone());
         last = Some(chunk);
     }
+
     let last = last.unwrap();
     assert_eq!(
         (kvs.len(), last.count, last.header.unwrap().revision),
@@ -277,32 +268,24 @@ async fn compaction_ends_a_range_stream() {
     for n in 0..200 {
         server.put(&format!("k/{n:03}"), vec![b'v'; 100_000]).await;
     }
+
     let mut stream = server
         .kv()
         .range_stream(prefixed("k/"))
         .await
         .unwrap()
         .into_inner();
-    let mut keys = stream
-        .message()
-        .await
-        .unwrap()
-        .unwrap()
-        .range_response
-        .unwrap()
-        .kvs
-        .len();
+    let first = stream.message().await.unwrap().unwrap();
+    let mut keys = first.range_response.unwrap().kvs.len();
+
     let now = server.put("k/000", "changed").await;
     compact(server.channel(), now).await;
+
     let end = loop {
         match stream.message().await {
             Ok(chunk) => {
-                keys += chunk
-                    .expect("an error before the end")
-                    .range_response
-                    .unwrap()
-                    .kvs
-                    .len()
+                let chunk = chunk.expect("an error before the end");
+                keys += chunk.range_response.unwrap().kvs.len();
             }
             Err(status) => break status,
         }

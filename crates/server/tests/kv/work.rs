@@ -12,8 +12,8 @@ use stentor_proto::etcdserverpb::{
 };
 use tonic::transport::Channel;
 
-use super::{always, delete, version_is};
-use crate::harness::{TestMember, get, prefixed, put, revision, until};
+use super::{always, version_is};
+use crate::harness::{TestMember, delete, get, prefixed, put, revision, until};
 
 const KEYS: usize = 2_048;
 
@@ -58,22 +58,21 @@ async fn is_overtaken(
     value: Vec<u8>,
 ) {
     let before = fill(other.clone()).await;
-    let send = |mut kv: KvClient<Channel>| tokio::spawn(async move { kv.txn(expensive()).await });
-    let mut calls: Vec<_> = greedy.into_iter().cycle().take(SENT).map(send).collect();
+    let mut calls: Vec<_> = greedy
+        .into_iter()
+        .cycle()
+        .take(SENT)
+        .map(|mut kv| tokio::spawn(async move { kv.txn(expensive()).await }))
+        .collect();
     until(|| calls.iter().any(|call| call.is_finished())).await;
-    let ahead = revision(
-        other
-            .put(put("other", value))
-            .await
-            .unwrap()
-            .into_inner()
-            .header,
-    ) - before
-        - 1;
+
+    let response = other.put(put("other", value)).await.unwrap();
+    let ahead = revision(response.into_inner().header) - before - 1;
     assert!(
         ahead <= 5,
         "{ahead} of {SENT} expensive transactions were applied first"
     );
+
     for response in join_all(&mut calls).await {
         assert!(
             response.unwrap().unwrap().into_inner().succeeded,
@@ -117,6 +116,7 @@ async fn a_transaction_keeps_its_turn_if_its_caller_goes_away() {
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let before = fill(cluster.kv(leader)).await;
     let others = cluster.others(leader);
+
     // Nothing can be committed, so each caller gives up before its transaction is applied.
     cluster.network.set_reachable(leader, &others, false);
     for _ in 0..SENT {
@@ -128,16 +128,9 @@ async fn a_transaction_keeps_its_turn_if_its_caller_goes_away() {
         );
     }
     cluster.network.set_reachable(leader, &others, true);
-    let ahead = revision(
-        cluster
-            .kv(leader)
-            .put(put("other", ""))
-            .await
-            .unwrap()
-            .into_inner()
-            .header,
-    ) - before
-        - 1;
+
+    let response = cluster.kv(leader).put(put("other", "")).await.unwrap();
+    let ahead = revision(response.into_inner().header) - before - 1;
     // Three loads may be in flight.
     assert!(
         ahead <= 3,
@@ -148,10 +141,12 @@ async fn a_transaction_keeps_its_turn_if_its_caller_goes_away() {
 #[tokio::test(start_paused = true)]
 async fn small_guarded_writes_do_not_wait_for_the_round_trips_of_others() {
     const WRITES: usize = 600;
+
     let cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let mut kv = cluster.kv(leader);
     kv.put(put("k", "v")).await.unwrap();
+
     let guarded = TxnRequest {
         compare: expensive().compare[..1].to_vec(),
         ..expensive()
@@ -160,6 +155,7 @@ async fn small_guarded_writes_do_not_wait_for_the_round_trips_of_others() {
         ignore_value: true,
         ..put("k", "")
     })]);
+
     cluster
         .network
         .set_reachable(leader, &cluster.others(leader), false);
@@ -169,6 +165,7 @@ async fn small_guarded_writes_do_not_wait_for_the_round_trips_of_others() {
         .take(WRITES)
         .map(async |txn| kv.clone().txn(txn).await);
     let mut writes = Box::pin(join_all(writes));
+
     assert!(
         tokio::time::timeout(std::time::Duration::from_millis(50), &mut writes)
             .await
@@ -192,6 +189,7 @@ async fn reads_of_deleted_keys_are_served() {
     })
     .await
     .unwrap();
+
     let old = RangeRequest {
         revision,
         ..prefixed("k")
@@ -201,6 +199,7 @@ async fn reads_of_deleted_keys_are_served() {
         sort_order: SortOrder::Descend.into(),
         ..old.clone()
     };
+
     let reads = [old, sorted].into_iter().cycle().take(10).map(|request| {
         let mut kv = kv.clone();
         async move { kv.range(request).await.unwrap().into_inner().kvs.len() }

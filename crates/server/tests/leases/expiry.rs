@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use stentor_proto::Revision;
-use stentor_proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
+use stentor_proto::etcdserverpb::LeaseGrantRequest;
 use tokio::time::{Instant, sleep_until};
 
 use super::{KeepAlive, MILLISECOND, attach, is_there, leases, time_to_live};
-use crate::harness::{Setup, TestMember, put, revision};
+use crate::harness::{Setup, TestMember, put, put_with_lease, revision};
 
 /// Returns the keys deleted by a revision, in order. The revision must contain no other changes.
 pub(super) fn deletes_at(server: &TestMember, at: i64) -> Vec<String> {
@@ -53,6 +53,7 @@ async fn without_checkpoints_a_restart_extends_leases() {
         server.grant(1, 10).await;
         attach(&server, "k", 1).await;
         sleep_until(Instant::now() + Duration::from_secs(9)).await;
+
         let server = if crash {
             server.crash().await
         } else {
@@ -65,10 +66,12 @@ async fn without_checkpoints_a_restart_extends_leases() {
             (10, &["k".into()][..])
         );
         assert!((12..=13).contains(&status.ttl), "{}", status.ttl);
+
         sleep_until(restarted + Duration::from_secs(13) - 2 * MILLISECOND).await;
         assert!(is_there(&server, "k").await);
         sleep_until(restarted + Duration::from_secs(13) + 2 * MILLISECOND).await;
         assert!(!is_there(&server, "k").await);
+
         // The expiry survives a crash.
         let server = server.crash().await;
         assert!(!is_there(&server, "k").await && leases(&server).await.is_empty());
@@ -89,65 +92,72 @@ async fn leases_keep_their_ttl_after_a_restart() {
     assert!(!is_there(&server, "k").await);
 }
 
+/// Grants a lease of a minute, and attaches a key to it.
+async fn grant_with_key(server: &TestMember, id: i64) {
+    let mut lease = server.lease();
+    let mut kv = server.kv();
+    lease
+        .lease_grant(LeaseGrantRequest { id, ttl: 60 })
+        .await
+        .unwrap();
+    kv.put(put_with_lease(&format!("k{id}"), "", id))
+        .await
+        .unwrap();
+}
+
+fn lease_count(server: &TestMember) -> i64 {
+    server.node.view().leases().len() as i64
+}
+
 /// Ten thousand leases expire at the same time. Other writes must not wait for all of them.
 #[tokio::test(start_paused = true)]
 async fn expiring_leases_do_not_block_puts() {
     const LEASES: i64 = 10_000;
     /// Maximum number of leases that may be revoked before a later put: the ones proposed at once, and one more round.
     const BEFORE: i64 = 2 * 512;
+
     let server = TestMember::start(&[]).await;
     let granted = Instant::now();
     for chunk in 0..LEASES / 500 {
-        let one = |id| {
-            let mut lease = server.lease();
-            let mut kv = server.kv();
-            async move {
-                lease
-                    .lease_grant(LeaseGrantRequest { id, ttl: 60 })
-                    .await
-                    .unwrap();
-                kv.put(PutRequest {
-                    lease: id,
-                    ..put(&format!("k{id}"), "")
-                })
-                .await
-                .unwrap();
-            }
-        };
-        join_all((chunk * 500 + 1..=(chunk + 1) * 500).map(one)).await;
+        let ids = chunk * 500 + 1..=(chunk + 1) * 500;
+        join_all(ids.map(|id| grant_with_key(&server, id))).await;
     }
-    let left = |server: &TestMember| server.node.view().leases().len() as i64;
-    assert_eq!(left(&server), LEASES);
+    assert_eq!(lease_count(&server), LEASES);
     assert!(
         granted.elapsed() < Duration::from_secs(1),
         "a paused clock moved by {:?}",
         granted.elapsed()
     );
+
     let mut kv = server.kv();
     sleep_until(granted + Duration::from_secs(60) - MILLISECOND).await;
     let mut puts = 0;
-    let mut amid = 0;
-    let mut worst = 0;
-    while left(&server) > 0 {
+    let mut puts_during_expiry = 0;
+    let mut longest_wait = 0;
+    while lease_count(&server) > 0 {
         let before = server.revision();
         let at = revision(kv.put(put("other", "v")).await.unwrap().into_inner().header);
-        worst = worst.max(at - before);
+        longest_wait = longest_wait.max(at - before);
         puts += 1;
-        if left(&server) == LEASES {
+        if lease_count(&server) == LEASES {
             // No lease has expired yet, so time advances until they do.
             tokio::time::sleep(MILLISECOND).await;
         } else {
-            amid += 1;
+            puts_during_expiry += 1;
         }
         assert!(
             granted.elapsed() < Duration::from_secs(62),
             "not ended in time"
         );
     }
-    assert!(worst <= BEFORE, "a put waited for {worst} revisions");
+
     assert!(
-        amid >= LEASES / BEFORE,
-        "only {amid} puts were acknowledged while leases expired"
+        longest_wait <= BEFORE,
+        "a put waited for {longest_wait} revisions"
+    );
+    assert!(
+        puts_during_expiry >= LEASES / BEFORE,
+        "only {puts_during_expiry} puts were acknowledged while leases expired"
     );
     assert_eq!(server.revision(), 1 + 2 * LEASES + puts);
     assert_eq!(server.list("k").await.count, 0);
@@ -157,6 +167,7 @@ async fn expiring_leases_do_not_block_puts() {
 #[tokio::test(start_paused = true)]
 async fn lease_expiry_ignores_the_wall_clock() {
     const DAY_MS: i64 = 24 * 60 * 60 * 1000;
+
     let ahead = Arc::new(AtomicI64::new(DAY_MS));
     let server = Setup::new(&[])
         .with_clock_offset(ahead.clone())

@@ -11,7 +11,7 @@ use super::{KeepAlive, attach, is_there, leases, time_to_live};
 use crate::harness::{TestMember, put};
 
 #[tokio::test(start_paused = true)]
-async fn during_the_corrupt_alarm_leases_can_be_read_and_renewed_only() {
+async fn after_a_failed_write_leases_can_only_be_read_and_renewed() {
     let server = TestMember::start(&[]).await;
     server.grant(1, 10).await;
     server.grant(2, 100).await;
@@ -38,6 +38,7 @@ async fn during_the_corrupt_alarm_leases_can_be_read_and_renewed_only() {
         refused.code() == Code::Internal && refused.message().contains("restart"),
         "{refused:?}"
     );
+
     assert_eq!(leases(&server).await, [1, 2]);
     assert_eq!(KeepAlive::open(&server).await.renew(2).await, 100);
 
@@ -57,21 +58,26 @@ async fn during_the_corrupt_alarm_leases_can_be_read_and_renewed_only() {
     assert!(!is_there(&server, "k").await);
 }
 
+fn corrupt_alarm(action: AlarmAction) -> AlarmRequest {
+    AlarmRequest {
+        action: action.into(),
+        member_id: 7,
+        alarm: AlarmType::Corrupt.into(),
+    }
+}
+
 /// Revocations are retried while the store accepts no writes, and succeed once when it does again.
 #[tokio::test(start_paused = true)]
 async fn leases_expire_after_the_corrupt_alarm_is_disarmed() {
     const EXPIRED: &str = "etcd_debugging_server_lease_expired_total";
+
     let server = TestMember::start(&[]).await;
     server.grant(1, 10).await;
     attach(&server, "k", 1).await;
-    let set = |action: AlarmAction| AlarmRequest {
-        action: action.into(),
-        member_id: 7,
-        alarm: AlarmType::Corrupt.into(),
-    };
+
     server
         .maintenance()
-        .alarm(set(AlarmAction::Activate))
+        .alarm(corrupt_alarm(AlarmAction::Activate))
         .await
         .unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;
@@ -82,9 +88,10 @@ async fn leases_expire_after_the_corrupt_alarm_is_disarmed() {
         metrics.contains(&format!("{EXPIRED} 0\n")),
         "a lease that could not be ended is not counted"
     );
+
     server
         .maintenance()
-        .alarm(set(AlarmAction::Deactivate))
+        .alarm(corrupt_alarm(AlarmAction::Deactivate))
         .await
         .unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;

@@ -9,16 +9,15 @@ use std::time::Duration;
 
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{
-    DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
-    PutRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;
 
-use crate::harness::{TestMember, get, put, refused, revision};
+use crate::harness::{TestMember, delete, get, put_with_lease, refused, revision};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 
@@ -83,10 +82,7 @@ async fn leases(server: &TestMember) -> Vec<i64> {
 async fn attach(server: &TestMember, key: &str, lease: i64) -> i64 {
     let response = server
         .kv()
-        .put(PutRequest {
-            lease,
-            ..put(key, "v")
-        })
+        .put(put_with_lease(key, "v", lease))
         .await
         .unwrap();
     revision(response.into_inner().header)
@@ -107,6 +103,7 @@ async fn is_there(server: &TestMember, key: &str) -> bool {
 async fn a_grant_accepts_an_id_and_raises_a_small_ttl() {
     let server = TestMember::start(&[]).await;
     let mut lease = server.lease();
+
     for (id, ttl, granted) in [
         (7, 0, 2),
         (-5, -1, 2),
@@ -123,6 +120,7 @@ async fn a_grant_accepts_an_id_and_raises_a_small_ttl() {
         assert_eq!(revision(response.header), 1, "a lease takes no revision");
         assert_eq!(response.error, "");
     }
+
     for _ in 0..10 {
         let response = lease
             .lease_grant(LeaseGrantRequest { id: 0, ttl: 60 })
@@ -131,6 +129,7 @@ async fn a_grant_accepts_an_id_and_raises_a_small_ttl() {
             .into_inner();
         assert!(response.id > 0, "{}", response.id);
     }
+
     let taken = LeaseGrantRequest { id: 7, ttl: 10 };
     refused(lease.lease_grant(taken).await, EtcdError::LeaseExist);
     // The TTL is checked before the id.
@@ -144,6 +143,7 @@ async fn a_grant_accepts_an_id_and_raises_a_small_ttl() {
             EtcdError::LeaseTTLTooLarge,
         );
     }
+
     let all = leases(&server).await;
     assert_eq!(all.len(), 15);
     assert!(all.is_sorted() && all.contains(&-5) && all.contains(&i64::MIN));
@@ -169,6 +169,7 @@ async fn keep_alive_returns_the_full_ttl_or_zero() {
     let server = TestMember::start(&[]).await;
     server.grant(1, 10).await;
     attach(&server, "k", 1).await;
+
     let mut stream = KeepAlive::open(&server).await;
     let start = Instant::now();
     for round in 1..=5 {
@@ -182,11 +183,13 @@ async fn keep_alive_returns_the_full_ttl_or_zero() {
         let status = time_to_live(&server, 1, false).await;
         assert!((9..=10).contains(&status.ttl), "{}", status.ttl);
     }
+
     let last = start + 5 * Duration::from_secs(9);
     sleep_until(last + Duration::from_secs(10) - MILLISECOND).await;
     assert!(is_there(&server, "k").await);
     sleep_until(last + Duration::from_secs(10) + MILLISECOND).await;
     assert!(!is_there(&server, "k").await);
+
     // Leases that have ended or never existed cause no error, and the stream continues.
     assert_eq!(stream.renew(1).await, 0);
     assert_eq!(stream.renew(12345).await, 0);
@@ -202,6 +205,7 @@ async fn time_to_live_returns_whole_seconds_and_optional_keys() {
     for key in ["c", "a", "b"] {
         attach(&server, key, 1).await;
     }
+
     sleep_until(start + Duration::from_millis(2500)).await;
     let status = time_to_live(&server, 1, false).await;
     assert_eq!(
@@ -210,22 +214,18 @@ async fn time_to_live_returns_whole_seconds_and_optional_keys() {
     );
     assert_eq!(revision(status.header), 4);
     assert_eq!(time_to_live(&server, 1, true).await.keys, ["a", "b", "c"]);
+
     // A put attaches its key to another lease or to none. A delete detaches it.
     server.grant(2, 100).await;
     attach(&server, "a", 2).await;
     attach(&server, "b", 0).await;
     assert_eq!(time_to_live(&server, 1, true).await.keys, ["c"]);
     assert_eq!(time_to_live(&server, 2, true).await.keys, ["a"]);
-    server
-        .kv()
-        .delete_range(DeleteRangeRequest {
-            key: "c".into(),
-            ..Default::default()
-        })
-        .await
-        .unwrap();
+
+    server.kv().delete_range(delete("c")).await.unwrap();
     let empty = time_to_live(&server, 1, true).await;
     assert_eq!((empty.ttl, empty.keys.len()), (7, 0));
+
     let missing = time_to_live(&server, 3, true).await;
     assert_eq!(
         (
@@ -246,6 +246,7 @@ async fn a_revoke_deletes_the_keys_in_one_revision() {
         lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await,
         EtcdError::LeaseNotFound,
     );
+
     server.grant(1, 10).await;
     let response = lease
         .lease_revoke(LeaseRevokeRequest { id: 1 })
@@ -261,6 +262,7 @@ async fn a_revoke_deletes_the_keys_in_one_revision() {
         lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await,
         EtcdError::LeaseNotFound,
     );
+
     server.grant(1, 10).await;
     for key in ["y", "x", "z"] {
         attach(&server, key, 1).await;
@@ -273,14 +275,9 @@ async fn a_revoke_deletes_the_keys_in_one_revision() {
     assert_eq!(revision(response.header), 5);
     assert_eq!(server.list("x").await.count, 0);
     assert_eq!(expiry::deletes_at(&server, 5), ["x", "y", "z"]);
+
     refused(
-        server
-            .kv()
-            .put(PutRequest {
-                lease: 1,
-                ..put("x", "")
-            })
-            .await,
+        server.kv().put(put_with_lease("x", "", 1)).await,
         EtcdError::LeaseNotFound,
     );
     assert_eq!(server.revision(), 5);

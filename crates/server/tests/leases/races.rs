@@ -68,18 +68,21 @@ async fn a_keep_alive_after_the_revoke_fails() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_keep_alive_succeeds_at_or_after_the_revoke() {
     let server = Setup::new(&[]).on_threads().start().await;
+
     // Number of rounds in which a renewal preceded the revocation. This depends on the scheduler, so the test continues
     // until there are some.
-    let mut before = 0;
+    let mut rounds_with_renewal = 0;
     for round in 0.. {
-        if round >= 50 && before > 0 {
+        if round >= 50 && rounds_with_renewal > 0 {
             break;
         }
         assert!(round < 2_000, "no keep-alive came before the revoke");
+
         server.grant(1, 3600).await;
         attach(&server, "k", 1).await;
         let mut stream = KeepAlive::open(&server).await;
         let mut lease = server.lease();
+
         let ahead = round % 50;
         for _ in 0..ahead {
             stream.send(1);
@@ -91,18 +94,19 @@ async fn no_keep_alive_succeeds_at_or_after_the_revoke() {
             tokio::task::yield_now().await;
         }
         let revoked = revision(revoke.await.unwrap().unwrap().into_inner().header);
-        let mut positive = 0;
+
+        let mut was_renewed = false;
         for _ in 0..100 + ahead {
             let response = stream.response().await;
             if response.ttl > 0 {
-                positive = 1;
+                was_renewed = true;
                 assert!(
                     revision(response.header) < revoked,
                     "round {round}: renewed after its revoke"
                 );
             }
         }
-        before += positive;
+        rounds_with_renewal += u32::from(was_renewed);
         assert_eq!(stream.renew(1).await, 0);
     }
 }

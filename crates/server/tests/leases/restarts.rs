@@ -37,7 +37,8 @@ async fn life_with_restarts(
 
 #[tokio::test(start_paused = true)]
 async fn abandoned_leases_expire_despite_crashes() {
-    let (every, limit) = (Duration::from_secs(100), Duration::from_secs(2_000));
+    let every = Duration::from_secs(100);
+    let limit = Duration::from_secs(2_000);
     let life = life_with_restarts(&[], 600, every, false, limit).await;
     assert!((600..=1_200).contains(&life.as_secs()), "{life:?}");
     let life = life_with_restarts(&[WITHOUT_CHECKPOINTS], 600, every, false, limit).await;
@@ -49,7 +50,8 @@ async fn abandoned_leases_expire_despite_crashes() {
 
 #[tokio::test(start_paused = true)]
 async fn abandoned_leases_expire_despite_restarts() {
-    let (every, limit) = (Duration::from_secs(10), Duration::from_secs(500));
+    let every = Duration::from_secs(10);
+    let limit = Duration::from_secs(500);
     let life = life_with_restarts(&[], 60, every, true, limit).await;
     assert!((60..=90).contains(&life.as_secs()), "{life:?}");
     let life = life_with_restarts(&[WITHOUT_CHECKPOINTS], 60, every, true, limit).await;

@@ -52,14 +52,11 @@ async fn until_an_order_is(status: &str, client: &Client) {
 #[tokio::test]
 async fn the_demo_has_a_bad_change_with_an_author_and_recovers_when_it_is_undone() {
     let (mut demo, client, _) = start().await;
-    let printed: i64 = demo.find_line("undo", |line| {
-        line.split_once("stentorctl undo ")?
-            .1
-            .split(' ')
-            .next()?
-            .parse()
-            .ok()
+    let printed = demo.find_line("undo", |line| {
+        let (_, arguments) = line.split_once("stentorctl undo ")?;
+        arguments.split(' ').next()?.parse::<i64>().ok()
     });
+
     let versions = client
         .history()
         .versions("/config/checkout/settings")
@@ -83,6 +80,7 @@ async fn the_demo_has_a_bad_change_with_an_author_and_recovers_when_it_is_undone
     assert_eq!(plan.changes().len(), 3);
     plan.apply().await.unwrap();
     until_an_order_is("paid", &client).await;
+
     let lock = client
         .history()
         .list(KeyRange::prefix("/locks/"), Moment::Now)
@@ -104,6 +102,7 @@ async fn the_demo_has_one_blocked_watcher_and_a_small_quota() {
         states: vec![WatcherState::Blocked.into()],
         ..Default::default()
     };
+
     let blocked = async {
         let mut ticks = interval(Duration::from_millis(20));
         loop {
@@ -140,6 +139,7 @@ async fn the_demo_has_one_blocked_watcher_and_a_small_quota() {
 fn the_demo_ignores_the_environment_avoids_a_taken_port_and_leaves_nothing_behind() {
     // If this fails, another program has the port.
     let _taken = TcpListener::bind("127.0.0.1:2379");
+
     let directory = tempfile::tempdir().unwrap();
     let mut command = Command::new(stentor());
     command
@@ -152,6 +152,7 @@ fn the_demo_ignores_the_environment_avoids_a_taken_port_and_leaves_nothing_behin
             ("STENTOR_LOG_OUTPUTS", "log"),
             ("STENTOR_CONFIG_FILE", "missing.yaml"),
         ]);
+
     let mut demo = Running::start(&mut command);
     let url = url_of(&mut demo);
     let address = url

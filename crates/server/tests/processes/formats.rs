@@ -12,13 +12,13 @@ use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
     AuthenticateRequest, CompactionRequest, DefragmentRequest, LeaseGrantRequest,
-    LeaseTimeToLiveRequest, MemberAddRequest, MemberListRequest, PutRequest, RangeRequest,
+    LeaseTimeToLiveRequest, MemberAddRequest, MemberListRequest,
 };
 use stentor_state::version::SUPPORTED;
 use tonic::Request;
 
 use super::{channel, kv, start, unstarted};
-use crate::harness::{get, prefixed, put};
+use crate::harness::{get, get_at, prefixed, put, put_with_lease};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/processes/formats");
 const FLAGS: &[&str] = &["--bcrypt-cost=4"];
@@ -42,6 +42,7 @@ async fn write_fixture(file: &Path) {
     let mut server = start(FLAGS);
     let mut kv = kv(&server).await;
     let channel = channel(&server).await;
+
     LeaseClient::new(channel.clone())
         .lease_grant(LeaseGrantRequest {
             id: LEASE,
@@ -53,10 +54,7 @@ async fn write_fixture(file: &Path) {
         put("k1", "compacted"),
         put("k1", "old"),
         put("k1", "new"),
-        PutRequest {
-            lease: LEASE,
-            ..put("k2", "leased")
-        },
+        put_with_lease("k2", "leased", LEASE),
     ] {
         kv.put(request).await.unwrap();
     }
@@ -66,6 +64,7 @@ async fn write_fixture(file: &Path) {
     })
     .await
     .unwrap();
+
     let add = MemberAddRequest {
         peer_ur_ls: vec![LEARNER_URL.to_owned()],
         is_learner: true,
@@ -74,6 +73,7 @@ async fn write_fixture(file: &Path) {
         .member_add(add)
         .await
         .unwrap();
+
     let mut auth = AuthClient::new(channel.clone());
     auth.user_add(AuthUserAddRequest {
         name: "root".into(),
@@ -94,12 +94,14 @@ async fn write_fixture(file: &Path) {
     .await
     .unwrap();
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+
     let token = log_in(&server).await;
     MaintenanceClient::new(channel)
         .defragment(with(&token, DefragmentRequest {}))
         .await
         .unwrap();
     kv.put(with(&token, put("k3", "logged"))).await.unwrap();
+
     server.kill();
     tar(
         &server.data_dir(),
@@ -143,12 +145,14 @@ async fn check_fixture(file: &Path) {
         &["--no-same-owner", "-xzf", file.to_str().unwrap()],
     );
     server.restart().unwrap();
+
     let mut kv = kv(&server).await;
     let channel = channel(&server).await;
     kv.range(get("k1"))
         .await
         .expect_err("authentication is enabled");
     let token = log_in(&server).await;
+
     let pairs = kv
         .range(with(&token, prefixed("k")))
         .await
@@ -160,36 +164,23 @@ async fn check_fixture(file: &Path) {
         .map(|pair| (&pair.value[..], pair.mod_revision))
         .collect();
     assert_eq!(pairs, [(&b"new"[..], 4), (b"leased", 5), (b"logged", 6)]);
-    let at = |revision| {
-        with(
-            &token,
-            RangeRequest {
-                revision,
-                ..get("k1")
-            },
-        )
+
+    let old = kv.range(with(&token, get_at("k1", 3))).await.unwrap();
+    assert_eq!(old.get_ref().kvs[0].value, "old");
+    kv.range(with(&token, get_at("k1", 2)))
+        .await
+        .expect_err("revision 2 is compacted");
+
+    let request = LeaseTimeToLiveRequest {
+        id: LEASE,
+        keys: true,
     };
-    assert_eq!(
-        kv.range(at(3)).await.unwrap().into_inner().kvs[0].value,
-        "old"
-    );
-    kv.range(at(2)).await.expect_err("it is compacted");
-    let lease = with(
-        &token,
-        LeaseTimeToLiveRequest {
-            id: LEASE,
-            keys: true,
-        },
-    );
-    assert_eq!(
-        LeaseClient::new(channel.clone())
-            .lease_time_to_live(lease)
-            .await
-            .unwrap()
-            .into_inner()
-            .keys,
-        ["k2"]
-    );
+    let lease = LeaseClient::new(channel.clone())
+        .lease_time_to_live(with(&token, request))
+        .await
+        .unwrap();
+    assert_eq!(lease.get_ref().keys, ["k2"]);
+
     let members = ClusterClient::new(channel)
         .member_list(with(&token, MemberListRequest::default()))
         .await;
@@ -201,6 +192,7 @@ async fn check_fixture(file: &Path) {
                 .any(|member| member.peer_ur_ls == [LEARNER_URL]),
         "{members:?}"
     );
+
     kv.put(with(&token, put("k4", "v"))).await.unwrap();
 }
 

@@ -47,6 +47,7 @@ fn run(command: &str, expected: &[&str]) {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
+
     let mut lines = BufReader::new(shell.stdout.take().unwrap()).lines();
     for expected in expected {
         let line = lines
@@ -58,6 +59,7 @@ fn run(command: &str, expected: &[&str]) {
             None => assert_eq!(without_ids(&line), without_ids(expected), "{command}"),
         }
     }
+
     // The command may have ended.
     let _ = shell.kill();
     shell.wait().unwrap();

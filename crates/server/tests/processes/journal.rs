@@ -88,6 +88,20 @@ async fn a_member_waits_for_its_database_and_hides_its_password() {
     );
 }
 
+/// Checks that the server refuses to start, with this text in its error.
+async fn assert_refuses_with(server: &mut Server, text: &str) {
+    let error = refusal(server).await.to_string();
+    assert!(error.contains(text), "{}", server.log());
+}
+
+/// Restores a prepared data directory into the database, as the cluster with this name.
+fn restore_as(url: &str, prepared: &str, name: &str) -> Result<String, String> {
+    journal(
+        url,
+        &["restore", "--data-dir", prepared, "--journal-cluster", name],
+    )
+}
+
 #[tokio::test]
 async fn a_store_moves_from_raft_to_postgresql_and_back() {
     let Some(postgres) = postgres() else { return };
@@ -103,36 +117,26 @@ async fn a_store_moves_from_raft_to_postgresql_and_back() {
         (prepared.clone().into(), "journal restore"),
     ] {
         let mut wrong = member(&url, &["--data-dir", directory.to_str().unwrap()]);
-        assert!(
-            refusal(&mut wrong).await.to_string().contains(advice),
-            "{}",
-            wrong.log()
-        );
+        assert_refuses_with(&mut wrong, advice).await;
     }
-    let restore = |name: &str| {
-        journal(
-            &url,
-            &[
-                "restore",
-                "--data-dir",
-                &prepared,
-                "--journal-cluster",
-                name,
-            ],
-        )
-    };
-    restore("moved").unwrap();
-    assert!(restore("again").unwrap_err().contains("empty"));
+
+    restore_as(&url, &prepared, "moved").unwrap();
+    assert!(
+        restore_as(&url, &prepared, "again")
+            .unwrap_err()
+            .contains("empty")
+    );
 
     let mut moved = member(&url, &["--journal-cluster=moved", "--data-dir", &prepared]);
     moved.restart().unwrap();
     assert!(replace(&moved, Some("raft"), "journal").await > on_raft);
     moved.restart().unwrap();
     let on_journal = replace(&moved, Some("journal"), "restarted").await;
+
     raft.set_data_dir(save_and_prepare(&moved).into());
     stop(&mut moved).await;
     assert!(
-        restore("moved")
+        restore_as(&url, &prepared, "moved")
             .unwrap_err()
             .contains("already has a cluster")
     );
@@ -140,14 +144,21 @@ async fn a_store_moves_from_raft_to_postgresql_and_back() {
     assert!(replace(&raft, Some("restarted"), "back").await > on_journal);
 
     raft.set_data_dir(prepared.into());
-    assert!(
-        refusal(&mut raft)
-            .await
-            .to_string()
-            .contains("add --journal"),
-        "{}",
-        raft.log()
-    );
+    assert_refuses_with(&mut raft, "add --journal").await;
+}
+
+fn other_cluster(url: &str) -> stentor_server::ServerBuilder {
+    stentor_server::Server::builder()
+        .journal(url)
+        .in_memory()
+        .flags(["--journal-cluster=other"])
+}
+
+fn delete_other_cluster(url: &str, flags: &[&str]) -> Result<String, String> {
+    journal(
+        url,
+        &[&["delete", "--journal-cluster=other"], flags].concat(),
+    )
 }
 
 #[tokio::test]
@@ -158,26 +169,23 @@ async fn clusters_are_deleted_one_by_one_and_restored_from_a_cache() {
     let mut server = member(&url, &[]);
     server.restart().unwrap();
     let before = replace(&server, None, "v").await;
-    let other = || {
-        stentor_server::Server::builder()
-            .journal(&url)
-            .in_memory()
-            .flags(["--journal-cluster=other"])
-    };
-    assert!(other().create_journal().await.unwrap());
-    let other = other().start().await.unwrap();
+
+    assert!(other_cluster(&url).create_journal().await.unwrap());
+    let other = other_cluster(&url).start().await.unwrap();
     assert!(other.client().get("k").await.unwrap().is_none());
 
-    let delete = |flags: &[&str]| {
-        journal(
-            &url,
-            &[&["delete", "--journal-cluster=other"], flags].concat(),
-        )
-    };
-    assert!(delete(&["--force"]).unwrap_err().contains("are running"));
+    assert!(
+        delete_other_cluster(&url, &["--force"])
+            .unwrap_err()
+            .contains("are running")
+    );
     other.shutdown().await.unwrap();
-    assert!(delete(&[]).unwrap_err().contains("--force"));
-    delete(&["--force"]).unwrap();
+    assert!(
+        delete_other_cluster(&url, &[])
+            .unwrap_err()
+            .contains("--force")
+    );
+    delete_other_cluster(&url, &["--force"]).unwrap();
     let listed = journal(&url, &["list"]).unwrap();
     assert!(
         listed.contains("default") && !listed.contains("other"),
@@ -192,6 +200,7 @@ async fn clusters_are_deleted_one_by_one_and_restored_from_a_cache() {
             .contains("only parts")
     );
     stop(&mut server).await;
+
     // The folder `member` alone has the whole cache.
     let rescued = tempfile::tempdir().unwrap();
     let mut copy = std::process::Command::new("cp");
@@ -200,15 +209,10 @@ async fn clusters_are_deleted_one_by_one_and_restored_from_a_cache() {
     let cache = rescued.path().to_str().unwrap().to_owned();
     journal(&url, &["delete", "--journal-cluster=default", "--force"]).unwrap();
     journal(&url, &["restore", "--data-dir", &cache]).unwrap();
+
     // The member can't know that this cluster has its data.
-    assert!(
-        refusal(&mut server)
-            .await
-            .to_string()
-            .contains("use an empty --data-dir"),
-        "{}",
-        server.log()
-    );
+    assert_refuses_with(&mut server, "use an empty --data-dir").await;
+
     server.set_data_dir(server.path("empty"));
     server.restart().unwrap();
     assert!(replace(&server, Some("v"), "w").await > before + 1);
@@ -278,6 +282,7 @@ async fn the_default_cache_shows_a_loss_at_another_host_and_has_the_lost_write()
     let Some(programs) = programs::postgresql_or_skip() else {
         return;
     };
+
     let mut postgres = Postgres::start_with_standby(&programs, &[]).unwrap();
     let [primary, standby] = [postgres.primary().address(), postgres.standby().address()]
         .map(|it| Postgres::url_of(&[it]));
@@ -288,6 +293,7 @@ async fn the_default_cache_shows_a_loss_at_another_host_and_has_the_lost_write()
         .map(String::from)
         .into();
     server.restart().unwrap();
+
     postgres.set_synchronous(false).unwrap();
     postgres.cut_replication().unwrap();
     replace(&server, None, "lost").await;
@@ -297,14 +303,8 @@ async fn the_default_cache_shows_a_loss_at_another_host_and_has_the_lost_write()
     postgres.set_synchronous(false).unwrap();
 
     server.set_variable("STENTOR_JOURNAL", Some(&standby));
-    assert!(
-        refusal(&mut server)
-            .await
-            .to_string()
-            .contains("lost acknowledged writes"),
-        "{}",
-        server.log()
-    );
+    assert_refuses_with(&mut server, "lost acknowledged writes").await;
+
     let restore = [
         "restore",
         "--journal-cluster=recovered",

@@ -70,11 +70,13 @@ async fn log_files_are_reopened_on_sighup() {
     server.spawn().unwrap();
     wait_for(&mut server, &log, READY);
     wait_for(&mut server, &audit, "opened");
+
     fs::rename(&log, &moved).unwrap();
     fs::rename(&audit, &moved_audit).unwrap();
     server.signal(Signal::HUP).unwrap();
     wait_for(&mut server, &log, "reopened log files");
     assert!(http_get(server.port, "/health").contains("true"));
+
     stop(&mut server).await;
     assert!(fs::read_to_string(&log).unwrap().contains("stopped"));
     assert!(fs::read_to_string(&audit).unwrap().contains("closed"));
@@ -85,13 +87,9 @@ async fn log_files_are_reopened_on_sighup() {
 async fn a_full_pipe_holds_up_neither_writes_nor_other_outputs_nor_the_exit() {
     let mut server = unstarted(&[]);
     let path = server.path("pipe");
-    assert!(
-        std::process::Command::new("mkfifo")
-            .arg(&path)
-            .status()
-            .unwrap()
-            .success()
-    );
+    let created = std::process::Command::new("mkfifo").arg(&path).status();
+    assert!(created.unwrap().success());
+
     let mut pipe = fs::File::options()
         .read(true)
         .write(true)
@@ -99,6 +97,7 @@ async fn a_full_pipe_holds_up_neither_writes_nor_other_outputs_nor_the_exit() {
         .unwrap();
     rustix::fs::fcntl_setfl(&pipe, rustix::fs::OFlags::NONBLOCK).unwrap();
     while pipe.write(b"\n").is_ok() {}
+
     server
         .flags
         .push(format!("--log-outputs={},stderr", path.display()));
@@ -128,11 +127,13 @@ async fn failed_handshakes_do_not_fill_the_log() {
         server.endpoint()
     ));
     server.restart().unwrap();
+
     for _ in 0..500 {
         let mut connection = TcpStream::connect(("127.0.0.1", tls_port)).unwrap();
         connection.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
         let _ = std::io::Read::read(&mut connection, &mut [0; 64]);
     }
+
     server
         .wait_for_log("repeated lines were suppressed")
         .unwrap();

@@ -97,20 +97,20 @@ async fn refusal(server: &mut Server) -> Value {
     errors.remove(0)
 }
 
+fn parse_log_line(line: &str) -> Value {
+    let value: Value = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
+    assert!(
+        ["level", "ts", "caller", "msg"]
+            .iter()
+            .all(|name| value[name].is_string()),
+        "{line}"
+    );
+    value
+}
+
 /// Parses the output of a server. Checks that it has only log lines, with the fields that log collectors expect.
 fn log(server: &Server) -> Vec<Value> {
-    let parse = |line: &str| {
-        let value: Value =
-            serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
-        assert!(
-            ["level", "ts", "caller", "msg"]
-                .iter()
-                .all(|name| value[name].is_string()),
-            "{line}"
-        );
-        value
-    };
-    server.log().lines().map(parse).collect()
+    server.log().lines().map(parse_log_line).collect()
 }
 
 /// Repeats a call until it succeeds, which must happen within [`TIMEOUT`].

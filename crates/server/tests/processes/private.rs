@@ -49,6 +49,7 @@ async fn restored_and_new_files_are_private() {
     let backup = old.path("backup");
     let data_dir = server.data_dir();
     fs::write(old.path("backup.part"), "of an interrupted attempt").unwrap();
+
     let [file, directory] = [&backup, &data_dir].map(|path| path.to_str().unwrap());
     for arguments in [
         &["save", file][..],
@@ -62,6 +63,7 @@ async fn restored_and_new_files_are_private() {
             .unwrap();
         assert!(output.status.success(), "{output:?}");
     }
+
     assert_eq!(
         [
             &backup,
@@ -91,6 +93,7 @@ async fn copied_data_becomes_private_and_open_directories_are_reported() {
     let mut server = careless();
     server.restart().unwrap();
     stop(&mut server).await;
+
     let data_dir = server.data_dir();
     let wal = server.path("wal");
     let audit = server.path("audit");
@@ -100,22 +103,22 @@ async fn copied_data_becomes_private_and_open_directories_are_reported() {
         .into_iter()
         .flat_map(|path| tree(path))
     {
-        fs::set_permissions(
-            &path,
-            Permissions::from_mode(if path.is_dir() { 0o755 } else { 0o644 }),
-        )
-        .unwrap();
+        let open = if path.is_dir() { 0o755 } else { 0o644 };
+        fs::set_permissions(&path, Permissions::from_mode(open)).unwrap();
     }
+
     server.restart().unwrap();
     stop(&mut server).await;
     let modes =
         ["member", "damaged.earlier", "unrelated", ""].map(|name| mode(&data_dir.join(name)));
     assert_eq!(modes, [0o700, 0o700, 0o644, 0o755]);
-    let with_entries = |path: &PathBuf| path.is_file() && fs::metadata(path).unwrap().len() > 0;
-    tree(&wal)
-        .into_iter()
-        .filter(with_entries)
-        .for_each(|path| assert_private(&path));
+
+    for path in tree(&wal) {
+        let has_entries = path.is_file() && fs::metadata(&path).unwrap().len() > 0;
+        if has_entries {
+            assert_private(&path);
+        }
+    }
     assert_eq!(
         (mode(&audit), server.logged(WARNING)),
         (0o640, 2),

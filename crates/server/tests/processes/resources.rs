@@ -12,13 +12,13 @@ use stentor_harness::skip;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{http_get, kv, refusal, start, stop, unstarted};
-use crate::harness::{TIMEOUT, until};
+use crate::harness::{TIMEOUT, compact_at, revision, until};
 use crate::retry;
 
 /// Number of idle connections.
@@ -53,6 +53,13 @@ async fn put(client: &mut KvClient<Channel>, key: &str, bytes: usize) -> Result<
     client.put(put).await.map(drop)
 }
 
+fn store_file_bytes(server: &Server) -> f64 {
+    metric(
+        &http_get(server.port, "/metrics"),
+        "stentor_store_file_bytes",
+    )
+}
+
 #[tokio::test]
 async fn the_files_shrink_after_a_compaction_even_if_nothing_more_is_written() {
     let server = start(&[]);
@@ -60,35 +67,18 @@ async fn the_files_shrink_after_a_compaction_even_if_nothing_more_is_written() {
     for n in 0..40 {
         put(&mut client, &format!("k{n}"), 1 << 20).await.unwrap();
     }
-    let file_bytes = || {
-        metric(
-            &http_get(server.port, "/metrics"),
-            "stentor_store_file_bytes",
-        )
-    };
-    assert!(file_bytes() > 40e6);
+    assert!(store_file_bytes(&server) > 40e6);
+
     let delete = DeleteRangeRequest {
         key: "k".into(),
         range_end: "l".into(),
         ..DeleteRangeRequest::default()
     };
-    let deleted_at = client
-        .delete_range(delete)
-        .await
-        .unwrap()
-        .into_inner()
-        .header
-        .unwrap()
-        .revision;
+    let deleted = client.delete_range(delete).await.unwrap().into_inner();
+    let deleted_at = revision(deleted.header);
     put(&mut client, "last", 1).await.unwrap();
-    client
-        .compact(CompactionRequest {
-            revision: deleted_at + 1,
-            physical: false,
-        })
-        .await
-        .unwrap();
-    until(|| file_bytes() < 10e6).await;
+    client.compact(compact_at(deleted_at + 1)).await.unwrap();
+    until(|| store_file_bytes(&server) < 10e6).await;
 }
 
 /// Value of a metric, given with its labels.
@@ -121,6 +111,7 @@ async fn idle_connections_do_not_stop_writes_or_new_clients() {
     if !allow_connections_or_skip() {
         return;
     }
+
     let metrics_port = free_port();
     let metrics_url = format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}");
     let mut server = unstarted(&[&metrics_url]);
@@ -129,25 +120,27 @@ async fn idle_connections_do_not_stop_writes_or_new_clients() {
     let mut before = kv(&server).await;
     // A connection that has been silent so far could be replaced.
     put(&mut before, "before", 1).await.unwrap();
+
     let idle: Vec<_> = (0..IDLE)
         .map(|_| TcpStream::connect(("127.0.0.1", server.port)).unwrap())
         .collect();
     server.wait_for_log("connection limit reached").unwrap();
+
     let text = http_get(metrics_port, "/metrics");
     assert_eq!(metric(&text, "os_fd_limit"), 1024.0);
     assert!(metric(&text, "os_fd_used") < 1024.0);
-    let (open, limit) = (
-        r#"stentor_connections{from="clients"}"#,
-        r#"stentor_connection_limit{from="clients"}"#,
-    );
+    let open = r#"stentor_connections{from="clients"}"#;
+    let limit = r#"stentor_connection_limit{from="clients"}"#;
     assert!(
         metric(&text, open) <= metric(&text, limit) && metric(&text, limit) > 500.0,
         "{text}"
     );
-    // Enough data for new log segments and tables.
+
+    // These writes make the server open new log segments and tables.
     for n in 0..100 {
         put(&mut before, &format!("{n}"), 1 << 20).await.unwrap();
     }
+
     // New clients replace silent connections.
     let due = Instant::now() + TIMEOUT;
     let mut after = loop {
@@ -158,6 +151,7 @@ async fn idle_connections_do_not_stop_writes_or_new_clients() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
     put(&mut after, "after", 1).await.unwrap();
+
     drop(idle);
     server
         .wait_for_log("accepting new connections again")
@@ -202,6 +196,7 @@ async fn writes_resume_after_disk_space_is_freed() {
         Ok(flags) => flags,
         Err(error) => return skip(&error.to_string()),
     };
+
     let mut server = unstarted(&[]);
     let mount = server.path("disk");
     fs::create_dir(&mount).unwrap();
@@ -215,9 +210,11 @@ async fn writes_resume_after_disk_space_is_freed() {
         &mut server,
         &format!("mount -t tmpfs -o size=64m stentor '{}'", mount.display()),
     );
+
     server.restart().unwrap();
     let mut client = kv(&server).await;
     put(&mut client, "before", 1).await.unwrap();
+
     let disk = PathBuf::from(format!(
         "/proc/{}/root{}",
         server.pid().unwrap(),
@@ -226,16 +223,14 @@ async fn writes_resume_after_disk_space_is_freed() {
     let mut refused = 0;
     for n in 0..200 {
         disk::fill(&disk).unwrap();
-        refused += usize::from(
-            put(&mut client, &format!("{}", n % 10), 100 << 10)
-                .await
-                .is_err(),
-        );
+        let written = put(&mut client, &format!("{}", n % 10), 100 << 10).await;
+        refused += usize::from(written.is_err());
         if refused == 3 {
             break;
         }
     }
     assert_eq!(refused, 3, "the disk never becomes full");
+
     let ready = http_get(server.port, "/readyz");
     assert!(
         ready.starts_with("HTTP/1.1 503") && ready.contains("space"),
@@ -263,8 +258,8 @@ const SMALL_FILES: &str = r#"trap "" XFSZ; ulimit -f 4096"#;
 
 #[tokio::test]
 async fn a_failed_write_ends_the_process_by_default() {
-    for stays in [false, true] {
-        let flags: &[&str] = if stays {
+    for keeps_running in [false, true] {
+        let flags: &[&str] = if keeps_running {
             &["--read-only-after-disk-failure"]
         } else {
             &[]
@@ -272,6 +267,7 @@ async fn a_failed_write_ends_the_process_by_default() {
         let mut server = unstarted(flags);
         prepare_with_shell(&mut server, SMALL_FILES);
         server.restart().unwrap();
+
         let mut client = kv(&server).await;
         let mut written = 0;
         while put(&mut client, &format!("{written}"), 100 << 10)
@@ -281,7 +277,8 @@ async fn a_failed_write_ends_the_process_by_default() {
             written += 1;
             assert!(written < 1_000, "there is no limit");
         }
-        if stays {
+
+        if keeps_running {
             let read = RangeRequest {
                 key: "0".into(),
                 ..RangeRequest::default()
@@ -296,6 +293,7 @@ async fn a_failed_write_ends_the_process_by_default() {
             Some(1),
             "a supervisor must start it again"
         );
+
         // No acknowledged write is lost.
         server.wrapper.clear();
         server.restart().unwrap();
@@ -305,13 +303,8 @@ async fn a_failed_write_ends_the_process_by_default() {
             count_only: true,
             ..RangeRequest::default()
         };
-        let found = kv(&server)
-            .await
-            .range(all)
-            .await
-            .unwrap()
-            .into_inner()
-            .count;
+        let response = kv(&server).await.range(all).await.unwrap();
+        let found = response.get_ref().count;
         assert!(
             (written..=written + 1).contains(&found),
             "{found} of {written}"
@@ -361,6 +354,7 @@ async fn large_requests_that_write_nothing_do_not_fill_the_disk() {
         .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
         .min()
         .unwrap();
+
     let unused = PutRequest {
         key: "k".into(),
         value: vec![0; 1 << 20].into(),
@@ -372,17 +366,13 @@ async fn large_requests_that_write_nothing_do_not_fill_the_disk() {
         }],
         ..TxnRequest::default()
     };
+
     // Fill more than two files of the log.
     for _ in 0..140 {
-        assert!(
-            client
-                .txn(txn.clone())
-                .await
-                .unwrap()
-                .into_inner()
-                .succeeded
-        );
+        let response = client.txn(txn.clone()).await.unwrap();
+        assert!(response.get_ref().succeeded);
     }
+
     until(|| !oldest.exists()).await;
     stop(&mut server).await;
 }

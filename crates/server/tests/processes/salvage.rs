@@ -11,7 +11,7 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
 
 use super::{kv, output, refusal, start, stentor, stop};
-use crate::harness::{get, put, refused, revision};
+use crate::harness::{get, get_at, put, refused, revision};
 
 const SEGMENT: &str = "0000000000000001.log";
 const KEYS: i64 = 20;
@@ -95,6 +95,7 @@ fn shell(command: &str) -> Result<String, String> {
     if command.contains("stentorctl") {
         shell.env("CTL", programs::stentorctl());
     }
+
     let output = shell
         .args(["-ec", &format!("{programs}; {command}")])
         .output()
@@ -136,17 +137,15 @@ async fn assert_saved(server: &mut Server, report: &str, keys: i64) {
         salvage_of(server).contains("is intact"),
         "a second run must do nothing"
     );
+
     for round in 0..2 {
         server.restart().unwrap();
         let mut kv = kv(server).await;
-        let all = kv
-            .range(RangeRequest {
-                range_end: "l".into(),
-                ..get("k")
-            })
-            .await
-            .unwrap()
-            .into_inner();
+        let list = RangeRequest {
+            range_end: "l".into(),
+            ..get("k")
+        };
+        let all = kv.range(list).await.unwrap().into_inner();
         let values: Vec<_> = all
             .kvs
             .iter()
@@ -154,14 +153,8 @@ async fn assert_saved(server: &mut Server, report: &str, keys: i64) {
             .collect();
         assert_eq!(values, (1..=keys + round).map(value).collect::<Vec<_>>());
         assert!(revision(all.header) > 1_000_000_000);
-        refused(
-            kv.range(RangeRequest {
-                revision: keys + 1,
-                ..get("k")
-            })
-            .await,
-            EtcdError::Compacted,
-        );
+        refused(kv.range(get_at("k", keys + 1)).await, EtcdError::Compacted);
+
         fill(server, [keys + round + 1]).await;
     }
     server.kill();
@@ -183,6 +176,7 @@ async fn a_damaged_log_is_kept_aside_and_its_beginning_is_saved() {
         let log = server.member_dir().join("log");
         flip(&log, damaged);
         let segment = fs::read(log.join(SEGMENT)).unwrap();
+
         let report = follow_advice(&mut server).await.unwrap();
         assert!(
             report.contains(&format!("up to revision {damaged},")) && report.contains("are lost"),
@@ -193,6 +187,7 @@ async fn a_damaged_log_is_kept_aside_and_its_beginning_is_saved() {
             damaged == 8,
             "{report}"
         );
+
         assert!(
             files(&server.data_dir())
                 .values()
@@ -256,14 +251,10 @@ async fn a_backup_is_restored_if_nothing_can_be_saved() {
     fill(&server, 1..=KEYS).await;
     let backup = server.path("backup");
     let mut save = ctl_command(programs::stentorctl());
-    assert!(
-        save.args(["--endpoints", &server.endpoint(), "snapshot", "save"])
-            .arg(&backup)
-            .output()
-            .unwrap()
-            .status
-            .success()
-    );
+    save.args(["--endpoints", &server.endpoint(), "snapshot", "save"])
+        .arg(&backup);
+    assert!(save.output().unwrap().status.success());
+
     // In the second round, the log is intact, but lacks the keys of the backup.
     for lost in [&["store", "log"][..], &["store"]] {
         fill(&server, [99]).await;
@@ -271,6 +262,7 @@ async fn a_backup_is_restored_if_nothing_can_be_saved() {
         for name in lost {
             fs::remove_dir_all(server.member_dir().join(name)).unwrap();
         }
+
         let advice = follow_advice(&mut server).await.unwrap_err();
         let commands: Vec<_> = advice
             .lines()
@@ -282,15 +274,13 @@ async fn a_backup_is_restored_if_nothing_can_be_saved() {
                 .replace("BACKUP", backup.to_str().unwrap()),
         )
         .expect(&advice);
+
         server.restart().unwrap();
-        let all = kv(&server)
-            .await
-            .range(RangeRequest {
-                range_end: "l".into(),
-                ..get("k")
-            })
-            .await
-            .unwrap();
+        let list = RangeRequest {
+            range_end: "l".into(),
+            ..get("k")
+        };
+        let all = kv(&server).await.range(list).await.unwrap();
         assert_eq!(all.into_inner().count, KEYS);
     }
 }
@@ -300,7 +290,9 @@ async fn a_backup_is_restored_if_nothing_can_be_saved() {
 async fn a_restored_store_is_saved_without_its_manifest() {
     let mut server = start(&[]);
     fill(&server, 1..=KEYS).await;
-    let (backup, restored) = (server.path("backup"), server.path("restored"));
+
+    let backup = server.path("backup");
+    let restored = server.path("restored");
     shell(&format!(
         "stentorctl --endpoints {} snapshot save {}",
         server.endpoint(),
@@ -313,9 +305,11 @@ async fn a_restored_store_is_saved_without_its_manifest() {
         restored.display()
     ))
     .unwrap();
+
     server.set_data_dir(restored.clone());
     server.restart().unwrap();
     stop(&mut server).await;
+
     fs::remove_file(restored.join("member/store/CURRENT")).unwrap();
     let report = follow_advice(&mut server).await.unwrap();
     assert_saved(&mut server, &report, KEYS).await;
@@ -326,7 +320,7 @@ async fn an_interrupted_salvage_can_be_repeated() {
     let mut server = killed(&[]).await;
     let path = server.member_dir();
     flip(&path.join("log"), KEYS);
-    // This stops it after the old store was moved, when it has to create a directory of that name.
+    // This stops the salvage after it has moved the old store, when it has to create a directory of that name.
     fs::create_dir_all(path.join("damaged.moving/member")).unwrap();
     fs::write(path.join("damaged.moving/member/log"), "").unwrap();
     salvage(&server, "").unwrap_err();
@@ -366,7 +360,10 @@ async fn a_member_of_a_cluster_is_salvaged_only_by_force() {
     keep_store(&mut servers[0]).await;
     servers[0].restart().unwrap();
     fill(&servers[0], 1..=KEYS).await;
-    servers.iter_mut().for_each(Server::kill);
+    for server in &mut servers {
+        server.kill();
+    }
+
     let server = &mut servers[0];
     kill_before_flush(server);
     flip(&server.member_dir().join("log"), KEYS);
@@ -381,6 +378,15 @@ async fn a_member_of_a_cluster_is_salvaged_only_by_force() {
     assert_saved(server, &report, KEYS - 1).await;
 }
 
+/// Runs a command of `stentorctl` that must succeed.
+fn ctl(server: &Server, command: &str) -> String {
+    shell(&format!(
+        "stentorctl --endpoints {} {command}",
+        server.endpoint()
+    ))
+    .unwrap()
+}
+
 #[tokio::test]
 async fn the_access_that_results_from_a_loss_must_be_accepted() {
     for (damaged, state, wrong_flag) in [
@@ -390,20 +396,19 @@ async fn the_access_that_results_from_a_loss_must_be_accepted() {
         let mut server = start(&["--bcrypt-cost=4"]);
         keep_store(&mut server).await;
         server.restart().unwrap();
-        let ctl = |command: &str| {
-            shell(&format!(
-                "stentorctl --endpoints {} {command}",
-                server.endpoint()
-            ))
-            .unwrap()
-        };
-        ctl("user add root:secret");
+
+        ctl(&server, "user add root:secret");
         fill(&server, [1]).await;
-        ctl("auth enable");
-        ctl(&format!("--user root:secret put k002 '{}'", value(2)));
+        ctl(&server, "auth enable");
+        ctl(
+            &server,
+            &format!("--user root:secret put k002 '{}'", value(2)),
+        );
+
         kill_before_flush(&mut server);
         flip(&server.member_dir().join("log"), damaged);
         let before = files(&server.data_dir());
+
         for flag in ["", wrong_flag] {
             let refusal = shell(&format!(
                 "stentor salvage --data-dir {} {flag}",
@@ -416,6 +421,7 @@ async fn the_access_that_results_from_a_loss_must_be_accepted() {
             );
             assert!(files(&server.data_dir()) == before);
         }
+
         assert!(follow_advice(&mut server).await.unwrap().contains(state));
     }
 }

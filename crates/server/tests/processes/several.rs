@@ -23,7 +23,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::{stentor, stop};
-use crate::harness::{TIMEOUT, get, prefixed, put, revision};
+use crate::harness::{TIMEOUT, get, get_at, prefixed, put, revision};
 use crate::retry;
 
 const ALL: &[usize] = &[0, 1, 2];
@@ -65,6 +65,7 @@ async fn a_paused_leader_serves_no_stale_reads() {
         put_until_done(&mut three.kv(leader), "k", format!("before {round}")).await;
         let mut kv = three.kv(leader);
         kv.range(get("k")).await.unwrap();
+
         let process = &three[leader];
         process.signal(Signal::STOP).unwrap();
         // The kernel stops all threads soon, but not immediately.
@@ -75,12 +76,14 @@ async fn a_paused_leader_serves_no_stale_reads() {
         {
             assert!(Instant::now() < due, "a stopped process responds");
         }
+
         let mut reader = kv.clone();
         let read = tokio::spawn(async move { reader.range(get("k")).await });
         // A put that is forwarded to the stopped leader would wait for its timeout.
         three.leader(&[other, (other + 1) % 3]).await.unwrap();
         put_until_done(&mut three.kv(other), "k", format!("after {round}")).await;
         assert!(!read.is_finished());
+
         process.signal(Signal::CONT).unwrap();
         match timeout(TIMEOUT, read).await.unwrap().unwrap() {
             Ok(response) => {
@@ -89,10 +92,12 @@ async fn a_paused_leader_serves_no_stale_reads() {
             }
             Err(status) => assert_eq!(status.code(), Code::Unavailable, "{status:?}"),
         }
+
         if served == quick_or_ci(1, 4) {
             break;
         }
     }
+
     assert!(served > 0, "no read was served");
 }
 
@@ -106,16 +111,20 @@ async fn defragmentation_during_a_store_transfer_loses_nothing() {
     while received < 2 {
         assert!(rounds < 20, "{received} stores received in {rounds} rounds");
         let leader = three.leader(ALL).await.unwrap();
-        let (lagging, other) = ((leader + 1) % 3, (leader + 2) % 3);
+        let lagging = (leader + 1) % 3;
+        let other = (leader + 2) % 3;
         let before = three[lagging].logged(RECEIVED);
         let broken = three[leader].logged(LINK_BROKEN);
+
         three[lagging].signal(Signal::STOP).unwrap();
-        // Entries sent before that stay in socket buffers, and would bring the member up to date without a store.
+        // Entries sent before the link breaks stay in socket buffers, and would bring the member up to date without
+        // a store.
         until_logged(&three[leader], LINK_BROKEN, broken + 1).await;
         let mut kv = three.kv(leader);
         for n in 0..200 {
             put_until_done(&mut kv, &format!("k{n}"), vec![b'v'; 4 << 10]).await;
         }
+
         three[lagging].signal(Signal::CONT).unwrap();
         let mut maintenance = MaintenanceClient::new(three.channel(lagging));
         let defragmenting = tokio::spawn(async move {
@@ -126,6 +135,7 @@ async fn defragmentation_during_a_store_transfer_loses_nothing() {
                     .unwrap();
             }
         });
+
         let newest = three.status(other).await.unwrap().raft_applied_index;
         let due = Instant::now() + TIMEOUT;
         while !three
@@ -135,6 +145,7 @@ async fn defragmentation_during_a_store_transfer_loses_nothing() {
         {
             assert!(Instant::now() < due, "it does not catch up");
         }
+
         for n in 0..20 {
             put_until_done(
                 &mut three.kv(lagging),
@@ -145,6 +156,7 @@ async fn defragmentation_during_a_store_transfer_loses_nothing() {
         }
         assert!(!defragmenting.is_finished());
         defragmenting.abort();
+
         received += three[lagging].logged(RECEIVED) - before;
         three[lagging].restart().unwrap();
         three.converge().await.unwrap();
@@ -156,9 +168,11 @@ async fn defragmentation_during_a_store_transfer_loses_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_member_is_ready_after_catching_up() {
     const VALUE_BYTES: usize = 256 << 10;
+
     let mut three = start_three(&[]);
     let leader = three.leader(ALL).await.unwrap();
     let away = (leader + 1) % 3;
+
     let mut kv = three.kv(leader);
     let mut last = 0;
     three[away].kill();
@@ -169,6 +183,7 @@ async fn a_restarted_member_is_ready_after_catching_up() {
             .unwrap();
         last = revision(put.into_inner().header);
     }
+
     three[away].restart().unwrap();
     let request = RangeRequest {
         serializable: true,
@@ -190,12 +205,14 @@ async fn a_member_with_different_data_is_repaired() {
     for _ in 0..30 {
         put_until_done(&mut three.kv(damaged), "k", "v").await;
     }
+
     // Changes that are only in the log would be repaired by a restart.
     MaintenanceClient::new(three.channel(damaged))
         .defragment(DefragmentRequest {})
         .await
         .unwrap();
     stop(&mut three[damaged]).await;
+
     let store = three[damaged].member_dir().join("store");
     assert!(
         corrupt(
@@ -204,14 +221,12 @@ async fn a_member_with_different_data_is_repaired() {
         ),
         "it is not on disk"
     );
+
     three[damaged].restart().unwrap();
     assert!(three[damaged].logged("differs from that of the majority") > 0);
     let first = three
         .kv(damaged)
-        .range(RangeRequest {
-            revision: 2,
-            ..get("k")
-        })
+        .range(get_at("k", 2))
         .await
         .unwrap()
         .into_inner();

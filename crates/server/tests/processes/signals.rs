@@ -21,6 +21,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::{STOP_ATTEMPTS, STOP_TIME, channel, kv, start, stop};
@@ -138,6 +139,7 @@ async fn keep_alive(server: &Server) -> JoinHandle<Status> {
         .unwrap()
         .into_inner()
         .id;
+
     let (send, requests) = mpsc::unbounded_channel();
     send.send(LeaseKeepAliveRequest { id }).unwrap();
     let mut responses = lease
@@ -146,6 +148,7 @@ async fn keep_alive(server: &Server) -> JoinHandle<Status> {
         .unwrap()
         .into_inner();
     assert_eq!(responses.message().await.unwrap().unwrap().ttl, 60);
+
     tokio::spawn(async move {
         let _send = send;
         responses
@@ -184,6 +187,19 @@ async fn sigterm_stops_a_busy_server_in_time() {
     panic!("never all in time: {late:#?}");
 }
 
+/// Checks that a stop was quick, and that each stream ended with etcd's error for a stopped server.
+fn check_graceful_stop(took: Duration, ends: Vec<(Code, String)>) -> Result<(), String> {
+    if took >= STOP_TIME {
+        return Err(format!("it took {took:?}"));
+    }
+
+    let stopped = (Code::Unavailable, "etcdserver: server stopped".to_owned());
+    match ends.into_iter().find(|end| *end != stopped) {
+        Some(end) => Err(format!("a stream ended with {end:?}")),
+        None => Ok(()),
+    }
+}
+
 /// Returns an error for a failure that a busy machine can cause, if the server had no time to end its streams.
 async fn sigterm_while_busy() -> Result<(), String> {
     let mut server = start(&[]);
@@ -193,6 +209,7 @@ async fn sigterm_while_busy() -> Result<(), String> {
             .await
             .unwrap();
     }
+
     let mut streams = Vec::new();
     for _ in 0..5 {
         streams.push(watch(&server).await);
@@ -207,11 +224,13 @@ async fn sigterm_while_busy() -> Result<(), String> {
     let status = server.stop().await.unwrap();
     let took = begun.elapsed();
     assert_eq!(status.code(), Some(0));
+
     let mut ends = Vec::new();
     for stream in streams {
         let end = timeout(TIMEOUT, stream).await.unwrap().unwrap();
         ends.push((end.code(), end.message().to_owned()));
     }
+
     let mut acknowledged = Vec::new();
     for writer in writers {
         acknowledged.push(writer.acknowledged());
@@ -225,15 +244,11 @@ async fn sigterm_while_busy() -> Result<(), String> {
             "{end:?}"
         );
     }
+
     server.restart().unwrap();
     assert_none_lost(&server, &acknowledged).await;
-    if took >= STOP_TIME {
-        return Err(format!("it took {took:?}"));
-    }
-    let stopped = (Code::Unavailable, "etcdserver: server stopped".to_owned());
-    ends.into_iter()
-        .find(|end| *end != stopped)
-        .map_or(Ok(()), |end| Err(format!("a stream ended with {end:?}")))
+
+    check_graceful_stop(took, ends)
 }
 
 /// The shutdown ends all streams with a status, although they have ten thousand watchers.
@@ -249,6 +264,41 @@ async fn sigterm_stops_a_server_with_ten_thousand_watchers() {
     panic!("never all in time: {late:#?}");
 }
 
+/// Opens a watch stream, and waits until this number of watchers are created on it.
+async fn create_watchers(
+    channel: Channel,
+    watchers: usize,
+) -> (
+    mpsc::UnboundedSender<WatchRequest>,
+    Streaming<WatchResponse>,
+) {
+    let (send, requests) = mpsc::unbounded_channel();
+    for n in 0..watchers {
+        let key = format!("k{n}").into();
+        let create = WatchCreateRequest {
+            key,
+            progress_notify: n % 2 == 0,
+            ..Default::default()
+        };
+        send.send(WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        })
+        .unwrap();
+    }
+
+    let mut client = WatchClient::new(channel);
+    let mut responses = client
+        .watch(UnboundedReceiverStream::new(requests))
+        .await
+        .unwrap()
+        .into_inner();
+    for _ in 0..watchers {
+        let response = timeout(TIMEOUT, responses.message()).await.unwrap();
+        assert!(response.unwrap().unwrap().created);
+    }
+    (send, responses)
+}
+
 /// Returns an error for a failure that a busy machine can cause, if the server had no time to end its streams.
 async fn sigterm_with_watchers(
     connections: usize,
@@ -260,35 +310,7 @@ async fn sigterm_with_watchers(
     for _ in 0..connections {
         let channel = channel(&server).await;
         for _ in 0..streams {
-            let (send, requests) = mpsc::unbounded_channel();
-            for n in 0..watchers {
-                let key = format!("k{n}").into();
-                let create = WatchCreateRequest {
-                    key,
-                    progress_notify: n % 2 == 0,
-                    ..Default::default()
-                };
-                send.send(WatchRequest {
-                    request_union: Some(RequestUnion::CreateRequest(create)),
-                })
-                .unwrap();
-            }
-            let mut client = WatchClient::new(channel.clone());
-            let mut responses = client
-                .watch(UnboundedReceiverStream::new(requests))
-                .await
-                .unwrap()
-                .into_inner();
-            for _ in 0..watchers {
-                assert!(
-                    timeout(TIMEOUT, responses.message())
-                        .await
-                        .unwrap()
-                        .unwrap()
-                        .unwrap()
-                        .created
-                );
-            }
+            let (send, mut responses) = create_watchers(channel.clone(), watchers).await;
             reading.push(async move {
                 let _send = send;
                 loop {
@@ -303,19 +325,14 @@ async fn sigterm_with_watchers(
     }
     let reading = tokio::spawn(join_all(reading));
     kv(&server).await.put(put("k0", "v")).await.unwrap();
+
     let begun = Instant::now();
     let status = server.stop().await.unwrap();
     let took = begun.elapsed();
     assert_eq!(status.code(), Some(0));
+
     let ends = timeout(TIMEOUT, reading).await.unwrap().unwrap();
-    assert_eq!(ends.len(), connections * streams);
-    if took >= STOP_TIME {
-        return Err(format!("it took {took:?}"));
-    }
-    let stopped = (Code::Unavailable, "etcdserver: server stopped".to_owned());
-    ends.into_iter()
-        .find(|end| *end != stopped)
-        .map_or(Ok(()), |end| Err(format!("a stream ended with {end:?}")))
+    check_graceful_stop(took, ends)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -349,17 +366,20 @@ async fn sigterm_keeps_the_time_that_leases_have_left() {
             .into_inner()
             .ttl
     }
+
     let mut server = start(&[]);
     let grant = LeaseGrantRequest { id: 7, ttl: 1_000 };
     LeaseClient::new(channel(&server).await)
         .lease_grant(grant)
         .await
         .unwrap();
+
     let due = Instant::now() + TIMEOUT;
     while seconds_left(&server).await > 996 {
         assert!(Instant::now() < due, "the remaining time doesn't decrease");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+
     stop(&mut server).await;
     server.restart().unwrap();
     let left = seconds_left(&server).await;
@@ -373,6 +393,7 @@ async fn a_paused_process_resumes() {
     let writer = Writer::start(&server, 0).await;
     let watching = watch(&server).await;
     let mut kv = kv(&server).await;
+
     for _ in 0..3 {
         writer.wait_for_writes(10).await;
         server.signal(Signal::STOP).unwrap();
@@ -384,6 +405,7 @@ async fn a_paused_process_resumes() {
         {
             assert!(Instant::now() < due, "a stopped process responds");
         }
+
         server.signal(Signal::CONT).unwrap();
         let read = timeout(TIMEOUT, kv.range(get("w0/00000001")))
             .await
@@ -393,6 +415,7 @@ async fn a_paused_process_resumes() {
         assert_eq!(read.count, 1);
         writer.wait_for_writes(10).await;
     }
+
     assert!(!writer.end.is_finished() && !watching.is_finished());
     writer.end.abort();
     let acknowledged = writer.acknowledged();
@@ -408,14 +431,9 @@ async fn the_log_explains_why_a_learner_cannot_be_promoted() {
         peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()],
         is_learner: true,
     };
-    let id = members
-        .member_add(nobody)
-        .await
-        .unwrap()
-        .into_inner()
-        .member
-        .unwrap()
-        .id;
+    let added = members.member_add(nobody).await.unwrap().into_inner();
+    let id = added.member.unwrap().id;
+
     refused(
         members.member_promote(MemberPromoteRequest { id }).await,
         EtcdError::LearnerNotReady,

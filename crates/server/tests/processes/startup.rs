@@ -19,17 +19,20 @@ async fn the_server_starts_serves_and_stops() {
     server.set_data_dir(server.path("not/yet/there"));
     // The server must not need any environment variables.
     server.wrapper = vec!["env".to_owned(), "-i".to_owned()];
+
     let mut round = 0;
-    let mut quick = false;
-    while round < 2 || !quick {
+    let mut has_stopped_quickly = false;
+    while round < 2 || !has_stopped_quickly {
         assert!(
             round < STOP_ATTEMPTS,
             "a stop takes more than {STOP_TIME:?}"
         );
+
         // Later rounds immediately reuse the port and the flags.
         let begun = Instant::now();
         server.restart().unwrap();
         let start_time = begun.elapsed();
+
         assert!(http_get(server.port, "/health").ends_with(r#"{"health":"true","reason":""}"#));
         assert!(http_get(server.port, "/version").contains("\"etcdserver\":\"3.7."));
         assert!(http_get(server.port, "/readyz?verbose").ends_with("ok\n"));
@@ -37,10 +40,11 @@ async fn the_server_starts_serves_and_stops() {
         assert!(http_get(server.port, "/metrics").contains("\netcd_server_has_leader 1\n"));
         assert!(http_get(metrics_port, "/livez").ends_with("\r\n\r\nok\n"));
         assert!(http_get(metrics_port, "/metrics").contains("\nprocess_resident_memory_bytes "));
+
         let begun = Instant::now();
         let log = stop(&mut server).await;
         // On a busy machine, a stop may take as long as the start before it.
-        quick |= begun.elapsed() < STOP_TIME.max(start_time);
+        has_stopped_quickly |= begun.elapsed() < STOP_TIME.max(start_time);
         assert_eq!(log.iter().filter(|line| line["msg"] == READY).count(), 1);
         assert!(
             log.iter().all(|line| line["level"] == "info"),
@@ -57,18 +61,12 @@ async fn grpc_health_and_shutdown_of_streams() {
     let everything = tonic_health::pb::HealthCheckRequest {
         service: String::new(),
     };
-    assert_eq!(
-        health
-            .check(everything.clone())
-            .await
-            .unwrap()
-            .into_inner()
-            .status,
-        1,
-        "SERVING"
-    );
+    let checked = health.check(everything.clone()).await.unwrap();
+    assert_eq!(checked.get_ref().status, 1, "SERVING");
+
     let mut stream = health.watch(everything).await.unwrap().into_inner();
     assert_eq!(stream.message().await.unwrap().unwrap().status, 1);
+
     let stopping = tokio::spawn(async move { stop(&mut server).await });
     let end = loop {
         match stream.message().await {
@@ -88,20 +86,21 @@ fn options_over_http_1_0_returns_200() {
     assert!(response.starts_with("http/1.0 200"), "{response}");
 }
 
+fn health_with_host(port: u16, host: &str) -> String {
+    http(
+        port,
+        &format!("GET /health HTTP/1.1\r\nHost: {host}\r\nConnection: close"),
+    )
+}
+
 #[test]
 fn metrics_ports_accept_any_host_name() {
     let metrics_port = free_port();
     let metrics_url = format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}");
     let server = start(&["--host-whitelist=a.example", &metrics_url]);
-    let from = |port, host| {
-        http(
-            port,
-            &format!("GET /health HTTP/1.1\r\nHost: {host}\r\nConnection: close"),
-        )
-    };
-    assert!(from(server.port, "a.example:2379").starts_with("HTTP/1.1 200"));
-    assert!(from(server.port, "evil.example").starts_with("HTTP/1.1 421"));
-    assert!(from(metrics_port, "evil.example").starts_with("HTTP/1.1 200"));
+    assert!(health_with_host(server.port, "a.example:2379").starts_with("HTTP/1.1 200"));
+    assert!(health_with_host(server.port, "evil.example").starts_with("HTTP/1.1 421"));
+    assert!(health_with_host(metrics_port, "evil.example").starts_with("HTTP/1.1 200"));
 }
 
 /// If there are URLs for HTTP only, the others serve gRPC only.
@@ -113,6 +112,7 @@ async fn http_can_have_a_separate_port() {
     assert!(http_get(http_port, "/health").contains("true"));
     assert!(http_get(http_port, "/version").contains("3.7."));
     assert!(http_get(server.port, "/health").starts_with("HTTP/1.1 404"));
+
     for (port, served) in [(server.port, true), (http_port, false)] {
         let endpoint =
             tonic::transport::Endpoint::try_from(format!("http://127.0.0.1:{port}")).unwrap();
@@ -166,6 +166,7 @@ async fn a_quota_that_does_not_protect_the_machine_is_reported() {
 async fn flags_for_the_first_start_do_not_stop_a_member_with_data() {
     let mut server = start(&[]);
     stop(&mut server).await;
+
     for (flags, warning) in [
         (
             &[
@@ -190,6 +191,7 @@ async fn flags_for_the_first_start_do_not_stop_a_member_with_data() {
             free_port()
         ));
         server.restart().unwrap();
+
         let log = stop(&mut server).await;
         let warns = log
             .iter()
@@ -344,12 +346,10 @@ fn every_port_of_members_and_relays_refuses_foreign_web_pages() {
             flags.map(|(kind, port)| format!("--listen-{kind}-urls=http://127.0.0.1:{port}")),
         );
         server.restart().unwrap();
+
         // A relay has no peer port.
-        for port in ports
-            .into_iter()
-            .take(if is_relay { 2 } else { 3 })
-            .chain([server.port])
-        {
+        let listening = if is_relay { &ports[..2] } else { &ports[..] };
+        for &port in listening.iter().chain([&server.port]) {
             for (headers, status) in [
                 ("Host: 127.0.0.1\r\nOrigin: http://evil.example", "403"),
                 ("Host: 127.0.0.1\r\nSec-Fetch-Site: cross-site", "403"),

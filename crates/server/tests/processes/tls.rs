@@ -41,6 +41,7 @@ impl Scene {
         let files = authority
             .sign("server", &[HERE, "localhost"])
             .write(folder.path(), "server");
+
         let server = [
             format!("--cert-file={}", files.certificate.display()),
             format!("--key-file={}", files.key.display()),
@@ -55,6 +56,11 @@ impl Scene {
             server,
             strict,
         }
+    }
+
+    /// Returns the TLS settings of a client that trusts the authority.
+    fn tls(&self, identity: Option<&Identity>, alpn: &[u8]) -> Arc<ClientConfig> {
+        client(&self.authority.pem, identity, alpn)
     }
 
     fn client(&self) -> Identity {
@@ -126,6 +132,13 @@ fn start(urls: &str, flags: &[&[String]]) -> Server {
     server
 }
 
+/// Counts the lines about handshakes that failed for this reason.
+fn failed_handshakes(log: &[serde_json::Value], reason: &str) -> usize {
+    log.iter()
+        .filter(|line| line["msg"] == FAILED && line["error"].to_string().contains(reason))
+        .count()
+}
+
 #[tokio::test]
 async fn every_endpoint_requires_tls_and_certificates() {
     let scene = Scene::new();
@@ -136,28 +149,30 @@ async fn every_endpoint_requires_tls_and_certificates() {
     ];
     let url = format!("https://{HERE}:{port}");
     let mut server = start(&url, &[&scene.server, &scene.strict, &more]);
+
     let identity = scene.client();
-    let known = |alpn: &[u8]| client(&scene.authority.pem, Some(&identity), alpn);
-    let unknown = |alpn: &[u8]| client(&scene.authority.pem, None, alpn);
-    assert!(serves(port, known(b"h2")).await);
+    let known = Some(&identity);
+    assert!(serves(port, scene.tls(known, b"h2")).await);
     assert!(
-        https(http_port, known(b"http/1.1"), "/health")
+        https(http_port, scene.tls(known, b"http/1.1"), "/health")
             .unwrap()
             .contains(r#"{"health":"true""#)
     );
     assert!(
-        https(metrics_port, known(b"http/1.1"), "/metrics")
+        https(metrics_port, scene.tls(known, b"http/1.1"), "/metrics")
             .unwrap()
             .contains("\netcd_server_has_leader 1\n")
     );
     assert!(
-        https(metrics_port, known(b"http/1.1"), "/livez")
+        https(metrics_port, scene.tls(known, b"http/1.1"), "/livez")
             .unwrap()
             .ends_with("ok\n")
     );
-    assert!(!serves(port, unknown(b"h2")).await);
-    assert!(https(http_port, unknown(b"http/1.1"), "/health").is_err());
-    assert!(https(metrics_port, unknown(b"http/1.1"), "/metrics").is_err());
+
+    assert!(!serves(port, scene.tls(None, b"h2")).await);
+    assert!(https(http_port, scene.tls(None, b"http/1.1"), "/health").is_err());
+    assert!(https(metrics_port, scene.tls(None, b"http/1.1"), "/metrics").is_err());
+
     // An unencrypted client receives a TLS alert with the reason.
     let mut plain = TcpStream::connect((HERE, port)).unwrap();
     plain
@@ -167,33 +182,30 @@ async fn every_endpoint_requires_tls_and_certificates() {
     // The remaining data may cause a reset of the connection.
     let _ = plain.read_to_end(&mut response);
     assert!(!response.starts_with(b"HTTP"), "{response:?}");
+
     let log = stop(&mut server).await;
     assert!(
         log.iter()
             .all(|line| line["level"] == "info" || line["msg"] == FAILED),
         "{log:#?}"
     );
+
     // The gRPC client may have made several attempts.
     let failed: Vec<_> = log.iter().filter(|line| line["msg"] == FAILED).collect();
-    let without = failed
-        .iter()
-        .filter(|line| line["error"].to_string().contains("no certificates"))
-        .count();
+    let without = failed_handshakes(&log, "no certificates");
     assert!(without >= 3 && failed.len() == without + 1, "{failed:#?}");
 }
 
 #[tokio::test]
 async fn allowed_clients_are_enforced() {
     let scene = Scene::new();
-    let [good, revoked, other] = ["good.example", "good.example", "bad.example"].map(|host| {
-        let identity = scene.authority.sign("client", &[host]);
-        (
-            client(&scene.authority.pem, Some(&identity), b"h2"),
-            identity,
-        )
-    });
+    let good = scene.authority.sign("client", &["good.example"]);
+    let revoked = scene.authority.sign("client", &["good.example"]);
+    let other = scene.authority.sign("client", &["bad.example"]);
+    let good_tls = scene.tls(Some(&good), b"h2");
+
     let crl = scene.folder.path().join("crl");
-    std::fs::write(&crl, scene.authority.revoke(&[&revoked.1]).1).unwrap();
+    std::fs::write(&crl, scene.authority.revoke(&[&revoked]).1).unwrap();
     let more = [
         format!("--client-crl-file={}", crl.display()),
         "--client-cert-allowed-hostname=x.example,good.example".to_owned(),
@@ -203,18 +215,18 @@ async fn allowed_clients_are_enforced() {
         &format!("https://{HERE}:{port}"),
         &[&scene.server, &scene.strict, &more],
     );
-    assert!(serves(port, good.0.clone()).await);
-    assert!(!serves(port, revoked.0).await && !serves(port, other.0).await);
+
+    assert!(serves(port, good_tls.clone()).await);
+    assert!(!serves(port, scene.tls(Some(&revoked), b"h2")).await);
+    assert!(!serves(port, scene.tls(Some(&other), b"h2")).await);
+
     // The list is replaced while the server is running.
-    std::fs::write(&crl, scene.authority.revoke(&[&good.1]).1).unwrap();
-    assert!(!serves(port, good.0).await);
+    std::fs::write(&crl, scene.authority.revoke(&[&good]).1).unwrap();
+    assert!(!serves(port, good_tls).await);
+
     let log = stop(&mut server).await;
     for why in ["it was revoked", "none of its host names"] {
-        assert!(
-            log.iter()
-                .any(|line| line["msg"] == FAILED && line["error"].to_string().contains(why)),
-            "{log:#?}"
-        );
+        assert!(failed_handshakes(&log, why) > 0, "{log:#?}");
     }
 }
 
@@ -222,13 +234,15 @@ async fn allowed_clients_are_enforced() {
 #[tokio::test]
 async fn revoked_certificates_are_refused_on_every_port() {
     let scene = Scene::new();
-    let (good, revoked) = (scene.client(), scene.client());
+    let good = scene.client();
+    let revoked = scene.client();
     let [ca, crl] = ["ca.crt", "crl"].map(|name| scene.folder.path().join(name));
     std::fs::write(&crl, scene.authority.revoke(&[&revoked]).0).unwrap();
     let peer = scene
         .authority
         .sign("peer", &[HERE])
         .write(scene.folder.path(), "peer");
+
     let [port, http_port, metrics_port, peer_port] = [(); 4].map(|()| free_port());
     let more = [
         format!("--client-crl-file={}", crl.display()),
@@ -244,27 +258,28 @@ async fn revoked_certificates_are_refused_on_every_port() {
     ];
     let url = format!("https://{HERE}:{port}");
     let mut server = start(&url, &[&scene.server, &scene.strict, &more]);
-    let with = |identity, alpn: &[u8]| client(&scene.authority.pem, Some(identity), alpn);
-    assert!(serves(port, with(&good, b"h2")).await && !serves(port, with(&revoked, b"h2")).await);
+
+    assert!(
+        serves(port, scene.tls(Some(&good), b"h2")).await
+            && !serves(port, scene.tls(Some(&revoked), b"h2")).await
+    );
     for port in [http_port, metrics_port] {
         assert!(
-            https(port, with(&good, b"http/1.1"), "/health").is_ok(),
+            https(port, scene.tls(Some(&good), b"http/1.1"), "/health").is_ok(),
             "{port}"
         );
         assert!(
-            https(port, with(&revoked, b"http/1.1"), "/health").is_err(),
+            https(port, scene.tls(Some(&revoked), b"http/1.1"), "/health").is_err(),
             "{port}"
         );
     }
     assert!(
-        serves_peers(peer_port, with(&good, b"h2")).await
-            && !serves_peers(peer_port, with(&revoked, b"h2")).await
+        serves_peers(peer_port, scene.tls(Some(&good), b"h2")).await
+            && !serves_peers(peer_port, scene.tls(Some(&revoked), b"h2")).await
     );
+
     let log = stop(&mut server).await;
-    let refused = |line: &&serde_json::Value| {
-        line["msg"] == FAILED && line["error"].to_string().contains("it was revoked")
-    };
-    assert!(log.iter().filter(refused).count() >= 4, "{log:#?}");
+    assert!(failed_handshakes(&log, "it was revoked") >= 4, "{log:#?}");
 }
 
 /// Returns whether the server accepts a connection and uses HTTP/2 on it.
@@ -278,6 +293,7 @@ async fn serves_peers(port: u16, client: Arc<ClientConfig>) -> bool {
         return false;
     };
     let connection = tokio::spawn(connection);
+
     let request = http::Request::post("https://x/stentor.peer.v1.Peer/Members")
         .body(())
         .unwrap();
@@ -300,7 +316,7 @@ async fn silent_clients_do_not_delay_others() {
     let silent: Vec<_> = (0..50)
         .map(|_| TcpStream::connect((HERE, port)).unwrap())
         .collect();
-    assert!(serves(port, client(&scene.authority.pem, None, b"h2")).await);
+    assert!(serves(port, scene.tls(None, b"h2")).await);
     drop(silent);
     stop(&mut server).await;
 }
@@ -311,14 +327,16 @@ async fn generated_certificates_are_reused() {
     server.https = true;
     let port = server.port;
     let file = server.data_dir().join("fixtures/client/cert.pem");
-    let made = || std::fs::read_to_string(&file).unwrap();
+
     let mut seen = Vec::new();
     for _ in 0..2 {
         server.restart().unwrap();
-        seen.push(made());
+        let certificate = std::fs::read_to_string(&file).unwrap();
+        seen.push(certificate.clone());
         // A client that trusts the generated certificate can verify the server.
-        assert!(serves(port, client(&made(), None, b"h2")).await);
+        assert!(serves(port, client(&certificate, None, b"h2")).await);
         assert!(!serves(port, client(&Authority::new().pem, None, b"h2")).await);
+
         let log = stop(&mut server).await;
         assert!(
             log.iter()
@@ -326,24 +344,22 @@ async fn generated_certificates_are_reused() {
             "{log:#?}"
         );
     }
+
     assert_eq!(seen[0], seen[1]);
 }
 
 #[tokio::test]
 async fn plain_and_encrypted_ports_can_coexist() {
     let scene = Scene::new();
-    let (port, secure_port) = (free_port(), free_port());
+    let port = free_port();
+    let secure_port = free_port();
     let urls = format!("http://{HERE}:{port},https://{HERE}:{secure_port}");
     let mut server = start(&urls, &[&scene.server, &scene.strict]);
+
     let identity = scene.client();
     assert!(http_get(port, "/health").contains("true"));
-    assert!(
-        serves(
-            secure_port,
-            client(&scene.authority.pem, Some(&identity), b"h2")
-        )
-        .await
-    );
+    assert!(serves(secure_port, scene.tls(Some(&identity), b"h2")).await);
+
     let log = stop(&mut server).await;
     let warned: Vec<_> = log.iter().filter(|line| line["level"] == "warn").collect();
     assert!(
@@ -358,13 +374,12 @@ async fn plain_and_encrypted_ports_can_coexist() {
 #[tokio::test]
 async fn unix_sockets_work_with_and_without_tls() {
     let scene = Scene::new();
-    let (plain, secure) = (
-        scene.folder.path().join("plain.sock"),
-        scene.folder.path().join("secure.sock"),
-    );
+    let plain = scene.folder.path().join("plain.sock");
+    let secure = scene.folder.path().join("secure.sock");
     let urls = format!("unix://{},unixs://{}", plain.display(), secure.display());
     let mut server = listening_on(&urls, &[&scene.server]);
     let hello = b"GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
+
     for round in 0..2 {
         server.restart().unwrap();
         let mut stream = UnixStream::connect(&plain).unwrap();
@@ -372,9 +387,11 @@ async fn unix_sockets_work_with_and_without_tls() {
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
         assert!(response.contains(r#"{"health":"true""#), "{response}");
-        let trusting = client(&scene.authority.pem, None, b"http/1.1");
+
+        let trusting = scene.tls(None, b"http/1.1");
         let response = ask(UnixStream::connect(&secure).unwrap(), trusting, "/health").unwrap();
         assert!(response.contains(r#"{"health":"true""#), "{response}");
+
         let second = refusal(&mut listening_on(&urls, &[&scene.server])).await;
         assert!(second.to_string().contains("can't listen on unix://"));
         if round == 0 {
@@ -386,6 +403,7 @@ async fn unix_sockets_work_with_and_without_tls() {
             assert!(!plain.exists() && !secure.exists());
         }
     }
+
     std::fs::write(&plain, "not a socket").unwrap();
     assert!(
         refusal(&mut server)
@@ -415,6 +433,7 @@ async fn expiring_certificates_are_logged() {
         .unwrap()
         .as_secs()
         / (24 * 60 * 60);
+
     for (days, level, msg) in [
         (
             today - 1,
@@ -435,6 +454,7 @@ async fn expiring_certificates_are_logged() {
         if !msg.is_empty() {
             server.wait_for_log(msg).unwrap();
         }
+
         let log = stop(&mut server).await;
         let warned: Vec<_> = log.iter().filter(|line| line["level"] != "info").collect();
         assert_eq!(warned.len(), usize::from(!level.is_empty()), "{warned:#?}");
@@ -453,6 +473,7 @@ async fn invalid_tls_files_prevent_the_start() {
     let port = free_port();
     let url = format!("https://{HERE}:{port}");
     let other = scene.client().write(scene.folder.path(), "other");
+
     for (flag, says) in [
         (
             "--cert-file=/no/such/file".to_owned(),
@@ -472,6 +493,7 @@ async fn invalid_tls_files_prevent_the_start() {
             .to_string();
         assert!(why.contains(says), "{why}");
     }
+
     // Errors in the flags are reported before the log is set up.
     let refused = output(&["--listen-metrics-urls=https://127.0.0.1:1"]);
     assert_eq!(refused.status.code(), Some(1));
@@ -496,15 +518,24 @@ async fn a_single_member_starts_without_a_peer_authority() {
         format!("--peer-cert-file={}", peer.certificate.display()),
         format!("--peer-key-file={}", peer.key.display()),
     ];
+
     let mut server = start(&format!("http://{HERE}:{port}"), &[&more]);
     let log = stop(&mut server).await;
-    let warns = |line: &serde_json::Value| {
+    let warns = log.iter().any(|line| {
         line["level"] == "warn"
             && line["error"]
                 .to_string()
                 .contains("set --peer-trusted-ca-file")
-    };
-    assert!(log.iter().any(warns), "{log:#?}");
+    });
+    assert!(warns, "{log:#?}");
+}
+
+fn large_put(key: String) -> PutRequest {
+    PutRequest {
+        key: key.into(),
+        value: vec![7; 1 << 20].into(),
+        ..PutRequest::default()
+    }
 }
 
 #[tokio::test]
@@ -512,6 +543,7 @@ async fn clients_without_a_certificate_do_not_stop_writes() {
     if !allow_connections_or_skip() {
         return;
     }
+
     let scene = Scene::new();
     let port = free_port();
     let mut server = listening_on(
@@ -520,31 +552,28 @@ async fn clients_without_a_certificate_do_not_stop_writes() {
     );
     prepare_with_shell(&mut server, FEW_FILES);
     server.restart().unwrap();
+
     let identity = scene.client();
-    let known = || client(&scene.authority.pem, Some(&identity), b"h2");
-    let put = |key: String| PutRequest {
-        key: key.into(),
-        value: vec![7; 1 << 20].into(),
-        ..PutRequest::default()
-    };
-    let mut before = KvClient::new(channel(port, known()));
-    before.put(put("before".to_owned())).await.unwrap();
+    let mut before = KvClient::new(channel(port, scene.tls(Some(&identity), b"h2")));
+    before.put(large_put("before".to_owned())).await.unwrap();
+
     // These clients begin a handshake and never complete it.
     let strangers: Vec<_> = (0..IDLE)
         .map(|_| {
             let mut stream = TcpStream::connect((HERE, port)).unwrap();
-            // The server may have closed it already.
+            // The server may have closed the connection already.
             let _ = stream.write_all(&[22, 3, 1, 2, 0, 1]);
             stream
         })
         .collect();
     for n in 0..50 {
-        before.put(put(n.to_string())).await.unwrap();
+        before.put(large_put(n.to_string())).await.unwrap();
     }
+
     drop(strangers);
     retry(async || {
-        KvClient::new(channel(port, known()))
-            .put(put("after".to_owned()))
+        KvClient::new(channel(port, scene.tls(Some(&identity), b"h2")))
+            .put(large_put("after".to_owned()))
             .await
     })
     .await;
@@ -562,16 +591,18 @@ async fn one_port_can_serve_http_and_https() {
     ));
     server.flags.push("--host-whitelist=a.example".into());
     server.restart().unwrap();
+
     let _silent = TcpStream::connect((HERE, port)).unwrap();
-    let known = |protocol: &[u8]| client(&scene.authority.pem, Some(&scene.client()), protocol);
     // The name of the host is checked only without TLS.
     assert!(http_get(port, "/health").starts_with("HTTP/1.1 421"));
-    assert!(
-        https(port, known(b"http/1.1"), "/health")
-            .unwrap()
-            .starts_with("HTTP/1.1 200")
-    );
-    for channel in [super::channel(&server).await, channel(port, known(b"h2"))] {
+    let known = scene.tls(Some(&scene.client()), b"http/1.1");
+    let health = https(port, known, "/health").unwrap();
+    assert!(health.starts_with("HTTP/1.1 200"));
+
+    for channel in [
+        super::channel(&server).await,
+        channel(port, scene.tls(Some(&scene.client()), b"h2")),
+    ] {
         KvClient::new(channel)
             .put(PutRequest {
                 key: "k".into(),
@@ -603,36 +634,42 @@ async fn one_port_can_serve_http_and_https() {
     );
 }
 
+/// Runs `--check-config` with this certificate in the directory `path`. Returns the exit code and the output.
+fn check_config(path: &Path, identity: &Identity, flag: &str) -> (Option<i32>, String) {
+    identity.write(path, "tls");
+    let directories = [("cert", path), ("data", &path.join("data"))]
+        .map(|(flag, directory)| format!("--{flag}-dir={}", directory.display()));
+
+    let cluster = "--initial-cluster=a=https://a:2380,b=https://b:2380";
+    let output = output(&[
+        "--check-config",
+        cluster,
+        &directories[0],
+        &directories[1],
+        flag,
+    ]);
+
+    (
+        output.status.code(),
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
+    )
+}
+
 #[test]
 fn check_config_finds_problems_and_creates_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new();
     let path = folder.path();
     authority.write(path, "ca");
-    let check = |identity: &Identity, flag: &str| {
-        identity.write(path, "tls");
-        let directories = [("cert", path), ("data", &path.join("data"))]
-            .map(|(flag, directory)| format!("--{flag}-dir={}", directory.display()));
-        let cluster = "--initial-cluster=a=https://a:2380,b=https://b:2380";
-        let output = output(&[
-            "--check-config",
-            cluster,
-            &directories[0],
-            &directories[1],
-            flag,
-        ]);
-        (
-            output.status.code(),
-            String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
-        )
-    };
+
     let member = authority.sign("stentor-member", &["b"]);
     let plain = "--ui";
-    let (status, text) = check(&member, plain);
+    let (status, text) = check_config(path, &member, plain);
     assert!(
         status == Some(0) && text.starts_with("name: b\n") && text.ends_with("is valid.\n"),
         "{text}"
     );
+
     let mut mixed = authority.sign("stentor-member", &["b"]);
     mixed.key.clone_from(&member.key);
     for (identity, flag, problem) in [
@@ -665,7 +702,7 @@ fn check_config_finds_problems_and_creates_nothing() {
         ),
         (&member, "--audit-log=/no/such/audit", "existing directory"),
     ] {
-        let (status, text) = check(identity, flag);
+        let (status, text) = check_config(path, identity, flag);
         assert!(
             status == Some(1) && text.contains(problem),
             "{problem}: {text}"

@@ -6,12 +6,15 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
-    LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
+    AlarmMember, AlarmRequest, AlarmType, DeleteRangeRequest, LeaseGrantRequest,
+    LeaseRevokeRequest, RequestOp, TxnRequest,
 };
 use stentor_state::LEASE_BYTES;
 
-use crate::harness::{TestMember, compact, prefixed, put, refused, status, until};
+use crate::harness::{
+    TestMember, compact, compact_at, delete, prefixed, put, put_with_lease, refused, status,
+    txn_of, until,
+};
 
 /// Quota used by the tests.
 const SMALL: &str = "--quota-backend-bytes=53248";
@@ -47,6 +50,7 @@ async fn reaching_the_quota_raises_a_persistent_alarm() {
         (45..=52).contains(&fitted),
         "{fitted} pairs of a bit over 1,000 bytes"
     );
+
     let member = status(server.channel()).await.leader;
     let raised = vec![AlarmMember {
         member_id: member,
@@ -57,6 +61,7 @@ async fn reaching_the_quota_raises_a_persistent_alarm() {
         status(server.channel()).await.errors,
         [format!("memberID:{member} alarm:NOSPACE")]
     );
+
     let health = server.http("/health").await;
     assert!(
         health.starts_with("HTTP/1.1 503")
@@ -68,6 +73,7 @@ async fn reaching_the_quota_raises_a_persistent_alarm() {
             .await
             .ends_with(r#"{"health":"true","reason":""}"#)
     );
+
     // Health checks must pass with a full quota: the member needs no restart, and clients may still read.
     assert!(
         server.http("/livez").await.ends_with("\r\n\r\nok\n")
@@ -99,6 +105,7 @@ async fn leases_count_towards_the_quota() {
         }
         assert!(granted < 1000);
     };
+
     refused::<()>(Err(refusal), EtcdError::NoSpace);
     assert_eq!(granted, 53248 / LEASE_BYTES as i64 - 1);
     assert_eq!(alarms(&server).await.len(), 1);
@@ -119,6 +126,7 @@ async fn leases_count_towards_the_quota() {
             .await,
         EtcdError::NoSpace,
     );
+
     tokio::time::sleep(Duration::from_secs(70)).await;
     until(|| server.node.view().all_alarms().next().is_none()).await;
     server.grant(1, 60).await;
@@ -141,6 +149,16 @@ async fn both_reported_sizes_match_the_quota_usage() {
     }
 }
 
+fn op(request: Request) -> RequestOp {
+    RequestOp {
+        request: Some(request),
+    }
+}
+
+fn put_new_key() -> Request {
+    Request::RequestPut(put("new", vec![b'v'; 1000]))
+}
+
 /// While the alarm is raised, writes are rejected even if they would fit, except for small overwrites and writes that
 /// free space.
 #[tokio::test(start_paused = true)]
@@ -149,13 +167,11 @@ async fn the_space_alarm_blocks_writes_that_need_space() {
     let granted = server.grant(1, 3600).await;
     server
         .kv()
-        .put(PutRequest {
-            lease: granted,
-            ..put("leased", "v")
-        })
+        .put(put_with_lease("leased", "v", granted))
         .await
         .unwrap();
     fill(&server).await;
+
     let mut kv = server.kv();
     refused(kv.put(put("tiny", "")).await, EtcdError::NoSpace);
     refused(
@@ -168,35 +184,23 @@ async fn the_space_alarm_blocks_writes_that_need_space() {
     // The quota is checked before the request is validated.
     refused(kv.put(put("", vec![b'v'; 1000])).await, EtcdError::NoSpace);
 
-    let op = |request| RequestOp {
-        request: Some(request),
-    };
-    let one = |request| TxnRequest {
-        success: vec![op(request)],
-        ..TxnRequest::default()
-    };
     // This is etcd 22139: puts in nested transactions were not counted.
-    let new = || Request::RequestPut(put("new", vec![b'v'; 1000]));
-    refused(kv.txn(one(new())).await, EtcdError::NoSpace);
-    refused(
-        kv.txn(one(Request::RequestTxn(one(Request::RequestTxn(one(
-            new(),
-        ))))))
-        .await,
-        EtcdError::NoSpace,
-    );
+    refused(kv.txn(txn_of(put_new_key())).await, EtcdError::NoSpace);
+    let inner = Request::RequestTxn(txn_of(put_new_key()));
+    let outer = Request::RequestTxn(txn_of(inner));
+    refused(kv.txn(txn_of(outer)).await, EtcdError::NoSpace);
     let in_failure = TxnRequest {
-        failure: vec![op(new())],
+        failure: vec![op(put_new_key())],
         ..TxnRequest::default()
     };
     refused(
-        kv.txn(one(Request::RequestTxn(in_failure))).await,
+        kv.txn(txn_of(Request::RequestTxn(in_failure))).await,
         EtcdError::NoSpace,
     );
 
     // Small overwrites of existing keys may use the head room, also in a transaction. Large ones may not.
     kv.put(put("k0000", "small")).await.unwrap();
-    kv.txn(one(Request::RequestPut(put("k0001", "small"))))
+    kv.txn(txn_of(Request::RequestPut(put("k0001", "small"))))
         .await
         .unwrap();
     refused(
@@ -204,23 +208,19 @@ async fn the_space_alarm_blocks_writes_that_need_space() {
         EtcdError::NoSpace,
     );
     let mixed = TxnRequest {
-        success: vec![op(Request::RequestPut(put("k0003", "v"))), op(new())],
+        success: vec![
+            op(Request::RequestPut(put("k0003", "v"))),
+            op(put_new_key()),
+        ],
         ..TxnRequest::default()
     };
     refused(kv.txn(mixed).await, EtcdError::NoSpace);
+
     // Deletes, reads and revocations are always possible.
-    kv.delete_range(DeleteRangeRequest {
-        key: "k0004".into(),
-        ..DeleteRangeRequest::default()
-    })
-    .await
-    .unwrap();
-    kv.txn(one(Request::RequestDeleteRange(DeleteRangeRequest {
-        key: "k0005".into(),
-        ..Default::default()
-    })))
-    .await
-    .unwrap();
+    kv.delete_range(delete("k0004")).await.unwrap();
+    kv.txn(txn_of(Request::RequestDeleteRange(delete("k0005"))))
+        .await
+        .unwrap();
     server
         .lease()
         .lease_revoke(LeaseRevokeRequest { id: granted })
@@ -264,6 +264,7 @@ async fn the_space_alarm_is_disarmed_after_deletes_and_compaction() {
                 .unwrap();
         }
         assert_eq!(alarms(&server).await.len(), 1, "deletes alone free nothing");
+
         compact(server.channel(), server.revision()).await;
         until(|| server.node.view().all_alarms().next().is_none()).await;
         assert_eq!(alarms(&server).await, []);
@@ -275,6 +276,7 @@ async fn the_space_alarm_is_disarmed_after_deletes_and_compaction() {
         );
         assert_eq!(server.list("k").await.count, 0);
     }
+
     server.put("again", vec![b'v'; 1000]).await;
 }
 
@@ -292,14 +294,13 @@ async fn deleting_everything_in_one_revision_frees_the_quota() {
             prev_kv: false,
         };
         server.kv().delete_range(all).await.unwrap();
+
         let deleted = server.revision();
         compact(server.channel(), deleted).await;
         until(|| server.node.view().all_alarms().next().is_none()).await;
-        assert!(
-            status(server.channel()).await.db_size_in_use < 10_000,
-            "round {round}: {}",
-            status(server.channel()).await.db_size_in_use
-        );
+        let in_use = status(server.channel()).await.db_size_in_use;
+        assert!(in_use < 10_000, "round {round}: {in_use}");
+
         // The events remain available for a watch from the compacted revision, and are removed by the next compaction.
         assert!(server.node.view().logical_bytes() > 45_000);
         let next = server.put("next", "v").await;
@@ -308,6 +309,7 @@ async fn deleting_everything_in_one_revision_frees_the_quota() {
             assert!(server.node.view().logical_bytes() < 10_000);
         }
     }
+
     // Data lost by the store is restored from the log and compacted again.
     let server = server.crash().await;
     let compacted = server.node.view().compacted().unwrap();
@@ -321,39 +323,21 @@ async fn deleting_everything_in_one_revision_frees_the_quota() {
 async fn the_space_alarm_remains_while_usage_is_high() {
     let server = TestMember::start(&[SMALL]).await;
     fill(&server).await;
-    server
-        .kv()
-        .delete_range(DeleteRangeRequest {
-            key: "k0000".into(),
-            ..Default::default()
-        })
-        .await
-        .unwrap();
+    server.kv().delete_range(delete("k0000")).await.unwrap();
     compact(server.channel(), server.revision()).await;
     assert_eq!(alarms(&server).await.len(), 1);
     refused(server.kv().put(put("tiny", "")).await, EtcdError::NoSpace);
+
     let disarm = AlarmRequest {
         action: AlarmAction::Deactivate.into(),
         alarm: AlarmType::Nospace.into(),
-        member_id: 0,
-    };
-    let disarm = AlarmRequest {
         member_id: status(server.channel()).await.leader,
-        ..disarm
     };
-    assert_eq!(
-        server
-            .maintenance()
-            .alarm(disarm)
-            .await
-            .unwrap()
-            .into_inner()
-            .alarms
-            .len(),
-        1
-    );
+    let disarmed = server.maintenance().alarm(disarm).await.unwrap();
+    assert_eq!(disarmed.get_ref().alarms.len(), 1);
     assert_eq!(alarms(&server).await, []);
     server.put("tiny", "").await;
+
     // The alarm is raised again by a write that doesn't fit.
     refused(
         server.kv().put(put("large", vec![b'v'; 10_000])).await,
@@ -384,45 +368,33 @@ async fn a_negative_quota_means_no_limit() {
     assert_eq!(status(server.channel()).await.db_size_quota, 0);
 }
 
+fn corrupt_alarm(action: AlarmAction) -> AlarmRequest {
+    AlarmRequest {
+        action: action.into(),
+        member_id: 0xc0,
+        alarm: AlarmType::Corrupt.into(),
+    }
+}
+
 /// A cluster with this alarm serves reads, and accepts no write except for disarming the alarm.
 #[tokio::test(start_paused = true)]
 async fn the_corrupt_alarm_blocks_every_write() {
     let server = TestMember::start(&[]).await;
     server.put("k", "v").await;
     let lease = server.grant(1, 3600).await;
-    let set = |action: AlarmAction| AlarmRequest {
-        action: action.into(),
-        member_id: 0xc0,
-        alarm: AlarmType::Corrupt.into(),
-    };
     server
         .maintenance()
-        .alarm(set(AlarmAction::Activate))
+        .alarm(corrupt_alarm(AlarmAction::Activate))
         .await
         .unwrap();
+
     let mut kv = server.kv();
-    let delete = DeleteRangeRequest {
-        key: "k".into(),
-        ..DeleteRangeRequest::default()
-    };
-    let op = RequestOp {
-        request: Some(Request::RequestDeleteRange(delete.clone())),
-    };
-    let txn = TxnRequest {
-        success: vec![op],
-        ..TxnRequest::default()
-    };
+    let txn = txn_of(Request::RequestDeleteRange(delete("k")));
+
     refused(kv.put(put("k", "w")).await, EtcdError::Corrupt);
-    refused(kv.delete_range(delete).await, EtcdError::Corrupt);
+    refused(kv.delete_range(delete("k")).await, EtcdError::Corrupt);
     refused(kv.txn(txn).await, EtcdError::Corrupt);
-    refused(
-        kv.compact(CompactionRequest {
-            revision: 1,
-            physical: false,
-        })
-        .await,
-        EtcdError::Corrupt,
-    );
+    refused(kv.compact(compact_at(1)).await, EtcdError::Corrupt);
     refused(
         server
             .lease()
@@ -438,13 +410,15 @@ async fn the_corrupt_alarm_blocks_every_write() {
         EtcdError::Corrupt,
     );
     assert_eq!(server.list("k").await.kvs[0].value, "v");
+
     let server = server.crash().await;
     refused(server.kv().put(put("k", "w")).await, EtcdError::Corrupt);
     let shown = "\netcd_debugging_server_alarms{server_id=\"c0\",alarm_type=\"CORRUPT\"} 1\n";
     assert!(server.http("/metrics").await.contains(shown));
+
     server
         .maintenance()
-        .alarm(set(AlarmAction::Deactivate))
+        .alarm(corrupt_alarm(AlarmAction::Deactivate))
         .await
         .unwrap();
     assert_eq!(server.put("k", "w").await, 3);

@@ -20,11 +20,10 @@ async fn the_audit_log_of_a_relay_has_the_user_and_the_keys() {
         client.credentials("root", "root's")
     })
     .await;
+
     // The relay sees only the first login.
-    let (root, alice) = (
-        log_in(pair.relay.channel(), "root").await,
-        log_in(pair.source.channel(), "alice").await,
-    );
+    let root = log_in(pair.relay.channel(), "root").await;
+    let alice = log_in(pair.source.channel(), "alice").await;
     for (token, key) in [
         (&root, "a"),
         (&alice, "b"),
@@ -36,6 +35,7 @@ async fn the_audit_log_of_a_relay_has_the_user_and_the_keys() {
             .await;
     }
     pair.stop().await;
+
     let text = std::fs::read_to_string(log.path()).unwrap();
     let records = text
         .lines()

@@ -10,15 +10,15 @@ use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::{
     AlarmRequest, AlarmType, DowngradeRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
     MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
-    MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest,
+    MemberUpdateRequest, MoveLeaderRequest, RangeRequest,
 };
 use stentor_proto::v3lockpb::LockRequest;
 use stentor_proto::v3lockpb::lock_client::LockClient;
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::{Pair, RELAY, SOURCE, member, serializable};
-use crate::harness::{TestMember, get, put, refused, status};
+use super::{Pair, RELAY, SOURCE, member};
+use crate::harness::{TestMember, get, put, put_with_lease, refused, serializable, status};
 use crate::watch::client::{Watching, key};
 
 #[tokio::test(start_paused = true)]
@@ -42,39 +42,42 @@ async fn a_client_sees_its_own_writes() {
 async fn leases_and_errors_are_those_of_the_source() {
     let pair = Pair::start().await;
     pair.relay.grant(7, 60).await;
-    let attached = PutRequest {
-        lease: 7,
-        ..put("a", "1")
-    };
+    let attached = put_with_lease("a", "1", 7);
     pair.relay.kv().put(attached).await.unwrap();
+
     let mut lease = pair.relay.lease();
     let renewals = tokio_stream::iter([7, 8].map(|id| LeaseKeepAliveRequest { id }));
     let mut renewed = lease.lease_keep_alive(renewals).await.unwrap().into_inner();
     for expected in [60, 0] {
         assert_eq!(renewed.message().await.unwrap().unwrap().ttl, expected);
     }
+
     lease
         .lease_revoke(LeaseRevokeRequest { id: 7 })
         .await
         .unwrap();
     assert_eq!(pair.read(serializable("a")).await, (None, RELAY));
+
     refused(
         lease.lease_revoke(LeaseRevokeRequest { id: 7 }).await,
         EtcdError::LeaseNotFound,
     );
     refused(
-        pair.relay
-            .kv()
-            .put(PutRequest {
-                lease: 7,
-                ..put("a", "1")
-            })
-            .await,
+        pair.relay.kv().put(put_with_lease("a", "1", 7)).await,
         EtcdError::LeaseNotFound,
     );
+
     // The status is about the process that was asked.
     let status = status(pair.relay.channel()).await;
     assert_eq!(member(status.header), RELAY);
+}
+
+fn space_alarm(action: AlarmAction) -> AlarmRequest {
+    AlarmRequest {
+        action: action.into(),
+        member_id: SOURCE,
+        alarm: AlarmType::Nospace.into(),
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -82,16 +85,12 @@ async fn no_call_changes_how_the_source_runs() {
     let pair = Pair::start().await;
     let mut cluster = ClusterClient::new(pair.relay.channel());
     let mut maintenance = pair.relay.maintenance();
-    let urls = || vec!["http://other:2380".to_owned()];
-    let alarm = |action: AlarmAction| AlarmRequest {
-        action: action.into(),
-        member_id: SOURCE,
-        alarm: AlarmType::Nospace.into(),
-    };
+    let urls = vec!["http://other:2380".to_owned()];
+
     for refusal in [
         cluster
             .member_add(MemberAddRequest {
-                peer_ur_ls: urls(),
+                peer_ur_ls: urls.clone(),
                 is_learner: false,
             })
             .await
@@ -99,7 +98,7 @@ async fn no_call_changes_how_the_source_runs() {
         cluster
             .member_update(MemberUpdateRequest {
                 id: SOURCE,
-                peer_ur_ls: urls(),
+                peer_ur_ls: urls.clone(),
             })
             .await
             .unwrap_err(),
@@ -120,11 +119,11 @@ async fn no_call_changes_how_the_source_runs() {
             .await
             .unwrap_err(),
         maintenance
-            .alarm(alarm(AlarmAction::Activate))
+            .alarm(space_alarm(AlarmAction::Activate))
             .await
             .unwrap_err(),
         maintenance
-            .alarm(alarm(AlarmAction::Deactivate))
+            .alarm(space_alarm(AlarmAction::Deactivate))
             .await
             .unwrap_err(),
     ] {
@@ -133,22 +132,15 @@ async fn no_call_changes_how_the_source_runs() {
             "{refusal}"
         );
     }
+
     pair.relay.put("a", "1").await;
     pair.source
         .maintenance()
-        .alarm(alarm(AlarmAction::Activate))
+        .alarm(space_alarm(AlarmAction::Activate))
         .await
         .unwrap();
-    assert_eq!(
-        maintenance
-            .alarm(alarm(AlarmAction::Get))
-            .await
-            .unwrap()
-            .into_inner()
-            .alarms
-            .len(),
-        1
-    );
+    let listed = maintenance.alarm(space_alarm(AlarmAction::Get)).await;
+    assert_eq!(listed.unwrap().get_ref().alarms.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -161,6 +153,7 @@ async fn the_member_list_keeps_clients_at_the_relay() {
         |client| client,
     )
     .await;
+
     pair.link.set(Mode::Down);
     let list = ClusterClient::new(pair.relay.channel())
         .member_list(MemberListRequest { linearizable: true })
@@ -190,12 +183,14 @@ async fn locks_are_held_at_the_source() {
         .await
         .unwrap()
         .into_inner();
+
     let holder = RangeRequest {
         key: locked.key,
         serializable: true,
         ..RangeRequest::default()
     };
     assert_eq!(pair.read(holder).await, (Some(String::new()), RELAY));
+
     // Another client has to wait, wherever it asks.
     let request = LockRequest {
         name: "lock".into(),
@@ -204,6 +199,7 @@ async fn locks_are_held_at_the_source() {
     let mut lock = LockClient::new(pair.source.channel());
     let mut waiting = pin!(lock.lock(request));
     assert!(timeout(Duration::from_secs(5), &mut waiting).await.is_err());
+
     pair.relay
         .lease()
         .lease_revoke(LeaseRevokeRequest { id: 7 })
@@ -219,6 +215,7 @@ async fn watches_and_serializable_reads_go_on_without_the_source() {
     let mut watching = Watching::open(pair.relay.channel()).await;
     let id = watching.watch(key("a")).await;
     assert_eq!(pair.read(get("a")).await, (Some("1".to_owned()), RELAY));
+
     pair.link.set(Mode::Down);
     refused(pair.relay.kv().range(get("a")).await, EtcdError::NoLeader);
     refused(
@@ -229,6 +226,7 @@ async fn watches_and_serializable_reads_go_on_without_the_source() {
         pair.read(serializable("a")).await,
         (Some("1".to_owned()), RELAY)
     );
+
     let other = watching.watch(key("b")).await;
     let missed = pair.source.put("a", "3").await;
     pair.link.heal();
@@ -236,6 +234,7 @@ async fn watches_and_serializable_reads_go_on_without_the_source() {
     let written = pair.source.put("b", "1").await;
     watching.until_revision(other, written).await;
     assert_eq!(watching.revisions(id), [missed]);
+
     pair.relay.kv().put(put("a", "4")).await.unwrap();
     assert_eq!(pair.read(get("a")).await, (Some("4".to_owned()), RELAY));
 }
@@ -252,10 +251,12 @@ async fn no_write_is_forwarded_to_another_cluster_than_that_of_the_copy() {
         client.connector(connect).accept_replaced_cluster()
     })
     .await;
+
     pair.is_copying.send_replace(false);
     let client = pair.copy.source().client();
     client.set_endpoints(["other:1"]).unwrap();
     client.with_call_timeout(None).get("k").await.unwrap();
+
     refused(
         pair.relay.kv().put(put("k", "v")).await,
         EtcdError::NoLeader,

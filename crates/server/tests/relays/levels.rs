@@ -8,18 +8,18 @@ use stentor_harness::network::{Link, Mode};
 use stentor_node::{FAILOVER_TIME, SourceStatus as _};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{CompactionRequest, HashKvRequest, RequestOp, TxnRequest};
+use stentor_proto::etcdserverpb::{HashKvRequest, RangeResponse, RequestOp, TxnRequest};
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::relaypb::status_response::State;
 use stentor_proto::storagepb::Relayed;
-use stentor_relay::requests::Requests;
-use stentor_relay::{CopyError, Relay, Source};
+use stentor_relay::requests::RelayLayer;
+use stentor_relay::{CopyError, Relay, SourceCluster};
 use stentor_transport::MemoryPort;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::CLUSTER;
-use crate::harness::{Setup, TIMEOUT, TestMember, get, put, until};
+use crate::harness::{Setup, TIMEOUT, TestMember, compact_at, get, put, until};
 use crate::watch::client::{Watching, everything, from, key, metric};
 
 async fn open_requiring_a_leader(level: &Level) -> Result<Watching, tonic::Status> {
@@ -45,19 +45,26 @@ impl Level {
     async fn start(source: &TestMember) -> Level {
         let link = Link::default();
         let source = Arc::new(Mutex::new(source.port()));
-        let (route, port) = (link.clone(), source.clone());
+        let route = link.clone();
+        let port = source.clone();
         let connect = move |_| std::future::ready(route.connect(|| port.lock().unwrap().connect()));
         let client = Client::builder(["source:1"])
             .connector(connect)
             .build()
             .unwrap();
+
         let mut layer = None;
         let metrics = stentor_relay::RelayMetrics::default();
         let member = Setup::new(&[CLUSTER]).start_with(|member| {
-            let relay = Relay::new(member.node.clone(), Source::new(client), metrics.clone());
-            member.with_requests(layer.insert(Requests::new(relay)))
+            let relay = Relay::new(
+                member.node.clone(),
+                SourceCluster::new(client),
+                metrics.clone(),
+            );
+            member.with_requests(layer.insert(RelayLayer::new(relay)))
         });
         let member = member.await;
+
         let layer = layer.unwrap();
         let relay = layer.relay().clone();
         let copying = tokio::spawn(relay.clone().run());
@@ -126,31 +133,34 @@ async fn source_with(z: &str, revisions: usize) -> TestMember {
 /// Makes the comparison of 2,500 keys take longer than changes wait for it.
 const SLOW: Duration = Duration::from_millis(400);
 
+async fn read_z(level: &Level) -> tonic::Result<tonic::Response<RangeResponse>> {
+    level.member.kv().range(get("z")).await
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_restore_is_noticed_although_the_last_changes_are_the_same() {
     for revisions in [1, 100] {
-        let (lost, restored) = (
-            source_with("WRONG", revisions).await,
-            source_with("right", revisions).await,
-        );
+        let lost = source_with("WRONG", revisions).await;
+        let restored = source_with("right", revisions).await;
         let [mut first, mut second] = start(&lost).await;
         let mut watchers = Vec::new();
         for level in [&first, &second] {
             let mut watching = Watching::open(level.member.channel()).await;
             watchers.push((watching.watch(key("z")).await, watching));
         }
+
         first.reconnect(&restored, SLOW).await;
         let mut while_verifying = 0;
         while !first.copying.is_finished() {
             let is_verifying = first.relay.state() == State::Verifying;
-            let read = async |level: &Level| level.member.kv().range(get("z")).await;
-            let (near, far) = tokio::join!(read(&first), read(&second));
+            let (near, far) = tokio::join!(read_z(&first), read_z(&second));
             while_verifying += u32::from(is_verifying && near.is_ok() && far.is_ok());
             for response in [near, far].into_iter().flatten() {
                 assert_eq!(response.into_inner().kvs[0].value, "right");
             }
         }
         assert!(while_verifying > 0 || revisions == 1);
+
         assert!(matches!(first.failed().await, CopyError::Restored(_)));
         assert!(second.failed().await.needs_new_copy());
         for (id, mut watching) in watchers {
@@ -168,14 +178,7 @@ async fn a_long_comparison_outlasts_compactions_and_lets_writes_pass() {
     until(|| level.relay.status().borrow().is_connected).await;
     assert_eq!(level.relay.state(), State::Verifying);
     let revision = level.member.put("z", "1").await;
-    source
-        .kv()
-        .compact(CompactionRequest {
-            revision,
-            physical: false,
-        })
-        .await
-        .unwrap();
+    source.kv().compact(compact_at(revision)).await.unwrap();
     assert_eq!(level.relay.state(), State::Verifying);
     until(|| level.relay.state() == State::Relaying).await;
     assert_eq!((level.verifications)(), 1);
@@ -184,12 +187,11 @@ async fn a_long_comparison_outlasts_compactions_and_lets_writes_pass() {
 /// Gives a relay another value than its source has, without an interruption.
 async fn diverge(source: &TestMember, level: &Level) {
     let revision = source.revision() + 1;
-    let (create_revision, mod_revision) = (revision, revision);
     let pair = KeyValue {
         key: "k".into(),
         value: "WRONG".into(),
-        create_revision,
-        mod_revision,
+        create_revision: revision,
+        mod_revision: revision,
         version: 1,
         lease: 0,
     };
@@ -197,31 +199,34 @@ async fn diverge(source: &TestMember, level: &Level) {
         kv: Some(pair),
         ..Event::default()
     }];
+
+    let wrong = Relayed {
+        revision,
+        events,
+        compacted: 0,
+    };
     level
         .relay
         .node()
         .writes
-        .apply_relayed(Relayed {
-            revision,
-            events,
-            compacted: 0,
-        })
+        .apply_relayed(wrong)
         .await
         .unwrap();
     source.put("k", "right").await;
+}
+
+async fn hash(member: &TestMember) -> tonic::Result<u32> {
+    member
+        .maintenance()
+        .hash_kv(HashKvRequest::default())
+        .await
+        .map(|response| response.into_inner().hash)
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_hash_is_returned_only_if_the_copies_equal_the_source() {
     let source = source_with("", 1).await;
     let [mut first, second] = start(&source).await;
-    let hash = async |member: &TestMember| {
-        member
-            .maintenance()
-            .hash_kv(HashKvRequest::default())
-            .await
-            .map(|response| response.into_inner().hash)
-    };
     assert_eq!(
         hash(&second.member).await.unwrap(),
         hash(&source).await.unwrap()
@@ -260,6 +265,14 @@ async fn no_level_is_ready_without_the_source() {
     levels[1].member.put("k", "v").await;
 }
 
+/// Two streams at one relay, each with one watcher. Only the first requires a leader.
+struct LevelWatches {
+    requiring: Watching,
+    requiring_id: i64,
+    waiting: Watching,
+    waiting_id: i64,
+}
+
 #[tokio::test(start_paused = true)]
 async fn watches_that_require_a_leader_end_after_a_minute_without_the_source() {
     for outage in [Mode::Down, Mode::Held] {
@@ -269,21 +282,25 @@ async fn watches_that_require_a_leader_end_after_a_minute_without_the_source() {
         for level in &levels {
             let mut requiring = open_requiring_a_leader(level).await.unwrap();
             let mut waiting = Watching::open(level.member.channel()).await;
-            streams.push((
-                requiring.watch(key("z")).await,
+            streams.push(LevelWatches {
+                requiring_id: requiring.watch(key("z")).await,
                 requiring,
-                waiting.watch(key("z")).await,
+                waiting_id: waiting.watch(key("z")).await,
                 waiting,
-            ));
+            });
         }
+
         // Shorter outages end nothing, and don't add up.
         for _ in 0..2 {
             levels[0].link.set(outage);
             sleep(FAILOVER_TIME / 2).await;
             let missed = source.put("z", "short").await;
             levels[0].link.heal();
-            for (id, requiring, ..) in &mut streams {
-                requiring.until_revision(*id, missed).await;
+            for watches in &mut streams {
+                watches
+                    .requiring
+                    .until_revision(watches.requiring_id, missed)
+                    .await;
             }
             levels[1].until_healthy(true).await;
         }
@@ -291,19 +308,11 @@ async fn watches_that_require_a_leader_end_after_a_minute_without_the_source() {
         levels[0].link.set(outage);
         let lost_at = Instant::now();
         sleep(FAILOVER_TIME).await;
-        for ((_, requiring, ..), level) in streams.iter_mut().zip(&levels) {
-            assert_eq!(
-                requiring.next().await.unwrap_err().message(),
-                EtcdError::NoLeader.text()
-            );
-            assert_eq!(
-                open_requiring_a_leader(level)
-                    .await
-                    .err()
-                    .unwrap()
-                    .message(),
-                EtcdError::NoLeader.text()
-            );
+        for (watches, level) in streams.iter_mut().zip(&levels) {
+            let end = watches.requiring.next().await.unwrap_err();
+            assert_eq!(end.message(), EtcdError::NoLeader.text());
+            let refusal = open_requiring_a_leader(level).await.err().unwrap();
+            assert_eq!(refusal.message(), EtcdError::NoLeader.text());
         }
         assert!(
             lost_at.elapsed() < FAILOVER_TIME + Duration::from_secs(5),
@@ -313,8 +322,11 @@ async fn watches_that_require_a_leader_end_after_a_minute_without_the_source() {
 
         let missed = source.put("z", "long").await;
         levels[0].link.heal();
-        for ((.., id, waiting), level) in streams.iter_mut().zip(&levels) {
-            waiting.until_revision(*id, missed).await;
+        for (watches, level) in streams.iter_mut().zip(&levels) {
+            watches
+                .waiting
+                .until_revision(watches.waiting_id, missed)
+                .await;
             level.until_healthy(true).await;
             open_requiring_a_leader(level)
                 .await
@@ -325,10 +337,19 @@ async fn watches_that_require_a_leader_end_after_a_minute_without_the_source() {
     }
 }
 
+/// Returns the numbers of watch streams that a member has served and of events that it has sent.
+async fn streams_and_events(source: &TestMember) -> [u64; 2] {
+    let streams = r#"grpc_server_started_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"}"#;
+    // Events are counted only for a scrape.
+    source.http("/metrics").await;
+    [streams, "etcd_debugging_mvcc_events_total"].map(|name| metric(source, name))
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_slow_replay_costs_the_source_one_watch_and_its_size() {
     const VALUE_BYTES: usize = 200_000;
     const REVISIONS: i64 = 100;
+
     let source = TestMember::start(&[CLUSTER]).await;
     let levels = start(&source).await;
     for _ in 0..REVISIONS {
@@ -337,20 +358,19 @@ async fn a_slow_replay_costs_the_source_one_watch_and_its_size() {
     for level in &levels {
         level.relay.compact(level.relay.revision()).await.unwrap();
     }
-    let streams = r#"grpc_server_started_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"}"#;
-    let cost = async || {
-        // Events are counted only for a scrape.
-        source.http("/metrics").await;
-        [streams, "etcd_debugging_mvcc_events_total"].map(|name| metric(&source, name))
-    };
-    let before = cost().await;
+
+    let [streams, events] = streams_and_events(&source).await;
     let mut watching = Watching::open(levels[1].member.channel()).await;
     let id = watching.watch(from(2, everything())).await;
     for revision in (1..=REVISIONS + 1).step_by(10).skip(1) {
         watching.until_revision(id, revision).await;
-        // Longer than the client waits for a stream that doesn't respond.
+        // The first pause is longer than the client waits for a stream that doesn't respond.
         sleep(Duration::from_secs(if revision == 11 { 60 } else { 1 })).await;
     }
+
     assert_eq!(watching.revisions(id), Vec::from_iter(2..=REVISIONS + 1));
-    assert_eq!(cost().await, [before[0] + 1, before[1] + REVISIONS as u64]);
+    assert_eq!(
+        streams_and_events(&source).await,
+        [streams + 1, events + REVISIONS as u64]
+    );
 }

@@ -20,11 +20,11 @@ use std::sync::Arc;
 use stentor_client::{Client, ClientBuilder};
 use stentor_harness::network::Link;
 use stentor_proto::etcdserverpb::{RangeRequest, ResponseHeader};
-use stentor_relay::requests::Requests;
-use stentor_relay::{Relay, RelayMetrics, Source};
+use stentor_relay::requests::RelayLayer;
+use stentor_relay::{Relay, RelayMetrics, SourceCluster};
 use tokio::sync::watch;
 
-use crate::harness::{Setup, TestMember, get};
+use crate::harness::{Setup, TestMember};
 use crate::watch::client::metric;
 
 const CLUSTER: &str = "--cluster-id=0xc1";
@@ -77,24 +77,21 @@ impl Pair {
     ) -> Pair {
         let link = Link::default();
         let is_copying = watch::Sender::new(true);
-        let route = link.clone();
-        let port = source.port();
-        let connect = move |_| std::future::ready(route.connect(|| port.connect()));
-        let client = credentials(Client::builder(["source:1"]).connector(connect))
-            .build()
-            .unwrap();
+        let client = credentials(client_through(&link, &source)).build().unwrap();
+
         let mut layer = None;
         let setup = Setup::new(&[&[CLUSTER, "--member-id=0xf1"], flags].concat());
         let relay = setup
             .start_with(|member| {
                 let relay = Relay::new(
                     member.node.clone(),
-                    Source::new(client).with_prefix(prefix),
+                    SourceCluster::new(client).with_prefix(prefix),
                     RelayMetrics::default(),
                 );
-                member.with_requests(layer.insert(Requests::new(relay)))
+                member.with_requests(layer.insert(RelayLayer::new(relay)))
             })
             .await;
+
         let layer = layer.unwrap();
         let copy = layer.relay().clone();
         tokio::spawn(copy_while(is_copying.subscribe(), copy.clone()));
@@ -163,13 +160,14 @@ async fn copy_while(mut is_copying: watch::Receiver<bool>, copy: Arc<Relay>) {
     }
 }
 
-fn member(header: Option<ResponseHeader>) -> u64 {
-    header.unwrap().member_id
+/// Configures a client that reaches the source through this link.
+fn client_through(link: &Link, source: &TestMember) -> ClientBuilder {
+    let link = link.clone();
+    let port = source.port();
+    Client::builder(["source:1"])
+        .connector(move |_| std::future::ready(link.connect(|| port.connect())))
 }
 
-fn serializable(key: &str) -> RangeRequest {
-    RangeRequest {
-        serializable: true,
-        ..get(key)
-    }
+fn member(header: Option<ResponseHeader>) -> u64 {
+    header.unwrap().member_id
 }

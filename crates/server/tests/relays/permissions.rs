@@ -9,14 +9,14 @@ use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
-    AuthRoleGrantPermissionRequest, AuthUserDeleteRequest, CompactionRequest, Compare,
-    DefragmentRequest, RangeRequest, TxnRequest,
+    AuthRoleGrantPermissionRequest, AuthUserDeleteRequest, Compare, DefragmentRequest,
+    RangeRequest, TxnRequest,
 };
 
-use super::{CLUSTER, Pair, RELAY, member, serializable};
+use super::{CLUSTER, Pair, RELAY, member};
 use crate::auth::{replace_alice, revoke, set_password};
 use crate::harness::auth::{Token, log_in, set_up};
-use crate::harness::{TestMember, get, put, refused, revision};
+use crate::harness::{TestMember, compact_at, get, put, refused, revision, serializable};
 use crate::watch::client::{Watching, key};
 
 /// Starts a relay of a cluster in which `alice` may access the keys from `a` to `c`.
@@ -75,46 +75,51 @@ async fn reads_need_the_permissions_of_the_source() {
     let mut kv = KvClient::with_interceptor(pair.relay.channel(), alice);
     kv.put(put("a", "1")).await.unwrap();
     refused(kv.put(put("x", "1")).await, EtcdError::PermissionDenied);
+
     for serializable in [false, true] {
-        let range = |key| RangeRequest {
+        let allowed = RangeRequest {
             serializable,
-            ..get(key)
+            ..get("a")
         };
-        let response = kv.range(range("a")).await.unwrap().into_inner();
+        let forbidden = RangeRequest {
+            serializable,
+            ..get("x")
+        };
+        let response = kv.range(allowed.clone()).await.unwrap().into_inner();
         assert_eq!((response.kvs.len(), member(response.header)), (1, RELAY));
-        refused(kv.range(range("x")).await, EtcdError::PermissionDenied);
+        refused(kv.range(forbidden).await, EtcdError::PermissionDenied);
         let beyond = RangeRequest {
             range_end: "d".into(),
-            ..range("a")
+            ..allowed.clone()
         };
         refused(kv.range(beyond).await, EtcdError::PermissionDenied);
+
         for (token, refusal) in [
             ("", EtcdError::UserEmpty),
             ("wrong", EtcdError::InvalidAuthToken),
         ] {
             let mut kv = KvClient::with_interceptor(pair.relay.channel(), Token(token.to_owned()));
-            refused(kv.range(range("a")).await, refusal);
+            refused(kv.range(allowed.clone()).await, refusal);
         }
     }
+
     // A comparison reveals the value too.
     let compare = vec![Compare {
         key: "x".into(),
         ..Compare::default()
     }];
-    refused(
-        kv.txn(TxnRequest {
-            compare,
-            ..TxnRequest::default()
-        })
-        .await,
-        EtcdError::PermissionDenied,
-    );
+    let comparing = TxnRequest {
+        compare,
+        ..TxnRequest::default()
+    };
+    refused(kv.txn(comparing).await, EtcdError::PermissionDenied);
 }
 
 #[tokio::test(start_paused = true)]
 async fn watchers_are_refused_one_by_one() {
     let pair = pair().await;
     let mut watching = watch_as_alice(&pair.relay).await;
+
     for name in ["a", "x", "b"] {
         watching.create(key(name));
     }
@@ -136,6 +141,7 @@ async fn watchers_are_refused_one_by_one() {
         "{:?}",
         responses[1]
     );
+
     let root = log_in(pair.source.channel(), "root").await;
     KvClient::with_interceptor(pair.source.channel(), root)
         .put(put("b", "1"))
@@ -170,17 +176,17 @@ async fn a_revoked_permission_ends_only_its_watchers() {
     let root = log_in(pair.source.channel(), "root").await;
     grant_x(&pair.source, &root).await;
     let mut watching = watch_as_alice(&pair.relay).await;
-    let (revoked, kept) = (
-        watching.watch(key("a")).await,
-        watching.watch(key("x")).await,
-    );
+    let revoked = watching.watch(key("a")).await;
+    let kept = watching.watch(key("x")).await;
     permissions_are_checked().await;
     watching.settle().await;
+
     revoke(&pair.source, &root).await;
     permissions_are_checked().await;
     let mut kv = KvClient::with_interceptor(pair.source.channel(), root);
     kv.put(put("a", "secret")).await.unwrap();
     kv.put(put("x", "1")).await.unwrap();
+
     assert_eq!(watching.events(1).await, [(kept, 3)]);
     let cancel = watching.seen(revoked).cancel.as_ref().unwrap();
     assert!(
@@ -196,6 +202,7 @@ async fn enabling_authentication_ends_anonymous_watchers() {
     let pair = open_pair().await;
     let mut watching = Watching::open(pair.relay.channel()).await;
     watching.watch(key("a")).await;
+
     set_up(pair.source.channel()).await;
     permissions_are_checked().await;
     let root = log_in(pair.source.channel(), "root").await;
@@ -203,23 +210,14 @@ async fn enabling_authentication_ends_anonymous_watchers() {
         .put(put("a", "secret"))
         .await
         .unwrap();
-    assert!(
-        watching
-            .next()
-            .await
-            .unwrap_err()
-            .message()
-            .contains("log in again")
-    );
+
+    let end = watching.next().await.unwrap_err();
+    assert!(end.message().contains("log in again"));
+
     let mut watching = Watching::open(pair.relay.channel()).await;
     watching.create(key("a"));
-    assert!(
-        watching
-            .response()
-            .await
-            .cancel_reason
-            .ends_with(EtcdError::UserEmpty.text())
-    );
+    let refusal = watching.response().await;
+    assert!(refusal.cancel_reason.ends_with(EtcdError::UserEmpty.text()));
     refused(
         pair.relay.kv().range(serializable("a")).await,
         EtcdError::UserEmpty,
@@ -228,18 +226,33 @@ async fn enabling_authentication_ends_anonymous_watchers() {
 
 #[tokio::test(start_paused = true)]
 async fn enabling_authentication_at_the_source_applies_to_the_next_call() {
-    // Use a new relay for each call, since the first one makes it notice the change.
-    for call in 0..5 {
+    enum FirstCall {
+        AnonymousRead,
+        ForbiddenRead,
+        Defragment,
+        AnonymousWatch,
+        ForbiddenWatch,
+    }
+
+    // Each call gets a new relay, since a relay notices the change at its first call.
+    for call in [
+        FirstCall::AnonymousRead,
+        FirstCall::ForbiddenRead,
+        FirstCall::Defragment,
+        FirstCall::AnonymousWatch,
+        FirstCall::ForbiddenWatch,
+    ] {
         let pair = open_pair().await;
         pair.source.put("x", "secret").await;
         pair.caught_up().await;
         set_up(pair.source.channel()).await;
+
         match call {
-            0 => refused(
+            FirstCall::AnonymousRead => refused(
                 pair.relay.kv().range(serializable("x")).await,
                 EtcdError::UserEmpty,
             ),
-            1 => {
+            FirstCall::ForbiddenRead => {
                 let alice = log_in(pair.source.channel(), "alice").await;
                 let mut kv = KvClient::with_interceptor(pair.relay.channel(), alice);
                 refused(
@@ -247,18 +260,20 @@ async fn enabling_authentication_at_the_source_applies_to_the_next_call() {
                     EtcdError::PermissionDenied,
                 );
             }
-            2 => refused(
+            FirstCall::Defragment => refused(
                 pair.relay
                     .maintenance()
                     .defragment(DefragmentRequest {})
                     .await,
                 EtcdError::UserEmpty,
             ),
-            _ => {
-                let mut watching = match call {
-                    3 => Watching::open(pair.relay.channel()).await,
-                    _ => watch_as_alice(&pair.relay).await,
-                };
+            FirstCall::AnonymousWatch => {
+                let mut watching = Watching::open(pair.relay.channel()).await;
+                watching.create(key("x"));
+                is_cut_off(&mut watching).await;
+            }
+            FirstCall::ForbiddenWatch => {
+                let mut watching = watch_as_alice(&pair.relay).await;
                 watching.create(key("x"));
                 is_cut_off(&mut watching).await;
             }
@@ -338,9 +353,12 @@ async fn new_watchers_share_a_question_but_not_its_refusal() {
     let pair = pair().await;
     let mut watching = watch_as_alice(&pair.relay).await;
     permissions_are_checked().await;
+
     pair.link.set(Mode::Slow(Duration::from_millis(50)));
     let begun = tokio::time::Instant::now();
-    (0..200).for_each(|n| watching.create(key(format!("a{n}"))));
+    for n in 0..200 {
+        watching.create(key(format!("a{n}")));
+    }
     for _ in 0..200 {
         assert!(!watching.response().await.canceled);
     }
@@ -349,9 +367,10 @@ async fn new_watchers_share_a_question_but_not_its_refusal() {
         "{:?}",
         begun.elapsed()
     );
-    ["a", "x", "b"]
-        .into_iter()
-        .for_each(|name| watching.create(key(name)));
+
+    for name in ["a", "x", "b"] {
+        watching.create(key(name));
+    }
     for is_refused in [false, true, false] {
         assert_eq!(watching.response().await.canceled, is_refused);
     }
@@ -452,16 +471,13 @@ async fn a_stream_that_needs_a_new_token_reports_the_position_of_a_watcher_behin
             kv.put(put("other", "")).await.unwrap();
         }
         if is_compacted {
-            kv.compact(CompactionRequest {
-                revision: 4,
-                physical: false,
-            })
-            .await
-            .unwrap();
+            kv.compact(compact_at(4)).await.unwrap();
         }
+
         revoke(&pair.source, &root).await;
         permissions_are_checked().await;
         kv.put(put("a", "secret")).await.unwrap();
+
         if is_compacted {
             let notification = watching.unchecked_response().await;
             assert_eq!(

@@ -48,22 +48,19 @@ async fn changes_of_other_keys_advance_the_revision() {
     let pair = pair().await;
     let mut watching = Watching::open(pair.relay.channel()).await;
     let id = watching.watch(key("b")).await;
+
     let begun = Instant::now();
     for _ in 0..5 {
         let written = pair.source.put("a", "1").await;
-        let header = pair
-            .relay
-            .kv()
-            .range(get("b"))
-            .await
-            .unwrap()
-            .into_inner()
-            .header;
+        let read = pair.relay.kv().range(get("b")).await.unwrap();
+        let header = read.into_inner().header;
         assert_eq!((header.unwrap().revision, member(header)), (written, RELAY));
         assert_eq!(watching.settle().await, written);
+
         let written = pair.source.put("b", "1").await;
         assert_eq!(watching.events(1).await, [(id, written)]);
     }
+
     assert!(
         begun.elapsed() < Duration::from_millis(100),
         "reads must not wait for a timer"
@@ -116,11 +113,10 @@ async fn a_stream_can_watch_keys_with_and_without_the_prefix() {
     let pair = pair().await;
     pair.source.put("a", "before").await;
     let mut watching = Watching::open(pair.relay.channel()).await;
-    let (inside, outside) = (
-        watching.watch(with_notes(key("b"))).await,
-        watching.watch(with_notes(key("a"))).await,
-    );
+    let inside = watching.watch(with_notes(key("b"))).await;
+    let outside = watching.watch(with_notes(key("a"))).await;
     let all = watching.watch(with_notes(from(2, everything()))).await;
+
     for name in ["a", "b", "c"] {
         pair.relay.put(name, "1").await;
     }
@@ -129,6 +125,7 @@ async fn a_stream_can_watch_keys_with_and_without_the_prefix() {
     watching
         .until(|ledger| ledger.watchers.values().all(|seen| seen.noted == 7))
         .await;
+
     assert_eq!(
         [inside, outside, all].map(|id| watching.revisions(id)),
         [vec![6], vec![5], (2..=7).collect()]

@@ -3,10 +3,10 @@
 use futures::future::join_all;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{CompactionRequest, RangeRequest, RequestOp, TxnRequest};
+use stentor_proto::etcdserverpb::{CompactionRequest, RangeRequest};
 
-use super::{Pair, RELAY, SOURCE, member, serializable};
-use crate::harness::{get, refused, until};
+use super::{Pair, RELAY, SOURCE, member};
+use crate::harness::{compact_at, get, get_at, refused, serializable, txn_of, until};
 
 #[tokio::test(start_paused = true)]
 async fn a_linearizable_read_waits_until_the_copy_has_every_earlier_write() {
@@ -56,23 +56,17 @@ async fn reads_that_wait_share_one_question() {
 async fn a_transaction_that_only_reads_is_served_by_the_relay() {
     let pair = Pair::start().await;
     pair.source.put("a", "1").await;
-    let operation = |request| TxnRequest {
-        success: vec![RequestOp {
-            request: Some(request),
-        }],
-        ..Default::default()
-    };
+
     let mut kv = pair.relay.kv();
     let read = kv
-        .txn(operation(Request::RequestRange(get("a"))))
+        .txn(txn_of(Request::RequestRange(get("a"))))
         .await
         .unwrap()
         .into_inner();
     assert_eq!((read.responses.len(), member(read.header)), (1, RELAY));
+
     let written = kv
-        .txn(operation(Request::RequestPut(crate::harness::put(
-            "a", "2",
-        ))))
+        .txn(txn_of(Request::RequestPut(crate::harness::put("a", "2"))))
         .await
         .unwrap()
         .into_inner();
@@ -89,13 +83,17 @@ async fn history_that_was_compacted_in_the_copy_is_read_at_the_source() {
     let first = pair.source.put("a", "1").await;
     let last = pair.source.put("a", "2").await;
     pair.caught_up().await;
-    let old = || RangeRequest {
-        revision: first,
-        ..get("a")
-    };
-    assert_eq!(pair.read(old()).await, (Some("1".to_owned()), RELAY));
+    assert_eq!(
+        pair.read(get_at("a", first)).await,
+        (Some("1".to_owned()), RELAY)
+    );
+
     pair.copy.compact(pair.copy.revision()).await.unwrap();
-    assert_eq!(pair.read(old()).await, (Some("1".to_owned()), SOURCE));
+    assert_eq!(
+        pair.read(get_at("a", first)).await,
+        (Some("1".to_owned()), SOURCE)
+    );
+
     let mut kv = pair.relay.kv();
     kv.compact(CompactionRequest {
         revision: last,
@@ -103,7 +101,7 @@ async fn history_that_was_compacted_in_the_copy_is_read_at_the_source() {
     })
     .await
     .unwrap();
-    refused(kv.range(old()).await, EtcdError::Compacted);
+    refused(kv.range(get_at("a", first)).await, EtcdError::Compacted);
 }
 
 #[tokio::test(start_paused = true)]
@@ -113,43 +111,24 @@ async fn a_compaction_at_the_source_applies_to_the_copy() {
         pair.source.put("a", n.to_string()).await;
     }
     pair.caught_up().await;
-    pair.source
-        .kv()
-        .compact(CompactionRequest {
-            revision: 13,
-            physical: false,
-        })
-        .await
-        .unwrap();
+    pair.source.kv().compact(compact_at(13)).await.unwrap();
+
     let mut kv = pair.relay.kv();
-    refused(
-        kv.range(RangeRequest {
-            revision: 12,
-            ..get("a")
-        })
-        .await,
-        EtcdError::Compacted,
-    );
+    refused(kv.range(get_at("a", 12)).await, EtcdError::Compacted);
     assert_eq!(
-        pair.copy.floor().get(),
+        pair.copy.oldest_readable_revision().get(),
         1,
         "a linearizable read doesn't depend on the periodic check"
     );
-    until(|| pair.copy.floor().get() > 1).await;
-    refused(
-        kv.range(RangeRequest {
-            revision: 12,
-            ..serializable("a")
-        })
-        .await,
-        EtcdError::Compacted,
-    );
+
+    until(|| pair.copy.oldest_readable_revision().get() > 1).await;
+    let compacted = RangeRequest {
+        revision: 12,
+        ..serializable("a")
+    };
+    refused(kv.range(compacted).await, EtcdError::Compacted);
     assert_eq!(
-        pair.read(RangeRequest {
-            revision: 13,
-            ..get("a")
-        })
-        .await,
+        pair.read(get_at("a", 13)).await,
         (Some("11".to_owned()), RELAY)
     );
 }

@@ -12,7 +12,7 @@ use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    DeleteRangeRequest, LeaseKeepAliveRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest,
+    LeaseKeepAliveRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest,
 };
 use stentor_proto::grpc::framing;
 use stentor_proto::historypb::VersionsRequest;
@@ -29,7 +29,7 @@ use tower::ServiceExt as _;
 use super::{CLUSTER, Pair};
 use crate::cluster::leases::{grant_many, renew_many};
 use crate::harness::auth::{log_in, set_up};
-use crate::harness::{TIMEOUT, TestMember, get, put, refused};
+use crate::harness::{TIMEOUT, TestMember, delete, get, put, refused};
 use crate::watch::client::{UNSENT_BYTES, Watching, everything, from, metric};
 
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
@@ -85,10 +85,8 @@ async fn unread_responses_stop_only_their_client() {
     for key in ["big/1", "big/2", "big/3", "big/4", "big/5"] {
         pair.source.put(key, vec![0; 800_000]).await;
     }
-    let delete = Request::RequestDeleteRange(DeleteRangeRequest {
-        key: "none".into(),
-        ..Default::default()
-    });
+
+    let delete = Request::RequestDeleteRange(delete("none"));
     let range = Request::RequestRange(RangeRequest {
         range_end: "big0".into(),
         ..get("big/")
@@ -102,30 +100,24 @@ async fn unread_responses_stop_only_their_client() {
         success,
         ..TxnRequest::default()
     };
+
     let slow = call(
         &pair.relay.channel(),
         "/etcdserverpb.KV/Txn",
         framed(&transaction),
     )
     .await;
-    // Each of them takes 2 MiB of a window of 256 MiB.
+    // Each unread response takes 2 MiB of a window of 256 MiB.
     let attacker = pair.relay.channel();
     let mut unread = Vec::new();
     for _ in 0..140 {
         unread.push(call(&attacker, "/etcdserverpb.KV/Txn", framed(&transaction)).await);
     }
+
     others_are_served(&pair).await;
-    assert_eq!(
-        pair.relay
-            .kv()
-            .txn(transaction)
-            .await
-            .unwrap()
-            .into_inner()
-            .responses
-            .len(),
-        2
-    );
+    let served = pair.relay.kv().txn(transaction).await.unwrap();
+    assert_eq!(served.into_inner().responses.len(), 2);
+
     let response = slow.collect().await.unwrap();
     assert_eq!(
         Status::from_header_map(response.trailers().unwrap())
@@ -153,6 +145,7 @@ async fn status_of(response: Body) -> Status {
 #[tokio::test(start_paused = true)]
 async fn unread_snapshots_do_not_delay_the_large_reads_of_others() {
     let pair = with_large_source().await;
+
     let attacker = pair.relay.channel();
     let mut unread = Vec::new();
     for _ in 0..24 {
@@ -160,6 +153,7 @@ async fn unread_snapshots_do_not_delay_the_large_reads_of_others() {
     }
     // The clock is paused, so this ends when all snapshots have got as far as they can.
     sleep(Duration::from_millis(100)).await;
+
     let other = pair.relay.channel();
     let versions = framed(&VersionsRequest {
         key: "big/0".into(),
@@ -181,33 +175,25 @@ async fn a_caller_without_permission_displaces_no_snapshot() {
     let pair = with_large_source().await;
     set_up(pair.source.channel()).await;
     let root = log_in(pair.relay.channel(), "root").await;
-    let (mut maintenance, mut snapshots) = (
-        MaintenanceClient::with_interceptor(pair.relay.channel(), root),
-        Vec::new(),
-    );
+
+    let mut maintenance = MaintenanceClient::with_interceptor(pair.relay.channel(), root);
+    let mut snapshots = Vec::new();
     for _ in 0..4 {
-        snapshots.push(
-            maintenance
-                .snapshot(SnapshotRequest {})
-                .await
-                .unwrap()
-                .into_inner(),
-        );
+        let snapshot = maintenance.snapshot(SnapshotRequest {}).await.unwrap();
+        snapshots.push(snapshot.into_inner());
     }
+
     refused(
         MaintenanceClient::new(pair.relay.channel())
             .snapshot(SnapshotRequest {})
             .await,
         EtcdError::UserEmpty,
     );
-    for snapshot in try_join_all(
-        snapshots
-            .into_iter()
-            .map(TryStreamExt::try_collect::<Vec<_>>),
-    )
-    .await
-    .unwrap()
-    {
+
+    let downloads = snapshots
+        .into_iter()
+        .map(TryStreamExt::try_collect::<Vec<_>>);
+    for snapshot in try_join_all(downloads).await.unwrap() {
         assert_eq!(snapshot.last().unwrap().remaining_bytes, 0);
     }
 }
@@ -263,37 +249,38 @@ async fn a_paused_snapshot_ends_if_the_source_holds_up_others_for_it() {
     assert_eq!(status_of(first).await.code(), Code::Unavailable);
 }
 
+fn lock_request(name: &'static str, lease: i64) -> LockRequest {
+    LockRequest {
+        name: name.into(),
+        lease,
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn open_calls_leave_streams_for_others() {
     const STREAMS: i64 = 8;
+
     let source =
         TestMember::start(&[CLUSTER, &format!("--max-concurrent-streams={STREAMS}")]).await;
     let pair = Pair::relay(source, |client| client).await;
-    let lock = |name: &'static str, lease| LockRequest {
-        name: name.into(),
-        lease,
-    };
     for lease in 1..=STREAMS + 1 {
         pair.source.grant(lease, 600).await;
     }
     LockClient::new(pair.source.channel())
-        .lock(lock("held", STREAMS + 1))
+        .lock(lock_request("held", STREAMS + 1))
         .await
         .unwrap();
+
     let attacker = pair.relay.channel();
     let mut calls = tokio::task::JoinSet::new();
     let mut open = Vec::new();
     for lease in 1..=STREAMS {
         let mut locks = LockClient::new(attacker.clone());
-        calls.spawn(async move { locks.lock(lock("held", lease)).await.map(drop) });
-        open.push(
-            call(
-                &attacker,
-                "/v3electionpb.Election/Observe",
-                framed(&LeaderRequest { name: "e".into() }),
-            )
-            .await,
-        );
+        calls.spawn(async move { locks.lock(lock_request("held", lease)).await.map(drop) });
+
+        let election = framed(&LeaderRequest { name: "e".into() });
+        open.push(call(&attacker, "/v3electionpb.Election/Observe", election).await);
+
         let mut leases = LeaseClient::new(attacker.clone());
         calls.spawn(async move {
             leases
@@ -305,6 +292,7 @@ async fn open_calls_leave_streams_for_others() {
                 .map(drop)
         });
     }
+
     // The clock is paused, so this ends when all calls have got as far as they can.
     sleep(Duration::from_millis(100)).await;
     others_are_served(&pair).await;
@@ -320,16 +308,9 @@ async fn open_calls_leave_streams_for_others() {
     .await
     .unwrap()
     .unwrap();
-    assert_eq!(
-        calls
-            .join_next()
-            .await
-            .unwrap()
-            .unwrap()
-            .unwrap_err()
-            .code(),
-        Code::Unavailable
-    );
+
+    let first_ended = calls.join_next().await.unwrap().unwrap();
+    assert_eq!(first_ended.unwrap_err().code(), Code::Unavailable);
 }
 
 #[tokio::test(start_paused = true)]
@@ -346,6 +327,7 @@ async fn a_faulty_call_leaves_the_connections_to_the_source_alone() {
     others_are_served(&pair).await;
     let attacker = pair.relay.channel();
     let accepted = pair.link.accepted();
+
     let renewal = framed(&LeaseKeepAliveRequest { id: 7 });
     // A message that is too large, one that is cut off, and one that is invalid.
     for faulty in [
@@ -360,14 +342,12 @@ async fn a_faulty_call_leaves_the_connections_to_the_source_alone() {
         )
         .await;
         let response = response.collect().await.unwrap();
-        assert!(
-            response
-                .trailers()
-                .and_then(Status::from_header_map)
-                .is_none_or(|status| status.code() != Code::Ok)
-        );
+        if let Some(status) = response.trailers().and_then(Status::from_header_map) {
+            assert_ne!(status.code(), Code::Ok);
+        }
         others_are_served(&pair).await;
     }
+
     let mut request = tonic::Request::new(put("k", "v"));
     request
         .metadata_mut()
@@ -376,6 +356,7 @@ async fn a_faulty_call_leaves_the_connections_to_the_source_alone() {
         pair.relay.kv().put(request).await.unwrap_err().code(),
         Code::InvalidArgument
     );
+
     assert_eq!(pair.link.accepted(), accepted);
 }
 
@@ -383,6 +364,7 @@ async fn a_faulty_call_leaves_the_connections_to_the_source_alone() {
 async fn watchers_that_lose_their_waiting_events_miss_nothing() {
     // Each of them counts with its buffer of 1 MiB, and the relay keeps 192 MiB.
     const WATCHERS: i64 = 250;
+
     let pair = Pair::start().await;
     for _ in 0..3 {
         pair.source.put("k", vec![0; 70_000]).await;
@@ -390,7 +372,9 @@ async fn watchers_that_lose_their_waiting_events_miss_nothing() {
     pair.caught_up().await;
     pair.copy.compact(pair.copy.revision()).await.unwrap();
     let mut watching = Watching::open(pair.relay.channel()).await;
-    (0..WATCHERS).for_each(|_| watching.create(from(2, everything())));
+    for _ in 0..WATCHERS {
+        watching.create(from(2, everything()));
+    }
     // The clock is paused, so this ends when all watchers have got as far as they can.
     sleep(Duration::from_millis(100)).await;
     others_are_served(&pair).await;

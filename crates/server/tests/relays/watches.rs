@@ -54,25 +54,36 @@ fn some_watcher(random: &mut SmallRng, newest: i64) -> WatchCreateRequest {
     from(random.random_range(1..newest + 3), options)
 }
 
+/// Creates a watcher, and reads until its confirmation, which events of other watchers may precede.
+async fn create_amid_events(watching: &mut Watching, request: WatchCreateRequest) {
+    let before = watching.ledger.watchers.len();
+    watching.create(request);
+    watching
+        .until(|ledger| ledger.watchers.len() > before)
+        .await;
+}
+
 /// Random writes, watchers and compactions of the copy. Every watcher must receive exactly the events of the source.
 #[tokio::test(start_paused = true)]
 async fn watchers_from_any_revision_receive_the_events_of_the_source() {
     let mut replayed = 0;
     let mut local = 0;
     let mut canceled = 0;
+
     for seed in 0..30 {
         let random = &mut SmallRng::seed_from_u64(seed);
         let pair = Pair::start().await;
         let mut writer = Writer::new(&pair.source);
         let mut watching = Watching::open(pair.relay.channel()).await;
+
         let mut newest = 1;
         for _ in 0..80 {
             match random.random_range(0..10) {
                 0..7 => newest = write(&mut writer, random).await,
                 7 => {
-                    let floor = pair.copy.revision();
-                    if floor > pair.copy.floor() {
-                        pair.copy.compact(floor).await.unwrap();
+                    let copied = pair.copy.revision();
+                    if copied > pair.copy.oldest_readable_revision() {
+                        pair.copy.compact(copied).await.unwrap();
                     }
                 }
                 8 if random.random_bool(0.3) => {
@@ -92,28 +103,28 @@ async fn watchers_from_any_revision_receive_the_events_of_the_source() {
                 }
                 _ => {
                     let request = some_watcher(random, newest);
-                    let is_replay = request.start_revision <= pair.copy.floor().get();
-                    *(if is_replay { &mut replayed } else { &mut local }) += 1;
-                    watching.create(request);
-                    let before = watching.ledger.watchers.len();
-                    watching
-                        .until(|ledger| ledger.watchers.len() > before)
-                        .await;
+                    let is_replay =
+                        request.start_revision <= pair.copy.oldest_readable_revision().get();
+                    if is_replay {
+                        replayed += 1;
+                    } else {
+                        local += 1;
+                    }
+                    create_amid_events(&mut watching, request).await;
                 }
             }
         }
+
         // Without a watcher, a progress request has no response.
-        let before = watching.ledger.watchers.len();
-        watching.create(from(1, everything()));
-        watching
-            .until(|ledger| ledger.watchers.len() > before)
-            .await;
-        // Reaches the start of every watcher.
+        create_amid_events(&mut watching, from(1, everything())).await;
+
+        // These writes reach the start revision of every watcher.
         for _ in 0..5 {
             newest = writer.put("a", "end").await;
         }
         pair.caught_up().await;
         assert!(watching.settle().await >= newest, "seed {seed}");
+
         let all = history(&pair.source, 1).await;
         for (id, seen) in watching
             .ledger
@@ -130,6 +141,7 @@ async fn watchers_from_any_revision_receive_the_events_of_the_source() {
         drop(watching);
         pair.stop().await;
     }
+
     assert!(
         replayed > 100 && local > 100 && canceled > 20,
         "{replayed} {local} {canceled}"
@@ -163,6 +175,7 @@ async fn a_large_revision_is_replayed_in_fragments() {
     let written = writer.txn(puts).await;
     pair.caught_up().await;
     pair.copy.compact(pair.copy.revision()).await.unwrap();
+
     let mut watching = Watching::open(pair.relay.channel()).await;
     let id = watching
         .watch(WatchCreateRequest {
@@ -175,6 +188,7 @@ async fn a_large_revision_is_replayed_in_fragments() {
         .until(|ledger| ledger.watchers[&id].events.len() == KEYS.len())
         .await;
     assert!(watching.ledger.fragments > 0);
+
     // The local service continues with the same watcher.
     let next = writer.put("a", "next").await;
     watching.until_revision(id, next).await;
@@ -190,27 +204,20 @@ async fn watchers_with_events_from_the_source_have_ordinary_ids() {
     let written = pair.source.put("a", "1").await;
     pair.caught_up().await;
     pair.copy.compact(pair.copy.revision()).await.unwrap();
+
     pair.link.set(Mode::Down);
     let mut watching = Watching::open(pair.relay.channel()).await;
     let chosen = WatchCreateRequest {
         watch_id: 7,
         ..from(1, key("a"))
     };
-    assert_eq!(
-        (
-            watching.watch(from(1, key("a"))).await,
-            watching.watch(chosen.clone()).await
-        ),
-        (0, 7)
-    );
+    assert_eq!(watching.watch(from(1, key("a"))).await, 0);
+    assert_eq!(watching.watch(chosen.clone()).await, 7);
+
     watching.create(chosen);
-    assert!(
-        watching
-            .response()
-            .await
-            .cancel_reason
-            .contains("duplicate watch ID")
-    );
+    let refusal = watching.response().await;
+    assert!(refusal.cancel_reason.contains("duplicate watch ID"));
+
     pair.link.heal();
     watching.settle().await;
     assert_eq!(
@@ -225,7 +232,8 @@ async fn a_slow_watcher_gets_events_from_the_source_after_the_copy_was_compacted
     let mut watching = Watching::open(pair.relay.channel()).await;
     let id = watching.watch(key("a")).await;
     let mut writer = Writer::new(&pair.source);
-    // More than the connection and the recent commits in memory hold.
+
+    // Write more than the connection and the recent commits in memory can hold.
     let mut written = Vec::new();
     while written.len() * 20_000
         < stentor_watch::engine::HubOptions::default().recent_bytes + (8 << 20)
@@ -234,9 +242,11 @@ async fn a_slow_watcher_gets_events_from_the_source_after_the_copy_was_compacted
     }
     pair.caught_up().await;
     pair.copy.compact(pair.copy.revision()).await.unwrap();
+
     let sent_before = metric(&pair.source, SENT_BYTES);
     watching.settle().await;
     assert!(metric(&pair.source, SENT_BYTES) > sent_before + (1 << 20));
+
     written.push(writer.put("a", "local again").await);
     watching.events(1).await;
     assert_eq!(watching.revisions(id), written);

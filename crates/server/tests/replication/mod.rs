@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::time::Duration;
-use stentor_state::Store;
+use stentor_state::StateStore;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -16,19 +16,16 @@ use stentor_node::{Damage, Halt, Received, StartError, Storage};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp,
-    TxnRequest,
-};
+use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, DeleteRangeRequest, TxnRequest};
 use stentor_proto::log_entry::LogEntryError;
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::storagepb::{Identity, MemberRecord};
-use stentor_raft::log::{self, Durability, Entry, EntryKind, HardState, Log, ReadOnlyLog};
+use stentor_raft::log::{self, Durability, EntryKind, HardState, Log, RaftLogEntry, ReadOnlyLog};
 use stentor_server::config::Config;
 use stentor_server::member::Member;
 use tokio::time::Instant;
 
-use crate::harness::{Setup, TestMember, put, refused, until};
+use crate::harness::{Setup, TestMember, compact_at, put, put_with_lease, refused, txn_of, until};
 
 fn start(storage: Storage) -> Result<Member, StartError> {
     Member::new(
@@ -63,26 +60,20 @@ async fn a_lost_store_is_rebuilt_from_the_log() {
         prev_kv: false,
     };
     server.kv().delete_range(range).await.unwrap();
+
     server.grant(7, 100).await;
     server
         .kv()
-        .put(PutRequest {
-            lease: 7,
-            ..put("leased", "v")
-        })
+        .put(put_with_lease("leased", "v", 7))
         .await
         .unwrap();
-    let action = AlarmAction::Activate.into();
-    let alarm = AlarmType::Corrupt.into();
-    server
-        .maintenance()
-        .alarm(AlarmRequest {
-            action,
-            member_id: 3,
-            alarm,
-        })
-        .await
-        .unwrap();
+    let alarm = AlarmRequest {
+        action: AlarmAction::Activate.into(),
+        member_id: 3,
+        alarm: AlarmType::Corrupt.into(),
+    };
+    server.maintenance().alarm(alarm).await.unwrap();
+
     let before = server.node.view();
     let hash = hash_of(&server);
     let applied = before.applied();
@@ -191,8 +182,9 @@ async fn a_log_that_does_not_belong_to_the_store_is_refused() {
     let server = TestMember::start(&[]).await;
     server.put("k", "1").await;
     let log = server.disks().log.clone();
+
     let restored = Disks::new();
-    let store = Store::open(
+    let store = StateStore::open(
         MemoryEngine::open(&restored.engine()).unwrap(),
         Options::default(),
     )
@@ -200,9 +192,11 @@ async fn a_log_that_does_not_belong_to_the_store_is_refused() {
     let applied = server.node.view().applied();
     store.apply(&[], applied).unwrap();
     drop(store);
+
     server.put("k", "2").await;
     server.stop().await;
     restored.engine().write_back();
+
     let error = refusal(&Disks::of(restored.engine(), log));
     assert!(
         matches!(error, StartError::Damaged(Damage::ForeignLog)),
@@ -213,8 +207,10 @@ async fn a_log_that_does_not_belong_to_the_store_is_refused() {
 /// The log may extend from the position of the store to later entries.
 #[tokio::test(start_paused = true)]
 async fn the_log_of_another_member_is_refused() {
-    let (server, other) = (TestMember::start(&[]).await, TestMember::start(&[]).await);
-    let (disks, log) = (server.disks().clone(), other.disks().log.clone());
+    let server = TestMember::start(&[]).await;
+    let other = TestMember::start(&[]).await;
+    let disks = server.disks().clone();
+    let log = other.disks().log.clone();
     for server in [server, other] {
         server.put("k", "v").await;
         server.stop().await;
@@ -252,6 +248,17 @@ impl Received for Several {
     fn tidy(&self) {}
 }
 
+/// Returns a disk with a store that has applied the log up to this index.
+fn received_store(members: &[MemberRecord], identity: &Identity, index: u64) -> memory::Disk {
+    let disk = memory::Disk::new();
+    let store = StateStore::open(MemoryEngine::open(&disk).unwrap(), Options::default()).unwrap();
+    store.set_members(members).unwrap();
+    store.set_identity(identity).unwrap();
+    store.apply(&[], LogPosition { term: 2, index }).unwrap();
+    disk.write_back();
+    disk
+}
+
 /// The member has ended after the log was reset to a received store, and before this store became the current one.
 #[tokio::test(start_paused = true)]
 async fn the_received_store_that_matches_the_log_is_used() {
@@ -261,15 +268,7 @@ async fn the_received_store_that_matches_the_log_is_used() {
     let members: Vec<_> = server.node.view().members().iter().cloned().collect();
     server.stop().await;
     disks.engine().write_back();
-    let received = |index| {
-        let disk = memory::Disk::new();
-        let store = Store::open(MemoryEngine::open(&disk).unwrap(), Options::default()).unwrap();
-        store.set_members(&members).unwrap();
-        store.set_identity(&identity).unwrap();
-        store.apply(&[], LogPosition { term: 2, index }).unwrap();
-        disk.write_back();
-        disk
-    };
+
     let mut log = Log::open(Arc::new(disks.log.clone()), Default::default())
         .unwrap()
         .unwrap();
@@ -286,11 +285,9 @@ async fn the_received_store_that_matches_the_log_is_used() {
     )
     .unwrap();
     drop(log);
-    let several = Several(Mutex::new(vec![
-        received(300),
-        received(1_000),
-        received(500),
-    ]));
+
+    let stores = [300, 1_000, 500].map(|index| received_store(&members, &identity, index));
+    let several = Several(Mutex::new(stores.into()));
     let server = start(Storage {
         received: Arc::new(several),
         ..disks.storage().unwrap()
@@ -303,32 +300,26 @@ async fn the_received_store_that_matches_the_log_is_used() {
     );
 }
 
+/// Returns a transaction with a put inside this number of nested transactions.
+fn nested(levels: usize) -> TxnRequest {
+    let mut txn = txn_of(Request::RequestPut(put("k", "v")));
+    for _ in 0..levels {
+        txn = txn_of(Request::RequestTxn(txn));
+    }
+    txn
+}
+
 /// Checks that members can decode any accepted request from the log, also after a restart.
 #[tokio::test(start_paused = true)]
 async fn the_most_deeply_nested_transaction_is_applied_from_the_log() {
     let server = TestMember::start(&[]).await;
-    let around = |request| {
-        let success = vec![RequestOp {
-            request: Some(request),
-        }];
-        Request::RequestTxn(TxnRequest {
-            success,
-            ..TxnRequest::default()
-        })
-    };
-    let nested = |levels| {
-        let Request::RequestTxn(txn) =
-            (0..=levels).fold(Request::RequestPut(put("k", "v")), |r, _| around(r))
-        else {
-            panic!("no transaction");
-        };
-        txn
-    };
+
     refused(
         server.kv().txn(nested(MAX_NESTED_TXNS + 1)).await,
         EtcdError::TooManyOps,
     );
     server.kv().txn(nested(MAX_NESTED_TXNS)).await.unwrap();
+
     let server = server.crash().await;
     assert_eq!(server.list("k").await.kvs.len(), 1);
 }
@@ -337,7 +328,7 @@ async fn the_most_deeply_nested_transaction_is_applied_from_the_log() {
 #[tokio::test(start_paused = true)]
 async fn a_store_without_a_log_gets_one() {
     let disks = Disks::new();
-    let store = Store::open(
+    let store = StateStore::open(
         MemoryEngine::open(&disks.engine()).unwrap(),
         Options::default(),
     )
@@ -355,6 +346,7 @@ async fn a_store_without_a_log_gets_one() {
             ..Identity::default()
         })
         .unwrap();
+
     for n in 0..10 {
         store.execute(Op::Put(put(&format!("{n}"), "v"))).unwrap();
     }
@@ -377,6 +369,7 @@ async fn a_store_without_a_log_gets_one() {
         position.index + 1,
         "the election's entry"
     );
+
     server.put("more", "v").await;
     let server = server.crash().await;
     assert_eq!(
@@ -393,6 +386,7 @@ async fn unreadable_log_entries_are_never_skipped() {
     let disks = server.disks().clone();
     server.stop().await;
     disks.engine().write_back();
+
     let mut log = Log::open(Arc::new(disks.log.clone()), Default::default())
         .unwrap()
         .unwrap();
@@ -402,7 +396,7 @@ async fn unreadable_log_entries_are_never_skipped() {
         ..last
     };
     let data = Bytes::from_static(&[9, 1, 2, 3]);
-    let entry = Entry {
+    let entry = RaftLogEntry {
         position,
         kind: EntryKind::Normal,
         context: Bytes::new(),
@@ -410,6 +404,7 @@ async fn unreadable_log_entries_are_never_skipped() {
     };
     log.append(None, &[entry], Durability::Synced).unwrap();
     drop(log);
+
     for _ in 0..2 {
         let error = refusal(&disks);
         assert!(
@@ -433,6 +428,7 @@ async fn log_after_writes(flags: &[&str]) -> FaultyDisk {
     ]
     .concat();
     let server = TestMember::start(&flags).await;
+
     let begun = Instant::now();
     let mut kv = server.kv();
     for n in 0..WRITES {
@@ -444,6 +440,7 @@ async fn log_after_writes(flags: &[&str]) -> FaultyDisk {
         "it waits for a timer: {:?}",
         begun.elapsed()
     );
+
     let log = server.log().copy();
     let server = server.crash().await;
     assert_eq!(server.revision(), 1 + WRITES as i64);
@@ -468,7 +465,7 @@ async fn a_log_in_memory_does_not_keep_a_second_copy_of_the_data() {
     until(|| file_bytes(server.log()) < 8 << 20).await;
 }
 
-fn file_bytes(log: &dyn log::Disk) -> u64 {
+fn file_bytes(log: &dyn log::LogDisk) -> u64 {
     log.list()
         .unwrap()
         .iter()
@@ -479,25 +476,24 @@ fn file_bytes(log: &dyn log::Disk) -> u64 {
 #[tokio::test(start_paused = true)]
 async fn the_log_shrinks_with_the_store_even_if_nothing_more_is_written() {
     let mut setup = Setup::new(&[]);
-    // Makes the segments small.
+    // A member in memory has small log segments.
     setup.config.node.is_in_memory = true;
     let server = setup.start().await;
     for _ in 0..20 {
         server.put("k", vec![b'v'; 1 << 20]).await;
     }
+
     // The reader delays the compaction until after the last flush.
     let reader = server.node.view();
     server
         .kv()
-        .compact(CompactionRequest {
-            revision: server.revision(),
-            physical: false,
-        })
+        .compact(compact_at(server.revision()))
         .await
         .unwrap();
     until(|| server.node.store().persisted_position().unwrap() == server.node.view().applied())
         .await;
     assert!(file_bytes(server.log()) > 20 << 20);
+
     drop(reader);
     until(|| file_bytes(server.log()) < 8 << 20).await;
 }

@@ -95,35 +95,38 @@ async fn slow_lists_stay_within_the_memory_budget() {
     const CLIENTS: usize = 30;
     for path in [RANGE, RANGE_STREAM] {
         let server = filled(1000).await;
+
         let listing = Cell::new(true);
         let lists = async {
             let taken = join_all((0..CLIENTS).map(|_| list_slowly(&server, path))).await;
             listing.set(false);
             taken
         };
+
         let writes = async {
             let mut kv = server.kv();
             let mut puts = 0;
-            let mut most = 0;
+            let mut most_in_flight = 0;
             while listing.get() {
                 let sent = Instant::now();
                 kv.put(put("other", "v")).await.unwrap();
                 // Paused time doesn't advance while tasks are runnable, so the put waited for nothing.
                 assert_eq!(sent.elapsed(), Duration::ZERO);
-                most = in_flight(&server).max(most);
+                most_in_flight = in_flight(&server).max(most_in_flight);
                 puts += 1;
                 sleep(Duration::from_millis(quick_or_full(10, 1))).await;
             }
-            (puts, most)
+            (puts, most_in_flight)
         };
-        let (taken, (puts, most)) = tokio::join!(lists, writes);
+
+        let (taken, (puts, most_in_flight)) = tokio::join!(lists, writes);
         assert!(
             taken.iter().all(|bytes| *bytes > 1000 * 1024),
             "{path}: {taken:?}"
         );
         assert!(
-            most <= BUDGET + CLIENTS as u64 * (32 << 10) && most > BUDGET / 2,
-            "{path}: {most} bytes in flight"
+            most_in_flight <= BUDGET + CLIENTS as u64 * (32 << 10) && most_in_flight > BUDGET / 2,
+            "{path}: {most_in_flight} bytes in flight"
         );
         assert!(puts > 100, "{path}: {puts} puts");
         assert_eq!(in_flight(&server), 0);
@@ -156,6 +159,7 @@ fn txn(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
 async fn a_response_counts_with_its_real_size_until_its_client_leaves() {
     let server = filled(1000).await;
     server.put("large", vec![b'v'; 100_000]).await;
+
     let gets = vec![Request::RequestRange(get("large")); 10];
     let sorted = RangeRequest {
         sort_order: 2,
@@ -163,6 +167,7 @@ async fn a_response_counts_with_its_real_size_until_its_client_leaves() {
         ..prefixed("k")
     };
     let write = Request::RequestPut(put("other", ""));
+
     for request in [
         txn([Request::RequestRange(sorted)]),
         txn(gets.clone()),
@@ -201,6 +206,7 @@ async fn a_write_returns_previous_pairs_that_exceed_the_memory() {
     fill(&server, "k/b", 50, 100_000).await;
     let mut kv = server.kv().max_decoding_message_size(usize::MAX);
     let expected = kv.range(prefixed("k")).await.unwrap().into_inner().kvs;
+
     let delete = DeleteRangeRequest {
         key: "k".into(),
         range_end: "l".into(),
@@ -211,6 +217,7 @@ async fn a_write_returns_previous_pairs_that_exceed_the_memory() {
         .await
         .unwrap()
         .into_inner();
+
     let Some(Response::ResponseDeleteRange(deleted)) = response.responses.remove(0).response else {
         panic!()
     };
@@ -220,36 +227,27 @@ async fn a_write_returns_previous_pairs_that_exceed_the_memory() {
 #[tokio::test(start_paused = true)]
 async fn no_list_waits_for_slow_readers() {
     let server = filled(3000).await;
+
     let mut slow = Vec::new();
     for limit in [0, 1900, 900, 400, 200, 0] {
-        slow.push(
-            stalled(
-                &server,
-                RANGE,
-                &RangeRequest {
-                    limit,
-                    ..prefixed("k")
-                },
-            )
-            .await,
-        );
+        let list = RangeRequest {
+            limit,
+            ..prefixed("k")
+        };
+        slow.push(stalled(&server, RANGE, &list).await);
     }
-    slow.push(
-        stalled(
-            &server,
-            TXN,
-            &txn(vec![Request::RequestRange(prefixed("k")); 10]),
-        )
-        .await,
-    );
+    let lists = txn(vec![Request::RequestRange(prefixed("k")); 10]);
+    slow.push(stalled(&server, TXN, &lists).await);
     assert!(
         (BUDGET / 2..BUDGET).contains(&in_flight(&server)),
         "{}",
         in_flight(&server)
     );
+
     let begun = Instant::now();
     assert_eq!(server.list("k").await.kvs.len(), 3000);
     assert_eq!(begun.elapsed(), Duration::ZERO);
+
     for mut call in slow {
         assert_eq!(call.finish().await, ok());
     }
@@ -308,41 +306,52 @@ async fn large_requests_are_checked_before_they_are_decoded() {
         kv.txn(nested(64)).await.unwrap().get_ref().responses.len(),
         64
     );
+
     let huge = kv
         .txn(txn(vec![Request::RequestTxn(nested(32)); 32]))
         .await
         .unwrap_err();
     assert!(huge.message().contains("too many parts"), "{huge:?}");
+
     // After decoding, the empty key would be noticed first.
     let invalid = txn([
         Request::RequestRange(get("")),
         Request::RequestTxn(nested(100)),
     ]);
     refused(kv.txn(invalid.clone()).await, EtcdError::TooManyOps);
+
     crate::harness::auth::set_up(server.channel()).await;
     refused(kv.txn(invalid).await, EtcdError::UserEmpty);
+}
+
+/// Returns the bytes that a part of the server uses, according to the metrics.
+async fn memory_of(server: &TestMember, name: &str) -> usize {
+    let prefix = format!("stentor_memory_bytes{{part=\"{name}\"}} ");
+    server
+        .http("/metrics")
+        .await
+        .lines()
+        .find_map(|line| line.strip_prefix(&prefix)?.parse().ok())
+        .unwrap()
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_metric_shows_caches_fill_and_return_their_memory() {
     let server = filled(500).await;
-    let part = async |name: &str| -> usize {
-        let prefix = format!("stentor_memory_bytes{{part=\"{name}\"}} ");
-        server
-            .http("/metrics")
-            .await
-            .lines()
-            .find_map(|line| line.strip_prefix(&prefix)?.parse().ok())
-            .unwrap()
-    };
+
     server.list("k").await;
-    assert!(part("cache").await < 30_000);
+    assert!(memory_of(&server, "cache").await < 30_000);
     server.list("k").await;
-    assert!(part("cache").await > 400_000 && part("events").await > 400_000);
+    assert!(
+        memory_of(&server, "cache").await > 400_000 && memory_of(&server, "events").await > 400_000
+    );
+
     server.put("last", "").await;
     sleep(Duration::from_secs(241)).await;
     assert!(
-        part("cache").await == 0 && part("events").await < 10_000 && part("index").await > 500 * 32
+        memory_of(&server, "cache").await == 0
+            && memory_of(&server, "events").await < 10_000
+            && memory_of(&server, "index").await > 500 * 32
     );
 }
 

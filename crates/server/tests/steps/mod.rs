@@ -123,7 +123,7 @@ async fn an_outage_of_the_journal_shows_as_database() {
     let cluster = TestCluster::start_on_journal(&database, 1, &[]).await;
     let warnings = Warnings::collect();
 
-    database.set_outage(Some(stentor_journal::ErrorKind::Unreachable));
+    database.set_outage(Some(stentor_journal::DatabaseErrorKind::Unreachable));
     timeout(DELAY, cluster.put(1, "k", "v")).await.unwrap_err();
     assert_eq!(warnings.next().await["steps"], "database=400ms");
 }

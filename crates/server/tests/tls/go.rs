@@ -73,90 +73,84 @@ async fn a_directly_trusted_certificate_is_limited_to_its_purpose() {
     assert_refused_there(server.connect(&server).await, "extended key usage");
 }
 
+/// A change to the certificate of an authority.
+type Adaptation = fn(&mut CertificateParams);
+
+fn unchanged(_: &mut CertificateParams) {}
+
+fn sign_only_revocation_lists(ca: &mut CertificateParams) {
+    ca.key_usages = vec![KeyUsagePurpose::CrlSign];
+}
+
+fn add_unknown_critical_extension(ca: &mut CertificateParams) {
+    ca.custom_extensions
+        .push(CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]));
+    ca.custom_extensions[0].set_criticality(true);
+}
+
+/// Returns a member whose certificate comes from a new intermediate authority. The scene trusts its new root.
+fn member_with_issuers(scene: &Scene, of_root: Adaptation, of_intermediate: Adaptation) -> Member {
+    let root = Authority::adapted(None, of_root);
+    let intermediate = Authority::adapted(Some(&root), of_intermediate);
+    scene.write("ca.crt", format!("{}{}", root.pem, scene.authority.pem));
+
+    let mut identity = intermediate.sign("tested", &["a", HERE]);
+    identity.certificate += &intermediate.pem;
+    Member::load(&scene.flags(&identity, "tested", &[])).unwrap()
+}
+
+/// Checks that a member with such issuers is refused, both as a client and as a server.
+async fn assert_issuers_are_refused(of_root: Adaptation, of_intermediate: Adaptation, why: &str) {
+    let scene = Scene::new();
+    let tested = member_with_issuers(&scene, of_root, of_intermediate);
+    let sound = scene.member("sound", &[]);
+
+    assert_refused_there(tested.connect(&sound).await, why);
+    assert_refused_here(sound.connect(&tested).await, why);
+}
+
 #[tokio::test]
 async fn every_issuer_must_be_entitled_to_sign() {
-    let check = async |of_root: fn(&mut CertificateParams),
-                       of_intermediate: fn(&mut CertificateParams),
-                       why: Option<&str>| {
-        let scene = Scene::new();
-        let root = Authority::adapted(None, of_root);
-        let intermediate = Authority::adapted(Some(&root), of_intermediate);
-        scene.write("ca.crt", format!("{}{}", root.pem, scene.authority.pem));
-        let mut identity = intermediate.sign("tested", &["a", HERE]);
-        identity.certificate += &intermediate.pem;
-        let tested = Member::load(&scene.flags(&identity, "tested", &[])).unwrap();
-        let sound = scene.member("sound", &[]);
-        let Some(why) = why else {
-            return assert_eq!(tested.connect(&tested).await, (Ok(()), Ok(())));
-        };
-        assert_refused_there(tested.connect(&sound).await, why);
-        assert_refused_here(sound.connect(&tested).await, why);
-    };
-    check(
+    let scene = Scene::new();
+    let tested = member_with_issuers(
+        &scene,
         |ca| ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(1)),
-        |_| {},
-        None,
-    )
-    .await;
-    check(
-        |ca| ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)),
-        |_| {},
-        Some("fewer intermediate"),
-    )
-    .await;
-    check(
-        |ca| ca.not_after = date_time_ymd(2001, 1, 1),
-        |_| {},
-        Some("has expired"),
-    )
-    .await;
-    check(
-        |ca| ca.not_before = date_time_ymd(2200, 1, 1),
-        |_| {},
-        Some("not valid yet"),
-    )
-    .await;
-    check(|ca| ca.is_ca = IsCa::NoCa, |_| {}, Some("may not sign")).await;
-    check(
-        |ca| ca.is_ca = IsCa::ExplicitNoCa,
-        |_| {},
-        Some("may not sign"),
-    )
-    .await;
-    check(
-        |ca| ca.key_usages = vec![KeyUsagePurpose::CrlSign],
-        |_| {},
-        Some("may not sign"),
-    )
-    .await;
-    check(
-        |_| {},
-        |ca| ca.key_usages = vec![KeyUsagePurpose::CrlSign],
-        Some("may not sign"),
-    )
-    .await;
-    check(
-        |ca| ca.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning],
-        |_| {},
-        Some("key usage"),
-    )
-    .await;
-    let add_extension = |ca: &mut CertificateParams| {
-        ca.custom_extensions
-            .push(CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]));
-        ca.custom_extensions[0].set_criticality(true);
-    };
-    check(add_extension, |_| {}, Some("critical extension")).await;
+        unchanged,
+    );
+    assert_eq!(tested.connect(&tested).await, (Ok(()), Ok(())));
+
+    let faulty_roots: [(Adaptation, &str); 8] = [
+        (
+            |ca| ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)),
+            "fewer intermediate",
+        ),
+        (|ca| ca.not_after = date_time_ymd(2001, 1, 1), "has expired"),
+        (
+            |ca| ca.not_before = date_time_ymd(2200, 1, 1),
+            "not valid yet",
+        ),
+        (|ca| ca.is_ca = IsCa::NoCa, "may not sign"),
+        (|ca| ca.is_ca = IsCa::ExplicitNoCa, "may not sign"),
+        (sign_only_revocation_lists, "may not sign"),
+        (
+            |ca| ca.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning],
+            "key usage",
+        ),
+        (add_unknown_critical_extension, "critical extension"),
+    ];
+    for (of_root, why) in faulty_roots {
+        assert_issuers_are_refused(of_root, unchanged, why).await;
+    }
+
+    assert_issuers_are_refused(unchanged, sign_only_revocation_lists, "may not sign").await;
 }
 
 #[tokio::test]
 async fn keys_on_every_curve_of_go_are_accepted() {
     for algorithm in [&PKCS_ECDSA_P384_SHA384, &PKCS_ECDSA_P521_SHA512] {
         let scene = Scene::with(Authority::with(algorithm));
-        let (first, second) = (
-            scene.member("m1", &[]),
-            scene.member("m2", &["--tls-max-version=TLS1.2"]),
-        );
+        let first = scene.member("m1", &[]);
+        let second = scene.member("m2", &["--tls-max-version=TLS1.2"]);
         assert_eq!(first.connect(&second).await, (Ok(()), Ok(())));
         assert_eq!(first.connect(&first).await, (Ok(()), Ok(())));
     }
@@ -165,6 +159,7 @@ async fn keys_on_every_curve_of_go_are_accepted() {
 #[tokio::test]
 async fn version_1_certificates_are_refused_with_a_reason() {
     const REASON: &str = "X.509 version 1";
+
     let scene = Scene::new();
     let identity = scene.authority.sign("m", &["a"]);
     scene.write("old.crt", VERSION_1);

@@ -22,36 +22,30 @@ async fn invalid_tls_files_are_named() {
         "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",
     );
     scene.write("half", "-----BEGIN CERTIFICATE-----\nAAAA\n");
-    let path = |name: &str| scene.path(name);
-    for (replaced, by, says) in [
-        ("peer-cert-file", path("none"), "can't read"),
-        ("peer-key-file", path("none"), "can't read"),
-        ("peer-trusted-ca-file", path("none"), "can't read"),
-        ("peer-crl-file", path("none"), "can't read"),
-        ("peer-cert-file", path("empty"), "no certificate"),
-        ("peer-cert-file", path("half"), "can't be used"),
-        ("peer-cert-file", path("garbage"), "can't be used"),
-        ("peer-key-file", path("empty"), "can't be used"),
-        ("peer-key-file", other.key.clone(), "it is not the key of"),
-        ("peer-trusted-ca-file", path("empty"), "no certificate"),
-        ("peer-trusted-ca-file", path("garbage"), "can't be used"),
-        (
-            "peer-crl-file",
-            path("empty"),
-            "no list of revoked certificates",
-        ),
-        (
-            "peer-crl-file",
-            path("garbage"),
-            "no list of revoked certificates",
-        ),
+
+    let [none, empty, half, garbage] =
+        ["none", "empty", "half", "garbage"].map(|name| scene.path(name));
+    for (replaced, by, expected) in [
+        ("peer-cert-file", &none, "can't read"),
+        ("peer-key-file", &none, "can't read"),
+        ("peer-trusted-ca-file", &none, "can't read"),
+        ("peer-crl-file", &none, "can't read"),
+        ("peer-cert-file", &empty, "no certificate"),
+        ("peer-cert-file", &half, "can't be used"),
+        ("peer-cert-file", &garbage, "can't be used"),
+        ("peer-key-file", &empty, "can't be used"),
+        ("peer-key-file", &other.key, "it is not the key of"),
+        ("peer-trusted-ca-file", &empty, "no certificate"),
+        ("peer-trusted-ca-file", &garbage, "can't be used"),
+        ("peer-crl-file", &empty, "no list of revoked certificates"),
+        ("peer-crl-file", &garbage, "no list of revoked certificates"),
     ] {
         // If a flag is given twice, the last value counts.
-        let says_what = error(&scene.flags(&identity, "m", &[&flag(replaced, &by)]));
-        assert!(says_what.contains(says), "{replaced}: {says_what}");
+        let message = error(&scene.flags(&identity, "m", &[&flag(replaced, by)]));
+        assert!(message.contains(expected), "{replaced}: {message}");
         assert!(
-            says_what.contains(by.to_str().unwrap()) || by == path("garbage"),
-            "{replaced}: {says_what}"
+            message.contains(by.to_str().unwrap()) || by == &garbage,
+            "{replaced}: {message}"
         );
     }
 }
@@ -60,14 +54,10 @@ async fn invalid_tls_files_are_named() {
 async fn client_certificates_of_the_member_are_validated() {
     let scene = Scene::new();
     let identity = scene.authority.sign("m", &["a"]);
-    let (one, two) = (
-        scene.authority.sign("1", &["a"]),
-        scene.authority.sign("2", &["a"]),
-    );
-    let (one, two) = (
-        one.write(scene.folder.path(), "1"),
-        two.write(scene.folder.path(), "2"),
-    );
+    let one = scene.authority.sign("1", &["a"]);
+    let two = scene.authority.sign("2", &["a"]);
+    let one = one.write(scene.folder.path(), "1");
+    let two = two.write(scene.folder.path(), "2");
     let pair = [
         flag("peer-client-cert-file", &one.certificate),
         flag("peer-client-key-file", &two.key),
@@ -91,10 +81,8 @@ async fn members_need_an_authority_and_valid_hosts() {
 async fn outgoing_connections_can_use_another_certificate() {
     let scene = Scene::new();
     let strict = scene.member("strict", &["--peer-cert-allowed-cn=caller"]);
-    let (server, caller) = (
-        scene.authority.sign("server", &["a", HERE]),
-        scene.authority.sign("caller", &[HERE]),
-    );
+    let server = scene.authority.sign("server", &["a", HERE]);
+    let caller = scene.authority.sign("caller", &[HERE]);
     let caller = caller.write(scene.folder.path(), "caller");
     let pair = [
         flag("peer-client-cert-file", &caller.certificate),

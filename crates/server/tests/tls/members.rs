@@ -5,10 +5,8 @@ use super::*;
 #[tokio::test]
 async fn members_of_one_authority_trust_each_other() {
     let scene = Scene::new();
-    let (first, second) = (
-        scene.member("m1", &["--peer-client-cert-auth"]),
-        scene.member("m2", &[]),
-    );
+    let first = scene.member("m1", &["--peer-client-cert-auth"]);
+    let second = scene.member("m2", &[]);
     assert_eq!(first.connect(&second).await, (Ok(()), Ok(())));
     assert_eq!(
         second.connect_as(&first, HERE, HERE).await,
@@ -18,8 +16,10 @@ async fn members_of_one_authority_trust_each_other() {
 
 #[tokio::test]
 async fn a_certificate_of_another_authority_is_refused_both_ways() {
-    let (scene, other) = (Scene::new(), Scene::new());
-    let (member, stranger) = (scene.member("m", &[]), other.member("m", &[]));
+    let scene = Scene::new();
+    let other = Scene::new();
+    let member = scene.member("m", &[]);
+    let stranger = other.member("m", &[]);
     // The client rejects the server first, so the server doesn't see the client's certificate.
     assert_refused_here(
         stranger.connect(&member).await,
@@ -54,7 +54,9 @@ async fn connections_without_a_certificate_are_refused() {
 #[tokio::test]
 async fn certificates_must_match_the_host_name() {
     let scene = Scene::new();
-    let (first, second) = (scene.member("m1", &[]), scene.member("m2", &[]));
+    let first = scene.member("m1", &[]);
+    let second = scene.member("m2", &[]);
+
     assert_refused_here(
         first.connect_as(&second, "b", HERE).await,
         "not valid for name",
@@ -77,7 +79,8 @@ async fn certificates_must_match_the_host_name() {
 async fn allowed_common_names_are_enforced() {
     let scene = Scene::new();
     let strict = scene.member("m1", &["--peer-cert-allowed-cn=m1,m2"]);
-    let (second, third) = (scene.member("m2", &[]), scene.member("m3", &[]));
+    let second = scene.member("m2", &[]);
+    let third = scene.member("m3", &[]);
     assert_eq!(second.connect(&strict).await, (Ok(()), Ok(())));
     assert_eq!(strict.connect(&second).await, (Ok(()), Ok(())));
     assert_refused_there(
@@ -90,20 +93,25 @@ async fn allowed_common_names_are_enforced() {
     );
 }
 
+fn member_named(scene: &Scene, names: [&str; 2]) -> Member {
+    let identity = scene.authority.sign_with_names(&names, &["a", HERE]);
+    Member::load(&scene.flags(&identity, names[0], &[])).unwrap()
+}
+
 #[tokio::test]
 async fn the_last_of_several_common_names_counts() {
     let scene = Scene::new();
     let strict = scene.member("m1", &["--peer-cert-allowed-cn=m1,root"]);
-    let named = |names: [&str; 2]| {
-        let identity = scene.authority.sign_with_names(&names, &["a", HERE]);
-        Member::load(&scene.flags(&identity, names[0], &[])).unwrap()
-    };
     assert_refused_there(
-        named(["root", "alice"]).connect(&strict).await,
+        member_named(&scene, ["root", "alice"])
+            .connect(&strict)
+            .await,
         "the common name \"alice\" is not allowed",
     );
     assert_eq!(
-        named(["alice", "root"]).connect(&strict).await,
+        member_named(&scene, ["alice", "root"])
+            .connect(&strict)
+            .await,
         (Ok(()), Ok(()))
     );
 }
@@ -116,10 +124,6 @@ async fn allowed_host_names_are_enforced() {
         &["--peer-cert-allowed-hostname=x.good.example,10.0.0.7"],
     );
     let skip = ["--peer-skip-client-san-verification"];
-    let good = |hosts: &[&str], name: &str| {
-        let identity = scene.authority.sign("m", hosts);
-        Member::load(&scene.flags(&identity, name, &skip)).unwrap()
-    };
     let strict_anywhere = scene.member(
         "m1",
         &[
@@ -127,16 +131,20 @@ async fn allowed_host_names_are_enforced() {
             skip[0],
         ],
     );
+
     for (hosts, name) in [
         (&["*.good.example", "a"][..], "wild"),
         (&["10.0.0.7", "a"], "address"),
     ] {
+        let identity = scene.authority.sign("m", hosts);
+        let allowed = Member::load(&scene.flags(&identity, name, &skip)).unwrap();
         assert_eq!(
-            good(hosts, name).connect(&strict_anywhere).await,
+            allowed.connect(&strict_anywhere).await,
             (Ok(()), Ok(())),
             "{name}"
         );
     }
+
     assert_refused_there(
         scene.member("m2", &[]).connect(&strict).await,
         "none of its host names",
@@ -151,15 +159,11 @@ async fn allowed_host_names_are_enforced() {
 #[tokio::test]
 async fn revoked_certificates_are_refused_both_ways() {
     let scene = Scene::new();
-    let (good, bad) = (
-        scene.authority.sign("good", &["a", HERE]),
-        scene.authority.sign("bad", &["a", HERE]),
-    );
+    let good = scene.authority.sign("good", &["a", HERE]);
+    let bad = scene.authority.sign("bad", &["a", HERE]);
     let (pem, der) = scene.authority.revoke(&[&bad]);
-    let (good, bad) = (
-        Member::load(&scene.flags(&good, "good", &[])).unwrap(),
-        Member::load(&scene.flags(&bad, "bad", &[])).unwrap(),
-    );
+    let good = Member::load(&scene.flags(&good, "good", &[])).unwrap();
+    let bad = Member::load(&scene.flags(&bad, "bad", &[])).unwrap();
     for (name, list) in [("crl.pem", pem.into_bytes()), ("crl.der", der)] {
         scene.write(name, list);
         let wary = scene.member("wary", &[&flag("peer-crl-file", &scene.path(name))]);
@@ -175,6 +179,7 @@ async fn peer_addresses_must_match_their_certificate() {
     let scene = Scene::new();
     let member = scene.member("m", &[]);
     let tolerant = scene.member("tolerant", &["--peer-skip-client-san-verification"]);
+
     for (hosts, from, fits) in [
         (&["a", "10.0.0.7"][..], "10.0.0.7", true),
         (&["a", "10.0.0.7"], "::ffff:10.0.0.7", true),
@@ -186,6 +191,7 @@ async fn peer_addresses_must_match_their_certificate() {
     ] {
         let identity = scene.authority.sign("m", hosts);
         let other = Member::load(&scene.flags(&identity, "other", &[])).unwrap();
+
         let ends = other.connect_as(&member, "a", from).await;
         if fits {
             assert_eq!(ends, (Ok(()), Ok(())), "{hosts:?} from {from}");
@@ -200,17 +206,19 @@ async fn peer_addresses_must_match_their_certificate() {
     }
 }
 
+fn member_with_auto_tls(scene: &Scene, name: &str) -> Member {
+    let flags = [
+        flag("data-dir", &scene.path(name)),
+        "--peer-auto-tls".to_owned(),
+    ];
+    Member::load(&flags).unwrap()
+}
+
 #[tokio::test]
 async fn generated_certificates_are_not_verified() {
     let scene = Scene::new();
-    let own = |name: &str| {
-        let flags = [
-            flag("data-dir", &scene.path(name)),
-            "--peer-auto-tls".to_owned(),
-        ];
-        Member::load(&flags).unwrap()
-    };
-    let (first, second) = (own("d1"), own("d2"));
+    let first = member_with_auto_tls(&scene, "d1");
+    let second = member_with_auto_tls(&scene, "d2");
     assert_eq!(first.connect(&second).await, (Ok(()), Ok(())));
     assert!(scene.path("d1/fixtures/peer/key.pem").is_file());
     // A member with a certificate authority refuses generated certificates.
@@ -220,23 +228,31 @@ async fn generated_certificates_are_not_verified() {
     );
 }
 
+/// Returns a member that offers only these cipher suites of TLS 1.2.
+fn member_with_suites(scene: &Scene, name: &str, suites: &str) -> Member {
+    let suites = format!("--cipher-suites={suites}");
+    scene.member(name, &["--tls-max-version=TLS1.2", &suites])
+}
+
 #[tokio::test]
 async fn tls_versions_and_cipher_suites_are_enforced() {
     let scene = Scene::new();
-    let (old, new) = (
-        scene.member("m1", &["--tls-max-version=TLS1.2"]),
-        scene.member("m2", &["--tls-min-version=TLS1.3"]),
-    );
+    let old = scene.member("m1", &["--tls-max-version=TLS1.2"]);
+    let new = scene.member("m2", &["--tls-min-version=TLS1.3"]);
     let any = scene.member("m3", &[]);
+
     assert_eq!(any.connect(&old).await, (Ok(()), Ok(())));
     assert_eq!(any.connect(&new).await, (Ok(()), Ok(())));
     assert_refused_there(old.connect(&new).await, "incompatible");
+
     // The certificates of this test are ECDSA.
-    let suite = |name: &str| format!("--cipher-suites={name}");
-    let limited =
-        |name, suites: &str| scene.member(name, &["--tls-max-version=TLS1.2", &suite(suites)]);
-    let chacha = limited("m4", "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256");
-    let aes = limited(
+    let chacha = member_with_suites(
+        &scene,
+        "m4",
+        "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
+    );
+    let aes = member_with_suites(
+        &scene,
         "m5",
         "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
     );

@@ -8,7 +8,7 @@ mod reloading;
 use std::path::{Path, PathBuf};
 
 use stentor_harness::ca::{Authority, Identity};
-use stentor_server::config::{self, Command};
+use stentor_server::config::{self, ServerCommand};
 use stentor_transport::tls::{Acceptor, PeerConnector, TlsError, TlsListener};
 use stentor_transport::tls_config::TlsConfig;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
@@ -113,7 +113,7 @@ pub(crate) async fn encrypted_pipe(server: &TestMember) -> TlsStream<DuplexStrea
 
 fn peer_tls(flags: &[String]) -> TlsConfig {
     let loaded = config::load(flags.iter().map(Into::into), []);
-    let Ok(Command::Run { config, .. }) = loaded else {
+    let Ok(ServerCommand::Run { config, .. }) = loaded else {
         panic!("{flags:?}: {loaded:?}")
     };
     config.peer_tls.unwrap()
@@ -123,6 +123,7 @@ fn peer_tls(flags: &[String]) -> TlsConfig {
 async fn handshake(acceptor: &Acceptor, connector: &PeerConnector, host: &str, from: &str) -> Ends {
     let (ours, theirs) = tokio::io::duplex(1 << 16);
     let from = (from.parse::<std::net::IpAddr>().unwrap(), 1).into();
+
     let accepting = async {
         let mut stream = acceptor
             .accept(theirs, from)
@@ -134,6 +135,7 @@ async fn handshake(acceptor: &Acceptor, connector: &PeerConnector, host: &str, f
             .map_err(|error| error.to_string())?;
         stream.flush().await.map_err(|error| error.to_string())
     };
+
     let connecting = async {
         let mut stream = connector
             .connect(ours, host)
@@ -147,6 +149,7 @@ async fn handshake(acceptor: &Acceptor, connector: &PeerConnector, host: &str, f
         assert_eq!(&word, b"word");
         Ok(())
     };
+
     tokio::join!(accepting, connecting)
 }
 

@@ -24,6 +24,7 @@ async fn invalid_replacements_are_ignored() {
     let other = scene.member("other", &["--peer-cert-allowed-cn=old,new"]);
     let identity = scene.authority.sign("old", &["a", HERE]);
     let member = Member::load(&scene.flags(&identity, "m", &[])).unwrap();
+
     let key = scene.authority.sign("wrong", &["a"]).key;
     for (name, broken) in [
         ("m.crt", "half a certificate"),
@@ -34,16 +35,20 @@ async fn invalid_replacements_are_ignored() {
         scene.write(name, broken);
         assert_eq!(member.connect(&other).await, (Ok(()), Ok(())), "{name}");
         assert_eq!(other.connect(&member).await, (Ok(()), Ok(())), "{name}");
+
         std::fs::remove_file(scene.path(name)).unwrap();
         assert_eq!(member.connect(&other).await, (Ok(()), Ok(())), "{name}");
+
         scene.write(name, before);
         assert_eq!(other.connect(&member).await, (Ok(()), Ok(())), "{name}");
     }
+
     scene
         .authority
         .sign("new", &["a", HERE])
         .write(scene.folder.path(), "m");
-    assert_eq!(member.connect(&other).await, (Ok(()), Ok(())));
+    let strict = scene.member("strict", &["--peer-cert-allowed-cn=new"]);
+    assert_eq!(member.connect(&strict).await, (Ok(()), Ok(())));
 }
 
 #[tokio::test]
@@ -65,7 +70,8 @@ async fn a_certificate_can_be_revoked_at_any_time() {
 
 #[tokio::test]
 async fn another_authority_can_be_trusted() {
-    let (scene, other) = (Scene::new(), Scene::new());
+    let scene = Scene::new();
+    let other = Scene::new();
     let member = scene.member("m", &[]);
     let identity = other.authority.sign("m", &["a", HERE]);
     let guest = Member::load(&scene.flags(&identity, "guest", &[])).unwrap();

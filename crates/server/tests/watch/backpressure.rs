@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
-use stentor_node::{Backlog, FADE, FanOut, TICK};
+use stentor_node::{BacklogReport, FADE, FanOut, TICK};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
@@ -46,8 +46,8 @@ async fn puts(channel: &Channel, key: &str, count: usize) -> Duration {
 }
 
 /// Returns the backlog of a stream that needs 10 ms for each put of `hot`.
-pub(crate) fn hot_backlog() -> Backlog {
-    Backlog {
+pub(crate) fn hot_backlog() -> BacklogReport {
+    BacklogReport {
         stream: Some(1),
         nanos_per_event: 10_000_000,
         late_millis: 0,
@@ -109,14 +109,12 @@ async fn a_backlog_slows_puts_only_at_its_member_and_while_it_lasts() {
             "another client passes the flood"
         );
     };
+
     let (slowed, ()) = tokio::join!(puts(&flooder, "hot", 50), meanwhile);
     assert!((400..500).contains(&slowed.as_millis()), "{slowed:?}");
-    assert!(
-        cluster.metric(
-            follower,
-            "stentor_backpressure_seconds_total{reason=\"watchers\"}"
-        ) > Some(0.0)
-    );
+    let waited = "stentor_backpressure_seconds_total{reason=\"watchers\"}";
+    assert!(cluster.metric(follower, waited) > Some(0.0));
+
     sleep(FADE).await;
     assert_eq!(puts(&flooder, "hot", 50).await, Duration::ZERO);
 }

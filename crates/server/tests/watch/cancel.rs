@@ -3,6 +3,7 @@
 use super::client::{STREAMS, WATCHERS, Watching, from, key, metric};
 use super::raw::Connection;
 use super::writes::Writer;
+use super::{cancelled_watchers, has_events, last_revision};
 use crate::harness::{TestMember, until};
 
 const SMALL_WINDOW: u32 = 4 << 10;
@@ -48,10 +49,8 @@ async fn repeated_cancels_and_unknown_ids_are_ignored() {
 async fn cancel_while_events_are_in_flight() {
     let server = TestMember::start(&[]).await;
     let mut watching = Watching::open(server.channel()).await;
-    let (gone, stays) = (
-        watching.watch(key("a")).await,
-        watching.watch(key("a")).await,
-    );
+    let gone = watching.watch(key("a")).await;
+    let stays = watching.watch(key("a")).await;
     let mut writer = Writer::new(&server);
     for n in 0..200 {
         writer.put("a", vec![b'v'; 5_000]).await;
@@ -69,27 +68,21 @@ async fn cancel_while_unsynced() {
     let server = TestMember::start(&[]).await;
     let mut writer = Writer::new(&server);
     let newest = writer.bulk("a", 240, 100_000).await;
+
     let mut connection = Connection::open(&server, SMALL_WINDOW).await;
     let mut watching = connection.watch().await;
-    let (gone, stays) = (0, 1);
-    (0..2).for_each(|_| watching.create(from(1, key("a"))));
-    watching
-        .until(|ledger| {
-            ledger
-                .watchers
-                .get(&gone)
-                .is_some_and(|seen| !seen.events.is_empty())
-        })
-        .await;
+    let gone = 0;
+    let stays = 1;
+    for _ in 0..2 {
+        watching.create(from(1, key("a")));
+    }
+    watching.until(|ledger| has_events(ledger, gone)).await;
+
     watching.cancel(gone);
     watching
-        .until(|ledger| {
-            ledger
-                .watchers
-                .get(&stays)
-                .is_some_and(|seen| seen.last() == newest)
-        })
+        .until(|ledger| last_revision(ledger, stays) == Some(newest))
         .await;
+
     let seen = &watching.ledger.watchers[&gone];
     assert!(
         seen.cancel.is_some() && seen.events.len() < 240,
@@ -102,34 +95,38 @@ async fn cancel_while_unsynced() {
 #[tokio::test(start_paused = true)]
 async fn cancel_while_a_victim() {
     const WATCHERS: i64 = 1_000;
+
     let server = TestMember::start(&[]).await;
     let mut connection = Connection::open(&server, SMALL_WINDOW).await;
     let mut watching = connection.watch().await;
-    (0..WATCHERS).for_each(|_| watching.create(key("a")));
+    for _ in 0..WATCHERS {
+        watching.create(key("a"));
+    }
     watching
         .until(|ledger| ledger.watchers.len() as i64 == WATCHERS)
         .await;
+
     let revision = server.put("a", vec![b'v'; 2_000]).await;
-    (WATCHERS / 2..WATCHERS).for_each(|id| watching.cancel(id));
-    let cancelled = |ledger: &stentor_checks::ledger::Ledger| {
-        ledger
-            .watchers
-            .values()
-            .filter(|seen| seen.cancel.is_some())
-            .count() as i64
-            == WATCHERS / 2
-    };
-    watching.until(cancelled).await;
+    for id in WATCHERS / 2..WATCHERS {
+        watching.cancel(id);
+    }
+    watching
+        .until(|ledger| cancelled_watchers(ledger) == WATCHERS / 2)
+        .await;
     watching
         .until(|ledger| (0..WATCHERS / 2).all(|id| ledger.watchers[&id].last() == revision))
         .await;
-    let without = watching
+
+    let without_events = watching
         .ledger
         .watchers
         .values()
         .filter(|seen| seen.events.is_empty())
         .count();
-    assert!(without > 0, "no watcher was cancelled before its event");
+    assert!(
+        without_events > 0,
+        "no watcher was cancelled before its event"
+    );
 }
 
 /// The connection remains open.
@@ -138,22 +135,19 @@ async fn resetting_an_unsynced_stream_frees_everything() {
     let server = TestMember::start(&[]).await;
     let mut writer = Writer::new(&server);
     let newest = writer.bulk("a", 240, 100_000).await;
+
     let mut connection = Connection::open(&server, SMALL_WINDOW).await;
     for _ in 0..20 {
         let mut watching = connection.watch().await;
-        (0..10).for_each(|_| watching.create(from(1, key("a"))));
-        watching
-            .until(|ledger| {
-                ledger
-                    .watchers
-                    .get(&0)
-                    .is_some_and(|seen| !seen.events.is_empty())
-            })
-            .await;
+        for _ in 0..10 {
+            watching.create(from(1, key("a")));
+        }
+        watching.until(|ledger| has_events(ledger, 0)).await;
         assert!(watching.ledger.watchers[&0].last() < newest);
         watching.reset();
     }
     until(|| metric(&server, WATCHERS) == 0 && metric(&server, STREAMS) == 0).await;
+
     let mut watching = connection.watch().await;
     let id = watching.watch(key("a")).await;
     let revision = server.put("a", "v").await;
@@ -168,6 +162,7 @@ async fn a_dropped_client_frees_its_ten_thousand_watchers() {
     let server = TestMember::start(&[]).await;
     let mut writer = Writer::new(&server);
     let newest = writer.bulk("a", 1_000, 100).await;
+
     let mut streams = Vec::new();
     for _ in 0..10 {
         // These watchers use a separate connection each, since unread data of one would delay the others.
@@ -182,6 +177,7 @@ async fn a_dropped_client_frees_its_ten_thousand_watchers() {
             .until(|ledger| ledger.watchers.len() == 1_000)
             .await;
     }
+
     drop(streams);
     let mut other = Watching::open(server.channel()).await;
     let id = other.watch(from(1, key("a"))).await;

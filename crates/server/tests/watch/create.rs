@@ -58,6 +58,7 @@ async fn keys_seen(
 async fn ranges_are_single_keys_open_ended_or_half_open() {
     let server = TestMember::start(&[]).await;
     let keys: [&[u8]; 7] = [&[0], b"a", b"ab", b"b", b"c", &[0xff], &[0xff, 0xff]];
+
     for (request, seen) in [
         (key("a"), &keys[1..2]),
         (range("a", "c"), &keys[1..4]),
@@ -107,25 +108,23 @@ async fn watches_a_key_of_one_mebibyte() {
 async fn invalid_creates_are_refused_and_the_stream_continues() {
     const EMPTY: &str = "mvcc: watcher range is empty";
     const DUPLICATE: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+
     let server = TestMember::start(&[]).await;
     let mut watching = Watching::open(server.channel()).await;
     assert_eq!(watching.watch(with_id(7, key("a"))).await, 7);
-    for nothing in [
-        range("b", "b"),
-        range("b", "a"),
-        range("b", ""),
-        range("", [0]),
-    ] {
-        match &nothing.range_end[..] {
-            b"" | b"\0" => drop(watching.watch(nothing).await),
-            _ => refused(&mut watching, nothing, EMPTY).await,
-        }
-    }
+
+    refused(&mut watching, range("b", "b"), EMPTY).await;
+    refused(&mut watching, range("b", "a"), EMPTY).await;
+    // These ranges only look empty: the first is a single key, and the second has all keys.
+    watching.watch(range("b", "")).await;
+    watching.watch(range("", [0])).await;
+
     let compacted = EtcdError::Compacted.text();
     for start in [-1, i64::MIN] {
         refused(&mut watching, from(start, key("a")), compacted).await;
     }
     refused(&mut watching, with_id(7, key("b")), DUPLICATE).await;
+
     // The revision is checked first, then the range, then the id.
     refused(
         &mut watching,
@@ -134,6 +133,7 @@ async fn invalid_creates_are_refused_and_the_stream_continues() {
     )
     .await;
     refused(&mut watching, with_id(7, range("b", "a")), EMPTY).await;
+
     let revision = server.put("a", "v").await;
     watching.until_revision(7, revision).await;
 }
@@ -199,6 +199,7 @@ async fn watch_ids_increase_and_are_never_reused() {
     for chosen in [2, -5, i64::MAX, 3] {
         assert_eq!(watching.watch(with_id(chosen, key("a"))).await, chosen);
     }
+
     // Ids of active and cancelled watchers are skipped.
     assert_eq!(watching.watch(key("a")).await, 1);
     assert_eq!(watching.watch(key("a")).await, 4);
@@ -208,14 +209,17 @@ async fn watch_ids_increase_and_are_never_reused() {
     }
     assert_eq!(watching.watch(key("a")).await, 5);
     assert_eq!(watching.watch(key("a")).await, 6);
+
     // The server doesn't assign an id that a client has chosen before, even if that watcher was cancelled.
     assert_eq!(watching.watch(with_id(8, key("a"))).await, 8);
     watching.cancel(8);
     assert!(watching.response().await.canceled);
     assert_eq!(watching.watch(key("a")).await, 7);
     assert_eq!(watching.watch(key("a")).await, 9);
+
     // Clients may choose the id of a cancelled watcher again.
     assert_eq!(watching.watch(with_id(2, key("a"))).await, 2);
+
     let revision = server.put("a", "v").await;
     watching.settle().await;
     for (id, seen) in &watching.ledger.watchers {
@@ -246,11 +250,13 @@ async fn filters_remove_only_their_kind_of_event() {
             })
             .await;
     }
+
     let mut writer = Writer::new(&server);
     for _ in 0..3 {
         writer.put("a", "v").await;
         writer.delete("a", "").await;
     }
+
     // Watchers without events receive progress notifications as well.
     assert_eq!(watching.settle().await, 7);
     let revisions: Vec<_> = (0..5).map(|id| watching.revisions(id)).collect();
@@ -271,7 +277,8 @@ async fn concurrent_creates_are_confirmed_in_order() {
         let created = watching.response().await;
         assert_eq!((created.created, created.watch_id), (true, id));
     }
-    let (a, b) = (server.put("a", "v").await, server.put("b", "v").await);
+    let a = server.put("a", "v").await;
+    let b = server.put("b", "v").await;
     watching.settle().await;
     assert_eq!(
         (watching.revisions(0), watching.revisions(1)),
@@ -282,8 +289,10 @@ async fn concurrent_creates_are_confirmed_in_order() {
 #[tokio::test(start_paused = true)]
 async fn ten_thousand_creates_on_one_stream() {
     const CREATES: i64 = 10_000;
+
     let server = TestMember::start(&[]).await;
     let mut watching = Watching::open(server.channel()).await;
+
     for n in 0..CREATES {
         watching.create(key(format!("k{n:05}")));
     }
@@ -294,6 +303,7 @@ async fn ten_thousand_creates_on_one_stream() {
             "{created:?}"
         );
     }
+
     let mut writer = Writer::new(&server);
     writer
         .fill((0..CREATES).map(|n| (format!("k{n:05}"), "v".into())))
@@ -312,8 +322,10 @@ async fn ten_thousand_creates_on_one_stream() {
 #[tokio::test(start_paused = true)]
 async fn a_create_at_zero_during_heavy_writes_leaves_no_gap() {
     const ROUNDS: usize = 50;
+
     let server = TestMember::start(&[]).await;
     let mut watching = Watching::open(server.channel()).await;
+
     let writer = Writer::new(&server);
     let writes: Vec<_> = (0..4)
         .map(|name| {
@@ -325,7 +337,8 @@ async fn a_create_at_zero_during_heavy_writes_leaves_no_gap() {
             })
         })
         .collect();
-    let mut amid = 0;
+
+    let mut created_during_writes = 0;
     for _ in 0..ROUNDS {
         // The response to this request follows the events of the previous watcher.
         watching.create(everything());
@@ -333,6 +346,7 @@ async fn a_create_at_zero_during_heavy_writes_leaves_no_gap() {
         watching
             .until(|ledger| ledger.watchers.contains_key(&id))
             .await;
+
         let created_at = watching.seen(id).created_at;
         watching.until_revision(id, created_at + 5).await;
         let revisions = watching.revisions(id);
@@ -343,9 +357,15 @@ async fn a_create_at_zero_during_heavy_writes_leaves_no_gap() {
                 .eq(created_at + 1..=created_at + revisions.len() as i64),
             "{revisions:?}"
         );
-        amid += i64::from(created_at > 1);
+        created_during_writes += i64::from(created_at > 1);
         watching.cancel(id);
     }
-    writes.iter().for_each(tokio::task::JoinHandle::abort);
-    assert!(amid > 10, "the writes were not heavy: {amid}");
+
+    for task in &writes {
+        task.abort();
+    }
+    assert!(
+        created_during_writes > 10,
+        "the writes were not heavy: {created_during_writes}"
+    );
 }

@@ -69,10 +69,11 @@ async fn large_revisions_are_fragmented_on_request() {
         let plain = watching
             .watch(with_prev_kv(from(start, range("k", "l"))))
             .await;
-        let mut parts_of = Watching::open(server.channel()).await;
-        let split = parts_of
+        let mut in_fragments = Watching::open(server.channel()).await;
+        let split = in_fragments
             .watch(fragmented(with_prev_kv(from(start, range("k", "l")))))
             .await;
+
         let due = if start == 0 {
             // Live events are tested in the same way. Their previous values are equally large.
             let value = Bytes::from(vec![b'v'; 20_000]);
@@ -81,11 +82,12 @@ async fn large_revisions_are_fragmented_on_request() {
                 .fill((0..PUTS).map(|n| (format!("k{n:03}"), value.clone())))
                 .await;
             watching.until_revision(plain, filled).await;
-            parts_of.until_revision(split, filled).await;
+            in_fragments.until_revision(split, filled).await;
             large_revision(&mut writer).await
         } else {
             revision
         };
+
         let whole = to_the_end_of(&mut watching, plain, due, PUTS).await;
         let whole = whole
             .iter()
@@ -93,7 +95,8 @@ async fn large_revisions_are_fragmented_on_request() {
             .collect::<Vec<_>>();
         assert_eq!(whole.len(), 1, "in one response");
         assert!(whole[0].encoded_len() > LIMIT);
-        let parts = to_the_end_of(&mut parts_of, split, due, PUTS).await;
+
+        let parts = to_the_end_of(&mut in_fragments, split, due, PUTS).await;
         assert!(parts.len() > 1);
         let (last, first) = parts.split_last().unwrap();
         assert!(first.iter().all(|part| part.fragment) && !last.fragment);
@@ -130,9 +133,11 @@ async fn one_event_cannot_be_split() {
 async fn fragments_are_not_interleaved() {
     const ROUNDS: usize = 6;
     const FLAGS: [&str; 2] = [MAX_REQUEST, "--watch-progress-notify-interval=100ms"];
+
     let server = TestMember::start(&FLAGS).await;
     let mut writer = Writer::new(&server);
     let value = Bytes::from(vec![b'v'; 20_000]);
+
     let mut watching = Watching::open(server.channel()).await;
     let split = watching
         .watch(fragmented(with_prev_kv(range("k", "l"))))
@@ -142,12 +147,13 @@ async fn fragments_are_not_interleaved() {
         .await;
     let one = watching.watch(with_notes(key("k050"))).await;
     let quiet = watching.watch(with_notes(key("quiet"))).await;
+
     for round in 0..ROUNDS {
         writer
             .fill((0..PUTS).map(|n| (format!("k{n:03}"), value.clone())))
             .await;
         large_revision(&mut writer).await;
-        // The client hasn't read any of it yet, and sends requests of every kind in the meantime.
+        // The client hasn't read these events yet, and sends requests of every kind in the meantime.
         let created = watching.ledger.watchers.len() as i64;
         watching.create(fragmented(with_prev_kv(from(1, range("k", "l")))));
         watching.create(key("k050"));
@@ -156,6 +162,7 @@ async fn fragments_are_not_interleaved() {
         if round % 2 == 1 {
             watching.cancel(created - 1);
         }
+
         tokio::time::sleep(std::time::Duration::from_millis(250)).await;
         for _ in 0..10 {
             watching.response().await;
@@ -165,6 +172,7 @@ async fn fragments_are_not_interleaved() {
             .until(|ledger| ledger.watchers.len() as i64 == created + 2)
             .await;
     }
+
     let newest = server.revision();
     watching
         .until(|ledger| {
@@ -180,6 +188,7 @@ async fn fragments_are_not_interleaved() {
         watching.ledger.fragments
     );
     assert!(watching.seen(quiet).noted == newest);
+
     let all = super::client::history(&server, 1).await;
     for (id, seen) in watching
         .ledger
@@ -192,30 +201,33 @@ async fn fragments_are_not_interleaved() {
     }
 }
 
+fn puts_of_size(value_bytes: usize) -> impl Iterator<Item = Request> {
+    (0..PUTS).map(move |n| {
+        let value = Bytes::from(vec![b'v'; value_bytes]);
+        Request::RequestPut(PutRequest {
+            key: format!("k{n:03}").into(),
+            value,
+            ..PutRequest::default()
+        })
+    })
+}
+
 /// This is the largest put that a client can make.
 #[tokio::test(start_paused = true)]
 async fn the_default_limit_is_two_mebibytes() {
     let server = TestMember::start(&[]).await;
     let mut writer = Writer::new(&server);
-    let puts = |value: usize| {
-        (0..PUTS).map(move |n| {
-            let value = Bytes::from(vec![b'v'; value]);
-            Request::RequestPut(PutRequest {
-                key: format!("k{n:03}").into(),
-                value,
-                ..PutRequest::default()
-            })
-        })
-    };
     let mut watching = Watching::open(server.channel()).await;
     let id = watching
         .watch(fragmented(with_prev_kv(range("k", "l"))))
         .await;
+
     // A response just below the limit is sent as a whole, and one above it is split.
-    let first = writer.txn(puts(15_000)).await;
+    let first = writer.txn(puts_of_size(15_000)).await;
     watching.until_revision(id, first).await;
     assert_eq!(watching.ledger.fragments, 0);
-    let second = writer.txn(puts(15_000)).await;
+
+    let second = writer.txn(puts_of_size(15_000)).await;
     let parts = to_the_end_of(&mut watching, id, second, PUTS).await;
     assert!(parts.len() > 1, "it is above the limit");
     assert!(parts.iter().all(|part| part.encoded_len() < 2 << 20));

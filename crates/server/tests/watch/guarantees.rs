@@ -63,6 +63,44 @@ impl Reached {
             );
         }
     }
+
+    fn merge(&mut self, other: Reached) {
+        self.events += other.events;
+        self.previous += other.previous;
+        self.fragments += other.fragments;
+        self.notifications += other.notifications;
+        self.compacted += other.compacted;
+        self.cancelled += other.cancelled;
+        self.resumed += other.resumed;
+        self.refused += other.refused;
+    }
+
+    /// Checks that each situation was reached at least five times.
+    fn assert_sufficient(self) {
+        let Reached {
+            events,
+            previous,
+            fragments,
+            notifications,
+            compacted,
+            cancelled,
+            resumed,
+            refused,
+        } = self;
+
+        for (what, count) in [
+            ("events", events),
+            ("previous values", previous),
+            ("fragments", fragments),
+            ("watchers with notifications", notifications),
+            ("compaction cancels", compacted),
+            ("cancels", cancelled),
+            ("resumed watchers", resumed),
+            ("refusals", refused),
+        ] {
+            assert!(count >= 5, "only {count} {what}");
+        }
+    }
 }
 
 struct Run {
@@ -123,8 +161,10 @@ impl Run {
     }
 
     async fn write(&mut self) {
-        let (key, other) = (self.key(), self.key());
+        let key = self.key();
+        let other = self.key();
         let value = vec![b'v'; self.random.random_range(0..3_000)];
+
         match self.random.random_range(0..8) {
             0..4 => drop(self.writer.put(key, value).await),
             4 => drop(self.writer.delete(key, "").await),
@@ -141,6 +181,7 @@ impl Run {
                 self.writer.txn([delete, again]).await;
             }
         }
+
         self.observe().await;
     }
 
@@ -184,6 +225,7 @@ impl Run {
             fragment: random.random_bool(0.5),
             net_changes: false,
         };
+
         self.streams[stream].create(request);
         self.streams[stream]
             .until(|ledger| !ledger.is_creating())
@@ -250,33 +292,16 @@ impl Run {
 
     async fn finish(mut self) -> Reached {
         self.server.put("end", "").await;
-        // Writes beyond all start revisions in the future, since progress would wait for them.
+        // Progress would wait for start revisions in the future, so write beyond all of them.
         for _ in 0..8 {
             self.server.put("end", "").await;
         }
         self.observe().await;
-        for stream in 0..STREAMS {
-            while self.streams[stream].ledger.live().next().is_some() {
-                self.streams[stream].progress();
-                let next = timeout(
-                    std::time::Duration::from_secs(1),
-                    self.streams[stream].next(),
-                );
-                if let Ok(response) = next.await
-                    && response.unwrap().watch_id != NOBODY
-                {
-                    continue;
-                }
-                let newest = self.server.revision();
-                if self.streams[stream]
-                    .ledger
-                    .live()
-                    .all(|(_, seen)| seen.noted == newest)
-                {
-                    break;
-                }
-            }
+
+        for watching in &mut self.streams {
+            read_until_current(watching, &self.server).await;
         }
+
         let log = self.observed().await;
         for Watching { ledger, .. } in &self.streams {
             ledger.check(&log, true).unwrap();
@@ -292,6 +317,7 @@ impl Run {
         log.compactions.clone_from(&self.compactions);
         assert_eq!(log.revision, self.server.revision());
         self.observer.ledger.check(&log, true).unwrap();
+
         let all = RangeRequest {
             key: vec![0].into(),
             range_end: vec![0].into(),
@@ -314,18 +340,30 @@ impl Run {
     }
 }
 
-fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name)
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(default)
+/// Requests progress and reads, until each live watcher has a progress notification for the newest revision.
+async fn read_until_current(watching: &mut Watching, server: &TestMember) {
+    while watching.ledger.live().next().is_some() {
+        watching.progress();
+        let next = timeout(std::time::Duration::from_secs(1), watching.next());
+        if let Ok(response) = next.await
+            && response.unwrap().watch_id != NOBODY
+        {
+            continue;
+        }
+
+        let newest = server.revision();
+        if watching.ledger.live().all(|(_, seen)| seen.noted == newest) {
+            break;
+        }
+    }
 }
 
 /// etcd 15248, too: a watcher that is resumed behind a notification gets nothing twice.
 #[tokio::test(start_paused = true)]
 async fn random_runs_keep_every_guarantee() {
-    let cases = (number("STENTOR_CASES", 4_000) / 200).max(1);
-    let first = number("STENTOR_SEED", 1);
+    let cases = (stentor_harness::settings::count("STENTOR_CASES", 4_000_u64) / 200).max(1);
+    let first = stentor_harness::settings::seed(1);
+
     let mut all = Reached::default();
     for seed in first..first + cases {
         println!("replay with STENTOR_CASES=200 STENTOR_SEED={seed}");
@@ -333,39 +371,11 @@ async fn random_runs_keep_every_guarantee() {
         for _ in 0..run.random.random_range(30..150) {
             run.step().await;
         }
-        let reached = run.finish().await;
-        all.events += reached.events;
-        all.previous += reached.previous;
-        all.fragments += reached.fragments;
-        all.notifications += reached.notifications;
-        all.compacted += reached.compacted;
-        all.cancelled += reached.cancelled;
-        all.resumed += reached.resumed;
-        all.refused += reached.refused;
+        all.merge(run.finish().await);
     }
     println!("{cases} runs reached {all:?}");
+
     if cases >= 20 {
-        let Reached {
-            events,
-            previous,
-            fragments,
-            notifications,
-            compacted,
-            cancelled,
-            resumed,
-            refused,
-        } = all;
-        for (what, count) in [
-            ("events", events),
-            ("previous values", previous),
-            ("fragments", fragments),
-            ("watchers with notifications", notifications),
-            ("compaction cancels", compacted),
-            ("cancels", cancelled),
-            ("resumed watchers", resumed),
-            ("refusals", refused),
-        ] {
-            assert!(count >= 5, "only {count} {what}");
-        }
+        all.assert_sufficient();
     }
 }

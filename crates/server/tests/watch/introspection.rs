@@ -68,6 +68,7 @@ async fn introspection_lists_the_slowest_watchers_first() {
     );
     assert_eq!((totals.matching, totals.compact_revision), (3, -1));
     assert_eq!(all.watchers.len(), 3);
+
     let slow = &all.watchers[0];
     assert_eq!((slow.watch_id, slow.state()), (0, WatcherState::Blocked));
     assert_eq!((&slow.key[..], &slow.range_end[..]), (&b"a"[..], &b""[..]));
@@ -84,12 +85,14 @@ async fn introspection_lists_the_slowest_watchers_first() {
         "{slow:?}"
     );
     assert_eq!(totals.slowest_lag_revisions, slow.lag_revisions);
+
     let elsewhere = &all.watchers[2];
     assert_eq!(
         (elsewhere.state(), elsewhere.lag_ms, elsewhere.events),
         (WatcherState::Synced, 0, 0),
         "{elsewhere:?}"
     );
+
     let stream = all
         .streams
         .iter()
@@ -101,7 +104,7 @@ async fn introspection_lists_the_slowest_watchers_first() {
         "{stream:?}"
     );
 
-    // Tests filters, and rows for streams instead of watchers.
+    // A request can filter the watchers, or ask for streams instead.
     let blocked = WatchersRequest {
         states: vec![WatcherState::Blocked as i32],
         ..Default::default()
@@ -110,6 +113,7 @@ async fn introspection_lists_the_slowest_watchers_first() {
         ids(&watchers(&server, blocked).await),
         [(0, WatcherState::Blocked), (1, WatcherState::Blocked)]
     );
+
     let prefix = WatchersRequest {
         key_prefix: "qu".into(),
         ..Default::default()
@@ -118,6 +122,7 @@ async fn introspection_lists_the_slowest_watchers_first() {
         ids(&watchers(&server, prefix).await),
         [(1, WatcherState::Blocked)]
     );
+
     let one = WatchersRequest {
         limit: 1,
         order: Order::LagTime as i32,
@@ -127,14 +132,12 @@ async fn introspection_lists_the_slowest_watchers_first() {
         ids(&watchers(&server, one).await),
         [(0, WatcherState::Blocked)]
     );
-    let rows = watchers(
-        &server,
-        WatchersRequest {
-            streams_only: true,
-            ..Default::default()
-        },
-    )
-    .await;
+
+    let streams_only = WatchersRequest {
+        streams_only: true,
+        ..Default::default()
+    };
+    let rows = watchers(&server, streams_only).await;
     assert!(rows.watchers.is_empty() && rows.streams.len() == 2);
     assert_eq!(rows.streams[0].id, slow.stream_id);
 
@@ -152,19 +155,28 @@ async fn introspection_lists_the_slowest_watchers_first() {
     assert_eq!(after.totals.unwrap().slowest_lag_revisions, 0);
 }
 
+fn reports_slow_watchers(server: &TestMember, count: u64) -> bool {
+    server
+        .metrics
+        .text()
+        .contains(&format!("\nstentor_watch_slow_watchers {count}\n"))
+}
+
+async fn assert_metrics_have(server: &TestMember, expected: &str) {
+    let text = server.http("/metrics").await;
+    assert!(
+        text.lines().any(|line| line == expected),
+        "{expected} in {text}"
+    );
+}
+
 #[tokio::test(start_paused = true)]
 async fn metrics_report_slow_watchers() {
     let server = TestMember::start(&["--slow-watcher-time=3s"]).await;
     server.put("a", "first").await;
     let mut connection = Connection::open(&server, 16 << 10).await;
     let mut stalled = stalled(&server, &mut connection).await;
-    let text = async |line: &str| server.http("/metrics").await.lines().any(|l| l == line);
-    let slow = |count: u64| {
-        server
-            .metrics
-            .text()
-            .contains(&format!("\nstentor_watch_slow_watchers {count}\n"))
-    };
+
     for line in [
         "stentor_watch_streams 1",
         "stentor_watch_watchers{state=\"blocked\"} 2",
@@ -172,19 +184,17 @@ async fn metrics_report_slow_watchers() {
         "etcd_debugging_mvcc_slow_watcher_total 2",
         "etcd_debugging_mvcc_watcher_total 2",
     ] {
-        assert!(
-            text(line).await,
-            "{line} in {}",
-            server.http("/metrics").await
-        );
+        assert_metrics_have(&server, line).await;
     }
-    assert!(slow(0));
-    until(|| slow(2)).await;
+
+    assert!(reports_slow_watchers(&server, 0));
+    until(|| reports_slow_watchers(&server, 2)).await;
     let newest = server.revision();
     stalled
         .until(|ledger| ledger.watchers[&0].last() == newest)
         .await;
-    until(|| slow(0)).await;
+    until(|| reports_slow_watchers(&server, 0)).await;
+
     stalled.cancel(0);
     stalled
         .until(|ledger| ledger.watchers[&0].cancel.is_some())
@@ -193,10 +203,6 @@ async fn metrics_report_slow_watchers() {
         "stentor_watch_canceled_total{reason=\"client\"} 1",
         "etcd_debugging_mvcc_events_total 40",
     ] {
-        assert!(
-            text(line).await,
-            "{line} in {}",
-            server.http("/metrics").await
-        );
+        assert_metrics_have(&server, line).await;
     }
 }

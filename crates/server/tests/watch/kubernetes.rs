@@ -23,18 +23,19 @@ fn pods(start: i64) -> WatchCreateRequest {
     with_notes(with_prev_kv(from(start, range(PODS, PODS_END))))
 }
 
+fn add_cache_metadata<T>(request: &mut tonic::Request<T>) {
+    for (name, value) in [
+        ("hasleader", "true"),
+        ("source", "cache"),
+        ("client-api-version", "3.7.3"),
+    ] {
+        request.metadata_mut().insert(name, value.parse().unwrap());
+    }
+}
+
 /// Opens a stream like the watch cache does.
 async fn cache(server: &TestMember) -> Watching {
-    let prepare = |request: &mut tonic::Request<_>| {
-        for (name, value) in [
-            ("hasleader", "true"),
-            ("source", "cache"),
-            ("client-api-version", "3.7.3"),
-        ] {
-            request.metadata_mut().insert(name, value.parse().unwrap());
-        }
-    };
-    Watching::open_with(server.channel(), prepare)
+    Watching::open_with(server.channel(), add_cache_metadata)
         .await
         .unwrap()
 }
@@ -88,18 +89,16 @@ async fn frequent_progress_requests_all_get_responses() {
     let mut cache = cache(&server).await;
     let started = server.put("/registry/pods/default/a", "1").await;
     let id = cache.watch(pods(started)).await;
+
     let mut writer = Writer::new(&server);
     for n in 0..50 {
-        let newest = writer
-            .put(
-                if n % 2 == 0 {
-                    "/registry/leases/node"
-                } else {
-                    "/registry/pods/x"
-                },
-                "v",
-            )
-            .await;
+        let changed = if n % 2 == 0 {
+            "/registry/leases/node"
+        } else {
+            "/registry/pods/x"
+        };
+        let newest = writer.put(changed, "v").await;
+
         let asked = Instant::now();
         cache.progress();
         loop {
@@ -119,6 +118,7 @@ async fn frequent_progress_requests_all_get_responses() {
         );
         sleep(Duration::from_millis(100)).await;
     }
+
     assert_eq!(cache.seen(id).events.len(), 26);
 }
 
@@ -162,9 +162,11 @@ async fn watches_end_with_a_reason() {
     let mut writer = Writer::new(&server);
     let newest = writer.bulk("/registry/pods/a", 10, 10).await;
     writer.compact(newest).await;
+
     let mut cache = cache(&server).await;
     let old = cache.watch(pods(2)).await;
     assert_eq!(cache.until_compacted(old).await, newest);
+
     let negative = from(-1, range(PODS, PODS_END));
     for refused in [negative, range("b", "a")] {
         cache.create(refused);
@@ -177,6 +179,7 @@ async fn watches_end_with_a_reason() {
         );
         assert_eq!(response.compact_revision, 0);
     }
+
     assert_eq!(
         EtcdError::Compacted.text(),
         "etcdserver: mvcc: required revision has been compacted"
@@ -202,20 +205,16 @@ async fn kubernetes_can_watch_compact_rev_key() {
     let first = server.put("compact_rev_key", "0").await;
     let mut watching = cache(&server).await;
     let id = watching.watch(from(first, key("compact_rev_key"))).await;
+
     let mut writer = Writer::new(&server);
     for n in 1..=5 {
         let now = writer.put("/registry/leases/node", "v").await;
         writer.put("compact_rev_key", format!("{now}")).await;
         writer.compact(now).await;
+
         watching.settle().await;
-        let last = watching
-            .seen(id)
-            .events
-            .last()
-            .unwrap()
-            .kv
-            .as_ref()
-            .unwrap();
+        let event = watching.seen(id).events.last().unwrap();
+        let last = event.kv.as_ref().unwrap();
         assert_eq!(
             (last.value.clone(), last.version),
             (format!("{now}").into(), n + 1)
@@ -227,6 +226,7 @@ async fn kubernetes_can_watch_compact_rev_key() {
 #[tokio::test(start_paused = true)]
 async fn expiring_events_are_deletes_with_their_values_in_one_revision() {
     const EVENTS: i64 = 1_000;
+
     let server = TestMember::start(&[NO_TICKS]).await;
     server
         .lease()
@@ -241,6 +241,7 @@ async fn expiring_events_are_deletes_with_their_values_in_one_revision() {
             "/registry/events0",
         ))))
         .await;
+
     for chunk in 0..EVENTS / 100 {
         let puts = (chunk * 100..(chunk + 1) * 100).map(|n| {
             let put = put_of(format!("/registry/events/default/{n:04}"), format!("{n}"));
@@ -248,9 +249,11 @@ async fn expiring_events_are_deletes_with_their_values_in_one_revision() {
         });
         writer.txn(puts).await;
     }
+
     let written = server.revision();
     until_expired(&server, written).await;
     watching.settle().await;
+
     let deletes: Vec<_> = watching
         .seen(id)
         .events

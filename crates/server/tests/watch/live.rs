@@ -63,6 +63,7 @@ async fn puts_and_deletes_are_events() {
         ["P a=1 2 1", "P a=1 3 2"],
         "a put of the same value is an event too"
     );
+
     assert_eq!(live.writer.delete("a", "").await, (4, 1));
     assert_eq!(live.came().await, ["D a= 4 0"]);
     let deleted = live.watching.seen(0).events.last().unwrap();
@@ -81,12 +82,14 @@ async fn puts_and_deletes_are_events() {
         (before.value.as_ref(), before.mod_revision, before.version),
         (&b"1"[..], 3, 2)
     );
+
     assert_eq!(live.writer.delete("a", "").await, (4, 0));
     assert_eq!(
         live.came().await,
         [] as [&str; 0],
         "deleting a missing key is no event"
     );
+
     live.writer.put("a", "again").await;
     assert_eq!(live.came().await, ["P a=again 5 1"]);
 }
@@ -108,33 +111,35 @@ async fn a_delete_of_a_range_is_one_revision_of_many_events() {
     );
 }
 
+fn put_op(key: &str, value: &str) -> Request {
+    Request::RequestPut(put_of(key, value))
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_transaction_is_one_revision_in_the_order_of_its_operations() {
     let mut live = Live::start().await;
     live.writer.put("old", "v").await;
     live.came().await;
-    let put = |key: &str, value: &str| Request::RequestPut(put_of(key, value));
-    let delete = |key: &str| Request::RequestDeleteRange(delete_of(key, ""));
+
     live.writer
-        .txn([put("z", "1"), delete("old"), put("a", "2")])
+        .txn([
+            put_op("z", "1"),
+            Request::RequestDeleteRange(delete_of("old", "")),
+            put_op("a", "2"),
+        ])
         .await;
     assert_eq!(live.came().await, ["P z=1 3 1", "D old= 3 0", "P a=2 3 1"]);
+
     // Two changes of one key in one revision are two events.
     live.writer
         .txn([
             Request::RequestDeleteRange(delete_of("z", "\0")),
-            put("z", "new"),
+            put_op("z", "new"),
         ])
         .await;
     assert_eq!(live.came().await, ["D z= 4 0", "P z=new 4 1"]);
-    assert_eq!(
-        live.watching.seen(0).events[4]
-            .prev_kv
-            .as_ref()
-            .unwrap()
-            .value,
-        "1"
-    );
+    let recreated = &live.watching.seen(0).events[4];
+    assert_eq!(recreated.prev_kv.as_ref().unwrap().value, "1");
 }
 
 /// Paused time advances by itself, since all tasks are idle.
@@ -174,16 +179,19 @@ async fn overlapping_watchers_receive_their_own_events() {
     for request in ranges.clone() {
         watching.watch(request).await;
     }
+
     let mut writer = Writer::new(&server);
     for name in ["a", "b", "c", "b"] {
         writer.put(name, "v").await;
     }
     watching.settle().await;
+
     let seen: Vec<Vec<i64>> = (0..ranges.len() as i64)
         .map(|id| watching.revisions(id))
         .collect();
     // An interval includes its start and excludes its end.
-    let (b, not_c) = (vec![3, 5], vec![2, 3, 5]);
+    let b = vec![3, 5];
+    let not_c = vec![2, 3, 5];
     assert_eq!(
         seen,
         [
@@ -202,20 +210,25 @@ async fn overlapping_watchers_receive_their_own_events() {
 async fn ten_thousand_watchers_on_one_key() {
     const STREAMS: usize = 10;
     const WATCHERS: i64 = 1_000;
+
     let server = TestMember::start(&[]).await;
     let mut streams = Vec::new();
     for _ in 0..STREAMS {
         let mut watching = Watching::open(server.channel()).await;
-        (0..WATCHERS).for_each(|_| watching.create(key("a")));
+        for _ in 0..WATCHERS {
+            watching.create(key("a"));
+        }
         watching
             .until(|ledger| ledger.watchers.len() as i64 == WATCHERS)
             .await;
         streams.push(watching);
     }
+
     let mut writer = Writer::new(&server);
     for _ in 0..3 {
         writer.put("a", "v").await;
     }
+
     for watching in &mut streams {
         watching.settle().await;
         assert!(

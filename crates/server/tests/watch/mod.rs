@@ -22,3 +22,27 @@ mod replay;
 mod sharing;
 mod slow;
 mod stream;
+
+use stentor_checks::ledger::{Ledger, Seen};
+
+/// Returns whether the watcher with this id exists and has received an event.
+fn has_events(ledger: &Ledger, id: i64) -> bool {
+    ledger
+        .watchers
+        .get(&id)
+        .is_some_and(|seen| !seen.events.is_empty())
+}
+
+/// Returns the revision of a watcher's last event, or `None` if its creation isn't confirmed yet.
+fn last_revision(ledger: &Ledger, id: i64) -> Option<i64> {
+    ledger.watchers.get(&id).map(Seen::last)
+}
+
+/// Counts the watchers whose cancellation has arrived.
+fn cancelled_watchers(ledger: &Ledger) -> i64 {
+    ledger
+        .watchers
+        .values()
+        .filter(|seen| seen.cancel.is_some())
+        .count() as i64
+}

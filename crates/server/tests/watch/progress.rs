@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use stentor_checks::ledger::NOBODY;
-use stentor_proto::etcdserverpb::{CompactionRequest, WatchResponse};
+use stentor_proto::etcdserverpb::WatchResponse;
 use tokio::time::{Instant, timeout};
 
 use super::client::{Watching, everything, from, key, with_notes};
 use super::writes::Writer;
-use crate::harness::TestMember;
+use crate::harness::{TestMember, compact_at};
 
 /// Period without any notification. In paused time it takes no real time.
 const WHILE: Duration = Duration::from_secs(50);
@@ -73,7 +73,10 @@ async fn progress_requests_wait_for_unsynced_watchers() {
     let mut watching = Watching::open(server.channel()).await;
     let live = watching.watch(key("b")).await;
     let behind = watching.watch(from(1, key("a"))).await;
-    (0..5).for_each(|_| watching.progress());
+
+    for _ in 0..5 {
+        watching.progress();
+    }
     let mut notifications = Vec::new();
     while notifications.is_empty() {
         let response = watching.response().await;
@@ -81,6 +84,7 @@ async fn progress_requests_wait_for_unsynced_watchers() {
             notifications.push(notification(&response));
         }
     }
+
     assert_eq!(notifications, [(NOBODY, newest)]);
     assert_eq!(
         (
@@ -120,12 +124,14 @@ async fn progress_follows_the_events_it_covers() {
     for _ in 0..50 {
         watching.watch(key("a")).await;
     }
+
     let mut writer = Writer::new(&server);
     let mut last = 0;
     for n in 0..200 {
         last = writer.put("a", format!("{n}")).await;
         watching.progress();
     }
+
     let mut notifications = 0;
     while watching.seen(0).noted < last {
         notifications += usize::from(watching.response().await.watch_id == NOBODY);
@@ -167,6 +173,7 @@ async fn only_idle_watchers_receive_periodic_progress() {
     let busy = watching.watch(with_notes(key("busy"))).await;
     let future = watching.watch(with_notes(from(1_000, key("quiet")))).await;
     let mute = watching.watch(key("quiet")).await;
+
     let begun = Instant::now();
     let mut notifications = Vec::new();
     while begun.elapsed() < Duration::from_secs(120) {
@@ -180,6 +187,7 @@ async fn only_idle_watchers_receive_periodic_progress() {
             }
         }
     }
+
     // Notifications arrive every 10 to 11 s, and contain the revision of the store.
     assert!(
         (10..=12).contains(&notifications.len()),
@@ -193,8 +201,8 @@ async fn only_idle_watchers_receive_periodic_progress() {
         notifications.is_sorted_by(|a, b| a.1 < b.1),
         "{notifications:?}"
     );
-    let told = |id| watching.seen(id).noted;
-    assert_eq!((told(busy), told(future), told(mute)), (0, 0, 0));
+    let notified = [busy, future, mute].map(|id| watching.seen(id).noted);
+    assert_eq!(notified, [0, 0, 0]);
 }
 
 /// etcd 20262: what a quiet watcher would resume at was compacted away by others' writes.
@@ -204,19 +212,15 @@ async fn compaction_sends_progress_to_idle_watchers() {
     let mut watching = Watching::open(server.channel()).await;
     let quiet = watching.watch(with_notes(key("quiet"))).await;
     watching.watch(key("quiet")).await;
+
     let mut writer = Writer::new(&server);
     let newest = writer.bulk("busy", 50, 10).await;
-    server
-        .kv()
-        .compact(CompactionRequest {
-            revision: newest - 5,
-            physical: false,
-        })
-        .await
-        .unwrap();
+    server.kv().compact(compact_at(newest - 5)).await.unwrap();
+
     let (id, revision) = notification(&watching.response().await);
     assert_eq!(id, quiet);
     assert!(revision >= newest - 5, "{revision}");
+
     // The watch can resume from this revision.
     let mut resumed = Watching::open(server.channel()).await;
     let id = resumed.watch(from(revision + 1, key("quiet"))).await;
@@ -232,6 +236,7 @@ async fn progress_requests_are_served_under_load() {
     let mut watching = Watching::open(server.channel()).await;
     watching.watch(everything()).await;
     watching.watch(key("quiet")).await;
+
     let writers: Vec<_> = (0..8)
         .map(|name| {
             let mut writer = Writer::new(&server);
@@ -242,7 +247,8 @@ async fn progress_requests_are_served_under_load() {
             })
         })
         .collect();
-    let mut most = 0;
+
+    let mut longest_wait = 0;
     for _ in 0..50 {
         let asked_at = server.revision();
         watching.progress();
@@ -254,13 +260,19 @@ async fn progress_requests_are_served_under_load() {
                     id == NOBODY && revision >= asked_at,
                     "{revision} after {asked_at}"
                 );
-                most = most.max(revision - asked_at);
+                longest_wait = longest_wait.max(revision - asked_at);
                 break;
             }
         }
     }
-    writers.iter().for_each(tokio::task::JoinHandle::abort);
-    assert!(most < 2_000, "{most} writes were made before a response");
+
+    for task in &writers {
+        task.abort();
+    }
+    assert!(
+        longest_wait < 2_000,
+        "{longest_wait} writes were made before a response"
+    );
 }
 
 /// Clients such as TiDB's PD use the request as a heartbeat.

@@ -53,6 +53,7 @@ impl Connection {
             .initial_window_size(window)
             .initial_connection_window_size(CONNECTION_WINDOW);
         let (send, connection) = builder.handshake(pipe).await.unwrap();
+
         let (frozen, mut is_frozen) = watch::channel(false);
         let task = tokio::spawn(async move {
             let mut connection = std::pin::pin!(connection);
@@ -153,14 +154,10 @@ impl RawWatch {
     /// Takes the next bytes, and extends the window by the same amount. Returns the status at the end of the stream.
     async fn take(&mut self) -> Result<(), Status> {
         if let Some(response) = self.response.take() {
-            self.body = Some(
-                timeout(TIMEOUT, response)
-                    .await
-                    .expect("no response")
-                    .unwrap()
-                    .into_body(),
-            );
+            let response = timeout(TIMEOUT, response).await.expect("no response");
+            self.body = Some(response.unwrap().into_body());
         }
+
         let body = self.body.as_mut().unwrap();
         let Some(data) = timeout(TIMEOUT, body.data()).await.expect("nothing came") else {
             let trailers = timeout(TIMEOUT, body.trailers())
@@ -169,6 +166,7 @@ impl RawWatch {
                 .unwrap();
             return Err(Status::from_header_map(&trailers.unwrap()).unwrap());
         };
+
         let data = data.unwrap();
         body.flow_control().release_capacity(data.len()).unwrap();
         self.taken += data.len();

@@ -10,7 +10,8 @@ use super::client::{
 };
 use super::raw::Connection;
 use super::writes::{BEYOND_MEMORY, Writer, put_of};
-use crate::harness::TestMember;
+use super::{cancelled_watchers, last_revision};
+use crate::harness::{TestMember, quick_or_full};
 
 #[tokio::test(start_paused = true)]
 async fn replay_includes_deletes_and_recreations() {
@@ -21,41 +22,34 @@ async fn replay_includes_deletes_and_recreations() {
         writer.put("b", format!("{round}")).await;
         writer.delete("a", "").await;
     }
+
     let mut watching = Watching::open(server.channel()).await;
     let id = watching.watch(with_prev_kv(from(1, key("a")))).await;
     watching.settle().await;
     let seen = watching.seen(id);
     assert_eq!(seen.revisions(), [2, 4, 5, 7, 8, 10]);
+
     let versions: Vec<i64> = seen
         .events
         .iter()
         .map(|event| event.kv.as_ref().unwrap().version)
         .collect();
     assert_eq!(versions, [1, 0, 1, 0, 1, 0]);
+
     let created: Vec<i64> = seen
         .events
         .iter()
         .map(|event| event.kv.as_ref().unwrap().create_revision)
         .collect();
     assert_eq!(created, [2, 0, 5, 0, 8, 0]);
+
     let before: Vec<_> = seen
         .events
         .iter()
         .map(|event| event.prev_kv.as_ref().map(|kv| kv.value.clone()))
         .collect();
-    let none = None;
-    let value = |text: &'static str| Some(Bytes::from(text));
-    assert_eq!(
-        before,
-        [
-            none.clone(),
-            value("0"),
-            none.clone(),
-            value("1"),
-            none,
-            value("2")
-        ]
-    );
+    let expected = [None, Some("0"), None, Some("1"), None, Some("2")];
+    assert_eq!(before, expected.map(|value| value.map(Bytes::from)));
 }
 
 /// Events are encoded once, when they are written. Data read from history is shared, so the second replay only copies
@@ -65,23 +59,21 @@ async fn concurrent_replays_share_reads() {
     let server = TestMember::start(&[]).await;
     let newest = Writer::new(&server).bulk("a", 400, 10_000).await;
     let server = server.restart().await;
+
     let mut connection = Connection::open(&server, 1 << 20).await;
     let mut replays = Vec::new();
     for _ in 0..2 {
         let mut stream = connection.watch().await;
         stream.create(from(1, key("a")));
         let mut responses = Vec::new();
-        while stream
-            .ledger
-            .watchers
-            .get(&0)
-            .is_none_or(|seen| seen.last() < newest)
-        {
+        while last_revision(&stream.ledger, 0) < Some(newest) {
             responses.push(stream.response().await);
         }
         replays.push((responses, stream.taken, metric(&server, HISTORY_READS)));
     }
-    assert!(replays[0].2 > 0);
+
+    let (_, _, history_reads) = replays[0];
+    assert!(history_reads > 0);
     assert!(replays[0] == replays[1]);
 }
 
@@ -104,6 +96,7 @@ async fn replay_starts_at_the_compacted_revision() {
         }
         let all = history(&server, 1).await;
         writer.compact(at).await;
+
         let mut watching = Watching::open(server.channel()).await;
         let below = watching.watch(from(at - 2, key("a"))).await;
         assert_eq!(watching.until_compacted(below).await, at);
@@ -112,6 +105,7 @@ async fn replay_starts_at_the_compacted_revision() {
             [] as [i64; 0],
             "not skipped ahead"
         );
+
         for start in [at, at + 1] {
             for request in [key("a"), with_prev_kv(key("a"))] {
                 let id = watching.watch(from(start, request)).await;
@@ -173,6 +167,7 @@ async fn replay_of_filtered_events_reports_progress() {
     for n in 0..50 {
         writer.delete(&format!("k{n:02}"), "").await;
     }
+
     let mut watching = Watching::open(server.channel()).await;
     let id = watching
         .watch(WatchCreateRequest {
@@ -182,6 +177,7 @@ async fn replay_of_filtered_events_reports_progress() {
         .await;
     assert_eq!(watching.settle().await, server.revision());
     assert!(watching.seen(id).events.is_empty());
+
     let live = writer.put("k", "v").await;
     watching.settle().await;
     assert_eq!(watching.revisions(id), [live]);
@@ -202,12 +198,14 @@ async fn replay_after_a_restart_equals_live_events() {
         watching.settle().await;
         let live = watching.ledger.watchers.remove(&id).unwrap().events;
         assert_eq!(live.len(), 20 * 7);
+
         let server = if crash {
             server.crash().await
         } else {
             server.restart().await
         };
         assert_eq!(history(&server, 1).await, live);
+
         let mut watching = Watching::open(server.channel()).await;
         let id = watching.watch(from(30, everything())).await;
         let next = server.put("after", "v").await;
@@ -223,13 +221,9 @@ async fn replay_after_a_restart_equals_live_events() {
 /// The test replays 50,000 revisions, or a million with `STENTOR_TEST_FULL`.
 #[tokio::test(start_paused = true)]
 async fn long_replays_continue_during_writes() {
-    let all = std::env::var_os("STENTOR_TEST_FULL").is_some();
-    // Both are far more than the server keeps in memory.
-    let (revisions, bytes): (i64, usize) = if all {
-        (1_000_000, 200)
-    } else {
-        (15_000, 2_000)
-    };
+    // Both histories are far larger than what the server keeps in memory.
+    let (revisions, bytes): (i64, usize) = quick_or_full((15_000, 2_000), (1_000_000, 200));
+
     let server = TestMember::start(&[]).await;
     let mut writer = Writer::new(&server);
     let value = Bytes::from(vec![b'v'; bytes]);
@@ -237,6 +231,7 @@ async fn long_replays_continue_during_writes() {
         .fill((0..revisions).map(|n| (format!("k{}", n % 100), value.clone())))
         .await;
     assert_eq!(newest, revisions + 1);
+
     let mut watching = Watching::open(server.channel()).await;
     let id = watching.watch(from(2, everything())).await;
     // A write follows each response until the watcher has caught up.
@@ -254,6 +249,7 @@ async fn long_replays_continue_during_writes() {
             watching.seen(id).events.len() as i64 + 1
         );
     }
+
     assert!(writes > 0, "the replay came in one response");
     assert!(metric(&server, HISTORY_READS) > 0);
 }
@@ -266,26 +262,29 @@ async fn replay_responses_are_batched_with_safe_headers() {
     /// Bytes of events in a response.
     const MOST: usize = 32 << 10;
     const VALUES: usize = 25_000;
+
     let server = TestMember::start(&[]).await;
     let newest = Writer::new(&server).bulk("a", VALUES, 1_000).await;
+
     for request in [key("a"), with_prev_kv(key("a"))] {
         let mut watching = Watching::open(server.channel()).await;
         let id = watching.watch(from(1, request.clone())).await;
-        let mut all = 0;
+        let mut total_bytes = 0;
         while watching.seen(id).last() < newest {
             let response = watching.response().await;
             let size = prost::Message::encoded_len(&response);
             assert!(size <= MOST + 100, "{size} bytes in one response");
-            all += size;
+            total_bytes += size;
         }
+
         let seen = watching.seen(id);
         assert_eq!(seen.events.len(), VALUES);
         assert!(
-            seen.headers.len() < all / (MOST / 2),
-            "{} responses for {all} bytes",
+            seen.headers.len() < total_bytes / (MOST / 2),
+            "{} responses for {total_bytes} bytes",
             seen.headers.len()
         );
-        // The header of a response stays below what is still to come.
+        // The revision in a header stays below the revisions of the events that follow.
         assert!(
             seen.headers.windows(2).all(|pair| pair[0] < pair[1]),
             "{:?}",
@@ -293,6 +292,7 @@ async fn replay_responses_are_batched_with_safe_headers() {
         );
         assert_eq!(seen.headers.last(), Some(&newest));
     }
+
     assert!(metric(&server, HISTORY_READS) > 0);
 }
 
@@ -300,26 +300,22 @@ async fn replay_responses_are_batched_with_safe_headers() {
 #[tokio::test(start_paused = true)]
 async fn compaction_cancels_each_of_two_thousand_watchers_once() {
     const WATCHERS: i64 = 2_000;
+
     let server = TestMember::start(&[]).await;
     let (values, bytes) = BEYOND_MEMORY;
     let mut writer = Writer::new(&server);
     let newest = writer.bulk("a", values, bytes).await;
+
     let mut watching = Watching::open(server.channel()).await;
     // The client doesn't read yet, so that the watchers stay behind.
     for _ in 0..WATCHERS {
         watching.create(from(2, key("a")));
     }
     writer.compact(newest).await;
+
     // The ledger rejects a second cancellation of the same watcher.
     watching
-        .until(|ledger| {
-            let told = ledger
-                .watchers
-                .values()
-                .filter(|seen| seen.cancel.is_some())
-                .count();
-            told as i64 == WATCHERS
-        })
+        .until(|ledger| cancelled_watchers(ledger) == WATCHERS)
         .await;
     assert!(
         watching
@@ -328,6 +324,7 @@ async fn compaction_cancels_each_of_two_thousand_watchers_once() {
             .values()
             .all(|s| s.cancel.as_ref().unwrap().compact_revision == newest)
     );
+
     let live = watching.watch(key("a")).await;
     let revision = server.put("a", "live").await;
     assert_eq!(
@@ -336,6 +333,7 @@ async fn compaction_cancels_each_of_two_thousand_watchers_once() {
         "cancelled watchers must not affect others"
     );
     assert_eq!(watching.revisions(live), [revision]);
+
     // Cancelling an old id affects no other watcher.
     watching.cancel(5);
     watching.cancel(NOBODY);

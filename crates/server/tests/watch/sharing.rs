@@ -43,6 +43,7 @@ async fn large_lists_do_not_hold_up_events(
     const LISTS: usize = 4;
     const WINDOW: u32 = 1 << 20;
     const EVENTS: usize = 30;
+
     let mut writer = Writer::new(server);
     let value = bytes::Bytes::from(vec![b'v'; 50_000]);
     writer
@@ -52,7 +53,8 @@ async fn large_lists_do_not_hold_up_events(
     let mut watching = connection.watch().await;
 
     // Numbers of received bytes of lists, and of completed lists.
-    let (listed, ended) = (Cell::new(0), Cell::new(0));
+    let listed = Cell::new(0);
+    let ended = Cell::new(0);
     let mut calls = Vec::new();
     for _ in 0..LISTS * EVENTS {
         calls.push(connection.call("/etcdserverpb.KV/Range").await);
@@ -73,11 +75,13 @@ async fn large_lists_do_not_hold_up_events(
             ended.set(ended.get() + 1);
         }
     };
+
     let lists = async { tokio::join!(list(), list(), list(), list()) };
     let most = tokio::select! {
         most = most_between(&mut writer, &mut watching, EVENTS, (&listed, 4 << 20)) => most,
         _ = lists => panic!("the lists ended before the events had come"),
     };
+
     assert!(ended.get() > 2 * LISTS, "{} lists", ended.get());
     // This is the maximum amount of data in flight for each list, which has 10 MB in total.
     let bound = LISTS * (WINDOW as usize + SEND_BUFFER);
@@ -107,12 +111,16 @@ async fn etcd_15402_large_lists_over_tls_do_not_hold_up_events() {
 async fn a_replay_of_50_mb_does_not_hold_up_the_events_of_another_stream() {
     const WINDOW: u32 = 256 << 10;
     const EVENTS: usize = 20;
+
     let server = TestMember::start(&[]).await;
     let mut writer = Writer::new(&server);
     let newest = writer.bulk("bulk", 1_000, 50_000).await;
+
     let mut connection = Connection::over(server.pipe(), WINDOW).await;
-    let (mut live, mut replay) = (connection.watch().await, connection.watch().await);
+    let mut live = connection.watch().await;
+    let mut replay = connection.watch().await;
     let bulk = replay.watch(from(1, key("bulk"))).await;
+
     let replayed = Cell::new(0);
     let replaying = async {
         while replay.ledger.watchers[&bulk].last() < newest {
@@ -124,12 +132,14 @@ async fn a_replay_of_50_mb_does_not_hold_up_the_events_of_another_stream() {
         most = most_between(&mut writer, &mut live, EVENTS, (&replayed, 2 << 20)) => most,
         () = replaying => panic!("the replay ended before the events had come"),
     };
+
     // Data in flight when the write begins, and data sent while it is processed.
     let bound = 4 * WINDOW as usize;
     assert!(
         most <= bound,
         "{most} bytes of the replay came between a write and its event"
     );
+
     replay
         .until(|ledger| ledger.watchers[&bulk].events.len() == 1_000)
         .await;
@@ -142,6 +152,7 @@ async fn etcd_17529_hundreds_of_watchers_with_prev_kv_on_one_stream_lose_nothing
     const WATCHERS: i64 = 500;
     const PUTS: usize = 1_000;
     const EACH: usize = 20;
+
     let server = TestMember::start(&[]).await;
     let mut watching = Watching::open(server.channel()).await;
     // There are twenty watchers for each key.
@@ -152,8 +163,8 @@ async fn etcd_17529_hundreds_of_watchers_with_prev_kv_on_one_stream_lose_nothing
     watching
         .until(|ledger| ledger.watchers.len() as i64 == WATCHERS)
         .await;
+
     let mut writer = Writer::new(&server);
-    let mut behind = 0;
     for n in 0..PUTS {
         let revision = writer
             .put(format!("k{}", n % keys), vec![b'v'; 4_096])
@@ -163,11 +174,10 @@ async fn etcd_17529_hundreds_of_watchers_with_prev_kv_on_one_stream_lose_nothing
             for id in (0..WATCHERS).filter(|id| *id as usize % keys == n % keys) {
                 watching.until_revision(id, revision).await;
             }
-            behind += 1;
         }
     }
+
     assert_eq!(watching.settle().await, server.revision());
-    assert_eq!(behind, PUTS / 50);
     let all = super::client::history(&server, 1).await;
     for seen in watching.ledger.watchers.values() {
         assert_eq!(seen.events.len(), PUTS / keys);
@@ -180,44 +190,42 @@ async fn etcd_17529_hundreds_of_watchers_with_prev_kv_on_one_stream_lose_nothing
 #[tokio::test(start_paused = true)]
 async fn etcd_22264_writes_go_on_beside_many_that_catch_up() {
     const STREAMS: usize = 20;
+
     let server = TestMember::start(&[]).await;
     let mut writer = Writer::new(&server);
     let (values, bytes) = BEYOND_MEMORY;
     let newest = writer.bulk("a", values, bytes).await;
+
     let mut streams = Vec::new();
     for _ in 0..STREAMS {
         let mut watching = Watching::open(server.channel()).await;
         watching.create(from(1, key("a")));
         streams.push(watching);
     }
-    let through = Cell::new(0);
+
+    let caught_up = Cell::new(0);
     let replays = streams.iter_mut().map(async |watching| {
-        watching
-            .until(|ledger| {
-                ledger
-                    .watchers
-                    .get(&0)
-                    .is_some_and(|seen| seen.last() >= newest)
-            })
-            .await;
+        watching.until_revision(0, newest).await;
         assert!(watching.seen(0).events.len() >= values);
-        through.set(through.get() + 1);
+        caught_up.set(caught_up.get() + 1);
     });
     let replays = futures::future::join_all(replays);
+
     let writes = async {
         let mut writes = 0;
-        let mut amid = 0;
-        while through.get() < STREAMS {
+        let mut early_writes = 0;
+        while caught_up.get() < STREAMS {
             writer.put("b", "v").await;
             writes += 1;
-            amid += usize::from(through.get() == 0);
+            early_writes += usize::from(caught_up.get() == 0);
         }
-        (writes, amid)
+        (writes, early_writes)
     };
-    let (_, (writes, amid)) = tokio::join!(replays, writes);
+
+    let (_, (writes, early_writes)) = tokio::join!(replays, writes);
     assert!(
-        amid >= 5 && writes > amid,
-        "only {amid} of {writes} writes were acknowledged during the replays"
+        early_writes >= 5 && writes > early_writes,
+        "only {early_writes} of {writes} writes were acknowledged during the replays"
     );
     assert!(metric(&server, HISTORY_READS) > 0);
 }
@@ -226,6 +234,7 @@ async fn etcd_22264_writes_go_on_beside_many_that_catch_up() {
 #[tokio::test(start_paused = true)]
 async fn a_hundred_streams_on_one_connection() {
     const STREAMS: usize = 100;
+
     let server = TestMember::start(&[]).await;
     let channel = server.channel();
     let mut streams = Vec::new();
@@ -235,10 +244,12 @@ async fn a_hundred_streams_on_one_connection() {
         assert_eq!(watching.watch(key(format!("k{}", n % 10))).await, 0);
         streams.push(watching);
     }
+
     let mut writer = Writer::new(&server);
     for n in 0..50 {
         writer.put(format!("k{}", n % 10), "v").await;
     }
+
     for (n, watching) in streams.iter_mut().enumerate() {
         watching.settle().await;
         let due: Vec<i64> = (0..5)

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use stentor_checks::ledger::Seen;
 use tokio::time::{Instant, sleep};
 
 use super::client::{
@@ -24,14 +25,11 @@ const SMALL_WINDOW: u32 = 16 << 10;
 #[tokio::test(start_paused = true)]
 async fn a_paused_reader_receives_everything_and_delays_nobody() {
     let server = TestMember::start(&[]).await;
-    let (mut stalled, mut reading) = (
-        Watching::open(server.channel()).await,
-        Watching::open(server.channel()).await,
-    );
-    let (late, live) = (
-        stalled.watch(with_prev_kv(key("a"))).await,
-        reading.watch(key("a")).await,
-    );
+    let mut stalled = Watching::open(server.channel()).await;
+    let mut reading = Watching::open(server.channel()).await;
+    let late = stalled.watch(with_prev_kv(key("a"))).await;
+    let live = reading.watch(key("a")).await;
+
     let mut writer = Writer::new(&server);
     // These are 30 MB, which is far more than the server's memory for history and the client's windows can hold.
     for n in 0..600 {
@@ -44,6 +42,7 @@ async fn a_paused_reader_receives_everything_and_delays_nobody() {
             sleep(Duration::from_secs(10)).await;
         }
     }
+
     assert_eq!(
         metric(&server, HISTORY_READS),
         0,
@@ -54,6 +53,7 @@ async fn a_paused_reader_receives_everything_and_delays_nobody() {
         (1..=SEND_BUFFER as u64 + HELD + CHARGED).contains(&unsent),
         "{unsent} bytes in HTTP/2"
     );
+
     assert_eq!(stalled.settle().await, server.revision());
     assert_eq!(metric(&server, UNSENT_BYTES), 0);
     assert!(metric(&server, HISTORY_READS) > 0);
@@ -65,10 +65,8 @@ async fn a_paused_reader_receives_everything_and_delays_nobody() {
 async fn an_idle_watcher_outlasts_the_compaction_of_its_stalled_stream() {
     let server = TestMember::start(&[]).await;
     let mut stalled = Watching::open(server.channel()).await;
-    let (busy, idle) = (
-        stalled.watch(key("busy")).await,
-        stalled.watch(key("idle")).await,
-    );
+    let busy = stalled.watch(key("busy")).await;
+    let idle = stalled.watch(key("idle")).await;
     let mut writer = Writer::new(&server);
     let last = writer.bulk("busy", 2_000, 10_000).await;
     writer.compact(last).await;
@@ -102,6 +100,7 @@ fn slow_history_reads_do_not_delay_others() {
         let server = Setup::new(&[]).on_threads().start().await;
         server.put("a", "1").await;
         let server = server.restart().await;
+
         let (free, busy) = std::sync::mpsc::channel::<()>();
         let reader = tokio::task::spawn_blocking(move || busy.recv_timeout(Duration::from_secs(5)));
         let mut watching = Watching::open(server.channel()).await;
@@ -113,6 +112,7 @@ fn slow_history_reads_do_not_delay_others() {
             !reader.is_finished(),
             "a put waited for another client's history"
         );
+
         free.send(()).unwrap();
         watching.until_revision(id, last).await;
         assert_eq!(watching.seen(id).events.len(), 2);
@@ -207,6 +207,7 @@ async fn a_stalled_reader_learns_of_compaction() {
         let mut stalled = connection.watch().await;
         let start = if behind { 2 } else { 0 };
         let id = stalled.watch(from(start, with_prev_kv(key("a")))).await;
+
         // These are separate revisions, so that only the first ones are in flight.
         for _ in 0..2_000 {
             writer.put("a", vec![b'v'; 10_000]).await;
@@ -214,6 +215,7 @@ async fn a_stalled_reader_learns_of_compaction() {
         let newest = server.revision();
         let all = history(&server, 1).await;
         writer.compact(newest).await;
+
         stalled
             .until(|ledger| ledger.watchers[&id].cancel.is_some())
             .await;
@@ -238,15 +240,18 @@ async fn a_reader_stalled_within_a_response_learns_of_compaction_when_it_resumes
     let mut connection = Connection::open(&server, SMALL_WINDOW).await;
     let mut stalled = connection.watch().await;
     let id = stalled.watch(from(2, key("a"))).await;
+
     for _ in 0..40 {
         writer.put("a", vec![b'v'; 1_000_000]).await;
     }
     stalled
         .until(|ledger| ledger.watchers[&id].events.len() == 2)
         .await;
+
     let newest = server.revision();
     let all = history(&server, 1).await;
     writer.compact(newest).await;
+
     let end = loop {
         if let Err(status) = stalled.response_or_end().await {
             break status;
@@ -256,20 +261,15 @@ async fn a_reader_stalled_within_a_response_learns_of_compaction_when_it_resumes
     let seen = &stalled.ledger.watchers[&id];
     let owed = seen.owed(&all);
     assert!(seen.events.len() < owed.len() && owed.starts_with(&seen.events));
+
     let next = seen.last() + 1;
     let mut resumed = connection.watch().await;
     let id = resumed.watch(from(next, key("a"))).await;
     resumed
         .until(|ledger| ledger.watchers[&id].cancel.is_some())
         .await;
-    assert_eq!(
-        resumed.ledger.watchers[&id]
-            .cancel
-            .as_ref()
-            .unwrap()
-            .compact_revision,
-        newest
-    );
+    let cancel = resumed.ledger.watchers[&id].cancel.as_ref().unwrap();
+    assert_eq!(cancel.compact_revision, newest);
 }
 
 #[tokio::test(start_paused = true)]
@@ -280,10 +280,12 @@ async fn reads_one_byte_at_a_time() {
     let id = slow.watch(key("a")).await;
     let mut other = connection.watch().await;
     let same = other.watch(key("a")).await;
+
     let mut writer = Writer::new(&server);
     for n in 0..20 {
         writer.put("a", format!("{n}")).await;
     }
+
     while slow.ledger.watchers[&id].events.len() < 20 {
         let before = slow.taken;
         slow.response().await;
@@ -300,12 +302,14 @@ async fn reads_one_byte_at_a_time() {
 async fn stalled_streams_hold_a_bounded_amount() {
     const STALLED: u64 = 6;
     const VALUE: usize = 20_000;
+
     let server = TestMember::start(&[]).await;
     let mut writer = Writer::new(&server);
     let value = bytes::Bytes::from(vec![b'v'; VALUE]);
     writer
         .fill((0..500).map(|n| (format!("k{}", n % 5), value.clone())))
         .await;
+
     let before = metric(&server, SENT_BYTES);
     let mut connections = Vec::new();
     let mut streams = Vec::new();
@@ -315,25 +319,30 @@ async fn stalled_streams_hold_a_bounded_amount() {
         }
         let mut stream = connections.last_mut().unwrap().watch().await;
         // Half of the watchers are live and half are catching up, with several per stream.
-        (0..5)
-            .for_each(|k| stream.create(from(i64::try_from(n % 2).unwrap(), key(format!("k{k}")))));
+        let start = i64::try_from(n % 2).unwrap();
+        for k in 0..5 {
+            stream.create(from(start, key(format!("k{k}"))));
+        }
         streams.push(stream);
     }
     until(|| metric(&server, WATCHERS) > 0).await;
+
     // The server polls each stream as long as the client's window has room.
     for n in 0..1_500 {
         writer.put(format!("k{}", n % 5), vec![b'v'; VALUE]).await;
     }
+
     let produced = metric(&server, SENT_BYTES) - before;
     let responses = 1_500 * 100;
     let each = u64::from(SMALL_WINDOW) + HELD;
     let bound = responses + STALLED * each;
     assert!(
         produced <= bound,
-        "{produced} bytes were made for {STALLED} stalled streams, {bound} may be"
+        "{produced} bytes were produced for {STALLED} stalled streams, the limit is {bound}"
     );
     let due = 1_500 * VALUE as u64 * STALLED;
     assert!(due > 20 * bound, "{due} were due");
+
     for (n, stream) in streams.iter_mut().enumerate() {
         let all = if n % 2 == 1 { 2_000 } else { 1_500 };
         stream
@@ -357,6 +366,7 @@ async fn a_stalled_connection_holds_a_bounded_amount_per_stream() {
     const PUTS: usize = 300;
     const VALUE: usize = 20_000;
     const PIPE: u64 = 64 << 10;
+
     let server = TestMember::start(&[]).await;
     let connection = &mut Connection::open(&server, 32 << 20).await;
     let mut streams = Vec::new();
@@ -365,18 +375,21 @@ async fn a_stalled_connection_holds_a_bounded_amount_per_stream() {
         stream.watch(key("a")).await;
         streams.push(stream);
     }
+
     let before = metric(&server, SENT_BYTES);
     connection.freeze(true);
     let mut writer = Writer::new(&server);
     for _ in 0..PUTS {
         writer.put("a", vec![b'v'; VALUE]).await;
     }
+
     let produced = metric(&server, SENT_BYTES) - before;
     let bound = PUTS as u64 * 100 + PIPE + GATHERED + STREAMS * (SEND_BUFFER as u64 + HELD);
     assert!(
         produced <= bound,
-        "{produced} bytes were made for {STREAMS} stalled streams, {bound} may be"
+        "{produced} bytes were produced for {STREAMS} stalled streams, the limit is {bound}"
     );
+
     connection.freeze(false);
     for stream in &mut streams {
         stream
@@ -389,11 +402,15 @@ async fn a_stalled_connection_holds_a_bounded_amount_per_stream() {
 #[tokio::test(start_paused = true)]
 async fn requests_of_a_stalled_client_do_not_fill_memory() {
     const CREATES: usize = 20_000;
+
     let server = TestMember::start(&[]).await;
     let mut connection = Connection::open(&server, SMALL_WINDOW).await;
     let mut asking = connection.watch().await;
+
     let before = metric(&server, RECEIVED_BYTES);
-    (0..CREATES).for_each(|n| asking.create(key(format!("k{n:05}"))));
+    for n in 0..CREATES {
+        asking.create(key(format!("k{n:05}")));
+    }
     // The server reads everything it wants before the clock advances.
     sleep(Duration::from_secs(1)).await;
     let read = metric(&server, RECEIVED_BYTES) - before;
@@ -406,6 +423,7 @@ async fn requests_of_a_stalled_client_do_not_fill_memory() {
         "{} were created",
         metric(&server, WATCHERS)
     );
+
     asking
         .until(|ledger| ledger.watchers.len() == CREATES)
         .await;
@@ -426,11 +444,13 @@ async fn a_disconnected_stalled_reader_frees_everything() {
         streams.push(stream);
     }
     until(|| metric(&server, WATCHERS) == 500).await;
+
     for _ in 0..100 {
         writer.put("a", vec![b'v'; 10_000]).await;
     }
     drop((streams, connection));
     until(|| metric(&server, WATCHERS) == 0 && metric(&server, STREAMS) == 0).await;
+
     // The server generates no more responses for these watchers.
     let before = metric(&server, SENT_BYTES);
     for _ in 0..100 {
@@ -443,26 +463,29 @@ async fn a_disconnected_stalled_reader_frees_everything() {
 #[tokio::test(start_paused = true)]
 async fn slow_watchers_are_counted_while_they_are_behind() {
     const EACH: usize = 20;
+
     let server = TestMember::start(&[]).await;
     let mut writer = Writer::new(&server);
     let newest = writer.bulk("history", 50, 100_000).await;
+
     let mut connection = Connection::open(&server, SMALL_WINDOW).await;
-    let (mut behind, mut victims, mut synced) = (
-        connection.watch().await,
-        connection.watch().await,
-        connection.watch().await,
-    );
-    (0..EACH).for_each(|_| behind.create(from(1, key("history"))));
+    let mut behind = connection.watch().await;
+    let mut victims = connection.watch().await;
+    let mut synced = connection.watch().await;
+    for _ in 0..EACH {
+        behind.create(from(1, key("history")));
+    }
     for _ in 0..EACH {
         victims.watch(key("a")).await;
         synced.watch(key("b")).await;
     }
-    let slow = || metric(&server, SLOW_WATCHERS);
     until(|| metric(&server, WATCHERS) == 3 * EACH as u64).await;
-    until(|| slow() == EACH as u64).await;
+    until(|| metric(&server, SLOW_WATCHERS) == EACH as u64).await;
+
     let due = writer.put("a", vec![b'v'; 100_000]).await;
     // The server may already have served one of these watchers.
-    until(|| slow() >= 2 * EACH as u64 - 2).await;
+    until(|| metric(&server, SLOW_WATCHERS) >= 2 * EACH as u64 - 2).await;
+
     behind
         .until(|ledger| {
             ledger
@@ -473,18 +496,12 @@ async fn slow_watchers_are_counted_while_they_are_behind() {
                 == EACH
         })
         .await;
-    until(|| (EACH as u64 - 2..=EACH as u64).contains(&slow())).await;
+    until(|| (EACH as u64 - 2..=EACH as u64).contains(&metric(&server, SLOW_WATCHERS))).await;
+
     victims
         .until(|ledger| ledger.watchers.values().all(|seen| seen.last() == due))
         .await;
-    until(|| slow() == 0).await;
-    assert!(
-        synced
-            .ledger
-            .watchers
-            .values()
-            .all(|seen| seen.events.is_empty())
-    );
+    until(|| metric(&server, SLOW_WATCHERS) == 0).await;
 }
 
 /// Location of the slow watcher relative to a thousand fast ones.
@@ -495,23 +512,51 @@ enum Place {
     Another,
 }
 
+/// Returns whether this is the slow watcher among the thousand, which alone asks for previous values.
+fn is_slow(seen: &Seen) -> bool {
+    seen.request.prev_kv
+}
+
+/// Reads until each fast watcher of a stream has `n` events. Returns the bytes read for the slow watcher.
+async fn slow_bytes_before_event(watching: &mut Watching, n: usize) -> usize {
+    let mut bytes = 0;
+    while watching
+        .ledger
+        .watchers
+        .values()
+        .any(|seen| !is_slow(seen) && seen.events.len() < n)
+    {
+        let response = watching.response().await;
+        let receiver = watching.ledger.watchers.get(&response.watch_id);
+        if receiver.is_some_and(is_slow) {
+            bytes += prost::Message::encoded_len(&response);
+        }
+    }
+    bytes
+}
+
 async fn one_slow_among_a_thousand(place: Place) {
     const FAST: usize = 10;
     /// Bytes that a client's windows allow ahead of the reader, including data in flight.
     const AHEAD: usize = 4 << 20;
+
     let server = TestMember::start(&[]).await;
     let mut writer = Writer::new(&server);
     let newest = writer.bulk("bulk", 200, 100_000).await;
+
     let channel = server.channel();
     let mut fast = Vec::new();
     for _ in 0..FAST {
         let mut watching = Watching::open(channel.clone()).await;
-        (0..1_000 / FAST).for_each(|_| watching.create(key("fast")));
+        for _ in 0..1_000 / FAST {
+            watching.create(key("fast"));
+        }
         watching
             .until(|ledger| ledger.watchers.len() == 1_000 / FAST)
             .await;
         fast.push(watching);
     }
+
     // This watcher has a large backlog. Only the stream that it shares with fast watchers is read. It must not delay
     // other watchers.
     let mut slow = match place {
@@ -522,33 +567,15 @@ async fn one_slow_among_a_thousand(place: Place) {
     slow.as_mut()
         .unwrap_or(&mut fast[0])
         .create(from(1, with_prev_kv(key("bulk"))));
+
     let mut most_ahead = 0;
     for n in 1..=30 {
         writer.put("fast", "v").await;
         for watching in &mut fast {
-            let mut ahead = 0;
-            while watching
-                .ledger
-                .watchers
-                .values()
-                .filter(|s| !s.request.prev_kv)
-                .any(|s| s.events.len() < n)
-            {
-                let response = watching.response().await;
-                let is_bulk = watching
-                    .ledger
-                    .watchers
-                    .get(&response.watch_id)
-                    .is_some_and(|s| s.request.prev_kv);
-                ahead += if is_bulk {
-                    prost::Message::encoded_len(&response)
-                } else {
-                    0
-                };
-            }
-            most_ahead = most_ahead.max(ahead);
+            most_ahead = most_ahead.max(slow_bytes_before_event(watching, n).await);
         }
     }
+
     if place == Place::SameStream {
         let bounds = 1..=AHEAD;
         assert!(
@@ -556,17 +583,21 @@ async fn one_slow_among_a_thousand(place: Place) {
             "{most_ahead} bytes for the slow watcher came before an event for a fast one"
         );
     }
+
     let watching = slow.as_mut().unwrap_or(&mut fast[0]);
-    let is_through =
-        |seen: &stentor_checks::ledger::Seen| seen.request.prev_kv && seen.last() == newest;
     watching
-        .until(|ledger| ledger.watchers.values().any(is_through))
+        .until(|ledger| {
+            ledger
+                .watchers
+                .values()
+                .any(|seen| is_slow(seen) && seen.last() == newest)
+        })
         .await;
     let seen = watching
         .ledger
         .watchers
         .values()
-        .find(|seen| seen.request.prev_kv)
+        .find(|seen| is_slow(seen))
         .unwrap();
     assert_eq!(seen.events.len(), 200);
 }

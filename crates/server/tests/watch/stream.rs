@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
-use stentor_proto::etcdserverpb::{WatchCancelRequest, WatchProgressRequest};
-use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
-use tokio_stream::wrappers::UnboundedReceiverStream;
+use stentor_proto::etcdserverpb::{WatchCancelRequest, WatchCreateRequest, WatchProgressRequest};
+use tonic::Code;
 use tonic::metadata::AsciiMetadataValue;
-use tonic::{Code, Request};
+use tonic::transport::Channel;
 
 use super::client::{Watching, from, key};
 use super::raw::Connection;
@@ -60,11 +59,13 @@ async fn responses_keep_the_order_of_requests() {
         watch_id: 7,
     }));
     watching.ask(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+
     for id in 0..500 {
         let created = watching.next().await.unwrap();
         assert!(created.created);
         assert_eq!(created.watch_id, id);
     }
+
     let cancelled = watching.next().await.unwrap();
     assert!(cancelled.canceled && cancelled.watch_id == 7);
     let notification = watching.next().await.unwrap();
@@ -90,12 +91,14 @@ async fn shutdown_sends_final_progress_and_unavailable() {
     });
     assert!(watching.next().await.unwrap().created);
     let revision = server.put("other", "x").await;
+
     let stopping = tokio::spawn(server.stop());
     let notification = watching.next().await.unwrap();
     assert_eq!(
         (notification.watch_id, notification.header.unwrap().revision),
         (0, revision)
     );
+
     let end = watching.next().await.unwrap_err();
     assert_eq!(
         (end.code(), end.message()),
@@ -125,18 +128,25 @@ async fn progress_notifications_use_the_configured_interval() {
     server.stop().await;
 }
 
+/// Opens a watch stream with one entry of metadata.
+async fn open_with_metadata(
+    channel: &Channel,
+    name: &'static str,
+    value: &[u8],
+) -> tonic::Result<Watching> {
+    let value = AsciiMetadataValue::try_from(value).unwrap();
+    Watching::open_with(channel.clone(), |request| {
+        request.metadata_mut().insert(name, value);
+    })
+    .await
+}
+
 #[tokio::test]
 async fn watch_metadata_is_validated() {
     let server = TestMember::start_on_tcp(&[]).await;
-    let with = |name: &'static str, value: &'static [u8]| {
-        move |request: &mut Request<UnboundedReceiverStream<WatchRequest>>| {
-            request
-                .metadata_mut()
-                .insert(name, AsciiMetadataValue::try_from(value).unwrap());
-        }
-    };
     let channel = server.channel();
-    let refused = Watching::open_with(channel.clone(), with("client-api-version", b"\xff\xfe"))
+
+    let refused = open_with_metadata(&channel, "client-api-version", b"\xff\xfe")
         .await
         .err()
         .unwrap();
@@ -147,15 +157,14 @@ async fn watch_metadata_is_validated() {
             "etcdserver: invalid client api version"
         )
     );
+
     for (name, value) in [
         ("client-api-version", &b"3.7.0"[..]),
         ("hasleader", b"true"),
         ("source", b"cache"),
         ("unknown", b"x"),
     ] {
-        let mut watching = Watching::open_with(channel.clone(), with(name, value))
-            .await
-            .unwrap();
+        let mut watching = open_with_metadata(&channel, name, value).await.unwrap();
         watching.create(key("a"));
         assert!(watching.next().await.unwrap().created, "{name}");
     }
@@ -191,10 +200,12 @@ async fn etcd_18879_a_vanished_client_frees_its_watchers() {
     for _ in 0..2_000 {
         assert!(watching.next().await.unwrap().created);
     }
+
     drop(watching);
     let mut other = Watching::open(server.channel()).await;
     other.create(key("b"));
     assert!(other.next().await.unwrap().created);
+
     let gone = async {
         while server.metrics.watch.watchers.get() > 1 {
             tokio::time::sleep(Duration::from_millis(5)).await;

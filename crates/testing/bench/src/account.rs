@@ -23,33 +23,13 @@ pub(crate) struct Cpu {
 impl Cpu {
     /// Reads the CPU time of a process.
     pub(crate) fn of(pid: u32) -> Result<Cpu> {
-        let mut threads = BTreeMap::new();
-        let directory = format!("/proc/{pid}/task");
-        for entry in fs::read_dir(&directory).with_context(|| format!("cannot read {directory}"))? {
-            let entry = entry?;
-            let Some(thread) = entry
-                .file_name()
-                .to_str()
-                .and_then(|name| name.parse().ok())
-            else {
-                continue;
-            };
-            // The thread may have ended meanwhile.
-            let Ok(text) = fs::read_to_string(entry.path().join("schedstat")) else {
-                continue;
-            };
-            if let Some(used) = text
-                .split_whitespace()
-                .next()
-                .and_then(|word| word.parse().ok())
-            {
-                threads.insert(thread, used);
-            }
-        }
+        let threads = thread_nanos(pid)?;
+
         let path = format!("/proc/{pid}/stat");
         let stat = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
         let ticks =
             process_ticks(&stat).with_context(|| format!("{path} is not as expected: {stat}"))?;
+
         Ok(Cpu {
             threads,
             process: TICK * u32::try_from(ticks).unwrap_or(u32::MAX),
@@ -77,6 +57,34 @@ impl Cpu {
             living.max(process.saturating_sub(2 * TICK))
         }
     }
+}
+
+/// Reads the CPU time of each living thread of a process, by thread id.
+fn thread_nanos(pid: u32) -> Result<BTreeMap<u32, u64>> {
+    let directory = format!("/proc/{pid}/task");
+    let entries = fs::read_dir(&directory).with_context(|| format!("cannot read {directory}"))?;
+
+    let mut threads = BTreeMap::new();
+    for entry in entries {
+        let entry = entry?;
+        let Some(thread) = task_id(&entry) else {
+            continue;
+        };
+
+        // The thread may have ended meanwhile.
+        if let Ok(text) = fs::read_to_string(entry.path().join("schedstat"))
+            && let Some(first_field) = text.split_whitespace().next()
+            && let Ok(nanos) = first_field.parse()
+        {
+            threads.insert(thread, nanos);
+        }
+    }
+    Ok(threads)
+}
+
+/// Returns the id of the process or thread that a directory in `/proc` describes, if any.
+fn task_id(entry: &fs::DirEntry) -> Option<u32> {
+    entry.file_name().to_str()?.parse().ok()
 }
 
 /// Returns how long the current thread has run, or has waited for a CPU.
@@ -141,14 +149,16 @@ fn stat_field(stat: &str, number: usize) -> Option<u64> {
 
 /// Returns a process and its children.
 pub(crate) fn family(parent: u32) -> Result<Vec<u32>> {
-    let is_child = |pid: &u32| {
-        fs::read_to_string(format!("/proc/{pid}/stat"))
-            .is_ok_and(|stat| stat_field(&stat, 4) == Some(parent.into()))
-    };
-    let all = fs::read_dir("/proc")?
+    let children = fs::read_dir("/proc")?
         .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    Ok(all.filter(is_child).chain([parent]).collect())
+        .filter_map(|entry| task_id(&entry))
+        .filter(|&pid| is_child_of(pid, parent));
+    Ok(children.chain([parent]).collect())
+}
+
+fn is_child_of(pid: u32, parent: u32) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/stat"))
+        .is_ok_and(|stat| stat_field(&stat, 4) == Some(parent.into()))
 }
 
 /// Returns the CPU time that a process and its children have used so far, including the children that have ended.
@@ -215,11 +225,13 @@ pub(crate) fn forget(directory: &Path) -> Result<()> {
         if !path.is_file() {
             continue;
         }
+
         let file = match File::open(&path) {
             // A running server may have removed it meanwhile.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             file => file.with_context(|| format!("cannot open {}", path.display()))?,
         };
+
         // Only data on disk can be evicted.
         file.sync_all()?;
         #[cfg(target_os = "linux")]
@@ -236,13 +248,14 @@ mod tests {
     #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
     fn cpu_time_includes_ended_threads() {
         let before = Cpu::own().unwrap();
-        let spin = || {
+        let spinner = std::thread::spawn(|| {
             let start = Cpu::own().unwrap();
             while Cpu::own().unwrap().since(&start) < Duration::from_millis(100) {
                 std::hint::black_box((0..1000).sum::<u64>());
             }
-        };
-        std::thread::spawn(spin).join().unwrap();
+        });
+        spinner.join().unwrap();
+
         let used = Cpu::own().unwrap().since(&before);
         // The thread has ended, so both process times may be off by two ticks.
         assert!(used >= Duration::from_millis(40), "{used:?}");

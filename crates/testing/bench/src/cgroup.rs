@@ -11,22 +11,22 @@ use crate::report::{read, write};
 pub(crate) struct Cgroup(PathBuf);
 
 #[derive(Debug, PartialEq)]
-enum Version {
+enum CgroupVersion {
     One,
     Two,
 }
 
 impl Cgroup {
     pub(crate) fn create(bytes: u64) -> Result<Cgroup> {
-        let own_groups = read(Path::new("/proc/self/cgroup"))?;
+        let own_groups = read("/proc/self/cgroup")?;
         let (version, parent) = find_parent(&own_groups).context("there are no cgroups")?;
         let path = parent.join(format!("stentor-bench-{}", std::process::id()));
         fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
         let group = Cgroup(path);
 
         let (limit, swap) = match version {
-            Version::One => ("memory.limit_in_bytes", "memory.swappiness"),
-            Version::Two => ("memory.max", "memory.swap.max"),
+            CgroupVersion::One => ("memory.limit_in_bytes", "memory.swappiness"),
+            CgroupVersion::Two => ("memory.max", "memory.swap.max"),
         };
         write(&group.0.join(limit), &bytes.to_string())?;
         if group.0.join(swap).exists() {
@@ -53,13 +53,13 @@ impl Drop for Cgroup {
 }
 
 /// Chooses the directory for a new group, given the text of `/proc/self/cgroup`.
-fn find_parent(own_groups: &str) -> Option<(Version, PathBuf)> {
+fn find_parent(own_groups: &str) -> Option<(CgroupVersion, PathBuf)> {
     let root = Path::new("/sys/fs/cgroup");
     if let Some((_, own)) = own_groups
         .lines()
         .find_map(|line| line.split_once(":memory:/"))
     {
-        return Some((Version::One, root.join("memory").join(own)));
+        return Some((CgroupVersion::One, root.join("memory").join(own)));
     }
 
     // In version 2, a group with processes can't limit its children, so the new one is a sibling.
@@ -68,7 +68,7 @@ fn find_parent(own_groups: &str) -> Option<(Version, PathBuf)> {
             .lines()
             .find_map(|line| line.strip_prefix("0::/"))?,
     );
-    Some((Version::Two, root.join(own.parent().unwrap_or(own))))
+    Some((CgroupVersion::Two, root.join(own.parent().unwrap_or(own))))
 }
 
 #[cfg(test)]
@@ -80,11 +80,11 @@ mod tests {
         for (own, version, parent) in [
             (
                 "4:memory:/a/b\n0::/\n",
-                Version::One,
+                CgroupVersion::One,
                 "/sys/fs/cgroup/memory/a/b",
             ),
-            ("0::/a/b\n", Version::Two, "/sys/fs/cgroup/a"),
-            ("0::/\n", Version::Two, "/sys/fs/cgroup"),
+            ("0::/a/b\n", CgroupVersion::Two, "/sys/fs/cgroup/a"),
+            ("0::/\n", CgroupVersion::Two, "/sys/fs/cgroup"),
         ] {
             assert_eq!(find_parent(own), Some((version, parent.into())));
         }

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use stentor_harness::process::{Postgres, Server, create_journal};
 
 use crate::account;
-use crate::delay::{Disks, Link};
+use crate::delay::{SlowDisks, SlowLink};
 use crate::target::QUOTA;
 
 /// By default, kine keeps only 20 idle connections, so 100 clients make it open new ones all the time. It also keeps
@@ -18,31 +18,38 @@ const KINE_FLAGS: [&str; 2] = [
     "--datastore-connection-max-idle-time=5s",
 ];
 
+/// The kind of server that uses a database.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Frontend {
+    Stentor,
+    Kine,
+}
+
 /// A new database for Stentor or kine.
-pub(crate) struct Database {
+pub(crate) struct BenchDatabase {
     postgres: Postgres,
     pid: u32,
     /// The URL at which the servers reach it.
     url: String,
     binary: PathBuf,
-    is_kine: bool,
+    frontend: Frontend,
 }
 
-impl Database {
-    pub(crate) fn start(binary: &Path, is_kine: bool) -> Result<Database> {
+impl BenchDatabase {
+    pub(crate) fn start(binary: &Path, frontend: Frontend) -> Result<BenchDatabase> {
         let mut postgres = Postgres::start(&programs()?, &["max_connections = 400"])?;
         let pid = postgres.primary().pid().context("PostgreSQL has ended")?;
-        Ok(Database {
+        Ok(BenchDatabase {
             url: postgres.url(),
             postgres,
             pid,
             binary: binary.to_owned(),
-            is_kine,
+            frontend,
         })
     }
 
     /// Restarts the database on a slow disk. Servers will reach it through the link.
-    pub(crate) fn behind(mut self, link: &Link, disks: &Disks) -> Result<Database> {
+    pub(crate) fn behind(mut self, link: &SlowLink, disks: &SlowDisks) -> Result<BenchDatabase> {
         let primary = self.postgres.primary();
         primary.stop();
         // Connections come from the address of the link, within a private network namespace.
@@ -58,7 +65,7 @@ impl Database {
     /// Starts a member of the cluster with this number.
     pub(crate) fn start_server(&self, cluster: usize) -> Result<Server> {
         let url = format!("{}?sslmode=disable", self.url);
-        if self.is_kine {
+        if self.frontend == Frontend::Kine {
             // The name of kine's table is fixed.
             self.postgres.sql(&format!(
                 "CREATE SCHEMA IF NOT EXISTS c{cluster} AUTHORIZATION stentor"
@@ -69,6 +76,7 @@ impl Database {
                 &KINE_FLAGS,
             );
         }
+
         create_journal(&self.binary, &url, &format!("c{cluster}"))?;
         let flags = [QUOTA, &format!("--journal-cluster=c{cluster}")];
         Server::start_with(&self.binary, &flags, |server| server.use_journal(&url))
@@ -106,21 +114,22 @@ fn programs() -> Result<PathBuf> {
 
 /// Returns the versions of kine and PostgreSQL.
 pub(crate) fn describe(kine: &Path) -> Result<String> {
-    // Both print two words before the number.
-    let version = |program: &Path| -> Result<String> {
-        let output = Command::new(program).arg("--version").output();
-        let output = output.with_context(|| format!("cannot run {}", program.display()))?;
-        let text = String::from_utf8_lossy(&output.stdout);
-        Ok(text
-            .split_whitespace()
-            .nth(2)
-            .context("no version")?
-            .trim_start_matches('v')
-            .to_owned())
-    };
     Ok(format!(
         "kine {}, both on PostgreSQL {}",
         version(kine)?,
         version(&programs()?.join("postgres"))?
     ))
+}
+
+/// Asks kine or PostgreSQL for its version.
+fn version(program: &Path) -> Result<String> {
+    let output = Command::new(program)
+        .arg("--version")
+        .output()
+        .with_context(|| format!("cannot run {}", program.display()))?;
+    let text = String::from_utf8_lossy(&output.stdout);
+
+    // Both print two words before the number.
+    let number = text.split_whitespace().nth(2).context("no version")?;
+    Ok(number.trim_start_matches('v').to_owned())
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use stentor_harness::programs::Version;
 
 use crate::account::{STOLEN, Steal};
-use crate::database;
+use crate::database::{self, Frontend};
 use crate::figures::{Figures, Unit};
 use crate::origin::Origin;
 use crate::report;
@@ -40,7 +40,7 @@ pub(crate) trait Benchmark {
 
 /// The server to measure.
 #[derive(clap::Args, Clone, Default)]
-pub(crate) struct Subject {
+pub(crate) struct ServerArgs {
     /// Stentor's binary
     #[arg(long, value_name = "PATH", required_unless_present = "endpoint")]
     pub(crate) server: Option<PathBuf>,
@@ -58,7 +58,7 @@ pub(crate) struct Subject {
 /// The program to compare it with, if any.
 #[derive(clap::Args, Default)]
 #[group(multiple = false, conflicts_with = "endpoint")]
-pub(crate) struct Peer {
+pub(crate) struct PeerArgs {
     /// Binary to compare with: etcd, or another build of Stentor
     #[arg(long, value_name = "PATH")]
     pub(crate) peer: Option<PathBuf>,
@@ -67,7 +67,20 @@ pub(crate) struct Peer {
     pub(crate) kine: Option<PathBuf>,
 }
 
-impl Peer {
+impl PeerArgs {
+    /// Returns the binary with which a benchmark is compared, if any.
+    fn binary_for(&self, benchmark: &impl Benchmark) -> Option<&Path> {
+        if !benchmark.has_peer() {
+            return None;
+        }
+
+        match (&self.peer, &self.kine) {
+            (Some(peer), _) => Some(peer),
+            (None, Some(kine)) if benchmark.setup() == Setup::Postgres => Some(kine),
+            (None, _) => None,
+        }
+    }
+
     /// Returns its name and version.
     fn describe(&self) -> Result<Option<String>> {
         match (&self.peer, &self.kine) {
@@ -80,15 +93,15 @@ impl Peer {
 
 /// Results of all rows that one command has measured.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Run {
+pub(crate) struct SuiteRun {
     pub(crate) origin: Origin,
     pub(crate) size: Size,
-    pub(crate) outcomes: Vec<Outcome>,
+    pub(crate) outcomes: Vec<RowOutcome>,
 }
 
 /// Result of a row: the median of each figure. A server has no figures if most of its rounds have failed.
 #[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Outcome {
+pub(crate) struct RowOutcome {
     pub(crate) row: String,
     pub(crate) server: Figures,
     pub(crate) peer: Figures,
@@ -100,27 +113,27 @@ pub(crate) struct Outcome {
     pub(crate) remarks: Vec<String>,
 }
 
-pub(crate) struct Driver {
-    subject: Subject,
-    peer: Peer,
+pub(crate) struct BenchDriver {
+    subject: ServerArgs,
+    peer: PeerArgs,
     /// Rounds of each benchmark.
     pub(crate) rounds: u32,
-    /// The file to which [`Driver::record`] saves the run.
+    /// The file to which [`BenchDriver::record`] saves the run.
     pub(crate) json: Option<PathBuf>,
-    pub(crate) run: Run,
+    pub(crate) run: SuiteRun,
 }
 
-impl Driver {
+impl BenchDriver {
     /// Begins a run with one round of each benchmark, and prints where it takes place.
-    pub(crate) fn new(subject: Subject, peer: Peer, size: Size) -> Result<Driver> {
+    pub(crate) fn new(subject: ServerArgs, peer: PeerArgs, size: Size) -> Result<BenchDriver> {
         let origin = Origin::here(subject.commit.clone(), peer.describe()?)?;
         println!("{origin}");
-        Ok(Driver {
+        Ok(BenchDriver {
             subject,
             peer,
             rounds: 1,
             json: None,
-            run: Run {
+            run: SuiteRun {
                 origin,
                 size,
                 outcomes: Vec::new(),
@@ -130,7 +143,7 @@ impl Driver {
 
     /// Measures a benchmark. If its load depends on the speed of the server, measures it again at half of the peer's
     /// rates.
-    pub(crate) async fn measure(&self, benchmark: &impl Benchmark) -> Outcome {
+    pub(crate) async fn measure(&self, benchmark: &impl Benchmark) -> RowOutcome {
         let mut outcome = self.alternate(benchmark, &Figures::default()).await;
         if benchmark.is_closed_loop() && !outcome.peer.0.is_empty() {
             let equal = self.alternate(benchmark, &outcome.peer).await;
@@ -143,32 +156,29 @@ impl Driver {
     }
 
     /// Prints an outcome, and adds it to the run.
-    pub(crate) fn record(&mut self, outcome: Outcome) -> Result<()> {
+    pub(crate) fn record(&mut self, outcome: RowOutcome) -> Result<()> {
         println!("\n{}\n{}", outcome.row, report::figures(&outcome).aligned());
-        outcome
-            .failures
-            .iter()
-            .chain(&outcome.remarks)
-            .for_each(|note| println!("  {note}"));
+        for note in outcome.failures.iter().chain(&outcome.remarks) {
+            println!("  {note}");
+        }
+
         self.run.outcomes.push(outcome);
-        self.json
-            .iter()
-            .try_for_each(|path| report::write(path, &(serde_json::to_string(&self.run)? + "\n")))
+        if let Some(path) = &self.json {
+            let json = serde_json::to_string(&self.run)? + "\n";
+            report::write(path, &json)?;
+        }
+        Ok(())
     }
 
     /// Runs rounds of a benchmark, each on newly started servers. Failed rounds don't affect the others.
-    async fn alternate(&self, benchmark: &impl Benchmark, sustained: &Figures) -> Outcome {
+    async fn alternate(&self, benchmark: &impl Benchmark, sustained: &Figures) -> RowOutcome {
         let mut ours = Rounds::default();
-        let mut theirs = Rounds::default();
+        let mut theirs = Rounds::tolerating_faults();
         let mut sides = vec![("server", self.subject.server.as_deref(), &mut ours)];
-        let peer = self.peer.peer.as_deref().or(self
-            .peer
-            .kine
-            .as_deref()
-            .filter(|_| benchmark.setup() == Setup::Postgres));
-        if peer.is_some() && benchmark.has_peer() {
-            sides.push(("peer", peer, &mut theirs));
+        if let Some(peer) = self.peer.binary_for(benchmark) {
+            sides.push(("peer", Some(peer), &mut theirs));
         }
+
         for round in 1..=self.rounds {
             for (side, binary, rounds) in &mut sides {
                 let start = Instant::now();
@@ -178,21 +188,41 @@ impl Driver {
                     benchmark.name(),
                     start.elapsed()
                 );
-                rounds.add(&format!("{side}, round {round}"), result, *side == "peer");
+                rounds.add(&format!("{side}, round {round}"), result);
             }
             // Alternate the order, so that changes of the machine affect both servers.
             sides.reverse();
         }
-        let server = ours.median();
-        let peer = theirs.median();
-        let failures = [ours.failures, theirs.failures].concat();
-        Outcome {
+
+        RowOutcome {
             row: benchmark.name().to_owned(),
-            server,
-            peer,
-            failures,
+            server: ours.median(),
+            peer: theirs.median(),
+            failures: [ours.failures, theirs.failures].concat(),
             remarks: theirs.remarks,
         }
+    }
+
+    /// Starts the servers of a round. Without a binary, uses the server that is already running.
+    async fn start_target(&self, binary: Option<&Path>, setup: Setup) -> Result<Target> {
+        if let Some(binary) = binary
+            && let Some(stentor) = &self.subject.server
+        {
+            return if self.peer.kine.as_deref() == Some(binary) {
+                Target::on_database(binary, Frontend::Kine)
+            } else {
+                Target::start(binary, setup, stentor).await
+            };
+        }
+
+        let Some(address) = self.subject.endpoint else {
+            bail!("there is no server");
+        };
+        ensure!(
+            matches!(setup, Setup::Single | Setup::Large),
+            "this row starts its own servers, and needs --server"
+        );
+        Ok(Target::running(address, self.subject.pid))
     }
 
     async fn round(
@@ -201,28 +231,12 @@ impl Driver {
         binary: Option<&Path>,
         sustained: &Figures,
     ) -> Result<Figures> {
-        let mut target = match (
-            binary.zip(self.subject.server.as_deref()),
-            self.subject.endpoint,
-        ) {
-            (Some((binary, _)), _) if self.peer.kine.as_deref() == Some(binary) => {
-                Target::on_database(binary, true)?
-            }
-            (Some((binary, stentor)), _) => {
-                Target::start(binary, benchmark.setup(), stentor).await?
-            }
-            (None, Some(address)) => {
-                ensure!(
-                    matches!(benchmark.setup(), Setup::Single | Setup::Large),
-                    "this row starts its own servers, and needs --server"
-                );
-                Target::running(address, self.subject.pid)
-            }
-            (None, None) => bail!("there is no server"),
-        };
+        let mut target = self.start_target(binary, benchmark.setup()).await?;
         target.sustained = sustained.clone();
+
         let steal = Steal::start()?;
         let mut figures = benchmark.run(&mut target, self.run.size).await?;
+
         // Some rows end with a killed server.
         if let Ok(bytes) = target.resident_with_files() {
             figures.push(
@@ -243,22 +257,31 @@ impl Driver {
 /// The rounds of one server.
 #[derive(Default)]
 struct Rounds {
+    tolerates_faults: bool,
     passed: Vec<Figures>,
     failures: Vec<String>,
     remarks: Vec<String>,
 }
 
 impl Rounds {
+    fn tolerating_faults() -> Rounds {
+        Rounds {
+            tolerates_faults: true,
+            ..Rounds::default()
+        }
+    }
+
     /// Adds a round. Lost or disordered events and wrong responses fail it, unless faults are tolerated.
-    fn add(&mut self, round: &str, result: Result<Figures>, tolerate_faults: bool) {
+    fn add(&mut self, round: &str, result: Result<Figures>) {
         let figures = match result {
             Ok(figures) => figures,
             Err(error) => return self.failures.push(format!("{round}: {error:#}")),
         };
+
         let faults = figures.faults();
         if !faults.is_empty() {
             let faults = format!("{round}: {}", faults.join("; "));
-            if !tolerate_faults {
+            if !self.tolerates_faults {
                 return self.failures.push(faults);
             }
             self.remarks.push(faults);
@@ -280,37 +303,33 @@ mod tests {
     use super::*;
 
     /// Adds a round for each rate and number of lost events.
-    fn rounds(results: &[(f64, u64)], tolerate_faults: bool) -> Rounds {
-        let mut rounds = Rounds::default();
+    fn with_results(mut rounds: Rounds, results: &[(f64, u64)]) -> Rounds {
         for (rate, lost) in results {
             let mut figures = Figures::default();
             figures.push("rate", Unit::PerSecond, *rate);
             figures.exactly("lost", *lost, 0);
-            rounds.add("a round", Ok(figures), tolerate_faults);
+            rounds.add("a round", Ok(figures));
         }
         rounds
     }
 
     #[test]
     fn successful_rounds_count_unless_most_failed() {
-        let mut kept = rounds(&[(3.0, 0), (1.0, 0), (9.0, 1), (2.0, 0)], false);
-        kept.add("another", Err(anyhow::anyhow!("it broke")), false);
+        let mut kept = with_results(Rounds::default(), &[(3.0, 0), (1.0, 0), (9.0, 1), (2.0, 0)]);
+        kept.add("another", Err(anyhow::anyhow!("it broke")));
         assert_eq!(kept.median().0[0].to_string(), "2/s (1/s to 3/s)");
         assert_eq!(
             kept.failures,
             ["a round: lost: 1, not 0", "another: it broke"]
         );
-        assert!(
-            rounds(&[(1.0, 1), (2.0, 0), (3.0, 2)], false)
-                .median()
-                .0
-                .is_empty()
-        );
+
+        let mostly_failed = with_results(Rounds::default(), &[(1.0, 1), (2.0, 0), (3.0, 2)]);
+        assert!(mostly_failed.median().0.is_empty());
     }
 
     #[test]
     fn the_figures_of_a_peer_count_despite_faults() {
-        let peer = rounds(&[(1.0, 3)], true);
+        let peer = with_results(Rounds::tolerating_faults(), &[(1.0, 3)]);
         assert_eq!(
             (
                 peer.median().get("rate"),

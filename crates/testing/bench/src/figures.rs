@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::load::clients::Done;
 use crate::load::latency::Latency;
-use crate::load::watchers::Delivery;
+use crate::load::watchers::{EventCounts, WatchObservations};
 use crate::target::Used;
 
 /// Suffixes of the names of figures; see [`Figures::add_equal_rates`].
@@ -51,9 +51,14 @@ impl Unit {
             Unit::Count | Unit::Ratio => &[""],
         };
         let step = ((value.log10() / 3.0) as usize).min(names.len() - 1);
-        let digits = |value: f64| two_digits(value / 1e3_f64.powi(step as i32));
-        let spread = spread.map(|[low, high]| format!(" ({}–{})", digits(low), digits(high)));
-        digits(value) + names[step] + &spread.unwrap_or_default()
+        let scale = 1e3_f64.powi(step as i32);
+
+        let mut text = two_digits(value / scale) + names[step];
+        if let Some(spread) = spread {
+            let [low, high] = spread.map(|bound| two_digits(bound / scale));
+            text += &format!(" ({low}–{high})");
+        }
+        text
     }
 }
 
@@ -94,6 +99,36 @@ impl Figure {
             spread: None,
             wanted: None,
             first_error: None,
+        }
+    }
+
+    fn is_latency_or_memory(&self) -> bool {
+        matches!(self.unit, Unit::Micros | Unit::Bytes) && !self.name.contains("CPU")
+    }
+
+    /// Describes the fault, if the value differs from the only correct one.
+    fn fault(&self) -> Option<String> {
+        let wanted = self.wanted?;
+        (wanted != self.value).then(|| format!("{}: {self}, not {wanted}", self.name))
+    }
+
+    /// Returns this figure with its median and spread over several rounds.
+    fn median_over(&self, rounds: &[Figures]) -> Figure {
+        let mut values: Vec<f64> = rounds
+            .iter()
+            .filter_map(|figures| figures.get(&self.name))
+            .collect();
+        values.sort_by(f64::total_cmp);
+
+        let spread = match values[..] {
+            [low, .., high] => Some([low, high]),
+            _ => None,
+        };
+        Figure {
+            value: median(values),
+            spread,
+            wanted: None,
+            ..self.clone()
         }
     }
 }
@@ -159,7 +194,11 @@ impl Figures {
     }
 
     fn some_percentiles(&mut self, name: &str, latency: &Latency, percentiles: &[(&str, f64)]) {
-        for (label, percentile) in percentiles.iter().filter(|_| latency.count() > 0) {
+        if latency.count() == 0 {
+            return;
+        }
+
+        for (label, percentile) in percentiles {
             self.push(
                 format!("{name} {label}"),
                 Unit::Micros,
@@ -197,27 +236,32 @@ impl Figures {
     }
 
     /// Adds the numbers of expected, received and disordered events.
-    pub(crate) fn delivery(&mut self, delivery: Delivery) {
+    pub(crate) fn delivery(&mut self, delivery: EventCounts) {
         self.push("events expected", Unit::Count, delivery.expected as f64);
         self.exactly("events received", delivery.received, delivery.expected);
         self.exactly("events out of order or twice", delivery.disordered, 0);
     }
 
+    /// Adds the number of events that lack the previous value, for watchers that have all requested it.
+    pub(crate) fn previous_values(&mut self, seen: &WatchObservations) {
+        let missing = seen.events.received - seen.with_prev;
+        self.exactly("events without previous value", missing, 0);
+    }
+
     /// Adds the figures of the same load at equal rates. Its latencies and memory take the place of those at full load.
-    pub(crate) fn add_equal_rates(&mut self, mut equal: Figures) {
-        let is_replaced = |figure: &Figure| {
-            matches!(figure.unit, Unit::Micros | Unit::Bytes) && !figure.name.contains("CPU")
-        };
-        self.0
-            .iter_mut()
-            .filter(|figure| is_replaced(figure))
-            .for_each(|figure| figure.name += AT_FULL_LOAD);
-        equal
-            .0
-            .iter_mut()
-            .filter(|figure| !is_replaced(figure))
-            .for_each(|figure| figure.name += AT_EQUAL_RATES);
-        self.0.append(&mut equal.0);
+    pub(crate) fn add_equal_rates(&mut self, equal: Figures) {
+        for figure in &mut self.0 {
+            if figure.is_latency_or_memory() {
+                figure.name += AT_FULL_LOAD;
+            }
+        }
+
+        for mut figure in equal.0 {
+            if !figure.is_latency_or_memory() {
+                figure.name += AT_EQUAL_RATES;
+            }
+            self.0.push(figure);
+        }
     }
 
     pub(crate) fn find(&self, name: &str) -> Option<&Figure> {
@@ -235,41 +279,16 @@ impl Figures {
 
     /// Lists server errors: missing, repeated or reordered events, and wrong responses.
     pub(crate) fn faults(&self) -> Vec<String> {
-        let fault = |figure: &Figure| {
-            let wanted = figure.wanted.filter(|wanted| *wanted != figure.value)?;
-            Some(format!("{}: {figure}, not {wanted}", figure.name))
-        };
-        self.0.iter().filter_map(fault).collect()
+        self.0.iter().filter_map(Figure::fault).collect()
     }
 
     /// Returns the median and the spread of each figure.
     pub(crate) fn median(rounds: &[Figures]) -> Figures {
-        let of_all_rounds = |figure: &Figure| {
-            let mut values: Vec<f64> = rounds
-                .iter()
-                .filter_map(|figures| figures.get(&figure.name))
-                .collect();
-            values.sort_by(f64::total_cmp);
-            let spread = if let [low, .., high] = values[..] {
-                Some([low, high])
-            } else {
-                None
-            };
-            Figure {
-                value: median(values),
-                spread,
-                wanted: None,
-                ..figure.clone()
-            }
+        let Some(Figures(first)) = rounds.first() else {
+            return Figures::default();
         };
-        Figures(
-            rounds
-                .iter()
-                .take(1)
-                .flat_map(|first| &first.0)
-                .map(of_all_rounds)
-                .collect(),
-        )
+        let medians = first.iter().map(|figure| figure.median_over(rounds));
+        Figures(medians.collect())
     }
 }
 
@@ -296,23 +315,24 @@ mod tests {
         );
     }
 
+    fn faults(received: u64, disordered: u64, wrong: u64) -> Vec<String> {
+        let mut figures = Figures::default();
+        figures.delivery(EventCounts {
+            expected: 100,
+            received,
+            disordered,
+        });
+        figures.responses(&Done {
+            calls: 10,
+            wrong,
+            refused: 3,
+            ..Done::default()
+        });
+        figures.faults()
+    }
+
     #[test]
     fn lost_or_disordered_events_and_wrong_responses_are_faults() {
-        let faults = |received, disordered, wrong| {
-            let mut figures = Figures::default();
-            figures.delivery(Delivery {
-                expected: 100,
-                received,
-                disordered,
-            });
-            figures.responses(&Done {
-                calls: 10,
-                wrong,
-                refused: 3,
-                ..Done::default()
-            });
-            figures.faults()
-        };
         assert!(faults(100, 0, 0).is_empty(), "refusals are no faults");
         assert_eq!(faults(99, 0, 0), ["events received: 99, not 100"]);
         assert_eq!(

@@ -21,10 +21,10 @@ impl Goal {
     pub(crate) fn is_reached(&self, stentor: &Figures, peer: &Figures) -> Option<bool> {
         let Goal(figure, limit) = *self;
         let ours = stentor.get(figure)?;
-        let ratio = || stentor.compared_with(peer, figure);
+
         Some(match limit {
-            Limit::TimesAtMost(limit) => ratio()? <= limit,
-            Limit::TimesAtLeast(limit) => ratio()? >= limit,
+            Limit::TimesAtMost(limit) => stentor.compared_with(peer, figure)? <= limit,
+            Limit::TimesAtLeast(limit) => stentor.compared_with(peer, figure)? >= limit,
             Limit::AtMost(limit) => ours <= limit,
             Limit::AtLeast(limit) => ours >= limit,
             Limit::AtMostOr(limit, other) => ours <= limit || ours <= stentor.get(other)?,
@@ -58,6 +58,7 @@ mod tests {
             ours.push(name, Unit::Count, value);
         }
         theirs.push("a", Unit::Count, 10.0);
+
         for (figure, limit, expected) in [
             ("a", Limit::TimesAtMost(0.1), Some(true)),
             ("a", Limit::TimesAtMost(0.09), Some(false)),

@@ -28,7 +28,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::driver::{Driver, Peer, Subject};
+use crate::driver::{BenchDriver, PeerArgs, RowOutcome, ServerArgs};
 use crate::rows::{ROWS, Row, large, sweep};
 use crate::size::Size;
 use crate::target::Setup;
@@ -50,9 +50,9 @@ struct Cli {
     /// distance/1000, burst. The command `list` describes both
     rows: Vec<String>,
     #[command(flatten)]
-    subject: Subject,
+    subject: ServerArgs,
     #[command(flatten)]
-    peer: Peer,
+    peer: PeerArgs,
     /// Rounds of each row; the median is reported [default: 3 for `headline` and `full`, otherwise 1]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,
@@ -70,7 +70,7 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Measure operations on a whole store of millions of keys, and sustained writes to it
-    Large(large::Options),
+    Large(large::LargeOptions),
     /// Describe the rows, and the cells of the sweep
     List,
     /// Update the documents of a clone from its saved figures, without measuring
@@ -112,29 +112,40 @@ impl Suite {
             Suite::Sweep => false,
         }
     }
+
+    fn default_size(self) -> Size {
+        match self {
+            Suite::Quick => Size::Quick,
+            _ => Size::Full,
+        }
+    }
+
+    fn default_rounds(self) -> u32 {
+        match self {
+            Suite::Headline | Suite::Full => 3,
+            _ => 1,
+        }
+    }
 }
 
 impl Cli {
     /// Checks what clap can't, and returns the suite with the rows to run.
     fn select(&self) -> Result<(Suite, Vec<&'static Row>)> {
         let suite = self.suite.context("choose a suite")?;
-        if self.rows.is_empty() || suite == Suite::Sweep {
+
+        let rows = if self.rows.is_empty() || suite == Suite::Sweep {
             ensure!(
                 self.subject.endpoint.is_none(),
                 "--endpoint works only with rows that you name"
             );
-            return Ok((
-                suite,
-                ROWS.iter().filter(|row| suite.includes(row)).collect(),
-            ));
-        }
-        Ok((
-            suite,
+            ROWS.iter().filter(|row| suite.includes(row)).collect()
+        } else {
             self.rows
                 .iter()
                 .map(|name| Row::named(name))
-                .collect::<Result<_>>()?,
-        ))
+                .collect::<Result<_>>()?
+        };
+        Ok((suite, rows))
     }
 }
 
@@ -144,19 +155,20 @@ fn main() -> Result<()> {
         cfg!(target_os = "linux"),
         "the benchmark needs Linux: it reads CPU time and memory from /proc"
     );
+
     // Thousands of connections exceed the usual limit. The servers inherit the new one.
     let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: maximum,
-            maximum,
-        },
-    )?;
+    let limit = Rlimit {
+        current: maximum,
+        maximum,
+    };
+    setrlimit(Resource::Nofile, limit)?;
+
     load::block_on(async {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         let mut hangup = signal(SignalKind::hangup())?;
+
         // Dropping the run kills its servers and removes their data.
         tokio::select! {
             result = run(cli) => result,
@@ -169,17 +181,23 @@ fn main() -> Result<()> {
 
 async fn run(cli: Cli) -> Result<()> {
     match &cli.command {
-        Some(Command::Large(options)) => return large::run(options, Size::Full).await,
-        Some(Command::Render { root }) => return page::render(root),
+        Some(Command::Large(options)) => large::run(options, Size::Full).await,
+        Some(Command::Render { root }) => page::render(root),
         Some(Command::List) => {
-            ROWS.iter()
-                .for_each(|row| println!("{:<24}{}", row.name, row.load));
+            for row in ROWS {
+                println!("{:<24}{}", row.name, row.load);
+            }
             sweep::list();
-            return Ok(());
+            Ok(())
         }
-        None => {}
+        None => run_suite(cli).await,
     }
+}
+
+async fn run_suite(cli: Cli) -> Result<()> {
     let (suite, rows) = cli.select()?;
+
+    // Slow links need a private network namespace, so this program starts again in one.
     let has_links = rows
         .iter()
         .any(|row| matches!(row.setup, Setup::Delayed(_)));
@@ -188,25 +206,15 @@ async fn run(cli: Cli) -> Result<()> {
         return Err(error).context("cannot enter a network namespace");
     }
 
-    let size = cli.size.unwrap_or(if suite == Suite::Quick {
-        Size::Quick
-    } else {
-        Size::Full
-    });
-    let saved = cli
-        .docs
-        .as_ref()
-        .map(|root| page::saved(root, suite))
-        .transpose()?;
-    let mut driver = Driver::new(cli.subject, cli.peer, size)?;
-    driver.rounds = cli
-        .rounds
-        .unwrap_or(if matches!(suite, Suite::Headline | Suite::Full) {
-            3
-        } else {
-            1
-        });
-    driver.json = saved.or(cli.json);
+    let size = cli.size.unwrap_or(suite.default_size());
+    let json = match &cli.docs {
+        Some(root) => Some(page::saved(root, suite)?),
+        None => cli.json,
+    };
+    let mut driver = BenchDriver::new(cli.subject, cli.peer, size)?;
+    driver.rounds = cli.rounds.unwrap_or(suite.default_rounds());
+    driver.json = json;
+
     if suite == Suite::Sweep {
         return sweep::run(&mut driver, &cli.rows).await;
     }
@@ -214,13 +222,20 @@ async fn run(cli: Cli) -> Result<()> {
         let outcome = driver.measure(row).await;
         driver.record(outcome)?;
     }
+
     let outcomes = &driver.run.outcomes;
     println!("\n{}", rows::goals(outcomes, size)?.aligned());
-    cli.docs.iter().try_for_each(|root| page::render(root))?;
+    if let Some(root) = &cli.docs {
+        page::render(root)?;
+    }
+    ensure_no_failures(outcomes)
+}
+
+fn ensure_no_failures(outcomes: &[RowOutcome]) -> Result<()> {
     let failed: Vec<_> = outcomes
         .iter()
         .filter(|outcome| !outcome.failures.is_empty())
-        .map(|o| &*o.row)
+        .map(|outcome| outcome.row.as_str())
         .collect();
     ensure!(
         failed.is_empty(),
@@ -234,23 +249,22 @@ async fn run(cli: Cli) -> Result<()> {
 mod tests {
     use super::*;
 
+    fn parse(line: &str) -> Result<Cli, clap::Error> {
+        Cli::try_parse_from(format!("stentor-bench {line}").split(' '))
+    }
+
     #[test]
     fn running_servers_need_named_rows() {
-        let parse = |line: &str| Cli::try_parse_from(format!("stentor-bench {line}").split(' '));
-        assert_eq!(
-            parse("quick get page --endpoint 127.0.0.1:1")
-                .unwrap()
-                .select()
-                .unwrap()
-                .1
-                .len(),
-            2
-        );
+        let cli = parse("quick get page --endpoint 127.0.0.1:1").unwrap();
+        let (_, rows) = cli.select().unwrap();
+        assert_eq!(rows.len(), 2);
+
         assert!(parse("headline --server a --peer b --docs c --commit d").is_ok());
         assert!(parse("headline get --server a --peer b --docs c --commit d").is_err());
         assert!(parse("postgres --server a --kine b").is_ok());
         assert!(parse("large restart --server a --keys 1M").is_ok());
         assert!(parse("sweep lock/30 --server a --peer b").is_ok());
+
         for line in [
             "large",
             "quick",

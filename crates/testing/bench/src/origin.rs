@@ -1,7 +1,6 @@
 //! When, where and with which programs figures were measured.
 
 use std::fmt;
-use std::fs;
 use std::io::Write;
 use std::path::Path;
 use std::time::Instant;
@@ -10,6 +9,7 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::figures::{Unit, median};
+use crate::report::read;
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Origin {
@@ -28,34 +28,9 @@ pub(crate) struct Origin {
 impl Origin {
     /// Describes this machine, whose servers store their data in the temporary directory.
     pub(crate) fn here(commit: Option<String>, peer: Option<String>) -> Result<Origin> {
-        let read = |path| fs::read_to_string(path).with_context(|| format!("cannot read {path}"));
-        let memory = read("/proc/meminfo")?;
-        let processors = read("/proc/cpuinfo")?;
-        let kilobytes: f64 = field(&memory, "MemTotal")
-            .context("no MemTotal")?
-            .trim_end_matches(" kB")
-            .parse()?;
-        let mounts = read("/proc/self/mounts")?;
-        let file_system = file_system(&mounts, &std::env::temp_dir().canonicalize()?)
-            .unwrap_or("an unknown file system");
-        if matches!(file_system, "tmpfs" | "ramfs") {
-            eprintln!(
-                "warning: the servers' data is in memory, where syncs are free: set TMPDIR to a directory on a disk"
-            );
-        }
-        let machine = format!(
-            "{} CPUs ({}, {}), {:.0} GiB of memory, Linux {} with TCP {}, data on {file_system}",
-            std::thread::available_parallelism()?,
-            field(&processors, "model name").unwrap_or("unnamed"),
-            std::env::consts::ARCH,
-            kilobytes / f64::from(1 << 20),
-            read("/proc/sys/kernel/osrelease")?.trim(),
-            read("/proc/sys/net/ipv4/tcp_congestion_control")?.trim(),
-        );
-        let date = jiff::Timestamp::now().strftime("%F").to_string();
         Ok(Origin {
-            date,
-            machine,
+            machine: describe_machine()?,
+            date: jiff::Timestamp::now().strftime("%F").to_string(),
             sync_micros: sync_micros()?,
             commit,
             peer,
@@ -63,21 +38,53 @@ impl Origin {
     }
 }
 
+/// Returns the text for [`Origin::machine`]. Warns if the temporary directory is not on a disk.
+fn describe_machine() -> Result<String> {
+    let memory = read("/proc/meminfo")?;
+    let processors = read("/proc/cpuinfo")?;
+    let kilobytes: f64 = field(&memory, "MemTotal")
+        .context("no MemTotal")?
+        .trim_end_matches(" kB")
+        .parse()?;
+
+    let mounts = read("/proc/self/mounts")?;
+    let file_system = file_system(&mounts, &std::env::temp_dir().canonicalize()?)
+        .unwrap_or("an unknown file system");
+    if matches!(file_system, "tmpfs" | "ramfs") {
+        eprintln!(
+            "warning: the servers' data is in memory, where syncs are free: set TMPDIR to a directory on a disk"
+        );
+    }
+
+    Ok(format!(
+        "{} CPUs ({}, {}), {:.0} GiB of memory, Linux {} with TCP {}, data on {file_system}",
+        std::thread::available_parallelism()?,
+        field(&processors, "model name").unwrap_or("unnamed"),
+        std::env::consts::ARCH,
+        kilobytes / f64::from(1 << 20),
+        read("/proc/sys/kernel/osrelease")?.trim(),
+        read("/proc/sys/net/ipv4/tcp_congestion_control")?.trim(),
+    ))
+}
+
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.date)?;
-        self.commit
-            .iter()
-            .try_for_each(|commit| write!(f, " at commit {commit}"))?;
+        if let Some(commit) = &self.commit {
+            write!(f, " at commit {commit}")?;
+        }
+
         write!(
             f,
             ": {}, where a synced write takes {}",
             self.machine,
             Unit::Micros.round(self.sync_micros, None)
         )?;
-        self.peer
-            .iter()
-            .try_for_each(|peer| write!(f, ". Compared with {peer}"))
+
+        if let Some(peer) = &self.peer {
+            write!(f, ". Compared with {peer}")?;
+        }
+        Ok(())
     }
 }
 

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-use self::Kind::{Cpu, Failures, Mean, Median, Memory, P99, Pause, Rate, Time};
+use self::FigureKind::{Cpu, Failures, Mean, Median, Memory, P99, Pause, Rate, Time};
 use crate::Suite;
 use crate::account::STOLEN;
-use crate::driver::{Outcome, Run};
+use crate::driver::{RowOutcome, SuiteRun};
 use crate::figures::{Figure, Unit};
 use crate::report::{Table, read, with_generated_part, write};
 use crate::rows::{ROWS, Row};
@@ -39,10 +39,10 @@ const SUITES: [(Suite, &str, &str); 4] = [
 ];
 
 /// The runs of those [`SUITES`] that have been measured, with their commands.
-type Runs = [(&'static str, Run)];
+type Runs = [(&'static str, SuiteRun)];
 
 #[derive(Clone, Copy, PartialEq)]
-enum Kind {
+enum FigureKind {
     Cpu,
     Memory,
     Median,
@@ -55,7 +55,7 @@ enum Kind {
     Failures,
 }
 
-impl Kind {
+impl FigureKind {
     /// Returns what the documents call a figure of this kind.
     fn name(self, figure: &'static str) -> &'static str {
         match self {
@@ -72,9 +72,9 @@ impl Kind {
 }
 
 /// Names of figures, with their kinds.
-type Shown = &'static [(Kind, &'static str)];
+type Shown = &'static [(FigureKind, &'static str)];
 
-const RSS: (Kind, &str) = (Memory, "server RSS");
+const RSS: (FigureKind, &str) = (Memory, "server RSS");
 const PUTS: Shown = &[
     (Cpu, "server CPU per put"),
     RSS,
@@ -92,7 +92,7 @@ const EVENTS: Shown = &[
 
 /// What the page shows: a row, a label, its figures, and the kinds that the README shows too.
 #[rustfmt::skip]
-const CONTENTS: &[(&str, &str, Shown, &[Kind])] = &[
+const CONTENTS: &[(&str, &str, Shown, &[FigureKind])] = &[
     ("kwok", "Kubernetes with 1,000 nodes", &[(Cpu, "server CPUs"), RSS], &[Cpu, Memory]),
     ("kwok", "Write to its API server", &[(Median, "write p50"), (P99, "write p99")], &[P99]),
     ("kwok", "Starting one of 10,000 pods", &[(Cpu, "server CPU per started pod")], &[]),
@@ -161,7 +161,7 @@ pub(crate) fn figures_of(row: &Row) -> impl Iterator<Item = &'static str> {
 /// A figure of both servers.
 struct Line<'a> {
     label: String,
-    kind: Kind,
+    kind: FigureKind,
     is_in_readme: bool,
     figures: [Option<&'a Figure>; 2],
 }
@@ -177,9 +177,13 @@ impl Line<'_> {
             ratio
         })
     }
+
+    fn is_stentor_worse(&self) -> bool {
+        self.ratio() > Some(1.0)
+    }
 }
 
-fn find_outcome<'a>(runs: &'a Runs, row: &str) -> Option<&'a Outcome> {
+fn find_outcome<'a>(runs: &'a Runs, row: &str) -> Option<&'a RowOutcome> {
     let mut outcomes = runs.iter().flat_map(|(_, run)| &run.outcomes);
     outcomes.find(|outcome| outcome.row == row)
 }
@@ -203,23 +207,33 @@ fn lines(runs: &Runs) -> Vec<Line<'_>> {
     lines
 }
 
-fn table<'a>(lines: impl IntoIterator<Item = &'a Line<'a>>, with_spread: bool) -> String {
+/// Whether a table shows the lowest and highest value of all rounds.
+#[derive(Clone, Copy)]
+enum SpreadDisplay {
+    Shown,
+    Hidden,
+}
+
+fn table_cell(figure: Option<&Figure>, spread: SpreadDisplay) -> String {
+    let Some(figure) = figure else {
+        return "no result".into();
+    };
+
+    let spread = match spread {
+        SpreadDisplay::Shown => figure.spread,
+        SpreadDisplay::Hidden => None,
+    };
+    let suffix = match figure.unit {
+        Unit::Ratio => " cores",
+        _ => "",
+    };
+    figure.unit.round(figure.value, spread) + suffix
+}
+
+fn table<'a>(lines: impl IntoIterator<Item = &'a Line<'a>>, spread: SpreadDisplay) -> String {
     let mut table = Table::new(&["Load", "Stentor", "etcd", "Ratio"]);
     for line in lines {
-        let show = |figure: &Figure| {
-            let unit = if matches!(figure.unit, Unit::Ratio) {
-                " cores"
-            } else {
-                ""
-            };
-            figure
-                .unit
-                .round(figure.value, figure.spread.filter(|_| with_spread))
-                + unit
-        };
-        let [ours, theirs] = line
-            .figures
-            .map(|figure| figure.map_or("no result".into(), show));
+        let [ours, theirs] = line.figures.map(|figure| table_cell(figure, spread));
         let ratio = line
             .ratio()
             .map(|ratio| Unit::Ratio.round(ratio, None))
@@ -240,22 +254,25 @@ fn table_of_failures(lines: &[Line<'_>]) -> String {
     table.markdown()
 }
 
-/// Says where and when a run was measured, and lists its errors.
-fn describe(command: &str, run: &Run) -> String {
-    let stolen = run
-        .outcomes
+/// Returns the highest share of CPU time that the host has taken in any round.
+fn max_stolen_share(run: &SuiteRun) -> f64 {
+    run.outcomes
         .iter()
-        .flat_map(|outcome| [&outcome.server, &outcome.peer]);
-    let highest = |figure: &Figure| figure.spread.map_or(figure.value, |[_, high]| high);
-    let stolen = stolen
+        .flat_map(|outcome| [&outcome.server, &outcome.peer])
         .filter_map(|figures| figures.find(STOLEN))
-        .map(highest)
-        .fold(0.0, f64::max);
+        .map(|figure| figure.spread.map_or(figure.value, |[_, high]| high))
+        .fold(0.0, f64::max)
+}
+
+/// Says where and when a run was measured, and lists its errors.
+fn describe(command: &str, run: &SuiteRun) -> String {
+    let stolen = max_stolen_share(run);
     let mut text = format!(
         "Measured with `{command}` on {}. The machine's host took at most {} % of the CPU time in any round.\n",
         run.origin,
         Unit::Ratio.round(stolen * 100.0, None)
     );
+
     for outcome in &run.outcomes {
         // Further lines may be the log of a failed server.
         let notes = outcome
@@ -273,25 +290,56 @@ fn parts(runs: &Runs) -> [String; 2] {
     let (failures, lines): (Vec<_>, Vec<_>) = lines(runs)
         .into_iter()
         .partition(|line| line.kind == Failures);
-    let mut ranked: Vec<_> = lines.iter().collect();
-    ranked.sort_by(|a, b| {
-        b.ratio()
-            .unwrap_or(0.0)
-            .total_cmp(&a.ratio().unwrap_or(0.0))
-    });
-    let worst = ranked[0];
-    let is_lost = |line: &&Line<'_>| line.ratio() > Some(1.0);
+    [
+        page_part(runs, &lines, &failures),
+        readme_part(runs, &lines),
+    ]
+}
 
-    let mut page = runs
+/// Sorts lines by their ratios, beginning with the worst for Stentor.
+fn worst_first<'a>(lines: &'a [Line<'a>]) -> Vec<&'a Line<'a>> {
+    let mut ranked: Vec<_> = lines.iter().collect();
+    ranked.sort_by(|a, b| f64::total_cmp(&b.ratio().unwrap_or(0.0), &a.ratio().unwrap_or(0.0)));
+    ranked
+}
+
+fn page_part(runs: &Runs, lines: &[Line<'_>], failures: &[Line<'_>]) -> String {
+    let descriptions: Vec<_> = runs
         .iter()
         .map(|(command, run)| describe(command, run))
-        .collect::<Vec<_>>()
-        .join("\n");
-    page += &format!(
-        "\n## Where Stentor is worse\n\n{}",
-        table(ranked.into_iter().filter(is_lost), true)
-    );
-    page += "\n## Where Stentor is better\n";
+        .collect();
+    let mut page = descriptions.join("\n");
+    page += &comparison_sections(lines);
+
+    if !failures.is_empty() {
+        page += "\n## Failures under stress\n\n";
+        page += &table_of_failures(failures);
+    }
+
+    let not_compared: Vec<_> = lines.iter().filter(|line| line.ratio().is_none()).collect();
+    if !not_compared.is_empty() {
+        page += "\n## Not compared\n\n";
+        page += &table(not_compared, SpreadDisplay::Shown);
+    }
+
+    page += "\n## The loads\n\n";
+    for row in ROWS {
+        if figures_of(row).next().is_some() && find_outcome(runs, row.name).is_some() {
+            page += &format!("- `{}`: {}.\n", row.name, row.load);
+        }
+    }
+    page
+}
+
+/// Returns the sections that say where Stentor is worse and where it is better.
+fn comparison_sections(lines: &[Line<'_>]) -> String {
+    let mut text = String::from("\n## Where Stentor is worse\n\n");
+    let worse = worst_first(lines)
+        .into_iter()
+        .filter(|line| line.is_stentor_worse());
+    text += &table(worse, SpreadDisplay::Shown);
+
+    text += "\n## Where Stentor is better\n";
     for (title, kinds) in [
         ("Server CPU", &[Cpu][..]),
         ("Memory", &[Memory]),
@@ -300,46 +348,33 @@ fn parts(runs: &Runs) -> [String; 2] {
             &[Median, Mean, P99, Rate, Time, Pause],
         ),
     ] {
-        let lines = lines
-            .iter()
-            .filter(|line| kinds.contains(&line.kind) && line.ratio().is_some() && !is_lost(line));
-        page += &format!("\n### {title}\n\n{}", table(lines, true));
+        let better = lines.iter().filter(|line| {
+            kinds.contains(&line.kind) && line.ratio().is_some() && !line.is_stentor_worse()
+        });
+        text += &format!("\n### {title}\n\n{}", table(better, SpreadDisplay::Shown));
     }
-    if !failures.is_empty() {
-        page += &format!(
-            "\n## Failures under stress\n\n{}",
-            table_of_failures(&failures)
-        );
-    }
-    if lines.iter().any(|line| line.ratio().is_none()) {
-        page += &format!(
-            "\n## Not compared\n\n{}",
-            table(lines.iter().filter(|line| line.ratio().is_none()), true)
-        );
-    }
-    page += "\n## The loads\n\n";
-    let rows = ROWS
-        .iter()
-        .filter(|row| figures_of(row).next().is_some() && find_outcome(runs, row.name).is_some());
-    page.extend(rows.map(|row| format!("- `{}`: {}.\n", row.name, row.load)));
+    text
+}
 
+fn readme_part(runs: &Runs, lines: &[Line<'_>]) -> String {
+    let worst = worst_first(lines)[0];
     let chosen = lines
         .iter()
         .filter(|line| line.is_in_readme && !std::ptr::eq(*line, worst));
-    let sources = runs.iter().map(|(command, Run { origin, .. })| {
+
+    let mut sources = Vec::new();
+    for (command, SuiteRun { origin, .. }) in runs {
+        let date = &origin.date;
         let processors = origin.machine.split(" (").next().unwrap_or_default();
-        format!(
-            "`{command}` ({}, {processors}, {})",
-            origin.date,
-            origin.peer.as_deref().unwrap_or_default()
-        )
-    });
-    let readme = format!(
+        let peer = origin.peer.as_deref().unwrap_or_default();
+        sources.push(format!("`{command}` ({date}, {processors}, {peer})"));
+    }
+
+    format!(
         "{}\nA ratio below 1 favours Stentor. The last row is the worst of [these runs]({PAGE}).\nMeasured with {}.\n",
-        table(chosen.chain([worst]), false),
-        sources.collect::<Vec<_>>().join(", "),
-    );
-    [page, readme]
+        table(chosen.chain([worst]), SpreadDisplay::Hidden),
+        sources.join(", "),
+    )
 }
 
 /// Returns the file of a clone in which the figures of a suite are saved.
@@ -352,13 +387,13 @@ pub(crate) fn saved(root: &Path, suite: Suite) -> Result<PathBuf> {
     ))
 }
 
-fn load(root: &Path) -> Result<Vec<(&'static str, Run)>> {
+fn load(root: &Path) -> Result<Vec<(&'static str, SuiteRun)>> {
     let mut runs = Vec::new();
     for (_, command, file) in SUITES
         .into_iter()
         .filter(|(.., file)| root.join(file).exists())
     {
-        let run = serde_json::from_str(&read(&root.join(file))?)
+        let run = serde_json::from_str(&read(root.join(file))?)
             .with_context(|| format!("{file} is invalid"))?;
         runs.push((command, run));
     }
@@ -378,9 +413,10 @@ fn documents(root: &Path, runs: &Runs) -> Result<Vec<(PathBuf, String)>> {
 
 /// Updates the documents of a clone from its saved figures.
 pub(crate) fn render(root: &Path) -> Result<()> {
-    documents(root, &load(root)?)?
-        .iter()
-        .try_for_each(|(path, text)| write(path, text))
+    for (path, text) in documents(root, &load(root)?)? {
+        write(&path, &text)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -397,6 +433,7 @@ mod tests {
         for (path, text) in documents(root, &runs).unwrap() {
             stentor_harness::assert_current(&path, &text);
         }
+
         for (command, run) in &runs {
             let (suite, _, file) = SUITES.iter().find(|suite| suite.1 == *command).unwrap();
             let mut rows = ROWS.iter().filter(|row| suite.includes(row));
@@ -417,13 +454,13 @@ mod tests {
             figures.push("get p50", Unit::Micros, 5.0);
             figures
         });
-        let outcomes = vec![Outcome {
+        let outcomes = vec![RowOutcome {
             row: "far-flood".into(),
             server,
             peer,
-            ..Outcome::default()
+            ..RowOutcome::default()
         }];
-        let run = Run {
+        let run = SuiteRun {
             origin: Origin::default(),
             size: Size::Full,
             outcomes,
@@ -446,27 +483,27 @@ mod tests {
             }
             figures
         });
+
         let failures = vec!["it broke\nits log".into()];
-        let outcomes = vec![Outcome {
+        let outcomes = vec![RowOutcome {
             row: "put-1".into(),
             server,
             peer,
             failures,
             remarks: Vec::new(),
         }];
-        let runs = [(
-            "measure",
-            Run {
-                origin: Origin::default(),
-                size: Size::Full,
-                outcomes,
-            },
-        )];
-        let [page, readme] = parts(&runs);
+        let run = SuiteRun {
+            origin: Origin::default(),
+            size: Size::Full,
+            outcomes,
+        };
+
+        let [page, readme] = parts(&[("measure", run)]);
         assert!(
             readme.contains("| Put, one client: p99 latency | 9.0 | 1.0 | 9.0 |\n\n"),
             "{readme}"
         );
+
         let order = [
             "it broke",
             "is worse",

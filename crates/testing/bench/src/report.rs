@@ -5,8 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use crate::driver::Outcome;
-use crate::figures::Figures;
+use crate::driver::RowOutcome;
 
 /// Beginnings of the lines around the generated part of a page.
 const BEGIN: &str = "<!-- measured: written by";
@@ -31,47 +30,41 @@ impl Table {
     }
 
     pub(crate) fn aligned(&self) -> String {
-        let width = |column: usize| {
-            self.0
-                .iter()
-                .map(|cells| cells[column].len())
-                .max()
-                .unwrap_or(0)
-        };
-        let line = |cells: &Vec<String>| {
-            let padded = cells
-                .iter()
-                .enumerate()
-                .map(|(column, cell)| format!("  {cell:<0$}", width(column)));
-            padded.collect::<String>().trim_end().to_owned() + "\n"
-        };
-        self.0.iter().map(line).collect()
+        let mut text = String::new();
+        for cells in &self.0 {
+            let mut line = String::new();
+            for (column, cell) in cells.iter().enumerate() {
+                let width = self.width(column);
+                line += &format!("  {cell:<width$}");
+            }
+            text += line.trim_end();
+            text.push('\n');
+        }
+        text
+    }
+
+    fn width(&self, column: usize) -> usize {
+        let widths = self.0.iter().map(|cells| cells[column].len());
+        widths.max().unwrap_or(0)
     }
 }
 
 /// Returns the cells for a figure: its name, the values of both servers, and their ratio.
-pub(crate) fn cells(outcome: &Outcome, name: &str) -> [String; 4] {
-    let show = |figures: &Figures| {
-        figures
-            .find(name)
-            .map(ToString::to_string)
-            .unwrap_or_default()
-    };
-    let ratio = outcome
-        .server
-        .compared_with(&outcome.peer, name)
-        .map(|ratio| format!("{ratio:.3}"))
-        .unwrap_or_default();
+pub(crate) fn cells(outcome: &RowOutcome, name: &str) -> [String; 4] {
+    let ours = outcome.server.find(name);
+    let theirs = outcome.peer.find(name);
+    let ratio = outcome.server.compared_with(&outcome.peer, name);
+
     [
         name.to_owned(),
-        show(&outcome.server),
-        show(&outcome.peer),
-        ratio,
+        ours.map(ToString::to_string).unwrap_or_default(),
+        theirs.map(ToString::to_string).unwrap_or_default(),
+        ratio.map(|ratio| format!("{ratio:.3}")).unwrap_or_default(),
     ]
 }
 
 /// Lists all figures of a row.
-pub(crate) fn figures(outcome: &Outcome) -> Table {
+pub(crate) fn figures(outcome: &RowOutcome) -> Table {
     let mut table = Table::new(&["figure", "server", "peer", "ratio"]);
     table.0.extend(
         outcome
@@ -100,7 +93,8 @@ pub(crate) fn with_generated_part(page: &Path, part: &str) -> Result<String> {
     Ok(format!("{before}{begin}\n\n{part}\n{END}{after}"))
 }
 
-pub(crate) fn read(path: &Path) -> Result<String> {
+pub(crate) fn read(path: impl AsRef<Path>) -> Result<String> {
+    let path = path.as_ref();
     fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 

@@ -20,9 +20,9 @@ use tokio::net::TcpStream;
 use crate::account::{self, Cpu};
 use crate::certificates::Certificates;
 use crate::cgroup::Cgroup;
-use crate::database::Database;
+use crate::database::{BenchDatabase, Frontend};
 use crate::delay::servers::Delays;
-use crate::delay::{Disks, Link};
+use crate::delay::{SlowDisks, SlowLink};
 use crate::figures::Figures;
 use crate::load::TIMEOUT;
 use crate::load::connection::{Call, Endpoint};
@@ -73,7 +73,7 @@ pub(crate) struct Target {
     /// Servers that this program has started, in the order of `endpoints`. They are killed when this is dropped.
     servers: Vec<Server>,
     /// Dropped after its servers.
-    database: Option<Database>,
+    database: Option<BenchDatabase>,
     /// Process of a server that was already running, if known.
     pid: Option<u32>,
     /// Stentor's binary, for relays in front of this server.
@@ -85,7 +85,7 @@ pub(crate) struct Target {
     /// Keeps the slow links between the servers open.
     _links: Option<Processes>,
     /// The link and the disks of [`Setup::Delayed`].
-    pub(crate) delays: Option<(Link, Disks)>,
+    pub(crate) delays: Option<(SlowLink, SlowDisks)>,
     /// The group of a small leader, if this machine can provide one. Dropped after the servers.
     pub(crate) cgroup: Option<Cgroup>,
 }
@@ -94,11 +94,7 @@ impl Target {
     /// Uses a running server, which can't be restarted.
     pub(crate) fn running(address: SocketAddr, pid: Option<u32>) -> Target {
         Target {
-            endpoints: vec![Endpoint {
-                address,
-                tls: None,
-                token: None,
-            }],
+            endpoints: vec![Endpoint::plain(address)],
             pid,
             ..Target::default()
         }
@@ -107,61 +103,60 @@ impl Target {
     /// Starts servers of `binary` with empty data directories. Their relays will be those of `stentor`.
     pub(crate) async fn start(binary: &Path, setup: Setup, stentor: &Path) -> Result<Target> {
         let is_stentor = Version::of(binary)?.stentor;
-        let relay_binary = Some(stentor.to_owned());
-        let certificates = matches!(setup, Setup::Tls | Setup::Kwok)
-            .then(Certificates::new)
-            .transpose()?;
-        let tls_flags = certificates
-            .as_ref()
-            .map(Certificates::server_flags)
-            .unwrap_or_default();
-        let flags: Vec<&str> = tls_flags
-            .iter()
-            .map(String::as_str)
-            .chain([QUOTA])
-            .collect();
-        let mut target = Target::of_servers(match setup {
-            Setup::Single | Setup::Auth => vec![Server::start(binary, &flags)?],
-            Setup::Tls => vec![Server::start_with(binary, &flags, |server| {
-                server.https = true
-            })?],
-            Setup::Kwok => {
-                vec![Server::start_with(
-                    binary,
-                    &[&flags[..], &[KUBEADM]].concat(),
-                    |server| server.https = true,
-                )?]
-            }
-            Setup::Cluster => Server::start_cluster(binary, 3, &flags)?,
-            Setup::Large => vec![Server::start(binary, &[LARGE_QUOTA])?],
-            Setup::LargeCluster => Server::start_cluster(binary, 3, &[LARGE_QUOTA])?,
+
+        let target = match setup {
+            Setup::Single => Target::single(binary, QUOTA)?,
+            Setup::Tls => Target::with_tls(binary, &[QUOTA])?,
+            Setup::Kwok => Target::with_tls(binary, &[QUOTA, KUBEADM])?,
+            Setup::Auth => Target::with_auth(binary).await?,
+            Setup::Cluster => Target::cluster(binary, QUOTA)?,
+            Setup::Large => Target::single(binary, LARGE_QUOTA)?,
+            Setup::LargeCluster => Target::cluster(binary, LARGE_QUOTA)?,
+            Setup::Delayed(delays) => delays.start(binary, is_stentor).await?,
+            // No row starts relays in front of the remaining setups.
             Setup::Apart(distance) => return Target::apart(binary, distance).await,
-            Setup::Delayed(delays) => {
-                let target = delays.start(binary, is_stentor).await?;
-                return Ok(Target {
-                    relay_binary,
-                    is_stentor,
-                    ..target
-                });
-            }
             Setup::SmallLeader => return Target::with_small_leader(binary, is_stentor).await,
-            Setup::Postgres => return Target::on_database(binary, false),
-        })?;
-        target.endpoints[0].tls = certificates.as_ref().map(Certificates::client);
-        if setup == Setup::Auth {
-            let administrator = Administrator::create(target.endpoint()).await?;
-            administrator
-                .add_role("app", [("\0".into(), "\0".into())])
-                .await?;
-            administrator.add_user("app", "app").await?;
-            target.endpoints[0].token = Some(administrator.enable("app").await?);
-        }
+            Setup::Postgres => return Target::on_database(binary, Frontend::Stentor),
+        };
+
         Ok(Target {
-            relay_binary,
+            relay_binary: Some(stentor.to_owned()),
             is_stentor,
-            certificates,
             ..target
         })
+    }
+
+    fn single(binary: &Path, quota_flag: &str) -> Result<Target> {
+        Target::of_servers(vec![Server::start(binary, &[quota_flag])?])
+    }
+
+    fn cluster(binary: &Path, quota_flag: &str) -> Result<Target> {
+        Target::of_servers(Server::start_cluster(binary, 3, &[quota_flag])?)
+    }
+
+    fn with_tls(binary: &Path, other_flags: &[&str]) -> Result<Target> {
+        let certificates = Certificates::new()?;
+        let tls_flags = certificates.server_flags();
+        let mut flags: Vec<&str> = tls_flags.iter().map(String::as_str).collect();
+        flags.extend(other_flags);
+        let server = Server::start_with(binary, &flags, |server| server.https = true)?;
+
+        let mut target = Target::of_servers(vec![server])?;
+        target.endpoints[0].tls = Some(certificates.client());
+        target.certificates = Some(certificates);
+        Ok(target)
+    }
+
+    async fn with_auth(binary: &Path) -> Result<Target> {
+        let mut target = Target::single(binary, QUOTA)?;
+
+        let administrator = Administrator::create(target.endpoint()).await?;
+        let all_keys = ("\0".into(), "\0".into());
+        administrator.add_role("app", [all_keys]).await?;
+        administrator.add_user("app", "app").await?;
+
+        target.endpoints[0].token = Some(administrator.enable("app").await?);
+        Ok(target)
     }
 
     async fn apart(binary: &Path, distance: Duration) -> Result<Target> {
@@ -192,12 +187,7 @@ impl Target {
         }
         Server::start_all(&mut target.servers)?;
 
-        let target_id = target
-            .status(0)
-            .await?
-            .header
-            .context("no header")?
-            .member_id;
+        let target_id = target.member_id(0).await?;
         let leader = &target.endpoints[target.find_leader().await?];
         let call = Call::connect(leader, "Maintenance/MoveLeader").await?;
         call.send::<()>(&MoveLeaderRequest { target_id }).await?;
@@ -205,7 +195,7 @@ impl Target {
     }
 
     /// Makes clients and relays reach the servers through a link.
-    pub(crate) fn behind(mut self, link: &Link) -> Target {
+    pub(crate) fn behind(mut self, link: &SlowLink) -> Target {
         for endpoint in &mut self.endpoints {
             endpoint.address = link.address(endpoint.address.port());
         }
@@ -213,12 +203,12 @@ impl Target {
     }
 
     /// Starts PostgreSQL, and one server of cluster 0 on it: Stentor or kine.
-    pub(crate) fn on_database(binary: &Path, is_kine: bool) -> Result<Target> {
-        Target::of_database(Database::start(binary, is_kine)?)
+    pub(crate) fn on_database(binary: &Path, frontend: Frontend) -> Result<Target> {
+        Target::of_database(BenchDatabase::start(binary, frontend)?)
     }
 
     /// Starts one server of cluster 0 on the database.
-    pub(crate) fn of_database(database: Database) -> Result<Target> {
+    pub(crate) fn of_database(database: BenchDatabase) -> Result<Target> {
         let mut target = Target {
             database: Some(database),
             ..Target::default()
@@ -230,16 +220,13 @@ impl Target {
     /// Starts another server on the database, as a member of the cluster with this number.
     pub(crate) fn add_to_database(&mut self, cluster: usize) -> Result<()> {
         let server = self.database()?.start_server(cluster)?;
-        self.endpoints.push(Endpoint {
-            address: server.address().parse()?,
-            tls: None,
-            token: None,
-        });
+        let address = server.address().parse()?;
+        self.endpoints.push(Endpoint::plain(address));
         self.servers.push(server);
         Ok(())
     }
 
-    pub(crate) fn database(&self) -> Result<&Database> {
+    pub(crate) fn database(&self) -> Result<&BenchDatabase> {
         self.database
             .as_ref()
             .context("this row starts PostgreSQL, and needs --server")
@@ -279,18 +266,13 @@ impl Target {
     }
 
     pub(crate) fn of_servers(servers: Vec<Server>) -> Result<Target> {
-        let endpoint = |server: &Server| {
-            let address = server
-                .endpoint()
-                .trim_start_matches(|c: char| !c.is_ascii_digit())
-                .parse()?;
-            Ok(Endpoint {
-                address,
-                tls: None,
-                token: None,
-            })
-        };
-        let endpoints = servers.iter().map(endpoint).collect::<Result<_>>()?;
+        let mut endpoints = Vec::new();
+        for server in &servers {
+            let url = server.endpoint();
+            let address = url.trim_start_matches(|c: char| !c.is_ascii_digit());
+            endpoints.push(Endpoint::plain(address.parse()?));
+        }
+
         Ok(Target {
             endpoints,
             servers,
@@ -327,6 +309,11 @@ impl Target {
     pub(crate) async fn status(&self, member: usize) -> Result<StatusResponse> {
         let call = Call::connect(&self.endpoints[member], "Maintenance/Status").await?;
         call.send(&StatusRequest::default()).await
+    }
+
+    async fn member_id(&self, member: usize) -> Result<u64> {
+        let header = self.status(member).await?.header.context("no header")?;
+        Ok(header.member_id)
     }
 
     async fn find_leader(&self) -> Result<usize> {
@@ -366,23 +353,23 @@ impl Target {
             server.stop().await?;
             server.restart()?;
         }
+
         self.lead_first().await?;
-        let id = self.status(1).await?.header.context("no header")?.member_id;
+        let id = self.member_id(1).await?;
         self.change_members::<()>("Cluster/MemberRemove", MemberRemoveRequest { id })
             .await?;
+
         let server = &mut self.servers[1];
         server.kill();
         server.set_data_dir(server.path("replaced"));
         server.set_variable("ETCD_INITIAL_CLUSTER_STATE", Some("existing"));
-        let peer_ur_ls = vec![server.peer.as_ref().context("no peer URL")?.url.clone()];
-        self.change_members::<()>(
-            "Cluster/MemberAdd",
-            MemberAddRequest {
-                peer_ur_ls,
-                is_learner: false,
-            },
-        )
-        .await?;
+
+        let peer = server.peer.as_ref().context("no peer URL")?;
+        let add = MemberAddRequest {
+            peer_ur_ls: vec![peer.url.clone()],
+            is_learner: false,
+        };
+        self.change_members::<()>("Cluster/MemberAdd", add).await?;
         self.servers[1].restart()
     }
 
@@ -396,6 +383,7 @@ impl Target {
                 .await?;
             socket.read_to_string(&mut text).await?;
         }
+
         let values = text
             .lines()
             .filter_map(|line| line.strip_prefix(name)?.rsplit(' ').next()?.parse().ok());
@@ -502,56 +490,58 @@ impl Target {
         self.pids()?.into_iter().map(Cpu::of).collect()
     }
 
+    fn database_cpu(&self) -> Result<Duration> {
+        match &self.database {
+            Some(database) => database.cpu(),
+            None => Ok(Duration::ZERO),
+        }
+    }
+
     /// Runs `work`, and returns its result with the resources that were used meanwhile.
     pub(crate) async fn measure<T>(
         &self,
         work: impl Future<Output = Result<T>>,
     ) -> Result<(T, Used)> {
-        let database_cpu = || {
-            self.database
-                .as_ref()
-                .map_or(Ok(Duration::ZERO), Database::cpu)
-        };
-        let before = self.cpu()?;
-        let database = database_cpu()?;
-        let own = Cpu::own()?;
+        let members_before = self.cpu()?;
+        let database_before = self.database_cpu()?;
+        let own_before = Cpu::own()?;
         let start = Instant::now();
+
         let result = work.await?;
-        let members = self
-            .cpu()?
-            .iter()
-            .zip(&before)
-            .map(|(now, before)| now.since(before))
-            .collect();
-        let own = Cpu::own()?.since(&own);
-        let database = database_cpu()?.saturating_sub(database);
-        Ok((
-            result,
-            Used {
-                members,
-                database,
-                own,
-                elapsed: start.elapsed(),
-                resident: self.resident()?,
-            },
-        ))
+
+        let members = self.cpu()?.into_iter().zip(&members_before);
+        let used = Used {
+            members: members.map(|(now, before)| now.since(before)).collect(),
+            own: Cpu::own()?.since(&own_before),
+            database: self.database_cpu()?.saturating_sub(database_before),
+            elapsed: start.elapsed(),
+            resident: self.resident()?,
+        };
+        Ok((result, used))
+    }
+
+    /// Waits for `time`, and returns the resources that were used meanwhile.
+    pub(crate) async fn measure_rest(&self, time: Duration) -> Result<Used> {
+        let rest = async {
+            tokio::time::sleep(time).await;
+            Ok(())
+        };
+        let ((), used) = self.measure(rest).await?;
+        Ok(used)
     }
 
     /// Waits until the server has been idle for `time`. Gives up after 20 times as long plus ten seconds.
     pub(crate) async fn idle_for(&self, time: Duration) -> Result<()> {
         let deadline = Instant::now() + time * 20 + Duration::from_secs(10);
+        // Idle servers still have timers, and members send heartbeats.
+        let idle_cpu = time.mul_f64(0.03 * self.endpoints.len() as f64);
+
         while Instant::now() < deadline {
-            let pause = async {
-                tokio::time::sleep(time).await;
-                Ok(())
-            };
-            // Idle servers still have timers, and members send heartbeats.
-            if self.measure(pause).await?.1.server()
-                <= time.mul_f64(0.03 * self.endpoints.len() as f64)
-            {
+            if self.measure_rest(time).await?.server() <= idle_cpu {
                 return Ok(());
             }
         }
+
         eprintln!(
             "the server doesn't become idle, so its background work is included in the next figures"
         );

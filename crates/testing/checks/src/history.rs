@@ -170,14 +170,15 @@ impl History {
 
     /// Checks the history against the logs of several [lineages](crate::lineages).
     pub fn check_lineages(&self, logs: &[Log]) -> Checked {
-        let mut wrong = Vec::new();
-        let mut expiries = 0;
         let mut by_revision: BTreeMap<i64, Vec<&Operation>> = BTreeMap::new();
         for operation in &self.operations {
             if let Some((revision, _)) = operation.response {
                 by_revision.entry(revision).or_default().push(operation);
             }
         }
+
+        let mut wrong = Vec::new();
+        let mut expiries = 0;
         let mut causes = Causes {
             unconfirmed: self.unconfirmed_deletes(),
             ..Causes::default()
@@ -187,12 +188,13 @@ impl History {
             let mut before = state.pairs.clone();
             for revision in log.base..=log.revision {
                 state.revision = revision;
-                log.at(revision - 1)
-                    .iter()
-                    .for_each(|change| change.apply(&mut before));
-                log.at(revision)
-                    .iter()
-                    .for_each(|change| change.apply(&mut state.pairs));
+                for change in log.at(revision - 1) {
+                    change.apply(&mut before);
+                }
+                for change in log.at(revision) {
+                    change.apply(&mut state.pairs);
+                }
+
                 let mut claims = 0;
                 for operation in by_revision.remove(&revision).unwrap_or_default() {
                     match state.check_response(&before, operation) {
@@ -207,6 +209,7 @@ impl History {
                         "{claims} writes were acknowledged with revision {revision}"
                     ));
                 }
+
                 match self.check_cause(&state, &before, claims == 1, &mut causes) {
                     Ok(has_expired) => expiries += u64::from(has_expired),
                     Err(error) => wrong.push(format!(
@@ -216,6 +219,7 @@ impl History {
                 }
             }
         }
+
         for (revision, operations) in by_revision {
             wrong.push(format!(
                 "{:.400?} has a response at revision {revision}, which no log has",
@@ -248,24 +252,61 @@ impl History {
         is_claimed: bool,
         causes: &mut Causes<'_>,
     ) -> Result<bool, String> {
+        self.check_put_causes(state, before, causes)?;
+
         let changes = state.log.at(state.revision);
-        let values: BTreeSet<_> = changes
+        let only_deletes = changes.iter().all(|change| change.after.is_none());
+        if is_claimed || !only_deletes || changes.is_empty() {
+            return Ok(false);
+        }
+
+        let mut candidates = Vec::new();
+        for (at, operation) in &causes.unconfirmed {
+            let responded_at = operation.response.as_ref().map(|(revision, _)| *revision);
+            if operation.known < state.revision
+                && responded_at.is_none_or(|revision| revision == state.revision)
+                && state.check_effect(before, &operation.request).is_ok()
+            {
+                candidates.push(*at);
+            }
+        }
+        let expiry = self.check_expiry(state, before);
+
+        if candidates.is_empty() {
+            return expiry.map(|()| true);
+        }
+        if expiry.is_err() && !causes.assign_delete(candidates, &mut BTreeSet::new()) {
+            return Err("a delete took effect twice".to_owned());
+        }
+        Ok(false)
+    }
+
+    /// Checks that each value of a revision comes from an earlier request, which took effect only there.
+    fn check_put_causes(
+        &self,
+        state: &StoreAt<'_>,
+        before: &Pairs,
+        causes: &mut Causes<'_>,
+    ) -> Result<(), String> {
+        let changes = state.log.at(state.revision);
+        let writers: BTreeSet<_> = changes
             .iter()
-            .filter_map(|c| c.after.as_ref())
-            .map(|p| writer(&p.value))
+            .filter_map(|change| change.after.as_ref())
+            .map(|pair| writer(&pair.value))
             .collect();
-        for at in values {
+
+        for at in writers {
             let at = at.ok_or("no request has written this value")?;
             let operation = self
                 .operations
                 .get(at)
                 .ok_or("no request has written this value")?;
-            if !causes.puts.insert(at)
-                || operation
-                    .response
-                    .as_ref()
-                    .is_some_and(|(at, _)| *at != state.revision)
-            {
+
+            let has_other_revision = operation
+                .response
+                .as_ref()
+                .is_some_and(|(revision, _)| *revision != state.revision);
+            if !causes.puts.insert(at) || has_other_revision {
                 return Err(format!("{} took effect twice", operation.name));
             }
             if operation.known >= state.revision {
@@ -276,29 +317,7 @@ impl History {
             }
             state.check_effect(before, &operation.request)?;
         }
-        let only_deletes = changes.iter().all(|change| change.after.is_none());
-        if is_claimed || !only_deletes || changes.is_empty() {
-            return Ok(false);
-        }
-        let is_possible = |operation: &Operation| {
-            let at = operation.response.as_ref().map(|(revision, _)| *revision);
-            operation.known < state.revision
-                && at.is_none_or(|at| at == state.revision)
-                && state.check_effect(before, &operation.request).is_ok()
-        };
-        let possible = causes
-            .unconfirmed
-            .iter()
-            .filter(|(_, operation)| is_possible(operation));
-        let candidates: Vec<_> = possible.map(|(at, _)| *at).collect();
-        let expiry = self.check_expiry(state, before);
-        if candidates.is_empty() {
-            return expiry.map(|()| true);
-        }
-        if expiry.is_err() && !causes.assign_delete(candidates, &mut BTreeSet::new()) {
-            return Err("a delete took effect twice".to_owned());
-        }
-        Ok(false)
+        Ok(())
     }
 
     /// Checks that a revision was caused by an expired lease.
@@ -310,20 +329,18 @@ impl History {
             .filter_map(|c| c.before.as_ref())
             .map(|p| p.lease)
             .collect();
-        let lease = leases
-            .first()
-            .copied()
-            .filter(|lease| leases.len() == 1 && *lease != 0);
-        let lease = lease.ok_or("no request and no expired lease has deleted these keys")?;
-        state.check_effect(before, &ClientRequest::Revoke(lease))?;
-        // If the response to the grant was lost, no client renews the lease.
-        let Some(life) = self
-            .leases
-            .get(&lease)
-            .filter(|life| life.lineage == state.lineage)
-        else {
-            return Ok(());
+        let lease = match leases.first() {
+            Some(&lease) if leases.len() == 1 && lease != 0 => lease,
+            _ => return Err("no request and no expired lease has deleted these keys".to_owned()),
         };
+        state.check_effect(before, &ClientRequest::Revoke(lease))?;
+
+        // If the response to the grant was lost, no client renews the lease.
+        let life = match self.leases.get(&lease) {
+            Some(life) if life.lineage == state.lineage => life,
+            _ => return Ok(()),
+        };
+
         let at = state.log.first_seen(state.revision).unwrap_or_default();
         if at + SLACK < life.renewed_at + life.ttl {
             return Err(format!(
@@ -408,6 +425,7 @@ impl StoreAt<'_> {
         let Some((revision, response)) = &operation.response else {
             return Ok(false);
         };
+
         let is_serializable = matches!(
             operation.request,
             ClientRequest::Read {
@@ -421,6 +439,7 @@ impl StoreAt<'_> {
                 operation.known
             ));
         }
+
         let writes = match (&operation.request, response) {
             (ClientRequest::Put { .. }, ClientResponse::Done) => true,
             (ClientRequest::Delete(_), ClientResponse::Deleted(deleted)) => *deleted > 0,
@@ -447,23 +466,12 @@ impl StoreAt<'_> {
             (ClientRequest::Revoke(_), ClientResponse::Done) => return Ok(false),
             _ => return Err("the response doesn't match the request".to_owned()),
         };
+
         if !writes {
-            return match &operation.request {
-                ClientRequest::Delete(keys) if keys.select(&self.pairs).next().is_some() => {
-                    Err("the request should have deleted keys".to_owned())
-                }
-                ClientRequest::Txn {
-                    key,
-                    unless_changed_after,
-                    ..
-                } if matches!(response, ClientResponse::Txn(Ok(_)))
-                    && modified(&self.pairs, key) != *unless_changed_after =>
-                {
-                    Err("the transaction should have had no effect".to_owned())
-                }
-                _ => Ok(false),
-            };
+            self.check_no_effect(&operation.request, response)?;
+            return Ok(false);
         }
+
         if *revision == operation.known {
             return Err("the revision of the write was known before the request".to_owned());
         }
@@ -472,7 +480,31 @@ impl StoreAt<'_> {
         {
             return Err("the number of deleted keys is wrong".to_owned());
         }
-        self.check_effect(before, &operation.request).map(|()| true)
+        self.check_effect(before, &operation.request)?;
+        Ok(true)
+    }
+
+    /// Checks that a request which has written nothing was right not to.
+    fn check_no_effect(
+        &self,
+        request: &ClientRequest,
+        response: &ClientResponse,
+    ) -> Result<(), String> {
+        match request {
+            ClientRequest::Delete(keys) if keys.select(&self.pairs).next().is_some() => {
+                Err("the request should have deleted keys".to_owned())
+            }
+            ClientRequest::Txn {
+                key,
+                unless_changed_after,
+                ..
+            } if matches!(response, ClientResponse::Txn(Ok(_)))
+                && modified(&self.pairs, key) != *unless_changed_after =>
+            {
+                Err("the transaction should have had no effect".to_owned())
+            }
+            _ => Ok(()),
+        }
     }
 
     fn check_read(&self, keys: &Keys, read: &Pairs) -> Result<(), String> {
@@ -485,7 +517,7 @@ impl StoreAt<'_> {
 
     /// Checks that a revision has the effect of this request on the previous state.
     fn check_effect(&self, before: &Pairs, request: &ClientRequest) -> Result<(), String> {
-        let writes: Vec<(String, Option<(Bytes, i64)>)> = match request {
+        let mut expected: Vec<(String, Option<(Bytes, i64)>)> = match request {
             ClientRequest::Put { key, value, lease } => {
                 vec![(key.clone(), Some((value.clone(), *lease)))]
             }
@@ -508,35 +540,25 @@ impl StoreAt<'_> {
                 kept.map(|(key, value)| (key.clone(), value.clone().map(|value| (value, *lease))))
                     .collect()
             }
-            ClientRequest::Revoke(lease) => {
-                let is_attached =
-                    |key: &&String| before.get(*key).is_some_and(|pair| pair.lease == *lease);
-                self.leased
-                    .iter()
-                    .filter(is_attached)
-                    .map(|key| (key.clone(), None))
-                    .collect()
-            }
+            ClientRequest::Revoke(lease) => self
+                .leased
+                .iter()
+                .filter(|key| before.get(*key).is_some_and(|pair| pair.lease == *lease))
+                .map(|key| (key.clone(), None))
+                .collect(),
             ClientRequest::Read { .. } => return Err("a read has no effect".to_owned()),
         };
-        let mut did: Vec<_> = self
-            .log
-            .at(self.revision)
-            .iter()
-            .map(|change| {
-                (
-                    change.key.clone(),
-                    change
-                        .after
-                        .as_ref()
-                        .map(|pair| (pair.value.clone(), pair.lease)),
-                )
-            })
-            .collect();
-        let mut writes = writes;
-        did.sort();
-        writes.sort();
-        if did == writes {
+
+        let mut found = Vec::new();
+        for change in self.log.at(self.revision) {
+            let after = change.after.as_ref();
+            let put = after.map(|pair| (pair.value.clone(), pair.lease));
+            found.push((change.key.clone(), put));
+        }
+
+        found.sort();
+        expected.sort();
+        if found == expected {
             Ok(())
         } else {
             Err("the changes don't match the request".to_owned())

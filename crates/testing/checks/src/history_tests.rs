@@ -73,6 +73,7 @@ fn with(more: Vec<(ClientRequest, Option<(i64, ClientResponse)>)>) -> History {
 #[test]
 fn linearizable_histories_pass() {
     assert_eq!(history(&writes()).check(&log()).wrong, [""; 0]);
+
     let txn = |unless_changed_after| ClientRequest::Txn {
         key: "a".to_owned(),
         unless_changed_after,
@@ -91,6 +92,7 @@ fn linearizable_histories_pass() {
         (put_request("8."), None),
     ];
     assert_eq!(with(more).check(&log()).wrong, [""; 0]);
+
     let mut lost = writes();
     lost[1].1 = None;
     assert_eq!(
@@ -98,6 +100,7 @@ fn linearizable_histories_pass() {
         [""; 0],
         "a write without a response may have taken effect"
     );
+
     lost[2].1 = None;
     assert_eq!(
         history(&lost).check(&log()).wrong,
@@ -257,10 +260,11 @@ fn repeated_early_or_unrequested_writes_are_detected() {
 fn early_lease_expiry_is_detected() {
     let mut log = Log::new();
     let mut first = put(2, "a", "0.", 2, 1);
-    first.after.iter_mut().for_each(|pair| pair.lease = 7);
+    first.after.as_mut().unwrap().lease = 7;
     log.publish(2, &[first], Duration::from_secs(1)).unwrap();
     log.publish(3, &[delete(3, "a")], Duration::from_secs(9))
         .unwrap();
+
     let request = ClientRequest::Put {
         key: "a".to_owned(),
         value: "0.".into(),
@@ -272,19 +276,23 @@ fn early_lease_expiry_is_detected() {
         renewed_at: Duration::from_secs(renewed_at),
         lineage: 0,
     };
+
     history.leases.insert(7, life(6));
     assert_eq!(history.check(&log).wrong, [""; 0]);
+
     history.leases.insert(7, life(7));
     assert!(
         !history.check(&log).wrong.is_empty(),
         "the lease was renewed two seconds earlier"
     );
+
     history.known = 3;
     let at = history.record_request("revoke".to_owned(), ClientRequest::Revoke(7));
     assert!(
         !history.check(&log).wrong.is_empty(),
         "the revocation was requested later"
     );
+
     if let Some(operation) = history.operations.get_mut(at) {
         operation.known = 2;
     }

@@ -248,41 +248,50 @@ impl Seen {
             "a fragment that was not requested"
         );
         ensure!(self.open_gap.is_none(), "events within a gap");
+
         for event in &response.events {
-            let revision = revision_of(event);
-            let before = self.last();
-            let may_be_same = self.events.len() > self.complete;
-            ensure!(
-                revision > before || may_be_same && revision == before,
-                "revision {revision} after {before}"
-            );
-            ensure!(
-                revision >= self.start(),
-                "revision {revision}, below the start at {}",
-                self.start()
-            );
-            ensure!(
-                revision > self.noted,
-                "revision {revision} after progress at {}",
-                self.noted
-            );
-            ensure!(
-                revision <= header,
-                "a header at {header} with an event at {revision}"
-            );
-            ensure!(
-                self.selects_event(event),
-                "{event:?} for {:?}",
-                self.request
-            );
-            self.check_pairs(event)?;
+            self.check_next_event(event, header)?;
             self.events.push(event.clone());
         }
+
         self.headers.push(header);
         if !response.fragment {
             self.complete = self.events.len();
         }
         Ok(())
+    }
+
+    /// Checks that an event may follow the earlier ones, in a response whose header has this revision.
+    fn check_next_event(&self, event: &Event, header: i64) -> Result<(), String> {
+        let revision = revision_of(event);
+        let before = self.last();
+        let may_be_same = self.events.len() > self.complete;
+        ensure!(
+            revision > before || may_be_same && revision == before,
+            "revision {revision} after {before}"
+        );
+
+        ensure!(
+            revision >= self.start(),
+            "revision {revision}, below the start at {}",
+            self.start()
+        );
+        ensure!(
+            revision > self.noted,
+            "revision {revision} after progress at {}",
+            self.noted
+        );
+        ensure!(
+            revision <= header,
+            "a header at {header} with an event at {revision}"
+        );
+
+        ensure!(
+            self.selects_event(event),
+            "{event:?} for {:?}",
+            self.request
+        );
+        self.check_pairs(event)
     }
 
     fn check_pairs(&self, event: &Event) -> Result<(), String> {
@@ -331,6 +340,7 @@ impl Seen {
             })
             .filter(|change| selects(&self.request, change.key.as_bytes(), change.after.is_some()));
         let mut checker = WatchChecker::new(due, self.request.prev_kv);
+
         let complete = self
             .events
             .get(..self.complete)
@@ -345,28 +355,33 @@ impl Seen {
             })?;
         }
         checker.check_progress(self.noted, "a progress notification")?;
+
         match &self.cancel {
             None if is_settled && self.open_gap.is_some() => Err("a gap has no end".to_owned()),
             None if is_settled => checker.check_progress(log.revision, "the settled stream"),
-            Some(cancel) if cancel.compact_revision != 0 => {
-                let at = cancel.compact_revision;
-                let next = self.next();
-                ensure!(
-                    log.may_have_compacted_at(at),
-                    "cancelled by a compaction at {at} that never happened"
-                );
-                ensure!(
-                    next < at,
-                    "cancelled by a compaction at {at}, but it needed only {next}"
-                );
-                ensure!(
-                    cancel.cancel_reason.is_empty(),
-                    "a compaction with a reason: {cancel:?}"
-                );
-                Ok(())
-            }
+            Some(cancel) if cancel.compact_revision != 0 => self.check_compaction(cancel, log),
             _ => Ok(()),
         }
+    }
+
+    /// Checks that a compaction justifies the cancellation of this watcher.
+    fn check_compaction(&self, cancel: &WatchResponse, log: &Log) -> Result<(), String> {
+        let at = cancel.compact_revision;
+        let next = self.next();
+
+        ensure!(
+            log.may_have_compacted_at(at),
+            "cancelled by a compaction at {at} that never happened"
+        );
+        ensure!(
+            next < at,
+            "cancelled by a compaction at {at}, but it needed only {next}"
+        );
+        ensure!(
+            cancel.cancel_reason.is_empty(),
+            "a compaction with a reason: {cancel:?}"
+        );
+        Ok(())
     }
 }
 
@@ -458,6 +473,7 @@ impl Ledger {
             .revision;
         let id = response.watch_id;
         let has_events = !response.events.is_empty();
+
         if let Some(open) = self.fragment_of {
             ensure!(
                 open == id && has_events,
@@ -468,27 +484,29 @@ impl Ledger {
             !(has_events && (response.created || response.canceled)),
             "unexpected events in {response:?}"
         );
+
         if response.created {
             return self.created(response, header);
         }
         if id == NOBODY && !has_events && !response.canceled {
-            let mut live = self
-                .watchers
-                .values_mut()
-                .filter(|seen| seen.cancel.is_none());
-            // The response to a request may report the revision just before the start.
-            return live.try_for_each(|seen| seen.note(header, seen.next() - 1));
+            for seen in self.watchers.values_mut() {
+                if seen.cancel.is_none() {
+                    // The response to a request may report the revision just before the start.
+                    seen.note(header, seen.next() - 1)?;
+                }
+            }
+            return Ok(());
         }
+
         // The client's request gets a response even if the server has cancelled the watcher before.
         let confirms = response.canceled
             && response.compact_revision == 0
             && response.cancel_reason.is_empty();
-        let seen = self
-            .watchers
-            .get_mut(&id)
-            .filter(|seen| seen.cancel.is_none() || (confirms && !seen.is_confirmed));
-        let seen =
-            seen.ok_or_else(|| format!("{response:?} for an unknown or cancelled watcher"))?;
+        let seen = match self.watchers.get_mut(&id) {
+            Some(seen) if seen.cancel.is_none() || (confirms && !seen.is_confirmed) => seen,
+            _ => return Err(format!("{response:?} for an unknown or cancelled watcher")),
+        };
+
         if response.canceled {
             seen.is_confirmed = confirms;
             seen.cancel.get_or_insert_with(|| response.clone());
@@ -523,24 +541,21 @@ impl Ledger {
             self.refused += 1;
             return Ok(());
         }
+
         // Without a start revision, events up to the created revision are not expected.
         let least_progress = if request.start_revision == 0 {
             header
         } else {
             request.start_revision
         };
-        let seen = resumed.unwrap_or(Seen {
+        let mut seen = resumed.unwrap_or(Seen {
             request,
             created_at: header,
             ..Seen::default()
         });
-        if let Some(before) = self.watchers.insert(
-            id,
-            Seen {
-                least_progress,
-                ..seen
-            },
-        ) {
+        seen.least_progress = least_progress;
+
+        if let Some(before) = self.watchers.insert(id, seen) {
             ensure!(before.cancel.is_some(), "id {id} was in use");
             self.ended.push(before);
         }

@@ -123,7 +123,8 @@ fn violations_are_detected() {
         },
         e[2].clone(),
     ];
-    for (what, responses) in [
+
+    let violations = [
         ("missing", vec![response(4, &e[1..])]),
         (
             "missing in between",
@@ -178,13 +179,11 @@ fn violations_are_detected() {
             vec![response(3, &e[..3]), compacted(3)],
         ),
         ("an invented compaction", vec![compacted(4)]),
-    ] {
-        assert!(
-            received(1, &responses)
-                .and_then(|ledger| ledger.check(&log(), false))
-                .is_err(),
-            "{what}"
-        );
+    ];
+
+    for (what, responses) in violations {
+        let checked = received(1, &responses).and_then(|ledger| ledger.check(&log(), false));
+        assert!(checked.is_err(), "{what}");
     }
 }
 

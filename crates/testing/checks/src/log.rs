@@ -325,6 +325,7 @@ impl Log {
             key,
             after,
         } = change.clone();
+
         let before = self.pairs.get(&key).cloned();
         match &after {
             Some(pair) => {
@@ -338,6 +339,7 @@ impl Log {
             None if before.is_none() => return Err(format!("{change:?} deletes a missing key")),
             None => drop(self.pairs.remove(&key)),
         }
+
         // A transaction can put a key, and then delete it with an open-ended range.
         let before = match before {
             Some(pair) if pair.modified == revision => self
@@ -347,6 +349,7 @@ impl Log {
                 .and_then(|first| first.before.clone()),
             other => other,
         };
+
         self.changes.push(Change {
             revision,
             key,
@@ -413,6 +416,7 @@ pub(crate) mod tests {
             Ok(()),
             "the same changes from another member"
         );
+
         assert!(
             log.publish(3, &again[..1], Duration::ZERO).is_err(),
             "an event is missing"
@@ -430,12 +434,14 @@ pub(crate) mod tests {
             )
             .is_err()
         );
+
         assert!(log.publish(4, &[delete(4, "a")], Duration::ZERO).is_err());
         assert!(
             log.publish(6, &[put(6, "a", "4.", 6, 1)], Duration::ZERO)
                 .is_err(),
             "a revision is missing"
         );
+
         assert_eq!(
             log.publish(5, &[put(5, "a", "4.", 5, 1)], Duration::ZERO),
             Ok(())

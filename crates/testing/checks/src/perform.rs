@@ -47,6 +47,7 @@ pub async fn perform(
     request: &ClientRequest,
 ) -> Result<(i64, ClientResponse), Status> {
     let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+
     let (header, done) = match request.clone() {
         ClientRequest::Put { key, value, lease } => {
             let put = PutRequest {
@@ -98,6 +99,7 @@ pub async fn perform(
             (response.header, ClientResponse::Done)
         }
     };
+
     Ok((header.unwrap_or_default().revision, done))
 }
 
@@ -136,28 +138,36 @@ fn txn(key: String, modified: i64, writes: Vec<(String, Option<Bytes>)>, lease: 
         target_union: Some(compare::TargetUnion::ModRevision(modified)),
         ..Compare::default()
     };
-    let write = |(key, value): (String, Option<Bytes>)| match value {
-        Some(value) => Request::RequestPut(PutRequest {
-            key: key.into(),
-            value,
-            lease,
-            ..PutRequest::default()
-        }),
-        None => Request::RequestDeleteRange(DeleteRangeRequest {
-            key: key.into(),
-            ..DeleteRangeRequest::default()
-        }),
-    };
-    let op = |request| RequestOp {
-        request: Some(request),
-    };
+
+    let mut success = Vec::new();
+    for (key, value) in writes {
+        let write = match value {
+            Some(value) => Request::RequestPut(PutRequest {
+                key: key.into(),
+                value,
+                lease,
+                ..PutRequest::default()
+            }),
+            None => Request::RequestDeleteRange(DeleteRangeRequest {
+                key: key.into(),
+                ..DeleteRangeRequest::default()
+            }),
+        };
+        success.push(RequestOp {
+            request: Some(write),
+        });
+    }
+
+    let read = Request::RequestRange(RangeRequest {
+        key: key.into(),
+        ..RangeRequest::default()
+    });
     TxnRequest {
         compare: vec![compare],
-        success: writes.into_iter().map(write).map(op).collect(),
-        failure: vec![op(Request::RequestRange(RangeRequest {
-            key: key.into(),
-            ..RangeRequest::default()
-        }))],
+        success,
+        failure: vec![RequestOp {
+            request: Some(read),
+        }],
     }
 }
 

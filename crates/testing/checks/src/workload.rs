@@ -117,21 +117,23 @@ impl Workload {
     fn txn(&mut self, log: &Log, number: usize) -> ClientRequest {
         // A transaction may write each key only once.
         let first = self.random.below(KEYS.len() as u64) as usize;
-        let many = self.random.between(1, 5) as usize;
-        let keys: Vec<_> = KEYS
-            .iter()
-            .cycle()
-            .skip(first)
-            .take(many)
-            .map(|key| key.to_string())
-            .collect();
+        let count = self.random.between(1, 5) as usize;
         let value = self.small(number);
-        let mut write = |key| (key, (!self.random.one_in(4)).then(|| value.clone()));
-        let writes = keys.into_iter().map(&mut write).collect();
+        let mut writes = Vec::new();
+        for key in KEYS.iter().cycle().skip(first).take(count) {
+            let put = if self.random.one_in(4) {
+                None
+            } else {
+                Some(value.clone())
+            };
+            writes.push((key.to_string(), put));
+        }
+
         if self.random.one_in(2) {
             return ClientRequest::unconditional_txn(writes);
         }
-        // Mostly the key's current revision.
+
+        // Most comparisons are with the key's current revision.
         let key = self.key();
         let modified = log.pair(&key).map_or(0, |pair| pair.modified);
         let unless_changed_after = if self.random.one_in(8) {
@@ -204,6 +206,7 @@ impl WatchOptions {
             }
             _ => Keys::All,
         };
+
         let back = random.below(max_offset) as i64;
         let start = match random.below(5) {
             0 | 1 => Start::Now,
@@ -213,6 +216,7 @@ impl WatchOptions {
             3 => Start::From((log.revision + max_offset as i64 * 2 / 3 - back * 2).max(1)),
             _ => Start::After((log.revision - back).max(log.compacted()).max(1)),
         };
+
         let selection = Selection {
             keys,
             prev_kv: random.one_in(2),

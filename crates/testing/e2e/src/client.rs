@@ -21,7 +21,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 
 /// A channel whose calls have the token of its client, once that has logged in.
-pub type Calls = InterceptedService<Channel, SharedToken>;
+pub type ChannelWithToken = InterceptedService<Channel, SharedToken>;
 
 /// Clients that share a connection.
 #[derive(Clone)]
@@ -29,10 +29,10 @@ pub type Calls = InterceptedService<Channel, SharedToken>;
 pub struct Client {
     pub channel: Channel,
     pub(crate) token: SharedToken,
-    pub kv: KvClient<Calls>,
-    pub watch: WatchClient<Calls>,
-    pub lease: LeaseClient<Calls>,
-    pub maintenance: MaintenanceClient<Calls>,
+    pub kv: KvClient<ChannelWithToken>,
+    pub watch: WatchClient<ChannelWithToken>,
+    pub lease: LeaseClient<ChannelWithToken>,
+    pub maintenance: MaintenanceClient<ChannelWithToken>,
     pub cluster: ClusterClient<Channel>,
     pub auth: AuthClient<Channel>,
     pub lock: LockClient<Channel>,
@@ -75,7 +75,7 @@ impl Client {
         Ok(())
     }
 
-    pub(crate) fn calls(&self) -> Calls {
+    pub(crate) fn calls(&self) -> ChannelWithToken {
         InterceptedService::new(self.channel.clone(), self.token.clone())
     }
 

@@ -1,7 +1,7 @@
 //! Runs the interop tests. `cargo xtask` finds the binaries and calls this program.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -47,6 +47,27 @@ enum Command {
     },
     /// Print the generated part of docs/reference/differences.md
     Document,
+}
+
+impl Command {
+    fn needs_linux(&self) -> bool {
+        matches!(
+            self,
+            Command::Chaos { .. } | Command::Soak(_) | Command::Endurance(_)
+        )
+    }
+
+    /// Returns whether the command fills disks, but has no mount namespace for them yet.
+    fn needs_mount_namespace(&self) -> bool {
+        match self {
+            Command::Chaos {
+                cluster,
+                postgres: None,
+            }
+            | Command::Soak(Soak { cluster, .. }) => !cluster.own_mounts,
+            _ => false,
+        }
+    }
 }
 
 #[derive(clap::Args)]
@@ -147,28 +168,17 @@ fn main() -> ExitCode {
 
 /// Runs a command on a single thread, because servers end with the thread that started them.
 fn begin(command: Command) -> Result<()> {
-    if !cfg!(target_os = "linux")
-        && matches!(
-            command,
-            Command::Chaos { .. } | Command::Soak(_) | Command::Endurance(_)
-        )
-    {
-        stentor_harness::skip(&format!(
-            "{} needs Linux",
-            std::env::args().collect::<Vec<_>>().join(" ")
-        ));
+    if command.needs_linux() && !cfg!(target_os = "linux") {
+        let command_line = std::env::args().collect::<Vec<_>>().join(" ");
+        stentor_harness::skip(&format!("{command_line} needs Linux"));
         return Ok(());
     }
-    if let Command::Chaos {
-        cluster: args,
-        postgres: None,
-    }
-    | Command::Soak(Soak { cluster: args, .. }) = &command
-        && !args.own_mounts
-    {
+
+    if command.needs_mount_namespace() {
         let again = std::env::args_os().skip(1).chain(["--own-mounts".into()]);
         chaos::enter_mount_namespace(again)?;
     }
+
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?
@@ -187,19 +197,15 @@ async fn run_command(command: Command) -> Result<()> {
             crash::run(&options).await.map(|report| print!("{report}"))
         }
         Command::Chaos { cluster, postgres } => {
-            chaos::run(&chaos::Options {
+            let options = chaos::Options {
                 postgres,
                 ..cluster.options()
-            })
-            .await
+            };
+            chaos::run(&options).await
         }
         Command::Soak(args) => {
-            chaos::soak::run(
-                &args.cluster.options(),
-                args.only.as_deref(),
-                args.max_slowdown,
-            )
-            .await
+            let options = args.cluster.options();
+            chaos::soak::run(&options, args.only.as_deref(), args.max_slowdown).await
         }
         Command::Endurance(options) => endurance::run(&options).await,
         Command::Failpoints(args) => {
@@ -215,27 +221,29 @@ async fn run_command(command: Command) -> Result<()> {
             programs,
             program,
             arguments,
-        } => {
-            let postgres = Postgres::start(&programs, &["max_connections = 400"])?;
-            let mut command = std::process::Command::new(&program);
-            command
-                .args(arguments)
-                .env("STENTOR_TEST_JOURNAL", postgres.url());
-            let status = command
-                .status()
-                .with_context(|| format!("cannot start {}", program.display()))?;
-            ensure!(
-                status.success(),
-                "{} has ended with {status}",
-                program.display()
-            );
-            Ok(())
-        }
+        } => with_postgres(&programs, program, arguments),
         Command::Document => {
             print!("{}", document());
             Ok(())
         }
     }
+}
+
+/// Runs a program with the URL of a new PostgreSQL in its environment.
+fn with_postgres(programs: &Path, program: OsString, arguments: Vec<OsString>) -> Result<()> {
+    let postgres = Postgres::start(programs, &["max_connections = 400"])?;
+
+    let status = std::process::Command::new(&program)
+        .args(arguments)
+        .env("STENTOR_TEST_JOURNAL", postgres.url())
+        .status()
+        .with_context(|| format!("cannot start {}", program.display()))?;
+    ensure!(
+        status.success(),
+        "{} has ended with {status}",
+        program.display()
+    );
+    Ok(())
 }
 
 impl Chaos {
@@ -250,23 +258,29 @@ impl Chaos {
     }
 }
 
+impl Differential {
+    fn options(&self, seed: u64) -> Options {
+        Options {
+            reference: self.peer.clone(),
+            subject: self.server.clone(),
+            postgres: self.postgres.clone(),
+            seed,
+            requests: self.requests,
+            auth: self.auth,
+            keep_going: self.keep_going,
+            trace: self.trace,
+        }
+    }
+}
+
 async fn differential(args: Differential) -> Result<()> {
     let mut coverage = Coverage::default();
     let mut found = 0;
     for seed in args.first_seed..args.first_seed.saturating_add(args.seeds) {
-        let options = Options {
-            reference: args.peer.clone(),
-            subject: args.server.clone(),
-            postgres: args.postgres.clone(),
-            seed,
-            requests: args.requests,
-            auth: args.auth,
-            keep_going: args.keep_going,
-            trace: args.trace,
-        };
-        let report = run(&options).await?;
+        let report = run(&args.options(seed)).await?;
         coverage.merge(&report.coverage);
         found += report.differences.len();
+
         for difference in &report.differences {
             println!("{difference}\n");
         }
@@ -280,10 +294,12 @@ async fn differential(args: Differential) -> Result<()> {
                 "seed {seed}: the machine was too busy, so leases may have expired: repeat the run"
             );
         }
+
         if found > 0 && !args.keep_going {
             break;
         }
     }
+
     println!("{coverage}");
     let missing = coverage.missing();
     if !missing.is_empty() {

@@ -20,8 +20,9 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0
-            .iter()
-            .try_for_each(|(what, count)| writeln!(f, "{count:>8}  {what}"))
+        for (what, count) in &self.0 {
+            writeln!(f, "{count:>8}  {what}")?;
+        }
+        Ok(())
     }
 }

@@ -77,6 +77,7 @@ impl Stream {
             ReceiverStream::new(to_send),
         );
         let responses = spawn_call(async move { client.watch(request).await });
+
         Stream {
             requests,
             responses,
@@ -159,19 +160,9 @@ impl Stream {
     /// # Errors
     /// The stream ends.
     pub async fn await_events(&mut self, watch_id: i64, revision: i64, count: usize) -> Result<()> {
-        let has_come = |events: &Vec<Event>| {
-            let newest = events
-                .iter()
-                .rev()
-                .take_while(|event| revision_of(event) == revision)
-                .count();
-            last_revision(events) > revision || newest >= count
-        };
         let deadline = Instant::now() + TIMEOUT;
-        while self
-            .live
-            .get(&watch_id)
-            .is_some_and(|events| !has_come(events))
+        while let Some(events) = self.live.get(&watch_id)
+            && !has_reached(events, revision, count)
         {
             if Instant::now() >= deadline {
                 return Ok(());
@@ -187,10 +178,8 @@ impl Stream {
     /// There is no such event in time, or the stream ends.
     pub async fn await_revision(&mut self, watch_id: i64, revision: i64) -> Result<()> {
         let deadline = Instant::now() + TIMEOUT;
-        while self
-            .live
-            .get(&watch_id)
-            .is_some_and(|events| last_revision(events) < revision)
+        while let Some(events) = self.live.get(&watch_id)
+            && last_revision(events) < revision
         {
             self.receive(deadline)
                 .await
@@ -254,6 +243,7 @@ impl Stream {
                 "a response for watcher {id} between two fragments for watcher {open}"
             ));
         }
+
         if response.created || response.canceled {
             self.take_confirmation(&response);
         } else if response.events.is_empty() {
@@ -265,21 +255,20 @@ impl Stream {
 
     fn take_confirmation(&mut self, response: &WatchResponse) {
         let id = response.watch_id;
-        if response.canceled
-            && !response.created
-            && !self.live.contains_key(&id)
-            && self.twice.remove(&id)
-        {
+        let has_ended = response.canceled && !response.created;
+        if has_ended && !self.live.contains_key(&id) && self.twice.remove(&id) {
             return;
         }
+
         if response.created && !response.canceled {
             self.live.insert(id, Vec::new());
-        } else if response.canceled && !response.created {
+        } else if has_ended {
             self.live.remove(&id);
             if response.compact_revision > 0 || !response.cancel_reason.is_empty() {
                 self.ended_by_server.insert(id);
             }
         }
+
         let header = response.header.unwrap_or_default();
         self.confirmations.push_back(Confirmation {
             watch_id: id,
@@ -318,6 +307,7 @@ impl Stream {
                 .push(format!("events for watcher {id}, which doesn't exist"));
             return;
         };
+
         let first = response.events.first().map_or(0, revision_of);
         let before = last_revision(events);
         if first < before || first == before && !continued {
@@ -325,6 +315,7 @@ impl Stream {
                 "watcher {id}: revision {first} was received after {before}"
             ));
         }
+
         events.append(&mut response.events);
         let header = response.header.unwrap_or_default().revision;
         if header < last_revision(events) {
@@ -391,6 +382,13 @@ pub(crate) fn spawn_call<T: Send + 'static>(
         }
     });
     responses
+}
+
+/// Returns whether the events end with at least `count` events of a revision, or with a later revision.
+fn has_reached(events: &[Event], revision: i64, count: usize) -> bool {
+    let newest_first = events.iter().rev();
+    let of_revision = newest_first.take_while(|event| revision_of(event) == revision);
+    last_revision(events) > revision || of_revision.count() >= count
 }
 
 fn last_revision(events: &[Event]) -> i64 {

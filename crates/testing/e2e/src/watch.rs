@@ -10,6 +10,7 @@ use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchRespons
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
 use crate::client::Client;
@@ -18,41 +19,46 @@ use crate::client::Client;
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The responses, and the sender that keeps the stream open.
-pub(crate) struct Stream {
+pub(crate) struct SingleWatchStream {
     responses: Streaming<WatchResponse>,
     _requests: mpsc::Sender<WatchRequest>,
 }
 
-impl Stream {
+impl SingleWatchStream {
     /// Returns the next response, or `None` at the end of the stream. Cancel safe.
     pub(crate) async fn message(&mut self) -> Result<Option<WatchResponse>, Status> {
         self.responses.message().await
     }
 }
 
-/// Opens a stream and creates a watcher. `needs_leader` makes the member end the stream if it has no leader.
+/// What a member does with a stream while it has no leader.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WithoutLeader {
+    Wait,
+    End,
+}
+
+/// Opens a stream and creates a watcher.
 pub(crate) async fn open(
     client: &Client,
     create: WatchCreateRequest,
-    needs_leader: bool,
-) -> Result<Stream, Status> {
+    without_leader: WithoutLeader,
+) -> Result<SingleWatchStream, Status> {
     let create = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(create)),
     };
     let (requests, to_send) = mpsc::channel(1);
     // The channel has room, and its receiver exists until the end of this function.
     let _ = requests.try_send(create);
+
     let mut request = Request::new(ReceiverStream::new(to_send));
-    if needs_leader {
-        request.metadata_mut().insert(
-            "hasleader",
-            "true"
-                .parse()
-                .map_err(|_| Status::internal("no metadata"))?,
-        );
+    if without_leader == WithoutLeader::End {
+        let required = MetadataValue::from_static("true");
+        request.metadata_mut().insert("hasleader", required);
     }
+
     let responses = client.watch.clone().watch(request).await?.into_inner();
-    Ok(Stream {
+    Ok(SingleWatchStream {
         responses,
         _requests: requests,
     })
@@ -78,13 +84,15 @@ pub(crate) async fn replay(client: &Client, from: i64, newest: i64) -> Result<Le
     };
     let mut ledger = Ledger::default();
     ledger.requested(create.clone());
-    let mut stream = open(client, create, false).await?;
+    let mut stream = open(client, create, WithoutLeader::Wait).await?;
+
     let deadline = Instant::now() + REPLAY_TIMEOUT;
     while ledger.is_creating() || ledger.live().any(|(_, seen)| seen.next() <= newest) {
         let response = timeout_at(deadline, stream.message())
             .await
             .context("the replay of history has timed out")??;
         let response = response.context("the stream of the replay has ended")?;
+
         ledger
             .took(&response)
             .map_err(Error::msg)

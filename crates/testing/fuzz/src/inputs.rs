@@ -58,15 +58,14 @@ impl Inputs {
                 EDGES.choose(rng).copied().unwrap_or_default()
             }),
             3 => input.truncate(at),
-            4 => drop(input.drain(self.rng.random_range(0..=at)..at)),
-            5 => drop(
-                input.splice(
-                    at..at,
-                    LONG_VARINT
-                        .into_iter()
-                        .take(self.rng.random_range(1..=LONG_VARINT.len())),
-                ),
-            ),
+            4 => {
+                let from = self.rng.random_range(0..=at);
+                input.drain(from..at);
+            }
+            5 => {
+                let len = self.rng.random_range(1..=LONG_VARINT.len());
+                input.splice(at..at, LONG_VARINT.into_iter().take(len));
+            }
             _ => self.insert_a_part(input, at),
         }
     }
@@ -95,12 +94,13 @@ impl Inputs {
 mod tests {
     use super::*;
 
+    fn inputs(seed: u64) -> Vec<Vec<u8>> {
+        let mut inputs = Inputs::new(seed, vec![b"hello world".to_vec(), vec![0; 40]]);
+        (0..200).map(|_| inputs.next_input()).collect()
+    }
+
     #[test]
     fn the_same_seed_gives_the_same_inputs() {
-        let inputs = |seed| {
-            let mut inputs = Inputs::new(seed, vec![b"hello world".to_vec(), vec![0; 40]]);
-            (0..200).map(|_| inputs.next_input()).collect::<Vec<_>>()
-        };
         assert_eq!(inputs(1), inputs(1));
         assert_ne!(inputs(1), inputs(2));
     }

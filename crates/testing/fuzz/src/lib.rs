@@ -12,6 +12,5 @@ mod target;
 pub mod targets;
 
 pub use inputs::Inputs;
-pub(crate) use panics::panics;
-pub use random::{Budget, Tally, run};
+pub use random::{Budget, InputCounts, run};
 pub use target::{Outcome, Target};

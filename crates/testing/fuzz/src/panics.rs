@@ -8,8 +8,25 @@ thread_local! {
     static SEEN: Cell<u64> = const { Cell::new(0) };
 }
 
+/// Runs a future on a new runtime with a paused clock. Fails if any task of `subject` panics.
+pub(crate) fn block_on_checked<T>(subject: &str, future: impl Future<Output = T>) -> T {
+    let before = panics();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap_or_else(|error| unreachable!("no runtime: {error}"));
+
+    let output = runtime.block_on(future);
+    // A task may also panic while it is dropped.
+    drop(runtime);
+
+    assert_eq!(panics(), before, "the {subject} has panicked");
+    output
+}
+
 /// Returns the number of panics on this thread since the first call.
-pub(crate) fn panics() -> u64 {
+fn panics() -> u64 {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let before = panic::take_hook();

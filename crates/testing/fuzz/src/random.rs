@@ -40,7 +40,7 @@ impl Budget {
 
 /// Statistics of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct InputCounts {
     /// Number of decoded inputs.
     pub accepted: u64,
     /// Number of refused inputs.
@@ -52,7 +52,7 @@ pub struct Tally {
 /// # Panics
 /// If the target panics; the input is printed first. Also if the inputs were all accepted or all refused, since that
 /// tests little.
-pub fn run(target: &Target, budget: Budget) -> Tally {
+pub fn run(target: &Target, budget: Budget) -> InputCounts {
     let seed = settings::seed(SEED);
     let samples = (target.samples)();
     for sample in &samples {
@@ -65,20 +65,19 @@ pub fn run(target: &Target, budget: Budget) -> Tally {
             sample.escape_ascii()
         );
     }
+
     let mut inputs = Inputs::new(seed, samples);
     let start = Instant::now();
-    let mut tally = Tally::default();
+    let mut tally = InputCounts::default();
     while budget.is_left(tally.accepted + tally.refused, target.cost, start) {
         let input = inputs.next_input();
-        match run_input(
-            target,
-            &input,
-            &format!("seed {seed}, input {}", tally.accepted + tally.refused),
-        ) {
+        let label = format!("seed {seed}, input {}", tally.accepted + tally.refused);
+        match run_input(target, &input, &label) {
             Outcome::Accepted => tally.accepted += 1,
             Outcome::Refused => tally.refused += 1,
         }
     }
+
     println!(
         "{}: {} accepted, {} refused, seed {seed}",
         target.name, tally.accepted, tally.refused
@@ -140,10 +139,11 @@ mod tests {
     #[test]
     #[should_panic(expected = "0xff")]
     fn a_panicking_target_fails() {
-        let decode = |bytes: &[u8]| {
+        fn decode(bytes: &[u8]) -> Outcome {
             assert!(!bytes.contains(&0xff), "0xff");
             Outcome::Accepted
-        };
+        }
+
         run(&Target { decode, ..UTF8 }, Budget::Cases(10_000));
     }
 }

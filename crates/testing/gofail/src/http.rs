@@ -45,7 +45,7 @@ pub fn serve(registry: &'static Registry, address: &str) -> io::Result<SocketAdd
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Response {
+struct ControlResponse {
     status: &'static str,
     body: String,
 }
@@ -56,16 +56,16 @@ const BAD_REQUEST: &str = "400 Bad Request";
 const NOT_FOUND: &str = "404 Not Found";
 const NOT_ALLOWED: &str = "405 Method Not Allowed";
 
-impl Response {
-    fn new(status: &'static str, body: impl Into<String>) -> Response {
-        Response {
+impl ControlResponse {
+    fn new(status: &'static str, body: impl Into<String>) -> ControlResponse {
+        ControlResponse {
             status,
             body: body.into(),
         }
     }
 
     fn bytes(&self) -> Vec<u8> {
-        let Response { status, body } = self;
+        let ControlResponse { status, body } = self;
         let mut head = format!("HTTP/1.1 {status}\r\nConnection: close\r\n");
         if *status == NOT_ALLOWED {
             head += "Allow: DELETE, GET, PUT\r\n";
@@ -80,18 +80,18 @@ impl Response {
     }
 }
 
-impl From<Error> for Response {
-    fn from(error: Error) -> Response {
+impl From<Error> for ControlResponse {
+    fn from(error: Error) -> ControlResponse {
         let status = match error {
             Error::Unknown(_) | Error::Unset(_) => NOT_FOUND,
             Error::Malformed { .. } => BAD_REQUEST,
         };
-        Response::new(status, format!("{error}\n"))
+        ControlResponse::new(status, format!("{error}\n"))
     }
 }
 
 /// A parsed request.
-struct Request {
+struct ControlRequest {
     method: String,
     target: String,
     body: String,
@@ -104,7 +104,7 @@ fn handle_connection(registry: &Registry, stream: &TcpStream) -> io::Result<()> 
     let request = read(&mut BufReader::new(stream))?;
     let responding = RESPONDING.lock();
     let response = request.map_or_else(
-        || Response::new(BAD_REQUEST, "not a request that is understood here\n"),
+        || ControlResponse::new(BAD_REQUEST, "not a request that is understood here\n"),
         |request| respond(registry, &request),
     );
     let mut stream = stream;
@@ -115,17 +115,11 @@ fn handle_connection(registry: &Registry, stream: &TcpStream) -> io::Result<()> 
 }
 
 /// Reads a request. Returns `None` if it is malformed or too large.
-fn read(stream: &mut impl BufRead) -> io::Result<Option<Request>> {
-    let mut head = Vec::new();
-    let mut rest = stream.by_ref().take(MAX_HEAD);
-    while !head.ends_with(b"\n\r\n") {
-        if rest.read_until(b'\n', &mut head)? == 0 {
-            return Ok(None);
-        }
-    }
-    let Ok(head) = String::from_utf8(head) else {
+fn read(stream: &mut impl BufRead) -> io::Result<Option<ControlRequest>> {
+    let Some(head) = read_head(stream)? else {
         return Ok(None);
     };
+
     let mut lines = head.lines();
     let mut words = lines.next().unwrap_or_default().split(' ');
     let (Some(method), Some(target), Some("HTTP/1.1" | "HTTP/1.0")) =
@@ -133,54 +127,81 @@ fn read(stream: &mut impl BufRead) -> io::Result<Option<Request>> {
     else {
         return Ok(None);
     };
-    let mut length = 0;
-    for (name, value) in lines.filter_map(|line| line.split_once(':')) {
-        if name.eq_ignore_ascii_case("transfer-encoding") {
-            return Ok(None);
-        }
-        if name.eq_ignore_ascii_case("content-length") {
-            let Ok(bytes) = value.trim().parse() else {
-                return Ok(None);
-            };
-            length = bytes;
-        }
-    }
-    if length > MAX_BODY {
+    let Some(length) = body_length(lines) else {
         return Ok(None);
-    }
+    };
+
     let mut body = vec![0; length];
     stream.read_exact(&mut body)?;
-    let method = method.to_owned();
-    let target = target.to_owned();
-    Ok(String::from_utf8(body).ok().map(|body| Request {
-        method,
-        target,
+    let Ok(body) = String::from_utf8(body) else {
+        return Ok(None);
+    };
+
+    Ok(Some(ControlRequest {
+        method: method.to_owned(),
+        target: target.to_owned(),
         body,
     }))
 }
 
+/// Reads the request line and the headers. Returns `None` if they are incomplete, too large or not UTF-8.
+fn read_head(stream: &mut impl BufRead) -> io::Result<Option<String>> {
+    let mut head = Vec::new();
+    let mut limited = stream.take(MAX_HEAD);
+    while !head.ends_with(b"\n\r\n") {
+        if limited.read_until(b'\n', &mut head)? == 0 {
+            return Ok(None);
+        }
+    }
+    Ok(String::from_utf8(head).ok())
+}
+
+/// Returns the length of the body in bytes, or `None` if it is invalid or too large, or the body has a transfer encoding.
+fn body_length<'a>(headers: impl Iterator<Item = &'a str>) -> Option<usize> {
+    let mut length = 0;
+    for (name, value) in headers.filter_map(|line| line.split_once(':')) {
+        if name.eq_ignore_ascii_case("transfer-encoding") {
+            return None;
+        }
+        if name.eq_ignore_ascii_case("content-length") {
+            length = value.trim().parse().ok()?;
+        }
+    }
+    (length <= MAX_BODY).then_some(length)
+}
+
 /// Performs a request.
-fn respond(registry: &Registry, request: &Request) -> Response {
+fn respond(registry: &Registry, request: &ControlRequest) -> ControlResponse {
     let Some(name) = request.target.strip_prefix('/') else {
-        return Response::new(BAD_REQUEST, "the path must begin with /\n");
+        return ControlResponse::new(BAD_REQUEST, "the path must begin with /\n");
     };
-    let no_content = |()| Response::new(NO_CONTENT, "");
-    let done = match (request.method.as_str(), name) {
-        ("GET", "") => Ok(Response::new(OK, registry.list())),
-        ("GET", name) => match name.strip_suffix("/count") {
-            Some(name) => registry
-                .terms(name)
-                .map(|(_, acted)| Response::new(OK, acted.to_string())),
-            None => registry
-                .terms(name)
-                .map(|(terms, _)| Response::new(OK, format!("{terms}\n"))),
-        },
-        ("PUT", "failpoints") => registry.set_all(&request.body).map(no_content),
-        ("PUT", name) => registry.set(name, &request.body).map(no_content),
-        ("DELETE", name) => registry.clear(name).map(no_content),
-        _ => Ok(Response::new(NOT_ALLOWED, "use GET, PUT or DELETE\n")),
+
+    let changed = match (request.method.as_str(), name) {
+        ("GET", name) => return get(registry, name).unwrap_or_else(ControlResponse::from),
+        ("PUT", "failpoints") => registry.set_all(&request.body),
+        ("PUT", name) => registry.set(name, &request.body),
+        ("DELETE", name) => registry.clear(name),
+        _ => return ControlResponse::new(NOT_ALLOWED, "use GET, PUT or DELETE\n"),
     };
-    done.unwrap_or_else(Response::from)
+
+    match changed {
+        Ok(()) => ControlResponse::new(NO_CONTENT, ""),
+        Err(error) => error.into(),
+    }
+}
+
+/// Responds with the list of all failpoints, or with the count or the terms of one.
+fn get(registry: &Registry, path: &str) -> Result<ControlResponse, Error> {
+    let body = if path.is_empty() {
+        registry.list()
+    } else if let Some(name) = path.strip_suffix("/count") {
+        let (_, acted) = registry.terms(name)?;
+        acted.to_string()
+    } else {
+        let (terms, _) = registry.terms(path)?;
+        format!("{terms}\n")
+    };
+    Ok(ControlResponse::new(OK, body))
 }
 
 #[cfg(test)]
@@ -193,7 +214,7 @@ mod tests {
         target: &str,
         body: &str,
     ) -> (&'static str, String) {
-        let request = Request {
+        let request = ControlRequest {
             method: method.into(),
             target: target.into(),
             body: body.into(),
@@ -202,27 +223,34 @@ mod tests {
         (response.status, response.body)
     }
 
+    #[track_caller]
+    fn assert_get(registry: &Registry, target: &str, body: &str) {
+        assert_eq!(request(registry, "GET", target, ""), (OK, body.to_owned()));
+    }
+
+    #[track_caller]
+    fn assert_accepted(registry: &Registry, method: &str, target: &str, body: &str) {
+        let response = request(registry, method, target, body);
+        assert_eq!(response, (NO_CONTENT, String::new()));
+    }
+
     #[test]
     fn http_interface_matches_gofail() {
         let registry = Registry::new(&[&["b", "a"]]);
-        let request = |method, target, body| request(&registry, method, target, body);
-        let body_of = |method, target| request(method, target, "").1;
-        assert_eq!(request("GET", "/", ""), (OK, "a=\nb=\n".to_owned()));
-        assert_eq!(
-            request("PUT", "/a", "1*sleep(0)->off"),
-            (NO_CONTENT, String::new())
-        );
-        assert_eq!(body_of("GET", "/"), "a=1*sleep(0)->off\nb=\n");
-        assert_eq!(
-            request("GET", "/a", ""),
-            (OK, "1*sleep(0)->off\n".to_owned())
-        );
+        assert_get(&registry, "/", "a=\nb=\n");
+
+        assert_accepted(&registry, "PUT", "/a", "1*sleep(0)->off");
+        assert_get(&registry, "/", "a=1*sleep(0)->off\nb=\n");
+        assert_get(&registry, "/a", "1*sleep(0)->off\n");
         registry.point("a").unwrap().hit();
-        assert_eq!(request("GET", "/a/count", ""), (OK, "1".to_owned()));
-        assert_eq!(request("PUT", "/failpoints", "a=off;b=print").0, NO_CONTENT);
-        assert_eq!(body_of("GET", "/"), "a=off\nb=print\n");
-        assert_eq!(request("DELETE", "/a", ""), (NO_CONTENT, String::new()));
-        assert_eq!(body_of("GET", "/"), "a=\nb=print\n");
+        assert_get(&registry, "/a/count", "1");
+
+        assert_accepted(&registry, "PUT", "/failpoints", "a=off;b=print");
+        assert_get(&registry, "/", "a=off\nb=print\n");
+
+        assert_accepted(&registry, "DELETE", "/a", "");
+        assert_get(&registry, "/", "a=\nb=print\n");
+
         for (method, target, body, status) in [
             ("PUT", "/b", "explode", BAD_REQUEST),
             ("PUT", "/failpoints", "b=explode", BAD_REQUEST),
@@ -235,16 +263,20 @@ mod tests {
             ("POST", "/a", "off", NOT_ALLOWED),
             ("GET", "a", "", BAD_REQUEST),
         ] {
-            assert_eq!(request(method, target, body).0, status, "{method} {target}");
+            let (found, _) = request(&registry, method, target, body);
+            assert_eq!(found, status, "{method} {target}");
         }
-        assert_eq!(body_of("GET", "/"), "a=\nb=print\n");
+        assert_get(&registry, "/", "a=\nb=print\n");
+    }
+
+    /// Returns the method, the target and the body of a request.
+    fn read(text: &str) -> io::Result<Option<(String, String, String)>> {
+        let request = super::read(&mut text.as_bytes())?;
+        Ok(request.map(|request| (request.method, request.target, request.body)))
     }
 
     #[test]
     fn http_requests_are_parsed() {
-        let read = |text: &str| {
-            read(&mut text.as_bytes()).map(|request| request.map(|r| (r.method, r.target, r.body)))
-        };
         let request = "PUT /a HTTP/1.1\r\nHost: x\r\ncontent-LENGTH: 5\r\n\r\npanicand more";
         assert_eq!(
             read(request).unwrap(),
@@ -254,6 +286,7 @@ mod tests {
             read("GET / HTTP/1.0\r\n\r\n").unwrap(),
             Some(("GET".into(), "/".into(), String::new()))
         );
+
         for bad in [
             "".to_owned(),
             "GET /\r\n\r\n".to_owned(),
@@ -271,31 +304,40 @@ mod tests {
         ] {
             assert_eq!(read(&bad).unwrap(), None, "{:.40}", bad);
         }
+
         // The client disconnects in the middle of its request.
         assert!(read("PUT /a HTTP/1.1\r\nContent-Length: 9\r\n\r\npanic").is_err());
+    }
+
+    fn send(address: SocketAddr, request: &str) -> String {
+        let mut stream = TcpStream::connect(address).unwrap();
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
     }
 
     #[test]
     fn failpoints_are_served_on_a_port() {
         let registry = Box::leak(Box::new(Registry::new(&[&["a"]])));
         let address = serve(registry, "127.0.0.1:0").unwrap();
-        let request = |request: &str| {
-            let mut stream = TcpStream::connect(address).unwrap();
-            stream.write_all(request.as_bytes()).unwrap();
-            let mut response = String::new();
-            stream.read_to_string(&mut response).unwrap();
-            response
-        };
         // A silent client must not block others.
         let _silent = TcpStream::connect(address).unwrap();
-        let set = request("PUT /a HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\noff");
+
+        let set = send(
+            address,
+            "PUT /a HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\noff",
+        );
         assert_eq!(set, "HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n");
-        let list = request("GET / HTTP/1.1\r\nHost: x\r\n\r\n");
+
+        let list = send(address, "GET / HTTP/1.1\r\nHost: x\r\n\r\n");
         assert!(
             list.starts_with("HTTP/1.1 200 OK\r\n") && list.ends_with("\r\n\r\na=off\n"),
             "{list}"
         );
-        assert!(request("POST / HTTP/1.1\r\n\r\n").contains("\r\nAllow: DELETE, GET, PUT\r\n"));
-        assert!(request("nonsense\r\n\r\n").starts_with("HTTP/1.1 400 "));
+
+        let post = send(address, "POST / HTTP/1.1\r\n\r\n");
+        assert!(post.contains("\r\nAllow: DELETE, GET, PUT\r\n"));
+        assert!(send(address, "nonsense\r\n\r\n").starts_with("HTTP/1.1 400 "));
     }
 }

@@ -10,5 +10,5 @@ mod terms;
 
 pub use error::Error;
 pub use http::serve;
-pub use point::{Point, sleep_by};
+pub use point::{Failpoint, sleep_by};
 pub use registry::Registry;

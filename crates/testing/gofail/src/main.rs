@@ -6,9 +6,9 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use stentor_conventions::failpoints::{HANDLER, Handler};
 use stentor_gofail::Registry;
-use stentor_proto::failpoints::{HANDLER, Handler};
-use stentor_server::config::Command;
+use stentor_server::config::ServerCommand;
 use stentor_server::program;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -42,18 +42,20 @@ impl Handler for ByTerms {
 
 fn main() -> Result<ExitCode> {
     let (config, mut warnings) = match program::read_command()? {
-        Command::Run { config, warnings } => (config, warnings),
-        Command::Print(text) => {
+        ServerCommand::Run { config, warnings } => (config, warnings),
+        ServerCommand::Print(text) => {
             print!("{text}");
             return Ok(ExitCode::SUCCESS);
         }
         _ => bail!("this program only runs a member: use `stentor` for other commands"),
     };
+
     stentor_gofail::sleep_by(wait);
     HANDLER.get_or_init(|| &ByTerms);
     if let Some(text) = variable(SET)? {
         POINTS.set_all(&text).context(SET)?;
     }
+
     warnings.push(
         "this is a test build with failpoints: anyone who can reach them can crash the server"
             .to_owned(),
@@ -63,6 +65,7 @@ fn main() -> Result<ExitCode> {
             .with_context(|| format!("{SERVE}={address}"))?;
         warnings.push(format!("serving failpoints at {address}"));
     }
+
     Ok(program::run(&config, &warnings))
 }
 

@@ -21,17 +21,17 @@ pub fn sleep_by(sleep: fn(Duration)) {
 
 /// A failpoint: a place in the code where a test build can inject a fault.
 #[derive(Debug)]
-pub struct Point {
+pub struct Failpoint {
     name: &'static str,
     /// True if terms are set. Checking this is the only cost of an unset failpoint.
     is_set: AtomicBool,
     terms: Mutex<Option<Terms>>,
 }
 
-impl Point {
+impl Failpoint {
     /// Creates a failpoint without terms.
-    pub const fn new(name: &'static str) -> Point {
-        Point {
+    pub const fn new(name: &'static str) -> Failpoint {
+        Failpoint {
             name,
             is_set: AtomicBool::new(false),
             terms: Mutex::new(None),
@@ -53,20 +53,19 @@ impl Point {
         if !self.is_set.load(Ordering::Relaxed) {
             return None;
         }
+
         // Release the lock before acting, so that other threads can pass and change the terms meanwhile.
-        let action = self
-            .terms
-            .lock()
-            .as_mut()
-            .and_then(|terms| terms.pass(&mut rand::random::<f64>));
-        match action? {
+        let action = self.terms.lock().as_mut()?.pass(&mut rand::random::<f64>)?;
+
+        match action {
             Action::Off => None,
             Action::Print => {
                 tracing::info!(failpoint = self.name, "a failpoint was passed");
                 None
             }
             Action::Sleep(time) => {
-                SLEEP.get().unwrap_or(&(std::thread::sleep as fn(Duration)))(time);
+                let sleep = SLEEP.get().copied().unwrap_or(std::thread::sleep);
+                sleep(time);
                 None
             }
             Action::Return(value) => Some(value),
@@ -104,13 +103,13 @@ impl Point {
 mod tests {
     use super::*;
 
-    fn set(point: &Point, terms: &str) {
+    fn set(point: &Failpoint, terms: &str) {
         point.set(Some(Terms::parse(terms).unwrap()));
     }
 
     #[test]
     fn failpoints_act_while_terms_are_set() {
-        let point = Point::new("a");
+        let point = Failpoint::new("a");
         assert_eq!((point.hit_value(), point.terms()), (None, None));
         set(&point, r#"1*off->1*print->return("x")"#);
         let values: Vec<_> = (0..4).map(|_| point.hit_value()).collect();
@@ -131,7 +130,7 @@ mod tests {
     #[test]
     fn waiting_uses_the_configured_sleep_and_does_not_block_others() {
         static WAITED: Mutex<Vec<Duration>> = Mutex::new(Vec::new());
-        static POINT: Point = Point::new("a");
+        static POINT: Failpoint = Failpoint::new("a");
         sleep_by(|time| {
             // A waiting thread must not prevent others from passing the failpoint.
             set(&POINT, "off");

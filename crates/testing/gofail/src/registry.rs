@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use crate::terms::Terms;
-use crate::{Error, Point};
+use crate::{Error, Failpoint};
 
 /// The failpoints of a program, by name.
 #[derive(Debug)]
-pub struct Registry(BTreeMap<&'static str, Point>);
+pub struct Registry(BTreeMap<&'static str, Failpoint>);
 
 impl Registry {
     /// Collects the failpoints of several crates. Their names must be unique.
@@ -17,7 +17,7 @@ impl Registry {
                 .iter()
                 .copied()
                 .flatten()
-                .map(|name| (*name, Point::new(name)))
+                .map(|name| (*name, Failpoint::new(name)))
                 .collect(),
         )
     }
@@ -68,18 +68,19 @@ impl Registry {
 
     /// Returns a line `name=terms` for each failpoint, sorted by name.
     pub fn list(&self) -> String {
-        let terms = |point: &Point| point.terms().map(|(text, _)| text).unwrap_or_default();
-        self.0
-            .values()
-            .map(|point| format!("{}={}\n", point.name(), terms(point)))
-            .collect()
+        let mut list = String::new();
+        for point in self.0.values() {
+            let (terms, _) = point.terms().unwrap_or_default();
+            list += &format!("{}={terms}\n", point.name());
+        }
+        list
     }
 
     /// Returns a failpoint.
     ///
     /// # Errors
     /// [`Error::Unknown`].
-    pub fn point(&self, name: &str) -> Result<&Point, Error> {
+    pub fn point(&self, name: &str) -> Result<&Failpoint, Error> {
         self.0
             .get(name)
             .ok_or_else(|| Error::Unknown(name.to_owned()))
@@ -94,11 +95,13 @@ mod tests {
     fn failpoints_are_set_by_name() {
         let registry = Registry::new(&[&["b", "a"], &["c"]]);
         assert_eq!(registry.list(), "a=\nb=\nc=\n");
+
         registry.set_all("b=1*panic;c=sleep(5)").unwrap();
         registry.set("a", "off").unwrap();
         assert_eq!(registry.list(), "a=off\nb=1*panic\nc=sleep(5)\n");
         registry.point("a").unwrap().hit();
         assert_eq!(registry.terms("a"), Ok(("off".to_owned(), 1)));
+
         // An error in one part sets nothing.
         assert_eq!(
             registry.set_all("a=print;z=off"),
@@ -108,6 +111,7 @@ mod tests {
             registry.set_all("a=print;b=explode").is_err() && registry.set("a", "explode").is_err()
         );
         assert_eq!(registry.set("z", "off"), Err(Error::Unknown("z".into())));
+
         registry.clear("b").unwrap();
         registry.clear("b").unwrap();
         assert_eq!(registry.list(), "a=off\nb=\nc=sleep(5)\n");

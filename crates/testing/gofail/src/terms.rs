@@ -47,27 +47,27 @@ enum Condition {
 impl Terms {
     /// Parses terms. The whole input must be consumed.
     pub(crate) fn parse(text: &str) -> Result<Terms, Error> {
-        let mut reader = Reader::new(text.trim());
-        let terms = reader.terms()?;
-        if reader.rest.is_empty() {
+        let mut parser = TermsParser::new(text.trim());
+        let terms = parser.terms()?;
+        if parser.rest.is_empty() {
             Ok(terms)
         } else {
-            Err(reader.expected("-> or the end"))
+            Err(parser.expected("-> or the end"))
         }
     }
 
     /// Parses `name=terms;name=terms`. The input may be empty.
     pub(crate) fn parse_named(text: &str) -> Result<Vec<(String, Terms)>, Error> {
-        let mut reader = Reader::new(text.trim());
+        let mut parser = TermsParser::new(text.trim());
         let mut named = Vec::new();
-        while !reader.rest.is_empty() {
-            let name = reader.word();
-            if name.is_empty() || !reader.take("=") {
-                return Err(reader.expected("NAME="));
+        while !parser.rest.is_empty() {
+            let name = parser.word();
+            if name.is_empty() || !parser.take("=") {
+                return Err(parser.expected("NAME="));
             }
-            named.push((name.to_owned(), reader.terms()?));
-            if !reader.take(";") && !reader.rest.is_empty() {
-                return Err(reader.expected("->, ; or the end"));
+            named.push((name.to_owned(), parser.terms()?));
+            if !parser.take(";") && !parser.rest.is_empty() {
+                return Err(parser.expected("->, ; or the end"));
             }
         }
         Ok(named)
@@ -122,14 +122,14 @@ enum Value {
 }
 
 /// A cursor over the input.
-struct Reader<'a> {
+struct TermsParser<'a> {
     text: &'a str,
     rest: &'a str,
 }
 
-impl<'a> Reader<'a> {
-    fn new(text: &'a str) -> Reader<'a> {
-        Reader { text, rest: text }
+impl<'a> TermsParser<'a> {
+    fn new(text: &'a str) -> TermsParser<'a> {
+        TermsParser { text, rest: text }
     }
 
     fn terms(&mut self) -> Result<Terms, Error> {
@@ -188,7 +188,7 @@ impl<'a> Reader<'a> {
             ("return", value) => Action::Return(value.into_text()),
             ("sleep", Value::Number(ms)) => Action::Sleep(Duration::from_millis(ms)),
             ("sleep", Value::Text(text)) => {
-                let time = stentor_proto::parse_duration(&text);
+                let time = stentor_conventions::parse_duration(&text);
                 Action::Sleep(time.map_err(|_| self.refuse(begin, "a time such as \"1s\""))?)
             }
             ("sleep", _) => return Err(self.refuse(begin, "sleep(MILLISECONDS) or sleep(\"1s\")")),
@@ -200,25 +200,41 @@ impl<'a> Reader<'a> {
         if !self.take("(") {
             return Ok(Value::Nothing);
         }
+
         let value = if self.rest.starts_with('"') {
             Value::Text(self.quoted()?)
         } else if self.rest.starts_with(')') {
             Value::Nothing
         } else {
-            match self.run(|c| c.is_ascii_alphanumeric()) {
-                "true" => Value::Bool(true),
-                "false" => Value::Bool(false),
-                number => Value::Number(
-                    number
-                        .parse()
-                        .map_err(|_| self.expected("a number, \"text\", true or false"))?,
-                ),
-            }
+            self.literal()?
         };
+
         if self.take(")") {
             Ok(value)
         } else {
             Err(self.expected(")"))
+        }
+    }
+
+    /// Parses a number, `true` or `false`.
+    fn literal(&mut self) -> Result<Value, Error> {
+        match self.run(|c| c.is_ascii_alphanumeric()) {
+            "true" => Ok(Value::Bool(true)),
+            "false" => Ok(Value::Bool(false)),
+            number => number
+                .parse()
+                .map(Value::Number)
+                .map_err(|_| self.expected("a number, \"text\", true or false")),
+        }
+    }
+
+    /// Returns the character that a backslash followed by `escape` stands for.
+    fn unescape(&self, escape: Option<char>) -> Result<char, Error> {
+        match escape {
+            Some('n') => Ok('\n'),
+            Some('t') => Ok('\t'),
+            Some(char @ ('"' | '\\')) => Ok(char),
+            _ => Err(self.expected("a text whose escapes are \\\", \\\\, \\n and \\t")),
         }
     }
 
@@ -232,16 +248,10 @@ impl<'a> Reader<'a> {
                     self.rest = &self.rest[at + 1..];
                     return Ok(text);
                 }
-                '\\' => match chars.next() {
-                    Some((_, 'n')) => text.push('\n'),
-                    Some((_, 't')) => text.push('\t'),
-                    Some((_, char @ ('"' | '\\'))) => text.push(char),
-                    _ => {
-                        return Err(
-                            self.expected("a text whose escapes are \\\", \\\\, \\n and \\t")
-                        );
-                    }
-                },
+                '\\' => {
+                    let escape = chars.next().map(|(_, char)| char);
+                    text.push(self.unescape(escape)?);
+                }
                 char => text.push(char),
             }
         }
@@ -309,7 +319,7 @@ mod tests {
 
     #[test]
     fn every_action_is_parsed() {
-        let sleep = |ms| Action::Sleep(Duration::from_millis(ms));
+        let second = Duration::from_secs(1);
         for (text, action) in [
             ("off", Action::Off),
             ("print", Action::Print),
@@ -317,8 +327,8 @@ mod tests {
             ("panic", Action::Panic(String::new())),
             ("panic()", Action::Panic(String::new())),
             (r#"panic("because")"#, Action::Panic("because".into())),
-            (r#"sleep("1s")"#, sleep(1000)),
-            ("sleep(1000)", sleep(1000)),
+            (r#"sleep("1s")"#, Action::Sleep(second)),
+            ("sleep(1000)", Action::Sleep(second)),
             (r#"return("x")"#, Action::Return("x".into())),
             (
                 r#"return("a\"b\\\n;->)")"#,
@@ -389,37 +399,42 @@ mod tests {
         assert_eq!((terms.acted(), terms.text()), (3, "2*off->1*print"));
     }
 
+    /// Returns how many of 10,000 passes print.
+    fn count(rng: &mut StdRng, text: &str) -> usize {
+        let mut terms = Terms::parse(text).unwrap();
+        (0..10_000)
+            .filter(|_| terms.pass(&mut || rng.random()) == Some(Action::Print))
+            .count()
+    }
+
     #[test]
     fn probabilities_are_respected() {
-        let mut rng = StdRng::seed_from_u64(1);
-        let mut count = |text: &str| {
-            let mut terms = Terms::parse(text).unwrap();
-            (0..10_000)
-                .filter(|_| terms.pass(&mut || rng.random()) == Some(Action::Print))
-                .count()
-        };
-        assert!((2_350..2_650).contains(&count("25%print")));
-        assert!((550..700).contains(&count("6.25%print")));
-        assert_eq!((count("0%print"), count("100%print")), (0, 10_000));
+        let rng = &mut StdRng::seed_from_u64(1);
+        assert!((2_350..2_650).contains(&count(rng, "25%print")));
+        assert!((550..700).contains(&count(rng, "6.25%print")));
+        assert_eq!(count(rng, "0%print"), 0);
+        assert_eq!(count(rng, "100%print"), 10_000);
+
         // The remaining cases fall through to the next term.
-        assert!((4_800..5_200).contains(&count("50.0%off->print")));
+        assert!((4_800..5_200).contains(&count(rng, "50.0%off->print")));
+
         // A counter behind a probability counts only when that probability held.
-        assert_eq!(count("50%3*print"), 3);
-        assert!(count("10*50%print") < 10);
+        assert_eq!(count(rng, "50%3*print"), 3);
+        assert!(count(rng, "10*50%print") < 10);
+    }
+
+    /// Returns the name of each failpoint with the text of its terms.
+    fn read(text: &str) -> Result<Vec<(String, String)>, Error> {
+        let named = Terms::parse_named(text)?.into_iter();
+        Ok(named.map(|(name, terms)| (name, terms.text)).collect())
+    }
+
+    fn pair(name: &str, text: &str) -> (String, String) {
+        (name.to_owned(), text.to_owned())
     }
 
     #[test]
     fn several_failpoints_are_parsed_at_once() {
-        let read = |text: &str| {
-            let named = Terms::parse_named(text)?;
-            Ok::<_, Error>(
-                named
-                    .into_iter()
-                    .map(|(name, terms)| (name, terms.text().to_owned()))
-                    .collect::<Vec<_>>(),
-            )
-        };
-        let pair = |name: &str, text: &str| (name.to_owned(), text.to_owned());
         assert_eq!(read("").unwrap(), []);
         assert_eq!(read("a=panic").unwrap(), [pair("a", "panic")]);
         let two = r#"a=1*print->return("x;y=z");b=sleep(1);"#;
@@ -430,6 +445,7 @@ mod tests {
                 pair("b", "sleep(1)")
             ]
         );
+
         for text in [
             "a",
             "a=",

@@ -48,20 +48,18 @@ pub type Calls = InterceptedService<Channel, Token>;
 pub async fn set_up(channel: Channel) {
     let mut auth = AuthClient::new(channel);
     for name in ["root", "alice"] {
-        let password = format!("{name}'s");
-        auth.user_add(AuthUserAddRequest {
+        let user = AuthUserAddRequest {
             name: name.to_owned(),
-            password,
+            password: format!("{name}'s"),
             ..Default::default()
-        })
-        .await
-        .unwrap();
+        };
+        auth.user_add(user).await.unwrap();
     }
-    auth.role_add(AuthRoleAddRequest {
+
+    let role = AuthRoleAddRequest {
         name: "app".to_owned(),
-    })
-    .await
-    .unwrap();
+    };
+    auth.role_add(role).await.unwrap();
     for (user, role) in [("root", "root"), ("alice", "app")] {
         let granted = AuthUserGrantRoleRequest {
             user: user.to_owned(),
@@ -69,6 +67,7 @@ pub async fn set_up(channel: Channel) {
         };
         auth.user_grant_role(granted).await.unwrap();
     }
+
     let perm = Permission {
         perm_type: Type::Readwrite.into(),
         key: "a".into(),
@@ -79,6 +78,7 @@ pub async fn set_up(channel: Channel) {
         perm: Some(perm),
     };
     auth.role_grant_permission(granted).await.unwrap();
+
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
 }
 

@@ -67,15 +67,16 @@ impl Authority {
             .push(DnType::CommonName, format!("authority {}", number()));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = KeyPair::generate_for(algorithm).unwrap();
         adapt(&mut params);
-        let signed = parent.map_or_else(
-            || params.self_signed(&key),
-            |parent| params.signed_by(&key, &parent.issuer),
-        );
-        let pem = signed.unwrap().pem();
+
+        let key = KeyPair::generate_for(algorithm).unwrap();
+        let signed = match parent {
+            Some(parent) => params.signed_by(&key, &parent.issuer),
+            None => params.self_signed(&key),
+        };
+
         Authority {
-            pem,
+            pem: signed.unwrap().pem(),
             issuer: Issuer::new(params, key),
             algorithm,
         }
@@ -91,21 +92,22 @@ impl Authority {
         let hosts: Vec<_> = hosts.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(hosts).unwrap();
         params.distinguished_name = DistinguishedName::new();
+
         // rcgen keeps one value for each type, but doesn't notice that these two are the same.
         let types = [DnType::CommonName, DnType::CustomDnType(vec![2, 5, 4, 3])];
-        for (kind, name) in types
-            .into_iter()
-            .zip(common_names)
-            .filter(|(_, name)| !name.is_empty())
-        {
-            params.distinguished_name.push(kind, *name);
+        for (kind, name) in types.into_iter().zip(common_names) {
+            if !name.is_empty() {
+                params.distinguished_name.push(kind, *name);
+            }
         }
+
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
         let serial = SerialNumber::from(0x80 + number());
         params.serial_number = Some(serial.clone());
+
         let key = KeyPair::generate_for(self.algorithm).unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap().pem();
         Identity {
@@ -124,20 +126,21 @@ impl Authority {
 
     /// Creates a certificate revocation list, in PEM and DER format.
     pub fn revoke(&self, identities: &[&Identity]) -> (String, Vec<u8>) {
-        let revoked = |identity: &&Identity| RevokedCertParams {
+        let revoked = identities.iter().map(|identity| RevokedCertParams {
             serial_number: identity.serial.clone(),
             revocation_time: date_time_ymd(2024, 1, 1),
             reason_code: None,
             invalidity_date: None,
-        };
+        });
         let list = CertificateRevocationListParams {
             this_update: date_time_ymd(2024, 1, 1),
             next_update: date_time_ymd(2024, 2, 1),
             crl_number: SerialNumber::from(number()),
             issuing_distribution_point: None,
-            revoked_certs: identities.iter().map(revoked).collect(),
+            revoked_certs: revoked.collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
+
         let list = list.signed_by(&self.issuer).unwrap();
         (list.pem().unwrap(), list.der().to_vec())
     }

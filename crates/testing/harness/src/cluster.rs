@@ -119,16 +119,11 @@ pub trait Cluster: Send + Sync {
                         status.and_then(|status| Some((status.header?.member_id, status.leader))),
                     );
                 }
-                let leads = |id| {
-                    ids.iter()
-                        .all(|ids| ids.is_some_and(|(_, leader)| leader == id))
-                };
-                if let Some(position) = ids
-                    .iter()
-                    .position(|ids| ids.is_some_and(|(id, _)| leads(id)))
-                {
+
+                if let Some(position) = agreed_leader(&ids) {
                     return Ok(among[position]);
                 }
+
                 ensure!(
                     Instant::now() < deadline,
                     "members {among:?} don't agree on a leader: {ids:x?}"
@@ -145,19 +140,18 @@ pub trait Cluster: Send + Sync {
             loop {
                 let mut hashes = Vec::new();
                 for member in self.members() {
-                    let hash = MaintenanceClient::new(self.channel(member))
-                        .hash_kv(HashKvRequest::default())
-                        .await?;
-                    let hash = hash.into_inner();
-                    hashes.push((
-                        (
-                            revision(hash.header),
-                            hash.hash_revision,
-                            hash.compact_revision,
-                        ),
-                        hash.hash,
-                    ));
+                    let mut maintenance = MaintenanceClient::new(self.channel(member));
+                    let response = maintenance.hash_kv(HashKvRequest::default()).await?;
+                    let hash = response.into_inner();
+                    let revisions = (
+                        revision(hash.header),
+                        hash.hash_revision,
+                        hash.compact_revision,
+                    );
+                    hashes.push((revisions, hash.hash));
                 }
+
+                // Hashes are comparable only if they cover the same revisions.
                 if hashes.windows(2).all(|pair| pair[0].0 == pair[1].0) {
                     ensure!(
                         hashes.windows(2).all(|pair| pair[0] == pair[1]),
@@ -165,6 +159,7 @@ pub trait Cluster: Send + Sync {
                     );
                     return Ok(());
                 }
+
                 ensure!(
                     Instant::now() < deadline,
                     "the revisions still differ: {hashes:?}"
@@ -173,4 +168,16 @@ pub trait Cluster: Send + Sync {
             }
         })
     }
+}
+
+/// Returns the position of the member that all members take for the leader. `ids` has each member's own id and that of
+/// its leader, or `None` if it didn't respond.
+fn agreed_leader(ids: &[Option<(u64, u64)>]) -> Option<usize> {
+    let ids: Vec<_> = ids.iter().copied().collect::<Option<_>>()?;
+    let &(_, candidate) = ids.first()?;
+    if ids.iter().any(|&(_, leader)| leader != candidate) {
+        return None;
+    }
+
+    ids.iter().position(|&(member, _)| member == candidate)
 }

@@ -9,6 +9,7 @@ use std::sync::LazyLock;
 
 use anyhow::{Context, Result};
 
+use crate::process::remove_variables;
 use crate::skip;
 
 /// Returns the server: `STENTOR_TEST_SERVER`, which may also name an etcd to verify a test. Without it, builds the
@@ -62,6 +63,12 @@ fn build(package: &str, program: &str) -> Result<PathBuf> {
         .parent()
         .zip(directory.file_name())
         .context("the test has no profile")?;
+    let profile = if profile == "debug" {
+        "dev".as_ref()
+    } else {
+        profile
+    };
+
     let mut cargo =
         Command::new(std::env::var_os("CARGO").context("the test was not started by cargo")?);
     cargo
@@ -71,24 +78,12 @@ fn build(package: &str, program: &str) -> Result<PathBuf> {
         Some(example) => cargo.args(["--example", example]),
         None => cargo.args(["--bin", program]),
     };
-    cargo
-        .arg("--target-dir")
-        .arg(target)
-        .arg("--profile")
-        .arg(if profile == "debug" {
-            "dev".as_ref()
-        } else {
-            profile
-        });
-    // These describe the package of the test. Build scripts that depend on them would run again.
-    for (name, _) in std::env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"]
-            .iter()
-            .any(|prefix| name.to_string_lossy().starts_with(prefix))
-        {
-            cargo.env_remove(name);
-        }
-    }
+    cargo.arg("--target-dir").arg(target);
+    cargo.arg("--profile").arg(profile);
+
+    // These variables describe the package of the test. Build scripts that depend on them would run again.
+    remove_variables(&mut cargo, &["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"]);
+
     let status = cargo.status()?;
     anyhow::ensure!(status.success(), "cargo has ended with {status}");
     Ok(directory.join(program))
@@ -138,19 +133,20 @@ impl Release {
 
     /// Returns the releases on this machine, oldest first. For tests that also test something without any.
     pub fn available() -> Vec<Release> {
-        let release = |number| {
-            let etcd = path_in(&format!("STENTOR_TEST_ETCD_{number}"))?;
-            let etcdctl = path_in(&format!("STENTOR_TEST_ETCDCTL_{number}"));
-            let etcdctl = etcdctl.unwrap_or_else(|| etcd.with_file_name("etcdctl"));
-            Some(Release {
-                number,
-                etcd,
-                etcdctl,
-            })
-        };
         (Release::OLDEST..=Release::NEWEST)
-            .filter_map(release)
+            .filter_map(Release::find)
             .collect()
+    }
+
+    fn find(number: u32) -> Option<Release> {
+        let etcd = path_in(&format!("STENTOR_TEST_ETCD_{number}"))?;
+        let etcdctl = path_in(&format!("STENTOR_TEST_ETCDCTL_{number}"));
+        let etcdctl = etcdctl.unwrap_or_else(|| etcd.with_file_name("etcdctl"));
+        Some(Release {
+            number,
+            etcd,
+            etcdctl,
+        })
     }
 
     /// Returns the available releases from `oldest` on, or reports the test as skipped if there is none.
@@ -189,11 +185,12 @@ impl Release {
     }
 }
 
-/// Returns the newest available etcd, or else Stentor. For tests that work with any server.
-pub fn etcd_or_stentor() -> PathBuf {
-    Release::available()
-        .pop()
-        .map_or_else(|| stentor().to_owned(), |release| release.etcd)
+/// Returns Stentor, and then the newest etcd if there is one. For tests that must pass with both.
+pub fn stentor_and_etcd() -> impl Iterator<Item = PathBuf> {
+    let etcd = Release::available().pop().map(|release| release.etcd);
+    let servers = std::iter::once(stentor().to_owned()).chain(etcd);
+    // The output of a failed test then shows which server it failed with.
+    servers.inspect(|server| println!("testing with {}", server.display()))
 }
 
 /// Version reported by a server.

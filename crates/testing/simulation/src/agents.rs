@@ -20,9 +20,9 @@ use tonic::Status;
 use tonic::codegen::tokio_stream;
 use tonic::transport::Channel;
 
-use crate::calls::Calls;
+use crate::calls::MemberChannels;
 use crate::programs;
-use crate::world::World;
+use crate::world::SimulatedWorld;
 
 /// An agent starts at most this many revisions before the compacted one.
 const MAX_START_OFFSET: u64 = 30;
@@ -31,12 +31,12 @@ const MAX_START_OFFSET: u64 = 30;
 pub(crate) const WINDOW_BYTES: u32 = 64 << 10;
 
 /// One watcher on many streams.
-pub(crate) struct Agent {
+pub(crate) struct ResumingAgent {
     start: i64,
     ledger: Ledger,
 }
 
-impl Agent {
+impl ResumingAgent {
     /// Compares the events and gaps with the history, which is never compacted.
     ///
     /// # Errors
@@ -70,7 +70,12 @@ impl Agent {
 }
 
 /// Runs one agent after another until the run closes.
-pub(crate) async fn run(world: World, calls: Calls, hosts: Range<usize>, mut random: Random) {
+pub(crate) async fn run(
+    world: SimulatedWorld,
+    calls: MemberChannels,
+    hosts: Range<usize>,
+    mut random: Random,
+) {
     let mut current = None;
     loop {
         sleep(random.millis(0, 3_000)).await;
@@ -100,7 +105,7 @@ pub(crate) async fn run(world: World, calls: Calls, hosts: Range<usize>, mut ran
 }
 
 /// Adds an agent, and returns its number. If it can, makes its gap end with large values, which take long to send.
-async fn add(world: &World, host: usize, channel: &Channel, random: &mut Random) -> usize {
+async fn add(world: &SimulatedWorld, host: usize, channel: &Channel, random: &mut Random) -> usize {
     let large = last_large_put(world.lock().log());
     if let Some(revision) = large {
         programs::compact(world, host, KvClient::new(channel.clone()), revision + 1).await;
@@ -123,7 +128,7 @@ async fn add(world: &World, host: usize, channel: &Channel, random: &mut Random)
         progress_notify: true,
         ..options.request()
     });
-    state.agents.push(Agent { start, ledger });
+    state.agents.push(ResumingAgent { start, ledger });
     state.agents.len() - 1
 }
 
@@ -138,7 +143,7 @@ fn last_large_put(log: &Log) -> Option<i64> {
 
 /// Resumes an agent on a host, and reads until it has caught up.
 async fn visit(
-    world: &World,
+    world: &SimulatedWorld,
     number: usize,
     host: usize,
     channel: Channel,
@@ -183,7 +188,7 @@ async fn visit(
     Ok(())
 }
 
-fn record(world: &World, number: usize, host: usize, response: &WatchResponse) {
+fn record(world: &SimulatedWorld, number: usize, host: usize, response: &WatchResponse) {
     let part = response.gap();
     let events = response.events.len();
     let revision = response.header.unwrap_or_default().revision;

@@ -17,15 +17,18 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A channel for each member.
 #[derive(Clone)]
-pub(crate) struct Calls(BTreeMap<usize, Channel>);
+pub(crate) struct MemberChannels(BTreeMap<usize, Channel>);
 
-impl Calls {
-    pub(crate) fn new(members: usize) -> turmoil::Result<Calls> {
-        Calls::with_window(members, None)
+impl MemberChannels {
+    pub(crate) fn new(members: usize) -> turmoil::Result<MemberChannels> {
+        MemberChannels::with_window(members, None)
     }
 
-    /// Like [`Calls::new`], but may limit how many unread bytes a call accepts.
-    pub(crate) fn with_window(members: usize, window_bytes: Option<u32>) -> turmoil::Result<Calls> {
+    /// Like [`MemberChannels::new`], but may limit how many unread bytes a call accepts.
+    pub(crate) fn with_window(
+        members: usize,
+        window_bytes: Option<u32>,
+    ) -> turmoil::Result<MemberChannels> {
         let channel = |number: usize| {
             let endpoint = Endpoint::from_shared(format!("http://{}", member::endpoint(number)))?
                 .initial_stream_window_size(window_bytes)
@@ -39,7 +42,7 @@ impl Calls {
             });
             turmoil::Result::Ok((number, endpoint.connect_with_connector_lazy(connect)))
         };
-        Ok(Calls(
+        Ok(MemberChannels(
             (0..members).map(channel).collect::<turmoil::Result<_>>()?,
         ))
     }

@@ -6,7 +6,7 @@ use stentor_checks::lineages::Lineages;
 use stentor_checks::watch::WatchChecker;
 use stentor_client::ErrorKind;
 
-use crate::watcher::{End, Item, Record};
+use crate::watcher::{End, Item, WatchRecord};
 
 /// Events of a run that justify the end of a watch.
 #[derive(Debug, Default)]
@@ -33,13 +33,14 @@ impl Disruptions {
 /// # Errors
 /// Description of the first violation.
 pub(crate) fn check(
-    record: &Record,
+    record: &WatchRecord,
     lineages: &Lineages,
     disruptions: &Disruptions,
 ) -> Result<(), String> {
     let Some((position, confirmed_revision)) = record.created else {
         return check_end(record, lineages, disruptions, None);
     };
+
     let start = match (record.options.start.first(), position) {
         (None, Some(after)) if after < record.requested_revision => {
             return Err(format!(
@@ -56,6 +57,7 @@ pub(crate) fn check(
         (None, None) => return Err("has no start position".to_owned()),
         (Some(first), _) => first,
     };
+
     let selection = &record.options.selection;
     let mut checker =
         WatchChecker::new(selection.due(lineages.of(start), start), selection.prev_kv);
@@ -68,9 +70,9 @@ pub(crate) fn check(
         }
     }
     checker.check_progress(record.position.unwrap_or_default(), "the position")?;
-    if let Some(position) = record
-        .position
-        .filter(|position| lineages.number(*position) > lineages.number(start))
+
+    if let Some(position) = record.position
+        && lineages.number(position) > lineages.number(start)
     {
         return Err(format!(
             "has continued at revision {position}, in another lineage, without an error"
@@ -80,7 +82,7 @@ pub(crate) fn check(
 }
 
 /// Returns the first revision of a watch. `None` if it was never confirmed.
-pub(crate) fn start(record: &Record) -> Option<i64> {
+pub(crate) fn start(record: &WatchRecord) -> Option<i64> {
     let (position, _) = record.created?;
     record
         .options
@@ -90,7 +92,7 @@ pub(crate) fn start(record: &Record) -> Option<i64> {
 }
 
 fn check_end(
-    record: &Record,
+    record: &WatchRecord,
     lineages: &Lineages,
     disruptions: &Disruptions,
     start: Option<i64>,
@@ -109,7 +111,8 @@ fn check_end(
             _ => Ok(()),
         };
     };
-    let right = match kind {
+
+    let is_justified = match kind {
         ErrorKind::Compacted => {
             let first = record
                 .options
@@ -120,10 +123,14 @@ fn check_end(
             let cursor = record
                 .position
                 .map_or(first, |position| first.max(position + 1));
+
             // A relay cancels the watchers of a lineage that has ended without knowing where the next one begins.
             let has_ended = lineages.number(cursor) + 1 < lineages.logs().len();
-            let is_real = |at| has_ended || lineages.of(at).may_have_compacted_at(at);
-            compact_revision.is_some_and(|at| is_real(at.get()) && cursor < at.get())
+            compact_revision.is_some_and(|compacted| {
+                let at = compacted.get();
+                let is_real = has_ended || lineages.of(at).may_have_compacted_at(at);
+                is_real && cursor < at
+            })
         }
         ErrorKind::HistoryReset => disruptions
             .restored_at
@@ -133,7 +140,8 @@ fn check_end(
         }
         _ => false,
     };
-    if right {
+
+    if is_justified {
         Ok(())
     } else {
         Err(format!(

@@ -44,7 +44,7 @@ fn taken(revision: i64) -> WatchBatch {
 }
 
 /// A watch from revision 3 on that has received these revisions.
-fn record(revisions: &[i64]) -> Record {
+fn record(revisions: &[i64]) -> WatchRecord {
     let selection = Selection {
         keys: Keys::All,
         prev_kv: false,
@@ -61,14 +61,14 @@ fn record(revisions: &[i64]) -> Record {
         .iter()
         .map(|revision| Item::Events(taken(*revision)))
         .collect();
-    Record {
+    WatchRecord {
         created: Some((Some(2), 4)),
         items,
-        ..Record::new("w".to_owned(), options, Duration::ZERO, 4)
+        ..WatchRecord::new("w".to_owned(), options, Duration::ZERO, 4)
     }
 }
 
-fn wrong(record: &Record) -> bool {
+fn wrong(record: &WatchRecord) -> bool {
     check(record, &log().into(), &Disruptions::default()).is_err()
 }
 

@@ -10,19 +10,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use stentor_checks::random::Random;
 use stentor_harness::database::{Connection, Fate, Lie, Mishap, Replication, Service};
-use stentor_journal::{ErrorKind, Label, Place};
+use stentor_journal::{DatabaseErrorKind, JournalPlace, Label};
 
 use crate::check::Disruptions;
-use crate::world::{World, WorldState, now};
+use crate::world::{SimulatedWorld, WorldState, now};
 
 /// Maximum latencies of a healthy link, in milliseconds. Each run has one of them.
 const LATENCIES_MS: [u64; 3] = [2, 10, 30];
 
 /// The database, as all hosts share it.
-pub(crate) struct Database {
+pub(crate) struct SharedDatabase {
     pub(crate) service: Service,
     latency_ms: u64,
-    links: Vec<Link>,
+    links: Vec<DatabaseLink>,
     /// Set while the server and the links of [spared](WorldState::spared) hosts must work.
     pub(crate) is_calm: bool,
     /// Label of the last journal that has lost confirmed rows.
@@ -33,7 +33,7 @@ pub(crate) struct Database {
 
 /// The link between a member and the database.
 #[derive(Clone, Default)]
-struct Link {
+struct DatabaseLink {
     connection: Weak<Connection>,
     /// The current fault, and its end.
     fault: Option<(LinkFault, Duration)>,
@@ -53,15 +53,15 @@ enum LinkFault {
     /// Drops all hints.
     Deaf,
     /// Still leads to the former primary, whose journal ended here at the failover.
-    Deposed(Place),
+    Deposed(JournalPlace),
 }
 
 /// Faults of the server.
 #[derive(Clone, Copy, Debug)]
 enum ServerFault {
-    Outage(ErrorKind),
+    Outage(DatabaseErrorKind),
     /// The standby stays at this place.
-    Unreplicated(Replication, Place),
+    Unreplicated(Replication, JournalPlace),
 }
 
 const MISHAPS: [Mishap; 5] = [
@@ -72,15 +72,15 @@ const MISHAPS: [Mishap; 5] = [
     Mishap::Late,
 ];
 
-impl Database {
-    pub(crate) fn new(hosts: usize, lie: Option<Lie>, random: &mut Random) -> Database {
+impl SharedDatabase {
+    pub(crate) fn new(hosts: usize, lie: Option<Lie>, random: &mut Random) -> SharedDatabase {
         let service = Service::with_journal();
         service.set_lie(lie);
         let latency_ms = random.pick(&LATENCIES_MS).copied().unwrap_or_default();
-        Database {
+        SharedDatabase {
             service,
             latency_ms,
-            links: vec![Link::default(); hosts],
+            links: vec![DatabaseLink::default(); hosts],
             is_calm: false,
             lost_label: None,
             copied_label: None,
@@ -88,7 +88,7 @@ impl Database {
     }
 
     /// Returns the end of the primary's journal.
-    fn end(&self) -> Place {
+    fn end(&self) -> JournalPlace {
         self.service.with_tables(|tables| {
             tables
                 .head
@@ -124,7 +124,7 @@ impl Database {
     }
 }
 
-impl Link {
+impl DatabaseLink {
     fn set_fault(&mut self, fault: Option<(LinkFault, Duration)>) {
         self.fault = fault;
         let Some(connection) = self.connection.upgrade() else {
@@ -138,7 +138,11 @@ impl Link {
 }
 
 /// Connects the member that starts on a host. Returns `None` if the run has no journal.
-pub(crate) fn connect(world: &World, host: usize, random: &mut Random) -> Option<Arc<Connection>> {
+pub(crate) fn connect(
+    world: &SimulatedWorld,
+    host: usize,
+    random: &mut Random,
+) -> Option<Arc<Connection>> {
     let mut state = world.lock();
     let database = state.database.as_mut()?;
     let connection = database.service.connect();
@@ -164,6 +168,7 @@ fn fate(state: &mut WorldState, host: usize, random: &mut Random) -> Fate {
     else {
         return Fate::default();
     };
+
     let mut fate = Fate {
         there: random.millis(0, database.latency_ms),
         back: random.millis(0, database.latency_ms),
@@ -172,11 +177,13 @@ fn fate(state: &mut WorldState, host: usize, random: &mut Random) -> Fate {
     let Some((fault, until)) = database.links[host].fault else {
         return fate;
     };
+
     match fault {
         LinkFault::Cut(mishap) => fate.mishap = Some(mishap),
         LinkFault::Flaky if random.one_in(4) => fate.mishap = random.pick(&MISHAPS).copied(),
         LinkFault::Slow(most) => {
-            (fate.there, fate.back) = (random.millis(0, most), random.millis(0, most))
+            fate.there = random.millis(0, most);
+            fate.back = random.millis(0, most);
         }
         LinkFault::Hold if random.one_in(2) => fate.there += until.saturating_sub(now()),
         LinkFault::Hold => fate.back += until.saturating_sub(now()),
@@ -185,6 +192,7 @@ fn fate(state: &mut WorldState, host: usize, random: &mut Random) -> Fate {
         }
         LinkFault::Flaky | LinkFault::Deaf => {}
     }
+
     reached.journal_unknown_outcomes += u64::from(matches!(
         fate.mishap,
         Some(Mishap::Broken | Mishap::ReplyLost)
@@ -203,7 +211,7 @@ pub(crate) struct DatabaseFaults {
     /// Time at which the late calls arrive.
     late_at: Duration,
     /// The last row that a failover has dropped, until the new primary has a row at its position.
-    dropped: Option<Place>,
+    dropped: Option<JournalPlace>,
     /// Id of the snapshot that was seen last.
     snapshot: Option<u64>,
     has_ended: bool,
@@ -242,18 +250,20 @@ impl DatabaseFaults {
             return;
         };
         let is_calm = database.is_calm || self.has_ended;
-        let spared = match (self.has_ended, is_calm) {
-            (true, _) => 0..database.links.len(),
-            (false, true) => state.spared.clone(),
-            (false, false) => 0..0,
+        let spared = if self.has_ended {
+            0..database.links.len()
+        } else if is_calm {
+            state.spared.clone()
+        } else {
+            0..0
         };
+
         if let Some((fault, _)) = self.server.take_if(|(_, until)| *until <= now || is_calm) {
             self.end_server_fault(now, fault, &mut database, state, disruptions);
         }
         for (host, link) in database.links.iter_mut().enumerate() {
-            if let Some((fault, _)) = link
-                .fault
-                .filter(|(_, until)| *until <= now || spared.contains(&host))
+            if let Some((fault, until)) = link.fault
+                && (until <= now || spared.contains(&host))
             {
                 link.set_fault(None);
                 state.trace_event(
@@ -262,23 +272,29 @@ impl DatabaseFaults {
                 );
             }
         }
+
         if self.late_at <= now {
             self.late_at = now + self.random.millis(0, 1_500);
             state.reached.journal_late_calls += database.service.deliver_late_calls() as u64;
         }
+
         if self.next_at <= now {
             self.next_at = now + self.random.millis(200, 1_200) * self.interval_factor;
-            let until = match self.server.is_none() && !is_calm && self.random.one_in(2) {
-                true => Some(self.begin_server_fault(now, &database, state)),
-                false => self.begin_link_fault(now, &spared, &mut database, state),
+            let until = if self.server.is_none() && !is_calm && self.random.one_in(2) {
+                Some(self.begin_server_fault(now, &database, state))
+            } else {
+                self.begin_link_fault(now, &spared, &mut database, state)
             };
-            disruptions.faults.extend(until.map(|until| (now, until)));
+            if let Some(until) = until {
+                disruptions.faults.push((now, until));
+            }
         }
+
         self.observe(&database, state);
         state.database = Some(database);
     }
 
-    fn observe(&mut self, database: &Database, state: &mut WorldState) {
+    fn observe(&mut self, database: &SharedDatabase, state: &mut WorldState) {
         if let Some(dropped) = self
             .dropped
             .take_if(|dropped| dropped.position <= database.end().position)
@@ -316,19 +332,20 @@ impl DatabaseFaults {
     fn begin_server_fault(
         &mut self,
         now: Duration,
-        database: &Database,
+        database: &SharedDatabase,
         state: &mut WorldState,
     ) -> Duration {
         let fault = match self.random.below(10) {
-            0 => ServerFault::Outage(ErrorKind::Unreachable),
+            0 => ServerFault::Outage(DatabaseErrorKind::Unreachable),
             1 => ServerFault::Outage(if self.random.one_in(2) {
-                ErrorKind::ReadOnly
+                DatabaseErrorKind::ReadOnly
             } else {
-                ErrorKind::Full
+                DatabaseErrorKind::Full
             }),
             2..=5 => ServerFault::Unreplicated(Replication::Stalled, database.end()),
             _ => ServerFault::Unreplicated(Replication::Cancelled, database.end()),
         };
+
         match fault {
             ServerFault::Outage(kind) => {
                 state.reached.journal_outages += 1;
@@ -338,6 +355,7 @@ impl DatabaseFaults {
                 database.service.set_replication(replication)
             }
         }
+
         // Nothing else happens while the server has a fault, so most are short.
         let longest = if self.random.one_in(8) { 8_000 } else { 800 };
         let time = self.random.millis(0, longest);
@@ -357,7 +375,7 @@ impl DatabaseFaults {
         &mut self,
         now: Duration,
         fault: ServerFault,
-        database: &mut Database,
+        database: &mut SharedDatabase,
         state: &mut WorldState,
         disruptions: &mut Disruptions,
     ) {
@@ -367,6 +385,7 @@ impl DatabaseFaults {
         reached.journal_cancelled_waits += u64::from(
             is_ahead && matches!(fault, ServerFault::Unreplicated(Replication::Cancelled, _)),
         );
+
         let how = match self.random.below(4) {
             0 => "recovers",
             1 => {
@@ -376,14 +395,13 @@ impl DatabaseFaults {
             }
             _ => {
                 reached.journal_failovers += 1;
-                self.dropped = is_ahead.then_some(end).or(self.dropped);
+                if is_ahead {
+                    self.dropped = Some(end);
+                }
+
                 // A link that is pinned again would lead to the primary that is deposed now.
-                for link in database
-                    .links
-                    .iter_mut()
-                    .filter(|link| link.fault.is_none())
-                {
-                    if self.random.one_in(3) {
+                for link in &mut database.links {
+                    if link.fault.is_none() && self.random.one_in(3) {
                         let until = now + self.random.millis(300, 4_000);
                         link.set_fault(Some((LinkFault::Deposed(end), until)));
                         disruptions.faults.push((now, until));
@@ -393,6 +411,7 @@ impl DatabaseFaults {
                 "fails over"
             }
         };
+
         database.service.set_outage(None);
         database.service.set_replication(Replication::Working);
         let links: Vec<_> = database
@@ -411,18 +430,19 @@ impl DatabaseFaults {
         &mut self,
         now: Duration,
         spared: &Range<usize>,
-        database: &mut Database,
+        database: &mut SharedDatabase,
         state: &mut WorldState,
     ) -> Option<Duration> {
         let any = self.random.below(database.links.len() as u64) as usize;
-        let host = state
-            .leader()
-            .filter(|_| self.random.one_in(2))
-            .unwrap_or(any);
-        let link = database
-            .links
-            .get_mut(host)
-            .filter(|link| link.fault.is_none() && !spared.contains(&host))?;
+        let host = match state.leader() {
+            Some(leader) if self.random.one_in(2) => leader,
+            _ => any,
+        };
+        let link = database.links.get_mut(host)?;
+        if link.fault.is_some() || spared.contains(&host) {
+            return None;
+        }
+
         let reached = &mut state.reached;
         let (fault, counter) = match self.random.below(8) {
             0..=1 => (
@@ -438,6 +458,7 @@ impl DatabaseFaults {
             _ => (LinkFault::Deaf, &mut reached.journal_hints_lost),
         };
         *counter += 1;
+
         let longest = if self.random.one_in(4) { 12_000 } else { 3_000 };
         let time = self.random.millis(50, longest);
         link.set_fault(Some((fault, now + time)));

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 use stentor_mvcc::{Hashed, LeaseId, LogPosition};
-use stentor_state::{Lease, View};
+use stentor_state::{Lease, StateView};
 
 use crate::world::WorldState;
 
 /// A running member.
-struct Running {
+struct ObservedMember {
     id: u64,
     leader: Option<u64>,
     applied: LogPosition,
@@ -33,7 +33,7 @@ pub(crate) fn unconverged(state: &WorldState) -> Vec<String> {
     let nodes = state.members();
     let running = nodes.map(|node| {
         let view = node.view();
-        Running {
+        ObservedMember {
             id: node.identity().member_id,
             leader: node.leadership.leader(),
             applied: view.applied(),
@@ -43,23 +43,20 @@ pub(crate) fn unconverged(state: &WorldState) -> Vec<String> {
     });
     let running: Vec<_> = running.collect();
     let mut unconverged = unconverged_members(&running);
+
     let listed = running
         .iter()
         .max_by_key(|member| member.applied.index)
         .map_or(&[][..], |newest| &newest.members);
-    for (number, host) in state
-        .hosts
-        .iter()
-        .enumerate()
-        .filter(|(number, _)| state.relay(*number).is_none())
-    {
-        let Some(node) = host
-            .node
-            .upgrade()
-            .filter(|node| listed.contains(&node.identity().member_id))
-        else {
+    for (number, host) in state.hosts.iter().enumerate() {
+        if state.relay(number).is_some() {
             continue;
+        }
+        let node = match host.node.upgrade() {
+            Some(node) if listed.contains(&node.identity().member_id) => node,
+            _ => continue,
         };
+
         if !host.is_serving
             || node.integrity.is_disputed()
             || !node.leadership.watch().has_current_lineage()
@@ -67,6 +64,7 @@ pub(crate) fn unconverged(state: &WorldState) -> Vec<String> {
             unconverged.push(format!("m{number} doesn't serve"));
         }
     }
+
     if let Some(database) = &state.database {
         // Every host has a member, and those of earlier processes are forgotten.
         let present = database
@@ -87,10 +85,11 @@ pub(crate) fn unconverged(state: &WorldState) -> Vec<String> {
     unconverged
 }
 
-fn unconverged_members(running: &[Running]) -> Vec<String> {
+fn unconverged_members(running: &[ObservedMember]) -> Vec<String> {
     let Some(newest) = running.iter().max_by_key(|member| member.applied.index) else {
         return vec!["no member is running".to_owned()];
     };
+
     let mut unconverged = Vec::new();
     let mut leaders = BTreeSet::new();
     for id in &newest.members {
@@ -106,6 +105,7 @@ fn unconverged_members(running: &[Running]) -> Vec<String> {
             ));
         }
     }
+
     if leaders.len() != 1 || leaders.contains(&None) {
         unconverged.push(format!(
             "the members have different leaders or none: {leaders:x?}"
@@ -140,7 +140,7 @@ pub(crate) fn alarms(state: &WorldState) -> Vec<String> {
 
 /// Lists differences between members that have applied the same entries.
 pub(crate) fn differences(state: &WorldState) -> Vec<String> {
-    let content = |view: &View| {
+    let content = |view: &StateView| {
         let hash = view
             .hash(Hashed::History(None))
             .map_err(|error| error.to_string())?;
@@ -203,8 +203,8 @@ mod tests {
         LogPosition { term: 2, index }
     }
 
-    fn running() -> [Running; 3] {
-        [1, 2, 3].map(|id| Running {
+    fn running() -> [ObservedMember; 3] {
+        [1, 2, 3].map(|id| ObservedMember {
             id,
             leader: Some(2),
             applied: at(9),
@@ -221,7 +221,8 @@ mod tests {
             !unconverged_members(&running()[..2]).is_empty(),
             "a member is not running"
         );
-        let changed = |change: fn(&mut Running)| {
+
+        let changed = |change: fn(&mut ObservedMember)| {
             let mut running = running();
             change(&mut running[0]);
             unconverged_members(&running)
@@ -242,16 +243,20 @@ mod tests {
             !changed(|member| member.leader = Some(3)).is_empty(),
             "with another leader"
         );
+
         let mut leased = running();
-        leased.iter_mut().for_each(|member| member.leases = 1);
+        for member in &mut leased {
+            member.leases = 1;
+        }
         assert!(
             !unconverged_members(&leased).is_empty(),
             "a lease has not ended"
         );
+
         let mut removed = running();
-        removed
-            .iter_mut()
-            .for_each(|member| member.members = vec![1, 2]);
+        for member in &mut removed {
+            member.members = vec![1, 2];
+        }
         removed[2].leader = None;
         removed[2].applied = at(5);
         assert_eq!(
@@ -272,6 +277,7 @@ mod tests {
             })
         };
         assert_eq!(differing(&contents(), 5), [""; 0]);
+
         let changed = |change: fn(&mut StoreContent<&'static str>)| {
             let mut contents = contents();
             change(&mut contents[1]);
@@ -286,10 +292,11 @@ mod tests {
             "behind"
         );
         assert!(!differing(&contents(), 6).is_empty(), "more was published");
+
         let mut unreadable = contents();
-        unreadable
-            .iter_mut()
-            .for_each(|member| member.content = Err("unreadable".to_owned()));
+        for member in &mut unreadable {
+            member.content = Err("unreadable".to_owned());
+        }
         assert!(
             !differing(&unreadable, 5).is_empty(),
             "equal read errors must not count as agreement"

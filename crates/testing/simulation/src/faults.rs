@@ -11,26 +11,27 @@ use turmoil::Sim;
 
 use crate::check::Disruptions;
 use crate::member;
-use crate::world::{Host, World};
+use crate::reached::Reached;
+use crate::world::{SimulatedHost, SimulatedWorld};
 
 /// Host names of both ends of a link.
-type Link = (String, String);
+type HostPair = (String, String);
 
 /// Kinds of fault.
 #[derive(Clone, Debug)]
-enum Fault {
+enum SimulatedFault {
     /// Blocks the link. Connection attempts fail at once.
-    Partition(Link),
+    Partition(HostPair),
     /// Drops everything from the second host to the first.
-    DropToFirst(Link),
+    DropToFirst(HostPair),
     /// Drops everything from the first host to the second.
-    DropToSecond(Link),
+    DropToSecond(HostPair),
     /// Delays all traffic without any error until the fault ends.
-    Hold(Link),
+    Hold(HostPair),
     /// Drops some messages, which stalls their connections.
-    Loss(Link),
+    Loss(HostPair),
     /// Delays messages by up to this duration.
-    Slow(Link, Duration),
+    Slow(HostPair, Duration),
     /// Kills the member's host.
     Kill(usize),
     /// Kills all hosts.
@@ -51,23 +52,47 @@ enum Fault {
     Clock(usize),
 }
 
-impl Fault {
+impl SimulatedFault {
     /// Returns whether it affects the log, or only links between members. Members on a journal have neither.
     fn needs_raft(&self) -> bool {
         matches!(
             self,
-            Fault::BadLog(_) | Fault::Split(_) | Fault::DropOutgoing(_) | Fault::DropIncoming(_)
+            SimulatedFault::BadLog(_)
+                | SimulatedFault::Split(_)
+                | SimulatedFault::DropOutgoing(_)
+                | SimulatedFault::DropIncoming(_)
         )
     }
 
     /// Returns whether it stops the member on one of these hosts.
     fn stops(&self, hosts: &Range<usize>) -> bool {
         match self {
-            Fault::Kill(m) | Fault::End(m) | Fault::BadLog(m) | Fault::BadStore(m) => {
-                hosts.contains(m)
-            }
-            Fault::KillAll => !hosts.is_empty(),
+            SimulatedFault::Kill(m)
+            | SimulatedFault::End(m)
+            | SimulatedFault::BadLog(m)
+            | SimulatedFault::BadStore(m) => hosts.contains(m),
+            SimulatedFault::KillAll => !hosts.is_empty(),
             _ => false,
+        }
+    }
+
+    /// Returns the counter for faults of this kind.
+    fn counter<'a>(&self, reached: &'a mut Reached) -> &'a mut u64 {
+        match self {
+            SimulatedFault::Partition(_)
+            | SimulatedFault::DropToFirst(_)
+            | SimulatedFault::DropToSecond(_) => &mut reached.partitions,
+            SimulatedFault::Hold(_) => &mut reached.holds,
+            SimulatedFault::Loss(_) => &mut reached.losses,
+            SimulatedFault::Kill(_) | SimulatedFault::KillAll => &mut reached.kills,
+            SimulatedFault::End(_) => &mut reached.ends,
+            SimulatedFault::BadLog(_) | SimulatedFault::BadStore(_) => &mut reached.disk_failures,
+            SimulatedFault::Clock(_) => &mut reached.clock_jumps,
+            SimulatedFault::Slow(..) => &mut reached.slow_links,
+            SimulatedFault::Split(_) => &mut reached.splits,
+            SimulatedFault::DropOutgoing(_) | SimulatedFault::DropIncoming(_) => {
+                &mut reached.asymmetric_splits
+            }
         }
     }
 }
@@ -79,27 +104,27 @@ const LATENCY: Duration = Duration::from_millis(20);
 const LOSS: f64 = 0.01;
 
 /// Generates, applies and ends faults.
-pub(crate) struct Faults {
+pub(crate) struct FaultInjector {
     random: Random,
     next_at: Duration,
     /// Current faults with their start and end.
-    open: Vec<(Duration, Fault, Duration)>,
+    open: Vec<(Duration, SimulatedFault, Duration)>,
     clients: usize,
     members: usize,
     /// Factor for the time between faults. Some states are reached only in runs with few faults.
     interval_factor: u64,
 }
 
-impl Faults {
+impl FaultInjector {
     pub(crate) fn new(
         mut random: Random,
         clients: usize,
         members: usize,
         start_time: Duration,
-    ) -> Faults {
+    ) -> FaultInjector {
         let interval_factor = random.between(1, 4);
         let next_at = start_time + random.millis(0, 4_000);
-        Faults {
+        FaultInjector {
             random,
             next_at,
             open: Vec::new(),
@@ -110,21 +135,29 @@ impl Faults {
     }
 
     /// Starts and ends the faults that are due.
-    pub(crate) fn step(&mut self, sim: &mut Sim<'_>, world: &World, disruptions: &mut Disruptions) {
+    pub(crate) fn step(
+        &mut self,
+        sim: &mut Sim<'_>,
+        world: &SimulatedWorld,
+        disruptions: &mut Disruptions,
+    ) {
         let now = sim.elapsed();
         let spared = world.lock().spared.clone();
-        let is_due =
-            |(until, fault, _): &(Duration, Fault, Duration)| *until <= now || fault.stops(&spared);
-        let (due, open) = std::mem::take(&mut self.open).into_iter().partition(is_due);
+
+        let (due, open) = std::mem::take(&mut self.open)
+            .into_iter()
+            .partition(|(until, fault, _)| *until <= now || fault.stops(&spared));
         self.open = open;
         for (_, fault, begun) in due {
             disruptions.faults.push((begun, now));
             self.end_fault(sim, world, &fault);
         }
+
         if now < self.next_at {
             return;
         }
         self.next_at = now + self.random.millis(200, 1_500) * self.interval_factor as u32;
+
         let has_journal = world.lock().database.is_some();
         let (fault, time) = loop {
             let (fault, time) = self.draw(world);
@@ -132,28 +165,14 @@ impl Faults {
                 break (fault, time);
             }
         };
+
         {
             let mut state = world.lock();
             state.trace_event(
                 now,
                 format_args!("fault: {fault:?} for {} ms", time.as_millis()),
             );
-            *match &fault {
-                Fault::Partition(_) | Fault::DropToFirst(_) | Fault::DropToSecond(_) => {
-                    &mut state.reached.partitions
-                }
-                Fault::Hold(_) => &mut state.reached.holds,
-                Fault::Loss(_) => &mut state.reached.losses,
-                Fault::Kill(_) | Fault::KillAll => &mut state.reached.kills,
-                Fault::End(_) => &mut state.reached.ends,
-                Fault::BadLog(_) | Fault::BadStore(_) => &mut state.reached.disk_failures,
-                Fault::Clock(_) => &mut state.reached.clock_jumps,
-                Fault::Slow(..) => &mut state.reached.slow_links,
-                Fault::Split(_) => &mut state.reached.splits,
-                Fault::DropOutgoing(_) | Fault::DropIncoming(_) => {
-                    &mut state.reached.asymmetric_splits
-                }
-            } += 1;
+            *fault.counter(&mut state.reached) += 1;
             if let Some((client, member)) = self.silent_disconnect(&fault) {
                 state.dead_links.push((client, member, now));
             }
@@ -166,7 +185,7 @@ impl Faults {
     pub(crate) fn end_all(
         &mut self,
         sim: &mut Sim<'_>,
-        world: &World,
+        world: &SimulatedWorld,
         disruptions: &mut Disruptions,
     ) {
         for (_, fault, begun) in std::mem::take(&mut self.open) {
@@ -190,12 +209,12 @@ impl Faults {
     }
 
     /// Returns the client and member that are disconnected without either of them being notified.
-    fn silent_disconnect(&self, fault: &Fault) -> Option<(usize, usize)> {
+    fn silent_disconnect(&self, fault: &SimulatedFault) -> Option<(usize, usize)> {
         match fault {
-            Fault::Partition(link)
-            | Fault::DropToFirst(link)
-            | Fault::DropToSecond(link)
-            | Fault::Hold(link) => {
+            SimulatedFault::Partition(link)
+            | SimulatedFault::DropToFirst(link)
+            | SimulatedFault::DropToSecond(link)
+            | SimulatedFault::Hold(link) => {
                 let client = (0..self.clients).find(|number| client_name(*number) == link.0)?;
                 Some((
                     client,
@@ -207,7 +226,7 @@ impl Faults {
     }
 
     /// Picks a link between a client and a member, or between two members, or between a relay and its source.
-    fn link(&mut self, world: &World) -> Link {
+    fn link(&mut self, world: &SimulatedWorld) -> HostPair {
         let member = self.member();
         if let Some(sources) = world
             .lock()
@@ -234,7 +253,7 @@ impl Faults {
     }
 
     /// Mostly returns the leader, since its failure has the most effects.
-    fn leader_or(&mut self, world: &World, other: usize) -> usize {
+    fn leader_or(&mut self, world: &SimulatedWorld, other: usize) -> usize {
         let leader = world.lock().leader();
         if self.random.one_in(4) {
             other
@@ -243,50 +262,59 @@ impl Faults {
         }
     }
 
-    fn draw(&mut self, world: &World) -> (Fault, Duration) {
+    fn draw(&mut self, world: &SimulatedWorld) -> (SimulatedFault, Duration) {
         let link = self.link(world);
         let member = self.member();
         let kind = self.random.below(26);
+
         if kind >= 22 {
             let member = self.leader_or(world, member);
-            return (
-                if kind < 24 {
-                    Fault::End(member)
-                } else {
-                    Fault::Clock(member)
-                },
-                self.random.millis(500, 4_000),
-            );
+            let fault = if kind < 24 {
+                SimulatedFault::End(member)
+            } else {
+                SimulatedFault::Clock(member)
+            };
+            return (fault, self.random.millis(500, 4_000));
         }
+
         let random = &mut self.random;
         match kind {
-            0..=1 => (Fault::Partition(link), random.millis(50, 8_000)),
-            2 => (Fault::DropToFirst(link), random.millis(50, 20_000)),
-            3 => (Fault::DropToSecond(link), random.millis(50, 20_000)),
-            4..=5 => (Fault::Hold(link), random.millis(1_000, 30_000)),
-            6 => (Fault::Loss(link), random.millis(500, 8_000)),
-            7..=11 => (Fault::Kill(member), random.millis(50, 5_000)),
-            12 => (Fault::KillAll, random.millis(50, 3_000)),
+            0..=1 => (SimulatedFault::Partition(link), random.millis(50, 8_000)),
+            2 => (SimulatedFault::DropToFirst(link), random.millis(50, 20_000)),
+            3 => (
+                SimulatedFault::DropToSecond(link),
+                random.millis(50, 20_000),
+            ),
+            4..=5 => (SimulatedFault::Hold(link), random.millis(1_000, 30_000)),
+            6 => (SimulatedFault::Loss(link), random.millis(500, 8_000)),
+            7..=11 => (SimulatedFault::Kill(member), random.millis(50, 5_000)),
+            12 => (SimulatedFault::KillAll, random.millis(50, 3_000)),
             13..=14 => {
                 let some = random.below(1 << self.members);
                 let some = (0..self.members)
                     .filter(|number| some >> number & 1 == 1)
                     .collect();
-                (Fault::Split(some), random.millis(500, 8_000))
+                (SimulatedFault::Split(some), random.millis(500, 8_000))
             }
-            15 => (Fault::DropOutgoing(member), random.millis(500, 6_000)),
-            20 => (Fault::BadLog(member), random.millis(500, 5_000)),
-            21 => (Fault::BadStore(member), random.millis(500, 5_000)),
-            16 => (Fault::DropIncoming(member), random.millis(500, 6_000)),
+            15 => (
+                SimulatedFault::DropOutgoing(member),
+                random.millis(500, 6_000),
+            ),
+            20 => (SimulatedFault::BadLog(member), random.millis(500, 5_000)),
+            21 => (SimulatedFault::BadStore(member), random.millis(500, 5_000)),
+            16 => (
+                SimulatedFault::DropIncoming(member),
+                random.millis(500, 6_000),
+            ),
             _ => (
-                Fault::Slow(link, random.millis(50, 1_500)),
+                SimulatedFault::Slow(link, random.millis(50, 1_500)),
                 random.millis(1_000, 10_000),
             ),
         }
     }
 
     /// Returns the links between these members and all others.
-    fn around(&self, some: &[usize]) -> Vec<Link> {
+    fn around(&self, some: &[usize]) -> Vec<HostPair> {
         let others = |number: &usize| {
             (0..self.members)
                 .filter(|other| !some.contains(other))
@@ -299,19 +327,23 @@ impl Faults {
             .collect()
     }
 
-    fn begin(&self, sim: &mut Sim<'_>, world: &World, fault: &Fault) {
+    fn begin(&self, sim: &mut Sim<'_>, world: &SimulatedWorld, fault: &SimulatedFault) {
         match fault.clone() {
-            Fault::Partition((a, b)) => sim.partition(a, b),
-            Fault::DropToFirst((a, b)) => sim.partition_oneway(b, a),
-            Fault::DropToSecond((a, b)) => sim.partition_oneway(a, b),
-            Fault::Hold((a, b)) => sim.hold(a, b),
-            Fault::Loss((a, b)) => sim.set_link_fail_rate(a, b, LOSS),
-            Fault::Slow((a, b), most) => sim.set_link_max_message_latency(a, b, most),
-            Fault::Clock(m) => jump(sim, world, m),
-            Fault::Kill(m) => kill(sim, world, m),
-            Fault::End(m) => on_host(world, m, |host| host.end.notify_one()),
-            Fault::KillAll => (0..self.members).for_each(|m| kill(sim, world, m)),
-            Fault::BadLog(m) => on_host(world, m, |host| {
+            SimulatedFault::Partition((a, b)) => sim.partition(a, b),
+            SimulatedFault::DropToFirst((a, b)) => sim.partition_oneway(b, a),
+            SimulatedFault::DropToSecond((a, b)) => sim.partition_oneway(a, b),
+            SimulatedFault::Hold((a, b)) => sim.hold(a, b),
+            SimulatedFault::Loss((a, b)) => sim.set_link_fail_rate(a, b, LOSS),
+            SimulatedFault::Slow((a, b), most) => sim.set_link_max_message_latency(a, b, most),
+            SimulatedFault::Clock(m) => jump(sim, world, m),
+            SimulatedFault::Kill(m) => kill(sim, world, m),
+            SimulatedFault::End(m) => on_host(world, m, |host| host.end.notify_one()),
+            SimulatedFault::KillAll => {
+                for m in 0..self.members {
+                    kill(sim, world, m);
+                }
+            }
+            SimulatedFault::BadLog(m) => on_host(world, m, |host| {
                 host.has_failing_disk = true;
                 if m % 2 == 0 {
                     host.disks.log.fail_sync(0, io::ErrorKind::Other);
@@ -319,64 +351,71 @@ impl Faults {
                     host.disks.log.fail_write(0, io::ErrorKind::Other);
                 }
             }),
-            Fault::BadStore(m) => on_host(world, m, |host| {
+            SimulatedFault::BadStore(m) => on_host(world, m, |host| {
                 host.has_failing_disk = true;
                 host.disks.engine().fail_next_write(memory::Fault::Io);
             }),
-            Fault::Split(some) => self
-                .around(&some)
-                .into_iter()
-                .for_each(|(a, b)| sim.partition(a, b)),
-            Fault::DropOutgoing(m) => self
-                .around(&[m])
-                .into_iter()
-                .for_each(|(a, b)| sim.partition_oneway(a, b)),
-            Fault::DropIncoming(m) => self
-                .around(&[m])
-                .into_iter()
-                .for_each(|(a, b)| sim.partition_oneway(b, a)),
+            SimulatedFault::Split(some) => {
+                for (a, b) in self.around(&some) {
+                    sim.partition(a, b);
+                }
+            }
+            SimulatedFault::DropOutgoing(m) => {
+                for (a, b) in self.around(&[m]) {
+                    sim.partition_oneway(a, b);
+                }
+            }
+            SimulatedFault::DropIncoming(m) => {
+                for (a, b) in self.around(&[m]) {
+                    sim.partition_oneway(b, a);
+                }
+            }
         }
     }
 
-    fn end_fault(&self, sim: &mut Sim<'_>, world: &World, fault: &Fault) {
+    fn end_fault(&self, sim: &mut Sim<'_>, world: &SimulatedWorld, fault: &SimulatedFault) {
         match fault.clone() {
-            Fault::Partition((a, b)) | Fault::DropToFirst((a, b)) | Fault::DropToSecond((a, b)) => {
-                sim.repair(a, b)
-            }
-            Fault::Hold((a, b)) => sim.release(a, b),
-            Fault::Loss(link) | Fault::Slow(link, _) => repair_link(sim, &link),
-            Fault::Clock(m) => jump(sim, world, m),
-            Fault::Kill(m) => start(sim, m),
-            Fault::End(m) => {
+            SimulatedFault::Partition((a, b))
+            | SimulatedFault::DropToFirst((a, b))
+            | SimulatedFault::DropToSecond((a, b)) => sim.repair(a, b),
+            SimulatedFault::Hold((a, b)) => sim.release(a, b),
+            SimulatedFault::Loss(link) | SimulatedFault::Slow(link, _) => repair_link(sim, &link),
+            SimulatedFault::Clock(m) => jump(sim, world, m),
+            SimulatedFault::Kill(m) => start(sim, m),
+            SimulatedFault::End(m) => {
                 kill(sim, world, m);
                 start(sim, m);
             }
-            Fault::KillAll => (0..self.members).for_each(|m| start(sim, m)),
+            SimulatedFault::KillAll => {
+                for m in 0..self.members {
+                    start(sim, m);
+                }
+            }
             // The member needs a restart to recover.
-            Fault::BadLog(m) | Fault::BadStore(m) => {
+            SimulatedFault::BadLog(m) | SimulatedFault::BadStore(m) => {
                 kill(sim, world, m);
                 on_host(world, m, |host| {
                     host.has_failing_disk = false;
                     host.disks.log.clear_faults();
                     // A disk failure that was not triggered yet is cancelled.
-                    let engine = MemoryEngine::open(&host.disks.engine());
-                    drop(
-                        engine.and_then(|engine| {
-                            engine.write(Batch::default(), Durability::Buffered)
-                        }),
-                    );
+                    if let Ok(engine) = MemoryEngine::open(&host.disks.engine()) {
+                        let _ = engine.write(Batch::default(), Durability::Buffered);
+                    }
                 });
                 start(sim, m);
             }
-            Fault::Split(some) => self
-                .around(&some)
-                .iter()
-                .for_each(|link| repair_link(sim, link)),
-            Fault::DropOutgoing(m) | Fault::DropIncoming(m) => self
-                .around(&[m])
-                .iter()
-                .for_each(|link| repair_link(sim, link)),
+            SimulatedFault::Split(some) => {
+                for link in self.around(&some) {
+                    repair_link(sim, &link);
+                }
+            }
+            SimulatedFault::DropOutgoing(m) | SimulatedFault::DropIncoming(m) => {
+                for link in self.around(&[m]) {
+                    repair_link(sim, &link);
+                }
+            }
         }
+
         let mut state = world.lock();
         if let Some((client, member)) = self.silent_disconnect(fault) {
             state
@@ -387,7 +426,7 @@ impl Faults {
     }
 }
 
-fn jump(sim: &Sim<'_>, world: &World, member: usize) {
+fn jump(sim: &Sim<'_>, world: &SimulatedWorld, member: usize) {
     let mut state = world.lock();
     let error = state.set_clock(member, &mut chance(sim, member));
     state.trace_event(
@@ -396,7 +435,7 @@ fn jump(sim: &Sim<'_>, world: &World, member: usize) {
     );
 }
 
-fn repair_link(sim: &mut Sim<'_>, (a, b): &Link) {
+fn repair_link(sim: &mut Sim<'_>, (a, b): &HostPair) {
     sim.repair(a.clone(), b.clone());
     sim.set_link_fail_rate(a.clone(), b.clone(), 0.0);
     sim.set_link_max_message_latency(a.clone(), b.clone(), LATENCY);
@@ -415,7 +454,7 @@ pub(crate) enum Crash {
 }
 
 /// Kills a host, mostly by a power failure.
-pub(crate) fn kill(sim: &mut Sim<'_>, world: &World, member: usize) {
+pub(crate) fn kill(sim: &mut Sim<'_>, world: &SimulatedWorld, member: usize) {
     let is_process = chance(sim, member).one_in(4);
     crash(
         sim,
@@ -429,7 +468,7 @@ pub(crate) fn kill(sim: &mut Sim<'_>, world: &World, member: usize) {
     );
 }
 
-pub(crate) fn crash(sim: &mut Sim<'_>, world: &World, member: usize, crash: Crash) {
+pub(crate) fn crash(sim: &mut Sim<'_>, world: &SimulatedWorld, member: usize, crash: Crash) {
     if !sim.is_host_running(member::name(member)) {
         return;
     }
@@ -448,7 +487,7 @@ fn chance(sim: &Sim<'_>, member: usize) -> Random {
     Random::new(sim.elapsed().as_millis() as u64 ^ (member as u64) << 32)
 }
 
-fn on_host(world: &World, number: usize, change: impl FnOnce(&mut Host)) {
+fn on_host(world: &SimulatedWorld, number: usize, change: impl FnOnce(&mut SimulatedHost)) {
     if let Some(host) = world.lock().hosts.get_mut(number) {
         change(host);
     }

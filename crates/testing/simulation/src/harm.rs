@@ -5,7 +5,7 @@ use stentor_harness::disk::FaultyDisk;
 use stentor_harness::in_process::Disks;
 use stentor_mvcc::engine::memory;
 use stentor_mvcc::engine::{Family, Read as _};
-use stentor_raft::log::{Disk as _, END_MARKER};
+use stentor_raft::log::{END_MARKER, LogDisk as _};
 
 use crate::reached::Reached;
 
@@ -28,16 +28,16 @@ pub(crate) enum Harm {
     EmptyStore,
     LoseDisk,
     /// Puts back an older copy.
-    Older(Part),
+    Older(CopiedFiles),
     /// Copies from another member.
-    Foreign(Part),
+    Foreign(CopiedFiles),
     /// Restores a backup, although the cluster is alive.
     Restore,
 }
 
 /// The files that are copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum CopiedFiles {
     Store,
     Log,
     Directory,
@@ -46,9 +46,9 @@ pub(crate) enum Part {
 impl Harm {
     pub(crate) fn draw(random: &mut Random) -> Harm {
         let part = match random.below(4) {
-            0 => Part::Store,
-            1 => Part::Log,
-            _ => Part::Directory,
+            0 => CopiedFiles::Store,
+            1 => CopiedFiles::Log,
+            _ => CopiedFiles::Directory,
         };
         match random.below(20) {
             0..=2 => Harm::FlipLog,
@@ -66,7 +66,7 @@ impl Harm {
 
     /// Returns whether only the log's end marker reveals this. The marker may lag after a power failure.
     pub(crate) fn needs_end_marker(self) -> bool {
-        matches!(self, Harm::ZeroLog | Harm::Older(Part::Log))
+        matches!(self, Harm::ZeroLog | Harm::Older(CopiedFiles::Log))
     }
 
     pub(crate) fn counter(self, reached: &mut Reached) -> &mut u64 {
@@ -78,9 +78,9 @@ impl Harm {
             Harm::DamageStore => &mut reached.stores_damaged,
             Harm::EmptyStore => &mut reached.stores_emptied,
             Harm::LoseDisk => &mut reached.disks_lost,
-            Harm::Older(Part::Directory) => &mut reached.older_directories,
+            Harm::Older(CopiedFiles::Directory) => &mut reached.older_directories,
             Harm::Older(_) => &mut reached.older_parts,
-            Harm::Foreign(Part::Directory) => &mut reached.foreign_directories,
+            Harm::Foreign(CopiedFiles::Directory) => &mut reached.foreign_directories,
             Harm::Foreign(_) => &mut reached.foreign_parts,
             Harm::Restore => &mut reached.lone_restores,
         }
@@ -94,6 +94,7 @@ impl Harm {
             // would reveal the damage.
             disks.engine().crash();
         }
+
         match self {
             Harm::FlipLog => {
                 let (segment, end) = last_segment(&log);
@@ -102,14 +103,12 @@ impl Harm {
             }
             Harm::CutLog => {
                 let (segment, end) = last_segment(&log);
-                log.cut(
-                    &segment,
-                    if random.one_in(2) {
-                        end - end % BLOCK
-                    } else {
-                        random.below(end)
-                    },
-                );
+                let length = if random.one_in(2) {
+                    end - end % BLOCK
+                } else {
+                    random.below(end)
+                };
+                log.cut(&segment, length);
             }
             Harm::ZeroLog => {
                 let (segment, end) = last_segment(&log);
@@ -123,13 +122,15 @@ impl Harm {
             Harm::DamageStore => _ = disks.engine().damage_any(random.next()),
             Harm::EmptyStore => *disks = Disks::of(memory::Disk::new(), log),
             Harm::LoseDisk => *disks = Disks::new(),
-            Harm::Older(Part::Store) | Harm::Foreign(Part::Store) => {
+            Harm::Older(CopiedFiles::Store) | Harm::Foreign(CopiedFiles::Store) => {
                 *disks = Disks::of(other.engine().copy(), log)
             }
-            Harm::Older(Part::Log) | Harm::Foreign(Part::Log) => log.replace_directory(&other.log),
-            Harm::Older(Part::Directory) | Harm::Foreign(Part::Directory) | Harm::Restore => {
-                *disks = copy(other)
+            Harm::Older(CopiedFiles::Log) | Harm::Foreign(CopiedFiles::Log) => {
+                log.replace_directory(&other.log)
             }
+            Harm::Older(CopiedFiles::Directory)
+            | Harm::Foreign(CopiedFiles::Directory)
+            | Harm::Restore => *disks = copy(other),
         }
     }
 }

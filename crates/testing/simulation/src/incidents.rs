@@ -18,13 +18,13 @@ use stentor_proto::storagepb::{MemberRecord, Restore};
 use stentor_raft::log::{self, Log, LogPosition};
 use turmoil::Sim;
 
-use self::journal::{Loss, LossStep};
+use self::journal::{LossStep, RecoveryPoint};
 use crate::check::Disruptions;
 use crate::faults::{self, Crash};
-use crate::harm::{self, Harm, Part};
+use crate::harm::{self, CopiedFiles, Harm};
 use crate::member;
 use crate::restore::Backup;
-use crate::world::{Role, World, WorldState};
+use crate::world::{HostRole, SimulatedWorld, WorldState};
 
 /// Interval at which a step that waits checks its condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -42,7 +42,7 @@ pub(crate) enum Theme {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum IncidentStep {
     Pause(Duration),
     /// Waits for the next write, at most until this time.
     AwaitWrite(Duration),
@@ -56,7 +56,7 @@ enum Step {
     Harm(usize, Harm),
     /// Puts back the copy of a whole directory, once the other members have everything that this one has promised.
     RollBack(usize),
-    /// Chooses the backup for [`Step::Restore`], and announces a lineage.
+    /// Chooses the backup for [`IncidentStep::Restore`], and announces a lineage.
     ChooseBackup,
     Restore(usize),
     /// Sets `--force-new-cluster` for the next start, and announces a lineage.
@@ -81,7 +81,7 @@ pub(crate) struct Incidents {
     theme: Theme,
     /// No incident begins after this time.
     until: Duration,
-    steps: VecDeque<Step>,
+    steps: VecDeque<IncidentStep>,
     next_at: Duration,
     /// Start of the current incident.
     begun: Option<Duration>,
@@ -93,9 +93,9 @@ pub(crate) struct Incidents {
     copies: Vec<Disks>,
     /// The end of the log that a rollback waits for, and the number of starts of its member.
     promised: Option<(LogPosition, u64)>,
-    /// The revision at which [`Step::AwaitWrite`] has begun.
+    /// The revision at which [`IncidentStep::AwaitWrite`] has begun.
     last_write: Option<i64>,
-    loss: Option<Loss>,
+    loss: Option<RecoveryPoint>,
 }
 
 impl Incidents {
@@ -136,7 +136,7 @@ impl Incidents {
     pub(crate) fn step(
         &mut self,
         sim: &mut Sim<'_>,
-        world: &World,
+        world: &SimulatedWorld,
         disruptions: &mut Disruptions,
     ) -> turmoil::Result {
         let now = sim.elapsed();
@@ -147,25 +147,24 @@ impl Incidents {
                 .hosts
                 .iter()
                 .filter(|host| host.is_serving && host.node.strong_count() > 0);
-            self.backups.extend(
-                self.random
-                    .pick(&serving.collect::<Vec<_>>())
-                    .map(|host| Backup::of(&host.disks)),
-            );
+            if let Some(host) = self.random.pick(&serving.collect::<Vec<_>>()) {
+                self.backups.push(Backup::of(&host.disks));
+            }
         }
+
         while self.next_at <= now {
             let Some(step) = self.steps.front().cloned() else {
                 self.begin_or_end(now, &mut world.lock(), disruptions);
                 continue;
             };
+
             if !self.execute(&step, sim, world, disruptions)? {
-                self.next_at = now
-                    + if matches!(step, Step::AwaitWrite(_)) {
-                        Duration::from_millis(1)
-                    } else {
-                        POLL_INTERVAL
-                    };
-            } else if !matches!(self.steps.pop_front(), Some(Step::Pause(_))) {
+                let wait = match step {
+                    IncidentStep::AwaitWrite(_) => Duration::from_millis(1),
+                    _ => POLL_INTERVAL,
+                };
+                self.next_at = now + wait;
+            } else if !matches!(self.steps.pop_front(), Some(IncidentStep::Pause(_))) {
                 world
                     .lock()
                     .trace_event(now, format_args!("incident: {step:?}"));
@@ -195,7 +194,7 @@ impl Incidents {
         }
     }
 
-    fn plan(&mut self, now: Duration, state: &mut WorldState) -> Option<Vec<Step>> {
+    fn plan(&mut self, now: Duration, state: &mut WorldState) -> Option<Vec<IncidentStep>> {
         if state.database.is_some() {
             return Some(self.plan_on_journal(state));
         }
@@ -220,8 +219,8 @@ impl Incidents {
         }
     }
 
-    fn pause(&mut self, low: u64, high: u64) -> Step {
-        Step::Pause(self.random.millis(low, high))
+    fn pause(&mut self, low: u64, high: u64) -> IncidentStep {
+        IncidentStep::Pause(self.random.millis(low, high))
     }
 
     fn plan_damage(
@@ -229,37 +228,40 @@ impl Incidents {
         now: Duration,
         mut voters: Vec<usize>,
         state: &mut WorldState,
-    ) -> Vec<Step> {
+    ) -> Vec<IncidentStep> {
         let minority = (voters.len() - 1) / 2;
         // The members that will lag are the last ones, so the leader must not be there.
         if let Some(leader) = voters.iter().position(|host| state.leader() == Some(*host)) {
             let place = self.random.below((voters.len() - minority) as u64);
             voters.swap(leader, place as usize);
         }
+
         let (rest, lagging) = voters.split_at(voters.len() - minority);
         let (victims, survivors) = rest.split_at(self.random.between(1, minority as u64) as usize);
         let harms: Vec<_> = victims
             .iter()
             .map(|host| (*host, Harm::draw(&mut self.random)))
             .collect();
+
         let older = harms
             .iter()
             .filter(|(_, harm)| matches!(harm, Harm::Older(_)));
-        let mut steps: Vec<_> = older.map(|(host, _)| Step::Copy(*host)).collect();
+        let mut steps: Vec<_> = older.map(|(host, _)| IncidentStep::Copy(*host)).collect();
         if !steps.is_empty() {
             steps.push(self.pause(100, 2_000));
         }
         if let Some((host, _)) = harms
             .iter()
-            .find(|(_, harm)| *harm == Harm::Older(Part::Directory))
+            .find(|(_, harm)| *harm == Harm::Older(CopiedFiles::Directory))
         {
             steps.extend([
-                Step::RollBack(*host),
-                Step::Start(*host),
-                Step::AwaitHealth(*host),
+                IncidentStep::RollBack(*host),
+                IncidentStep::Start(*host),
+                IncidentStep::AwaitHealth(*host),
             ]);
             return steps;
         }
+
         // If some lag, the only intact members with the newest writes stay down while the others could elect a leader.
         let (lagging, survivors) = if self.random.one_in(3) {
             (&[][..], &[][..])
@@ -267,41 +269,54 @@ impl Incidents {
             (lagging, survivors)
         };
         state.reached.damaged_beside_lagging += u64::from(!lagging.is_empty());
-        steps.extend(lagging.iter().copied().map(Step::Kill));
+
+        steps.extend(lagging.iter().copied().map(IncidentStep::Kill));
         // The last frame of a log then tends to hold a committed write.
         steps.extend([
             self.pause(100, 1_000),
-            Step::AwaitWrite(now + Duration::from_secs(3)),
+            IncidentStep::AwaitWrite(now + Duration::from_secs(3)),
         ]);
-        steps.extend(survivors.iter().copied().map(Step::Kill));
-        steps.extend(harms.iter().map(|(host, harm)| Step::Harm(*host, *harm)));
+        steps.extend(survivors.iter().copied().map(IncidentStep::Kill));
+        steps.extend(
+            harms
+                .iter()
+                .map(|(host, harm)| IncidentStep::Harm(*host, *harm)),
+        );
+
         steps.push(self.pause(0, 300));
-        steps.extend(victims.iter().chain(lagging).copied().map(Step::Start));
+        steps.extend(
+            victims
+                .iter()
+                .chain(lagging)
+                .copied()
+                .map(IncidentStep::Start),
+        );
         steps.push(self.pause(2_500, 4_500));
-        steps.extend(survivors.iter().copied().map(Step::Start));
+        steps.extend(survivors.iter().copied().map(IncidentStep::Start));
+
         for (host, _) in harms.iter().filter(|(_, harm)| *harm == Harm::Restore) {
             // The member advises to move the directory away.
             steps.extend([
                 self.pause(0, 3_000),
-                Step::Harm(*host, Harm::LoseDisk),
-                Step::Start(*host),
+                IncidentStep::Harm(*host, Harm::LoseDisk),
+                IncidentStep::Start(*host),
             ]);
         }
         steps.extend(
             victims
                 .iter()
-                .flat_map(|host| [Step::Scrub(*host), Step::AwaitHealth(*host)]),
+                .flat_map(|host| [IncidentStep::Scrub(*host), IncidentStep::AwaitHealth(*host)]),
         );
         steps
     }
 
     /// Restores all members: at once, or one by one while the others are still running.
-    fn plan_restore(&mut self, state: &mut WorldState) -> Vec<Step> {
+    fn plan_restore(&mut self, state: &mut WorldState) -> Vec<IncidentStep> {
         let mut members: Vec<_> = (0..state.settings.members).collect();
         self.random.shuffle(&mut members);
         let added = (members.len()..state.hosts.len()).filter(|host| state.relay(*host).is_none());
-        let mut steps: Vec<_> = added.map(Step::Retire).collect();
-        steps.push(Step::ChooseBackup);
+        let mut steps: Vec<_> = added.map(IncidentStep::Retire).collect();
+        steps.push(IncidentStep::ChooseBackup);
         // Otherwise the old cluster could keep its majority while the new one has one too.
         let all_vote = state
             .settled_voters()
@@ -309,105 +324,102 @@ impl Incidents {
         let is_rolling = self.random.one_in(2) && all_vote;
         state.reached.rolling_restores += u64::from(is_rolling);
         for host in &members {
-            steps.extend([Step::Restore(*host), Step::Start(*host)]);
+            steps.extend([IncidentStep::Restore(*host), IncidentStep::Start(*host)]);
             steps.extend(is_rolling.then(|| self.pause(0, 2_500)));
         }
-        steps.push(Step::AwaitLineage);
-        steps.extend(members.into_iter().map(Step::AwaitHealth));
+        steps.push(IncidentStep::AwaitLineage);
+        steps.extend(members.into_iter().map(IncidentStep::AwaitHealth));
         steps
     }
 
     /// Makes one member a cluster of its own. The others may continue for a while, or for good.
-    fn plan_fork(&mut self, voters: &[usize], state: &mut WorldState) -> Option<Vec<Step>> {
+    fn plan_fork(&mut self, voters: &[usize], state: &mut WorldState) -> Option<Vec<IncidentStep>> {
         let host = *voters.first()?;
         // The member may miss acknowledged writes.
-        let mut steps = vec![Step::Kill(host), self.pause(0, 1_000), Step::Force(host)];
+        let mut steps = vec![
+            IncidentStep::Kill(host),
+            self.pause(0, 1_000),
+            IncidentStep::Force(host),
+        ];
         let others = (0..state.hosts.len())
             .filter(|other| *other != host)
-            .map(Step::Retire);
+            .map(IncidentStep::Retire);
+
         match self.random.below(3) {
             0 if voters.len() >= 3 => {
                 state.reached.forks_abandoned += 1;
                 steps.extend([
-                    Step::Start(host),
-                    Step::AwaitLineage,
+                    IncidentStep::Start(host),
+                    IncidentStep::AwaitLineage,
                     self.pause(500, 4_000),
                 ]);
                 steps.extend([
-                    Step::Harm(host, Harm::LoseDisk),
-                    Step::Start(host),
-                    Step::AwaitHealth(host),
+                    IncidentStep::Harm(host, Harm::LoseDisk),
+                    IncidentStep::Start(host),
+                    IncidentStep::AwaitHealth(host),
                 ]);
                 return Some(steps);
             }
-            1 => steps.extend(
-                [Step::Start(host), self.pause(500, 4_000)]
-                    .into_iter()
-                    .chain(others),
-            ),
-            _ => steps.extend(others.chain([Step::Start(host)])),
+            1 => {
+                steps.extend([IncidentStep::Start(host), self.pause(500, 4_000)]);
+                steps.extend(others);
+            }
+            _ => steps.extend(others.chain([IncidentStep::Start(host)])),
         }
-        steps.extend([Step::AwaitLineage, Step::Adopt, Step::AwaitHealth(host)]);
+
+        steps.extend([
+            IncidentStep::AwaitLineage,
+            IncidentStep::Adopt,
+            IncidentStep::AwaitHealth(host),
+        ]);
         Some(steps)
     }
 
     /// Returns false if the step has to wait.
     fn execute(
         &mut self,
-        step: &Step,
+        step: &IncidentStep,
         sim: &mut Sim<'_>,
-        world: &World,
+        world: &SimulatedWorld,
         disruptions: &mut Disruptions,
     ) -> turmoil::Result<bool> {
         let now = sim.elapsed();
-        match *step {
-            Step::Harm(_, Harm::DamageStore) if self.random.one_in(2) => {}
-            Step::Harm(host, harm) if harm.needs_end_marker() => {
-                faults::crash(sim, world, host, Crash::Process)
-            }
-            Step::Terminate(host) => faults::crash(sim, world, host, Crash::Process),
-            Step::RollBack(_) if self.promised.is_some() => {}
-            Step::Kill(host)
-            | Step::Harm(host, _)
-            | Step::RollBack(host)
-            | Step::Restore(host)
-            | Step::Force(host)
-            | Step::Retire(host) => faults::kill(sim, world, host),
-            _ => {}
-        }
-        if matches!(step, Step::ChooseBackup | Step::Force(_)) {
+        self.stop_member_for(step, sim, world);
+
+        if matches!(step, IncidentStep::ChooseBackup | IncidentStep::Force(_)) {
             disruptions.restored_at.get_or_insert(now);
         }
-        if let Step::Start(host) = *step {
+        if let IncidentStep::Start(host) = *step {
             faults::start(sim, host);
             return Ok(true);
         }
+
         let state = &mut *world.lock();
         match *step {
-            Step::Pause(time) => self.next_at = now + time,
-            Step::AwaitWrite(until) => {
+            IncidentStep::Pause(time) => self.next_at = now + time,
+            IncidentStep::AwaitWrite(until) => {
                 let revision = state.log().revision;
                 if *self.last_write.get_or_insert(revision) == revision && now < until {
                     return Ok(false);
                 }
                 self.last_write = None;
             }
-            Step::Kill(_) | Step::Terminate(_) | Step::Start(_) => {}
-            Step::Spare(ref hosts) => state.spared = hosts.clone(),
-            Step::Loss(step) => {
+            IncidentStep::Kill(_) | IncidentStep::Terminate(_) | IncidentStep::Start(_) => {}
+            IncidentStep::Spare(ref hosts) => state.spared = hosts.clone(),
+            IncidentStep::Loss(step) => {
                 return Ok(self.execute_loss(step, now, state, disruptions).is_some());
             }
-            Step::Copy(host) => self.copies[host] = harm::copy(&state.hosts[host].disks),
-            Step::Harm(host, harm) => self.harm(state, host, harm)?,
-            Step::RollBack(host) => return self.roll_back(state, host),
-            Step::ChooseBackup => self.choose_backup(state)?,
-            Step::Restore(host) => {
+            IncidentStep::Copy(host) => self.copies[host] = harm::copy(&state.hosts[host].disks),
+            IncidentStep::Harm(host, harm) => self.harm(state, host, harm)?,
+            IncidentStep::RollBack(host) => return self.roll_back(state, host),
+            IncidentStep::ChooseBackup => self.choose_backup(state)?,
+            IncidentStep::Restore(host) => {
                 let (backup, names_members) = self.chosen.as_ref().ok_or("no backup")?;
                 let (_, disks) =
                     backup.restore(&restore_request(state, names_members.then_some(host)))?;
-                state.hosts[host].replace(Role::Initial, disks);
+                state.hosts[host].replace(HostRole::Initial, disks);
             }
-            Step::Force(host) => {
+            IncidentStep::Force(host) => {
                 state.reached.forced_clusters += 1;
                 state.expect_lineage(
                     Origin::Beyond(stored_revision(&state.hosts[host].disks)?),
@@ -415,20 +427,24 @@ impl Incidents {
                 );
                 state.hosts[host].forces_new_cluster = true;
             }
-            Step::AwaitLineage => return Ok(state.next_lineage.is_none()),
-            Step::Retire(host) => state.hosts[host].replace(Role::Empty, Disks::new()),
-            Step::Adopt => (state.in_use, state.regrows) = (state.lineages.of(i64::MAX).base, true),
-            Step::Scrub(host) => {
+            IncidentStep::AwaitLineage => return Ok(state.next_lineage.is_none()),
+            IncidentStep::Retire(host) => state.hosts[host].replace(HostRole::Empty, Disks::new()),
+            IncidentStep::Adopt => {
+                state.in_use = state.lineages.of(i64::MAX).base;
+                state.regrows = true;
+            }
+            IncidentStep::Scrub(host) => {
                 state.hosts[host].needs_restart |= !harm::is_readable(&state.hosts[host].disks)
             }
             // A member that lost its disk and reached no peer has bootstrapped a new cluster. Follow its advice to move
             // the directory away.
-            Step::AwaitHealth(host) if state.is_in_another_cluster(host) => {
-                self.steps.insert(1, Step::Harm(host, Harm::LoseDisk));
-                self.steps.insert(2, Step::Start(host));
-                self.steps.insert(3, Step::AwaitHealth(host));
+            IncidentStep::AwaitHealth(host) if state.is_in_another_cluster(host) => {
+                self.steps
+                    .insert(1, IncidentStep::Harm(host, Harm::LoseDisk));
+                self.steps.insert(2, IncidentStep::Start(host));
+                self.steps.insert(3, IncidentStep::AwaitHealth(host));
             }
-            Step::AwaitHealth(host) => {
+            IncidentStep::AwaitHealth(host) => {
                 let host = &mut state.hosts[host];
                 if !host.is_serving || (host.is_harmed && !harm::is_readable(&host.disks)) {
                     return Ok(false);
@@ -441,12 +457,32 @@ impl Incidents {
         Ok(true)
     }
 
+    /// Stops the member that a step concerns, if the step needs that.
+    fn stop_member_for(&mut self, step: &IncidentStep, sim: &mut Sim<'_>, world: &SimulatedWorld) {
+        match *step {
+            IncidentStep::Harm(_, Harm::DamageStore) if self.random.one_in(2) => {}
+            IncidentStep::Harm(host, harm) if harm.needs_end_marker() => {
+                faults::crash(sim, world, host, Crash::Process)
+            }
+            IncidentStep::Terminate(host) => faults::crash(sim, world, host, Crash::Process),
+            IncidentStep::RollBack(_) if self.promised.is_some() => {}
+            IncidentStep::Kill(host)
+            | IncidentStep::Harm(host, _)
+            | IncidentStep::RollBack(host)
+            | IncidentStep::Restore(host)
+            | IncidentStep::Force(host)
+            | IncidentStep::Retire(host) => faults::kill(sim, world, host),
+            _ => {}
+        }
+    }
+
     fn harm(&mut self, state: &mut WorldState, host: usize, harm: Harm) -> turmoil::Result {
         let harm = if harm.needs_end_marker() && state.hosts[host].has_lost_power {
             Harm::FlipLog
         } else {
             harm
         };
+
         let other = match harm {
             Harm::Older(_) => self.copies[host].clone(),
             Harm::Foreign(_) => {
@@ -457,21 +493,23 @@ impl Incidents {
                 self.random.pick(&others).cloned().unwrap_or_default()
             }
             Harm::Restore => {
-                self.random
-                    .pick(&self.backups)
-                    .ok_or("no backup")?
-                    .restore(&restore_request(state, None))?
-                    .1
+                let backup = self.random.pick(&self.backups).ok_or("no backup")?;
+                let (_, disks) = backup.restore(&restore_request(state, None))?;
+                disks
             }
             _ => Disks::new(),
         };
+
         *harm.counter(&mut state.reached) += 1;
         if harm == Harm::LoseDisk || !state.flags_name_a_member(host) {
             state.update_flags(host);
         }
+
         let host = &mut state.hosts[host];
         host.is_harmed = true;
-        host.damage.take_if(|_| harm == Harm::LoseDisk);
+        if harm == Harm::LoseDisk {
+            host.damage = None;
+        }
         harm.inflict(&mut host.disks, &other, &mut self.random);
         Ok(())
     }
@@ -480,41 +518,40 @@ impl Incidents {
     fn roll_back(&mut self, state: &mut WorldState, host: usize) -> turmoil::Result<bool> {
         let disks = &state.hosts[host].disks;
         let starts = state.hosts[host].starts;
-        let (promised, starts_then) = match self.promised {
+        let (promised, starts_then) = match self.promised.take() {
             Some(promised) => promised,
             None => {
-                let log = Log::open(Arc::new(disks.log.copy()), log::Options::default())?
+                let log = Log::open(Arc::new(disks.log.copy()), log::LogOptions::default())?
                     .ok_or("no log")?;
-                (
-                    LogPosition {
-                        term: log.hard_state().term,
-                        index: log.last().index,
-                    },
-                    starts,
-                )
+                let term = log.hard_state().term;
+                let index = log.last().index;
+                (LogPosition { term, index }, starts)
             }
         };
-        self.promised = None;
         if starts != starts_then {
             // The end of a fault has started the member.
             return Ok(true);
         }
-        let has_all =
-            |applied: LogPosition| applied.term >= promised.term && applied.index >= promised.index;
+
         let mut others = (0..)
             .zip(&state.hosts)
             .filter(|(at, other)| *at != host && other.has_served_as_member());
-        if !others.all(|(_, other)| {
-            other
-                .node
-                .upgrade()
-                .is_some_and(|node| has_all(node.view().applied()))
-        }) {
-            self.promised = Some((promised, starts)).filter(|_| !state.quiet);
+        let have_caught_up = others.all(|(_, other)| {
+            let Some(node) = other.node.upgrade() else {
+                return false;
+            };
+            let applied = node.view().applied();
+            applied.term >= promised.term && applied.index >= promised.index
+        });
+        if !have_caught_up {
+            if !state.quiet {
+                self.promised = Some((promised, starts));
+            }
             return Ok(state.quiet);
         }
-        self.harm(state, host, Harm::Older(Part::Directory))
-            .map(|()| true)
+
+        self.harm(state, host, Harm::Older(CopiedFiles::Directory))?;
+        Ok(true)
     }
 
     fn choose_backup(&mut self, state: &mut WorldState) -> turmoil::Result {

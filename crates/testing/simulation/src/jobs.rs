@@ -60,6 +60,7 @@ pub(crate) fn share(jobs: u64, runs: u64) -> Result<Summary> {
     let mut children = (0..jobs)
         .map(|part| start(part, jobs))
         .collect::<Result<Vec<_>>>()?;
+
     let (lines, printed) = mpsc::channel();
     for child in &mut children {
         let output = child
@@ -68,13 +69,15 @@ pub(crate) fn share(jobs: u64, runs: u64) -> Result<Summary> {
             .context("a process has no standard output")?;
         let lines = lines.clone();
         thread::spawn(move || {
-            BufReader::new(output)
-                .lines()
-                .map_while(Result::ok)
-                .all(|line| lines.send(line).is_ok())
+            for line in BufReader::new(output).lines().map_while(Result::ok) {
+                if lines.send(line).is_err() {
+                    break;
+                }
+            }
         });
     }
     drop(lines);
+
     let mut found = Summary::default();
     let mut done = 0;
     for line in printed {
@@ -87,6 +90,7 @@ pub(crate) fn share(jobs: u64, runs: u64) -> Result<Summary> {
             println!("{line}");
         }
     }
+
     for mut child in children {
         let status = child.wait()?;
         ensure!(

@@ -10,11 +10,16 @@ use stentor_checks::workload::leased_key;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::calls::{Calls, in_time};
-use crate::world::{World, now};
+use crate::calls::{MemberChannels, in_time};
+use crate::world::{SimulatedWorld, now};
 
 /// Runs a program that uses one lease after another, until the run closes.
-pub(crate) async fn run(world: World, name: String, calls: Calls, mut random: Random) {
+pub(crate) async fn run(
+    world: SimulatedWorld,
+    name: String,
+    calls: MemberChannels,
+    mut random: Random,
+) {
     for number in 0.. {
         tokio::time::sleep(random.millis(0, 4_000)).await;
         if world.lock().quiet {
@@ -30,20 +35,17 @@ pub(crate) async fn run(world: World, name: String, calls: Calls, mut random: Ra
 }
 
 async fn use_lease(
-    world: &World,
+    world: &SimulatedWorld,
     name: &str,
-    calls: &Calls,
+    calls: &MemberChannels,
     random: &mut Random,
 ) -> Result<(), Status> {
-    let any = |random: &mut Random| {
-        let host = world.lock().some_host(random);
-        calls.to(host)
-    };
     let renewed_at = now();
     let ttl = random.between(1, 5) as i64;
-    let granted = in_time(perform::grant(any(random)?, ttl)).await?;
+    let granted = in_time(perform::grant(any_channel(world, calls, random)?, ttl)).await?;
     let id = granted.id;
     let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
+
     {
         let mut state = world.lock();
         let lineage = state
@@ -63,8 +65,9 @@ async fn use_lease(
             format_args!("{name} has lease {id:x} for {} s", granted.ttl),
         );
     }
+
     for _ in 0..random.between(1, 2) {
-        let channel = any(random)?;
+        let channel = any_channel(world, calls, random)?;
         let value = format!("{}.leased", world.lock().history.operations.len()).into();
         let put = ClientRequest::Put {
             key: leased_key(random),
@@ -74,9 +77,10 @@ async fn use_lease(
         // Without a response the key may be attached.
         let _ = operate(world, format!("{name} attaches"), channel, put).await;
     }
+
     for _ in 0..random.below(6) {
         tokio::time::sleep(ttl.mul_f64(0.2) + random.millis(0, ttl.as_millis() as u64 / 3)).await;
-        match renew(world, any(random)?, id).await {
+        match renew(world, any_channel(world, calls, random)?, id).await {
             Ok(true) => {}
             Ok(false) => return Ok(()),
             Err(error) => {
@@ -84,21 +88,28 @@ async fn use_lease(
             }
         }
     }
+
     if random.one_in(3) {
-        operate(
-            world,
-            format!("{name} revokes"),
-            any(random)?,
-            ClientRequest::Revoke(id),
-        )
-        .await?;
+        let channel = any_channel(world, calls, random)?;
+        let revoke = ClientRequest::Revoke(id);
+        operate(world, format!("{name} revokes"), channel, revoke).await?;
         world.lock().reached.revocations += 1;
     }
     Ok(())
 }
 
+/// Returns the channel to a random host.
+fn any_channel(
+    world: &SimulatedWorld,
+    calls: &MemberChannels,
+    random: &mut Random,
+) -> Result<Channel, Status> {
+    let host = world.lock().some_host(random);
+    calls.to(host)
+}
+
 async fn operate(
-    world: &World,
+    world: &SimulatedWorld,
     name: String,
     channel: Channel,
     request: ClientRequest,
@@ -110,7 +121,7 @@ async fn operate(
 }
 
 /// Renews a lease. Returns whether it still exists.
-async fn renew(world: &World, channel: Channel, id: i64) -> Result<bool, Status> {
+async fn renew(world: &SimulatedWorld, channel: Channel, id: i64) -> Result<bool, Status> {
     let renewed_at = now();
     let renewed = in_time(perform::renew(channel, id)).await?;
     if renewed.ttl <= 0 {

@@ -37,7 +37,7 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::prelude::*;
 
 use crate::jobs::Summary;
-use crate::run::{Mode, Outcome, run};
+use crate::run::{Mode, SimulationOutcome, run};
 
 /// Simulate clients, members and faults.
 #[derive(Parser)]
@@ -127,41 +127,32 @@ const MAX_SHOWN: usize = 10;
 fn main() -> Result<ExitCode> {
     let args = Args::parse();
     if let Ok(filter) = std::env::var("RUST_LOG") {
-        let filter: Targets = filter.parse().context("invalid RUST_LOG")?;
-        let time: fn(&mut Writer<'_>) -> fmt::Result =
-            |out| write!(out, "{:?}", turmoil::sim_elapsed());
-        let lines = tracing_subscriber::fmt::layer()
-            .with_timer(time)
-            .with_ansi(false)
-            .with_writer(io::stderr);
-        tracing_subscriber::registry()
-            .with(filter)
-            .with(lines)
-            .init();
+        start_logging(&filter)?;
     }
+
     if args.part.is_some() {
         run_part(&args)?.report();
         return Ok(ExitCode::SUCCESS);
     }
+
     let begun = Instant::now();
-    let processors = || std::thread::available_parallelism().map_or(1, |n| n.get() as u64);
-    let jobs = args
-        .jobs
-        .unwrap_or_else(processors)
-        .clamp(1, args.seeds.max(1));
+    let processors = std::thread::available_parallelism().map_or(1, |n| n.get() as u64);
+    let jobs = args.jobs.unwrap_or(processors).clamp(1, args.seeds.max(1));
     let Summary { failed, reached } = if jobs == 1 {
         run_part(&args)?
     } else {
         jobs::share(jobs, args.seeds)?
     };
+
     let millis = begun.elapsed().as_millis() as u64 / args.seeds.max(1);
     println!(
         "{} runs, {failed} failed, {millis} ms each; reached:",
         args.seeds
     );
-    reached
-        .rows_of(args.mode())
-        .for_each(|(name, count)| println!("  {count:>9} {name}"));
+    for (name, count) in reached.rows_of(args.mode()) {
+        println!("  {count:>9} {name}");
+    }
+
     let missed = if args.seeds < MIN_SEEDS {
         Vec::new()
     } else {
@@ -177,6 +168,23 @@ fn main() -> Result<ExitCode> {
     })
 }
 
+/// Logs to standard error, with the simulated time.
+fn start_logging(filter: &str) -> Result<()> {
+    let filter: Targets = filter.parse().context("invalid RUST_LOG")?;
+    let time: fn(&mut Writer<'_>) -> fmt::Result =
+        |out| write!(out, "{:?}", turmoil::sim_elapsed());
+    let lines = tracing_subscriber::fmt::layer()
+        .with_timer(time)
+        .with_ansi(false)
+        .with_writer(io::stderr);
+
+    tracing_subscriber::registry()
+        .with(filter)
+        .with(lines)
+        .init();
+    Ok(())
+}
+
 /// Runs every n-th seed.
 fn run_part(args: &Args) -> Result<Summary> {
     let mut found = Summary::default();
@@ -187,23 +195,22 @@ fn run_part(args: &Args) -> Result<Summary> {
             println!("{}", outcome.trace.join("\n"));
         }
         found.reached.add(&outcome.reached);
+
         let mut wrong = outcome.wrong;
         if offset < args.twice {
-            wrong.extend(difference(
-                &outcome.trace,
-                &run_isolated(seed, args.mode())?.trace,
-            ));
+            let repeated = run_isolated(seed, args.mode())?;
+            wrong.extend(difference(&outcome.trace, &repeated.trace));
         }
+
         if !wrong.is_empty() {
             found.failed += 1;
             let mode = args.mode_flags();
             println!(
                 "seed {seed} failed; repeat it with `cargo xtask simulate{mode} --seeds 1 --from {seed} --trace`"
             );
-            wrong
-                .iter()
-                .take(MAX_SHOWN)
-                .for_each(|wrong| println!("  {wrong:.1000}"));
+            for problem in wrong.iter().take(MAX_SHOWN) {
+                println!("  {problem:.1000}");
+            }
         }
         if args.part.is_some() {
             jobs::report_run();
@@ -214,7 +221,7 @@ fn run_part(args: &Args) -> Result<Summary> {
 
 /// Isolates a run from earlier ones: tokio numbers tasks across the process, and a runtime drops its tasks in an order
 /// that depends on these numbers.
-fn run_isolated(seed: u64, mode: Mode) -> Result<Outcome> {
+fn run_isolated(seed: u64, mode: Mode) -> Result<SimulationOutcome> {
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
     let number = || async { tokio::task::id().to_string().parse::<u64>() };
     while runtime

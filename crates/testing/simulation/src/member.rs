@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use stentor_checks::random::Random;
+use stentor_harness::database::Connection;
 use stentor_harness::in_process::Disks;
 use stentor_journal::Database;
 use stentor_mvcc::View;
@@ -26,7 +27,7 @@ use turmoil::net::{TcpListener, TcpStream};
 use crate::database;
 use crate::received::ReceivedStorage;
 use crate::replica::ReplicaChecker;
-use crate::world::{Role, Settings, World, now};
+use crate::world::{HostRole, RunSettings, SimulatedWorld, WorldState, now};
 
 const PORT: u16 = 2379;
 /// Members listen on both ports, and advertise one or both.
@@ -76,7 +77,12 @@ pub(crate) fn initial_cluster(members: usize) -> String {
 }
 
 /// Adds the host of a member to the network.
-pub(crate) fn add(sim: &mut turmoil::Sim<'_>, world: &World, number: usize, random: Random) {
+pub(crate) fn add(
+    sim: &mut turmoil::Sim<'_>,
+    world: &SimulatedWorld,
+    number: usize,
+    random: Random,
+) {
     let world = world.clone();
     let lives = std::cell::RefCell::new(random);
     sim.host(name(number), move || {
@@ -85,7 +91,7 @@ pub(crate) fn add(sim: &mut turmoil::Sim<'_>, world: &World, number: usize, rand
 }
 
 /// Runs the member of a host, starting from its disks, until the host is killed.
-async fn run(world: World, number: usize, mut random: Random) -> turmoil::Result {
+async fn run(world: SimulatedWorld, number: usize, mut random: Random) -> turmoil::Result {
     let role = {
         let mut state = world.lock();
         let error = state.set_clock(number, &mut random);
@@ -101,9 +107,9 @@ async fn run(world: World, number: usize, mut random: Random) -> turmoil::Result
         state.hosts[number].role.clone()
     };
     let ended = match &role {
-        Role::Empty => Ok(()),
-        Role::Relay(relay) => crate::relay::run(&world, number, relay, random).await,
-        Role::Initial | Role::Joins(_) => supervise(&world, number, &role, random).await,
+        HostRole::Empty => Ok(()),
+        HostRole::Relay(relay) => crate::relay::run(&world, number, relay, random).await,
+        HostRole::Initial | HostRole::Joins(_) => supervise(&world, number, &role, random).await,
     };
     if let Err(error) = ended
         && !world.lock().hosts[number].has_failing_disk
@@ -126,9 +132,9 @@ enum Exit {
 
 /// Starts a member again and again, until it is stopped or removed from its cluster.
 async fn supervise(
-    world: &World,
+    world: &SimulatedWorld,
     number: usize,
-    role: &Role,
+    role: &HostRole,
     mut random: Random,
 ) -> turmoil::Result {
     loop {
@@ -138,7 +144,7 @@ async fn supervise(
                 let mut state = world.lock();
                 state.trace_event(now(), format_args!("m{number} was removed"));
                 state.reached.removed_members += 1;
-                state.hosts[number].replace(Role::Empty, Disks::new());
+                state.hosts[number].replace(HostRole::Empty, Disks::new());
                 return Ok(());
             }
             Exit::Damaged | Exit::NotJoined => tokio::time::sleep(RESTART_DELAY).await,
@@ -148,52 +154,19 @@ async fn supervise(
 }
 
 async fn run_member(
-    world: &World,
+    world: &SimulatedWorld,
     number: usize,
-    role: &Role,
+    role: &HostRole,
     mut random: Random,
 ) -> turmoil::Result<Exit> {
     let database = database::connect(world, number, &mut random);
     let has_journal = database.is_some();
-    let (disks, config, environment, damage, starts) = {
-        let state = world.lock();
-        let host = &state.hosts[number];
-        let mut config = match database {
-            Some(database) => {
-                journal_config(number, database, state.settings, host.forces_new_cluster)?
-            }
-            None => {
-                // To create a cluster, `auto` needs real sockets.
-                let uses_auto =
-                    state.settings.uses_auto && state.hosts.iter().any(|host| host.has_served);
-                raft_config(
-                    number,
-                    role,
-                    Settings {
-                        uses_auto,
-                        ..state.settings
-                    },
-                    host.forces_new_cluster,
-                )?
-            }
-        };
-        if state.settings.has_tight_compaction {
-            config.node.kept_tombstone_bytes = 60;
-            config.node.compaction_batch_limit = 3;
-            config.node.compaction_sleep_interval = Duration::from_millis(200);
-        }
-        config.node.history_retention = state.settings.archive_bytes.map(|quota_bytes| Retention {
-            age: Duration::from_secs(3_600),
-            quota_bytes,
-        });
-        (
-            host.disks.clone(),
-            config,
-            environment(random.next(), host.clock_ms.clone()),
-            host.damage.clone(),
-            host.starts,
-        )
-    };
+    let config = member_config(&world.lock(), number, role, database)?;
+    let disks = world.lock().hosts[number].disks.clone();
+    let damage = world.lock().hosts[number].damage.clone();
+    let starts = world.lock().hosts[number].starts;
+    let environment = environment(random.next(), world.lock().hosts[number].clock_ms.clone());
+
     // A real server listens from the start, so that connections queue up. But new members would then wait for each
     // other's responses until they time out.
     let early = if starts > 1 {
@@ -201,6 +174,7 @@ async fn run_member(
     } else {
         None
     };
+
     let received = Arc::new(ReceivedStorage {
         world: world.clone(),
         number,
@@ -217,11 +191,12 @@ async fn run_member(
     let serve_peers = early.as_ref().map(|(_, peers)| -> ServePeers {
         let peers = peers.clone();
         Box::new(move |server, app| {
-            peers
-                .iter()
-                .for_each(|peer| server.serve(peer.clone(), app.clone()))
+            for peer in &peers {
+                server.serve(peer.clone(), app.clone());
+            }
         })
     });
+
     let member =
         match Member::start_with_peers(&disks, &config, environment, damage, &adapt, serve_peers)
             .await
@@ -239,6 +214,7 @@ async fn run_member(
         Some(listeners) => listeners,
         None => listen().await?,
     };
+
     let node = &member.node;
     received.has_started.store(true, Ordering::Relaxed);
     let end = Arc::new(Notify::new());
@@ -255,21 +231,10 @@ async fn run_member(
             state.reached.damage_at_start += u64::from(!was_damaged);
             state.check_damage(number, "is repaired");
         }
-        state.trace_event(
-            now(),
-            format_args!("m{number} starts at {:?}", node.view().applied()),
-        );
-        state.reached.merged_deletes += u64::from(has_merged_deletes(&node.view()));
-        state.reached.interrupted_compactions +=
-            u64::from(node.store().compaction_finished() < node.view().complete_from());
-        state.count_metrics(number, Some(member.metrics.clone()));
-        let host = &mut state.hosts[number];
-        host.node = Arc::downgrade(node);
-        host.end = end.clone();
-        host.damage = None;
-        host.has_lost_power = false;
-        host.forces_new_cluster = false;
+        record_start(&mut state, number, &member);
+        state.hosts[number].end = end.clone();
     }
+
     let _checker = ReplicaChecker::follow(world, number, node.store());
     let serving = async {
         if let Err(error) = node.check_against_others().await {
@@ -278,11 +243,13 @@ async fn run_member(
                 .check_damage(number, format_args!("refuses to serve: {error}"));
             return std::future::pending().await;
         }
-        peers
-            .into_iter()
-            .filter(|_| !has_journal)
-            .for_each(|listener| member.serve_peers(listener));
-        // Otherwise the disk has failed, and the member waits until it is stopped.
+
+        for listener in peers {
+            if !has_journal {
+                member.serve_peers(listener);
+            }
+        }
+        // If the member can't catch up, its disk has failed, and it waits until it is stopped.
         if node.leadership.caught_up().await.is_ok() {
             member.serve_clients(clients);
             member.set_serving().await;
@@ -303,6 +270,7 @@ async fn run_member(
             exit = serving => exit,
         }
     };
+
     let exit = tokio::select! {
         exit = serving => exit,
         () = write_back(&disks, random) => Exit::Stopped,
@@ -316,6 +284,7 @@ async fn run_member(
             Exit::Damaged
         }
     };
+
     world.lock().hosts[number].is_serving = false;
     if exit != Exit::Removed {
         hand_over(world, number, &member).await;
@@ -324,6 +293,62 @@ async fn run_member(
     disks.close();
     world.lock().hosts[number].node = Weak::new();
     Ok(exit)
+}
+
+/// Returns the configuration of the member on a host, which uses Raft unless it has a database.
+fn member_config(
+    state: &WorldState,
+    number: usize,
+    role: &HostRole,
+    database: Option<Arc<Connection>>,
+) -> Result<Config, String> {
+    let host = &state.hosts[number];
+    let mut config = match database {
+        Some(database) => {
+            journal_config(number, database, state.settings, host.forces_new_cluster)?
+        }
+        None => {
+            // To create a cluster, `auto` needs real sockets.
+            let uses_auto =
+                state.settings.uses_auto && state.hosts.iter().any(|host| host.has_served);
+            let settings = RunSettings {
+                uses_auto,
+                ..state.settings
+            };
+            raft_config(number, role, settings, host.forces_new_cluster)?
+        }
+    };
+
+    if state.settings.has_tight_compaction {
+        config.node.kept_tombstone_bytes = 60;
+        config.node.compaction_batch_limit = 3;
+        config.node.compaction_sleep_interval = Duration::from_millis(200);
+    }
+    config.node.history_retention = state.settings.archive_bytes.map(|quota_bytes| Retention {
+        age: Duration::from_secs(3_600),
+        quota_bytes,
+    });
+    Ok(config)
+}
+
+/// Records that a member has started on a host, and counts what it has found in its store.
+fn record_start(state: &mut WorldState, number: usize, member: &Member) {
+    let node = &member.node;
+    state.trace_event(
+        now(),
+        format_args!("m{number} starts at {:?}", node.view().applied()),
+    );
+
+    state.reached.merged_deletes += u64::from(has_merged_deletes(&node.view()));
+    state.reached.interrupted_compactions +=
+        u64::from(node.store().compaction_finished() < node.view().complete_from());
+    state.count_metrics(number, Some(member.metrics.clone()));
+
+    let host = &mut state.hosts[number];
+    host.node = Arc::downgrade(node);
+    host.damage = None;
+    host.has_lost_power = false;
+    host.forces_new_cluster = false;
 }
 
 /// Returns whether a key that is never written counts as deleted, unlike one that is far from all others.
@@ -341,16 +366,16 @@ async fn diverged(node: &Node) -> JournalError {
 }
 
 /// Listens for clients and for other members.
-async fn listen() -> io::Result<(Network, Vec<Network>)> {
+async fn listen() -> io::Result<(SimulatedListener, Vec<SimulatedListener>)> {
     let mut peers = Vec::new();
     for port in PEER_PORTS {
-        peers.push(Network(
+        peers.push(SimulatedListener(
             TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
                 .await?
                 .into(),
         ));
     }
-    Ok((Network::for_clients().await?, peers))
+    Ok((SimulatedListener::for_clients().await?, peers))
 }
 
 /// Returns the identity in a store, if it has one that can be read.
@@ -359,7 +384,7 @@ pub(crate) fn identity(disks: &Disks) -> Option<Identity> {
 }
 
 /// Hands over leadership and stops.
-async fn hand_over(world: &World, number: usize, member: &Member) {
+async fn hand_over(world: &SimulatedWorld, number: usize, member: &Member) {
     let node = &member.node;
     let leads = || node.leadership.leader() == Some(node.identity().member_id);
     let led = leads();
@@ -384,12 +409,12 @@ pub(crate) async fn write_back(disks: &Disks, mut random: Random) {
 
 fn raft_config(
     number: usize,
-    role: &Role,
-    settings: Settings,
+    role: &HostRole,
+    settings: RunSettings,
     is_forced: bool,
 ) -> Result<Config, String> {
     let (cluster, state) = match role {
-        Role::Joins(cluster) => (cluster.clone(), "existing"),
+        HostRole::Joins(cluster) => (cluster.clone(), "existing"),
         _ => (initial_cluster(settings.members), "new"),
     };
     let state = if settings.uses_auto { "auto" } else { state };
@@ -413,7 +438,7 @@ fn raft_config(
 fn journal_config(
     number: usize,
     database: Arc<dyn Database>,
-    settings: Settings,
+    settings: RunSettings,
     is_forced: bool,
 ) -> Result<Config, String> {
     let mut flags = common_flags(number, settings, is_forced);
@@ -431,7 +456,7 @@ fn journal_config(
 }
 
 /// Returns the flags that apply to Raft and to a journal.
-fn common_flags(number: usize, settings: Settings, is_forced: bool) -> Vec<String> {
+fn common_flags(number: usize, settings: RunSettings, is_forced: bool) -> Vec<String> {
     let mut flags = vec![
         format!("--name={}", name(number)),
         format!("--listen-client-urls=http://0.0.0.0:{PORT}"),
@@ -498,19 +523,19 @@ fn disk_latency(seed: u64) -> impl Fn() -> Duration {
 
 /// Accepts connections from the simulated network.
 #[derive(Clone)]
-pub(crate) struct Network(Arc<TcpListener>);
+pub(crate) struct SimulatedListener(Arc<TcpListener>);
 
-impl Network {
+impl SimulatedListener {
     /// Listens on the port for clients.
-    pub(crate) async fn for_clients() -> io::Result<Network> {
+    pub(crate) async fn for_clients() -> io::Result<SimulatedListener> {
         TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))
             .await
             .map(Arc::new)
-            .map(Network)
+            .map(SimulatedListener)
     }
 }
 
-impl Listener for Network {
+impl Listener for SimulatedListener {
     async fn accept(&mut self) -> io::Result<Accepted> {
         self.0
             .accept()

@@ -11,9 +11,9 @@ use stentor_proto::etcdserverpb::{
 };
 use tonic::Status;
 
-use crate::calls::{Calls, unary};
+use crate::calls::{MemberChannels, unary};
 use crate::member;
-use crate::world::{Role, World, now};
+use crate::world::{HostRole, SimulatedWorld, now};
 
 /// Host name of the operator.
 pub(crate) const NAME: &str = "operator";
@@ -23,12 +23,12 @@ const MIN_VOTERS: usize = 3;
 
 /// Runs the operator. `changes_members` enables changes of the membership.
 pub(crate) async fn run(
-    world: World,
+    world: SimulatedWorld,
     hosts: usize,
     changes_members: bool,
     mut random: Random,
 ) -> turmoil::Result {
-    let calls = Calls::new(hosts)?;
+    let calls = MemberChannels::new(hosts)?;
     loop {
         tokio::time::sleep(random.millis(200, 2_500)).await;
         let closing = world.lock().closing;
@@ -39,8 +39,8 @@ pub(crate) async fn run(
 }
 
 async fn step(
-    world: &World,
-    calls: &Calls,
+    world: &SimulatedWorld,
+    calls: &MemberChannels,
     changes: bool,
     closing: bool,
     random: &mut Random,
@@ -52,6 +52,7 @@ async fn step(
         Err(_) if closing => members(world, calls, random, false).await?,
         members => members?,
     };
+
     // The list may be that of a cluster which an incident has ended or split off.
     let is_current = {
         let state = world.lock();
@@ -65,6 +66,7 @@ async fn step(
     if closing {
         return Ok(());
     }
+
     let is_urgent = changes && is_small;
     if !is_urgent && random.one_in(3) {
         return compare_hashes(world, calls, random).await;
@@ -72,6 +74,7 @@ async fn step(
     if !is_urgent && random.one_in(3) {
         return move_leader(world, calls, &members, random).await;
     }
+
     if !changes {
         return Ok(());
     }
@@ -79,11 +82,22 @@ async fn step(
     if random.one_in(5) {
         return move_member(world, calls, &members, random).await;
     }
+    change_membership(world, calls, &members, random).await
+}
+
+/// Promotes or removes a learner, if there is one. Otherwise it may add a member or remove a voter.
+async fn change_membership(
+    world: &SimulatedWorld,
+    calls: &MemberChannels,
+    members: &BTreeMap<usize, Member>,
+    random: &mut Random,
+) -> Result<(), Status> {
     let mut client = ClusterClient::new(calls.to(some_host(world, random))?);
     let voters: Vec<_> = members
         .values()
         .filter(|member| !member.is_learner)
         .collect();
+
     if let Some(learner) = members.values().find(|member| member.is_learner) {
         if random.one_in(8) {
             unary(client.member_remove(MemberRemoveRequest { id: learner.id })).await?;
@@ -97,11 +111,12 @@ async fn step(
         ));
         return Ok(());
     }
-    let spare = (0..calls.members()).find(|number| is_spare(world, *number, &members));
+
+    let spare = (0..calls.members()).find(|number| is_spare(world, *number, members));
     match spare {
         Some(spare) if voters.len() <= MIN_VOTERS || random.one_in(2) => {
             // A second voter that never starts would cost the quorum for good.
-            let is_learner = !random.one_in(3) || is_small;
+            let is_learner = !random.one_in(3) || voters.len() < MIN_VOTERS;
             let request = MemberAddRequest {
                 peer_ur_ls: vec![member::peer_url(spare)],
                 is_learner,
@@ -125,8 +140,8 @@ async fn step(
 
 /// Returns the members by host number.
 async fn members(
-    world: &World,
-    calls: &Calls,
+    world: &SimulatedWorld,
+    calls: &MemberChannels,
     random: &mut Random,
     linearizable: bool,
 ) -> Result<BTreeMap<usize, Member>, Status> {
@@ -148,21 +163,21 @@ async fn members(
         .collect())
 }
 
-fn some_host(world: &World, random: &mut Random) -> usize {
+fn some_host(world: &SimulatedWorld, random: &mut Random) -> usize {
     world.lock().some_host(random)
 }
 
-fn is_spare(world: &World, number: usize, members: &BTreeMap<usize, Member>) -> bool {
+fn is_spare(world: &SimulatedWorld, number: usize, members: &BTreeMap<usize, Member>) -> bool {
     let is_empty = world
         .lock()
         .hosts
         .get(number)
-        .is_some_and(|host| host.role == Role::Empty);
+        .is_some_and(|host| host.role == HostRole::Empty);
     is_empty && !members.contains_key(&number)
 }
 
 /// Requests the start of added members on empty hosts.
-fn start_added(world: &World, members: &BTreeMap<usize, Member>) {
+fn start_added(world: &SimulatedWorld, members: &BTreeMap<usize, Member>) {
     let in_cluster =
         |(number, member): (&usize, &Member)| member::in_cluster(*number, &member.peer_ur_ls);
     let cluster = members.iter().map(in_cluster).collect::<Vec<_>>().join(",");
@@ -175,9 +190,10 @@ fn start_added(world: &World, members: &BTreeMap<usize, Member>) {
             continue;
         };
         // A member that can't join may have an outdated list of members.
-        let waits = matches!(host.role, Role::Joins(_)) && host.node.upgrade().is_none();
-        if host.role == Role::Empty || (waits && host.role != Role::Joins(cluster.clone())) {
-            host.role = Role::Joins(cluster.clone());
+        let waits = matches!(host.role, HostRole::Joins(_)) && host.node.upgrade().is_none();
+        if host.role == HostRole::Empty || (waits && host.role != HostRole::Joins(cluster.clone()))
+        {
+            host.role = HostRole::Joins(cluster.clone());
             host.needs_restart = true;
             state.trace_event(now(), format_args!("{NAME}: m{number} joins {cluster}"));
         }
@@ -186,7 +202,11 @@ fn start_added(world: &World, members: &BTreeMap<usize, Member>) {
 
 /// Compares the hashes of a revision on two members. They must be equal, even if the members have compacted different
 /// revisions.
-async fn compare_hashes(world: &World, calls: &Calls, random: &mut Random) -> Result<(), Status> {
+async fn compare_hashes(
+    world: &SimulatedWorld,
+    calls: &MemberChannels,
+    random: &mut Random,
+) -> Result<(), Status> {
     let revision = world.lock().history.known;
     if revision == 0 {
         // Revision 0 means the newest one, which may differ.
@@ -215,8 +235,8 @@ async fn compare_hashes(world: &World, calls: &Calls, random: &mut Random) -> Re
 
 /// Changes the peer URLs of a member.
 async fn move_member(
-    world: &World,
-    calls: &Calls,
+    world: &SimulatedWorld,
+    calls: &MemberChannels,
     members: &BTreeMap<usize, Member>,
     random: &mut Random,
 ) -> Result<(), Status> {
@@ -249,8 +269,8 @@ async fn move_member(
 }
 
 async fn move_leader(
-    world: &World,
-    calls: &Calls,
+    world: &SimulatedWorld,
+    calls: &MemberChannels,
     members: &BTreeMap<usize, Member>,
     random: &mut Random,
 ) -> Result<(), Status> {

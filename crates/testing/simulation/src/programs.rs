@@ -12,14 +12,14 @@ use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::Channel;
 
-use crate::calls::{Calls, in_time, unary};
-use crate::world::{World, WorldState};
+use crate::calls::{MemberChannels, in_time, unary};
+use crate::world::{SimulatedWorld, WorldState};
 
 /// Runs a program until the run closes.
 pub(crate) async fn run(
-    world: World,
+    world: SimulatedWorld,
     name: String,
-    calls: Calls,
+    calls: MemberChannels,
     mut workload: Workload,
     mut random: Random,
 ) {
@@ -34,6 +34,7 @@ pub(crate) async fn run(
             random.millis(0, longest)
         };
         tokio::time::sleep(pause).await;
+
         let member = world.lock().some_host(&mut random);
         let Ok(channel) = calls.to(member) else {
             return;
@@ -42,14 +43,13 @@ pub(crate) async fn run(
         if let Some(revision) = compaction {
             compact(&world, member, KvClient::new(channel.clone()), revision).await;
         }
-        let Some((at, request)) = draw(
-            &world,
-            &mut workload,
-            &format!("{name}.{number} by m{member}"),
-        ) else {
+
+        let label = format!("{name}.{number} by m{member}");
+        let Some((at, request)) = draw(&world, &mut workload, &label) else {
             return;
         };
         let result = in_time(perform(channel, &request)).await;
+
         let mut state = world.lock();
         match result {
             Ok((revision, response)) => {
@@ -67,7 +67,7 @@ pub(crate) async fn run(
                 state.reached.calls_failed += 1;
                 state.trace_event(
                     crate::world::now(),
-                    format_args!("{name}.{number} by m{member}: {}", error.message()),
+                    format_args!("{label}: {}", error.message()),
                 );
             }
         }
@@ -105,7 +105,11 @@ fn check_own_writes(
 }
 
 /// Returns the next operation and its index, or `None` once writing has stopped.
-fn draw(world: &World, workload: &mut Workload, name: &str) -> Option<(usize, ClientRequest)> {
+fn draw(
+    world: &SimulatedWorld,
+    workload: &mut Workload,
+    name: &str,
+) -> Option<(usize, ClientRequest)> {
     let mut state = world.lock();
     if state.quiet {
         return None;
@@ -120,7 +124,12 @@ fn draw(world: &World, workload: &mut Workload, name: &str) -> Option<(usize, Cl
     ))
 }
 
-pub(crate) async fn compact(world: &World, host: usize, mut kv: KvClient<Channel>, revision: i64) {
+pub(crate) async fn compact(
+    world: &SimulatedWorld,
+    host: usize,
+    mut kv: KvClient<Channel>,
+    revision: i64,
+) {
     world
         .lock()
         .lineages

@@ -8,7 +8,7 @@ use stentor_client::ErrorKind;
 use stentor_client::monitoring::{Counter, Metrics};
 
 use crate::run::Mode;
-use crate::watcher::{End, Record};
+use crate::watcher::{End, WatchRecord};
 
 macro_rules! reached {
     ($($(#[doc = $doc:literal])* $name:ident),* $(,)?) => {
@@ -104,7 +104,7 @@ reached! {
     damage_while_running,
     /// Members that rejoined their cluster without data.
     repairs,
-    /// Members without data that `auto` has admitted with a floor.
+    /// Members without data that `auto` has admitted with a minimum vote position.
     joins_with_auto,
     rollbacks_without_survivors,
     rollbacks_with_survivors,
@@ -326,7 +326,7 @@ impl Reached {
         } += 1;
     }
 
-    pub(crate) fn count(&mut self, record: &Record) {
+    pub(crate) fn count(&mut self, record: &WatchRecord) {
         self.watches += 1;
         self.events += record.events() as u64;
         *match &record.end {

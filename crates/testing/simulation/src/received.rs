@@ -8,11 +8,11 @@ use stentor_harness::in_process::Disks;
 use stentor_mvcc::engine::{Engine, EngineError};
 use stentor_node::Received;
 
-use crate::world::World;
+use crate::world::SimulatedWorld;
 
 /// Storage of one process.
 pub(crate) struct ReceivedStorage {
-    pub(crate) world: World,
+    pub(crate) world: SimulatedWorld,
     pub(crate) number: usize,
     pub(crate) disks: Disks,
     /// If set, the first received store can't be adopted.

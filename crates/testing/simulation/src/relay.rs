@@ -9,16 +9,17 @@ use stentor_client::{Client, Endpoint};
 use stentor_harness::in_process::Disks;
 use stentor_node::Node;
 use stentor_proto::etcdserverpb::RangeRequest;
+use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{KeyInterval, Revision};
-use stentor_relay::requests::Requests;
-use stentor_relay::{CopyError, Source};
+use stentor_relay::requests::RelayLayer;
+use stentor_relay::{CopyError, SourceCluster};
 use stentor_server::member::Member;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use turmoil::net::TcpStream;
 
-use crate::member::{self, Network};
-use crate::world::{Role, World, WorldState, now};
+use crate::member::{self, SimulatedListener};
+use crate::world::{HostRole, SimulatedWorld, WorldState, now};
 
 /// Number of relays on each of the two levels.
 pub(crate) const PER_LEVEL: usize = 2;
@@ -28,7 +29,7 @@ const PREFIX: &str = "/a/";
 
 /// Settings of a relay.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Relay {
+pub(crate) struct SimulatedRelay {
     /// The hosts of its source.
     pub(crate) sources: Range<usize>,
     pub(crate) prefix: &'static str,
@@ -39,8 +40,8 @@ pub(crate) struct Relay {
 }
 
 /// Returns two levels of relays, for the hosts after those of the members.
-pub(crate) fn draw(members: usize, random: &mut Random) -> Vec<Relay> {
-    let relay = |number| Relay {
+pub(crate) fn draw(members: usize, random: &mut Random) -> Vec<SimulatedRelay> {
+    let relay = |number| SimulatedRelay {
         sources: if number < PER_LEVEL {
             0..members
         } else {
@@ -55,9 +56,9 @@ pub(crate) fn draw(members: usize, random: &mut Random) -> Vec<Relay> {
 
 /// Runs until the relay is stopped or needs a new copy.
 pub(crate) async fn run(
-    world: &World,
+    world: &SimulatedWorld,
     number: usize,
-    relay: &Relay,
+    relay: &SimulatedRelay,
     mut random: Random,
 ) -> turmoil::Result {
     let end = Arc::new(Notify::new());
@@ -70,41 +71,28 @@ pub(crate) async fn run(
         host.end = end.clone();
         (host.disks.clone(), host.clock_ms.clone())
     };
+
     let endpoints: Vec<_> = relay.sources.clone().map(member::endpoint).collect();
-    let connect =
-        |endpoint: Endpoint| async move { TcpStream::connect(endpoint.to_string()).await };
     let client = Client::builder(&endpoints)
         .accept_replaced_cluster()
         .seed(random.next())
-        .connector(connect)
+        .connector(|endpoint: Endpoint| TcpStream::connect(endpoint.to_string()))
         .build()?;
-    let source = Source::new(client).with_prefix(relay.prefix);
-    let mut flags = vec![
-        "relay".to_owned(),
-        format!("--source={}", endpoints.join(",")),
-    ];
-    if relay.keeps_copy {
-        flags.extend(
-            [
-                "--data-dir=copy",
-                "--snapshot-count=20",
-                "--snapshot-catchup-entries=5",
-            ]
-            .map(String::from),
-        );
-    }
-    let mut config = member::load_config(flags)?;
+    let source = SourceCluster::new(client).with_prefix(relay.prefix);
+
+    let mut config = member::load_config(flags(relay, &endpoints))?;
     while config.node.cluster_id.is_none() && member::identity(&disks).is_none() {
         match source.newest().await {
             Ok(newest) => config.node.cluster_id = Some(newest.cluster_id()),
             Err(_) => sleep(Duration::from_secs(1)).await,
         }
     }
+
     let environment = member::environment(random.next(), clock_ms);
     let member = Member::new(disks.storage()?, &config, environment)?;
     let has_copy = member.node.view().compacted().is_some();
     let copy = stentor_relay::Relay::new(member.node.clone(), source, member.metrics.relay.clone());
-    let requests = Requests::new(copy.clone());
+    let requests = RelayLayer::new(copy.clone());
     let member = member.with_requests(&requests);
     let metrics = &member.metrics;
     world.trace_event(format_args!(
@@ -112,10 +100,11 @@ pub(crate) async fn run(
         copy.revision()
     ));
     world.lock().count_metrics(number, Some(metrics.clone()));
+
     let writing_back = member::write_back(&disks, random.fork());
     let serving = async {
         requests.ready().await;
-        member.serve_clients(Network::for_clients().await?);
+        member.serve_clients(SimulatedListener::for_clients().await?);
         member.set_serving().await;
         world
             .lock()
@@ -135,6 +124,7 @@ pub(crate) async fn run(
         () = writing_back => None,
         () = end.notified() => None,
     };
+
     world.trace_event(format_args!(
         "m{number} stops at revision {}: {failure:?}",
         copy.revision()
@@ -150,6 +140,25 @@ pub(crate) async fn run(
         Some(error) => world.lock().replace_copy(number, copy.revision(), error),
         None => Ok(()),
     }
+}
+
+/// Returns the command line of a relay whose source has these endpoints.
+fn flags(relay: &SimulatedRelay, endpoints: &[String]) -> Vec<String> {
+    let mut flags = vec![
+        "relay".to_owned(),
+        format!("--source={}", endpoints.join(",")),
+    ];
+    if relay.keeps_copy {
+        flags.extend(
+            [
+                "--data-dir=copy",
+                "--snapshot-count=20",
+                "--snapshot-catchup-entries=5",
+            ]
+            .map(String::from),
+        );
+    }
+    flags
 }
 
 impl WorldState {
@@ -203,28 +212,17 @@ pub(crate) fn unconverged(state: &WorldState) -> Vec<String> {
     let Some(member) = state.members().next() else {
         return Vec::new();
     };
+
     let mut unconverged = Vec::new();
     for (number, host) in state.hosts.iter().enumerate() {
-        let Role::Relay(relay) = &host.role else {
+        let HostRole::Relay(relay) = &host.role else {
             continue;
         };
         let Some(node) = host.node.upgrade() else {
             unconverged.push(format!("m{number} is not ready"));
             continue;
         };
-        let content = |node: &Node, keys: KeyInterval| {
-            let (key, range_end) = keys.to_wire();
-            let view = node.view();
-            let pairs = view
-                .range(&RangeRequest {
-                    key,
-                    range_end,
-                    ..RangeRequest::default()
-                })
-                .ok()?
-                .kvs;
-            Some((node.identity().cluster_id, view.revision(), pairs))
-        };
+
         let copy = content(&node, KeyInterval::all());
         if copy.is_none() || copy != content(&member, KeyInterval::prefix(relay.prefix)) {
             unconverged.push(format!(
@@ -238,4 +236,29 @@ pub(crate) fn unconverged(state: &WorldState) -> Vec<String> {
         }
     }
     unconverged
+}
+
+/// The state in which a relay must equal its source.
+#[derive(PartialEq)]
+struct RelayedContent {
+    cluster_id: u64,
+    revision: Revision,
+    pairs: Vec<KeyValue>,
+}
+
+/// Returns `None` if the keys can't be read.
+fn content(node: &Node, keys: KeyInterval) -> Option<RelayedContent> {
+    let (key, range_end) = keys.to_wire();
+    let request = RangeRequest {
+        key,
+        range_end,
+        ..RangeRequest::default()
+    };
+
+    let view = node.view();
+    Some(RelayedContent {
+        cluster_id: node.identity().cluster_id,
+        revision: view.revision(),
+        pairs: view.range(&request).ok()?.kvs,
+    })
 }

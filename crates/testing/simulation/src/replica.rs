@@ -9,22 +9,26 @@ use stentor_checks::perform::pairs;
 use stentor_mvcc::{Commit, Observer, Record};
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::{KeyInterval, Revision};
-use stentor_state::{Store, View};
+use stentor_state::{StateStore, StateView};
 
-use crate::world::{World, WorldState, now};
+use crate::world::{SimulatedWorld, WorldState, now};
 
 /// Follows the store of one process.
 pub(crate) struct ReplicaChecker {
-    world: World,
+    world: SimulatedWorld,
     number: usize,
-    store: Weak<Store>,
+    store: Weak<StateStore>,
     /// The last applied revision.
     last: AtomicI64,
 }
 
 impl ReplicaChecker {
     /// Follows a store from its current revision, until the result is dropped.
-    pub(crate) fn follow(world: &World, number: usize, store: &Arc<Store>) -> Arc<ReplicaChecker> {
+    pub(crate) fn follow(
+        world: &SimulatedWorld,
+        number: usize,
+        store: &Arc<StateStore>,
+    ) -> Arc<ReplicaChecker> {
         let last = AtomicI64::new(store.view().revision().get());
         let checker = Arc::new(ReplicaChecker {
             world: world.clone(),
@@ -37,7 +41,7 @@ impl ReplicaChecker {
         checker
     }
 
-    fn check(&self, check: impl FnOnce(&mut WorldState, &View) -> Result<(), String>) {
+    fn check(&self, check: impl FnOnce(&mut WorldState, &StateView) -> Result<(), String>) {
         let Some(store) = self.store.upgrade() else {
             return;
         };
@@ -72,7 +76,7 @@ impl Observer for ReplicaChecker {
 
 impl WorldState {
     /// Records the entries that were committed before a crash, and applied during startup.
-    fn check_start(&mut self, view: &View) -> Result<(), String> {
+    fn check_start(&mut self, view: &StateView) -> Result<(), String> {
         let published = self.lineages.of(view.revision().get()).revision;
         let Some(from) = Revision::new(published + 1).filter(|from| *from <= view.revision())
         else {
@@ -97,7 +101,7 @@ impl WorldState {
         host: usize,
         mut last: i64,
         commit: &Commit,
-        view: &View,
+        view: &StateView,
     ) -> Result<(), String> {
         let revision = commit.revision.get();
         if revision < last {
@@ -113,17 +117,18 @@ impl WorldState {
             );
             return Ok(());
         }
+
         // A lease may expire in the same group of entries that begins a lineage.
         let newest = self.lineages.of(revision).revision.max(last + 1);
-        if let Some(base) = commit
-            .compacted
-            .filter(|compacted| compacted.get() > newest)
+        if let Some(base) = commit.compacted
+            && base.get() > newest
         {
             if let Some((Origin::Since(_), _)) = self.next_lineage {
                 self.publish_before(base, commit, view)?;
             }
             self.begin_lineage(base.get(), view)?;
         }
+
         let log = self.lineages.of(revision);
         // Changes before a lineage were either published in their own, or never committed.
         last = last.max(log.base);
@@ -141,10 +146,11 @@ impl WorldState {
             }
             self.publish(records, view)?;
         }
-        match revision - last {
-            0 => Ok(()),
-            _ => Err(format!("it has skipped from revision {last} to {revision}")),
+
+        if revision != last {
+            return Err(format!("it has skipped from revision {last} to {revision}"));
         }
+        Ok(())
     }
 
     /// Records the changes that precede a new lineage in the same group of entries. Running members
@@ -153,7 +159,7 @@ impl WorldState {
         &mut self,
         base: Revision,
         commit: &Commit,
-        view: &View,
+        view: &StateView,
     ) -> Result<(), String> {
         let unpublished = self.lineages.of(base.get()).revision + 1..base.get();
         for records in commit
@@ -168,13 +174,13 @@ impl WorldState {
     }
 
     /// Records the changes of one revision, and checks its time.
-    fn publish(&mut self, records: &[Record], view: &View) -> Result<(), String> {
-        let Some((revision, time)) = records
-            .first()
-            .map(|first| (first.id.revision.get(), first.time_unix_ms))
-        else {
+    fn publish(&mut self, records: &[Record], view: &StateView) -> Result<(), String> {
+        let Some(first) = records.first() else {
             return Ok(());
         };
+        let revision = first.id.revision.get();
+        let time = first.time_unix_ms;
+
         let changes = records
             .iter()
             .map(published)
@@ -182,19 +188,20 @@ impl WorldState {
         self.lineages
             .of_mut(revision)
             .publish(revision, &changes, now())?;
+
         let known = *self.times.entry(revision).or_insert(time);
         if known != time {
             return Err(format!(
                 "revision {revision} has the time {time}, but {known} on another member"
             ));
         }
-        let has_jumped = || {
-            view.clock_jumps()
-                .iter()
-                .any(|jump| jump.revision == revision - 1)
-        };
+
+        let has_jumped = view
+            .clock_jumps()
+            .iter()
+            .any(|jump| jump.revision == revision - 1);
         match self.times.get(&(revision - 1)) {
-            Some(before) if time < *before && !has_jumped() => Err(format!(
+            Some(before) if time < *before && !has_jumped => Err(format!(
                 "revision {revision} has the time {time}, which is before {before}"
             )),
             _ => Ok(()),
@@ -202,7 +209,7 @@ impl WorldState {
     }
 
     /// Records a lineage that begins with this state.
-    fn begin_lineage(&mut self, base: i64, view: &View) -> Result<(), String> {
+    fn begin_lineage(&mut self, base: i64, view: &StateView) -> Result<(), String> {
         let (origin, is_stray) = self
             .next_lineage
             .take()

@@ -9,7 +9,7 @@ use stentor_mvcc::engine::Engine as _;
 use stentor_mvcc::engine::memory::{self, MemoryEngine};
 use stentor_node::begin_restored;
 use stentor_proto::storagepb::Restore;
-use stentor_state::Store;
+use stentor_state::StateStore;
 use stentor_state::snapshot::{RestoreOptions, restore};
 
 /// A backup. Most are never restored, so it is a copy of the store, which costs nothing, until then.
@@ -21,8 +21,8 @@ impl Backup {
         Backup(disks.engine().copy())
     }
 
-    pub(crate) fn open(&self) -> Result<Store, Box<dyn Error>> {
-        Ok(Store::open(
+    pub(crate) fn open(&self) -> Result<StateStore, Box<dyn Error>> {
+        Ok(StateStore::open(
             MemoryEngine::open(&self.0.copy())?,
             Options::default(),
         )?)
@@ -47,7 +47,7 @@ impl Backup {
             },
         )?;
         begin_restored(
-            &Store::open_shared(engine.clone(), Options::default())?,
+            &StateStore::open_shared(engine.clone(), Options::default())?,
             how,
         )?;
         engine.flush()?;

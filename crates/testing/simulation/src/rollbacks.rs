@@ -20,9 +20,9 @@ use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
 use tokio::time::{sleep, timeout};
 use turmoil::Sim;
 
-use crate::calls::{Calls, unary};
-use crate::run::{Outcome, step};
-use crate::world::{Host, Settings, World, WorldState};
+use crate::calls::{MemberChannels, unary};
+use crate::run::{SimulationOutcome, step};
+use crate::world::{RunSettings, SimulatedHost, SimulatedWorld, WorldState};
 use crate::{ending, faults, harm, member};
 
 /// Simulated time of a step.
@@ -39,37 +39,38 @@ const READ_PAUSE: Duration = Duration::from_millis(400);
 
 /// What the clients know.
 #[derive(Default)]
-struct Keys {
+struct WrittenKeys {
     /// Number of writes that are still to be acknowledged.
     wanted: u64,
     /// Acknowledged keys that no rollback may have lost.
     kept: BTreeSet<String>,
 }
 
-struct Run {
+struct RollbackRun {
     sim: Sim<'static>,
-    world: World,
+    world: SimulatedWorld,
     random: Random,
-    keys: Rc<RefCell<Keys>>,
+    keys: Rc<RefCell<WrittenKeys>>,
     /// All hosts, in a new order for each rollback.
     hosts: Vec<usize>,
     keeps_short_log: bool,
 }
 
-pub(crate) fn run(seed: u64) -> Outcome {
+pub(crate) fn run(seed: u64) -> SimulationOutcome {
     let mut random = Random::new(seed).fork();
     let members = if random.one_in(4) { 5 } else { 3 };
     let keeps_short_log = random.one_in(3);
-    let settings = Settings {
+    let settings = RunSettings {
         members,
         snapshot_count: if keeps_short_log { 5 } else { 10_000 },
         catch_up_entries: if keeps_short_log { 5 } else { 5_000 },
         uses_auto: random.one_in(2),
-        ..Settings::default()
+        ..RunSettings::default()
     };
-    let world = World::new(members, settings);
+    let world = SimulatedWorld::new(members, settings);
     world.lock().reuses_revisions = true;
-    let keys = Rc::<RefCell<Keys>>::default();
+
+    let keys = Rc::<RefCell<WrittenKeys>>::default();
     let mut sim = faults::network(random.next(), TICK);
     for host in 0..members {
         member::add(&mut sim, &world, host, random.fork());
@@ -79,7 +80,8 @@ pub(crate) fn run(seed: u64) -> Outcome {
         );
     }
     sim.client("writer", write(world.clone(), keys.clone(), random.fork()));
-    let mut run = Run {
+
+    let mut run = RollbackRun {
         sim,
         world,
         random,
@@ -87,30 +89,37 @@ pub(crate) fn run(seed: u64) -> Outcome {
         hosts: (0..members).collect(),
         keeps_short_log,
     };
-    let ended = run.settle().and_then(|()| {
-        (0..run.random.between(1, 3)).try_for_each(|_| {
-            run.random.shuffle(&mut run.hosts);
-            match run.random.below(8) {
-                0..=1 => run.without_survivors(),
-                2 => run.with_survivors(),
-                3 => run.of_all_unnoticed(),
-                4 => run.of_all(),
-                5 => run.beside_empty_disks(),
-                6 => run.read_errors(),
-                _ => run.blackout(),
-            }
-        })
-    });
+    let ended = run_scenarios(&mut run);
+
     let state = &mut *run.world.lock();
     state.wrong.extend(ended.err());
-    Outcome {
+    SimulationOutcome {
         trace: std::mem::take(&mut state.trace),
         reached: state.reached,
         wrong: std::mem::take(&mut state.wrong),
     }
 }
 
-impl Run {
+/// Waits for the cluster to settle, and runs up to three random scenarios on it.
+fn run_scenarios(run: &mut RollbackRun) -> Result<(), String> {
+    run.settle()?;
+
+    for _ in 0..run.random.between(1, 3) {
+        run.random.shuffle(&mut run.hosts);
+        match run.random.below(8) {
+            0..=1 => run.without_survivors()?,
+            2 => run.with_survivors()?,
+            3 => run.of_all_unnoticed()?,
+            4 => run.of_all()?,
+            5 => run.beside_empty_disks()?,
+            6 => run.read_errors()?,
+            _ => run.blackout()?,
+        }
+    }
+    Ok(())
+}
+
+impl RollbackRun {
     /// Returns a minority that will lag, a member that will go back, and the minority that will keep the newest writes.
     fn roles(&self) -> (Vec<usize>, usize, Vec<usize>) {
         let minority = self.hosts.len() / 2;
@@ -131,6 +140,7 @@ impl Run {
             self.hosts.sort_by_key(|host| Some(*host) != leader);
         }
         let (lagging, victim, keepers) = self.roles();
+
         let copy = self.copy(victim);
         let kept = self.keys.borrow().kept.clone();
         self.kill(&lagging);
@@ -142,30 +152,35 @@ impl Run {
             self.start(&keepers)?;
             self.write(3)?;
         }
+
         let majority = [&lagging[..], &[victim]].concat();
-        let links = || {
-            keepers.iter().flat_map(|a| {
-                majority
-                    .iter()
-                    .map(|b| (member::name(*a), member::name(*b)))
-            })
-        };
+        let mut links = Vec::new();
+        for &keeper in &keepers {
+            links.extend(majority.iter().map(|&other| (keeper, other)));
+        }
         self.put_back(victim, copy);
         if self.random.one_in(3) {
-            links().for_each(|(a, b)| self.sim.partition(a, b));
+            for &(a, b) in &links {
+                self.sim.partition(member::name(a), member::name(b));
+            }
         } else {
             self.kill(&keepers);
         }
+
         let lost = self.keys.borrow().kept.len() - kept.len();
         self.keys.borrow_mut().kept = kept;
         self.start(&majority)?;
         self.write(15)?;
-        keepers
-            .iter()
-            .for_each(|host| self.world.lock().hosts[*host].is_harmed = true);
-        links().for_each(|(a, b)| self.sim.repair(a, b));
+
+        for &host in &keepers {
+            self.world.lock().hosts[host].is_harmed = true;
+        }
+        for (a, b) in links {
+            self.sim.repair(member::name(a), member::name(b));
+        }
         self.start(&keepers)?;
         self.crash_some()?;
+
         // Once the logs no longer overlap, an abandoned history may look like a lagging one. And only the next append
         // records a commit on disk, so a single write looks like one that was never acknowledged.
         let is_evident = !self.keeps_short_log && lost > 1;
@@ -222,7 +237,7 @@ impl Run {
     fn of_all(&mut self) -> Result<(), String> {
         self.world.lock().reached.rollbacks_of_all += 1;
         let before = lineage(&self.world.lock());
-        self.put_back_all(Run::reveal_copies)?;
+        self.put_back_all(RollbackRun::reveal_copies)?;
         for host in self.hosts.clone() {
             self.pause(3_000)?;
             self.start(&[host])?;
@@ -314,7 +329,7 @@ impl Run {
     /// Copies one member after the other, and puts all copies back. Only the writes after the last one may be lost.
     fn put_back_all(
         &mut self,
-        after_copy: fn(&mut Run, usize) -> Result<(), String>,
+        after_copy: fn(&mut RollbackRun, usize) -> Result<(), String>,
     ) -> Result<(), String> {
         let mut copies = Vec::new();
         let mut kept = BTreeSet::new();
@@ -439,7 +454,7 @@ impl Run {
     fn until(
         &mut self,
         failure: &str,
-        is_done: impl Fn(&WorldState, &Keys) -> bool,
+        is_done: impl Fn(&WorldState, &WrittenKeys) -> bool,
     ) -> Result<(), String> {
         let deadline = self.sim.elapsed() + RECOVERY_TIME;
         while !is_done(&self.world.lock(), &self.keys.borrow()) {
@@ -476,12 +491,16 @@ fn missing<'a>(mut keys: impl Iterator<Item = &'a String>, found: &Pairs) -> Opt
 }
 
 /// Creates keys whenever the run wants some, through members that have a leader.
-async fn write(world: World, keys: Rc<RefCell<Keys>>, mut random: Random) -> turmoil::Result {
-    let calls = Calls::new(world.lock().hosts.len())?;
+async fn write(
+    world: SimulatedWorld,
+    keys: Rc<RefCell<WrittenKeys>>,
+    mut random: Random,
+) -> turmoil::Result {
+    let calls = MemberChannels::new(world.lock().hosts.len())?;
     for number in 0_u64.. {
         sleep(TICK).await;
         let host = random.below(calls.members() as u64) as usize;
-        let is_ready = |host: &Host| {
+        let is_ready = |host: &SimulatedHost| {
             host.is_serving
                 && host
                     .node
@@ -507,8 +526,12 @@ async fn write(world: World, keys: Rc<RefCell<Keys>>, mut random: Random) -> tur
 }
 
 /// Checks that each linearizable read at a member has the keys that were acknowledged before it.
-async fn read(world: World, keys: Rc<RefCell<Keys>>, host: usize) -> turmoil::Result {
-    let calls = Calls::new(host + 1)?;
+async fn read(
+    world: SimulatedWorld,
+    keys: Rc<RefCell<WrittenKeys>>,
+    host: usize,
+) -> turmoil::Result {
+    let calls = MemberChannels::new(host + 1)?;
     loop {
         sleep(READ_PAUSE).await;
         let before = keys.borrow().kept.clone();

@@ -8,12 +8,12 @@ use turmoil::Sim;
 
 use crate::check::{self, Disruptions, check};
 use crate::clock::Simulated;
-use crate::database::{Database, DatabaseFaults};
+use crate::database::{DatabaseFaults, SharedDatabase};
 use crate::ending;
-use crate::faults::{self, Faults, client_name, network};
+use crate::faults::{self, FaultInjector, client_name, network};
 use crate::incidents::{Incidents, Theme};
 use crate::reached::Reached;
-use crate::world::{Role, Settings, World};
+use crate::world::{HostRole, RunSettings, SimulatedWorld};
 use crate::{member, operator, relay, rollbacks, watcher};
 
 const WATCHES: usize = 3;
@@ -93,25 +93,25 @@ const CLOCK_ERRORS_MS: [u64; 4] = [0, 2_000, 3_600_000, 86_400_000];
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Result of a run.
-pub(crate) struct Outcome {
+pub(crate) struct SimulationOutcome {
     pub(crate) trace: Vec<String>,
     pub(crate) reached: Reached,
     pub(crate) wrong: Vec<String>,
 }
 
-pub(crate) fn run(seed: u64, mode: Mode) -> Outcome {
+pub(crate) fn run(seed: u64, mode: Mode) -> SimulationOutcome {
     let _clock = Simulated::begin();
-    let before = stentor_proto::invariants::violations();
+    let before = stentor_conventions::invariants::violations();
     let mut outcome = if mode == Mode::Rollbacks
         || (mode == Mode::Cluster && seed % ROLLBACK_SHARE == ROLLBACK_SHARE - 1)
     {
         rollbacks::run(seed)
     } else {
-        let mut run = Run::new(seed, mode);
+        let mut run = SimulationRun::new(seed, mode);
         let ended = run.go();
         run.finish(ended)
     };
-    if stentor_proto::invariants::violations() > before {
+    if stentor_conventions::invariants::violations() > before {
         outcome
             .wrong
             .push("an internal invariant was violated: see the log".to_owned());
@@ -120,7 +120,7 @@ pub(crate) fn run(seed: u64, mode: Mode) -> Outcome {
 }
 
 /// Restarts the hosts that need it, and lets one tick pass.
-pub(crate) fn step(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
+pub(crate) fn step(sim: &mut Sim<'_>, world: &SimulatedWorld) -> Result<(), String> {
     let due: Vec<_> = world
         .lock()
         .hosts
@@ -144,10 +144,10 @@ pub(crate) fn step(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
         .map_err(|error| format!("a host failed: {error}"))
 }
 
-struct Run {
+struct SimulationRun {
     sim: Sim<'static>,
-    world: World,
-    faults: Faults,
+    world: SimulatedWorld,
+    faults: FaultInjector,
     database_faults: DatabaseFaults,
     incidents: Incidents,
     hosts: usize,
@@ -155,8 +155,8 @@ struct Run {
     disruptions: Disruptions,
 }
 
-impl Run {
-    fn new(seed: u64, mode: Mode) -> Run {
+impl SimulationRun {
+    fn new(seed: u64, mode: Mode) -> SimulationRun {
         let mut random = Random::new(seed);
         let is_cluster = mode == Mode::Cluster;
         let with_relays = mode == Mode::Relays;
@@ -166,6 +166,7 @@ impl Run {
             Mode::Journal(_) => JOURNAL,
         };
         let mut sim = network(random.next(), scale.tick);
+
         let theme = match random.below(8) {
             0..=1 => Theme::None,
             2..=3 => Theme::Recovery,
@@ -187,41 +188,18 @@ impl Run {
         } else {
             members + relays.len()
         };
-        let keeps_short_log = !with_relays && !random.one_in(3);
-        let world = World::new(
+
+        let world = SimulatedWorld::new(
             hosts,
-            Settings {
-                members,
-                snapshot_count: if keeps_short_log {
-                    random.between(5, 40)
-                } else {
-                    10_000
-                },
-                catch_up_entries: if keeps_short_log {
-                    random.between(1, 40)
-                } else {
-                    5_000
-                },
-                strict: !random.one_in(3),
-                has_tight_compaction: seed.is_multiple_of(2),
-                archive_bytes: ARCHIVE_BYTES[seed as usize % ARCHIVE_BYTES.len()],
-                token: 0,
-                uses_auto: is_cluster && random.one_in(2),
-                max_clock_error_ms: random.pick(&CLOCK_ERRORS_MS).copied().unwrap_or_default(),
-                checks_corruption: !with_relays && random.one_in(2),
-                election_timeout_ms: if matches!(mode, Mode::Journal(_)) && random.one_in(2) {
-                    400
-                } else {
-                    1_000
-                },
-            },
+            SimulationRun::draw_settings(seed, mode, members, &mut random),
         );
         if let Mode::Journal(lie) = mode {
-            world.lock().database = Some(Database::new(hosts, lie, &mut random));
+            world.lock().database = Some(SharedDatabase::new(hosts, lie, &mut random));
         }
         for (host, relay) in world.lock().hosts.iter_mut().skip(members).zip(relays) {
-            host.role = Role::Relay(relay);
+            host.role = HostRole::Relay(relay);
         }
+
         for number in 0..hosts {
             member::add(&mut sim, &world, number, random.fork());
         }
@@ -253,12 +231,13 @@ impl Run {
             Duration::ZERO,
             format_args!("{members} members on {hosts} hosts, {theme:?}"),
         );
-        let faults = Faults::new(random.fork(), scale.clients, hosts, scale.start_time);
+
+        let faults = FaultInjector::new(random.fork(), scale.clients, hosts, scale.start_time);
         let mut disruptions = Disruptions::default();
         // Relays refuse connections until they have their first copy.
-        disruptions
-            .faults
-            .extend(with_relays.then_some((Duration::ZERO, Duration::ZERO)));
+        if with_relays {
+            disruptions.faults.push((Duration::ZERO, Duration::ZERO));
+        }
         let incidents = Incidents::new(
             random.fork(),
             theme,
@@ -267,7 +246,8 @@ impl Run {
             scale.fault_period - INCIDENT_TIME,
         );
         let database_faults = DatabaseFaults::new(random.fork());
-        Run {
+
+        SimulationRun {
             sim,
             world,
             faults,
@@ -279,24 +259,50 @@ impl Run {
         }
     }
 
+    /// Draws the settings that all members of a run share.
+    fn draw_settings(seed: u64, mode: Mode, members: usize, random: &mut Random) -> RunSettings {
+        let is_cluster = mode == Mode::Cluster;
+        let with_relays = mode == Mode::Relays;
+        let keeps_short_log = !with_relays && !random.one_in(3);
+
+        RunSettings {
+            members,
+            snapshot_count: if keeps_short_log {
+                random.between(5, 40)
+            } else {
+                10_000
+            },
+            catch_up_entries: if keeps_short_log {
+                random.between(1, 40)
+            } else {
+                5_000
+            },
+            strict: !random.one_in(3),
+            has_tight_compaction: seed.is_multiple_of(2),
+            archive_bytes: ARCHIVE_BYTES[seed as usize % ARCHIVE_BYTES.len()],
+            token: 0,
+            uses_auto: is_cluster && random.one_in(2),
+            max_clock_error_ms: random.pick(&CLOCK_ERRORS_MS).copied().unwrap_or_default(),
+            checks_corruption: !with_relays && random.one_in(2),
+            election_timeout_ms: if matches!(mode, Mode::Journal(_)) && random.one_in(2) {
+                400
+            } else {
+                1_000
+            },
+        }
+    }
+
     /// Executes the run.
     ///
     /// # Errors
     /// A host failed, or a final condition is violated.
     fn go(&mut self) -> Result<(), String> {
-        // The end of the faults starts all hosts, which must wait while an incident needs some to stay as they are.
-        let extra = |world: &World| {
-            if world.lock().spared.is_empty() {
-                Duration::ZERO
-            } else {
-                CATCH_UP_TIMEOUT
-            }
-        };
-        while self.sim.elapsed() < self.scale.fault_period + extra(&self.world) {
+        while self.sim.elapsed() < self.end_of_faults() {
             self.faults
                 .step(&mut self.sim, &self.world, &mut self.disruptions);
             self.step()?;
         }
+
         self.faults
             .end_all(&mut self.sim, &self.world, &mut self.disruptions);
         self.database_faults.end_all();
@@ -304,6 +310,7 @@ impl Run {
         while self.sim.elapsed() < writes_end {
             self.step()?;
         }
+
         {
             let mut state = self.world.lock();
             state.quiet = true;
@@ -318,10 +325,21 @@ impl Run {
                 return Ok(());
             }
         }
+
         Err(format!(
             "not finished in time: {}",
             self.unfinished().join(", ")
         ))
+    }
+
+    /// Returns when the faults end. That starts all hosts, so it is postponed while an incident needs
+    /// some of them to stay as they are.
+    fn end_of_faults(&self) -> Duration {
+        if self.world.lock().spared.is_empty() {
+            self.scale.fault_period
+        } else {
+            self.scale.fault_period + CATCH_UP_TIMEOUT
+        }
     }
 
     fn step(&mut self) -> Result<(), String> {
@@ -365,12 +383,13 @@ impl Run {
         unfinished
     }
 
-    fn finish(self, ended: Result<(), String>) -> Outcome {
+    fn finish(self, ended: Result<(), String>) -> SimulationOutcome {
         let mut state = self.world.lock();
         let state = &mut *state;
         let mut wrong = std::mem::take(&mut state.wrong);
         let has_settled = ended.is_ok();
         wrong.extend(ended.err());
+
         for record in &state.records {
             state.reached.count(record);
             if let Err(error) = check(record, &state.lineages, &self.disruptions) {
@@ -382,25 +401,29 @@ impl Run {
                 wrong.push(format!("agent {number}: {error}"));
             }
         }
+
         if has_settled {
             wrong.extend(ending::differences(state));
         }
         wrong.extend(ending::alarms(state));
-        (0..self.hosts).for_each(|host| state.count_metrics(host, None));
+        for host in 0..self.hosts {
+            state.count_metrics(host, None);
+        }
         wrong.append(&mut state.wrong);
         let checked = state.history.check_lineages(state.lineages.logs());
         wrong.extend(checked.wrong);
+
         state.reached.expiries += checked.expiries;
         state.reached.count_clients(&state.client_counters);
         state.reached.terms += ending::terms(state);
         if let Some(database) = &state.database {
-            state.reached.journal_trimmed += u64::from(
-                database
-                    .service
-                    .with_tables(|all| !all.rows.contains_key(&1)),
-            );
+            let is_trimmed = database
+                .service
+                .with_tables(|all| !all.rows.contains_key(&1));
+            state.reached.journal_trimmed += u64::from(is_trimmed);
         }
-        Outcome {
+
+        SimulationOutcome {
             trace: std::mem::take(&mut state.trace),
             reached: state.reached,
             wrong,

@@ -17,8 +17,8 @@ use stentor_client::{
 use stentor_proto::EtcdError;
 use turmoil::net::TcpStream;
 
-use crate::calls::Calls;
-use crate::world::{World, now};
+use crate::calls::MemberChannels;
+use crate::world::{SimulatedWorld, now};
 use crate::{agents, leases, member, programs};
 
 /// A watch starts at most about this many revisions before the current one.
@@ -36,7 +36,7 @@ fn range(keys: &Keys) -> KeyRange {
 
 /// How a program reads the events of a watch.
 #[derive(Debug)]
-struct Reader {
+struct ReadingStyle {
     buffer_bytes: Option<usize>,
     /// Maximum pause before each item.
     slow: Option<Duration>,
@@ -44,9 +44,9 @@ struct Reader {
     gives_up: Option<(Duration, bool)>,
 }
 
-impl Reader {
-    fn draw(random: &mut Random) -> Reader {
-        Reader {
+impl ReadingStyle {
+    fn draw(random: &mut Random) -> ReadingStyle {
+        ReadingStyle {
             buffer_bytes: random.one_in(3).then(|| random.between(1, 4_000) as usize),
             slow: random.one_in(3).then(|| random.millis(100, 4_000)),
             gives_up: random
@@ -152,7 +152,7 @@ impl End {
 
 /// A watch from its request to its end.
 #[derive(Debug)]
-pub(crate) struct Record {
+pub(crate) struct WatchRecord {
     pub(crate) name: String,
     pub(crate) options: WatchOptions,
     pub(crate) requested_at: Duration,
@@ -167,14 +167,14 @@ pub(crate) struct Record {
     pub(crate) end: Option<(End, Duration)>,
 }
 
-impl Record {
+impl WatchRecord {
     pub(crate) fn new(
         name: String,
         options: WatchOptions,
         requested_at: Duration,
         requested_revision: i64,
-    ) -> Record {
-        Record {
+    ) -> WatchRecord {
+        WatchRecord {
             name,
             options,
             requested_at,
@@ -204,7 +204,7 @@ impl Record {
 /// Runs a client with several watches, each replaced when it ends, and programs that write. The watches use
 /// the hosts in `watched`.
 pub(crate) async fn run(
-    world: World,
+    world: SimulatedWorld,
     number: usize,
     programs: usize,
     slots: usize,
@@ -213,6 +213,7 @@ pub(crate) async fn run(
 ) -> turmoil::Result {
     let members = world.lock().hosts.len();
     let endpoints: Vec<_> = watched.clone().map(member::endpoint).collect();
+
     // One client has a single address, whose connections go to the members in turn.
     let builder = if number == 0 {
         let turn = AtomicUsize::new(0);
@@ -231,6 +232,7 @@ pub(crate) async fn run(
         .seed(random.next())
         .metrics(world.lock().client_counters.clone())
         .build()?;
+
     for slot in 0..slots {
         tokio::spawn(follow(
             world.clone(),
@@ -240,7 +242,8 @@ pub(crate) async fn run(
             random.fork(),
         ));
     }
-    let calls = Calls::new(members)?;
+
+    let calls = MemberChannels::new(members)?;
     for program in 0..programs {
         let name = format!("c{number}.p{program}");
         let workload = Workload::new(random.fork());
@@ -258,12 +261,19 @@ pub(crate) async fn run(
         calls,
         random.fork(),
     ));
-    let calls = Calls::with_window(members, Some(agents::WINDOW_BYTES))?;
+
+    let calls = MemberChannels::with_window(members, Some(agents::WINDOW_BYTES))?;
     tokio::spawn(agents::run(world, calls, watched, random.fork()));
     std::future::pending().await
 }
 
-async fn follow(world: World, client: Client, number: usize, slot: usize, mut random: Random) {
+async fn follow(
+    world: SimulatedWorld,
+    client: Client,
+    number: usize,
+    slot: usize,
+    mut random: Random,
+) {
     for run in 0.. {
         tokio::time::sleep(random.millis(0, 3_000)).await;
         let (at, options, reader) = {
@@ -272,13 +282,13 @@ async fn follow(world: World, client: Client, number: usize, slot: usize, mut ra
                 return;
             }
             let options = WatchOptions::draw(&mut random, state.log(), MAX_START_OFFSET);
-            let reader = Reader::draw(&mut random);
+            let reader = ReadingStyle::draw(&mut random);
             let name = format!("c{number}.{slot}.{run}");
             state.trace_event(
                 now(),
                 format_args!("{name} requests {options:?}, {reader:?}"),
             );
-            let record = Record::new(name, options.clone(), now(), state.history.known);
+            let record = WatchRecord::new(name, options.clone(), now(), state.history.known);
             state.records.push(record);
             (state.records.len() - 1, options, reader)
         };
@@ -296,10 +306,10 @@ async fn follow(world: World, client: Client, number: usize, slot: usize, mut ra
 
 /// Records items until the watch ends or the program ends it.
 async fn read_items(
-    world: &World,
+    world: &SimulatedWorld,
     number: usize,
     at: usize,
-    reader: &Reader,
+    reader: &ReadingStyle,
     mut watch: Watch,
     random: &mut Random,
 ) -> End {
@@ -310,15 +320,19 @@ async fn read_items(
         record.position = begun;
     });
     world.trace_watch(at, format_args!("is confirmed after {begun:?}"));
+
     let gives_up = reader
         .gives_up
         .map(|(after, _)| tokio::time::Instant::now() + after);
     let control = watch.control();
     let mut given_up = false;
     loop {
-        if let Some(slow) = reader.slow.filter(|_| !world.lock().closing) {
+        if let Some(slow) = reader.slow
+            && !world.lock().closing
+        {
             tokio::time::sleep(random.millis(0, slow.as_millis() as u64)).await;
         }
+
         let enough = async {
             match gives_up {
                 Some(at) if !given_up => tokio::time::sleep_until(at).await,
@@ -337,6 +351,7 @@ async fn read_items(
             }
             item = watch.next() => item,
         };
+
         let position = watch.position().map(Revision::get);
         world.edit(at, |record| record.position = position);
         match item {
@@ -348,7 +363,7 @@ async fn read_items(
     }
 }
 
-fn record_item(world: &World, number: usize, at: usize, item: WatchItem) {
+fn record_item(world: &SimulatedWorld, number: usize, at: usize, item: WatchItem) {
     match item {
         WatchItem::Events(batch) => {
             world.trace_watch(
@@ -380,6 +395,7 @@ fn record_item(world: &World, number: usize, at: usize, item: WatchItem) {
             if error.to_string().contains(EtcdError::NoLeader.text()) {
                 world.edit(at, |record| record.leaderless = Some(endpoint.clone()));
             }
+
             let mut state = world.lock();
             state.reached.half_open += u64::from(state.is_link_dead(number, &endpoint, now()));
         }
@@ -390,24 +406,24 @@ fn record_item(world: &World, number: usize, at: usize, item: WatchItem) {
                 at,
                 format_args!("resumes at {endpoint} after {} ms", gap.as_millis()),
             );
+
             let endpoint = endpoint.to_string();
             let state = &mut *world.lock();
             let applied = state.applied_revision(&endpoint);
             let record = &mut state.records[at];
-            state.reached.left_leaderless += u64::from(
-                record
-                    .leaderless
-                    .take()
-                    .is_some_and(|left| left != endpoint),
-            );
+            if let Some(left) = record.leaderless.take()
+                && left != endpoint
+            {
+                state.reached.left_leaderless += 1;
+            }
             state.reached.resumes_behind += u64::from(record.position > Some(applied));
         }
         _ => {}
     }
 }
 
-impl World {
-    fn edit(&self, at: usize, change: impl FnOnce(&mut Record)) {
+impl SimulatedWorld {
+    fn edit(&self, at: usize, change: impl FnOnce(&mut WatchRecord)) {
         if let Some(record) = self.lock().records.get_mut(at) {
             change(record);
         }

@@ -12,22 +12,22 @@ use stentor_checks::log::Log;
 use stentor_checks::random::Random;
 use stentor_harness::in_process::Disks;
 use stentor_node::{Damage, Node};
-use stentor_server::ops::metrics::Metrics;
+use stentor_server::ops::metrics::MemberMetrics;
 use tokio::sync::Notify;
 
-use crate::agents::Agent;
-use crate::database::Database;
+use crate::agents::ResumingAgent;
+use crate::database::SharedDatabase;
 use crate::member;
 use crate::reached::{ClientCounters, Reached};
-use crate::relay::Relay;
-use crate::watcher::Record;
+use crate::relay::SimulatedRelay;
+use crate::watcher::WatchRecord;
 
 /// The client's default interval between pings.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A handle to the shared state. All hosts run on one thread.
 #[derive(Clone)]
-pub(crate) struct World(Arc<Mutex<WorldState>>);
+pub(crate) struct SimulatedWorld(Arc<Mutex<WorldState>>);
 
 /// The shared state of a run.
 pub(crate) struct WorldState {
@@ -53,16 +53,16 @@ pub(crate) struct WorldState {
     /// Hosts that no fault may stop or start.
     pub(crate) spared: Range<usize>,
     /// The database, in runs on a journal.
-    pub(crate) database: Option<Database>,
+    pub(crate) database: Option<SharedDatabase>,
     pub(crate) history: History,
-    pub(crate) hosts: Vec<Host>,
-    pub(crate) settings: Settings,
+    pub(crate) hosts: Vec<SimulatedHost>,
+    pub(crate) settings: RunSettings,
     pub(crate) reached: Reached,
     pub(crate) client_counters: ClientCounters,
     /// Pairs of client and member that are disconnected without being notified, with the start time.
     pub(crate) dead_links: Vec<(usize, usize, Duration)>,
-    pub(crate) records: Vec<Record>,
-    pub(crate) agents: Vec<Agent>,
+    pub(crate) records: Vec<WatchRecord>,
+    pub(crate) agents: Vec<ResumingAgent>,
     /// Violations by members.
     pub(crate) wrong: Vec<String>,
     /// Set once writing has stopped.
@@ -74,7 +74,7 @@ pub(crate) struct WorldState {
 
 /// Settings of all members in a run.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Settings {
+pub(crate) struct RunSettings {
     /// Initial number of members.
     pub(crate) members: usize,
     pub(crate) snapshot_count: u64,
@@ -97,7 +97,7 @@ pub(crate) struct Settings {
     pub(crate) election_timeout_ms: u64,
 }
 
-impl Settings {
+impl RunSettings {
     pub(crate) fn token_text(&self) -> String {
         format!("t{}", self.token)
     }
@@ -105,9 +105,9 @@ impl Settings {
 
 /// A host for one member.
 #[derive(Default)]
-pub(crate) struct Host {
+pub(crate) struct SimulatedHost {
     pub(crate) disks: Disks,
-    pub(crate) role: Role,
+    pub(crate) role: HostRole,
     /// Set if the host has to be restarted.
     pub(crate) needs_restart: bool,
     /// Set if one of its disks is about to fail.
@@ -131,14 +131,14 @@ pub(crate) struct Host {
     /// The running member.
     pub(crate) node: Weak<Node>,
     /// Metrics of the running member. The metrics of its predecessors were already added to [`Reached`].
-    pub(crate) metrics: Option<Metrics>,
+    pub(crate) metrics: Option<MemberMetrics>,
     /// Notifies the member to stop gracefully.
     pub(crate) end: Arc<Notify>,
 }
 
-impl Host {
+impl SimulatedHost {
     /// Gives a host that is not running another purpose.
-    pub(crate) fn replace(&mut self, role: Role, disks: Disks) {
+    pub(crate) fn replace(&mut self, role: HostRole, disks: Disks) {
         self.role = role;
         self.disks = disks;
         self.damage = None;
@@ -148,13 +148,13 @@ impl Host {
     }
 
     pub(crate) fn has_served_as_member(&self) -> bool {
-        self.has_served && !matches!(self.role, Role::Relay(_))
+        self.has_served && !matches!(self.role, HostRole::Relay(_))
     }
 }
 
 /// Role of a host when it starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(crate) enum HostRole {
     /// No member.
     #[default]
     Empty,
@@ -163,20 +163,21 @@ pub(crate) enum Role {
     /// Joins a cluster with these members.
     Joins(String),
     /// Follows the cluster, directly or through other relays.
-    Relay(Relay),
+    Relay(SimulatedRelay),
 }
 
-impl World {
-    pub(crate) fn new(hosts: usize, settings: Settings) -> World {
-        let host = |number| Host {
+impl SimulatedWorld {
+    pub(crate) fn new(hosts: usize, settings: RunSettings) -> SimulatedWorld {
+        let hosts = (0..hosts).map(|number| SimulatedHost {
             role: if number < settings.members {
-                Role::Initial
+                HostRole::Initial
             } else {
-                Role::Empty
+                HostRole::Empty
             },
-            ..Host::default()
-        };
-        World(Arc::new(Mutex::new(WorldState {
+            ..SimulatedHost::default()
+        });
+
+        SimulatedWorld(Arc::new(Mutex::new(WorldState {
             lineages: Lineages::default(),
             in_use: 1,
             next_lineage: None,
@@ -190,7 +191,7 @@ impl World {
             spared: 0..0,
             database: None,
             history: History::default(),
-            hosts: (0..hosts).map(host).collect(),
+            hosts: hosts.collect(),
             settings,
             reached: Reached::default(),
             client_counters: ClientCounters::default(),
@@ -223,7 +224,7 @@ impl WorldState {
     pub(crate) fn members(&self) -> impl Iterator<Item = Arc<Node>> {
         self.hosts
             .iter()
-            .filter(|host| !matches!(host.role, Role::Relay(_)))
+            .filter(|host| !matches!(host.role, HostRole::Relay(_)))
             .filter_map(|host| host.node.upgrade())
     }
 
@@ -262,7 +263,8 @@ impl WorldState {
 
     /// Returns whether a harmed host runs a member of another cluster than an intact one that serves.
     pub(crate) fn is_in_another_cluster(&self, host: usize) -> bool {
-        let cluster = |host: &Host| host.node.upgrade().map(|node| node.identity().cluster_id);
+        let cluster =
+            |host: &SimulatedHost| host.node.upgrade().map(|node| node.identity().cluster_id);
         let mut intact = self
             .hosts
             .iter()
@@ -283,7 +285,7 @@ impl WorldState {
             return true;
         };
         let flags = match self.hosts.get(host).map(|host| &host.role) {
-            Some(Role::Joins(cluster)) => cluster.clone(),
+            Some(HostRole::Joins(cluster)) => cluster.clone(),
             _ => crate::member::initial_cluster(self.settings.members),
         };
         let own = format!("{}=", crate::member::name(host));
@@ -295,7 +297,7 @@ impl WorldState {
     /// Gives a host the flags for the current membership, as the operator does when it replaces a disk.
     pub(crate) fn update_flags(&mut self, host: usize) {
         if let (Some(cluster), Some(host)) = (&self.changed_cluster, self.hosts.get_mut(host)) {
-            host.role = Role::Joins(cluster.clone());
+            host.role = HostRole::Joins(cluster.clone());
         }
     }
 
@@ -377,15 +379,15 @@ impl WorldState {
     }
 
     /// Returns the settings of a host that is a relay.
-    pub(crate) fn relay(&self, host: usize) -> Option<&Relay> {
+    pub(crate) fn relay(&self, host: usize) -> Option<&SimulatedRelay> {
         match &self.hosts.get(host)?.role {
-            Role::Relay(relay) => Some(relay),
+            HostRole::Relay(relay) => Some(relay),
             _ => None,
         }
     }
 
     /// Adds the metrics of the previous member on a host to the totals, and stores the metrics of the next one.
-    pub(crate) fn count_metrics(&mut self, host: usize, next: Option<Metrics>) {
+    pub(crate) fn count_metrics(&mut self, host: usize, next: Option<MemberMetrics>) {
         let Some(client_counters) = self
             .hosts
             .get_mut(host)
@@ -416,7 +418,7 @@ impl WorldState {
         }
         let used = (0..)
             .zip(&self.hosts)
-            .filter(|(_, host)| host.role != Role::Empty)
+            .filter(|(_, host)| host.role != HostRole::Empty)
             .map(|(number, _)| number);
         let used: Vec<usize> = used.collect();
         used.get(random.below(used.len() as u64) as usize)

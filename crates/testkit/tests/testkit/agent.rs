@@ -17,38 +17,46 @@ const TASKS: usize = 200;
 async fn reports(server: &TestServer, away: impl Future<Output = Result>) -> Result<Vec<String>> {
     server.put("/task/17/kept", "").await?;
     server.put("/task/17/withdrawn", "").await?;
+
     let (report, mut reports) = mpsc::unbounded_channel();
-    let mut lines_before = async |last: &str| -> Result<Vec<String>> {
-        let mut lines = Vec::new();
-        loop {
-            match tokio::time::timeout(Duration::from_secs(600), reports.recv())
-                .await?
-                .ok_or("it ended")?
-            {
-                line if line == last => return Ok(lines),
-                line => lines.push(line),
-            }
-        }
-    };
     let script = async {
         assert_eq!(
-            lines_before("start withdrawn").await?,
+            lines_before(&mut reports, "start withdrawn").await?,
             ["reset", "start kept"]
         );
+
         server.unreachable();
         away.await?;
         server.put("/task/17/x", "").await?;
         server.reachable();
-        let mut lines = lines_before("start x").await?;
+
+        let mut lines = lines_before(&mut reports, "start x").await?;
         server.put("/task/17/y", "").await?;
-        lines.extend(lines_before("start y").await?);
+        lines.extend(lines_before(&mut reports, "start y").await?);
         Ok(lines)
     };
+
     let client = server.client();
     let dir = tempfile::tempdir()?;
     tokio::select! {
         ended = example::run(&client, dir.path(), |line| drop(report.send(line))) => Err(format!("it ended: {ended:?}").into()),
         lines = script => lines,
+    }
+}
+
+/// Waits for the report `last`, and returns the reports before it.
+async fn lines_before(
+    reports: &mut mpsc::UnboundedReceiver<String>,
+    last: &str,
+) -> Result<Vec<String>> {
+    let mut lines = Vec::new();
+    loop {
+        let next = tokio::time::timeout(Duration::from_secs(600), reports.recv()).await?;
+        let line = next.ok_or("it ended")?;
+        if line == last {
+            return Ok(lines);
+        }
+        lines.push(line);
     }
 }
 
@@ -73,6 +81,7 @@ async fn with_retained_history_the_agent_misses_nothing() -> Result {
         let lines = ["start lasting", "start short", "stop short"];
         expected.extend(lines.map(|line| format!("{line}-{n:03}")));
     }
+
     assert_eq!(
         reports(&server, tasks_and_a_compaction(&server)).await?,
         expected
@@ -84,8 +93,10 @@ async fn with_retained_history_the_agent_misses_nothing() -> Result {
 async fn without_retained_history_the_agent_sees_one_gap_and_each_lasting_task_once() -> Result {
     let server = TestServer::start().await?;
     let mut lines = reports(&server, tasks_and_a_compaction(&server)).await?;
+
     let gap = lines.remove(0);
     assert!(gap.starts_with("gap after revision 3"), "{gap}");
+
     let mut expected: Vec<_> = (0..TASKS)
         .map(|n| format!("start lasting-{n:03}"))
         .collect();

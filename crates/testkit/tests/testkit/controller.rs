@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use stentor_client::controller::Next;
+use stentor_client::controller::{Context, Next};
 use stentor_client::typed::Collection;
 use stentor_client::{Client, ErrorKind, KeyRange};
 use stentor_testkit::TestServer;
@@ -13,6 +13,8 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+type Job = Arc<stentor_client::Entry<u32>>;
 
 /// Time limit for a condition. Takes no time, since the clock is paused.
 const TIMEOUT: Duration = Duration::from_secs(3600);
@@ -42,6 +44,12 @@ impl Log {
         .await
     }
 
+    /// Waits until the log has this line.
+    async fn contains(&self, line: &str) -> Result {
+        self.until(|lines| lines.iter().any(|logged| logged == line))
+            .await
+    }
+
     async fn until(&self, met: impl Fn(&[String]) -> bool) -> Result {
         let mut lines = self.0.subscribe();
         let met = tokio::time::timeout(TIMEOUT, lines.wait_for(|lines| met(lines)))
@@ -59,6 +67,10 @@ fn jobs(client: &Client) -> Collection<u32> {
     client.json("/jobs/")
 }
 
+fn key_of(job: &Job) -> &str {
+    job.pair().key_str().unwrap_or_default()
+}
+
 /// Starts a controller that logs its runs. Returns its task, and the sender that shuts it down.
 fn start(
     jobs: &Collection<u32>,
@@ -67,21 +79,14 @@ fn start(
     let (stop, stopped) = oneshot::channel();
     let controller = jobs.controller().shutdown(stopped);
     let log = log.clone();
+
     let run = async move {
-        let handler = async |job: Arc<stentor_client::Entry<u32>>, _| -> Result<Next> {
-            log.add(format!(
-                "{} {}",
-                job.pair().key_str().unwrap_or_default(),
-                job.value()
-            ));
+        let handler = async |job: Job, _| -> Result<Next> {
+            log.add(format!("{} {}", key_of(&job), job.value()));
             Ok(Next::on_change())
         };
-        let cleanup = async |job: Arc<stentor_client::Entry<u32>>, _| -> Result {
-            log.add(format!(
-                "-{} {}",
-                job.pair().key_str().unwrap_or_default(),
-                job.value()
-            ));
+        let cleanup = async |job: Job, _| -> Result {
+            log.add(format!("-{} {}", key_of(&job), job.value()));
             Ok(())
         };
         controller.run_with_cleanup(handler, cleanup).await
@@ -94,6 +99,7 @@ async fn keys_run_at_the_start_and_after_each_change() -> Result {
     let server = TestServer::start().await?;
     let jobs = jobs(&server.client());
     jobs.put("a", &1).await?;
+
     let log = Log::default();
     let (running, stop) = start(&jobs, &log);
     log.ends_with(&["a 1"]).await?;
@@ -114,6 +120,7 @@ async fn keys_run_at_the_start_and_after_each_change() -> Result {
     server.restart().await?;
     server.reachable();
     log.ends_with(&["-b 1", "a 2", "c 2"]).await?;
+
     stop.send(()).map_err(|()| "it has ended")?;
     running.await??;
     Ok(())
@@ -126,10 +133,11 @@ async fn a_key_runs_once_at_a_time_and_again_with_the_newest_value() -> Result {
     for key in ["a", "b", "c", "d", "e"] {
         jobs.put(key, &0).await?;
     }
+
     let log = Log::default();
     let active = Mutex::new(BTreeMap::new());
-    let handler = async |job: Arc<stentor_client::Entry<u32>>, _| -> Result<Next> {
-        let key = job.pair().key_str().unwrap_or_default().to_owned();
+    let handler = async |job: Job, _| -> Result<Next> {
+        let key = key_of(&job).to_owned();
         {
             let mut active = active.lock().unwrap_or_else(PoisonError::into_inner);
             assert!(
@@ -141,6 +149,7 @@ async fn a_key_runs_once_at_a_time_and_again_with_the_newest_value() -> Result {
                 log.add("two".to_owned());
             }
         }
+
         tokio::time::sleep(Duration::from_secs(10)).await;
         active
             .lock()
@@ -149,8 +158,9 @@ async fn a_key_runs_once_at_a_time_and_again_with_the_newest_value() -> Result {
         log.add(format!("{key} {}", job.value()));
         Ok(Next::on_change())
     };
+
     let change = async {
-        log.until(|lines| lines.contains(&"two".to_owned())).await?;
+        log.contains("two").await?;
         // `a` is running.
         for value in 1..=3 {
             jobs.put("a", &value).await?;
@@ -158,6 +168,7 @@ async fn a_key_runs_once_at_a_time_and_again_with_the_newest_value() -> Result {
         log.until(|lines| lines.contains(&"a 3".to_owned()) && lines.contains(&"e 0".to_owned()))
             .await
     };
+
     tokio::select! {
         ended = jobs.controller().concurrency(2).run(handler) => return Err(format!("{ended:?}").into()),
         changed = change => changed?,
@@ -180,12 +191,11 @@ async fn failures_and_panics_are_retried_and_runs_are_scheduled() -> Result {
     let jobs = jobs(&server.client());
     jobs.put("a", &1).await?;
     jobs.put("b", &1).await?;
+
     let log = Log::default();
     let begun = Instant::now();
-    let handler = async |job: Arc<stentor_client::Entry<u32>>,
-                         context: stentor_client::controller::Context|
-           -> Result<Next> {
-        let key = job.pair().key_str().unwrap_or_default();
+    let handler = async |job: Job, context: Context| -> Result<Next> {
+        let key = key_of(&job);
         match (key, context.failures()) {
             ("a", 0) => Err("an error")?,
             ("a", 1) => panic!("a panic"),
@@ -195,7 +205,7 @@ async fn failures_and_panics_are_retried_and_runs_are_scheduled() -> Result {
         }
         Ok(Next::after(Duration::from_secs(60)))
     };
-    let cleaned = async |_, context: stentor_client::controller::Context| -> Result {
+    let cleaned = async |_, context: Context| -> Result {
         log.add(format!("cleanup {}", context.failures()));
         if context.failures() < 2 {
             Err("not yet".into())
@@ -203,9 +213,9 @@ async fn failures_and_panics_are_retried_and_runs_are_scheduled() -> Result {
             Ok(())
         }
     };
+
     let done = async {
-        log.until(|lines| lines.contains(&"a after 15".to_owned()))
-            .await?;
+        log.contains("a after 15").await?;
         // `b` doesn't wait for the retries of `a`, and runs every minute.
         let elapsed = begun.elapsed();
         let minutes = elapsed.as_secs() as usize / 60;
@@ -214,10 +224,11 @@ async fn failures_and_panics_are_retried_and_runs_are_scheduled() -> Result {
             "{elapsed:?}: {:?}",
             log.lines()
         );
+
         jobs.delete("b").await?;
-        log.until(|lines| lines.contains(&"cleanup 2".to_owned()))
-            .await
+        log.contains("cleanup 2").await
     };
+
     tokio::select! {
         ended = jobs.controller().run_with_cleanup(handler, cleaned) => return Err(format!("{ended:?}").into()),
         done = done => done?,
@@ -240,6 +251,7 @@ async fn shutdown_waits_for_the_current_runs() -> Result {
     let jobs = jobs(&client);
     jobs.put("a", &1).await?;
     jobs.put("b", &1).await?;
+
     let log = Log::default();
     let (stop, stopped) = oneshot::channel::<()>();
     let controller = jobs
@@ -247,15 +259,13 @@ async fn shutdown_waits_for_the_current_runs() -> Result {
         .concurrency(1)
         .while_leading(&client.election("/leader"))
         .shutdown(stopped);
-    let handler = async |job: Arc<stentor_client::Entry<u32>>, _| -> Result<Next> {
-        log.add(format!(
-            "{} begins",
-            job.pair().key_str().unwrap_or_default()
-        ));
+    let handler = async |job: Job, _| -> Result<Next> {
+        log.add(format!("{} begins", key_of(&job)));
         tokio::time::sleep(Duration::from_secs(100)).await;
         log.add("ends".to_owned());
         Ok(Next::on_change())
     };
+
     let shutdown = async {
         log.ends_with(&["a begins"]).await?;
         stop.send(()).map_err(|()| "it has ended".into())
@@ -263,6 +273,7 @@ async fn shutdown_waits_for_the_current_runs() -> Result {
     let (ended, shut): (_, Result) = tokio::join!(controller.run(handler), shutdown);
     ended?;
     shut?;
+
     assert_eq!(log.lines(), ["a begins", "ends"]);
     assert!(
         client.election("/leader").leader().await?.is_none(),
@@ -290,10 +301,9 @@ fn start_candidate(
     let jobs = jobs(client);
     let campaign = client.election("/leader").campaign(name);
     let log = log.clone();
+
     tokio::spawn(async move {
-        let handler = async |job: Arc<stentor_client::Entry<u32>>,
-                             context: stentor_client::controller::Context|
-               -> Result<Next> {
+        let handler = async |job: Job, context: Context| -> Result<Next> {
             let led = context
                 .leadership()
                 .ok_or("no leadership")?
@@ -321,30 +331,29 @@ impl Drop for Logged<'_> {
 #[tokio::test(start_paused = true)]
 async fn only_the_leader_runs_and_its_runs_end_with_its_leadership() -> Result {
     let server = TestServer::start().await?;
-    let hand = server.client();
-    jobs(&hand).put("a", &1).await?;
+    let client = server.client();
+    jobs(&client).put("a", &1).await?;
     let log = Log::default();
     let first = start_candidate(&server.client(), "first", &log);
     log.ends_with(&["first 1 true"]).await?;
     let second = start_candidate(&server.client(), "second", &log);
-    let queue = hand.reflect(KeyRange::prefix("/leader/")).start();
+    let queue = client.reflect(KeyRange::prefix("/leader/")).start();
     queue.wait_until(|candidates| candidates.len() == 2).await?;
 
     // Delete the key of the leader, which then campaigns again, behind the second candidate.
-    let leader = hand
+    let leader = client
         .election("/leader")
         .leader()
         .await?
         .ok_or("there is no leader")?;
-    hand.delete(leader.key()).await?;
-    log.until(|lines| lines.contains(&"second 1 true".to_owned()))
-        .await?;
+    client.delete(leader.key()).await?;
+    log.contains("second 1 true").await?;
     assert_eq!(log.count("first ends"), 1);
     queue.wait_until(|candidates| candidates.len() == 2).await?;
 
     // The keys run again after winning again, with the newest value.
     second.abort();
-    jobs(&hand).put("a", &2).await?;
+    jobs(&client).put("a", &2).await?;
     log.ends_with(&["second ends", "first 2 true"]).await?;
     first.abort();
     Ok(())
@@ -356,16 +365,18 @@ async fn keys_deleted_without_a_leader_are_cleaned_up() -> Result {
     let client = server.client();
     let jobs = jobs(&client);
     jobs.put("a", &1).await?;
+
     let log = Log::default();
     let controller = jobs.controller().while_leading(&client.election("/leader"));
-    let handler = async |job: Arc<stentor_client::Entry<u32>>, _| -> Result<Next> {
+    let handler = async |job: Job, _| -> Result<Next> {
         log.add(format!("run {}", job.value()));
         Ok(Next::on_change())
     };
-    let cleanup = async |job: Arc<stentor_client::Entry<u32>>, _| -> Result {
+    let cleanup = async |job: Job, _| -> Result {
         log.add(format!("clean up {}", job.value()));
         Ok(())
     };
+
     let outage = async {
         log.ends_with(&["run 1"]).await?;
         server.unreachable();
@@ -376,6 +387,7 @@ async fn keys_deleted_without_a_leader_are_cleaned_up() -> Result {
         server.reachable();
         log.ends_with(&["run 1", "clean up 1", "run 2"]).await
     };
+
     tokio::select! {
         ended = controller.run_with_cleanup(handler, cleanup) => Err(format!("{ended:?}").into()),
         passed = outage => passed,
@@ -392,6 +404,7 @@ async fn resources_of_keys_deleted_during_a_failover_are_removed_at_the_start() 
     let jobs = jobs(&client);
     jobs.put("a", &1).await?;
     server.put("/jobs/typo", "not a number").await?;
+
     let resources = Resources::new(["a", "deleted", "typo"].map(str::to_owned).into());
     let log = Log::default();
     let election = client.election("/leader");
@@ -403,6 +416,7 @@ async fn resources_of_keys_deleted_during_a_failover_are_removed_at_the_start() 
             .cloned()
             .collect::<Vec<_>>()
     };
+
     let controller =
         jobs.controller()
             .while_leading(&election)
@@ -425,10 +439,11 @@ async fn resources_of_keys_deleted_during_a_failover_are_removed_at_the_start() 
                     .retain(|name| jobs.contains_key(name));
                 Ok(())
             });
-    let handler = async |job: Arc<stentor_client::Entry<u32>>, _| -> Result<Next> {
+    let handler = async |job: Job, _| -> Result<Next> {
         log.add(format!("run {}", job.value()));
         Ok(Next::on_change())
     };
+
     let deletions = async {
         log.ends_with(&["start 0", "start 1", "start 2", "run 1"])
             .await?;
@@ -445,6 +460,7 @@ async fn resources_of_keys_deleted_during_a_failover_are_removed_at_the_start() 
         assert_eq!(names(), ["a"]);
         Ok(())
     };
+
     tokio::select! {
         ended = controller.run(handler) => Err(format!("{ended:?}").into()),
         passed = deletions => passed,
@@ -456,6 +472,7 @@ async fn a_panic_before_the_future_of_the_start_is_retried() -> Result {
     let server = TestServer::start().await?;
     let jobs = jobs(&server.client());
     jobs.put("a", &1).await?;
+
     let log = Log::default();
     let controller = jobs.controller().on_start(|_, context| {
         assert!(context.failures() > 0, "a panic");
@@ -465,6 +482,7 @@ async fn a_panic_before_the_future_of_the_start_is_retried() -> Result {
         log.add("run".to_owned());
         Ok(Next::on_change())
     };
+
     tokio::select! {
         ended = controller.run(handler) => Err(format!("{ended:?}").into()),
         ran = log.ends_with(&["run"]) => ran,
@@ -477,6 +495,7 @@ async fn a_controller_ends_with_the_lease_that_it_was_given() -> Result {
     let client = server.client();
     let jobs = jobs(&client);
     jobs.put("a", &1).await?;
+
     let log = Log::default();
     let lease = client.lease(Duration::from_secs(10)).await?;
     let campaign = client.election("/leader").campaign("").lease(&lease);
@@ -484,6 +503,7 @@ async fn a_controller_ends_with_the_lease_that_it_was_given() -> Result {
         log.add("run".to_owned());
         Ok(Next::on_change())
     };
+
     let expire = async {
         log.ends_with(&["run"]).await?;
         server
@@ -491,6 +511,7 @@ async fn a_controller_ends_with_the_lease_that_it_was_given() -> Result {
             .await
             .map_err(Into::into)
     };
+
     let controller = tokio::time::timeout(
         TIMEOUT,
         jobs.controller().while_leading(campaign).run(handler),
@@ -507,6 +528,7 @@ async fn a_controller_resigns_although_a_task_keeps_its_context() -> Result {
     let client = server.client();
     let jobs = jobs(&client);
     jobs.put("a", &1).await?;
+
     let log = Log::default();
     let (stop, stopped) = oneshot::channel::<()>();
     let kept = Mutex::new(Vec::new());
@@ -521,6 +543,7 @@ async fn a_controller_resigns_although_a_task_keeps_its_context() -> Result {
         log.add("run".to_owned());
         Ok(Next::on_change())
     };
+
     let shutdown = async {
         log.ends_with(&["run"]).await?;
         stop.send(()).map_err(|()| "it has ended".into())
@@ -528,6 +551,7 @@ async fn a_controller_resigns_although_a_task_keeps_its_context() -> Result {
     let (ended, shut): (_, Result) = tokio::join!(controller.run(handler), shutdown);
     ended?;
     shut?;
+
     assert!(client.election("/leader").leader().await?.is_none());
     Ok(())
 }
@@ -547,6 +571,7 @@ async fn a_failing_start_ends_with_the_controller() -> Result {
             })
     };
     let never_run = async |_, _| -> Result<Next> { panic!("the start has not succeeded") };
+
     let (ended, ()) = tokio::join!(
         controller(&client).shutdown(stopped).run(never_run),
         async {
@@ -555,6 +580,7 @@ async fn a_failing_start_ends_with_the_controller() -> Result {
         }
     );
     ended?;
+
     let (ended, ()) = tokio::join!(controller(&client).run(never_run), async {
         log.ends_with(&["0", "1"]).await.unwrap();
         client.close().await.unwrap();
@@ -570,13 +596,15 @@ async fn all_keys_run_again_when_the_configuration_changes() -> Result {
     let jobs = jobs(&client);
     jobs.put("a", &1).await?;
     jobs.put("b", &2).await?;
+
     let log = Log::default();
     let factor = client.json::<u32>("/config/").latest("factor").await?;
-    let handler = async |job: Arc<stentor_client::Entry<u32>>, _| -> Result<Next> {
+    let handler = async |job: Job, _| -> Result<Next> {
         let factor = factor.borrow().clone()?.map_or(1, |factor| *factor.value());
         log.add((job.value() * factor).to_string());
         Ok(Next::on_change())
     };
+
     let changes = async {
         log.ends_with(&["1", "2"]).await?;
         server.put("/config/factor", "10").await?;
@@ -584,6 +612,7 @@ async fn all_keys_run_again_when_the_configuration_changes() -> Result {
         server.delete("/config/factor").await?;
         log.ends_with(&["10", "20", "1", "2"]).await
     };
+
     tokio::select! {
         ended = jobs.controller().rerun_when_changed(&factor).run(handler) => Err(format!("{ended:?}").into()),
         passed = changes => passed,
@@ -596,6 +625,7 @@ async fn shutdown_during_an_outage_takes_one_call_timeout() -> Result {
     let client = server.client();
     let jobs = jobs(&client);
     jobs.put("a", &1).await?;
+
     let log = Log::default();
     let (stop, stopped) = oneshot::channel::<()>();
     let controller = jobs
@@ -606,6 +636,7 @@ async fn shutdown_during_an_outage_takes_one_call_timeout() -> Result {
         log.add("run".to_owned());
         Ok(Next::on_change())
     };
+
     let (ended, begun) = tokio::join!(controller.run(handler), async {
         log.ends_with(&["run"]).await.unwrap();
         server.unreachable();
@@ -614,6 +645,7 @@ async fn shutdown_during_an_outage_takes_one_call_timeout() -> Result {
         Instant::now()
     });
     ended?;
+
     let error = client.close().await.unwrap_err();
     assert_eq!(begun.elapsed().as_secs(), 5, "the call timeout");
     assert!(
@@ -633,6 +665,7 @@ async fn controllers_start_although_nothing_else_changes() -> Result {
     for name in ["one", "two", "three", "four"] {
         client.json::<u32>(format!("/{name}/")).put("a", &1).await?;
     }
+
     let run = async |name: &str| {
         let election = client.election(format!("/leader/{name}"));
         let controller = client
@@ -645,6 +678,7 @@ async fn controllers_start_although_nothing_else_changes() -> Result {
         };
         controller.run(handler).await
     };
+
     let begun = Instant::now();
     tokio::select! {
         ended = async { tokio::join!(run("one"), run("two"), run("three"), run("four")) } => return Err(format!("{ended:?}").into()),

@@ -46,18 +46,22 @@ async fn watching(
 async fn watches_survive_cuts_restarts_and_stops() -> Result {
     let server = TestServer::start().await?;
     let (client, mut events) = watching(&server).await?;
+
     server.cut();
     server.put("a", "2").await?;
     assert_eq!(value(&mut events).await?, "2");
+
     server.restart().await?;
     server.put("a", "3").await?;
     assert_eq!(value(&mut events).await?, "3");
+
     server.unreachable();
     server.put("a", "4").await?;
     assert!(client.get("a").await.is_err());
     server.reachable();
     assert_eq!(value(&mut events).await?, "4");
     assert_eq!(client.get("a").await?.ok_or("no pair")?.version(), 4);
+
     server.halt().await;
     assert!(matches!(
         server.put("a", "5").await,
@@ -73,9 +77,11 @@ async fn watches_survive_cuts_restarts_and_stops() -> Result {
 async fn lost_responses_apply_writes_but_hanging_servers_do_not() -> Result {
     let server = TestServer::start().await?;
     let (client, mut events) = watching(&server).await?;
+
     for left in ["2", "1"] {
         server.put("a", "1").await?;
         assert_eq!(value(&mut events).await?, "1");
+
         if left == "2" {
             server.lose_responses()
         } else {
@@ -88,9 +94,11 @@ async fn lost_responses_apply_writes_but_hanging_servers_do_not() -> Result {
             .err()
             .ok_or("the put succeeded")?;
         assert_eq!(error.kind(), ErrorKind::Ambiguous);
+
         // New connections break too.
         server.cut();
         assert!(client.get("a").await.is_err());
+
         server.reachable();
         assert_eq!(
             client.get("a").await?.ok_or("no pair")?.value_str(),
@@ -107,12 +115,14 @@ async fn lost_responses_apply_writes_but_hanging_servers_do_not() -> Result {
 async fn compaction_while_disconnected_ends_a_watch() -> Result {
     let server = TestServer::start().await?;
     let (_client, mut events) = watching(&server).await?;
+
     server.unreachable();
     server.put("a", "2").await?;
     server.put("a", "3").await?;
     server.put("a", "4").await?;
     let at = server.compact().await?;
     assert!(matches!(server.compact().await, Err(TestError::Refused(_))));
+
     server.reachable();
     let error = failure(&mut events).await?;
     assert_eq!(
@@ -130,6 +140,7 @@ async fn restoring_an_older_store_ends_a_watch() -> Result {
     let before = server.revision();
     server.put("a", "2").await?;
     assert_eq!(value(&mut events).await?, "2");
+
     server.restore(&saved).await?;
     assert_eq!(server.revision(), before);
     assert_eq!(failure(&mut events).await?.kind(), ErrorKind::HistoryReset);
@@ -151,6 +162,7 @@ async fn expired_leases_are_lost_with_their_keys() -> Result {
         .after(put)
         .await?
         .into_events();
+
     server.expire_lease(lease.id().get()).await?;
     let event = tokio::time::timeout(TIMEOUT, events.next())
         .await?
@@ -190,6 +202,7 @@ async fn a_client_that_waits_for_responses_gives_up_only_after_a_ping() {
         .await
         .unwrap();
     client.put("a", "1").await.unwrap();
+
     server.hang();
     let begun = tokio::time::Instant::now();
     assert_eq!(

@@ -49,11 +49,11 @@ impl<T: Copy + Ord> RevisionQueue<T> {
 
     /// Removes and returns the next item with a revision up to `revision`.
     pub(crate) fn pop_up_to(&mut self, revision: Revision) -> Option<T> {
-        let (_, item) = self
-            .sorted
-            .first()
-            .copied()
-            .filter(|(lowest, _)| *lowest <= revision)?;
+        let &(lowest, item) = self.sorted.first()?;
+        if lowest > revision {
+            return None;
+        }
+
         self.remove(item);
         Some(item)
     }
@@ -62,6 +62,7 @@ impl<T: Copy + Ord> RevisionQueue<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::at;
 
     impl<T> RevisionQueue<T> {
         pub(crate) fn len(&self) -> usize {
@@ -71,16 +72,17 @@ mod tests {
 
     #[test]
     fn items_are_taken_in_the_order_of_their_last_revision() {
-        let at = |revision| Revision::new(revision).unwrap();
         let mut queue = RevisionQueue::default();
         for (item, revision) in [('a', 5), ('b', 3), ('c', 9), ('b', 7), ('d', 1)] {
             queue.insert(item, at(revision));
         }
         queue.remove('d');
+
         assert_eq!(
             (queue.get('b'), queue.lowest(), queue.highest()),
             (Some(at(7)), Some(at(5)), Some(at(9)))
         );
+
         let taken: Vec<char> = std::iter::from_fn(|| queue.pop_up_to(at(8))).collect();
         assert_eq!((taken, queue.len()), (vec!['a', 'b'], 1));
     }

@@ -36,6 +36,7 @@ impl Span {
             RangeEnd::Before(end) if is_prefix(start, end) => (SpanKind::Prefix, start.to_vec()),
             RangeEnd::Before(end) => (SpanKind::Interval, [&start[..], &end[..]].concat()),
         };
+
         // No truncation: a key comes from a request, and requests are limited to far less than 4 GiB.
         Span {
             bytes: bytes.into(),
@@ -50,22 +51,19 @@ impl Span {
             SpanKind::Key => KeyInterval::key(start),
             SpanKind::Prefix => KeyInterval::prefix(start),
             SpanKind::From => KeyInterval::from_key(start),
-            SpanKind::Interval => KeyInterval::interval(start, self.rest().to_vec()),
+            SpanKind::Interval => KeyInterval::interval(start, self.stored_end().to_vec()),
         }
     }
 
-    /// Returns its size in bytes if it is a long range, else 0. A prefix counts with its end, so that
-    /// [`Span::into_interval`] doesn't change the result.
+    /// Returns the size in bytes if it exceeds [`LONG_BYTES`], and 0 otherwise. The size of a prefix includes its
+    /// implied end, so that [`Span::into_interval`] doesn't change the result.
     pub(crate) fn long_bytes(&self) -> usize {
-        let end = match self.kind {
-            SpanKind::Prefix => self
-                .bytes
-                .iter()
-                .rposition(|byte| *byte != 0xff)
-                .map_or(0, |last| last + 1),
+        let end_len = match self.kind {
+            SpanKind::Prefix => last_incrementable(&self.bytes).map_or(0, |last| last + 1),
             _ => 0,
         };
-        let bytes = self.bytes.len() + end;
+
+        let bytes = self.bytes.len() + end_len;
         if bytes > LONG_BYTES { bytes } else { 0 }
     }
 
@@ -78,7 +76,7 @@ impl Span {
         &self.bytes[..self.start_len as usize]
     }
 
-    fn rest(&self) -> &[u8] {
+    fn stored_end(&self) -> &[u8] {
         &self.bytes[self.start_len as usize..]
     }
 
@@ -87,7 +85,7 @@ impl Span {
             SpanKind::Key => self.start() == key,
             SpanKind::Prefix => key.starts_with(self.start()),
             SpanKind::From => self.start() <= key,
-            SpanKind::Interval => self.start() <= key && key < self.rest(),
+            SpanKind::Interval => self.start() <= key && key < self.stored_end(),
         }
     }
 
@@ -97,14 +95,19 @@ impl Span {
             SpanKind::Key => self.start() < key,
             SpanKind::Prefix => !key.starts_with(self.start()),
             SpanKind::From => false,
-            SpanKind::Interval => self.rest() <= key,
+            SpanKind::Interval => self.stored_end() <= key,
         }
+    }
+
+    /// Returns whether every key of the range is below `key`.
+    pub(crate) fn is_entirely_below(&self, key: &[u8]) -> bool {
+        self.start() <= key && self.ends_before(key)
     }
 
     /// Returns the exclusive end of the range as an interval; `None` if it is unbounded.
     pub(crate) fn end(&self) -> Option<&[u8]> {
         match self.kind {
-            SpanKind::Interval => Some(self.rest()),
+            SpanKind::Interval => Some(self.stored_end()),
             SpanKind::Key | SpanKind::Prefix | SpanKind::From => None,
         }
     }
@@ -124,13 +127,18 @@ impl Span {
 
 /// Returns whether `start..end` contains exactly the keys with prefix `start`.
 fn is_prefix(start: &[u8], end: &[u8]) -> bool {
-    let Some(at) = start.iter().rposition(|&byte| byte != 0xff) else {
+    let Some(at) = last_incrementable(start) else {
         return false;
     };
-    let (Some(head), Some((last, same))) = (start.get(..at), end.split_last()) else {
+    let Some((last, before_last)) = end.split_last() else {
         return false;
     };
-    same == head && start.get(at).is_some_and(|&byte| byte + 1 == *last)
+    *before_last == start[..at] && *last == start[at] + 1
+}
+
+/// Returns the position of the last byte below `0xff`. The end of a prefix is the prefix up to this byte, incremented.
+fn last_incrementable(prefix: &[u8]) -> Option<usize> {
+    prefix.iter().rposition(|byte| *byte != 0xff)
 }
 
 #[cfg(test)]
@@ -164,10 +172,12 @@ mod tests {
             b"c",
             b"aa",
         ];
+
         for (range, kind) in ranges {
             let span = Span::of(&range);
             assert_eq!(span.kind(), kind, "{range:?}");
             assert_eq!(span.range(), range);
+
             for key in keys {
                 assert_eq!(span.contains(key), range.contains(key), "{range:?} {key:?}");
                 if key >= span.start() {
@@ -178,6 +188,7 @@ mod tests {
                     );
                 }
             }
+
             assert_eq!(span.into_interval().range(), range);
         }
     }

@@ -1,34 +1,34 @@
 //! An interval tree: finds all intervals that contain a key.
 //!
-//! It is a treap (ordered by interval, a heap by random priority) in which each node knows the highest end in its
-//! subtree. The tree stores numbers; its owner maps them to intervals through [`Spans`].
+//! It is a treap: a search tree by interval, and a heap by random priority. Each node knows the highest end in its
+//! subtree. The tree stores only *items*, which are numbers that its owner maps to intervals through [`Spans`].
 
 use std::cmp::Ordering;
 
 use super::span::Span;
 use crate::integrity::{Integrity, InternalError};
 
-/// Intervals by number. All intervals are distinct.
+/// A set of items with distinct intervals.
 #[derive(Default)]
 pub(crate) struct IntervalTree {
-    root: Link,
+    root: TreapLink,
 }
 
-type Link = Option<Box<Node>>;
+type TreapLink = Option<Box<TreapNode>>;
 
-struct Node {
+struct TreapNode {
     item: u32,
     /// Random, so that clients can't make the tree deep by their choice of intervals.
     priority: u32,
     /// The item with the highest end in this subtree.
     highest: u32,
-    left: Link,
-    right: Link,
+    left: TreapLink,
+    right: TreapLink,
 }
 
-/// The owner of a tree, which maps the numbers in it to their intervals.
+/// The owner of a tree, which maps its items to their intervals.
 pub(crate) trait Spans {
-    /// Returns the interval of a number in the tree. An error is a violation, and was reported to
+    /// Returns the interval of an item. An error means a violated invariant, which was reported to
     /// [`Spans::integrity`].
     fn span(&self, item: u32) -> Result<&Span, InternalError>;
 
@@ -36,7 +36,7 @@ pub(crate) trait Spans {
     fn integrity(&self) -> &Integrity;
 }
 
-fn order(a: &Span, b: &Span) -> Ordering {
+fn compare_intervals(a: &Span, b: &Span) -> Ordering {
     a.start().cmp(b.start()).then_with(|| compare_ends(a, b))
 }
 
@@ -50,15 +50,15 @@ fn compare_ends(a: &Span, b: &Span) -> Ordering {
 }
 
 impl IntervalTree {
-    /// Returns the number of an interval that equals `span`.
+    /// Returns the item whose interval equals `span`.
     pub(crate) fn find(
         &self,
         span: &Span,
         spans: &impl Spans,
     ) -> Result<Option<u32>, InternalError> {
-        let mut at = &self.root;
-        while let Some(node) = at {
-            at = match order(span, spans.span(node.item)?) {
+        let mut subtree = &self.root;
+        while let Some(node) = subtree {
+            subtree = match compare_intervals(span, spans.span(node.item)?) {
                 Ordering::Less => &node.left,
                 Ordering::Greater => &node.right,
                 Ordering::Equal => return Ok(Some(node.item)),
@@ -67,14 +67,14 @@ impl IntervalTree {
         Ok(None)
     }
 
-    /// Adds a number. Its interval must not be in the tree yet.
+    /// Adds an item. Its interval must not be in the tree yet.
     pub(crate) fn insert(
         &mut self,
         item: u32,
         priority: u32,
         spans: &impl Spans,
     ) -> Result<(), InternalError> {
-        let new = Box::new(Node {
+        let new = Box::new(TreapNode {
             item,
             priority,
             highest: item,
@@ -85,23 +85,23 @@ impl IntervalTree {
         Ok(())
     }
 
-    /// Removes a number.
+    /// Removes an item.
     pub(crate) fn remove(&mut self, item: u32, spans: &impl Spans) -> Result<(), InternalError> {
         self.root = remove_below(self.root.take(), spans.span(item)?, spans)?;
         Ok(())
     }
 
-    /// Replaces a number by another one with the same interval. `spans` must know both.
+    /// Replaces an item with another that has the same interval. `spans` must know both.
     pub(crate) fn replace(
         &mut self,
         item: u32,
-        by: u32,
+        replacement: u32,
         spans: &impl Spans,
     ) -> Result<(), InternalError> {
-        replace_below(&mut self.root, spans.span(item)?, by, spans)
+        replace_below(&mut self.root, spans.span(item)?, replacement, spans)
     }
 
-    /// Calls `found` with the number of each interval that contains `key`.
+    /// Calls `found` with each item whose interval contains `key` (a stabbing query).
     pub(crate) fn stab(
         &self,
         key: &[u8],
@@ -112,14 +112,14 @@ impl IntervalTree {
     }
 }
 
-impl Node {
-    /// Recomputes the highest end after a change below.
-    fn update(&mut self, spans: &impl Spans) -> Result<(), InternalError> {
+impl TreapNode {
+    /// Recomputes `highest` after the subtree has changed.
+    fn update_highest(&mut self, spans: &impl Spans) -> Result<(), InternalError> {
         self.highest = self.item;
         for child in [&self.left, &self.right].into_iter().flatten() {
-            if compare_ends(spans.span(child.highest)?, spans.span(self.highest)?)
-                == Ordering::Greater
-            {
+            let child_highest = spans.span(child.highest)?;
+            let highest_so_far = spans.span(self.highest)?;
+            if compare_ends(child_highest, highest_so_far) == Ordering::Greater {
                 self.highest = child.highest;
             }
         }
@@ -127,108 +127,131 @@ impl Node {
     }
 }
 
-fn insert_below(at: Link, new: Box<Node>, spans: &impl Spans) -> Result<Box<Node>, InternalError> {
-    let Some(mut node) = at else { return Ok(new) };
-    let is_left = order(spans.span(new.item)?, spans.span(node.item)?) == Ordering::Less;
-    let place = if is_left {
+/// Inserts a node into a subtree, and returns the new root of the subtree.
+fn insert_below(
+    subtree: TreapLink,
+    new: Box<TreapNode>,
+    spans: &impl Spans,
+) -> Result<Box<TreapNode>, InternalError> {
+    let Some(mut node) = subtree else {
+        return Ok(new);
+    };
+
+    let is_left =
+        compare_intervals(spans.span(new.item)?, spans.span(node.item)?) == Ordering::Less;
+    let child_link = if is_left {
         &mut node.left
     } else {
         &mut node.right
     };
-    let mut child = insert_below(place.take(), new, spans)?;
+    let mut child = insert_below(child_link.take(), new, spans)?;
+
     if child.priority <= node.priority {
-        *place = Some(child);
-        node.update(spans)?;
+        *child_link = Some(child);
+        node.update_highest(spans)?;
         return Ok(node);
     }
+
     // Rotate: a child with a higher priority becomes the parent.
-    let inner = if is_left {
+    let inner_grandchild = if is_left {
         &mut child.right
     } else {
         &mut child.left
     };
-    *place = inner.take();
-    node.update(spans)?;
-    *inner = Some(node);
-    child.update(spans)?;
+    *child_link = inner_grandchild.take();
+    node.update_highest(spans)?;
+    *inner_grandchild = Some(node);
+    child.update_highest(spans)?;
     Ok(child)
 }
 
-fn remove_below(at: Link, span: &Span, spans: &impl Spans) -> Result<Link, InternalError> {
-    let Some(mut node) = at else {
-        return Err(missing(spans));
+/// Removes the node of `span` from a subtree, and returns the new root of the subtree.
+fn remove_below(
+    subtree: TreapLink,
+    span: &Span,
+    spans: &impl Spans,
+) -> Result<TreapLink, InternalError> {
+    let Some(mut node) = subtree else {
+        return Err(report_missing_interval(spans));
     };
-    match order(span, spans.span(node.item)?) {
+
+    match compare_intervals(span, spans.span(node.item)?) {
         Ordering::Equal => return join(node.left, node.right, spans),
         Ordering::Less => node.left = remove_below(node.left.take(), span, spans)?,
         Ordering::Greater => node.right = remove_below(node.right.take(), span, spans)?,
     }
-    node.update(spans)?;
+
+    node.update_highest(spans)?;
     Ok(Some(node))
 }
 
 /// Merges two trees. Every interval of the first tree must sort before every interval of the second.
-fn join(left: Link, right: Link, spans: &impl Spans) -> Result<Link, InternalError> {
+fn join(left: TreapLink, right: TreapLink, spans: &impl Spans) -> Result<TreapLink, InternalError> {
     let (mut left, mut right) = match (left, right) {
         (Some(left), Some(right)) => (left, right),
         (left, right) => return Ok(left.or(right)),
     };
+
     let parent = if left.priority > right.priority {
         left.right = join(left.right.take(), Some(right), spans)?;
-        left.update(spans)?;
+        left.update_highest(spans)?;
         left
     } else {
         right.left = join(Some(left), right.left.take(), spans)?;
-        right.update(spans)?;
+        right.update_highest(spans)?;
         right
     };
     Ok(Some(parent))
 }
 
 fn replace_below(
-    at: &mut Link,
+    subtree: &mut TreapLink,
     span: &Span,
-    by: u32,
+    replacement: u32,
     spans: &impl Spans,
 ) -> Result<(), InternalError> {
-    let Some(node) = at else {
-        return Err(missing(spans));
+    let Some(node) = subtree else {
+        return Err(report_missing_interval(spans));
     };
-    match order(span, spans.span(node.item)?) {
-        Ordering::Equal => node.item = by,
-        Ordering::Less => replace_below(&mut node.left, span, by, spans)?,
-        Ordering::Greater => replace_below(&mut node.right, span, by, spans)?,
+
+    match compare_intervals(span, spans.span(node.item)?) {
+        Ordering::Equal => node.item = replacement,
+        Ordering::Less => replace_below(&mut node.left, span, replacement, spans)?,
+        Ordering::Greater => replace_below(&mut node.right, span, replacement, spans)?,
     }
-    node.update(spans)
+
+    node.update_highest(spans)
 }
 
 fn stab_below(
-    at: &Link,
+    subtree: &TreapLink,
     key: &[u8],
     spans: &impl Spans,
     found: &mut impl FnMut(u32),
 ) -> Result<(), InternalError> {
-    let Some(node) = at else { return Ok(()) };
-    if spans
-        .span(node.highest)?
-        .end()
-        .is_some_and(|end| end <= key)
-    {
+    let Some(node) = subtree else { return Ok(()) };
+
+    let highest_end = spans.span(node.highest)?.end();
+    if highest_end.is_some_and(|end| end <= key) {
         return Ok(());
     }
+
     stab_below(&node.left, key, spans, found)?;
-    let here = spans.span(node.item)?;
-    if here.start() <= key {
-        if here.end().is_none_or(|end| key < end) {
-            found(node.item);
-        }
-        stab_below(&node.right, key, spans, found)?;
+
+    // If this interval starts after the key, so do all intervals to its right.
+    let interval = spans.span(node.item)?;
+    if key < interval.start() {
+        return Ok(());
     }
-    Ok(())
+    if interval.end().is_none_or(|end| key < end) {
+        found(node.item);
+    }
+
+    stab_below(&node.right, key, spans, found)
 }
 
 #[cold]
-fn missing(spans: &impl Spans) -> InternalError {
+fn report_missing_interval(spans: &impl Spans) -> InternalError {
     spans
         .integrity()
         .violated(format_args!("an interval is missing from its tree"))
@@ -243,6 +266,7 @@ mod tests {
     use stentor_proto::KeyInterval;
 
     use super::*;
+    use crate::tests::random_key;
 
     impl IntervalTree {
         pub(crate) fn is_empty(&self) -> bool {
@@ -263,7 +287,7 @@ mod tests {
         }
     }
 
-    fn depth(at: &Link) -> usize {
+    fn depth(at: &TreapLink) -> usize {
         at.as_ref()
             .map_or(0, |node| 1 + depth(&node.left).max(depth(&node.right)))
     }
@@ -276,27 +300,29 @@ mod tests {
         Span::of(&range).into_interval()
     }
 
+    fn text(random: &mut SmallRng) -> Vec<u8> {
+        random_key(random, 1..4, b'a'..b'e')
+    }
+
+    fn random_interval(random: &mut SmallRng) -> Span {
+        let start = text(random);
+        let end = random.random_bool(0.8).then(|| text(random));
+        let end = end.filter(|end| *end > start);
+        interval(start, end)
+    }
+
     #[test]
     fn interval_tree_agrees_with_a_linear_scan() {
         let random = &mut SmallRng::seed_from_u64(7);
-        let text = |random: &mut SmallRng| -> Vec<u8> {
-            (0..random.random_range(1..4))
-                .map(|_| random.random_range(b'a'..b'e'))
-                .collect()
-        };
         let mut tree = IntervalTree::default();
         let mut all = All::default();
         let mut there = Vec::new();
         let mut found_any = 0;
         let mut replaced = 0;
         let mut equal = 0;
+
         for item in 0..6000u32 {
-            let start = text(random);
-            let end = random
-                .random_bool(0.8)
-                .then(|| text(random))
-                .filter(|end| *end > start);
-            let span = interval(start, end);
+            let span = random_interval(random);
             all.0.push(span.clone());
             match tree.find(&span, &all).unwrap() {
                 // Replace it by another number with the same interval.
@@ -314,15 +340,18 @@ mod tests {
                     there.push(item);
                 }
             }
+
             while there.len() > 200 || (item > 5500 && !there.is_empty() && random.random_bool(0.7))
             {
                 let gone = there.swap_remove(random.random_range(0..there.len()));
                 tree.remove(gone, &all).unwrap();
             }
+
             let key = text(random);
             let mut found = Vec::new();
             tree.stab(&key, &all, &mut |item| found.push(item)).unwrap();
             found.sort_unstable();
+
             let mut expected: Vec<u32> = there
                 .iter()
                 .copied()
@@ -332,19 +361,21 @@ mod tests {
             assert_eq!(found, expected, "{:?}", key.escape_ascii());
             found_any += found.len();
         }
+
         assert!(
             found_any > 10_000 && replaced > 100 && equal > 200,
             "{found_any} {replaced} {equal}"
         );
-        there
-            .iter()
-            .for_each(|item| tree.remove(*item, &all).unwrap());
+
+        for item in there {
+            tree.remove(item, &all).unwrap();
+        }
         assert!(tree.is_empty());
     }
 
     #[test]
     fn interval_tree_stays_shallow_for_sorted_intervals() {
-        let keyed = RandomState::new();
+        let hasher = RandomState::new();
         let mut tree = IntervalTree::default();
         let mut all = All::default();
         for item in 0..20_000u32 {
@@ -352,7 +383,7 @@ mod tests {
                 format!("{item:06}").into(),
                 Some(format!("{item:06}!").into()),
             );
-            let priority = keyed.hash_one(&span) as u32;
+            let priority = hasher.hash_one(&span) as u32;
             all.0.push(span);
             tree.insert(item, priority, &all).unwrap();
         }

@@ -11,7 +11,7 @@ use super::outline::Outline;
 use crate::collections::span::Span;
 use crate::integrity::InternalError;
 use crate::outbox::EncodedEvent;
-use crate::watcher::Options;
+use crate::watcher::WatcherOptions;
 
 /// Maximum number of revisions in a chunk. A chunk also has a limit in bytes, which only a single revision may exceed.
 const MAX_REVISIONS: usize = 4096;
@@ -22,14 +22,15 @@ const MAX_SCANNED_IF_SORTED: usize = 16;
 
 /// Consecutive revisions: a single commit, or a piece read from history. A *complete* chunk has all their changes, and a
 /// *sparse* one has those of one range.
-pub(crate) struct Chunk {
+pub(crate) struct HistoryChunk {
     /// The first revision it covers.
     pub(crate) from: Revision,
     /// The last revision it covers.
     pub(crate) to: Revision,
     /// The range of a sparse chunk.
     span: Option<Span>,
-    /// The changes of the range that follow a sparse chunk, in whole revisions, as far as they are known.
+    /// For a sparse chunk: later changes of its range that the index search found, but that didn't fit. Always whole
+    /// revisions.
     pub(crate) next_changes: Box<[ChangeId]>,
     records: Arc<[Record]>,
     /// Set instead of `records` if the last revision is the only one with changes, and is too large for memory.
@@ -37,7 +38,7 @@ pub(crate) struct Chunk {
     bytes: usize,
     /// Positions of the records, sorted by key, then position. Built on first use.
     by_key: OnceLock<Vec<u32>>,
-    /// See [`Chunk::prev_size`]. Allocated on first use.
+    /// See [`HistoryChunk::prev_size`]. Allocated on first use.
     prev_sizes: OnceLock<Box<[AtomicU32]>>,
 }
 
@@ -77,9 +78,22 @@ impl PrevKv {
     }
 }
 
+/// Returns the event of a change, with the previous pair if one is given.
+#[inline]
+pub(crate) fn encode_event<'a>(
+    record: &'a Record,
+    prev_kv: Option<&'a PrevKv>,
+) -> Result<EncodedEvent<'a>, InternalError> {
+    let previous = match prev_kv {
+        Some(prev_kv) => prev_kv.pair()?,
+        None => None,
+    };
+    Ok(EncodedEvent::new(record, previous))
+}
+
 /// Positions of the records that match a watcher.
 #[derive(Default)]
-pub(crate) struct Selection {
+pub(crate) struct ChunkSelection {
     pub(crate) positions: Vec<u32>,
     /// The selection is complete up to this revision.
     pub(crate) to: Revision,
@@ -88,7 +102,7 @@ pub(crate) struct Selection {
 /// Selected changes of a chunk, with their previous key-value pairs if those were requested.
 #[derive(Clone, Copy)]
 pub(crate) struct Events<'a> {
-    chunk: &'a Chunk,
+    chunk: &'a HistoryChunk,
     positions: &'a [u32],
     prev_kvs: Option<&'a [PrevKv]>,
 }
@@ -99,14 +113,15 @@ impl<'a> Events<'a> {
     /// # Errors
     /// Fails if the positions or the pairs don't belong to the changes of the chunk.
     pub(crate) fn new(
-        chunk: &'a Chunk,
+        chunk: &'a HistoryChunk,
         positions: &'a [u32],
         prev_kvs: Option<&'a [PrevKv]>,
     ) -> Result<Events<'a>, InternalError> {
-        let is_inside = positions
+        let is_out_of_bounds = positions
             .last()
-            .is_none_or(|last| (*last as usize) < chunk.records.len());
-        if !is_inside || prev_kvs.is_some_and(|prev_kvs| prev_kvs.len() != positions.len()) {
+            .is_some_and(|last| *last as usize >= chunk.records.len());
+        let lengths_differ = prev_kvs.is_some_and(|prev_kvs| prev_kvs.len() != positions.len());
+        if is_out_of_bounds || lengths_differ {
             return Err(InternalError::report(format_args!(
                 "{} positions up to {:?} and {:?} previous pairs, in a chunk of {} changes",
                 positions.len(),
@@ -115,6 +130,7 @@ impl<'a> Events<'a> {
                 chunk.records.len()
             )));
         }
+
         Ok(Events {
             chunk,
             positions,
@@ -122,15 +138,24 @@ impl<'a> Events<'a> {
         })
     }
 
+    pub(crate) fn len(self) -> usize {
+        self.positions.len()
+    }
+
     pub(crate) fn is_empty(self) -> bool {
         self.positions.is_empty()
     }
 
+    /// Returns the record of the event with this index.
+    pub(crate) fn record(self, index: usize) -> Option<&'a Record> {
+        self.chunk.get(*self.positions.get(index)?)
+    }
+
     pub(crate) fn iter(self) -> impl Iterator<Item = (&'a Record, Option<&'a PrevKv>)> {
-        let prev_kv = move |at: usize| self.prev_kvs?.get(at);
+        let prev_kvs = self.prev_kvs.unwrap_or_default();
         self.records()
             .enumerate()
-            .map(move |(at, record)| (record, prev_kv(at)))
+            .map(move |(at, record)| (record, prev_kvs.get(at)))
     }
 
     /// Returns the size of the encoded events in bytes.
@@ -149,11 +174,11 @@ impl<'a> Events<'a> {
     }
 }
 
-impl Chunk {
+impl HistoryChunk {
     /// Creates a chunk with all changes of revisions `from` to `to`.
-    pub(crate) fn new(from: Revision, to: Revision, records: Arc<[Record]>) -> Chunk {
-        let bytes = records.iter().map(weight).sum::<usize>() + size_of::<Chunk>();
-        Chunk {
+    pub(crate) fn new(from: Revision, to: Revision, records: Arc<[Record]>) -> HistoryChunk {
+        let bytes = records.iter().map(record_bytes).sum::<usize>() + size_of::<HistoryChunk>();
+        HistoryChunk {
             from,
             to,
             span: None,
@@ -167,23 +192,24 @@ impl Chunk {
     }
 
     /// Creates a chunk that has only the outline of revision `to`. The other revisions have no changes.
-    pub(crate) fn outlined(from: Revision, to: Revision, outline: Outline) -> Chunk {
-        let mut chunk = Chunk::new(from, to, Arc::new([]));
+    pub(crate) fn outlined(from: Revision, to: Revision, outline: Outline) -> HistoryChunk {
+        let mut chunk = HistoryChunk::new(from, to, Arc::new([]));
         chunk.bytes += outline.bytes();
         chunk.outline = Some(Box::new(outline));
         chunk
     }
 
     /// Marks a chunk that has only the changes of `span`.
-    pub(crate) fn sparse(mut self, span: Span) -> Chunk {
+    pub(crate) fn sparse(mut self, span: Span) -> HistoryChunk {
         self.bytes += span.long_bytes();
         self.span = Some(span);
         self
     }
 
-    /// Keeps those of some ascending changes that come after the chunk.
-    pub(crate) fn with_next_changes(mut self, ids: &[ChangeId]) -> Chunk {
-        self.next_changes = ids[ids.partition_point(|id| id.revision <= self.to)..].into();
+    /// Remembers the changes among `ids` that come after the chunk. `ids` are in ascending order.
+    pub(crate) fn with_next_changes(mut self, ids: &[ChangeId]) -> HistoryChunk {
+        let covered_count = ids.partition_point(|id| id.revision <= self.to);
+        self.next_changes = ids[covered_count..].into();
         self.bytes += size_of_val(&*self.next_changes);
         self
     }
@@ -197,9 +223,16 @@ impl Chunk {
         self.span.is_some()
     }
 
+    pub(crate) fn is_outlined(&self) -> bool {
+        self.outline.is_some()
+    }
+
     /// Returns the outline that stands in for the records, if there is one and its revision is not above `to`.
     pub(crate) fn outline(&self, to: Revision) -> Option<&Outline> {
-        self.outline.as_deref().filter(|_| self.to <= to)
+        if self.to > to {
+            return None;
+        }
+        self.outline.as_deref()
     }
 
     /// Returns the record at a position, or `None` beyond the end.
@@ -207,8 +240,9 @@ impl Chunk {
         self.records.get(position as usize)
     }
 
-    /// Returns the encoded size of the pair that one of the records has replaced, which is 0 until someone stores it.
-    /// A large response starts with its length, and only its first watcher should have to read all pairs for that.
+    /// Returns the cell that caches the encoded size of the pair that `record` replaced. 0 means unknown.
+    ///
+    /// A large response starts with its length. With this cache, only the first watcher reads all pairs to compute it.
     pub(crate) fn prev_size(&self, record: &Record) -> &AtomicU32 {
         let sizes = self
             .prev_sizes
@@ -230,18 +264,20 @@ impl Chunk {
 
     /// Returns the commit time of the first change of revisions `from` to `to`, in milliseconds since the Unix epoch.
     pub(crate) fn first_unix_ms(&self, from: Revision, to: Revision) -> Option<u64> {
-        let first = self
-            .between(from, to)
-            .first()
-            .map(|record| record.time_unix_ms);
-        first.or_else(|| Some(self.outline(to)?.unix_ms))
+        match self.between(from, to).first() {
+            Some(record) => Some(record.time_unix_ms),
+            None => Some(self.outline(to)?.unix_ms),
+        }
     }
 
-    /// Returns whether the chunk has every change that `revision` made to `span`, or to any key if that is `None`.
+    /// Returns whether the chunk has every change that `revision` made to `span`. `None` stands for all keys.
     pub(crate) fn covers(&self, revision: Revision, span: Option<&Span>) -> bool {
         self.from <= revision
             && revision <= self.to
-            && self.span.as_ref().is_none_or(|own| Some(own) == span)
+            && self
+                .span
+                .as_ref()
+                .is_none_or(|own_span| Some(own_span) == span)
     }
 
     /// Returns the approximate memory of the records, in bytes.
@@ -250,92 +286,100 @@ impl Chunk {
     }
 
     /// Selects the changes of revisions `from` to `to` that lie in `span` and pass the filters. Stops after a whole
-    /// revision once the selection has reached about `enough` bytes.
+    /// revision once the selection has reached about `byte_budget`.
     pub(crate) fn select(
         &self,
         span: &Span,
         (from, to): (Revision, Revision),
-        enough: usize,
-        options: Options,
-        selection: &mut Selection,
+        byte_budget: usize,
+        options: WatcherOptions,
+        selection: &mut ChunkSelection,
     ) {
         selection.positions.clear();
         selection.to = to.min(self.to);
+
         let start = self.records.partition_point(|r| r.id.revision < from);
-        let few = if self.by_key.get().is_some() {
+        let max_unwanted = if self.by_key.get().is_some() {
             MAX_SCANNED_IF_SORTED
         } else {
             MAX_SCANNED
         };
+
         let mut bytes = 0;
         let mut unwanted = 0;
-        let mut last = Revision::ZERO;
-        for (at, record) in self.records.iter().enumerate().skip(start) {
+        let mut last_revision = Revision::ZERO;
+        for (position, record) in self.records.iter().enumerate().skip(start) {
             if record.id.revision > to {
                 return;
             }
-            if bytes > enough && record.id.revision != last {
+            if bytes > byte_budget && record.id.revision != last_revision {
                 selection.to = record.id.revision.previous();
                 return;
             }
-            if unwanted >= few {
-                self.select_by_key(span, at, to, options, selection);
-                return self.shorten(enough, selection);
+
+            // Few records match, so switch to the index by key instead of visiting the rest of the chunk.
+            if unwanted >= max_unwanted {
+                self.select_by_key(span, position, to, options, selection);
+                return self.truncate_selection(byte_budget, selection);
             }
-            last = record.id.revision;
-            if span.contains(record.key()) && options.pass(record) {
+
+            last_revision = record.id.revision;
+            if span.contains(record.key()) && options.allows(record) {
                 bytes += record.encoded_pair().len();
-                selection.positions.push(at as u32);
+                selection.positions.push(position as u32);
             } else {
                 unwanted += 1;
             }
         }
     }
 
-    /// Truncates the selection after the first whole revisions that reach about `enough` bytes.
-    fn shorten(&self, enough: usize, selection: &mut Selection) {
+    /// Truncates the selection after the first whole revisions that reach about `byte_budget`.
+    fn truncate_selection(&self, byte_budget: usize, selection: &mut ChunkSelection) {
         let mut bytes = 0;
-        let mut last = Revision::ZERO;
-        for (n, record) in selection
-            .positions
-            .iter()
-            .map(|at| &self.records[*at as usize])
-            .enumerate()
-        {
-            if bytes > enough && record.id.revision != last {
+        let mut last_revision = Revision::ZERO;
+        for (taken, at) in selection.positions.iter().enumerate() {
+            let record = &self.records[*at as usize];
+            if bytes > byte_budget && record.id.revision != last_revision {
                 selection.to = record.id.revision.previous();
-                selection.positions.truncate(n);
+                selection.positions.truncate(taken);
                 return;
             }
-            last = record.id.revision;
+
+            last_revision = record.id.revision;
             bytes += record.encoded_pair().len();
         }
     }
 
+    /// Adds the matching changes from position `start` up to revision `to`, using the index by key.
     fn select_by_key(
         &self,
         span: &Span,
         start: usize,
         to: Revision,
-        options: Options,
-        selection: &mut Selection,
+        options: WatcherOptions,
+        selection: &mut ChunkSelection,
     ) {
         let end = self
             .records
             .partition_point(|r| r.id.revision <= to)
             .max(start);
         let by_key = self.by_key.get_or_init(|| self.sort_by_key());
-        let first = by_key.partition_point(|&at| self.key(at) < span.start());
-        let kept = selection.positions.len();
-        let inside = by_key[first..]
-            .iter()
-            .copied()
-            .take_while(|&at| !span.ends_before(self.key(at)));
-        let wanted = inside.filter(|&at| {
-            (start..end).contains(&(at as usize)) && options.pass(&self.records[at as usize])
-        });
-        selection.positions.extend(wanted);
-        selection.positions[kept..].sort_unstable();
+        let first_in_span = by_key.partition_point(|&position| self.key(position) < span.start());
+
+        let selected_before = selection.positions.len();
+        for &position in &by_key[first_in_span..] {
+            if span.ends_before(self.key(position)) {
+                break;
+            }
+            if (start..end).contains(&(position as usize))
+                && options.allows(&self.records[position as usize])
+            {
+                selection.positions.push(position);
+            }
+        }
+
+        // The index yields the changes in key order, but events must be in the order of history.
+        selection.positions[selected_before..].sort_unstable();
     }
 
     fn sort_by_key(&self) -> Vec<u32> {
@@ -352,7 +396,7 @@ impl Chunk {
 
 /// Builds a chunk from whole revisions.
 #[derive(Default)]
-pub(crate) struct Builder {
+pub(crate) struct ChunkBuilder {
     from: Revision,
     max_bytes: usize,
     records: Vec<Record>,
@@ -361,27 +405,27 @@ pub(crate) struct Builder {
     /// Position and size in bytes of the revision that is being added.
     open_at: usize,
     open_bytes: usize,
-    open: Option<Revision>,
-    full: bool,
+    open_revision: Option<Revision>,
+    is_full: bool,
 }
 
-impl Builder {
-    pub(crate) fn new(from: Revision, max_bytes: usize) -> Builder {
-        Builder {
+impl ChunkBuilder {
+    pub(crate) fn new(from: Revision, max_bytes: usize) -> ChunkBuilder {
+        ChunkBuilder {
             from,
             max_bytes,
-            ..Builder::default()
+            ..ChunkBuilder::default()
         }
     }
 
-    /// Announces the revision of the next record. Returns false if the chunk is full, and from then on.
+    /// Announces the revision of the next record. Returns false once the chunk is full.
     pub(crate) fn advance_to(&mut self, revision: Revision) -> bool {
-        if !self.full && self.open != Some(revision) {
-            self.close();
-            self.full = self.bytes >= self.max_bytes || self.revisions >= MAX_REVISIONS;
-            self.open = Some(revision);
+        if !self.is_full && self.open_revision != Some(revision) {
+            self.close_revision();
+            self.is_full = self.bytes >= self.max_bytes || self.revisions >= MAX_REVISIONS;
+            self.open_revision = Some(revision);
         }
-        !self.full
+        !self.is_full
     }
 
     /// Adds the next record. Returns false if the chunk is full; then the record is not in it.
@@ -389,35 +433,44 @@ impl Builder {
         if !self.advance_to(record.id.revision) {
             return false;
         }
-        self.open_bytes += weight(&record);
+
+        self.open_bytes += record_bytes(&record);
         self.records.push(record);
+
         if self.revisions > 0 && self.bytes + self.open_bytes > self.max_bytes {
-            // Leaves this revision to the next chunk, since it would exceed the limit.
+            // This revision exceeds the limit and isn't the first, so move all of it to the next chunk.
             self.records.truncate(self.open_at);
-            self.full = true;
+            self.is_full = true;
             return false;
         }
         true
     }
 
-    /// Estimates how many records to read next, from the sizes of those so far. At least one.
+    /// Estimates how many more records fit, from the average size so far. Returns at least 1.
     pub(crate) fn expected_records(&self) -> usize {
+        if self.records.is_empty() {
+            return 1;
+        }
+
         let bytes = self.bytes + self.open_bytes;
-        // The first revision is completed even if it doesn't fit.
-        let room = self.max_bytes.checked_sub(bytes).unwrap_or(self.max_bytes);
-        bytes
-            .checked_div(self.records.len())
-            .map_or(1, |each| room / each + 1)
+        let average_bytes = bytes / self.records.len();
+        // The first revision is completed even beyond the limit, in steps of `max_bytes`.
+        let free_bytes = self.max_bytes.checked_sub(bytes).unwrap_or(self.max_bytes);
+        free_bytes / average_bytes + 1
     }
 
     /// Returns the first revision if it alone already exceeds `bytes`.
-    pub(crate) fn larger_than(&self, bytes: usize) -> Option<Revision> {
-        self.open
-            .filter(|_| self.revisions == 0 && self.open_bytes > bytes)
+    pub(crate) fn first_revision_if_larger(&self, bytes: usize) -> Option<Revision> {
+        if self.revisions == 0 && self.open_bytes > bytes {
+            self.open_revision
+        } else {
+            None
+        }
     }
 
-    fn close(&mut self) {
-        if self.open.take().is_some() {
+    /// Completes the revision that is being added.
+    fn close_revision(&mut self) {
+        if self.open_revision.take().is_some() {
             self.revisions += 1;
             self.bytes += self.open_bytes;
         }
@@ -425,19 +478,19 @@ impl Builder {
         self.open_bytes = 0;
     }
 
-    /// Finishes the chunk. `end` is the last revision that was read completely, unless the chunk filled up before.
-    pub(crate) fn finish(self, end: Revision) -> Chunk {
+    /// Finishes the chunk. It covers the revisions up to `end`, or only up to its last record if it filled up.
+    pub(crate) fn finish(self, end: Revision) -> HistoryChunk {
         let last = self
             .records
             .last()
             .map_or(self.from.previous(), |r| r.id.revision);
-        let to = if self.full { last } else { end.max(last) };
-        Chunk::new(self.from, to, self.records.into())
+        let to = if self.is_full { last } else { end.max(last) };
+        HistoryChunk::new(self.from, to, self.records.into())
     }
 }
 
 /// Returns the approximate memory of a record, in bytes.
-pub(crate) fn weight(record: &Record) -> usize {
+pub(crate) fn record_bytes(record: &Record) -> usize {
     record.encoded_pair().len() + size_of::<Record>()
 }
 
@@ -468,16 +521,18 @@ mod tests {
         let records = puts(&keys);
         let third = records[MAX_SCANNED + 2].id.revision;
         let last = records.last().unwrap().id.revision;
-        let chunk = Chunk::new(Revision::FIRST, last, records.into());
+        let chunk = HistoryChunk::new(Revision::FIRST, last, records.into());
+
         let span = Span::of(&KeyInterval::key("k"));
-        let mut selection = Selection::default();
+        let mut selection = ChunkSelection::default();
         chunk.select(
             &span,
             (chunk.from, chunk.to),
             2_500,
-            Options::default(),
+            WatcherOptions::default(),
             &mut selection,
         );
+
         assert_eq!(selection.positions.len(), 3);
         assert_eq!(selection.to, third);
     }
@@ -485,7 +540,7 @@ mod tests {
     #[test]
     fn the_first_records_tell_how_many_more_will_fill_a_chunk() {
         let records = puts(&["k"; 3]);
-        let mut builder = Builder::new(Revision::FIRST, 10 * weight(&records[0]));
+        let mut builder = ChunkBuilder::new(Revision::FIRST, 10 * record_bytes(&records[0]));
         assert_eq!(builder.expected_records(), 1);
         for record in records {
             builder.push(record);

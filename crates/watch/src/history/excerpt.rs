@@ -6,47 +6,49 @@ use std::sync::Arc;
 
 use stentor_mvcc::{ChangeId, Record};
 
-use super::chunk::Chunk;
-use super::failure::{ReadFailure, ensure_kept};
+use super::chunk::HistoryChunk;
+use super::failure::{ReadFailure, ensure_not_compacted};
 use crate::collections::span::Span;
 use crate::engine::HistoryView;
-use crate::watcher::Options;
+use crate::watcher::WatcherOptions;
 
 /// The events that a response still has to send.
 #[derive(Clone)]
-pub(crate) struct Remaining {
+pub(crate) struct RemainingEvents {
     pub(crate) span: Span,
-    pub(crate) options: Options,
+    pub(crate) options: WatcherOptions,
     /// The next change.
     pub(crate) from: ChangeId,
     /// The last change.
     pub(crate) last: ChangeId,
     /// Stop reading after this many bytes of key-value pairs.
-    pub(crate) enough: usize,
+    pub(crate) byte_budget: usize,
 }
 
 /// A part of the remaining events: all matching changes from `from` (inclusive) to `end` (exclusive).
 pub(crate) struct Excerpt {
-    pub(crate) chunk: Arc<Chunk>,
+    pub(crate) chunk: Arc<HistoryChunk>,
     pub(crate) from: ChangeId,
     pub(crate) end: ChangeId,
 }
 
-impl Remaining {
+impl RemainingEvents {
     pub(crate) fn wants(&self, record: &Record) -> bool {
-        self.span.contains(record.key()) && self.options.pass(record)
+        self.span.contains(record.key()) && self.options.allows(record)
     }
 
-    /// Reads matching changes until there are enough bytes.
+    /// Reads matching changes until the byte budget is used up.
     pub(crate) fn read(&self, history: &dyn HistoryView) -> Result<Excerpt, ReadFailure> {
-        ensure_kept(history, self.from.revision)?;
+        ensure_not_compacted(history, self.from.revision)?;
+
         let mut records = Vec::new();
         let mut bytes = 0;
         let mut end = self.from;
         history.changes(self.from, self.last.revision, &mut |record: Record| {
-            if record.id > self.last || bytes >= self.enough {
+            if record.id > self.last || bytes >= self.byte_budget {
                 return ControlFlow::Break(());
             }
+
             end = record.id.next();
             if self.wants(&record) {
                 bytes += record.encoded_pair().len();
@@ -54,12 +56,13 @@ impl Remaining {
             }
             ControlFlow::Continue(())
         })?;
+
         if end == self.from {
-            // Not even the last event is left.
+            // History returned no change at all, so the remaining events were compacted.
             return Err(ReadFailure::Compacted);
         }
 
-        let chunk = Chunk::new(self.from.revision, self.last.revision, records.into());
+        let chunk = HistoryChunk::new(self.from.revision, self.last.revision, records.into());
         Ok(Excerpt {
             chunk: Arc::new(chunk),
             from: self.from,
@@ -69,19 +72,24 @@ impl Remaining {
 }
 
 impl Excerpt {
-    /// Returns whether the excerpt covers all that remains, or at least enough bytes of it.
-    pub(crate) fn serves(&self, remaining: &Remaining) -> bool {
-        let has_enough = || {
-            let mut records =
-                (self.chunk.position_of(remaining.from)..).map_while(|at| self.chunk.get(at));
-            let mut bytes = 0;
-            records.any(|record| {
-                bytes += record.encoded_pair().len();
-                bytes >= remaining.enough
-            })
-        };
-        self.from <= remaining.from
-            && remaining.from < self.end
-            && (remaining.last < self.end || has_enough())
+    /// Returns whether the excerpt has all remaining events, or enough of them to fill their byte budget.
+    pub(crate) fn serves(&self, remaining: &RemainingEvents) -> bool {
+        if !(self.from..self.end).contains(&remaining.from) {
+            return false;
+        }
+        remaining.last < self.end || self.has_enough_for(remaining)
+    }
+
+    fn has_enough_for(&self, remaining: &RemainingEvents) -> bool {
+        let mut bytes = 0;
+        let mut at = self.chunk.position_of(remaining.from);
+        while let Some(record) = self.chunk.get(at) {
+            bytes += record.encoded_pair().len();
+            if bytes >= remaining.byte_budget {
+                return true;
+            }
+            at += 1;
+        }
+        false
     }
 }

@@ -9,11 +9,11 @@ use crate::integrity::InternalError;
 /// Reason for a failed read.
 #[derive(Clone, Debug)]
 pub(crate) enum ReadFailure {
-    /// The event is no longer where it was read. The stream decides anew what its watcher gets.
+    /// The event was compacted, or expired from the archive. The stream decides again how to serve the watcher.
     Compacted,
     /// The disk or the system has failed, but the data may be intact.
     Unavailable,
-    /// Reading failed for good, with this message.
+    /// Reading failed permanently, with this message.
     Failed(String),
 }
 
@@ -40,7 +40,10 @@ impl From<InternalError> for ReadFailure {
 ///
 /// # Errors
 /// Fails if `from` was compacted.
-pub(crate) fn ensure_kept(history: &dyn HistoryView, from: Revision) -> Result<(), ReadFailure> {
+pub(crate) fn ensure_not_compacted(
+    history: &dyn HistoryView,
+    from: Revision,
+) -> Result<(), ReadFailure> {
     if Some(from) < history.compacted() {
         return Err(ReadFailure::Compacted);
     }

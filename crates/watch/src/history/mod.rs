@@ -18,7 +18,7 @@ use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{KeyInterval, Revision};
 
 /// Provides the events that are no longer in memory.
-pub trait History: Send + Sync + 'static {
+pub trait HistoryProvider: Send + Sync + 'static {
     /// Returns a view of the current history.
     fn view(&self) -> Box<dyn HistoryView>;
 }
@@ -49,8 +49,8 @@ pub trait HistoryView: Send {
         take: &mut dyn FnMut(Record) -> ControlFlow<()>,
     ) -> Result<(), Error>;
 
-    /// Returns the ids of all changes of `range` from revision `from` on, in any order. `from` was not compacted. Must
-    /// not block, and must take a time in proportion to `limit` at most.
+    /// Returns the ids of all changes of `range` from revision `from` on, in any order. The caller ensures that `from`
+    /// isn't compacted. Must not block, and must run in O(`limit`) time.
     ///
     /// `None` means that there are more than `limit`, or that only a scan can find them, which is the default.
     fn changes_since(
@@ -62,7 +62,8 @@ pub trait HistoryView: Send {
         None
     }
 
-    /// Reads the first of some ascending changes, and as many of the next ones as fit into about `max_bytes`.
+    /// Reads the records of the first `ids`, which are ascending: at least one, and as many as fit into about
+    /// `max_bytes`.
     ///
     /// # Errors
     /// Fails if history can't be read.
@@ -84,8 +85,11 @@ pub trait HistoryView: Send {
     /// Fails if history can't be read.
     fn pair_before(&self, change: &Record) -> Result<Option<KeyValue>, Error>;
 
-    /// Returns the encoded [previous pairs](HistoryView::pair_before) of those changes for which it is cheaper to read
-    /// them together, up to about `max_bytes`. The others are `None`, which is the default for all.
+    /// Reads the encoded [previous pairs](HistoryView::pair_before) of several changes in one batch of about
+    /// `max_bytes`.
+    ///
+    /// Returns one item per change. `None` means that the caller must read that pair individually, which is the
+    /// default.
     ///
     /// # Errors
     /// Fails if history can't be read.
@@ -98,7 +102,7 @@ pub trait HistoryView: Send {
     }
 }
 
-impl<E: Extension> History for Store<E> {
+impl<E: Extension> HistoryProvider for Store<E> {
     fn view(&self) -> Box<dyn HistoryView> {
         Box::new(self.view())
     }
@@ -123,7 +127,7 @@ impl HistoryView for View {
         to: Revision,
         take: &mut dyn FnMut(Record) -> ControlFlow<()>,
     ) -> Result<(), Error> {
-        pass_on(self.history(from, to)?, take)
+        visit_records(self.history(from, to)?, take)
     }
 
     fn changes_since(
@@ -153,7 +157,7 @@ impl HistoryView for View {
 }
 
 /// Passes records to `take` until it breaks.
-fn pass_on(
+fn visit_records(
     records: impl Iterator<Item = Result<Record, Error>>,
     take: &mut dyn FnMut(Record) -> ControlFlow<()>,
 ) -> Result<(), Error> {

@@ -1,15 +1,16 @@
-//! Reads the last change of each key in a gap, one response at a time.
+//! Reads *net changes*, one response at a time: the last change of each key in the compacted revisions that a watcher
+//! missed (its *gap*).
 
-use stentor_mvcc::{Gap, View};
+use stentor_mvcc::{Gap, Record, View};
 use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
 
 use super::failure::ReadFailure;
 use crate::outbox::EventRange;
-use crate::watcher::Options;
+use crate::watcher::WatcherOptions;
 
 /// Some net changes that were read and not yet sent.
-pub(crate) struct Page {
+pub(crate) struct NetChangesPage {
     pub(crate) events: Vec<Event>,
     /// Puts that exceed a response. They are read again piece by piece, so that a stalled client doesn't hold them.
     pub(crate) large: Vec<EventRange>,
@@ -17,38 +18,31 @@ pub(crate) struct Page {
     pub(crate) rest: Gap,
 }
 
-impl Page {
-    /// Reads about `response_bytes` of changes. The page is empty if about `work_bytes` of searching have found none.
+impl NetChangesPage {
+    /// Reads about `response_bytes` of changes. Returns an empty page if it searched about `work_bytes` without a
+    /// match.
     pub(crate) fn read(
         view: &View,
         gap: Gap,
-        options: Options,
+        options: WatcherOptions,
         response_bytes: usize,
         work_bytes: usize,
-    ) -> Result<Page, ReadFailure> {
-        let mut page = Page {
+    ) -> Result<NetChangesPage, ReadFailure> {
+        let mut page = NetChangesPage {
             events: Vec::new(),
             large: Vec::new(),
             rest: gap,
         };
 
-        for _ in 0..=work_bytes / response_bytes.max(1) {
+        let max_searches = (work_bytes / response_bytes.max(1)).saturating_add(1);
+        for _ in 0..max_searches {
             let records = view.last_changes(&mut page.rest, response_bytes)?;
-            for record in records.iter().filter(|record| options.pass(record)) {
+            for record in records.iter().filter(|record| options.allows(record)) {
                 if !record.is_delete() && record.encoded_pair().len() > response_bytes {
                     page.large.push(EventRange::extended(None, record, None));
-                    continue;
-                }
-                let kind = if record.is_delete() {
-                    EventType::Delete
                 } else {
-                    EventType::Put
-                };
-                page.events.push(Event {
-                    r#type: kind.into(),
-                    kv: Some(record.pair()?),
-                    prev_kv: None,
-                });
+                    page.events.push(event_of(record)?);
+                }
             }
 
             if page.rest.is_done() || !page.events.is_empty() || !page.large.is_empty() {
@@ -57,4 +51,17 @@ impl Page {
         }
         Ok(page)
     }
+}
+
+fn event_of(record: &Record) -> Result<Event, ReadFailure> {
+    let kind = if record.is_delete() {
+        EventType::Delete
+    } else {
+        EventType::Put
+    };
+    Ok(Event {
+        r#type: kind.into(),
+        kv: Some(record.pair()?),
+        prev_kv: None,
+    })
 }

@@ -7,13 +7,13 @@ use stentor_mvcc::{ChangeId, Error, Record, View};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
-use super::chunk::weight;
+use super::chunk::record_bytes;
 use super::failure::ReadFailure;
-use super::pass_on;
+use super::visit_records;
 use crate::engine::{HistoryView, Hub};
 
-/// A search of the archive's index visits at most one entry for this many revisions that a scan would read. It is
-/// repeated for each chunk, so it pays only for narrow ranges.
+/// Limits a search of the archive's index to one entry per this many revisions that a scan would read. The search is
+/// repeated for each chunk, so it pays off only for narrow ranges.
 const REVISIONS_PER_ENTRY: u64 = 16;
 
 /// Number of entries that a search of the archive's index may always visit.
@@ -21,51 +21,67 @@ const FEW_ENTRIES: u64 = 32;
 
 /// Where the next events of a watcher are read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum EventOrigin {
     /// The history that is not compacted, or what is still in memory.
     #[default]
     History,
-    /// The records that the compaction at `end` has kept. They are complete only for this watcher's range.
+    /// The records that survived the compaction at `end`. They are complete only for this watcher's range.
     Kept { end: Revision },
-    /// The archive, up to before `end`.
+    /// The archive, for revisions below `end`.
     Archive { end: Revision },
-    /// Whatever is left in the store, which is good only for reading a single known record.
+    /// Any records that survived compaction. They may be incomplete, so this serves only to read a single known record.
     Remains,
 }
 
-impl Origin {
+impl EventOrigin {
     /// Returns the last revision that can be read here.
-    pub(crate) fn last(self) -> Revision {
+    pub(crate) fn last_revision(self) -> Revision {
         match self {
-            Origin::Kept { end } | Origin::Archive { end } => end.previous(),
-            Origin::History | Origin::Remains => Revision::MAX,
+            EventOrigin::Kept { end } | EventOrigin::Archive { end } => end.previous(),
+            EventOrigin::History | EventOrigin::Remains => Revision::MAX,
         }
     }
 
-    /// Calls `read` with a view of these changes. Blocks while the disk does.
+    /// Calls `read` with a view of this origin. May block on the disk.
     pub(crate) fn read<T>(
         self,
         hub: &Hub,
         read: impl FnOnce(&dyn HistoryView) -> Result<T, ReadFailure>,
     ) -> Result<T, ReadFailure> {
-        if let Origin::Archive { end } = self {
-            let result = hub.archive.as_ref().and_then(|archive| {
-                archive.with_view(|view| (end <= view.revisions().end).then(|| read(view)))?
-            });
-            return result.unwrap_or(Err(ReadFailure::Compacted));
+        if let EventOrigin::Archive { end } = self {
+            return read_archive(hub, end, read);
         }
 
         let history = hub.history.view();
         match (self, history.store()) {
-            (Origin::History, _) => read(&*history),
-            // A later compaction may have discarded more.
-            (Origin::Kept { end }, Some(view)) if view.compacted() == Some(end) => {
+            (EventOrigin::History, _) => read(&*history),
+            // The records are complete only until the next compaction, which may discard some of them.
+            (EventOrigin::Kept { end }, Some(view)) if view.compacted() == Some(end) => {
                 read(&Remains(view))
             }
-            (Origin::Remains, Some(view)) => read(&Remains(view)),
+            (EventOrigin::Remains, Some(view)) => read(&Remains(view)),
             _ => Err(ReadFailure::Compacted),
         }
     }
+}
+
+/// Calls `read` with a view of the archive. Fails as compacted unless the archive is open and reaches up to `end`.
+fn read_archive<T>(
+    hub: &Hub,
+    end: Revision,
+    read: impl FnOnce(&dyn HistoryView) -> Result<T, ReadFailure>,
+) -> Result<T, ReadFailure> {
+    let Some(archive) = &hub.archive else {
+        return Err(ReadFailure::Compacted);
+    };
+
+    let result = archive.with_view(|view| {
+        if view.revisions().end < end {
+            return Err(ReadFailure::Compacted);
+        }
+        read(view)
+    });
+    result.unwrap_or(Err(ReadFailure::Compacted))
 }
 
 /// The records below the compacted revision that a store still has.
@@ -86,7 +102,7 @@ impl HistoryView for Remains<'_> {
         to: Revision,
         take: &mut dyn FnMut(Record) -> ControlFlow<()>,
     ) -> Result<(), Error> {
-        pass_on(self.0.records_between(from, to.next().into())?, take)
+        visit_records(self.0.records_between(from, to.next().into())?, take)
     }
 
     fn changes_since(
@@ -123,8 +139,8 @@ impl HistoryView for ArchiveView<'_> {
         take: &mut dyn FnMut(Record) -> ControlFlow<()>,
     ) -> Result<(), Error> {
         self.records_between(from, to.next().into())
-            .and_then(|records| pass_on(records, take))
-            .map_err(as_compacted)
+            .and_then(|records| visit_records(records, take))
+            .map_err(unreadable_as_compacted)
     }
 
     /// Reads the disk, unlike the store's index.
@@ -135,18 +151,19 @@ impl HistoryView for ArchiveView<'_> {
         limit: usize,
     ) -> Option<Vec<ChangeId>> {
         let revisions = self.revisions().end.get().abs_diff(from.get());
-        let worthwhile = (revisions / REVISIONS_PER_ENTRY).max(FEW_ENTRIES);
+        let worthwhile_entries = (revisions / REVISIONS_PER_ENTRY).max(FEW_ENTRIES);
+        let limit = worthwhile_entries.min(limit as u64) as usize;
 
-        // A scan needs no index.
-        ArchiveView::changes_since(self, range, from, worthwhile.min(limit as u64) as usize).ok()?
+        // If the index can't be read, the watcher falls back to a scan, which doesn't need it.
+        ArchiveView::changes_since(self, range, from, limit).ok()?
     }
 
     fn records(&self, ids: &[ChangeId], max_bytes: usize) -> Result<Vec<Record>, Error> {
         let mut records = Vec::new();
         let mut bytes = 0;
         for id in ids {
-            let record = self.record(*id).map_err(as_compacted)?;
-            bytes += weight(&record);
+            let record = self.record(*id).map_err(unreadable_as_compacted)?;
+            bytes += record_bytes(&record);
             records.push(record);
             if bytes > max_bytes {
                 break;
@@ -156,16 +173,17 @@ impl HistoryView for ArchiveView<'_> {
     }
 
     fn pair_before(&self, change: &Record) -> Result<Option<KeyValue>, Error> {
-        // The change may come from a cache. A pair that has expired since must not look like damage.
+        // `change` may come from a cache, and may have expired from the archive since. Report that as a compaction
+        // rather than as damage.
         if !self.revisions().contains(&change.id.revision) {
             return Err(EtcdError::Compacted.into());
         }
-        ArchiveView::pair_before(self, change).map_err(as_compacted)
+        ArchiveView::pair_before(self, change).map_err(unreadable_as_compacted)
     }
 }
 
-/// An archive that fails must leave a watcher no worse off than none would.
-fn as_compacted(error: Error) -> Error {
+/// Treats a failure of the archive as a compaction, so that a watcher is no worse off than without an archive.
+fn unreadable_as_compacted(error: Error) -> Error {
     tracing::warn!(%error, "can't read the archive for a watcher: treating its events as compacted");
     EtcdError::Compacted.into()
 }

@@ -6,7 +6,7 @@
 
 use stentor_mvcc::{ChangeId, Record};
 
-use super::chunk::weight;
+use super::chunk::record_bytes;
 use crate::collections::span::Span;
 use crate::outbox::EventRange;
 use crate::watcher::WatcherKey;
@@ -14,32 +14,60 @@ use crate::watcher::WatcherKey;
 /// Minimum memory of the records between two samples, in bytes.
 const SAMPLE_EVERY_BYTES: usize = 16 << 10;
 
-/// Maximum share of a sampled key in the memory of the records since the previous sample: one in this many.
+/// The records between two samples are at least this many times larger than the sampled key. Keeps an outline of long
+/// keys small.
 const SAMPLE_SHARE: usize = 64;
 
-/// Tells where the changes of any range are in a revision.
+/// A sparse index of one revision, which tells where the changes of any range are.
 #[derive(Default)]
 pub(crate) struct Outline {
     /// Commit time of the revision, in milliseconds since the Unix epoch.
     pub(crate) unix_ms: u64,
-    runs: Vec<Run>,
+    runs: Vec<AscendingRun>,
     /// Memory of the records since the last sample, in bytes.
     unsampled_bytes: usize,
 }
 
 /// Consecutive changes with ascending keys.
-struct Run {
+struct AscendingRun {
     /// Some keys with their changes, beginning with the first one.
     samples: Vec<(Box<[u8]>, ChangeId)>,
     last_key: Vec<u8>,
     last: ChangeId,
 }
 
-/// The events of a watcher in an outlined revision, as far as they are known.
+impl AscendingRun {
+    /// Returns the approximate memory in bytes.
+    fn bytes(&self) -> usize {
+        let samples = self.samples.iter();
+        let sample_bytes: usize = samples
+            .map(|sample| size_of_val(sample) + sample.0.len())
+            .sum();
+        size_of::<AscendingRun>() + self.last_key.len() + sample_bytes
+    }
+
+    /// Returns the change from which to read this run in order to find all changes of `span`. Returns `None` if the run
+    /// lies outside the span.
+    fn seek(&self, span: &Span) -> Option<ChangeId> {
+        let samples_up_to_start = self
+            .samples
+            .partition_point(|(key, _)| &key[..] <= span.start());
+        let (key, id) = self.samples.get(samples_up_to_start.saturating_sub(1))?;
+
+        let is_below_span = &self.last_key[..] < span.start();
+        let is_above_span = samples_up_to_start == 0 && span.ends_before(key);
+        if is_below_span || is_above_span {
+            return None;
+        }
+        Some(*id)
+    }
+}
+
+/// Progress in counting and sizing the events of a watcher in an outlined revision.
 #[derive(Clone, Copy)]
 pub(crate) struct Measurement {
     pub(crate) watcher: WatcherKey,
-    /// The first change that was not looked at yet.
+    /// The first change that was not measured yet.
     pub(crate) next: ChangeId,
     pub(crate) events: Option<EventRange>,
 }
@@ -50,48 +78,44 @@ impl Outline {
         let key = record.key();
         let id = record.id;
         self.unix_ms = record.time_unix_ms;
-        let Some(run) = self.runs.last_mut().filter(|run| &run.last_key[..] < key) else {
-            return self.runs.push(Run {
-                samples: vec![(key.into(), id)],
-                last_key: key.into(),
-                last: id,
-            });
+
+        // A key that is out of order starts a new run.
+        let run = match self.runs.last_mut() {
+            Some(run) if &run.last_key[..] < key => run,
+            _ => {
+                self.runs.push(AscendingRun {
+                    samples: vec![(key.into(), id)],
+                    last_key: key.into(),
+                    last: id,
+                });
+                return;
+            }
         };
-        self.unsampled_bytes += weight(record);
+
+        self.unsampled_bytes += record_bytes(record);
         if self.unsampled_bytes >= SAMPLE_EVERY_BYTES.max(SAMPLE_SHARE * key.len()) {
             self.unsampled_bytes = 0;
             run.samples.push((key.into(), id));
         }
+
         key.clone_into(&mut run.last_key);
         run.last = id;
     }
 
     /// Returns the approximate memory in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        let samples = self.runs.iter().flat_map(|run| &run.samples);
-        let samples: usize = samples
-            .map(|sample| size_of_val(sample) + sample.0.len())
-            .sum();
-        samples
-            + self
-                .runs
-                .iter()
-                .map(|run| size_of::<Run>() + run.last_key.len())
-                .sum::<usize>()
+        self.runs.iter().map(AscendingRun::bytes).sum()
     }
 
-    /// Returns the first and the last of the next changes, from `from` on, that may have keys in `span`. Their keys are
-    /// in ascending order.
+    /// Returns the first and the last change of the next stretch, at or after `from`, that may have keys in `span`. The
+    /// keys of a stretch are in ascending order.
     pub(crate) fn next_part(&self, span: &Span, from: ChangeId) -> Option<(ChangeId, ChangeId)> {
-        let passed = self.runs.partition_point(|run| run.last < from);
-        self.runs[passed..].iter().find_map(|run| {
-            let below = run
-                .samples
-                .partition_point(|(key, _)| &key[..] <= span.start());
-            let (key, id) = run.samples.get(below.saturating_sub(1))?;
-            let is_apart =
-                &run.last_key[..] < span.start() || (below == 0 && span.ends_before(key));
-            (!is_apart).then_some((from.max(*id), run.last))
-        })
+        let finished_runs = self.runs.partition_point(|run| run.last < from);
+        for run in &self.runs[finished_runs..] {
+            if let Some(first) = run.seek(span) {
+                return Some((first.max(from), run.last));
+            }
+        }
+        None
     }
 }

@@ -10,8 +10,8 @@ use crate::sync::Mutex;
 /// Approximate memory of an entry beside its pair, in bytes.
 const ENTRY_BYTES: usize = 128;
 
-/// Maps a change to the encoded pair that it has replaced. Watchers pass each change once, so the oldest entry is
-/// evicted first.
+/// Maps a change to the encoded pair that it replaced. Evicts in insertion order, since a watcher needs each pair only
+/// once.
 pub(crate) struct PrevKvCache {
     pub(super) max_bytes: usize,
     /// No other lock is taken while this one is held.
@@ -49,16 +49,18 @@ impl PrevKvCache {
             order,
             bytes,
         } = &mut *self.entries.lock();
-        let weight = pair.len() + ENTRY_BYTES;
+
+        let entry_bytes = pair.len() + ENTRY_BYTES;
         if pairs.insert(change, pair).is_none() {
-            order.push_back((change, weight));
-            *bytes += weight;
+            order.push_back((change, entry_bytes));
+            *bytes += entry_bytes;
         }
+
         while *bytes > self.max_bytes
-            && let Some((oldest, weight)) = order.pop_front()
+            && let Some((oldest, entry_bytes)) = order.pop_front()
         {
             pairs.remove(&oldest);
-            *bytes -= weight;
+            *bytes -= entry_bytes;
         }
     }
 }

@@ -6,24 +6,24 @@ use std::sync::Arc;
 use stentor_mvcc::{ChangeId, Commit, Record};
 use stentor_proto::Revision;
 
-use super::chunk::{Chunk, PrevKv};
+use super::chunk::{HistoryChunk, PrevKv};
 use super::prev_kv_cache::PrevKvCache;
 
 /// Maximum number of commits copied at a time. Bounds how long the lock is held, which blocks the writer.
-const MAX_TAKEN: usize = 64;
+const MAX_COPIED_COMMITS: usize = 64;
 
 /// Consecutive commits, oldest first, each as a chunk.
-pub(crate) struct Recent {
-    commits: VecDeque<Arc<Chunk>>,
+pub(crate) struct RecentCommits {
+    commits: VecDeque<Arc<HistoryChunk>>,
     /// Every change from this revision on is in memory.
     pub(crate) oldest: Revision,
     /// The newest reported revision.
     pub(crate) newest: Revision,
-    /// The newest revision at the last call of [`Recent::expire`].
+    /// The newest revision at the last call of [`RecentCommits::expire`].
     expiring: Revision,
     bytes: usize,
     max_bytes: usize,
-    /// Replaced after a gap instead of cleared, since a read of the old store may still add to it.
+    /// After a gap, this cache is replaced rather than cleared, since a read of the old store may still insert into it.
     pub(crate) prev_kvs: Arc<PrevKvCache>,
 }
 
@@ -35,9 +35,13 @@ pub(crate) enum Continuity {
     AfterGap(Revision),
 }
 
-impl Recent {
-    pub(crate) fn after(newest: Revision, max_bytes: usize, prev_kvs: PrevKvCache) -> Recent {
-        Recent {
+impl RecentCommits {
+    pub(crate) fn after(
+        newest: Revision,
+        max_bytes: usize,
+        prev_kvs: PrevKvCache,
+    ) -> RecentCommits {
+        RecentCommits {
             commits: VecDeque::new(),
             oldest: newest.next(),
             newest,
@@ -48,42 +52,51 @@ impl Recent {
         }
     }
 
-    /// Adds a commit. If it doesn't follow the previous one, because a snapshot has replaced the store, all earlier
-    /// commits are dropped. A partial commit is dropped as well, and so is one with a break in history.
+    /// Adds a commit.
+    ///
+    /// Memory must hold an unbroken sequence of changes. So all earlier commits are dropped if this commit doesn't
+    /// follow them, as after a snapshot. A commit that is partial or breaks history is itself dropped too.
     pub(crate) fn push(&mut self, commit: &Commit) -> Continuity {
-        let first = commit
-            .records
-            .first()
-            .map_or(commit.revision.next(), |r| r.id.revision);
-        let before = self.newest;
-        // Revisions without changes are no gap.
-        let first = if commit.is_replacement {
-            first
-        } else {
-            first.min(before.next())
-        };
-        let is_whole = commit.large_deletes.is_empty() && commit.floor <= before.next();
-        let first = if is_whole {
-            first
-        } else {
-            commit.revision.next()
-        };
-        let follows = if first == before.next() {
+        let newest = self.newest;
+        let first = self.first_complete_revision(commit);
+        let continuity = if first == newest.next() {
             Continuity::Directly
         } else {
-            Continuity::AfterGap(before)
-        };
-        if follows != Continuity::Directly {
             self.forget_up_to(first.previous());
-        }
+            Continuity::AfterGap(newest)
+        };
+
         self.newest = commit.revision;
         if first <= commit.revision {
-            let chunk = Chunk::new(first, commit.revision, commit.records.clone());
+            let chunk = HistoryChunk::new(first, commit.revision, commit.records.clone());
             self.bytes += chunk.bytes();
             self.commits.push_back(Arc::new(chunk));
         }
+
         self.evict_while(|recent| recent.bytes > recent.max_bytes);
-        follows
+        continuity
+    }
+
+    /// Returns the first revision from which a commit has every change. For an incomplete commit, that is the revision
+    /// after it.
+    fn first_complete_revision(&self, commit: &Commit) -> Revision {
+        let expected = self.newest.next();
+        let is_partial = !commit.large_deletes.is_empty();
+        let breaks_history = commit.oldest_known_revision > expected;
+        if is_partial || breaks_history {
+            return commit.revision.next();
+        }
+
+        let first_changed = match commit.records.first() {
+            Some(record) => record.id.revision,
+            None => commit.revision.next(),
+        };
+        if commit.is_replacement {
+            first_changed
+        } else {
+            // Revisions without changes don't count as a gap.
+            first_changed.min(expected)
+        }
     }
 
     /// Drops the previous pairs, and the commits from before the last call.
@@ -94,11 +107,11 @@ impl Recent {
         self.prev_kvs = Arc::new(PrevKvCache::new(self.prev_kvs.max_bytes));
     }
 
-    fn evict_while(&mut self, condition: fn(&Recent) -> bool) {
-        // Keep at least one: a commit that exceeds the limit is needed until it was delivered piece by piece.
-        let least = usize::from(self.max_bytes > 0);
+    fn evict_while(&mut self, condition: fn(&RecentCommits) -> bool) {
+        // Keep at least one commit, even if it exceeds the limit: streams need it while they deliver it piece by piece.
+        let min_commits = usize::from(self.max_bytes > 0);
         while condition(self)
-            && self.commits.len() > least
+            && self.commits.len() > min_commits
             && let Some(evicted) = self.commits.pop_front()
         {
             self.bytes -= evicted.bytes();
@@ -119,55 +132,57 @@ impl Recent {
         self.bytes + self.prev_kvs.bytes()
     }
 
-    /// Returns some commits from `from` on, if they are all in memory.
-    pub(crate) fn commits(&self, from: Revision) -> Option<Vec<Arc<Chunk>>> {
+    /// Returns up to [`MAX_COPIED_COMMITS`] commits from `from` on, or `None` if `from` is not in memory.
+    pub(crate) fn commits(&self, from: Revision) -> Option<Vec<Arc<HistoryChunk>>> {
         if !(self.oldest..=self.newest).contains(&from) {
             return None;
         }
+
         let first = self.commits.partition_point(|commit| commit.to < from);
-        Some(
-            self.commits
-                .iter()
-                .skip(first)
-                .take(MAX_TAKEN)
-                .cloned()
-                .collect(),
-        )
+        let commits = self.commits.iter().skip(first).take(MAX_COPIED_COMMITS);
+        Some(commits.cloned().collect())
     }
 
-    /// Returns the commit of `revision` if it is the newest or a large one. Merging it with its successors would gain
-    /// nothing.
-    pub(crate) fn alone(&self, revision: Revision, large: usize) -> Option<Arc<Chunk>> {
+    /// Returns the commit of `revision` if merging it with later commits would gain nothing: it is the newest commit,
+    /// or has at least `large_bytes`.
+    pub(crate) fn standalone_commit(
+        &self,
+        revision: Revision,
+        large_bytes: usize,
+    ) -> Option<Arc<HistoryChunk>> {
         let newest = self.commits.back()?;
         if newest.covers(revision, None) {
             return Some(newest.clone());
         }
+
         let at = self.commits.partition_point(|commit| commit.to < revision);
         self.commits
             .get(at)
-            .filter(|chunk| chunk.covers(revision, None) && chunk.bytes() >= large)
+            .filter(|chunk| chunk.covers(revision, None) && chunk.bytes() >= large_bytes)
             .cloned()
     }
 
     /// Returns the state of the record's key at the end of the previous revision, if that is in memory.
     pub(crate) fn prev_kv(&self, record: &Record) -> Option<PrevKv> {
-        let mut of = record;
+        let mut change = record;
         loop {
-            let Some(id) = of.previous else {
+            let Some(replaced_id) = change.previous else {
                 return Some(PrevKv::Absent);
             };
-            let Some(found) = self.find(id) else {
+            let Some(replaced) = self.find(replaced_id) else {
                 return self.prev_kvs.get(record.id).map(PrevKv::Pair);
             };
-            if id.revision < record.id.revision {
-                return Some(if found.is_delete() {
+
+            if replaced_id.revision < record.id.revision {
+                return Some(if replaced.is_delete() {
                     PrevKv::Absent
                 } else {
-                    PrevKv::Pair(found.encoded_pair().clone())
+                    PrevKv::Pair(replaced.encoded_pair().clone())
                 });
             }
+
             // The key was changed earlier in the same revision: continue with what that change replaced.
-            of = found;
+            change = replaced;
         }
     }
 

@@ -1,7 +1,7 @@
 //! The streams that watch the same range.
 //!
-//! The writer notifies a few streams directly. Many share a [`Broadcast`], so that **a stream is notified
-//! at most once until it has run**. A write then costs the same however many streams lag.
+//! If a range has few streams, the writer notifies each directly. Otherwise they share a [`Broadcast`], so that **a
+//! stream is notified at most once until it has run**. A write then costs the same however many streams lag.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -110,7 +110,7 @@ struct BroadcastState {
     /// The latest notices, oldest first.
     latest: VecDeque<Notice>,
     listening: Vec<StreamId>,
-    /// The position that each stream has had in `listening`. It still listens if it is still there.
+    /// The position at which each stream was last added to `listening`. A stream listens if that position still holds it.
     subscribers: BTreeMap<StreamId, usize>,
 }
 
@@ -133,10 +133,11 @@ impl Broadcast {
         }
     }
 
-    /// Records a notice. Returns the streams that were listening, if any. Each must get the bookmark.
+    /// Records a notice. Returns the streams that were listening, if any, and a bookmark that the caller must put into
+    /// the inbox of each.
     pub(super) fn publish(self: &Arc<Self>, notice: Notice) -> Option<(Vec<StreamId>, Bookmark)> {
         let mut state = self.0.lock();
-        // At most one notice for each stream, so that the memory stays in proportion to the watchers.
+        // Keep no more notices than there are streams, so that memory is proportional to the number of watchers.
         if state.latest.len() >= state.subscribers.len().min(MAX_REVISIONS) {
             state.latest.pop_front();
         }
@@ -155,36 +156,37 @@ impl Broadcast {
     }
 }
 
-/// The point at which a stream has stopped listening to a broadcast.
+/// The point at which a stream stopped listening to a broadcast.
 #[derive(Clone)]
 pub(crate) struct Bookmark {
     broadcast: Arc<Broadcast>,
     published: u64,
-    /// The last notice that the stream has got.
+    /// The last notice that the stream received.
     pub(super) notice: Notice,
 }
 
 /// Something that a stream has missed while it wasn't listening.
-pub(super) enum Missed {
+pub(super) enum MissedNotices {
     One(Notice),
-    /// Any revision from the first notice to the second.
+    /// Some notices were discarded, so any revision from the first notice to the second may concern the stream.
     Between(Notice, Notice),
 }
 
 impl Bookmark {
-    /// Reports what the stream has missed, and lets it listen again unless it has left.
-    pub(super) fn resume(self, stream: StreamId, mut missed: impl FnMut(Missed)) {
+    /// Passes the notices since this bookmark to `on_missed`. The stream then listens again, unless it has
+    /// unsubscribed.
+    pub(super) fn resume(self, stream: StreamId, mut on_missed: impl FnMut(MissedNotices)) {
         let state = &mut *self.broadcast.0.lock();
-        let count = usize::try_from(state.published - self.published).unwrap_or(usize::MAX);
-        if let Some(first) = state.latest.len().checked_sub(count) {
+        let missed_count = usize::try_from(state.published - self.published).unwrap_or(usize::MAX);
+        if let Some(first) = state.latest.len().checked_sub(missed_count) {
             for notice in state.latest.range(first..) {
-                missed(Missed::One(*notice));
+                on_missed(MissedNotices::One(*notice));
             }
         } else if let Some(newest) = state.latest.back() {
-            missed(Missed::Between(self.notice, *newest));
+            on_missed(MissedNotices::Between(self.notice, *newest));
         }
 
-        // A stream that has left and come back is listening already.
+        // A stream that unsubscribed and subscribed again is listening already.
         if let Some(at) = state.subscribers.get_mut(&stream)
             && state.listening.get(*at) != Some(&stream)
         {

@@ -11,7 +11,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use hashbrown::HashTable;
-use hashbrown::hash_table::Entry as Found;
+use hashbrown::hash_table::Entry as TableEntry;
 use slab::Slab;
 use stentor_proto::KeyInterval;
 
@@ -37,7 +37,7 @@ const KEYS_AT_A_TIME: usize = 1024;
 pub(crate) struct StreamId(pub(crate) u32);
 
 /// Streams that a change may concern.
-pub(crate) enum Concerned<'a> {
+pub(crate) enum ConcernedStreams<'a> {
     One(StreamId),
     All(&'a Audience),
 }
@@ -45,10 +45,10 @@ pub(crate) enum Concerned<'a> {
 /// The watched ranges of all streams.
 pub(crate) struct Filter {
     /// Randomly seeded per hub, so that clients can't provoke hash collisions. The streams use it too.
-    pub(crate) keyed: RandomState,
+    pub(crate) hasher: RandomState,
     /// Keys and prefixes, identified by their hash alone. Sharded, so that growing one table blocks few others.
     shards: Box<[Mutex<Shard>; SHARDS]>,
-    lengths: RwLock<Lengths>,
+    lengths: RwLock<PrefixLengths>,
     intervals: RwLock<Intervals>,
     integrity: Arc<Integrity>,
 }
@@ -57,7 +57,7 @@ impl Default for Filter {
     fn default() -> Filter {
         let integrity = Arc::<Integrity>::default();
         Filter {
-            keyed: RandomState::new(),
+            hasher: RandomState::new(),
             shards: Box::new(std::array::from_fn(|_| Mutex::default())),
             lengths: RwLock::default(),
             intervals: RwLock::new(Intervals::new(integrity.clone())),
@@ -67,14 +67,14 @@ impl Default for Filter {
 }
 
 impl Filter {
-    /// Returns whether a violation was found. The filter may miss streams then.
+    /// Returns whether an invariant was found violated. A damaged filter may miss streams.
     pub(crate) fn is_damaged(&self) -> bool {
         self.integrity.is_violated()
     }
 
     /// Returns the hash by which keys and prefixes are indexed, here and within each stream.
     pub(crate) fn hash(&self, kind: SpanKind, bytes: &[u8]) -> u64 {
-        self.keyed.hash_one((kind, bytes))
+        self.hasher.hash_one((kind, bytes))
     }
 
     /// Registers `span` for `stream`. A stream must register each of its ranges only once.
@@ -85,7 +85,7 @@ impl Filter {
                 self.add_hashed(stream, span)
             }
             SpanKind::Prefix | SpanKind::From | SpanKind::Interval => {
-                self.intervals.write().add(stream, span, &self.keyed);
+                self.intervals.write().add(stream, span, &self.hasher);
             }
         }
     }
@@ -95,15 +95,18 @@ impl Filter {
     /// # Errors
     /// Fails if the range was not registered. The stream may then have missed changes.
     pub(crate) fn remove(&self, stream: StreamId, span: &Span) -> Result<(), InternalError> {
-        let is_hashed = matches!(span.kind(), SpanKind::Key | SpanKind::Prefix)
-            && self.remove_hashed(stream, span);
         let is_removed = match span.kind() {
-            SpanKind::Prefix if is_hashed => self.lengths.write().remove(span.start().len()),
-            _ => is_hashed || self.intervals.write().remove(stream, span),
+            SpanKind::Key if self.remove_hashed(stream, span) => true,
+            SpanKind::Prefix if self.remove_hashed(stream, span) => {
+                self.lengths.write().remove(span.start().len())
+            }
+            // This includes a prefix that was added when there were too many lengths.
+            _ => self.intervals.write().remove(stream, span),
         };
         if is_removed {
             return Ok(());
         }
+
         Err(self.integrity.violated(format_args!(
             "{:?} of {stream:?} is missing from the filter",
             span.range()
@@ -136,8 +139,12 @@ impl Filter {
         mut found: impl FnMut(StreamId),
     ) {
         self.concerned(keys, |concerned| match concerned {
-            Concerned::One(stream) => found(stream),
-            Concerned::All(audience) => audience.streams().for_each(&mut found),
+            ConcernedStreams::One(stream) => found(stream),
+            ConcernedStreams::All(audience) => {
+                for stream in audience.streams() {
+                    found(stream);
+                }
+            }
         });
     }
 
@@ -145,13 +152,13 @@ impl Filter {
     pub(crate) fn concerned<'k>(
         &self,
         keys: impl IntoIterator<Item = &'k [u8]>,
-        mut found: impl FnMut(Concerned<'_>),
+        mut found: impl FnMut(ConcernedStreams<'_>),
     ) {
         let mut keys = keys.into_iter().peekable();
         let mut reported = HashSet::new();
         while keys.peek().is_some() {
             // Release the locks between batches, so that creating a watcher isn't blocked for long.
-            self.matching_some(
+            self.look_up_batch(
                 keys.by_ref().take(KEYS_AT_A_TIME),
                 &mut reported,
                 &mut found,
@@ -159,31 +166,24 @@ impl Filter {
         }
     }
 
-    fn matching_some<'k>(
+    /// Looks up a batch of keys. `reported` has the hashes of the shared ranges that were reported already.
+    fn look_up_batch<'k>(
         &self,
         keys: impl Iterator<Item = &'k [u8]>,
         reported: &mut HashSet<u64>,
-        found: &mut impl FnMut(Concerned<'_>),
+        found: &mut impl FnMut(ConcernedStreams<'_>),
     ) {
         let lengths = self.lengths.read();
         let intervals = self.intervals.read();
         // Interval numbers are stable only while the lock is held.
         let mut reported_intervals = HashSet::new();
+
         for key in keys {
             self.look_up(SpanKind::Key, key, reported, found);
-            for &(len, _) in &lengths.0 {
-                let Some(prefix) = key.get(..len) else { break };
+            for prefix in lengths.prefixes_of(key) {
                 self.look_up(SpanKind::Prefix, prefix, reported, found);
             }
-            let stabbed = intervals.tree.stab(key, &intervals.all, &mut |item| {
-                if let Ok(interval) = intervals.all.get(item)
-                    && (interval.audience.streams().len() == 1 || reported_intervals.insert(item))
-                {
-                    found(Concerned::All(&interval.audience));
-                }
-            });
-            // The filter is damaged, which the hub checks.
-            stabbed.ok();
+            intervals.find(key, &mut reported_intervals, found);
         }
     }
 
@@ -192,7 +192,7 @@ impl Filter {
         kind: SpanKind,
         bytes: &[u8],
         reported: &mut HashSet<u64>,
-        found: &mut impl FnMut(Concerned<'_>),
+        found: &mut impl FnMut(ConcernedStreams<'_>),
     ) {
         let hash = self.hash(kind, bytes);
         self.shard(hash).lock().find(
@@ -206,9 +206,15 @@ impl Filter {
 
 /// Prefix lengths in use, ascending, each with its number of prefixes.
 #[derive(Default)]
-pub(crate) struct Lengths(pub(crate) Vec<(usize, usize)>);
+pub(crate) struct PrefixLengths(pub(crate) Vec<(usize, usize)>);
 
-impl Lengths {
+impl PrefixLengths {
+    /// Returns the prefixes of a key that have one of these lengths.
+    #[inline]
+    pub(crate) fn prefixes_of<'k>(&self, key: &'k [u8]) -> impl Iterator<Item = &'k [u8]> {
+        self.0.iter().map_while(|(len, _)| key.get(..*len))
+    }
+
     /// Registers a prefix of this length. Returns false if there are too many distinct lengths already.
     pub(crate) fn add(&mut self, len: usize) -> bool {
         match self.0.binary_search_by_key(&len, |(len, _)| *len) {
@@ -219,11 +225,12 @@ impl Lengths {
         true
     }
 
-    /// Reverts [`Lengths::add`]. Returns false if the length is not registered.
+    /// Reverts [`PrefixLengths::add`]. Returns false if the length is not registered.
     pub(crate) fn remove(&mut self, len: usize) -> bool {
         let Ok(at) = self.0.binary_search_by_key(&len, |(len, _)| *len) else {
             return false;
         };
+
         self.0[at].1 -= 1;
         if self.0[at].1 == 0 {
             self.0.remove(at);
@@ -235,12 +242,12 @@ impl Lengths {
 /// Maps hashes to streams. Takes eight bytes for each range of each stream.
 #[derive(Default)]
 struct Shard {
-    table: HashTable<Entry>,
+    table: HashTable<HashedRange>,
     /// The streams of each hash that has several streams or ranges.
     shared: Slab<Audience>,
 }
 
-struct Entry {
+struct HashedRange {
     hash: u32,
     /// The stream, if it is the only one and has a single range. With [`SHARED`] set, an index into `Shard::shared`.
     stream: u32,
@@ -249,7 +256,7 @@ struct Entry {
 /// Flag in the highest bit, which no stream number reaches.
 const SHARED: u32 = 1 << 31;
 
-impl Entry {
+impl HashedRange {
     /// Returns the index into `Shard::shared`, if several streams or ranges have this hash.
     fn shared(&self) -> Option<usize> {
         (self.stream & SHARED != 0).then_some((self.stream & !SHARED) as usize)
@@ -269,21 +276,25 @@ impl Shard {
             |entry| spread(entry.hash),
         );
         let entry = match found {
-            Found::Occupied(occupied) => occupied.into_mut(),
-            Found::Vacant(vacant) => {
-                vacant.insert(Entry {
+            TableEntry::Occupied(occupied) => occupied.into_mut(),
+            TableEntry::Vacant(vacant) => {
+                vacant.insert(HashedRange {
                     hash,
                     stream: stream.0,
                 });
                 return;
             }
         };
-        let index = entry
-            .shared()
-            .unwrap_or_else(|| self.shared.insert(Audience::of(StreamId(entry.stream))));
+
+        // The hash now has more than one registration, so its streams are stored in an `Audience`.
+        let index = match entry.shared() {
+            Some(index) => index,
+            None => self.shared.insert(Audience::of(StreamId(entry.stream))),
+        };
         entry.stream = SHARED | index as u32;
+
         let Some(audience) = self.shared.get_mut(index) else {
-            return missing(integrity);
+            return report_missing_audience(integrity);
         };
         audience.add(stream);
     }
@@ -296,47 +307,51 @@ impl Shard {
         else {
             return false;
         };
+
         let entry = occupied.get_mut();
         let Some(index) = entry.shared() else {
-            let is_it = entry.stream == stream.0;
-            if is_it {
-                occupied.remove();
-                self.shrink();
+            if entry.stream != stream.0 {
+                return false;
             }
-            return is_it;
+            occupied.remove();
+            self.shrink();
+            return true;
         };
+
         let Some(audience) = self.shared.get_mut(index) else {
             return false;
         };
         if !audience.remove(stream) {
             return false;
         }
-        if let Some(last) = audience.single() {
-            entry.stream = last.0;
+
+        if let Some(only_stream) = audience.single() {
+            entry.stream = only_stream.0;
             self.shared.remove(index);
         }
         true
     }
 
-    /// Calls `found` with the stream of this hash. If there are several, `are_wanted` decides whether to report them.
+    /// Calls `found` with the streams of this hash. An [`Audience`] is reported only if `is_unreported` returns true.
     fn find(
         &self,
         hash: u32,
-        are_wanted: impl FnOnce() -> bool,
+        is_unreported: impl FnOnce() -> bool,
         integrity: &Integrity,
-        found: &mut impl FnMut(Concerned<'_>),
+        found: &mut impl FnMut(ConcernedStreams<'_>),
     ) {
         let Some(entry) = self.table.find(spread(hash), |entry| entry.hash == hash) else {
             return;
         };
         let Some(index) = entry.shared() else {
-            return found(Concerned::One(StreamId(entry.stream)));
+            return found(ConcernedStreams::One(StreamId(entry.stream)));
         };
+
         let Some(audience) = self.shared.get(index) else {
-            return missing(integrity);
+            return report_missing_audience(integrity);
         };
-        if are_wanted() {
-            found(Concerned::All(audience));
+        if is_unreported() {
+            found(ConcernedStreams::All(audience));
         }
     }
 
@@ -350,7 +365,7 @@ impl Shard {
 }
 
 #[cold]
-fn missing(integrity: &Integrity) {
+fn report_missing_audience(integrity: &Integrity) {
     integrity.violated(format_args!(
         "the streams of a hash are missing from the filter"
     ));
@@ -377,11 +392,11 @@ impl AllIntervals {
     fn get(&self, item: u32) -> Result<&Interval, InternalError> {
         self.intervals
             .get(item as usize)
-            .ok_or_else(|| self.dangling(item))
+            .ok_or_else(|| self.report_dangling(item))
     }
 
     #[cold]
-    fn dangling(&self, item: u32) -> InternalError {
+    fn report_dangling(&self, item: u32) -> InternalError {
         self.integrity.violated(format_args!(
             "the filter refers to interval {item}, which was removed"
         ))
@@ -401,7 +416,7 @@ impl Spans for AllIntervals {
 /// The intervals that a stream has in the tree.
 enum StreamIntervals {
     Each(Vec<Span>),
-    /// A single interval that covers all of the stream's ranges, and their number.
+    /// A single interval that covers all of the stream's ranges, and the number of those ranges.
     Cover(Span, usize),
 }
 
@@ -418,32 +433,56 @@ impl Intervals {
         }
     }
 
-    fn add(&mut self, stream: StreamId, span: &Span, keyed: &RandomState) {
+    /// Calls `found` with the audience of each interval that contains `key`. An interval with several streams is reported
+    /// only once, and then added to `reported`.
+    #[inline]
+    fn find(
+        &self,
+        key: &[u8],
+        reported: &mut HashSet<u32>,
+        found: &mut impl FnMut(ConcernedStreams<'_>),
+    ) {
+        // A failure marks the filter as damaged, which the hub checks after each lookup.
+        let _ = self.tree.stab(key, &self.all, &mut |item| {
+            if let Ok(interval) = self.all.get(item)
+                && (interval.audience.streams().len() == 1 || reported.insert(item))
+            {
+                found(ConcernedStreams::All(&interval.audience));
+            }
+        });
+    }
+
+    /// Registers a range of a stream. Beyond [`MAX_INTERVALS`], one covering interval replaces all of its ranges.
+    fn add(&mut self, stream: StreamId, span: &Span, hasher: &RandomState) {
         let span = span.clone().into_interval();
-        let own = self
+        let stream_intervals = self
             .streams
             .entry(stream)
             .or_insert_with(|| StreamIntervals::Each(Vec::new()));
-        match own {
+
+        match stream_intervals {
             StreamIntervals::Each(spans) if spans.len() < MAX_INTERVALS => {
                 spans.push(span.clone());
-                self.put(stream, span, keyed);
+                self.insert_into_tree(stream, span, hasher);
             }
             StreamIntervals::Each(spans) => {
                 let old = std::mem::take(spans);
                 let count = MAX_INTERVALS + 1;
                 let cover = old.iter().fold(span, |cover, span| union(&cover, span));
-                *own = StreamIntervals::Cover(cover.clone(), count);
-                old.iter().for_each(|span| self.take(stream, span));
-                self.put(stream, cover, keyed);
+                *stream_intervals = StreamIntervals::Cover(cover.clone(), count);
+
+                for span in &old {
+                    self.remove_from_tree(stream, span);
+                }
+                self.insert_into_tree(stream, cover, hasher);
             }
             StreamIntervals::Cover(cover, count) => {
                 *count += 1;
                 let wider = union(cover, &span);
                 if wider != *cover {
                     let old = std::mem::replace(cover, wider.clone());
-                    self.take(stream, &old);
-                    self.put(stream, wider, keyed);
+                    self.remove_from_tree(stream, &old);
+                    self.insert_into_tree(stream, wider, hasher);
                 }
             }
         }
@@ -452,47 +491,52 @@ impl Intervals {
     /// Removes one range. Returns whether it was registered.
     fn remove(&mut self, stream: StreamId, span: &Span) -> bool {
         let span = span.clone().into_interval();
-        let MapEntry::Occupied(mut own) = self.streams.entry(stream) else {
+        let MapEntry::Occupied(mut stream_intervals) = self.streams.entry(stream) else {
             return false;
         };
-        let gone = match own.get_mut() {
+
+        let removed_span = match stream_intervals.get_mut() {
             StreamIntervals::Each(spans) => {
                 let Some(at) = spans.iter().position(|s| *s == span) else {
                     return false;
                 };
-                let gone = spans.swap_remove(at);
+                let removed_span = spans.swap_remove(at);
                 if spans.is_empty() {
-                    own.remove();
+                    stream_intervals.remove();
                 }
-                gone
+                removed_span
             }
             StreamIntervals::Cover(cover, count) => {
+                // The cover never shrinks. It stays until the stream's last range is removed.
                 *count -= 1;
                 if *count > 0 {
                     return true;
                 }
                 let cover = cover.clone();
-                own.remove();
+                stream_intervals.remove();
                 cover
             }
         };
-        self.take(stream, &gone);
+
+        self.remove_from_tree(stream, &removed_span);
         true
     }
 
     /// Adds an interval of a stream to the tree.
-    fn put(&mut self, stream: StreamId, span: Span, keyed: &RandomState) {
+    fn insert_into_tree(&mut self, stream: StreamId, span: Span, hasher: &RandomState) {
         let Ok(found) = self.tree.find(&span, &self.all) else {
             return;
         };
+
         if let Some(item) = found {
             match self.all.intervals.get_mut(item as usize) {
                 Some(interval) => interval.audience.add(stream),
-                None => drop(self.all.dangling(item)),
+                None => drop(self.all.report_dangling(item)),
             }
             return;
         }
-        let priority = keyed.hash_one(&span) as u32;
+
+        let priority = hasher.hash_one(&span) as u32;
         let item = self.all.intervals.insert(Interval {
             span,
             audience: Audience::of(stream),
@@ -500,11 +544,12 @@ impl Intervals {
         self.tree.insert(item, priority, &self.all).ok();
     }
 
-    /// Reverts [`Intervals::put`].
-    fn take(&mut self, stream: StreamId, span: &Span) {
+    /// Reverts [`Intervals::insert_into_tree`].
+    fn remove_from_tree(&mut self, stream: StreamId, span: &Span) {
         let Ok(found) = self.tree.find(span, &self.all) else {
             return;
         };
+
         if let Some(item) = found
             && let Some(interval) = self.all.intervals.get_mut(item as usize)
             && interval.audience.remove(stream)
@@ -538,6 +583,11 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::*;
+    use crate::tests::random_key;
+
+    fn text(random: &mut SmallRng) -> Vec<u8> {
+        random_key(random, 1..5, b'a'..b'e')
+    }
 
     fn streams(filter: &Filter, key: &[u8]) -> BTreeSet<u32> {
         let mut found = BTreeSet::new();
@@ -550,15 +600,11 @@ mod tests {
     #[test]
     fn filter_returns_exactly_the_matching_streams() {
         let random = &mut SmallRng::seed_from_u64(5);
-        let text = |random: &mut SmallRng| -> Vec<u8> {
-            (0..random.random_range(1..5))
-                .map(|_| random.random_range(b'a'..b'e'))
-                .collect()
-        };
         let filter = Filter::default();
         let mut all: BTreeSet<(u32, Vec<u8>)> = BTreeSet::new();
         let mut ranges: Vec<(u32, KeyInterval)> = Vec::new();
         let mut matches = 0;
+
         for step in 0..20_000 {
             let stream = random.random_range(0..8);
             let range = match random.random_range(0..8) {
@@ -574,12 +620,14 @@ mod tests {
                 filter.add(StreamId(stream), &Span::of(&range));
                 ranges.push((stream, range));
             }
+
             while ranges.len() > 120 || (step > 18_000 && !ranges.is_empty() && random.random()) {
                 let (stream, range) = ranges.swap_remove(random.random_range(0..ranges.len()));
                 let (start, end) = range.to_wire();
                 all.remove(&(stream, [&start[..], b"|", &end[..]].concat()));
                 filter.remove(StreamId(stream), &Span::of(&range)).unwrap();
             }
+
             let key = text(random);
             let expected: BTreeSet<u32> = ranges
                 .iter()
@@ -589,10 +637,12 @@ mod tests {
             matches += expected.len();
             assert_eq!(streams(&filter, &key), expected);
         }
+
         assert!(matches > 10_000, "{matches}");
-        ranges.iter().for_each(|(stream, range)| {
-            filter.remove(StreamId(*stream), &Span::of(range)).unwrap()
-        });
+
+        for (stream, range) in &ranges {
+            filter.remove(StreamId(*stream), &Span::of(range)).unwrap();
+        }
         assert!(
             filter
                 .shards
@@ -615,6 +665,7 @@ mod tests {
             );
         }
         filter.add(StreamId(STREAMS), &Span::of(&KeyInterval::key("k77")));
+
         let keys: Vec<_> = (0..3 * KEYS_AT_A_TIME).map(|n| format!("k{n}")).collect();
         let mut calls = 0;
         let mut found = BTreeSet::new();
@@ -622,6 +673,7 @@ mod tests {
             calls += 1;
             found.insert(stream.0);
         });
+
         assert!(found.into_iter().eq(0..=STREAMS));
         assert!(calls <= (1 + 3) * STREAMS + 1, "{calls}");
     }
@@ -631,39 +683,25 @@ mod tests {
         let filter = Filter::default();
         // 1,000 prefixes of different lengths, 1,000 nested intervals.
         let key = "k".repeat(1_001);
+        let mut ranges = Vec::new();
         for n in 1..=1_000 {
-            filter.add(
-                StreamId(0),
-                &Span::of(&KeyInterval::prefix(key[..n].to_owned())),
-            );
-            filter.add(
-                StreamId(1),
-                &Span::of(&KeyInterval::interval(
-                    format!("a{n:04}"),
-                    format!("z{:04}", 9999 - n),
-                )),
-            );
+            let prefix = KeyInterval::prefix(key[..n].to_owned());
+            let interval = KeyInterval::interval(format!("a{n:04}"), format!("z{:04}", 9999 - n));
+            ranges.push((StreamId(0), Span::of(&prefix)));
+            ranges.push((StreamId(1), Span::of(&interval)));
+        }
+
+        for (stream, span) in &ranges {
+            filter.add(*stream, span);
         }
         assert_eq!(filter.lengths.read().0.len(), MAX_LENGTHS);
+
         let mut looks = 0;
         filter.matching([key.as_bytes()], |_| looks += 1);
         assert!(looks <= MAX_LENGTHS + 2, "{looks}");
-        for n in (1..=1_000).rev() {
-            filter
-                .remove(
-                    StreamId(0),
-                    &Span::of(&KeyInterval::prefix(key[..n].to_owned())),
-                )
-                .unwrap();
-            filter
-                .remove(
-                    StreamId(1),
-                    &Span::of(&KeyInterval::interval(
-                        format!("a{n:04}"),
-                        format!("z{:04}", 9999 - n),
-                    )),
-                )
-                .unwrap();
+
+        for (stream, span) in ranges.iter().rev() {
+            filter.remove(*stream, span).unwrap();
         }
         assert!(streams(&filter, key.as_bytes()).is_empty());
         assert!(filter.lengths.read().0.is_empty() && filter.intervals.read().streams.is_empty());

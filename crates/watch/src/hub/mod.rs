@@ -18,13 +18,15 @@ use stentor_proto::Revision;
 
 use crate::collections::span::Span;
 use crate::counts::Totals;
-use crate::engine::{Canceled, ChangesRead, Gauges, History, OpenStream, SentEvents, Survived};
-use crate::history::chunk::{Builder, Chunk, PrevKv};
+use crate::engine::{
+    Canceled, ChangesRead, Gauges, HistoryProvider, SentEvents, Survived, WatchStreamHandle,
+};
+use crate::history::chunk::{ChunkBuilder, HistoryChunk, PrevKv};
 use crate::history::chunk_cache::ChunkCache;
 use crate::history::prev_kv_cache::PrevKvCache;
-use crate::history::recent::{Continuity, Recent};
+use crate::history::recent::{Continuity, RecentCommits};
 use crate::hub::filter::{Filter, StreamId};
-use crate::hub::inbox::Notified;
+use crate::hub::inbox::{Notice, NotifiedRevisions};
 use crate::hub::recipients::Recipients;
 use crate::hub::wake::{ScheduledWakes, WakeQueue};
 use crate::integrity::InternalError;
@@ -32,16 +34,16 @@ use crate::stream::SharedStream;
 use crate::sync::{AtomicI64, AtomicRevision, Mutex, RwLock};
 
 /// Size in bytes above which a commit is delivered on its own instead of being merged with its neighbours.
-const LARGE_BYTES: usize = 32 << 10;
+const LARGE_COMMIT_BYTES: usize = 32 << 10;
 
-/// Minimum number of bytes read from history at a time. One response takes that much, so nothing is read in vain even if
+/// Minimum number of bytes read from history at a time. One response consumes that much, so no read is wasted even if
 /// there are too many readers for the cache.
 const MIN_CHUNK_BYTES: usize = 32 << 10;
 
 /// What happens to a watcher that asks to start below the compacted revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactedStart {
-    /// It is cancelled only if it can get neither all its events, nor net changes that it has asked for.
+    /// The watcher is cancelled only if it can get neither all its events nor, if it asked for them, the net changes.
     Accept,
     /// It is always cancelled, as in etcd.
     Cancel,
@@ -90,21 +92,21 @@ pub struct StoreRevisions {
 /// Observes a store on behalf of all watchers: keeps recent commits in memory, and wakes streams with a watcher that
 /// matches a commit.
 pub struct Hub {
-    pub(crate) history: Arc<dyn History>,
+    pub(crate) history: Arc<dyn HistoryProvider>,
     pub(crate) archive: Option<Arc<Archive>>,
     /// Streams to wake when the archive changes. Some may have been closed since.
     awaiting_archive: Mutex<BTreeSet<StreamId>>,
     /// Locked by the writer to add a commit and by streams to take commits out, but never while reading from disk or
     /// encoding.
-    recent: RwLock<Recent>,
+    recent: RwLock<RecentCommits>,
     /// Recently used history. Streams hold a chunk only while they fill an outbox.
-    pub(crate) chunks: ChunkCache,
+    pub(crate) chunk_cache: ChunkCache,
     pub(crate) filter: Filter,
     /// The open streams, indexed by [`StreamId`].
     streams: RwLock<Slab<Arc<SharedStream>>>,
     /// Newest revision of which streams are being notified, or have been. Never below `tip`.
     announced: AtomicRevision,
-    /// Newest revision of which all streams were notified. Only now can they see it.
+    /// The *tip*: the newest revision of which all streams were notified. Streams deliver no events beyond it.
     tip: AtomicRevision,
     /// The compacted revision, or -1 if the store was never compacted.
     compacted: AtomicI64,
@@ -135,7 +137,8 @@ impl Hub {
         archive: Option<Arc<Archive>>,
         options: HubOptions,
     ) -> Arc<Hub> {
-        // No commit may arrive before the hub knows its tip: it would take all earlier revisions for empty ones.
+        // Read the tip and subscribe in one step. If a commit arrived before the hub knew its tip, the hub would treat
+        // all earlier revisions as empty.
         let hub = store.observe_with(|view| {
             let tip = StoreRevisions {
                 revision: view.revision(),
@@ -157,7 +160,7 @@ impl Hub {
 
     /// Creates a hub over any history. The writer must report each commit through [`Observer`].
     pub fn with_history(
-        history: Arc<dyn History>,
+        history: Arc<dyn HistoryProvider>,
         tip: StoreRevisions,
         options: HubOptions,
     ) -> Arc<Hub> {
@@ -165,22 +168,23 @@ impl Hub {
     }
 
     fn build(
-        history: Arc<dyn History>,
+        history: Arc<dyn HistoryProvider>,
         archive: Option<Arc<Archive>>,
         tip: StoreRevisions,
         options: HubOptions,
     ) -> Arc<Hub> {
-        let recent = Recent::after(
+        let recent = RecentCommits::after(
             tip.revision,
             options.recent_bytes,
             PrevKvCache::new(options.cache_bytes / 4),
         );
+
         Arc::new(Hub {
             history,
             archive,
             awaiting_archive: Mutex::default(),
             recent: RwLock::new(recent),
-            chunks: ChunkCache::new(options.cache_bytes),
+            chunk_cache: ChunkCache::new(options.cache_bytes),
             filter: Filter::default(),
             streams: RwLock::default(),
             announced: AtomicRevision::new(tip.revision),
@@ -216,23 +220,24 @@ impl Hub {
             bytes: self.held_bytes(),
             ..Gauges::default()
         };
-        self.streams()
-            .iter()
-            .for_each(|stream| gauges.add(&stream.report()));
+        for stream in &self.streams() {
+            gauges.add(&stream.report());
+        }
         gauges
     }
 
-    /// Lets reports tell a change that is on its way from one that is held up. Call it about once a second.
+    /// Samples the newest revision, so that reports can tell a delayed change from one that was just committed. Call it
+    /// about once a second.
     ///
-    /// All watchers of a stream count as victims once it has left a change untouched from one call to
-    /// the next. If this is never called, they count as soon as the change is committed.
+    /// A change is *overdue* if a stream leaves it unmatched from one call to the next. All synced watchers of that
+    /// stream then count as victims. If this is never called, a change is overdue as soon as it is committed.
     pub fn begin_sample(&self) {
         let mut tips = self.sampled_tips.lock();
         let [_, previous] = tips.unwrap_or_default();
         *tips = Some([previous, self.revision()]);
     }
 
-    /// Returns whether a stream that isn't held up would have matched this revision by now.
+    /// Returns whether a stream that keeps up would have matched this revision by now. See [`Hub::begin_sample`].
     pub(crate) fn is_overdue(&self, revision: Revision) -> bool {
         let tips = *self.sampled_tips.lock();
         tips.is_none_or(|[older, _]| revision <= older)
@@ -240,13 +245,13 @@ impl Hub {
 
     /// Returns the approximate bytes of recent commits and cached history.
     pub fn held_bytes(&self) -> u64 {
-        (self.recent.read().bytes() + self.chunks.bytes()) as u64
+        (self.recent.read().bytes() + self.chunk_cache.bytes()) as u64
     }
 
     /// Frees the cached history, and the commits from before the last call. Call it every few minutes.
     pub fn expire_caches(&self) {
         self.recent.write().expire();
-        self.chunks.clear();
+        self.chunk_cache.clear();
     }
 
     /// Returns the events and bytes sent on all streams, including closed ones.
@@ -284,20 +289,22 @@ impl Hub {
     }
 
     /// Returns all open streams, for introspection.
-    pub fn streams(&self) -> Vec<OpenStream> {
+    pub fn streams(&self) -> Vec<WatchStreamHandle> {
         self.streams
             .read()
             .iter()
-            .map(|(_, stream)| OpenStream(stream.clone()))
+            .map(|(_, stream)| WatchStreamHandle(stream.clone()))
             .collect()
     }
 
+    /// Registers the stream that `make` creates from an id and a serial number.
     pub(crate) fn open(
         &self,
         make: impl FnOnce(StreamId, u64) -> Arc<SharedStream>,
     ) -> Arc<SharedStream> {
         static SERIAL: AtomicU64 = AtomicU64::new(1);
         let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
+
         let mut streams = self.streams.write();
         let entry = streams.vacant_entry();
         let id = StreamId(entry.key() as u32);
@@ -314,16 +321,17 @@ impl Hub {
 
     /// Counts a long range against the limit. Returns `false` if it would be exceeded.
     pub(crate) fn reserve_range(&self, bytes: usize) -> bool {
-        let reserve = |taken: usize| {
-            taken
-                .checked_add(bytes)
-                .filter(|sum| *sum <= self.options.range_bytes)
-        };
-        bytes == 0
-            || self
-                .range_bytes
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve)
-                .is_ok()
+        if bytes == 0 {
+            return true;
+        }
+
+        let reservation =
+            self.range_bytes
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |reserved| {
+                    let total = reserved.checked_add(bytes)?;
+                    (total <= self.options.range_bytes).then_some(total)
+                });
+        reservation.is_ok()
     }
 
     pub(crate) fn release_ranges(&self, bytes: usize) {
@@ -337,8 +345,8 @@ impl Hub {
         self.announced.load()
     }
 
-    /// Wakes the stream once the store has reached `revision`. Only the lowest revision of a stream is kept, so it may
-    /// be woken earlier and has to check.
+    /// Wakes the stream once the store has reached `revision`. Only the lowest requested revision of each stream is
+    /// kept, so a stream that is woken earlier must ask again.
     pub(crate) fn wake_at(&self, stream: &SharedStream, revision: Revision) {
         // Schedule, then read the tip. The writer advances the tip, then reads the schedule, so one of us wakes the
         // stream (test `progress_at_a_future_revision_wakes_the_stream`).
@@ -349,13 +357,15 @@ impl Hub {
     }
 
     /// Removes the revisions up to `to` from the stream's inbox, and returns them.
-    pub(crate) fn take_notified(&self, stream: &SharedStream, to: Revision) -> Notified {
+    pub(crate) fn take_notified(&self, stream: &SharedStream, to: Revision) -> NotifiedRevisions {
         let (notified, newest) = stream.inbox.take(stream.id, to);
-        // The inbox may have collected a revision that is being committed. The writer won't wake a stream
-        // that wasn't listening (test `streams_that_share_a_broadcast_miss_nothing`).
-        let due = newest.min(self.announced());
-        if due > self.revision() {
-            self.wake_at(stream, due);
+
+        // The inbox may have collected a revision from a broadcast while that revision is still being committed. The
+        // writer won't wake a stream that wasn't listening, so schedule the wake-up here (test
+        // `streams_that_share_a_broadcast_miss_nothing`).
+        let wake_revision = newest.min(self.announced());
+        if wake_revision > self.revision() {
+            self.wake_at(stream, wake_revision);
         }
         notified
     }
@@ -367,7 +377,8 @@ impl Hub {
             .map_or(Archived::Nothing, Archive::revisions)
     }
 
-    /// Wakes the stream at the next change of [`Hub::archived`]. Read that afterwards, or a change may go unnoticed.
+    /// Wakes the stream at the next change of [`Hub::archived`]. Call this before reading that value, or a change may
+    /// go unnoticed.
     pub(crate) fn wake_for_archive(&self, stream: &SharedStream) {
         self.awaiting_archive.lock().insert(stream.id);
     }
@@ -402,10 +413,9 @@ impl Hub {
     fn wake(&self, notified: &[StreamId]) {
         let streams = self.streams.read();
         // Some streams may have been closed since.
-        notified
-            .iter()
-            .filter_map(|id| streams.get(id.0 as usize))
-            .for_each(|stream| stream.inbox.wake());
+        for stream in notified.iter().filter_map(|id| streams.get(id.0 as usize)) {
+            stream.inbox.wake();
+        }
     }
 
     /// Bytes to read from history at a time, so that all readers together fit the cache.
@@ -415,8 +425,8 @@ impl Hub {
 
     /// Like [`Hub::chunk_bytes`], for a stream that needs this many chunks at a time.
     pub(crate) fn chunk_bytes_among(&self, chunks: usize) -> usize {
-        let share =
-            self.options.cache_bytes / (2 * self.readers.load(Ordering::Relaxed).max(1)) / chunks;
+        let readers = self.readers.load(Ordering::Relaxed).max(1);
+        let share = self.options.cache_bytes / (2 * readers) / chunks;
         share.max(MIN_CHUNK_BYTES).min(self.options.chunk_bytes)
     }
 
@@ -425,7 +435,8 @@ impl Hub {
         self.options.chunk_bytes / size_of::<ChangeId>()
     }
 
-    /// Returns the size in bytes above which a revision is read by one stream at a time. By default, no put is that large.
+    /// Returns the size in bytes above which a revision is read by one stream at a time. With the default limits, a
+    /// single put is never that large.
     pub(crate) fn large_revision_bytes(&self) -> usize {
         self.options
             .chunk_bytes
@@ -438,55 +449,57 @@ impl Hub {
         self.options.cache_bytes.max(self.options.chunk_bytes)
     }
 
-    /// Returns a chunk that [covers](Chunk::covers) `revision` if it is available without reading from disk.
+    /// Returns a chunk that [covers](HistoryChunk::covers) `revision` if it is available without reading from disk.
     pub(crate) fn chunk_in_memory(
         &self,
         revision: Revision,
         span: Option<&Span>,
-    ) -> Option<Arc<Chunk>> {
-        let (alone, oldest, newest) = {
-            let recent = self.recent.read();
-            (
-                recent.alone(revision, LARGE_BYTES),
-                recent.oldest,
-                recent.newest,
-            )
-        };
-        if alone.is_some() {
-            return alone;
+    ) -> Option<Arc<HistoryChunk>> {
+        let recent = self.recent.read();
+        if let Some(commit) = recent.standalone_commit(revision, LARGE_COMMIT_BYTES) {
+            return Some(commit);
         }
-        // If a cached chunk ends right here, the recent commits may reach further.
-        let is_best =
-            |chunk: &Arc<Chunk>| chunk.to > revision || !(oldest..newest).contains(&revision);
-        if let Some(chunk) = self.chunks.get(revision, span).filter(is_best) {
+        let commits_reach_further = (recent.oldest..recent.newest).contains(&revision);
+        drop(recent);
+
+        // Prefer a cached chunk, unless it ends at `revision` and merging recent commits would give a longer chunk.
+        if let Some(chunk) = self.chunk_cache.get(revision, span)
+            && (chunk.to > revision || !commits_reach_further)
+        {
             return Some(chunk);
         }
+
         let chunk = self.merge_commits(revision)?;
-        self.chunks.insert(chunk.clone());
+        self.chunk_cache.insert(chunk.clone());
         Some(chunk)
     }
 
     /// Merges recent commits from `revision` on into a new chunk that is not cached.
-    fn merge_commits(&self, revision: Revision) -> Option<Arc<Chunk>> {
-        let mut builder = Builder::new(revision, self.chunk_bytes());
-        let mut complete = None;
+    fn merge_commits(&self, revision: Revision) -> Option<Arc<HistoryChunk>> {
+        let mut builder = ChunkBuilder::new(revision, self.chunk_bytes());
+        let mut merged_up_to = None;
         loop {
-            let from = complete.map_or(revision, Revision::next);
+            let from = merged_up_to.map_or(revision, Revision::next);
             // Stops after the newest commit, or if the next ones were evicted.
             let Some(commits) = self.recent.read().commits(from) else {
                 break;
             };
-            let Some(last) = commits.last().map(|chunk| chunk.to) else {
+            let Some(last_revision) = commits.last().map(|chunk| chunk.to) else {
                 break;
             };
-            for record in commits.iter().flat_map(|chunk| chunk.between(from, last)) {
+
+            for record in commits
+                .iter()
+                .flat_map(|chunk| chunk.between(from, last_revision))
+            {
                 if !builder.push(record.clone()) {
-                    return Some(Arc::new(builder.finish(last)));
+                    return Some(Arc::new(builder.finish(last_revision)));
                 }
             }
-            complete = Some(last);
+            merged_up_to = Some(last_revision);
         }
-        Some(Arc::new(builder.finish(complete?)))
+
+        Some(Arc::new(builder.finish(merged_up_to?)))
     }
 
     /// Returns the oldest revision in memory. All later ones are in memory too.
@@ -509,16 +522,20 @@ impl Hub {
         self.recent.read().prev_kvs.clone()
     }
 
-    /// Notifies the streams that a commit may match. They can't see its revision yet.
+    /// Notifies the streams that a commit may concern, and returns them for waking. The tip must not have advanced yet.
     fn notify(&self, commit: &Commit, streams: &Slab<Arc<SharedStream>>) -> Vec<StreamId> {
         let mut notified = Vec::new();
         for records in commit
             .records
             .chunk_by(|a, b| a.id.revision == b.id.revision)
         {
-            // A group is never empty.
+            // `chunk_by` never yields an empty slice.
             let [first, ..] = records else { continue };
-            let notice = (first.id.revision, first.time_unix_ms);
+            let notice = Notice {
+                revision: first.id.revision,
+                unix_ms: first.time_unix_ms,
+            };
+
             let mut recipients = Recipients::default();
             let keys = records.iter().map(Record::key);
             self.filter
@@ -532,13 +549,64 @@ impl Hub {
 
             recipients.notify(notice, streams, &mut notified);
         }
-        // A single stream is cheaper to wake than many, so it shouldn't look like many.
+
+        // Remove repetitions: `WakeQueue` wakes a short list directly, which should also work for one stream with many
+        // revisions.
         notified.dedup();
         notified
     }
 
+    /// Notifies streams of the revisions after `last_before_gap`, when the commit's records don't contain all of their
+    /// changes: the store was replaced, its history was broken, or a delete was too large.
+    fn notify_of_gap(
+        &self,
+        commit: &Commit,
+        last_before_gap: Revision,
+        streams: &Slab<Arc<SharedStream>>,
+    ) {
+        let first_notice = Notice {
+            revision: last_before_gap.next(),
+            unix_ms: commit
+                .records
+                .first()
+                .map_or(0, |record| record.time_unix_ms),
+        };
+
+        // Match the keys of a large delete here, so that unrelated streams need not read its history.
+        let concerned =
+            self.matching_streams(commit.large_deletes.iter().flat_map(LargeDeleteKeys::keys));
+        let may_concern_all = commit.large_deletes.is_empty()
+            || commit.oldest_known_revision > first_notice.revision
+            || self.filter.is_damaged();
+
+        for (_, stream) in streams {
+            if may_concern_all || concerned.binary_search(&stream.id).is_ok() {
+                stream.inbox.notify_all(first_notice, commit.revision);
+            }
+        }
+    }
+
+    /// Lets all streams run after a compaction. Idle watchers need a progress notification to resume above it (etcd
+    /// issue 20262).
+    fn wake_after_compaction(&self, streams: &Slab<Arc<SharedStream>>) {
+        for (_, stream) in streams {
+            stream.inbox.signal();
+        }
+        self.wakes
+            .add(streams.iter().map(|(_, stream)| stream.id).collect());
+    }
+
+    /// Wakes the streams that have [asked](Hub::wake_at) for a revision up to `tip`.
+    fn wake_scheduled(&self, tip: Revision, streams: &Slab<Arc<SharedStream>>) {
+        for id in self.scheduled_wakes.take(tip) {
+            if let Some(stream) = streams.get(id.0 as usize) {
+                stream.inbox.alert();
+            }
+        }
+    }
+
     /// Returns the streams that any of the keys may match, in order and each once.
-    fn matching<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> Vec<StreamId> {
+    fn matching_streams<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> Vec<StreamId> {
         let mut recipients = Recipients::default();
         self.filter.matching(keys, |id| recipients.add_stream(id));
         recipients.take_streams()
@@ -557,57 +625,40 @@ impl Drop for WakeTask {
 
 impl Observer for Hub {
     fn committed(&self, commit: &Commit) {
-        // Before the tip advances: a stream that didn't find the commit in memory would read it from history.
-        let follows = self.recent.write().push(commit);
-        // Announce, then look at the filter. A new watcher enters the filter, then reads the announcement. So either we
-        // see the watcher, or it sees this revision and reads it itself. With either pair swapped, both could miss
-        // (test `watchers_created_during_writes_miss_nothing`).
+        // 1. Keep the commit. If the tip advanced first, a stream could miss it in memory and read it from history.
+        let continuity = self.recent.write().push(commit);
+
+        // 2. Announce the revision before looking at the filter. A new watcher enters the filter, and then reads the
+        // announcement. So either we see the watcher, or it sees this revision and reads it itself. With either pair
+        // swapped, both could miss (test `watchers_created_during_writes_miss_nothing`).
         self.announced.store(commit.revision);
+
+        // 3. Fill the inboxes.
         let streams = self.streams.read();
-        let all = || streams.iter().map(|(_, stream)| stream);
         let notified = self.notify(commit, &streams);
+        if let Continuity::AfterGap(last) = continuity {
+            self.chunk_cache.clear();
+            self.notify_of_gap(commit, last, &streams);
+        }
+
+        // 4. Advance the tip only now, since a stream skips all revisions up to the tip that its inbox lacks.
         let compacted = commit.compacted.map_or(-1, Revision::get);
-        let compacts = self.compacted.load(Ordering::SeqCst) != compacted;
-        if let Continuity::AfterGap(last) = follows {
-            self.chunks.clear();
-            let unix_ms = commit
-                .records
-                .first()
-                .map_or(0, |record| record.time_unix_ms);
-            // Match the keys of a large delete here, so that unrelated streams need not read its history.
-            let concerned =
-                self.matching(commit.large_deletes.iter().flat_map(LargeDeleteKeys::keys));
-            let is_unknown = commit.large_deletes.is_empty()
-                || commit.floor > last.next()
-                || self.filter.is_damaged();
-            for stream in
-                all().filter(|stream| is_unknown || concerned.binary_search(&stream.id).is_ok())
-            {
-                stream
-                    .inbox
-                    .notify_all(last.next(), commit.revision, unix_ms);
-            }
-        }
+        let is_compaction = self.compacted.load(Ordering::SeqCst) != compacted;
         self.compacted.store(compacted, Ordering::SeqCst);
-        // The tip advances after the inboxes are filled, since a stream skips all revisions up to the tip that its
-        // inbox lacks. Streams are woken after that, or they would find nothing to do and go back to sleep.
         self.tip.store(commit.revision);
-        if follows != Continuity::Directly {
-            // After a gap, wake all streams at once.
-            all().for_each(|stream| stream.inbox.alert());
-        } else if compacts {
-            // Idle watchers need a progress notification to resume above the compaction (etcd issue 20262).
-            all().for_each(|stream| stream.inbox.signal());
-            self.wakes.add(all().map(|stream| stream.id).collect());
-        } else {
-            // Waking waits for `responded`, so that it doesn't delay the responses to the writes.
-            self.wakes.add(notified);
-        }
-        for stream in self.scheduled_wakes.take(commit.revision) {
-            if let Some(stream) = streams.get(stream.0 as usize) {
-                stream.inbox.alert();
+
+        // 5. Wake the streams last, or they would find nothing to do and go back to sleep.
+        match continuity {
+            Continuity::AfterGap(_) => {
+                for (_, stream) in streams.iter() {
+                    stream.inbox.alert();
+                }
             }
+            Continuity::Directly if is_compaction => self.wake_after_compaction(&streams),
+            // The queue waits for `responded`, so that waking doesn't delay the responses to the writes.
+            Continuity::Directly => self.wakes.add(notified),
         }
+        self.wake_scheduled(commit.revision, &streams);
     }
 
     fn responded(&self) {
@@ -624,54 +675,57 @@ mod tests {
     use std::task::{Context, Waker};
 
     use stentor_proto::KeyInterval;
-    use stentor_proto::etcdserverpb::{DeleteRangeRequest, WatchCreateRequest};
+    use stentor_proto::etcdserverpb::WatchCreateRequest;
 
     use super::*;
     use crate::engine::{StreamOptions, WatchStream};
-    use crate::tests::{empty_store, put_key};
+    use crate::tests::{create_confirmed, delete_key, empty_store, put_key};
+
+    /// Creates a watcher at a future revision, and requests progress, which has to wait. Returns the watcher's id.
+    fn await_progress(stream: &mut WatchStream, start_revision: i64) -> i64 {
+        stream.create(WatchCreateRequest {
+            key: "k".into(),
+            start_revision,
+            ..Default::default()
+        });
+        stream.request_progress();
+
+        let created = stream.next_response().unwrap();
+        assert!(created.created && stream.next_response().is_none());
+        created.watch_id
+    }
+
+    fn cancel_confirmed(stream: &mut WatchStream, id: i64) {
+        stream.cancel(id);
+        assert!(stream.next_response().unwrap().canceled);
+    }
+
+    fn watch_of(key: &str, range_end: &'static str) -> WatchCreateRequest {
+        WatchCreateRequest {
+            key: key.to_owned().into(),
+            range_end: range_end.into(),
+            ..Default::default()
+        }
+    }
 
     #[test]
     fn streams_have_a_single_scheduled_wake_up() {
         let store = empty_store();
         let hub = Hub::new(&store, HubOptions::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
-        let ask = |stream: &mut WatchStream, start_revision| {
-            stream.create(WatchCreateRequest {
-                key: "k".into(),
-                start_revision,
-                ..Default::default()
-            });
-            stream.request_progress();
-            let created = stream.next_response().unwrap();
-            assert!(created.created && stream.next_response().is_none());
-            created.watch_id
-        };
+
         for n in 0..10_000 {
-            let id = ask(
-                &mut stream,
-                if n % 2 == 0 {
-                    1_000_000 + n
-                } else {
-                    1_000_000 - n
-                },
-            );
-            stream.cancel(id);
-            assert!(
-                stream
-                    .next_response()
-                    .is_some_and(|response| response.canceled)
-            );
+            let offset = if n % 2 == 0 { n } else { -n };
+            let id = await_progress(&mut stream, 1_000_000 + offset);
+            cancel_confirmed(&mut stream, id);
         }
         assert_eq!(hub.scheduled_wakes.len(), 1);
+
         // A stream that was woken too early schedules its next wake-up.
-        let id = ask(&mut stream, 4);
-        stream.cancel(id);
-        assert!(
-            stream
-                .next_response()
-                .is_some_and(|response| response.canceled)
-        );
-        ask(&mut stream, 6);
+        let id = await_progress(&mut stream, 4);
+        cancel_confirmed(&mut stream, id);
+        await_progress(&mut stream, 6);
+
         let cx = &mut Context::from_waker(Waker::noop());
         let mut notes = Vec::new();
         for _ in 2..=7 {
@@ -683,6 +737,7 @@ mod tests {
                 );
             }
         }
+
         let notes: Vec<_> = notes
             .iter()
             .map(|note| (note.watch_id, note.header.unwrap().revision))
@@ -700,6 +755,7 @@ mod tests {
         };
         let hub = Hub::new(&store, options.clone());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
+
         for n in 0..50 {
             put_key(&store, &format!("k{n}"), 100_000);
         }
@@ -709,19 +765,10 @@ mod tests {
             prev_kv: true,
             ..Default::default()
         };
-        stream.create(request);
-        assert!(
-            stream
-                .next_response()
-                .is_some_and(|response| response.created)
-        );
+        create_confirmed(&mut stream, request);
+
         for n in 0..50 {
-            store
-                .delete_range(DeleteRangeRequest {
-                    key: format!("k{n}").into(),
-                    ..Default::default()
-                })
-                .unwrap();
+            delete_key(&store, &format!("k{n}"));
             let event = stream.next_response().unwrap().events.remove(0);
             assert_eq!(event.prev_kv.unwrap().value.len(), 100_000);
             assert!(hub.recent.read().bytes() <= options.recent_bytes + options.cache_bytes / 4);
@@ -734,27 +781,14 @@ mod tests {
         let store = empty_store();
         let hub = Hub::new(&store, HubOptions::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
-        let mut create = |key: String, range_end: &'static str| {
-            let request = WatchCreateRequest {
-                key: key.into(),
-                range_end: range_end.into(),
-                ..Default::default()
-            };
-            stream.create(request);
-        };
-        for n in 0..50 {
-            create("k".repeat(n + 1), "z");
-            create("k".repeat(n + 1), "l");
+        for len in 1..=50 {
+            stream.create(watch_of(&"k".repeat(len), "z"));
+            stream.create(watch_of(&"k".repeat(len), "l"));
         }
-        create("k".repeat(50), "");
-        let record = |sub| {
-            let id = ChangeId {
-                revision: Revision::FIRST.next(),
-                sub,
-            };
-            Record::delete(id, 0, None, "k".repeat(50).into())
-        };
-        let streams = hub.matching([record(0), record(1)].iter().map(Record::key));
+        let key = "k".repeat(50);
+        stream.create(watch_of(&key, ""));
+
+        let streams = hub.matching_streams([key.as_bytes(); 2].into_iter());
         assert_eq!(streams.len(), 1);
     }
 
@@ -766,11 +800,7 @@ mod tests {
             let mut streams = Vec::new();
             for _ in 0..100 {
                 let mut stream = WatchStream::open(&hub, StreamOptions::default());
-                stream.create(WatchCreateRequest {
-                    key: "k".into(),
-                    range_end: range_end.into(),
-                    ..Default::default()
-                });
+                stream.create(watch_of("k", range_end));
                 streams.push(stream);
             }
 
@@ -797,20 +827,14 @@ mod tests {
         let store = empty_store();
         let hub = Hub::new(&store, HubOptions::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
-        stream.create(WatchCreateRequest {
-            key: "k".into(),
-            ..Default::default()
-        });
-        assert!(
-            stream
-                .next_response()
-                .is_some_and(|response| response.created)
-        );
+        create_confirmed(&mut stream, watch_of("k", ""));
+
         // Lose the stream's range, and notice it when it is removed again. The report panics in debug builds.
         let id = StreamId(0);
         let span = Span::of(&KeyInterval::key("k"));
         hub.filter.remove(id, &span).unwrap();
         let _ = catch_unwind(AssertUnwindSafe(|| hub.filter.remove(id, &span)));
+
         put_key(&store, "k", 0);
         assert_eq!(
             stream.next_response().map(|response| response.events.len()),

@@ -1,4 +1,4 @@
-//! Collects whom a revision may concern, so that they are notified outside the filter's locks.
+//! Collects the streams that a revision may concern, so that they are notified outside the filter's locks.
 
 use std::mem;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use slab::Slab;
 
 use super::audience::Bookmark;
-use super::filter::{Concerned, StreamId};
+use super::filter::{ConcernedStreams, StreamId};
 use super::inbox::Notice;
 use crate::stream::SharedStream;
 
@@ -25,13 +25,14 @@ pub(super) struct Recipients {
 }
 
 impl Recipients {
-    /// Adds a result of the filter, whose lock must still be held. Later, a stream could leave a
-    /// broadcast for a wider interval, and get the notice from neither.
-    pub(super) fn add(&mut self, concerned: Concerned<'_>, notice: Notice) {
+    /// Adds a result of the filter, whose lock must still be held. Without the lock, a stream could move from a
+    /// broadcast to a wider interval, and get the notice from neither.
+    pub(super) fn add(&mut self, concerned: ConcernedStreams<'_>, notice: Notice) {
         let audience = match concerned {
-            Concerned::One(stream) => return self.add_stream(stream),
-            Concerned::All(audience) => audience,
+            ConcernedStreams::One(stream) => return self.add_stream(stream),
+            ConcernedStreams::All(audience) => audience,
         };
+
         match audience.broadcast() {
             Some(broadcast) => self.listeners.extend(broadcast.publish(notice)),
             None => {
@@ -64,18 +65,24 @@ impl Recipients {
     /// Fills the inboxes, and appends the streams that must be woken to `notified`.
     pub(super) fn notify(
         mut self,
-        (revision, unix_ms): Notice,
-        open: &Slab<Arc<SharedStream>>,
+        notice: Notice,
+        open_streams: &Slab<Arc<SharedStream>>,
         notified: &mut Vec<StreamId>,
     ) {
         let direct = self.take_streams();
-        for stream in direct.iter().filter_map(|id| open.get(id.0 as usize)) {
-            stream.inbox.notify(revision, unix_ms);
+        for stream in direct
+            .iter()
+            .filter_map(|id| open_streams.get(id.0 as usize))
+        {
+            stream.inbox.notify(notice);
         }
         notified.extend(direct);
 
         for (listening, bookmark) in self.listeners {
-            for stream in listening.iter().filter_map(|id| open.get(id.0 as usize)) {
+            for stream in listening
+                .iter()
+                .filter_map(|id| open_streams.get(id.0 as usize))
+            {
                 stream.inbox.notify_once(bookmark.clone());
             }
             notified.extend(listening);

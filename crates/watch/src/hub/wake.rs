@@ -44,6 +44,7 @@ impl WakeQueue {
         if state.notified.len() <= MAX_DIRECT_WAKES || !state.is_served {
             return std::mem::take(&mut state.notified);
         }
+
         let waker = state.waker.take();
         drop(state);
         if let Some(waker) = waker {
@@ -60,7 +61,7 @@ impl WakeQueue {
     /// Records that the task has ended. Returns the streams it has not woken.
     pub(crate) fn end(&self) -> Vec<StreamId> {
         let mut state = self.state.lock();
-        // Under the same lock as `release`, which would otherwise leave streams to a task that is gone.
+        // `release` reads this flag under the same lock, so it never hands streams to a task that has ended.
         state.is_served = false;
         std::mem::take(&mut state.notified)
     }
@@ -73,8 +74,10 @@ impl WakeQueue {
                 state.waker = Some(cx.waker().clone());
                 return Poll::Pending;
             }
+
             let mut notified = std::mem::take(&mut state.notified);
             drop(state);
+
             notified.sort_unstable();
             notified.dedup();
             Poll::Ready(notified)
@@ -86,7 +89,7 @@ impl WakeQueue {
 /// Streams that are woken once the store has reached a revision, whether or not a change matches their watchers.
 pub(crate) struct ScheduledWakes {
     /// The lowest revision waited for; `i64::MAX` if there is none. Saves the writer from locking `streams`.
-    first: AtomicI64,
+    lowest_revision: AtomicI64,
     /// Lowest requested revision of each stream. A stream schedules its next wake-up after it was woken.
     streams: Mutex<RevisionQueue<StreamId>>,
 }
@@ -94,7 +97,7 @@ pub(crate) struct ScheduledWakes {
 impl Default for ScheduledWakes {
     fn default() -> ScheduledWakes {
         ScheduledWakes {
-            first: AtomicI64::new(i64::MAX),
+            lowest_revision: AtomicI64::new(i64::MAX),
             streams: Mutex::default(),
         }
     }
@@ -110,7 +113,8 @@ impl ScheduledWakes {
         {
             streams.insert(stream, revision);
         }
-        self.first.fetch_min(revision.get(), Ordering::SeqCst);
+        self.lowest_revision
+            .fetch_min(revision.get(), Ordering::SeqCst);
     }
 
     pub(crate) fn cancel(&self, stream: StreamId) {
@@ -119,15 +123,19 @@ impl ScheduledWakes {
 
     /// Removes and returns the streams to wake when the store is at `tip`.
     pub(crate) fn take(&self, tip: Revision) -> Vec<StreamId> {
-        if self.first.load(Ordering::SeqCst) > tip.get() {
+        if self.lowest_revision.load(Ordering::SeqCst) > tip.get() {
             return Vec::new();
         }
+
         let mut streams = self.streams.lock();
-        let due = std::iter::from_fn(|| streams.pop_up_to(tip)).collect();
-        self.first.store(
-            streams.lowest().map_or(i64::MAX, Revision::get),
-            Ordering::SeqCst,
-        );
+        let mut due = Vec::new();
+        while let Some(stream) = streams.pop_up_to(tip) {
+            due.push(stream);
+        }
+
+        let lowest_revision = streams.lowest().map_or(i64::MAX, Revision::get);
+        self.lowest_revision
+            .store(lowest_revision, Ordering::SeqCst);
         due
     }
 }

@@ -30,30 +30,28 @@ impl<M: Send + 'static> Worker<M> {
         run: impl FnOnce(Receiver<Option<M>>) + Send + 'static,
     ) -> Result<Worker<M>> {
         let (sender, receiver) = mpsc::channel();
-        match thread::Builder::new()
+        let thread = thread::Builder::new()
             .name(name.to_owned())
             .spawn(move || run(receiver))
-        {
-            Ok(thread) => Ok(Worker {
-                sender,
-                thread: Some(thread),
-            }),
-            Err(source) => Err(Error::Io {
+            .map_err(|source| Error::Io {
                 doing: "start a thread".to_owned(),
                 source,
-            }),
-        }
+            })?;
+
+        Ok(Worker {
+            sender,
+            thread: Some(thread),
+        })
     }
 }
 
 impl<M> Drop for Worker<M> {
     fn drop(&mut self) {
         let _ = self.sender.send(None);
-        // A waker that runs its task inline can drop the store on this very thread.
-        if let Some(thread) = self
-            .thread
-            .take()
-            .filter(|thread| thread.thread().id() != thread::current().id())
+
+        // A thread can't join itself. That case arises if a waker runs its task inline, and the task drops the store.
+        if let Some(thread) = self.thread.take()
+            && thread.thread().id() != thread::current().id()
         {
             // A panic was reported already.
             let _ = thread.join();
@@ -64,21 +62,25 @@ impl<M> Drop for Worker<M> {
 /// Reclaims compacted space and saves the index. A message ends the current pause.
 pub(crate) fn upkeep(store: &Arc<Store>, messages: &Receiver<Option<()>>) {
     loop {
-        let pause = step(store).unwrap_or_else(|error| {
+        let pause = upkeep_step(store).unwrap_or_else(|error| {
             tracing::warn!(%error, "the upkeep of the store has failed, and is tried again later");
             FAILURE_PAUSE
         });
+
         if let Ok(None) | Err(RecvTimeoutError::Disconnected) = messages.recv_timeout(pause) {
             return;
         }
     }
 }
 
-/// Returns the pause until the next step.
-fn step(store: &Store) -> Result<Duration, stentor_mvcc::Error> {
+/// Does one step of the upkeep, and returns the pause until the next step.
+fn upkeep_step(store: &Store) -> Result<Duration, stentor_mvcc::Error> {
     match store.compact_step(STEP_RECORDS)? {
         CompactionStep::Worked { .. } => return Ok(STEP_PAUSE),
-        CompactionStep::Finished(_) => return store.shrink_files().map(|()| STEP_PAUSE),
+        CompactionStep::Finished(_) => {
+            store.shrink_files()?;
+            return Ok(STEP_PAUSE);
+        }
         CompactionStep::Idle if store.wants_index_checkpoint() => store.checkpoint_index()?,
         CompactionStep::Idle | CompactionStep::Waiting => {}
     }

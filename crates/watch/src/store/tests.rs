@@ -89,6 +89,7 @@ fn a_segment_excludes_the_keys_between_its_parts() {
     let store = store();
     let segment = || KeyRange::segment("a");
     let watch = store.watch(segment());
+
     // Enough for a page of the scan to have no key of the segment.
     let others = (0..600).map(|n| put(format!("a-{n}"), ""));
     store
@@ -98,17 +99,20 @@ fn a_segment_excludes_the_keys_between_its_parts() {
         .then(put("a/b", ""))
         .commit()
         .unwrap();
+
     let pairs = ["a", "a/b"].map(|key| store.get(key).unwrap().unwrap());
     assert_eq!(store.list(segment()).unwrap().pairs(), pairs);
     assert_eq!(
         store.scan(segment()).collect::<Result<Vec<_>>>().unwrap(),
         pairs
     );
+
     let mut watch = watch.until_now();
     let watched: Vec<_> = std::iter::from_fn(|| watch.blocking_next())
         .map(|event| event.unwrap().into_kv())
         .collect();
     assert_eq!(watched, pairs);
+
     assert_eq!(store.count(segment()).unwrap(), 2);
     assert_eq!(store.delete_range(segment()).unwrap().count, 2);
     assert_eq!(store.count(KeyRange::all()).unwrap(), 600);
@@ -144,6 +148,7 @@ fn transactions_take_one_branch() {
         .then(delete("a"))
         .then(put("b", "1"))
         .or_else(get("b"));
+
     let moved = txn.clone().commit().unwrap();
     assert_eq!((moved.succeeded, moved.revision), (true, seen.next()));
     assert_eq!(
@@ -156,6 +161,7 @@ fn transactions_take_one_branch() {
             OpResult::Put(None)
         ]
     );
+
     let again = txn.or_else(list(KeyRange::all())).commit().unwrap();
     assert!(!again.succeeded);
     assert_eq!(
@@ -165,6 +171,7 @@ fn transactions_take_one_branch() {
             more: false
         }
     );
+
     assert!(matches!(
         store.txn().then(put("a", "")).then(put("a", "")).commit(),
         Err(Error::InvalidArgument(_))
@@ -183,6 +190,7 @@ fn the_position_passes_only_complete_revisions() {
         .commit()
         .unwrap()
         .revision;
+
     let deleted = next(&mut watch).unwrap();
     assert!(
         deleted.is_delete() && matches!(deleted.prev(), Prev::Value(pair) if pair.value() == "old")
@@ -201,6 +209,7 @@ fn the_position_passes_only_complete_revisions() {
         Some(Err(Error::DeadlineExceeded))
     ));
     assert_eq!(watch.position(), last);
+
     let later = store.put("a", "").unwrap();
     assert_eq!(
         (
@@ -225,6 +234,7 @@ fn watches_that_are_cancelled_while_they_read_history_lose_nothing() {
             .commit()
             .unwrap();
     }
+
     drop(store);
     let store = open();
     let mut watch = store
@@ -233,6 +243,7 @@ fn watches_that_are_cancelled_while_they_read_history_lose_nothing() {
         .prev_kv()
         .until_now();
     store.put("too late", "").unwrap();
+
     let mut seen = Vec::new();
     let begun = Instant::now();
     loop {
@@ -246,6 +257,7 @@ fn watches_that_are_cancelled_while_they_read_history_lose_nothing() {
         }
         assert!(begun.elapsed() < TIMEOUT);
     }
+
     let expected =
         (2..22).flat_map(|revision| (0..10).map(move |n| (revision, n.to_string().into())));
     assert_eq!(
@@ -257,17 +269,26 @@ fn watches_that_are_cancelled_while_they_read_history_lose_nothing() {
 #[test]
 fn slow_and_fast_watches_see_all_concurrent_writes() {
     let store = store();
-    let (slow, fast) = (store.watch(KeyRange::all()), store.watch(KeyRange::all()));
-    let read = |mut watch: Watch| {
-        (2..2002).for_each(|due| assert_eq!(next(&mut watch).unwrap().revision().get(), due))
-    };
+    let slow = store.watch(KeyRange::all());
+    let fast = store.watch(KeyRange::all());
+
     thread::scope(|scope| {
-        scope.spawn(|| read(fast));
+        scope.spawn(|| expect_revisions(fast, 2..2002));
         for _ in 0..4 {
-            scope.spawn(|| (0..500).for_each(|_| assert!(store.put("k", "v").is_ok())));
+            scope.spawn(|| {
+                for _ in 0..500 {
+                    store.put("k", "v").unwrap();
+                }
+            });
         }
     });
-    read(slow);
+    expect_revisions(slow, 2..2002);
+}
+
+fn expect_revisions(mut watch: Watch, revisions: std::ops::Range<i64>) {
+    for revision in revisions {
+        assert_eq!(next(&mut watch).unwrap().revision().get(), revision);
+    }
 }
 
 #[test]
@@ -277,11 +298,13 @@ fn compaction_ends_older_watches_and_reclaims_space() {
     store.put("k", "").unwrap();
     let last = store.put("k", "").unwrap();
     store.compact(last).unwrap();
+
     let mut watch = store.watch(KeyRange::all()).from(first);
     assert!(
         matches!(next(&mut watch), Err(Error::Compacted { compact_revision }) if compact_revision == last)
     );
     assert!(watch.blocking_next().is_none());
+
     assert!(
         matches!(store.get_at("k", first), Err(Error::Compacted { compact_revision }) if compact_revision == last)
     );
@@ -289,6 +312,7 @@ fn compaction_ends_older_watches_and_reclaims_space() {
         next(&mut store.watch(KeyRange::all()).after(last.next())),
         Err(Error::FutureRevision { .. })
     ));
+
     let begun = Instant::now();
     while store.0.store.view().logical_bytes() >= 1000 {
         assert!(begun.elapsed() < TIMEOUT);

@@ -92,13 +92,11 @@ impl Txn<'_> {
                 "this store has no leases, so the key would never expire",
             ));
         }
-        let response = self
-            .store
-            .0
-            .store
-            .txn(request)
-            .map_err(|error| self.store.error(error))?;
-        root.outcome(&self.body, response).ok_or_else(mismatch)
+
+        let result = self.store.0.store.txn(request);
+        let response = result.map_err(|error| self.store.error(error))?;
+        root.outcome(&self.body, response)
+            .ok_or_else(mismatch_error)
     }
 }
 
@@ -114,6 +112,6 @@ fn has_lease(txn: &TxnRequest) -> bool {
         })
 }
 
-pub(crate) fn mismatch() -> Error {
+pub(crate) fn mismatch_error() -> Error {
     Error::storage("the results don't match the operations of the transaction")
 }

@@ -1,13 +1,13 @@
 //! Watches: each one drives a stream of the watch engine, and lets a thread do the reads that may block.
 //!
-//! The store owns the streams, so that closing it frees the directory although the program still has watches. The lock of
-//! the registry is never held together with that of a stream, and no waker is called under either.
+//! The store owns the streams, so that closing it frees the directory even if the application still holds watches. The
+//! registry and a stream are never locked at the same time, and no waker is called under either lock.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::mpsc::Sender;
+use std::sync::mpsc::{Receiver, Sender};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker, ready};
 use std::thread::{self, Thread};
@@ -25,7 +25,9 @@ use stentor_proto::{EtcdError, Revision, mvccpb};
 use super::background::Worker;
 use super::watchable::to_wire;
 use super::{Error, Result};
-use crate::engine::{FillOutcome, Hub, HubOptions, Read, StreamError, StreamOptions, WatchStream};
+use crate::engine::{
+    FillOutcome, HistoryRead, Hub, HubOptions, ReadDone, StreamError, StreamOptions, WatchStream,
+};
 use crate::stream::OneResponse;
 
 /// The changes of a range, in order and without gaps; see [`WatchableStore::watch`](crate::WatchableStore::watch).
@@ -47,41 +49,56 @@ pub struct Watch {
     /// All events up to this revision were returned or are in `events`.
     received: Revision,
     events: VecDeque<WatchEvent>,
-    /// The stream with its number in the registry, or why there is none.
-    stream: Result<(u64, Arc<Slot>), Option<Error>>,
+    state: WatchState,
+}
+
+enum WatchState {
+    /// The watch has a stream, with this number in the registry.
+    Open {
+        number: u64,
+        slot: Arc<StreamSlot>,
+    },
+    /// The stream could not be opened. The error is the watch's only item.
+    Failed(Error),
+    Ended,
 }
 
 /// The watches of a store. Dropping it ends them.
 pub(crate) struct Watches {
     shared: Arc<SharedRegistry>,
-    _reader: Worker<Job>,
+    _reader: Worker<ReadJob>,
 }
 
-/// `None` once the store is closed. A watch may hold the mutex at that moment, but must not keep the store.
+/// `None` once the store is closed. A watch may keep the mutex alive at that moment, and must not thereby keep the
+/// store open.
 type SharedRegistry = Mutex<Option<Registry>>;
 
 /// The parts of a store that each of its streams needs.
 #[derive(Clone)]
-struct Handles {
+struct StoreHandles {
     store: Arc<Store>,
     hub: Arc<Hub>,
-    reader: Sender<Option<Job>>,
+    reader: Sender<Option<ReadJob>>,
 }
 
 struct Registry {
-    handles: Handles,
-    slots: BTreeMap<u64, Arc<Slot>>,
-    next: u64,
+    handles: StoreHandles,
+    slots: BTreeMap<u64, Arc<StreamSlot>>,
+    last_number: u64,
 }
 
-type Job = (Arc<Slot>, Read);
+/// A read for the reader thread, and the stream that waits for its result.
+struct ReadJob {
+    slot: Arc<StreamSlot>,
+    read: HistoryRead,
+}
 
 /// `None` once the store is closed or the watch has ended.
-type Slot = Mutex<Option<Live>>;
+type StreamSlot = Mutex<Option<LiveStream>>;
 
-struct Live {
+struct LiveStream {
     stream: WatchStream,
-    handles: Handles,
+    handles: StoreHandles,
     /// The response that is being received. Keeping it here makes a watch cancel safe.
     response: OneResponse,
     is_reading: bool,
@@ -89,7 +106,7 @@ struct Live {
 }
 
 /// Result of a step of a stream.
-enum Step {
+enum WatchStep {
     Events(Vec<mvccpb::Event>),
     /// There are no further events up to this revision. The task is woken when there may be later ones.
     CaughtUp(Revision),
@@ -99,22 +116,10 @@ enum Step {
 
 impl Watches {
     pub(crate) fn start(store: &Arc<Store>) -> Result<Watches> {
-        let reader = Worker::<Job>::start("stentor-watch", |jobs| {
-            for (slot, read) in jobs.iter().map_while(|job| job) {
-                if slot.lock().is_none() {
-                    continue;
-                }
-                let done = read.run();
-                let waker = slot.lock().as_mut().and_then(|live| {
-                    live.stream.read_done(done);
-                    live.is_reading = false;
-                    live.waker.take()
-                });
-                waker.into_iter().for_each(Waker::wake);
-            }
-        })?;
+        let reader = Worker::start("stentor-watch", |jobs| run_reads(&jobs))?;
+
         let hub = Hub::new(store, HubOptions::default());
-        let handles = Handles {
+        let handles = StoreHandles {
             store: store.clone(),
             hub,
             reader: reader.sender.clone(),
@@ -122,8 +127,9 @@ impl Watches {
         let registry = Registry {
             handles,
             slots: BTreeMap::new(),
-            next: 0,
+            last_number: 0,
         };
+
         Ok(Watches {
             shared: Arc::new(Mutex::new(Some(registry))),
             _reader: reader,
@@ -131,30 +137,70 @@ impl Watches {
     }
 
     pub(crate) fn watch(&self, range: KeyRange, after: Revision) -> Watch {
-        let shared = Arc::downgrade(&self.shared);
-        let events = VecDeque::new();
-        Watch {
-            shared,
+        let unopened = Watch {
+            shared: Arc::downgrade(&self.shared),
             range,
             prev_kv: false,
             until: Revision::MAX,
             received: after,
-            events,
-            stream: Err(None),
+            events: VecDeque::new(),
+            state: WatchState::Ended,
+        };
+        unopened.after(after)
+    }
+}
+
+/// Runs the reads of all watches, until the store is closed.
+fn run_reads(jobs: &Receiver<Option<ReadJob>>) {
+    while let Ok(Some(ReadJob { slot, read })) = jobs.recv() {
+        let has_ended = slot.lock().is_none();
+        if has_ended {
+            continue;
         }
-        .after(after)
+
+        let done = read.run();
+
+        let waker = slot.lock().as_mut().and_then(|live| live.read_done(done));
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+}
+
+impl Registry {
+    /// Opens and registers a stream with a single watcher.
+    fn open(&mut self, request: WatchCreateRequest) -> WatchState {
+        let mut stream = WatchStream::open(&self.handles.hub, StreamOptions::default());
+        stream.create(request);
+
+        let slot = Arc::new(Mutex::new(Some(LiveStream {
+            stream,
+            handles: self.handles.clone(),
+            response: OneResponse::default(),
+            is_reading: false,
+            waker: None,
+        })));
+
+        self.last_number += 1;
+        self.slots.insert(self.last_number, slot.clone());
+        WatchState::Open {
+            number: self.last_number,
+            slot,
+        }
     }
 }
 
 impl Drop for Watches {
     fn drop(&mut self) {
-        let registry = self.shared.lock().take();
-        for slot in registry
-            .into_iter()
-            .flat_map(|registry| registry.slots.into_values())
-        {
+        let Some(registry) = self.shared.lock().take() else {
+            return;
+        };
+
+        for slot in registry.slots.into_values() {
             let waker = slot.lock().take().and_then(|live| live.waker);
-            waker.into_iter().for_each(Waker::wake);
+            if let Some(waker) = waker {
+                waker.wake();
+            }
         }
     }
 }
@@ -171,7 +217,7 @@ impl Watch {
         self.end();
         // The first revision has no changes, so it doesn't matter if it is compacted.
         self.received = seen.max(Revision::FIRST);
-        self.stream = self.open().map_err(Some);
+        self.state = self.open().unwrap_or_else(WatchState::Failed);
         self
     }
 
@@ -201,7 +247,7 @@ impl Watch {
             .map_or(self.received, |next| next.revision().previous())
     }
 
-    /// Waits for the next event. Returns `None` after an error, or at the end that [`until_now`](Self::until_now) has set.
+    /// Waits for the next event. Returns `None` after an error, or at the end set by [`until_now`](Self::until_now).
     ///
     /// # Cancel safety
     /// This method is cancel safe.
@@ -209,20 +255,22 @@ impl Watch {
         poll_fn(|cx| self.poll_event(cx)).await
     }
 
-    /// Like [`next`](Self::next), and blocks the thread. Don't call it in async code.
+    /// Like [`next`](Self::next), but blocks the thread. Don't call it in async code.
     pub fn blocking_next(&mut self) -> Option<Result<WatchEvent>> {
         self.blocking_next_timeout(Duration::MAX)
     }
 
-    /// Like [`blocking_next`](Self::blocking_next), and returns [`Error::DeadlineExceeded`] after this time. That error
+    /// Like [`blocking_next`](Self::blocking_next), but returns [`Error::DeadlineExceeded`] after `timeout`. That error
     /// doesn't end the watch.
     pub fn blocking_next_timeout(&mut self, timeout: Duration) -> Option<Result<WatchEvent>> {
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
         let deadline = Instant::now().checked_add(timeout);
+
         loop {
             if let Poll::Ready(item) = self.poll_event(&mut Context::from_waker(&waker)) {
                 return item;
             }
+
             match deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())) {
                 None => thread::park(),
                 Some(Duration::ZERO) => return Some(Err(Error::DeadlineExceeded)),
@@ -237,44 +285,26 @@ impl Watch {
         function(registry.as_mut().ok_or(Error::Closed)?)
     }
 
-    fn open(&self) -> Result<(u64, Arc<Slot>)> {
+    fn open(&self) -> Result<WatchState> {
         let (key, range_end) = to_wire(self.range.covering())?;
         if self.range.covering().is_empty() {
             return Err(Error::InvalidArgument("the range is empty"));
         }
-        self.with_registry(
-            |Registry {
-                 handles,
-                 slots,
-                 next,
-             }| {
-                let current = handles.store.view().revision();
-                if self.received > current {
-                    return Err(Error::FutureRevision { current });
-                }
-                let mut stream = WatchStream::open(&handles.hub, StreamOptions::default());
-                let start_revision = self.received.next().get();
-                let prev_kv = self.prev_kv;
-                stream.create(WatchCreateRequest {
-                    key,
-                    range_end,
-                    start_revision,
-                    prev_kv,
-                    ..Default::default()
-                });
-                let live = Live {
-                    stream,
-                    handles: handles.clone(),
-                    response: OneResponse::default(),
-                    is_reading: false,
-                    waker: None,
-                };
-                let slot = Arc::new(Mutex::new(Some(live)));
-                *next += 1;
-                slots.insert(*next, slot.clone());
-                Ok((*next, slot))
-            },
-        )
+
+        self.with_registry(|registry| {
+            let current = registry.handles.store.view().revision();
+            if self.received > current {
+                return Err(Error::FutureRevision { current });
+            }
+
+            Ok(registry.open(WatchCreateRequest {
+                key,
+                range_end,
+                start_revision: self.received.next().get(),
+                prev_kv: self.prev_kv,
+                ..Default::default()
+            }))
+        })
     }
 
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<WatchEvent>>> {
@@ -282,36 +312,35 @@ impl Watch {
             if let Some(event) = self.events.pop_front() {
                 return Poll::Ready(Some(Ok(event)));
             }
-            let step = match &mut self.stream {
-                Err(error) => return Poll::Ready(error.take().map(Err)),
-                Ok(_) if self.received >= self.until => {
-                    self.end();
-                    continue;
-                }
-                Ok((_, slot)) => match slot.lock().as_mut() {
-                    Some(live) => ready!(live.step(slot, cx)),
-                    None => Err(Error::Closed),
-                },
+
+            let WatchState::Open { slot, .. } = &self.state else {
+                return Poll::Ready(
+                    match std::mem::replace(&mut self.state, WatchState::Ended) {
+                        WatchState::Failed(error) => Some(Err(error)),
+                        _ => None,
+                    },
+                );
             };
+            if self.received >= self.until {
+                self.end();
+                return Poll::Ready(None);
+            }
+
+            let step = match slot.lock().as_mut() {
+                Some(live) => ready!(live.step(slot, cx)),
+                None => Err(Error::Closed),
+            };
+
             match step {
-                Ok(Step::Events(events)) => {
-                    for event in events
-                        .into_iter()
-                        .filter_map(|event| Namespace::default().event(event, self.prev_kv))
-                    {
-                        self.received = event.revision().min(self.until);
-                        if event.revision() <= self.until && self.range.contains(event.kv().key()) {
-                            self.events.push_back(event);
-                        }
-                    }
-                }
-                Ok(Step::CaughtUp(revision)) => {
+                Ok(WatchStep::Events(events)) => self.queue_events(events),
+                Ok(WatchStep::CaughtUp(revision)) => {
                     self.received = self.received.max(revision.min(self.until));
                     if self.received < self.until {
+                        // `step` registered the waker before returning `CaughtUp`.
                         return Poll::Pending;
                     }
                 }
-                Ok(Step::Yield) => {
+                Ok(WatchStep::Yield) => {
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }
@@ -323,66 +352,107 @@ impl Watch {
         }
     }
 
+    /// Queues the events of a response that lie in the watched range and not beyond `until`.
+    fn queue_events(&mut self, events: Vec<mvccpb::Event>) {
+        for event in events {
+            let Some(event) = Namespace::default().event(event, self.prev_kv) else {
+                continue;
+            };
+            self.received = event.revision().min(self.until);
+
+            // The stream watches the smallest interval around the range. For a `KeyRange::segment`, that includes other
+            // keys.
+            if event.revision() <= self.until && self.range.contains(event.kv().key()) {
+                self.events.push_back(event);
+            }
+        }
+    }
+
     fn end(&mut self) {
         self.events.clear();
-        if let Ok((number, slot)) = std::mem::replace(&mut self.stream, Err(None)) {
-            // Dropped under the lock, so that a store that is being closed waits for it.
+        if let WatchState::Open { number, slot } =
+            std::mem::replace(&mut self.state, WatchState::Ended)
+        {
+            // The stream is dropped under its lock, so that a store that is being closed waits until it is gone.
             *slot.lock() = None;
             let _ = self.with_registry(|registry| Ok(registry.slots.remove(&number)));
         }
     }
 }
 
-impl Live {
-    fn step(&mut self, slot: &Arc<Slot>, cx: &mut Context<'_>) -> Poll<Result<Step>> {
+impl LiveStream {
+    /// Runs the stream until it has a response, or nothing to do. Pending during a read of history, after which the
+    /// reader thread wakes the task.
+    fn step(&mut self, slot: &Arc<StreamSlot>, cx: &mut Context<'_>) -> Poll<Result<WatchStep>> {
         self.waker = Some(cx.waker().clone());
+
         while !self.is_reading {
+            // Read the newest revision before filling. If the stream is idle afterwards, it has no events up to this
+            // revision.
             let tip = self.handles.hub.revision();
-            let is_idle = match self.stream.fill(&mut self.response) {
-                FillOutcome::Read(read) => {
-                    self.is_reading = true;
-                    self.handles
-                        .reader
-                        .send(Some((slot.clone(), read)))
-                        .map_err(|_| Error::Closed)?;
-                    false
-                }
-                FillOutcome::Broken(StreamError::IncompleteResponse) => {
-                    Err(Error::of(&self.handles.store, EtcdError::Compacted))?
-                }
-                FillOutcome::Broken(error) => Err(Error::storage(error))?,
+            let outcome = self.stream.fill(&mut self.response);
+            let is_idle = matches!(outcome, FillOutcome::Idle);
+
+            match outcome {
+                FillOutcome::Read(read) => self.begin_read(slot, read)?,
+                FillOutcome::Broken(error) => return Poll::Ready(Err(self.watch_error(error))),
                 FillOutcome::More if !self.response.is_complete() => {
-                    return Poll::Ready(Ok(Step::Yield));
+                    return Poll::Ready(Ok(WatchStep::Yield));
                 }
-                FillOutcome::Full | FillOutcome::More => false,
-                FillOutcome::Idle => true,
-            };
+                FillOutcome::Full | FillOutcome::More | FillOutcome::Idle => {}
+            }
+
             if self.response.is_complete() {
-                return Poll::Ready(decode(std::mem::take(&mut self.response)).map(Step::Events));
+                let events = decode(std::mem::take(&mut self.response))?;
+                return Poll::Ready(Ok(WatchStep::Events(events)));
             }
             if is_idle && self.stream.poll_changed(cx).is_pending() {
-                return Poll::Ready(Ok(Step::CaughtUp(tip)));
+                return Poll::Ready(Ok(WatchStep::CaughtUp(tip)));
             }
         }
         Poll::Pending
     }
+
+    /// Hands a read to the reader thread.
+    fn begin_read(&mut self, slot: &Arc<StreamSlot>, read: HistoryRead) -> Result<()> {
+        self.is_reading = true;
+        let job = ReadJob {
+            slot: slot.clone(),
+            read,
+        };
+        self.handles
+            .reader
+            .send(Some(job))
+            .map_err(|_| Error::Closed)
+    }
+
+    /// Accepts the result of a read. Returns the waker to call once the stream is unlocked.
+    fn read_done(&mut self, done: ReadDone) -> Option<Waker> {
+        self.stream.read_done(done);
+        self.is_reading = false;
+        self.waker.take()
+    }
+
+    fn watch_error(&self, error: StreamError) -> Error {
+        match error {
+            StreamError::IncompleteResponse => Error::of(&self.handles.store, EtcdError::Compacted),
+            other => Error::storage(other),
+        }
+    }
 }
 
 fn decode(response: OneResponse) -> Result<Vec<mvccpb::Event>> {
-    match WatchResponse::decode(Bytes::from(response.bytes)).map_err(Error::storage)? {
-        WatchResponse {
-            compact_revision: at @ 1..,
-            ..
-        } => Err(Error::Compacted {
-            compact_revision: revision(at),
-        }),
-        WatchResponse {
-            canceled: true,
-            cancel_reason,
-            ..
-        } => Err(Error::storage(cancel_reason)),
-        response => Ok(response.events),
+    let response = WatchResponse::decode(Bytes::from(response.bytes)).map_err(Error::storage)?;
+
+    if response.compact_revision > 0 {
+        return Err(Error::Compacted {
+            compact_revision: revision(response.compact_revision),
+        });
     }
+    if response.canceled {
+        return Err(Error::storage(response.cancel_reason));
+    }
+    Ok(response.events)
 }
 
 struct Unpark(Thread);
@@ -403,7 +473,7 @@ impl Stream for Watch {
 
 impl FusedStream for Watch {
     fn is_terminated(&self) -> bool {
-        matches!(self.stream, Err(None))
+        matches!(self.state, WatchState::Ended)
     }
 }
 

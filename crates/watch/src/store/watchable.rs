@@ -91,9 +91,9 @@ const SCAN_PAIRS: i64 = 256;
 /// All methods fail with [`Error::InvalidArgument`] for an empty key or a range that ends before it begins, and with
 /// [`Error::Storage`] if the disk fails.
 #[derive(Clone)]
-pub struct WatchableStore(pub(crate) Arc<Inner>);
+pub struct WatchableStore(pub(crate) Arc<EmbeddedStore>);
 
-pub(crate) struct Inner {
+pub(crate) struct EmbeddedStore {
     watches: Watches,
     upkeep: Worker<()>,
     pub(crate) store: Arc<Store>,
@@ -108,10 +108,8 @@ impl WatchableStore {
     /// data, [`Error::Io`] if it can't be read or created, and [`Error::Storage`] if the store is damaged.
     #[cfg(feature = "rocksdb")]
     pub fn open(directory: impl AsRef<std::path::Path>) -> Result<WatchableStore> {
-        WatchableStore::on(
-            super::directory::open(directory.as_ref())?,
-            Options::default(),
-        )
+        let engine = super::directory::open(directory.as_ref())?;
+        WatchableStore::on(engine, Options::default())
     }
 
     /// Creates an empty store at revision 1, whose data is lost when it is closed.
@@ -128,12 +126,15 @@ impl WatchableStore {
             ..options
         };
         let store = Arc::new(Store::open(engine, options).map_err(Error::storage)?);
-        let kept = store.clone();
-        let upkeep = Worker::start("stentor-upkeep", move |messages| {
-            background::upkeep(&kept, &messages)
+
+        let upkeep = Worker::start("stentor-upkeep", {
+            let store = store.clone();
+            move |messages| background::upkeep(&store, &messages)
         })?;
-        Ok(WatchableStore(Arc::new(Inner {
-            watches: Watches::start(&store)?,
+        let watches = Watches::start(&store)?;
+
+        Ok(WatchableStore(Arc::new(EmbeddedStore {
+            watches,
             upkeep,
             store,
         })))
@@ -154,10 +155,8 @@ impl WatchableStore {
     /// # Errors
     /// Returns [`Error::Compacted`] or [`Error::FutureRevision`] if the store doesn't have the revision.
     pub fn get_at(&self, key: impl IntoBytes, revision: Revision) -> Result<Option<KeyValue>> {
-        Ok(self
-            .list_at(KeyRange::key(key), revision)?
-            .into_pairs()
-            .pop())
+        let listing = self.list_at(KeyRange::key(key), revision)?;
+        Ok(listing.into_pairs().pop())
     }
 
     /// Reads a range into memory. For large ones, use [`scan`](Self::scan).
@@ -183,52 +182,37 @@ impl WatchableStore {
             revision: revision.get(),
             ..RangeRequest::default()
         };
+
         let found = view.range(&request).map_err(|error| self.error(error))?;
-        Ok(Listing::new(
-            pairs_in(range, found.kvs),
-            revision,
-            0,
-            found.more,
-        ))
+        let pairs = pairs_in(range, found.kvs);
+        Ok(Listing::new(pairs, revision, 0, found.more))
     }
 
     /// Iterates over a range as it is now, in key order, with few pairs in memory. It doesn't see later writes. Compacted
     /// space is not reclaimed while the iterator exists.
     pub fn scan(&self, range: KeyRange) -> impl Iterator<Item = Result<KeyValue>> {
         let view = self.0.store.view();
-        let request = |(key, range_end)| RangeRequest {
+        let first_request = to_wire(range.covering()).map(|(key, range_end)| RangeRequest {
             key,
             range_end,
             limit: SCAN_PAIRS,
             ..RangeRequest::default()
-        };
-        let mut next = Some(to_wire(range.covering()).map(request));
-        let mut page = Vec::new().into_iter();
-        std::iter::from_fn(move || {
-            while page.len() == 0 {
-                let read = next.take()?.and_then(|request| {
-                    let found = view.range(&request).map_err(|error| self.error(error))?;
-                    let last = found.kvs.last().filter(|_| found.more);
-                    next = last.map(|last| {
-                        Ok(RangeRequest {
-                            key: [&last.key[..], b"\0"].concat().into(),
-                            ..request
-                        })
-                    });
-                    Ok(pairs_in(&range, found.kvs))
-                });
-                match read {
-                    Ok(pairs) => page = pairs.into_iter(),
-                    Err(error) => return Some(Err(error)),
-                }
-            }
-            page.next().map(Ok)
-        })
+        });
+
+        PagedScan {
+            store: self,
+            view,
+            range,
+            next_request: Some(first_request),
+            page: Vec::new().into_iter(),
+        }
     }
 
     /// Returns the number of keys in a range, without reading them.
     pub fn count(&self, range: KeyRange) -> Result<u64> {
+        // The conversion only serves to refuse an invalid range.
         to_wire(range.covering())?;
+
         let view = self.0.store.view();
         Ok(range.parts().iter().map(|part| view.count(part)).sum())
     }
@@ -236,11 +220,8 @@ impl WatchableStore {
     /// Creates or changes a key. Returns the new revision once the write is [durable](WatchableStore#durability).
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<Revision> {
         let request = Namespace::default().put(txn::put(key, value))?;
-        let response = self
-            .0
-            .store
-            .put(request)
-            .map_err(|error| self.error(error))?;
+        let result = self.0.store.put(request);
+        let response = result.map_err(|error| self.error(error))?;
         Ok(revision(response.header.unwrap_or_default().revision))
     }
 
@@ -255,7 +236,7 @@ impl WatchableStore {
             .then(txn::delete_range(range))
             .commit()?
             .into_deleted()
-            .ok_or_else(txn::mismatch)
+            .ok_or_else(txn::mismatch_error)
     }
 
     /// Removes the history before a revision. That revision can still be read and watched from, and no current value is
@@ -267,10 +248,10 @@ impl WatchableStore {
     /// # Errors
     /// Returns [`Error::Compacted`] if this revision was compacted already, and [`Error::FutureRevision`].
     pub fn compact(&self, revision: Revision) -> Result<()> {
-        self.0
-            .store
-            .compact(revision)
-            .map_err(|error| self.error(error))?;
+        let result = self.0.store.compact(revision);
+        result.map_err(|error| self.error(error))?;
+
+        // Wake the thread that reclaims the space.
         let _ = self.0.upkeep.sender.send(Some(()));
         Ok(())
     }
@@ -284,13 +265,58 @@ impl WatchableStore {
     /// Reads a range, and watches all later changes: none is missed or repeated.
     pub fn list_then_watch(&self, range: KeyRange) -> Result<(Listing, Watch)> {
         let view = self.0.store.view();
-        // Started first, so that a compaction during a long list doesn't end it.
+        // The watch starts first, so that a compaction during a long list doesn't end it.
         let watch = self.0.watches.watch(range.clone(), view.revision());
-        Ok((self.list_in(&view, &range, view.revision())?, watch))
+        let listing = self.list_in(&view, &range, view.revision())?;
+        Ok((listing, watch))
     }
 
     pub(crate) fn error(&self, error: stentor_mvcc::Error) -> Error {
         Error::of(&self.0.store, error)
+    }
+}
+
+/// The iterator of [`WatchableStore::scan`].
+struct PagedScan<'a> {
+    store: &'a WatchableStore,
+    view: View,
+    range: KeyRange,
+    /// An error if the range is invalid. `None` after the last page, and after an error.
+    next_request: Option<Result<RangeRequest>>,
+    page: std::vec::IntoIter<KeyValue>,
+}
+
+impl PagedScan<'_> {
+    fn read_page(&mut self, request: RangeRequest) -> Result<()> {
+        let found = self
+            .view
+            .range(&request)
+            .map_err(|error| self.store.error(error))?;
+
+        if found.more
+            && let Some(last) = found.kvs.last()
+        {
+            let key = [&last.key[..], b"\0"].concat().into();
+            self.next_request = Some(Ok(RangeRequest { key, ..request }));
+        }
+
+        self.page = pairs_in(&self.range, found.kvs).into_iter();
+        Ok(())
+    }
+}
+
+impl Iterator for PagedScan<'_> {
+    type Item = Result<KeyValue>;
+
+    fn next(&mut self) -> Option<Result<KeyValue>> {
+        // A page can be empty after `pairs_in` has filtered it, so keep reading.
+        while self.page.len() == 0 {
+            let request = self.next_request.take()?;
+            if let Err(error) = request.and_then(|request| self.read_page(request)) {
+                return Some(Err(error));
+            }
+        }
+        self.page.next().map(Ok)
     }
 }
 
@@ -310,7 +336,7 @@ impl fmt::Debug for WatchableStore {
     }
 }
 
-/// Converts the pairs of a range's covering interval, which for a segment also has other keys.
+/// Converts the pairs of a range's covering interval, and drops those outside the range; see [`KeyRange::segment`].
 fn pairs_in(range: &KeyRange, mut pairs: Vec<mvccpb::KeyValue>) -> Vec<KeyValue> {
     pairs.retain(|pair| range.contains(&pair.key));
     Namespace::default().pairs(pairs)

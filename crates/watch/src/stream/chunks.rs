@@ -1,6 +1,6 @@
 //! Provides the history from which a stream's events are taken.
 //!
-//! Uses chunks in memory if possible. Otherwise the stream needs a [`Read`], and sends no events until its result
+//! Uses chunks in memory if possible. Otherwise the stream needs a [`HistoryRead`], and sends no events until its result
 //! arrives. Releases all history while the outbox is full, so that a slow client uses no memory for it.
 
 use std::collections::HashMap;
@@ -9,45 +9,47 @@ use std::sync::Arc;
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::Revision;
 
-use crate::catch_up::{self, Phase, Way};
+use crate::catch_up::{self, CatchUpPhase, ReadStrategy};
 use crate::collections::span::Span;
-use crate::engine::{Hub, Read, StoreRevisions};
-use crate::history::chunk::{Chunk, Events, PrevKv};
-use crate::history::excerpt::{Excerpt, Remaining};
-use crate::history::origin::Origin;
+use crate::engine::{HistoryRead, Hub, StoreRevisions};
+use crate::history::chunk::{Events, HistoryChunk, PrevKv};
+use crate::history::excerpt::{Excerpt, RemainingEvents};
+use crate::history::origin::EventOrigin;
 use crate::history::outline::{Measurement, Outline};
 use crate::outbox::{EncodedEvent, EventRange};
-use crate::read::{Request, is_creation};
+use crate::read::{MeasureRequest, ReadRequest, is_creation};
 use crate::watcher::{Watcher, WatcherKey};
 
-pub(super) struct Chunks {
+/// The history that a stream currently holds. Where a method returns a [`HistoryRead`] as its `Err`, nothing has
+/// failed: the caller runs that read and tries again.
+pub(super) struct HeldHistory {
     hub: Arc<Hub>,
-    /// True while the stream waits for a [`Read`].
+    /// True while the stream waits for a [`HistoryRead`].
     pub(super) is_reading: bool,
-    /// Number of watchers that take turns with chunks of their own, as far as known; at least 1.
+    /// Number of unsynced watchers that divide the stream's share of the cache, as of the last turn; at least 1.
     readers: u32,
     /// Where the events of the current response are read.
-    pub(super) origin: Origin,
+    pub(super) origin: EventOrigin,
     /// The chunk that events are taken from.
-    pub(super) chunk: Option<Arc<Chunk>>,
+    pub(super) chunk: Option<Arc<HistoryChunk>>,
     /// Events of the large response, if no chunk has them.
     pub(super) excerpt: Option<Excerpt>,
     /// Previous key-value pairs from the last read.
     prev_kvs: HashMap<ChangeId, PrevKv>,
     /// The result of the last read for an outlined revision. It isn't released, since it may have taken many reads.
     pub(super) measurement: Option<Box<Measurement>>,
-    /// The tip at which the last read found that history ends before the wanted revision: an older store has just
-    /// replaced this one. The stream reads no further until the hub reports a new tip.
+    /// Set to the hub's tip when a read finds that history ends before the wanted revision, because the store was just
+    /// replaced by an older one. The stream reads no further until the hub reports a new tip.
     pub(super) exhausted_at: Option<StoreRevisions>,
 }
 
-impl Chunks {
-    pub(super) fn new(hub: Arc<Hub>) -> Chunks {
-        Chunks {
+impl HeldHistory {
+    pub(super) fn new(hub: Arc<Hub>) -> HeldHistory {
+        HeldHistory {
             hub,
             is_reading: false,
             readers: 1,
-            origin: Origin::History,
+            origin: EventOrigin::History,
             chunk: None,
             excerpt: None,
             prev_kvs: HashMap::new(),
@@ -56,135 +58,152 @@ impl Chunks {
         }
     }
 
-    /// Returns a chunk with the next changes of a watcher, or the read that provides one. `unsynced` is the number of
-    /// such watchers in the stream.
+    /// Returns a chunk with the next changes of an unsynced watcher. If the chunk isn't in memory, the `Err` is the
+    /// read that fetches it.
     pub(super) fn for_unsynced(
         &mut self,
         (key, watcher): (WatcherKey, &Watcher),
         tip: Revision,
-        phase: Phase,
-        way: &mut Way,
-        unsynced: usize,
-    ) -> Result<Arc<Chunk>, Read> {
-        self.readers = unsynced as u32;
-        let held = self
-            .chunk
-            .take()
-            .filter(|chunk| chunk.covers(watcher.from, Some(&watcher.span)));
-        match held.map_or_else(
-            || catch_up::from_memory(&self.hub, watcher, tip, phase, way),
-            Ok,
-        ) {
-            Ok(chunk) => Ok(self.chunk.insert(chunk).clone()),
+        phase: CatchUpPhase,
+        strategy: &mut ReadStrategy,
+        unsynced_count: usize,
+    ) -> Result<Arc<HistoryChunk>, HistoryRead> {
+        self.readers = unsynced_count as u32;
+
+        if let Some(chunk) = self.take_held(watcher.from, Some(&watcher.span)) {
+            return Ok(self.hold(chunk));
+        }
+
+        match catch_up::from_memory(&self.hub, watcher, tip, phase, strategy) {
+            Ok(chunk) => Ok(self.hold(chunk)),
             Err(missed) => {
-                // Watchers take turns, and the sparse chunk of each one should stay in the cache until its next turn.
-                let chunk_bytes = self.hub.chunk_bytes_among(unsynced);
-                Err(Read {
+                // Divide the cache among the unsynced watchers, so that each one's sparse chunk stays cached until its
+                // next turn.
+                let chunk_bytes = self.hub.chunk_bytes_among(unsynced_count);
+                let read = self.read(ReadRequest::Changes {
+                    watcher: key,
+                    missed,
+                });
+                Err(HistoryRead {
                     chunk_bytes,
-                    ..self.read(Request::Changes {
-                        watcher: key,
-                        missed,
-                    })
+                    ..read
                 })
             }
         }
     }
 
+    /// Lets go of the held chunk, and returns it if it [covers](HistoryChunk::covers) `revision`.
+    fn take_held(&mut self, revision: Revision, span: Option<&Span>) -> Option<Arc<HistoryChunk>> {
+        let held = self.chunk.take()?;
+        held.covers(revision, span).then_some(held)
+    }
+
+    /// Keeps a chunk for the next responses, even if the cache evicts it.
+    fn hold(&mut self, chunk: Arc<HistoryChunk>) -> Arc<HistoryChunk> {
+        self.chunk = Some(chunk.clone());
+        chunk
+    }
+
     /// Returns a complete chunk with the records of `revision`, if that is among the recent commits.
-    pub(super) fn for_synced(&mut self, revision: Revision) -> Option<Arc<Chunk>> {
-        self.with_records(revision)
-            .filter(|_| revision >= self.hub.oldest_in_memory())
+    pub(super) fn for_synced(&mut self, revision: Revision) -> Option<Arc<HistoryChunk>> {
+        let chunk = self.with_records(revision)?;
+        let is_recent = revision >= self.hub.oldest_in_memory();
+        is_recent.then_some(chunk)
     }
 
     /// Returns a complete chunk with the records of `revision`, if it is in memory. Only unsynced watchers use outlines.
-    pub(super) fn with_records(&mut self, revision: Revision) -> Option<Arc<Chunk>> {
+    pub(super) fn with_records(&mut self, revision: Revision) -> Option<Arc<HistoryChunk>> {
         self.in_memory(revision, None)
-            .filter(|chunk| chunk.outline(chunk.to).is_none())
+            .filter(|chunk| !chunk.is_outlined())
     }
 
-    /// Returns a chunk that [covers](Chunk::covers) `revision` if it is in memory, and holds on to it.
+    /// Returns a chunk that [covers](HistoryChunk::covers) `revision` if it is in memory, and holds on to it.
     pub(super) fn in_memory(
         &mut self,
         revision: Revision,
         span: Option<&Span>,
-    ) -> Option<Arc<Chunk>> {
-        let held = self
-            .chunk
-            .take()
-            .filter(|chunk| chunk.covers(revision, span));
-        self.chunk = held.or_else(|| self.hub.chunk_in_memory(revision, span));
-        self.chunk.clone()
+    ) -> Option<Arc<HistoryChunk>> {
+        let chunk = match self.take_held(revision, span) {
+            Some(held) => held,
+            None => self.hub.chunk_in_memory(revision, span)?,
+        };
+        Some(self.hold(chunk))
     }
 
-    /// Returns a chunk with the next events of a large response, and the change up to which it is complete; or the read
-    /// that provides one.
+    /// Returns a chunk with the next events of a large response, and the change before which it is complete. If the
+    /// chunk isn't in memory, the `Err` is the read that fetches it.
     pub(super) fn next_events(
         &mut self,
-        remaining: Remaining,
-    ) -> Result<(Arc<Chunk>, ChangeId), Read> {
-        if let Some(excerpt) = self
-            .excerpt
-            .as_ref()
-            .filter(|excerpt| excerpt.serves(&remaining))
+        remaining: RemainingEvents,
+    ) -> Result<(Arc<HistoryChunk>, ChangeId), HistoryRead> {
+        if let Some(excerpt) = &self.excerpt
+            && excerpt.serves(&remaining)
         {
             return Ok((excerpt.chunk.clone(), excerpt.end));
         }
         self.excerpt = None;
-        match self
-            .in_memory(remaining.from.revision, Some(&remaining.span))
-            .filter(|chunk| chunk.outline(chunk.to).is_none())
+
+        if let Some(chunk) = self.in_memory(remaining.from.revision, Some(&remaining.span))
+            && !chunk.is_outlined()
         {
-            Some(chunk) => {
-                let end = chunk.to.next().into();
-                Ok((chunk, end))
-            }
-            None => Err(self.read(Request::Excerpt(remaining))),
+            let end = chunk.to.next().into();
+            return Ok((chunk, end));
         }
+
+        Err(self.read(ReadRequest::Excerpt(remaining)))
     }
 
-    /// Returns the events of a watcher in an outlined revision, or the next read that measures them.
+    /// Returns the position and size of a watcher's events in a revision that is too large for memory. Until all of
+    /// them are measured, the `Err` is the read that measures the next ones.
     pub(super) fn measure(
         &mut self,
         (key, watcher): (WatcherKey, &Watcher),
         revision: Revision,
         outline: &Outline,
-    ) -> Result<Option<EventRange>, Read> {
-        let known = self
-            .measurement
-            .take()
-            .filter(|known| known.watcher == key && known.next.revision == revision);
-        let known = known.map_or(
-            Measurement {
+    ) -> Result<Option<EventRange>, HistoryRead> {
+        let measured = match self.measurement.take() {
+            Some(unfinished)
+                if unfinished.watcher == key && unfinished.next.revision == revision =>
+            {
+                *unfinished
+            }
+            _ => Measurement {
                 watcher: key,
                 next: revision.into(),
                 events: None,
             },
-            |known| *known,
-        );
-        let Some((next, last)) = outline.next_part(&watcher.span, known.next) else {
-            return Ok(known.events);
         };
-        let measurement = Box::new(Measurement { next, ..known });
-        Err(self.read(Request::Measure {
-            measurement,
+
+        let Some((next, last)) = outline.next_part(&watcher.span, measured.next) else {
+            return Ok(measured.events);
+        };
+
+        let request = MeasureRequest {
+            measurement: Box::new(Measurement { next, ..measured }),
             span: watcher.span.clone(),
             options: watcher.options,
             last,
-        }))
+        };
+        Err(self.read(ReadRequest::Measure(request)))
     }
 
-    /// Returns the previous key-value pairs of changes, up to the first one that has to be read from history. Beyond
-    /// `piece` bytes of events the size of a pair is sufficient, since those events are encoded later.
+    /// Returns the previous key-value pairs of changes, stopping at the first pair that isn't in memory.
+    ///
+    /// The first `piece_bytes` of events are encoded now, and need their pairs. For later events, the size of the pair
+    /// is sufficient.
     pub(super) fn prev_kvs(
         &self,
         changes: Events<'_>,
-        piece: usize,
+        piece_bytes: usize,
     ) -> impl Iterator<Item = PrevKv> {
         let mut bytes = 0;
         changes.records().map_while(move |record| {
             let prev_kv = self.prev_kv(record)?;
             bytes += EncodedEvent::len_with(record, prev_kv.pair_len());
-            (bytes > piece || !matches!(prev_kv, PrevKv::Size(_))).then_some(prev_kv)
+            match prev_kv {
+                PrevKv::Size(_) if bytes <= piece_bytes => None,
+                _ => Some(prev_kv),
+            }
         })
     }
 
@@ -203,10 +222,10 @@ impl Chunks {
         self.hub.chunk_bytes_among(self.readers as usize) / 4
     }
 
-    /// Creates a read. The stream waits for it.
-    pub(super) fn read(&mut self, request: Request) -> Read {
+    /// Creates a read, and marks the stream as waiting for its result.
+    pub(super) fn read(&mut self, request: ReadRequest) -> HistoryRead {
         self.is_reading = true;
-        Read {
+        HistoryRead {
             hub: self.hub.clone(),
             prev_kvs: self.hub.prev_kvs(),
             chunk_bytes: self.hub.chunk_bytes(),
@@ -216,7 +235,11 @@ impl Chunks {
     }
 
     /// Holds previous pairs that were read for changes of `chunk`.
-    pub(super) fn hold_prev_kvs(&mut self, chunk: Arc<Chunk>, found: Vec<(ChangeId, PrevKv)>) {
+    pub(super) fn hold_prev_kvs(
+        &mut self,
+        chunk: Arc<HistoryChunk>,
+        found: Vec<(ChangeId, PrevKv)>,
+    ) {
         self.prev_kvs = found.into_iter().collect();
         if self.excerpt.is_none() {
             self.chunk = Some(chunk);

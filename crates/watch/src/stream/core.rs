@@ -1,15 +1,15 @@
 //! Coordinates the parts of a stream: handles requests, and decides what is sent next.
 //!
-//! Each part maintains its own state. This module handles everything that involves several parts: creating and
-//! cancelling a watcher, moving it between synced and unsynced, and fairness between the two. If a part finds its state
-//! inconsistent, the stream might miss events. It then ends with [`StreamError::Internal`], and its client resumes from
-//! history.
+//! Each part maintains its own state. This module and its children handle everything that involves several parts, such
+//! as creating and cancelling a watcher. If a part finds its state inconsistent, the stream might miss events. It then
+//! ends with [`StreamError::Internal`], and its client resumes from history.
 
 mod compaction;
+mod delivery;
 mod gap;
 mod source;
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 
@@ -18,40 +18,36 @@ use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 pub(super) use self::compaction::Overtaken;
-use super::chunks::Chunks;
-use super::encoder::Encoder;
+use self::delivery::Fairness;
+use super::chunks::HeldHistory;
+use super::encoder::EventEncoder;
 use super::ids::WatchIds;
-use super::output::Output;
-use super::progress::Progress;
+use super::output::ResponseOutput;
+use super::progress::ProgressNotifier;
 use super::remote::Remote;
 use super::reply::{Reply, grpc_text};
 use super::synced::Synced;
-use super::unsynced::{Turn, Unsynced};
-use super::usage::Usage;
+use super::unsynced::Unsynced;
+use super::usage::StreamUsage;
 use super::watchers::Watchers;
 use super::{SharedStream, Stop};
-use crate::catch_up::{self, Way};
+use crate::catch_up::ReadStrategy;
 use crate::collections::span::Span;
 use crate::engine::{
     FillOutcome, Hub, Outbox, ReadDone, StoreRevisions, StreamError, StreamOptions,
 };
+use crate::history::chunk::HistoryChunk;
 use crate::history::failure::ReadFailure;
-use crate::history::origin::Origin;
-use crate::integrity::InternalError;
-use crate::outbox::EventRange;
-use crate::overtaken::Outcome;
-use crate::read::Found;
-use crate::watcher::{Notification, Options, SyncState, Watcher, WatcherKey};
+use crate::overtaken::GapDecision;
+use crate::read::ReadResult;
+use crate::watcher::{Notification, StartPosition, SyncState, Watcher, WatcherKey, WatcherOptions};
 
 /// Maximum number of steps per call of [`Core::fill`]. Each step handles a watcher or a response. Bounds how long other
 /// tasks wait.
 const MAX_STEPS: usize = 1_000;
 
-/// Bytes sent to synced watchers before the unsynced ones get a turn.
-const QUANTUM_BYTES: u64 = 64 << 10;
-
 /// Reason for cancelling a watcher whose next response can't be sent.
-const TOO_LARGE: &str =
+const TOO_LARGE_REASON: &str =
     "stentor: the events of one revision exceed the 4 GiB of a gRPC message: watch with `fragment`";
 
 /// The state of a stream, except for what the writing thread accesses.
@@ -65,41 +61,22 @@ pub(crate) struct Core {
     /// `None` unless the store has a source.
     remote: Option<Box<Remote>>,
     fairness: Fairness,
-    progress: Progress,
-    chunks: Chunks,
-    encoder: Encoder,
-    pub(super) output: Output,
+    progress: ProgressNotifier,
+    held_history: HeldHistory,
+    encoder: EventEncoder,
+    pub(super) output: ResponseOutput,
     /// The hub's tip at the previous step.
     tip: StoreRevisions,
-    pub(super) usage: Usage,
-    /// Version of the permissions that all watchers have.
-    permissions: u64,
-}
-
-/// Lets synced and unsynced watchers send in turns.
-#[derive(Default)]
-struct Fairness {
-    /// If set, unsynced watchers go before the synced ones next time.
-    unsynced_first: bool,
-    /// Bytes that the synced watchers have sent in this turn.
-    synced_bytes: u64,
-}
-
-impl Fairness {
-    /// Lets the unsynced watchers go next.
-    fn end_synced_turn(&mut self) {
-        *self = Fairness {
-            unsynced_first: true,
-            synced_bytes: 0,
-        };
-    }
+    pub(super) usage: StreamUsage,
+    /// Version of the permissions against which all watchers were last checked.
+    permissions_version: u64,
 }
 
 /// Result of a step: whether it found something to do.
 #[derive(PartialEq, Eq)]
-enum Work {
-    Done,
-    Nothing,
+enum StepOutcome {
+    Worked,
+    Idle,
 }
 
 impl Core {
@@ -111,37 +88,39 @@ impl Core {
     ) -> Core {
         Core {
             hub: hub.clone(),
-            permissions: options.authority.version(),
+            permissions_version: options.authority.version(),
             remote: options
                 .source
                 .clone()
                 .map(|source| Box::new(Remote::new(source, shared.clone()))),
             options,
             ids: WatchIds::default(),
-            watchers: Watchers::new(hub.filter.keyed.clone()),
+            watchers: Watchers::new(hub.filter.hasher.clone()),
             synced: Synced::at(tip.revision),
             unsynced: Unsynced::default(),
             fairness: Fairness::default(),
-            progress: Progress::default(),
-            chunks: Chunks::new(hub.clone()),
-            encoder: Encoder::default(),
-            output: Output::default(),
+            progress: ProgressNotifier::default(),
+            held_history: HeldHistory::new(hub.clone()),
+            encoder: EventEncoder::default(),
+            output: ResponseOutput::default(),
             tip,
-            usage: Usage::default(),
+            usage: StreamUsage::default(),
         }
     }
 
     /// Unregisters the stream's watchers from the hub.
     pub(super) fn close(&mut self, shared: &SharedStream) {
-        let receiving = self
+        let registered_spans: HashSet<&Span> = self
             .watchers
             .iter()
-            .filter(|(_, watcher)| !watcher.options.exclude_everything());
-        let spans: HashSet<&Span> = receiving.map(|(_, watcher)| &watcher.span).collect();
-        // A range that is missing was reported, and the stream ends anyway.
-        spans
-            .into_iter()
-            .for_each(|span| drop(self.hub.filter.remove(shared.id, span)));
+            .filter(|(_, watcher)| !watcher.options.excludes_all_events())
+            .map(|(_, watcher)| &watcher.span)
+            .collect();
+        for span in registered_spans {
+            // The filter reports a missing range itself, and the stream ends anyway.
+            let _ = self.hub.filter.remove(shared.id, span);
+        }
+
         self.remote = None;
         self.usage.close(&self.hub);
     }
@@ -149,107 +128,122 @@ impl Core {
     // Requests.
 
     pub(super) fn create(&mut self, shared: &SharedStream, request: &WatchCreateRequest) {
-        // Clients match responses to requests by their order, so none may follow a request that got none.
+        // A closing stream ignores all creations. Clients match responses to requests by their order, so no response
+        // may follow an unanswered request.
         if self.output.closing.is_some() {
             return;
         }
-        if let Err(reason) = self.try_create(shared, request) {
-            self.output.reply(Reply::Refused {
+
+        match self.admit(request) {
+            Ok((watcher, range)) => self.create_admitted(shared, watcher, &range),
+            Err(reason) => self.output.reply(Reply::Refused {
                 revision: self.hub.revision(),
                 reason,
-            });
+            }),
         }
         self.report_usage();
     }
 
+    /// Checks a create request, and reserves an id and memory for its watcher. Returns the watcher and its range.
+    ///
+    /// # Errors
     /// Returns the reason for a refusal, in the words of etcd.
-    fn try_create(
-        &mut self,
-        shared: &SharedStream,
-        request: &WatchCreateRequest,
-    ) -> Result<(), String> {
+    fn admit(&mut self, request: &WatchCreateRequest) -> Result<(Watcher, KeyInterval), String> {
         let start = Revision::new(request.start_revision).ok_or(EtcdError::Compacted.text())?;
+
         let range = range_of(request);
         self.options.authority.check(&range).map_err(grpc_text)?;
         if range.is_empty() {
             return Err("mvcc: watcher range is empty".into());
         }
-        let is_remote = |id| {
-            self.remote
-                .as_ref()
-                .is_some_and(|remote| remote.watchers().contains_key(&id))
-        };
-        let is_in_use = |id| self.watchers.by_id(id).is_some() || is_remote(id);
+
         let id = self
-            .ids
-            .choose(request.watch_id, is_in_use)
+            .choose_id(request.watch_id)
             .ok_or("mvcc: duplicate watch ID provided on the WatchStream")?;
+
         let span = Span::of(&range);
         if !self.usage.reserve_range(&self.hub, span.long_bytes()) {
             return Err(EtcdError::RequestTooManyRequests.text().into());
         }
-        let options = Options::of(request);
-        let key = self.add(shared, Watcher::new(id, span, start, options));
-        // Read this only after the watcher was registered: the stream is notified of every change above this revision.
+
+        let watcher = Watcher::new(id, span, start, WatcherOptions::of(request));
+        Ok((watcher, range))
+    }
+
+    /// Returns the id for a new watcher, or `None` if a local or remote watcher has the requested id.
+    fn choose_id(&mut self, requested: i64) -> Option<i64> {
+        let remote = self.remote.as_deref();
+        self.ids.choose(requested, |id| {
+            self.watchers.by_id(id).is_some()
+                || remote.is_some_and(|remote| remote.watchers().contains_key(&id))
+        })
+    }
+
+    /// Registers a new watcher, confirms it to the client, and decides where its events come from.
+    fn create_admitted(&mut self, shared: &SharedStream, watcher: Watcher, range: &KeyInterval) {
+        let id = watcher.id;
+        let options = watcher.options;
+        let requested = watcher.from;
+
+        // Register first, and then read the announced revision. The writer works in the opposite order, so the stream is
+        // notified of every change above this revision.
+        let key = self.register(shared, watcher);
         let announced = self.hub.announced();
         let compacted = self.hub.revisions().compacted;
+
         self.output.reply(Reply::Created {
             id,
             revision: announced,
         });
-        let from = if start == Revision::ZERO {
-            announced.next()
-        } else {
-            start
-        };
-        let floor = if start == Revision::ZERO {
-            announced
-        } else {
-            start
-        };
 
-        match self.decide_start(&range, options, from, compacted) {
-            Outcome::AskSource(ask) => self.make_remote(shared, key, from, floor, ask),
-            Outcome::Compacted => self.cancel_compacted(shared, id, compacted.unwrap_or_default()),
+        let start = StartPosition::requested(requested, announced);
+        match self.decide_start(range, options, start.from, compacted) {
+            GapDecision::AskSource(query) => self.make_remote(shared, key, start, query),
+            GapDecision::Compacted => {
+                self.cancel_compacted(shared, id, compacted.unwrap_or_default())
+            }
+            // Every other decision is made again, and acted on, in the watcher's first turn.
             _ => {
-                self.start(shared, key, from, floor, announced);
-                self.bypass_memory(key, from, compacted);
+                self.start(shared, key, start, announced);
+                self.bypass_memory(key, start.from, compacted);
             }
         }
-        Ok(())
     }
 
-    /// Starts the delivery at `from` for a watcher that was added before `announced` was read. It gets no progress
-    /// notification below `floor`.
+    /// Makes a new watcher synced, or unsynced if it needs history. `announced` is the value of [`Hub::announced`],
+    /// read after the watcher was registered.
     fn start(
         &mut self,
         shared: &SharedStream,
         key: WatcherKey,
-        from: Revision,
-        floor: Revision,
+        start: StartPosition,
         announced: Revision,
     ) {
-        // A stream that no change has concerned has slept, so its matched revision may be old.
+        // A stream sleeps while no change concerns it, so bring its matched revision up to date first.
         self.advance_matched(shared, self.hub.revisions());
         let matched = self.synced.matched();
-        self.progress.set_floor(key, floor, from, matched);
-        if from > announced
+        self.progress.set_min_revision(key, start, matched);
+
+        let needs_no_history = start.from > announced
             || self
                 .watchers
                 .get(key)
-                .is_some_and(|watcher| watcher.options.exclude_everything())
-        {
-            self.watchers.join_synced(key, from, matched);
+                .is_some_and(|watcher| watcher.options.excludes_all_events());
+        if needs_no_history {
+            self.watchers.join_synced(key, start.from, matched);
         } else {
-            // The inbox may lack this watcher's changes up to `announced`, even those above the matched revision.
-            self.watchers.leave_synced(key, from);
+            // The watcher reads its changes up to `announced` from history. They may have been committed before its
+            // range was in the filter, so the inbox may lack them.
+            self.watchers.leave_synced(key, start.from);
             self.unsynced.add(key, announced, None);
         }
     }
 
-    fn add(&mut self, shared: &SharedStream, watcher: Watcher) -> WatcherKey {
+    /// Adds a watcher to the stream, and its range to the hub's filter.
+    fn register(&mut self, shared: &SharedStream, watcher: Watcher) -> WatcherKey {
         let is_subscriber = watcher.options.progress_notify();
         let (key, is_first_of_range) = self.watchers.insert(watcher);
+
         if is_subscriber {
             self.progress.subscribe(key);
         }
@@ -265,6 +259,7 @@ impl Core {
         } else if !self.ids.take_ended(id) {
             return;
         }
+
         self.output.reply(Reply::Canceled {
             id,
             revision: self.hub.revision(),
@@ -279,18 +274,20 @@ impl Core {
             None => self.remote.as_mut().and_then(|remote| remote.remove(id)),
         };
         let Some(watcher) = removed else { return false };
+
         self.usage
             .release_range(&self.hub, watcher.span.long_bytes());
         true
     }
 
-    /// Takes a local watcher out of everything but the queues, which skip watchers that are gone. Its range stays
-    /// reserved. Returns `None` if it was removed before.
+    /// Removes a local watcher from the indexes and the hub's filter. Its key may stay in queues, which skip removed
+    /// watchers, and its range stays reserved. Returns `None` if it was already removed.
     fn detach(&mut self, shared: &SharedStream, key: WatcherKey) -> Option<Watcher> {
         let (watcher, was_last_of_range) = self.watchers.remove(key)?;
         if was_last_of_range && self.hub.filter.remove(shared.id, &watcher.span).is_err() {
             self.output.fail(StreamError::Internal);
         }
+
         self.progress.remove(key);
         match watcher.state {
             SyncState::Synced | SyncState::Future => {}
@@ -304,38 +301,35 @@ impl Core {
         Some(watcher)
     }
 
-    /// Cancels the watchers that the client may no longer have, if its permissions have changed. Returns whether there
-    /// were any. After a call, the client may receive every event that was committed before.
-    fn enforce_permissions(&mut self, shared: &SharedStream) -> bool {
+    /// If the client's permissions have changed, cancels the watchers that are no longer permitted. The remaining
+    /// watchers may receive every event that was committed before this call.
+    fn enforce_permissions(&mut self, shared: &SharedStream) -> StepOutcome {
         let version = self.options.authority.version();
-        if std::mem::replace(&mut self.permissions, version) == version {
-            return false;
+        if version == self.permissions_version {
+            return StepOutcome::Idle;
         }
-        let refused = |watcher: &Watcher| {
-            Some((
-                watcher.id,
-                self.options
-                    .authority
-                    .check_again(&watcher.span.range())
-                    .err()?,
-            ))
-        };
-        let refused = self.all_watchers().filter_map(refused).collect();
-        self.revoke(shared, refused) == Work::Done
+        self.permissions_version = version;
+
+        let mut refused = Vec::new();
+        for watcher in self.all_watchers() {
+            if let Err(refusal) = self.options.authority.check_again(&watcher.span.range()) {
+                refused.push((watcher.id, refusal));
+            }
+        }
+        self.revoke(shared, refused)
     }
 
-    /// Cancels watchers because the client has lost the permission for them. If it may only have to log in again, ends the
-    /// stream instead: clients resume after that, but not after a cancellation.
-    fn revoke(&mut self, shared: &SharedStream, refused: Vec<(i64, EtcdError)>) -> Work {
+    /// Cancels watchers for which the client lost the permission. If logging in again might help, ends the stream
+    /// instead: clients resume after that, but not after a cancellation.
+    fn revoke(&mut self, shared: &SharedStream, refused: Vec<(i64, EtcdError)>) -> StepOutcome {
+        if refused.is_empty() {
+            return StepOutcome::Idle;
+        }
         if refused.iter().any(|(_, refusal)| needs_login(*refusal)) {
             self.output.closing = Some(StreamError::Credentials);
-            return Work::Done;
+            return StepOutcome::Worked;
         }
-        let work = if refused.is_empty() {
-            Work::Nothing
-        } else {
-            Work::Done
-        };
+
         for (id, reason) in refused {
             self.remove_by_id(shared, id);
             self.ids.end(id);
@@ -345,23 +339,25 @@ impl Core {
                 reason,
             });
         }
-        work
+        StepOutcome::Worked
     }
 
     // Progress notifications.
 
     pub(super) fn request_progress(&mut self) {
         if self.remote_watchers().any(|remote| !remote.is_copied) {
+            // A watcher of keys that the relay doesn't copy never becomes synced, so the stream has no common position.
+            // Notify each watcher individually.
             self.progress
                 .schedule_for(self.hub.revision(), &mut self.watchers, |_| true);
             self.request_remote_progress(|_| true);
-        } else if !self.watchers.is_empty() || self.remote_watchers().next().is_some() {
+        } else if !self.watchers.is_empty() || self.has_remote_watchers() {
             self.progress.request(self.hub.revision());
         }
     }
 
     pub(super) fn wants_ticks(&self) -> bool {
-        self.progress.has_subscribers() || self.remote_watchers().next().is_some()
+        self.progress.has_subscribers() || self.has_remote_watchers()
     }
 
     pub(super) fn tick(&mut self) {
@@ -383,11 +379,9 @@ impl Core {
     /// they would resume.
     pub(super) fn observe_tip(&mut self, tip: StoreRevisions) {
         if tip.compacted != self.tip.compacted {
-            // Don't use the revision that the store has reached meanwhile: the stream may not be woken for it. The
-            // compacted revision can become visible before the revision of its own commit.
-            let revision = tip
-                .compacted
-                .map_or(tip.revision, |compacted| compacted.max(tip.revision));
+            // Use `tip` rather than the hub's current revision, for which the stream may never be woken. Take the
+            // maximum, since the hub publishes the compacted revision just before the new tip.
+            let revision = tip.revision.max(tip.compacted.unwrap_or_default());
             self.progress
                 .schedule(Notification::Always, revision, &mut self.watchers);
         }
@@ -397,33 +391,37 @@ impl Core {
     /// Returns the next progress notification. Returns `None` while events up to the matched
     /// revision are still undelivered.
     pub(super) fn next_notification(&mut self, shared: &SharedStream) -> Option<Reply> {
-        // A client resumes after a notification, so it would lose any event that one overtakes (etcd issue 15220).
+        // A client resumes after a notification, so it would lose any event that the notification overtakes (etcd issue
+        // 15220).
         if !self.synced.is_delivered() {
             return None;
         }
+
         let matched = self.synced.matched();
-        let has_unsynced = !self.unsynced.is_empty() || self.remote_watchers().next().is_some();
-        let wake_at = |revision| self.hub.wake_at(shared, revision);
+        let has_unsynced = !self.unsynced.is_empty() || self.has_remote_watchers();
         let id = self
             .progress
-            .next(&mut self.watchers, matched, has_unsynced, wake_at)?;
+            .next(&mut self.watchers, matched, has_unsynced, |revision| {
+                self.hub.wake_at(shared, revision);
+            })?;
         Some(Reply::Progress {
             id,
             revision: matched,
         })
     }
 
-    // Delivery.
+    // Filling the outbox.
 
     pub(super) fn fill(&mut self, shared: &SharedStream, out: &mut dyn Outbox) -> FillOutcome {
-        let next = match self
-            .run(shared, out)
-            .and_then(|next| self.ensure_intact().map(|()| next))
-        {
-            Ok(next) => next,
+        let outcome = match self.run(shared, out) {
+            Ok(outcome) => outcome,
             Err(Stop::Read(read)) => FillOutcome::Read(read),
             Err(Stop::TooLarge(key)) => {
-                self.read_failed(shared, key, ReadFailure::Failed(TOO_LARGE.to_owned()));
+                self.read_failed(
+                    shared,
+                    key,
+                    ReadFailure::Failed(TOO_LARGE_REASON.to_owned()),
+                );
                 FillOutcome::More
             }
             Err(Stop::Failed(error)) => {
@@ -431,503 +429,216 @@ impl Core {
                 FillOutcome::Broken(error)
             }
         };
-        if !matches!(next, FillOutcome::Read(_)) {
+
+        if !matches!(outcome, FillOutcome::Read(_)) {
             self.release_history();
         }
         self.report_usage();
-        next
+        outcome
     }
 
+    /// Frees what the stream has read and encoded, so that a waiting stream holds little memory.
     fn release_history(&mut self) {
-        self.chunks.release();
-        // The next victims may get the same events. A slow client never holds them beside another response.
-        let is_shared = self.synced.victims() > 0 && self.output.is_between_responses();
+        self.held_history.release();
         self.encoder.release_selection();
-        if !is_shared && !self.output.needs_events() {
+
+        // Keep the encoded events if the next victims may reuse them. Do so only between responses, so that a slow
+        // client never holds two responses.
+        let may_be_shared = self.synced.victim_count() > 0 && self.output.is_between_responses();
+        if !may_be_shared && !self.output.needs_events() {
             self.encoder.release();
         }
     }
 
-    /// Sends responses until the outbox is full or there is nothing to do.
+    /// Sends responses until the outbox is full, there is nothing to do, or other tasks should get a turn.
     fn run(&mut self, shared: &SharedStream, out: &mut dyn Outbox) -> Result<FillOutcome, Stop> {
+        self.ensure_intact()?;
+
         let mut permitted_up_to = None;
         for _ in 0..MAX_STEPS {
-            self.ensure_intact()?;
             if self.output.unsent_bytes() > 0 {
                 self.output.flush(self.encoder.events(), out);
             }
             if self.output.unsent_bytes() > 0 || out.room() == 0 {
                 return Ok(FillOutcome::Full);
             }
-            if !self.output.is_between_responses() && self.chunks.is_reading {
-                return Ok(FillOutcome::Idle);
-            }
-            if self.output.continue_large(&mut self.chunks, out)? {
-                continue;
-            }
-            // Replies precede events: a client must learn of a watcher's id before its first event.
-            if let Some(reply) = self.output.next_reply() {
-                self.output
-                    .send_message(&reply.encode(&self.options.header), out);
-                continue;
-            }
-            if let Some(error) = self.output.closing {
-                return Err(Stop::Failed(error));
-            }
-            let tip = self.hub.revisions();
-            // This must come after reading the tip, so that the permissions are at least as new as the events.
-            if permitted_up_to.replace(tip) != Some(tip) && self.enforce_permissions(shared) {
-                continue;
-            }
-            if self.cancel_void(shared) == Work::Done {
-                continue;
-            }
-            match self.enforce_source_permissions(shared, tip) {
-                Poll::Pending => return Ok(FillOutcome::Idle),
-                Poll::Ready(Work::Done) => continue,
-                Poll::Ready(Work::Nothing) => {}
-            }
-            if self.chunks.is_reading || self.chunks.exhausted_at == Some(tip) {
-                return Ok(FillOutcome::Idle);
-            }
-            self.observe_tip(tip);
-            self.advance_matched(shared, tip);
-            if let Some(notification) = self.next_notification(shared) {
-                self.output
-                    .send_message(&notification.encode(&self.options.header), out);
-                continue;
-            }
-            let local = self.deliver(shared, tip, out)?;
-            // This comes last, so that its responses are sent before local events of a watcher that has caught up.
-            if self.deliver_remote(shared, tip) == Work::Nothing && local == Work::Nothing {
+
+            let outcome = self.step(shared, &mut permitted_up_to, out)?;
+            self.ensure_intact()?;
+            if outcome == StepOutcome::Idle {
                 return Ok(FillOutcome::Idle);
             }
         }
         Ok(FillOutcome::More)
     }
 
+    /// Does the most urgent piece of work. The outbox must have room.
+    fn step(
+        &mut self,
+        shared: &SharedStream,
+        permitted_up_to: &mut Option<StoreRevisions>,
+        out: &mut dyn Outbox,
+    ) -> Result<StepOutcome, Stop> {
+        // 1. The rest of a large response, since responses can't be interleaved.
+        if !self.output.is_between_responses() && self.held_history.is_reading {
+            return Ok(StepOutcome::Idle);
+        }
+        if self.output.continue_large(&mut self.held_history, out)? {
+            return Ok(StepOutcome::Worked);
+        }
+
+        // 2. Replies, since a client must learn a watcher's id before its first event.
+        if let Some(reply) = self.output.next_reply() {
+            self.send_reply(reply, out);
+            return Ok(StepOutcome::Worked);
+        }
+        if let Some(error) = self.output.closing {
+            return Err(Stop::Failed(error));
+        }
+
+        // 3. Cancellations. The tip is read first, so that the permissions are at least as new as the events.
+        let tip = self.hub.revisions();
+        match self.cancel_forbidden(shared, tip, permitted_up_to) {
+            Poll::Pending => return Ok(StepOutcome::Idle),
+            Poll::Ready(StepOutcome::Worked) => return Ok(StepOutcome::Worked),
+            Poll::Ready(StepOutcome::Idle) => {}
+        }
+
+        // 4. Progress notifications and events, unless the stream waits for history.
+        if self.held_history.is_reading || self.held_history.exhausted_at == Some(tip) {
+            return Ok(StepOutcome::Idle);
+        }
+        self.send_progress_or_events(shared, tip, out)
+    }
+
+    /// Cancels the watchers that must not receive the events up to `tip`. Pending while the source is being asked.
+    ///
+    /// `permitted_up_to` is the tip at the last check of the local permissions. They are checked again only when the
+    /// tip has changed.
+    fn cancel_forbidden(
+        &mut self,
+        shared: &SharedStream,
+        tip: StoreRevisions,
+        permitted_up_to: &mut Option<StoreRevisions>,
+    ) -> Poll<StepOutcome> {
+        if *permitted_up_to != Some(tip) {
+            *permitted_up_to = Some(tip);
+            if self.enforce_permissions(shared) == StepOutcome::Worked {
+                return Poll::Ready(StepOutcome::Worked);
+            }
+        }
+
+        if self.cancel_void_watchers(shared) == StepOutcome::Worked {
+            return Poll::Ready(StepOutcome::Worked);
+        }
+
+        self.enforce_source_permissions(shared, tip)
+    }
+
+    /// Sends a progress notification if one is due, and otherwise events up to `tip`.
+    fn send_progress_or_events(
+        &mut self,
+        shared: &SharedStream,
+        tip: StoreRevisions,
+        out: &mut dyn Outbox,
+    ) -> Result<StepOutcome, Stop> {
+        self.observe_tip(tip);
+        self.advance_matched(shared, tip);
+
+        if let Some(notification) = self.next_notification(shared) {
+            self.send_reply(notification, out);
+            return Ok(StepOutcome::Worked);
+        }
+
+        // Remote watchers come last, because their responses are only queued. The next step sends those before any local
+        // events of a watcher that has just caught up.
+        let local = self.deliver_local(shared, tip, out)?;
+        match self.deliver_remote(shared, tip) {
+            StepOutcome::Worked => Ok(StepOutcome::Worked),
+            StepOutcome::Idle => Ok(local),
+        }
+    }
+
+    fn send_reply(&mut self, reply: Reply, out: &mut dyn Outbox) {
+        let response = reply.encode(&self.options.header);
+        self.output.send_message(&response, out);
+    }
+
     /// Returns an error if the stream can't continue.
     fn ensure_intact(&self) -> Result<(), Stop> {
-        let damage = self.watchers.is_damaged().then_some(StreamError::Internal);
-        self.output
-            .error()
-            .or(damage)
-            .map_or(Ok(()), |error| Err(Stop::Failed(error)))
-    }
-
-    /// Lets the synced watchers or one unsynced watcher send events, in turns.
-    fn deliver(
-        &mut self,
-        shared: &SharedStream,
-        tip: StoreRevisions,
-        out: &mut dyn Outbox,
-    ) -> Result<Work, Stop> {
-        if self.fairness.unsynced_first {
-            match self.deliver_unsynced(shared, tip, out)? {
-                Work::Done => Ok(Work::Done),
-                Work::Nothing => self.deliver_synced(shared, tip, out),
-            }
-        } else {
-            match self.deliver_synced(shared, tip, out)? {
-                Work::Done => Ok(Work::Done),
-                Work::Nothing => self.deliver_unsynced(shared, tip, out),
-            }
+        if let Some(error) = self.output.error() {
+            return Err(Stop::Failed(error));
         }
-    }
-
-    /// Advances the matched revision to just before the next change that may concern the synced watchers.
-    pub(super) fn advance_matched(&mut self, shared: &SharedStream, tip: StoreRevisions) {
-        if self.synced.is_delivered() {
-            if self.watchers.len() == self.unsynced.len() {
-                // There are no synced watchers; unsynced ones read history themselves.
-                self.hub.take_notified(shared, tip.revision);
-            }
-            // `tip` was read before the inbox, so the inbox is complete up to it. A tip that was read afterwards could
-            // include a commit that has arrived in between, and its events would be skipped.
-            let next = shared
-                .inbox
-                .first(tip.revision)
-                .unwrap_or(tip.revision.next());
-            self.synced.skip_to(next);
-            self.watchers.start_up_to(self.synced.matched().next());
+        if self.watchers.is_damaged() {
+            return Err(Stop::Failed(StreamError::Internal));
         }
-    }
-
-    fn deliver_synced(
-        &mut self,
-        shared: &SharedStream,
-        tip: StoreRevisions,
-        out: &mut dyn Outbox,
-    ) -> Result<Work, Stop> {
-        if self.synced.is_delivered() {
-            if self.match_next(shared, tip)? == Work::Nothing {
-                return Ok(Work::Nothing);
-            }
-            if self.synced.is_delivered() {
-                // No watcher matched. Continue, since the next revisions may match none either.
-                self.fairness.end_synced_turn();
-                return Ok(Work::Done);
-            }
-        }
-        while self.fairness.synced_bytes < QUANTUM_BYTES
-            && let Some((key, from, to)) = self.synced.next_victim()?
-        {
-            self.fairness.synced_bytes += self.deliver_to_victim(key, (from, to), out)?;
-            let can_send_more = out.room() > 0 && self.output.is_between_responses();
-            if self.fairness.synced_bytes < QUANTUM_BYTES && !can_send_more {
-                return Ok(Work::Done);
-            }
-        }
-        self.fairness.end_synced_turn();
-        Ok(Work::Done)
-    }
-
-    /// Matches the next revisions against the synced watchers. Matching watchers become victims.
-    fn match_next(
-        &mut self,
-        shared: &SharedStream,
-        tip: StoreRevisions,
-    ) -> Result<Work, InternalError> {
-        let Some((first, first_unix_ms)) = shared.inbox.first_since(tip.revision) else {
-            return Ok(Work::Nothing);
-        };
-        let first = first.max(self.synced.matched().next());
-        if first > tip.revision {
-            // Happens only after an older store has replaced this one.
-            self.hub.take_notified(shared, tip.revision);
-            return Ok(Work::Nothing);
-        }
-        let Some(chunk) = self.chunks.for_synced(first) else {
-            // The client has read nothing for long, or the commits were never here, as after a snapshot.
-            self.unsync_concerned(
-                (first, tip.revision),
-                Some(first_unix_ms).filter(|ms| *ms > 0),
-            )?;
-            // Only now may the synced watchers skip these revisions: those that need them have their own cursors.
-            self.hub.take_notified(shared, tip.revision);
-            self.synced.skip_to(tip.revision.next());
-            return Ok(Work::Done);
-        };
-        let to = chunk.to.min(tip.revision);
-        // The matched revision runs ahead of the delivery. Until the batch is finished, its victims need the revisions
-        // from `first` on, and no progress is reported.
-        let notified = self.hub.take_notified(shared, to);
-        self.synced.skip_to(to.next());
-        let Some(since_unix_ms) = chunk.first_unix_ms(first, to) else {
-            return Ok(Work::Done);
-        };
-        let mut victims = VecDeque::new();
-        self.watchers
-            .each_match(chunk.between(first, to), &notified, |key, watcher| {
-                watcher.state = SyncState::Victim;
-                victims.push_back(key);
-            });
-        if !victims.is_empty() {
-            self.synced.begin_batch(first, to, victims, since_unix_ms);
-        }
-        Ok(Work::Done)
-    }
-
-    /// Sends a response with events of the revisions `from` to `to` to a victim. Returns the number of bytes.
-    fn deliver_to_victim(
-        &mut self,
-        key: WatcherKey,
-        (from, to): (Revision, Revision),
-        out: &mut dyn Outbox,
-    ) -> Result<u64, Stop> {
-        // The watcher may have been cancelled, or overtaken by a compaction.
-        let victim = self.watchers.get(key);
-        let Some(watcher) = victim.filter(|watcher| watcher.state == SyncState::Victim) else {
-            return Ok(0);
-        };
-        self.chunks.origin = Origin::History;
-        let from = watcher.from.max(from);
-        let selected = match self.encoder.shared(watcher, from, to) {
-            Some(selected) => Ok(selected),
-            None => {
-                let Some(chunk) = self.chunks.with_records(from) else {
-                    self.fall_behind(key, from, self.synced.behind_since_unix_ms())?;
-                    return Ok(0);
-                };
-                let revisions = (from, to.min(chunk.to));
-                let response_bytes = self.options.response_bytes;
-                let selected = self.encoder.select(
-                    (key, watcher),
-                    &chunk,
-                    revisions,
-                    response_bytes,
-                    &mut self.chunks,
-                );
-                // Use the end of the batch: a chunk that ends earlier limits other watchers in the same way.
-                selected.inspect(|selected| self.encoder.share(watcher, from, to, *selected))
-            }
-        };
-        let selected = match selected {
-            Ok(selected) => selected,
-            Err(stop) => {
-                self.synced.retry_victim(key)?;
-                return Err(stop);
-            }
-        };
-        if let Some(events) = selected.events {
-            self.send_events(key, events, events.last.revision, out)?;
-        }
-        let bytes = selected.events.map_or(0, |events| events.bytes as u64);
-        if selected.next <= to && selected.events.is_some() && self.others_have_no_events() {
-            // This watcher needs more responses, which must not delay the next events of the others.
-            self.fall_behind(key, selected.next, self.synced.behind_since_unix_ms())?;
-            return Ok(bytes);
-        }
-        let watcher = self.watchers.existing_mut(key)?;
-        watcher.from = watcher.from.max(selected.next);
-        if selected.next > to {
-            watcher.state = SyncState::Synced;
-            self.synced.remove_victim()?;
-        } else {
-            self.synced.requeue_victim(key)?;
-        }
-        Ok(bytes)
-    }
-
-    /// Returns whether some synced watchers have no events in this batch. Their next events come after it.
-    fn others_have_no_events(&self) -> bool {
-        self.watchers.len() - self.unsynced.len() > self.synced.victims()
-    }
-
-    /// Turns the synced watchers that may have events in these revisions into unsynced ones.
-    fn unsync_concerned(
-        &mut self,
-        (from, to): (Revision, Revision),
-        since_unix_ms: Option<u64>,
-    ) -> Result<(), InternalError> {
-        let history = self.hub.history.view();
-        let concerned = self.watchers.select(|watcher| {
-            watcher.state != SyncState::Unsynced
-                && watcher.from <= to
-                && !watcher.options.exclude_everything()
-                && catch_up::search(&*history, &watcher.span, (from.max(watcher.from), to), 0)
-                    .is_none()
-        });
-        // With more watchers than revisions, as after a large delete, one scan is better than a lookup for each.
-        let revisions = to.next().get() - from.get();
-        let way = if concerned.len() as i64 > revisions {
-            Way::ScanTo(to)
-        } else {
-            Way::Undecided
-        };
-        for key in concerned {
-            self.fall_behind(key, from, since_unix_ms)?;
-            self.unsynced.set_way(key, way);
-        }
-        Ok(())
-    }
-
-    /// Turns a synced watcher or a victim into an unsynced one. It needs nothing below `from`.
-    fn fall_behind(
-        &mut self,
-        key: WatcherKey,
-        from: Revision,
-        since_unix_ms: Option<u64>,
-    ) -> Result<(), InternalError> {
-        let watcher = self.watchers.existing_mut(key)?;
-        let from = from.max(watcher.from);
-        // Do this before the state changes. A batch that still counted this watcher would report it as lost.
-        if watcher.state == SyncState::Victim {
-            self.synced.remove_victim()?;
-        }
-        self.watchers.leave_synced(key, from);
-        // The stream was notified of every change since the watcher was created.
-        self.unsynced.add(key, Revision::ZERO, since_unix_ms);
-        Ok(())
-    }
-
-    /// Sends a response to the next unsynced watcher.
-    fn deliver_unsynced(
-        &mut self,
-        shared: &SharedStream,
-        tip: StoreRevisions,
-        out: &mut dyn Outbox,
-    ) -> Result<Work, Stop> {
-        if self.unsynced.parked() > 0 {
-            self.hub.wake_for_archive(shared);
-            self.unsynced.unpark(&self.hub.archived());
-        }
-
-        let share = self.options.response_bytes.max(1) as u64;
-        let key = match self
-            .unsynced
-            .next_turn(&self.watchers, tip.revision, share)?
-        {
-            Turn::Watcher(key) => key,
-            Turn::WaitFor(revision) => {
-                self.hub.wake_at(shared, revision);
-                return Ok(Work::Nothing);
-            }
-            Turn::Nobody => return Ok(Work::Nothing),
-        };
-        let Some(origin) = self.begin_turn(shared, key, out)? else {
-            self.fairness.unsynced_first = false;
-            return Ok(Work::Done);
-        };
-        self.chunks.origin = origin;
-
-        let watcher = &*self.watchers.existing_mut(key)?;
-        let from = watcher.from;
-        let unsynced = self.unsynced.len();
-        let phase = self.unsynced.phase(key, from);
-        let chunk = self.chunks.for_unsynced(
-            (key, watcher),
-            tip.revision,
-            phase,
-            self.unsynced.way(key)?,
-            unsynced,
-        );
-        let chunk = chunk.inspect_err(|_| self.unsynced.retry_turn(key))?;
-        let to = chunk.to.min(tip.revision).min(origin.last());
-        if let Some(unix_ms) = chunk.first_unix_ms(from, to) {
-            self.unsynced.set_behind_since(key, unix_ms)?;
-        }
-        let response_bytes = self.options.response_bytes;
-        let selected = self.encoder.select(
-            (key, watcher),
-            &chunk,
-            (from, to),
-            response_bytes,
-            &mut self.chunks,
-        );
-        let selected = selected.inspect_err(|_| self.unsynced.retry_turn(key))?;
-        self.fairness.unsynced_first = false;
-        if let Some(events) = selected.events {
-            // If nothing is left, the watcher has caught up, and the header can name the newest revision.
-            let has_caught_up = selected.next > tip.revision;
-            let revision = if has_caught_up {
-                selected.next.previous()
-            } else {
-                events.last.revision
-            };
-            self.send_events(key, events, revision, out)?;
-        }
-        let bytes = selected.events.map_or(0, |events| events.bytes as u64);
-        self.watchers.existing_mut(key)?.from = selected.next;
-        let matched = self.synced.matched();
-        if self
-            .unsynced
-            .end_turn(key, selected.next, matched, bytes, share)?
-        {
-            self.watchers.join_synced(key, selected.next, matched);
-            // The watcher may be ahead of the other synced ones. A progress notification below its cursor would be a
-            // step back.
-            self.progress
-                .set_floor(key, selected.next.previous(), selected.next, matched);
-            self.progress.resume(key, self.watchers.existing_mut(key)?);
-        }
-        Ok(Work::Done)
-    }
-
-    /// Sends the events that the encoder selected last.
-    fn send_events(
-        &mut self,
-        key: WatcherKey,
-        events: EventRange,
-        revision: Revision,
-        out: &mut dyn Outbox,
-    ) -> Result<(), Stop> {
-        let watcher = self.watchers.existing_mut(key)?;
-        self.encoder.send(
-            events,
-            watcher,
-            revision,
-            &self.options,
-            &mut self.output,
-            out,
-        );
-        self.usage.sent.events += events.count as u64;
-        self.usage.sent.bytes += events.bytes as u64;
         Ok(())
     }
 
     // Reads of history.
 
     pub(super) fn forget_read(&mut self) {
-        self.chunks.is_reading = false;
+        self.held_history.is_reading = false;
         self.release_history();
     }
 
     pub(super) fn read_done(&mut self, shared: &SharedStream, done: ReadDone) {
-        self.chunks.is_reading = false;
+        self.held_history.is_reading = false;
+
         match done.found {
-            Found::Changes {
+            ReadResult::Changes { watcher, result } => match result {
+                Ok(Some((chunk, strategy))) => self.changes_done(watcher, chunk, strategy),
+                Ok(None) => self.held_history.exhausted_at = Some(self.tip),
+                Err(failure) => self.read_failed(shared, watcher, failure),
+            },
+            ReadResult::Survey { watcher, result } => match result {
+                Ok(survey) => self.survey_done(watcher, survey),
+                Err(failure) => self.read_failed(shared, watcher, failure),
+            },
+            ReadResult::NetChanges { watcher, result } => match result {
+                Ok(page) => self.page_done(watcher, page),
+                Err(failure) => self.read_failed(shared, watcher, failure),
+            },
+            ReadResult::Measured { watcher, result } => match result {
+                Ok(measurement) => self.held_history.measurement = Some(Box::new(measurement)),
+                Err(failure) => self.read_failed(shared, watcher, failure),
+            },
+            ReadResult::PrevKvs {
                 watcher,
-                result: Ok(Some((chunk, way))),
-            } => {
-                self.unsynced.set_way(watcher, way);
-                if !chunk.is_sparse() {
-                    self.unsynced.prioritize_readers_of(&chunk, &self.watchers);
-                }
-                self.chunks.chunk = Some(chunk);
-            }
-            Found::Changes {
-                result: Ok(None), ..
-            } => self.chunks.exhausted_at = Some(self.tip),
-            Found::Survey {
-                watcher,
-                result: Ok(survey),
-            } => self.survey_done(watcher, survey),
-            Found::NetChanges {
-                watcher,
-                result: Ok(page),
-            } => self.page_done(watcher, page),
-            Found::PrevKvs {
                 chunk,
-                result: Ok(found),
-                ..
-            } => self.chunks.hold_prev_kvs(chunk, found),
-            Found::Measured {
-                result: Ok(measurement),
-                ..
-            } => self.chunks.measurement = Some(Box::new(measurement)),
-            Found::PrevKvs {
-                watcher: Some(key),
-                result: Err(failure),
-                ..
-            }
-            | Found::Changes {
-                watcher: key,
-                result: Err(failure),
-            }
-            | Found::Survey {
-                watcher: key,
-                result: Err(failure),
-            }
-            | Found::NetChanges {
-                watcher: key,
-                result: Err(failure),
-            }
-            | Found::Measured {
-                watcher: key,
-                result: Err(failure),
-            } => {
-                self.read_failed(shared, key, failure);
-            }
-            Found::Excerpt(Ok(excerpt)) => self.chunks.excerpt = Some(excerpt),
-            Found::Excerpt(Err(_))
-            | Found::PrevKvs {
-                watcher: None,
-                result: Err(_),
-                ..
-            } => {
-                self.output.fail(StreamError::IncompleteResponse);
-            }
+                result,
+            } => match (result, watcher) {
+                (Ok(prev_kvs), _) => self.held_history.hold_prev_kvs(chunk, prev_kvs),
+                (Err(failure), Some(watcher)) => self.read_failed(shared, watcher, failure),
+                // The pairs were read for a large response that has begun, and can't be withdrawn.
+                (Err(_), None) => self.output.fail(StreamError::IncompleteResponse),
+            },
+            ReadResult::Excerpt(result) => match result {
+                Ok(excerpt) => self.held_history.excerpt = Some(excerpt),
+                Err(_) => self.output.fail(StreamError::IncompleteResponse),
+            },
         }
+
         self.report_usage();
     }
 
-    /// Handles a watcher whose events can't be read. Ends the stream instead of the watcher if the failure may pass.
+    /// Holds a chunk that was read for an unsynced watcher.
+    fn changes_done(&mut self, key: WatcherKey, chunk: Arc<HistoryChunk>, strategy: ReadStrategy) {
+        self.unsynced.set_strategy(key, strategy);
+        if !chunk.is_sparse() {
+            self.unsynced.prioritize_readers_of(&chunk, &self.watchers);
+        }
+        self.held_history.chunk = Some(chunk);
+    }
+
+    /// Handles a watcher whose events can't be read. A transient failure ends the stream instead of cancelling the
+    /// watcher, so that the client resumes.
     fn read_failed(&mut self, shared: &SharedStream, key: WatcherKey, failure: ReadFailure) {
         // The watcher may have been cancelled during the read.
         let Some(watcher) = self.watchers.get(key) else {
             return;
         };
+
         match failure {
             ReadFailure::Compacted => {
                 if self.decide_again(shared, key).is_err() {
@@ -945,16 +656,12 @@ impl Core {
     }
 
     fn cancel_failed(&mut self, shared: &SharedStream, id: i64, reason: String) {
-        let revision = self.hub.revision();
-        self.cancel_with(
-            shared,
+        let reply = Reply::Failed {
             id,
-            Reply::Failed {
-                id,
-                revision,
-                reason,
-            },
-        );
+            revision: self.hub.revision(),
+            reason,
+        };
+        self.cancel_with(shared, id, reply);
     }
 
     /// Removes a local or remote watcher, and tells its client why.
@@ -962,6 +669,11 @@ impl Core {
         self.remove_by_id(shared, id);
         self.ids.end(id);
         self.output.reply(reply);
+    }
+
+    /// Returns the number of synced watchers, including the victims and the watchers that start in the future.
+    pub(super) fn synced_len(&self) -> usize {
+        self.watchers.len() - self.unsynced.len()
     }
 
     /// Returns the next revision that a watcher needs.
@@ -978,7 +690,7 @@ impl Core {
     }
 }
 
-/// Returns whether a refusal is about the credentials of the stream, and says nothing about what its user may read.
+/// Returns whether a refusal is caused by stale credentials, rather than by the user's permissions.
 fn needs_login(refusal: EtcdError) -> bool {
     matches!(
         refusal,

@@ -1,47 +1,51 @@
 //! Selects and encodes the events of a watcher.
 //!
 //! Keeps the events that were encoded last. If they were sent to a synced watcher, other watchers with the same range
-//! and options receive the same bytes after their own head. This module doesn't decide which watcher is served next.
+//! and options receive the same bytes, after their own *head*: the response header and the watch id. This module
+//! doesn't decide which watcher is served next.
 
 use std::sync::Arc;
 
 use prost::Message;
 use stentor_proto::Revision;
-use stentor_proto::etcdserverpb::WatchResponse;
 
 use super::Stop;
-use super::chunks::Chunks;
+use super::chunks::HeldHistory;
 use super::large::LargeResponse;
-use super::output::Output;
+use super::output::ResponseOutput;
+use super::reply::empty_response;
 use crate::collections::span::Span;
-use crate::engine::{Outbox, StreamOptions};
-use crate::history::chunk::{Chunk, Events, PrevKv, Selection};
+use crate::engine::{HeaderFn, Outbox, StreamOptions};
+use crate::history::chunk::{ChunkSelection, Events, HistoryChunk, PrevKv, encode_event};
 use crate::integrity::InternalError;
-use crate::outbox::{EncodedEvent, EventRange, MAX_EVENTS_BYTES, PIECE_BYTES, append_head};
-use crate::read::Request;
-use crate::watcher::{Options, Watcher, WatcherKey};
+use crate::outbox::{EventRange, MAX_EVENTS_BYTES, PIECE_BYTES, append_head};
+use crate::read::{PrevKvsRequest, ReadRequest};
+use crate::watcher::{Watcher, WatcherKey, WatcherOptions};
 
 /// The next events of a watcher.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Selected {
-    /// The watcher needs nothing below this revision any more.
+pub(super) struct SelectedEvents {
+    /// The watcher's cursor after these events.
     pub(super) next: Revision,
     /// The events of the next response, in whole revisions; `None` if there are none below `next`.
     pub(super) events: Option<EventRange>,
 }
 
-impl Selected {
+impl SelectedEvents {
+    /// Returns the encoded size of the events.
+    pub(super) fn bytes(&self) -> u64 {
+        self.events.map_or(0, |events| events.bytes as u64)
+    }
+
     /// Returns false if the events exceed the largest message, and the watcher doesn't accept fragments.
     fn can_be_sent_to(&self, watcher: &Watcher) -> bool {
-        self.events
-            .is_none_or(|events| events.bytes <= MAX_EVENTS_BYTES)
-            || watcher.options.fragment()
+        self.bytes() <= MAX_EVENTS_BYTES as u64 || watcher.options.fragment()
     }
 }
 
 /// Encodes the responses that have events, and keeps the last one.
 #[derive(Default)]
-pub(super) struct Encoder {
+pub(super) struct EventEncoder {
     /// The last header, as an encoded field.
     header: Vec<u8>,
     header_revision: Revision,
@@ -49,21 +53,21 @@ pub(super) struct Encoder {
     /// revision is outlined.
     events: Vec<u8>,
     /// Set if `events` can be sent to other watchers.
-    shared: Option<(Content, Selected)>,
-    /// Reused memory.
-    selection: Selection,
+    shared: Option<(SharingKey, SelectedEvents)>,
+    /// Buffers that are reused between responses.
+    selection: ChunkSelection,
     head: Vec<u8>,
 }
 
-/// Equal for watchers that get the same events.
-struct Content {
+/// Everything that determines the events of a response. Watchers for which it is equal get the same bytes.
+struct SharingKey {
     span: Span,
-    options: Options,
+    options: WatcherOptions,
     from: Revision,
     to: Revision,
 }
 
-impl Encoder {
+impl EventEncoder {
     /// Returns the encoded events that were selected last.
     pub(super) fn events(&self) -> &[u8] {
         &self.events
@@ -71,111 +75,122 @@ impl Encoder {
 
     /// Releases the memory for selecting, which grows with the size of a revision.
     pub(super) fn release_selection(&mut self) {
-        self.selection = Selection::default();
+        self.selection = ChunkSelection::default();
     }
 
     /// Releases the encoded events.
     pub(super) fn release(&mut self) {
         let header = std::mem::take(&mut self.header);
-        *self = Encoder {
+        *self = EventEncoder {
             header,
             header_revision: self.header_revision,
-            ..Encoder::default()
+            ..EventEncoder::default()
         };
     }
 
-    /// Returns the last events if a watcher gets the same ones from the revisions `from` to `to`.
+    /// Returns the events that were encoded last, if `watcher` would get exactly the same from revisions `from..=to`.
     pub(super) fn shared(
         &self,
         watcher: &Watcher,
         from: Revision,
         to: Revision,
-    ) -> Option<Selected> {
-        let (content, selected) = self.shared.as_ref()?;
-        let is_same = content.from == from
-            && content.to == to
-            && content.options == watcher.options.of_content()
-            && content.span == watcher.span;
+    ) -> Option<SelectedEvents> {
+        let (sharing_key, selected) = self.shared.as_ref()?;
+        let is_same = sharing_key.from == from
+            && sharing_key.to == to
+            && sharing_key.options == watcher.options.of_content()
+            && sharing_key.span == watcher.span;
         (is_same && selected.can_be_sent_to(watcher)).then_some(*selected)
     }
 
-    /// Allows sending the events that were selected last to other watchers like this one.
+    /// Offers the events that were selected last to other watchers with the same range, options and revisions.
     pub(super) fn share(
         &mut self,
         watcher: &Watcher,
         from: Revision,
         to: Revision,
-        selected: Selected,
+        selected: SelectedEvents,
     ) {
-        let content = Content {
+        let sharing_key = SharingKey {
             span: watcher.span.clone(),
             options: watcher.options.of_content(),
             from,
             to,
         };
-        self.shared = Some((content, selected));
+        self.shared = Some((sharing_key, selected));
     }
 
     /// Selects and encodes the next events of a watcher among the revisions `from` to `to` of a chunk.
     pub(super) fn select(
         &mut self,
         (key, watcher): (WatcherKey, &Watcher),
-        chunk: &Arc<Chunk>,
+        chunk: &Arc<HistoryChunk>,
         (from, to): (Revision, Revision),
         response_bytes: usize,
-        chunks: &mut Chunks,
-    ) -> Result<Selected, Stop> {
-        let checked = |selected: Selected| {
-            if selected.can_be_sent_to(watcher) {
-                Ok(selected)
-            } else {
-                Err(Stop::TooLarge(key))
+        held_history: &mut HeldHistory,
+    ) -> Result<SelectedEvents, Stop> {
+        let selected = match chunk.outline(to) {
+            Some(outline) => {
+                // Revision `chunk.to` is too large for memory, so the chunk has an outline instead of its records. Only
+                // measure the events now. A `LargeResponse` reads and encodes them piece by piece.
+                let events = held_history.measure((key, watcher), chunk.to, outline)?;
+                self.shared = None;
+                self.events.clear();
+                SelectedEvents {
+                    next: chunk.to.next(),
+                    events,
+                }
             }
+            None => self.select_records(
+                (key, watcher),
+                chunk,
+                (from, to),
+                response_bytes,
+                held_history,
+            )?,
         };
-        if let Some(outline) = chunk.outline(to) {
-            let events = chunks.measure((key, watcher), chunk.to, outline)?;
-            self.shared = None;
-            self.events.clear();
-            return checked(Selected {
-                next: chunk.to.next(),
-                events,
-            });
+
+        if !selected.can_be_sent_to(watcher) {
+            return Err(Stop::TooLarge(key));
         }
+        Ok(selected)
+    }
+
+    /// Like [`EventEncoder::select`], for revisions whose records are in the chunk.
+    fn select_records(
+        &mut self,
+        (key, watcher): (WatcherKey, &Watcher),
+        chunk: &Arc<HistoryChunk>,
+        revisions: (Revision, Revision),
+        response_bytes: usize,
+        held_history: &mut HeldHistory,
+    ) -> Result<SelectedEvents, Stop> {
         let options = watcher.options;
         let selection = &mut self.selection;
-        chunk.select(
-            &watcher.span,
-            (from, to),
-            response_bytes,
-            options,
-            selection,
-        );
-        let mut known = None;
+        chunk.select(&watcher.span, revisions, response_bytes, options, selection);
+
+        let mut prev_kvs = None;
         if options.prev_kv() {
-            let mut prev_kvs: Vec<_> = chunks
-                .prev_kvs(Events::new(chunk, &selection.positions, None)?, PIECE_BYTES)
-                .collect();
-            if prev_kvs.len() < selection.positions.len()
-                && !truncate_to_known(chunk, selection, &mut prev_kvs, response_bytes)?
-            {
-                // Reads ahead for the next responses: a disk serves many pairs at once almost as fast as one.
-                let enough = chunks.read_ahead_bytes().max(response_bytes);
-                chunk.select(&watcher.span, (from, to), enough, options, selection);
-                let watcher = Some(key);
-                let chunk = chunk.clone();
-                let positions = selection.positions.clone();
-                return Err(Stop::Read(chunks.read(Request::PrevKvs {
-                    watcher,
-                    chunk,
-                    positions,
-                    enough,
-                })));
-            }
-            known = Some(prev_kvs);
+            let Some(known) = known_prev_kvs(held_history, chunk, selection, response_bytes)?
+            else {
+                // Some previous pairs must be read first. Select more changes, to read ahead for the next responses: a
+                // disk serves many pairs at once almost as fast as one.
+                let byte_budget = held_history.read_ahead_bytes().max(response_bytes);
+                chunk.select(&watcher.span, revisions, byte_budget, options, selection);
+                let request = PrevKvsRequest {
+                    watcher: Some(key),
+                    chunk: chunk.clone(),
+                    positions: selection.positions.clone(),
+                    byte_budget,
+                };
+                return Err(Stop::Read(held_history.read(ReadRequest::PrevKvs(request))));
+            };
+            prev_kvs = Some(known);
         }
-        let events = Events::new(chunk, &selection.positions, known.as_deref())?;
+
+        let events = Events::new(chunk, &selection.positions, prev_kvs.as_deref())?;
         self.shared = None;
-        checked(pack(
+        Ok(pack_revisions(
             events,
             selection.to,
             response_bytes,
@@ -190,91 +205,113 @@ impl Encoder {
         watcher: &mut Watcher,
         revision: Revision,
         options: &StreamOptions,
-        output: &mut Output,
+        output: &mut ResponseOutput,
         out: &mut dyn Outbox,
     ) {
-        if self.header_revision != revision || self.header.is_empty() {
-            let header = Some((options.header)(revision));
-            self.header = WatchResponse {
-                header,
-                ..Default::default()
-            }
-            .encode_to_vec();
-            self.header_revision = revision;
-        }
+        self.encode_head(watcher.id, revision, &options.header);
         watcher.count(events.count as u64, events.bytes as u64);
-        self.head.clear();
-        append_head(&mut self.head, &self.header, watcher.id);
+
         let is_fragmented = watcher.options.fragment()
             && events.count > 1
             && self.head.len() + events.bytes >= options.fragment_bytes;
-        if !is_fragmented && events.bytes == self.events.len() {
-            return output.send(&self.head, &self.events, out);
+        let is_fully_encoded = events.bytes == self.events.len();
+
+        if is_fully_encoded && !is_fragmented {
+            output.send(&self.head, &self.events, out);
+        } else {
+            let fragment_bytes = is_fragmented.then_some(options.fragment_bytes);
+            let response = LargeResponse::new(watcher, self.head.clone(), events, fragment_bytes);
+            output.begin_large(response, out);
         }
-        let fragment_bytes = is_fragmented.then_some(options.fragment_bytes);
-        output.begin_large(
-            LargeResponse::new(watcher, self.head.clone(), events, fragment_bytes),
-            out,
-        );
+    }
+
+    /// Encodes the fields that precede the events of a response.
+    fn encode_head(&mut self, watch_id: i64, revision: Revision, header: &HeaderFn) {
+        if self.header_revision != revision || self.header.is_empty() {
+            self.header = empty_response(header, revision).encode_to_vec();
+            self.header_revision = revision;
+        }
+
+        self.head.clear();
+        append_head(&mut self.head, &self.header, watch_id);
     }
 }
 
-/// Truncates the selection to complete revisions for which all previous pairs are known. Returns false if they don't
-/// fill a response.
-fn truncate_to_known(
-    chunk: &Chunk,
-    selection: &mut Selection,
-    known: &mut Vec<PrevKv>,
+/// Returns the previous pairs of the selected changes, or `None` if they have to be read first.
+///
+/// If only the pairs of the first revisions are in memory, and those fill a response, the selection is truncated to them.
+fn known_prev_kvs(
+    held_history: &HeldHistory,
+    chunk: &HistoryChunk,
+    selection: &mut ChunkSelection,
     response_bytes: usize,
-) -> Result<bool, InternalError> {
+) -> Result<Option<Vec<PrevKv>>, InternalError> {
     let changes = Events::new(chunk, &selection.positions, None)?;
-    let Some(unknown) = changes.records().nth(known.len()) else {
-        return Ok(true);
+    let mut known: Vec<_> = held_history.prev_kvs(changes, PIECE_BYTES).collect();
+    let Some(first_unknown) = changes.record(known.len()) else {
+        return Ok(Some(known));
     };
-    let revision = unknown.id.revision;
-    let start = chunk.position_of(revision.into());
-    let whole = selection.positions.partition_point(|at| *at < start);
-    let events = Events::new(chunk, &selection.positions[..whole], Some(&known[..whole]))?;
-    if whole == 0 || events.encoded_len() < response_bytes {
-        return Ok(false);
+
+    // A response has only whole revisions, so it must end before the revision with the unknown pair.
+    let incomplete_revision = first_unknown.id.revision;
+    let end = chunk.position_of(incomplete_revision.into());
+    let usable_count = selection.positions.partition_point(|at| *at < end);
+
+    let events = Events::new(
+        chunk,
+        &selection.positions[..usable_count],
+        Some(&known[..usable_count]),
+    )?;
+    if usable_count == 0 || events.encoded_len() < response_bytes {
+        return Ok(None);
     }
-    selection.positions.truncate(whole);
-    selection.to = revision.previous();
-    known.truncate(whole);
-    Ok(true)
+
+    selection.positions.truncate(usable_count);
+    selection.to = incomplete_revision.previous();
+    known.truncate(usable_count);
+    Ok(Some(known))
 }
 
-/// Encodes events up to the size of a response, in whole revisions and at least one. They are complete up to `to`.
-fn pack(
+/// Encodes as many whole revisions as fit into `response_bytes`, but at least one. `events` contains all events of the
+/// watcher up to revision `to`.
+fn pack_revisions(
     events: Events<'_>,
     to: Revision,
     response_bytes: usize,
     out: &mut Vec<u8>,
-) -> Result<Selected, InternalError> {
+) -> Result<SelectedEvents, InternalError> {
     out.clear();
     // Growing step by step would copy everything once more.
     out.reserve_exact(events.encoded_len().min(PIECE_BYTES));
+
+    // `packed` covers all events so far. `earlier_revisions` omits the current revision, so a response can end there.
     let mut packed: Option<EventRange> = None;
-    // The events before the current revision.
-    let mut whole: Option<EventRange> = None;
+    let mut earlier_revisions: Option<EventRange> = None;
     for (record, prev_kv) in events.iter() {
         if packed.is_some_and(|packed| packed.last.revision != record.id.revision) {
-            whole = packed;
+            earlier_revisions = packed;
         }
-        let range = EventRange::extended(packed, record, prev_kv.and_then(PrevKv::pair_len));
-        if let Some(whole) = whole.filter(|_| range.bytes > response_bytes) {
-            out.truncate(whole.bytes);
-            return Ok(Selected {
+
+        // A revision that doesn't fit goes into the next response, unless it is the first.
+        let extended = EventRange::extended(packed, record, prev_kv.and_then(PrevKv::pair_len));
+        if extended.bytes > response_bytes
+            && let Some(fitting) = earlier_revisions
+        {
+            out.truncate(fitting.bytes);
+            return Ok(SelectedEvents {
                 next: record.id.revision,
-                events: Some(whole),
+                events: Some(fitting),
             });
         }
-        if range.bytes <= PIECE_BYTES {
-            EncodedEvent::new(record, prev_kv.map_or(Ok(None), PrevKv::pair)?).append_to(out);
+
+        // Beyond `PIECE_BYTES`, events are only measured. A `LargeResponse` encodes them later.
+        if extended.bytes <= PIECE_BYTES {
+            encode_event(record, prev_kv)?.append_to(out);
         }
-        packed = Some(range);
+        packed = Some(extended);
     }
-    Ok(Selected {
+
+    Ok(SelectedEvents {
         next: to.next(),
         events: packed,
     })

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use stentor_proto::RangeEnd;
 
 use super::watchers::Watchers;
+use crate::collections::span::Span;
 use crate::watcher::SyncState;
 
 /// Number of events that a change of a key causes.
@@ -22,18 +23,45 @@ impl FanOut {
         self.puts += other.puts;
         self.deletes += other.deletes;
     }
+
+    fn subtract(&mut self, other: FanOut) {
+        self.puts -= other.puts;
+        self.deletes -= other.deletes;
+    }
+}
+
+/// The ranges that start at a key, and the ranges that end just before it.
+#[derive(Default)]
+struct RangeBoundary {
+    starting: FanOut,
+    ending: FanOut,
 }
 
 /// See [`WatchStream::fan_out`](super::WatchStream::fan_out).
 pub(super) fn of(watchers: &Watchers, max_bytes: usize) -> Vec<(Bytes, FanOut)> {
+    let boundaries = boundaries_of(fan_out_by_range(watchers, max_bytes));
+
+    let mut by_key = Vec::with_capacity(boundaries.len());
+    let mut current = FanOut::default();
+    for (key, boundary) in boundaries {
+        current.add(boundary.starting);
+        current.subtract(boundary.ending);
+        by_key.push((key, current));
+    }
+    by_key
+}
+
+/// Sums up the watchers of each range, for as many ranges as fit into `max_bytes`.
+fn fan_out_by_range(watchers: &Watchers, max_bytes: usize) -> HashMap<&Span, FanOut> {
     let mut ranges = HashMap::<_, FanOut>::new();
     let mut bytes = 0;
     for (_, watcher) in watchers.iter() {
-        if watcher.sent().events == 0
-            && matches!(watcher.state, SyncState::Synced | SyncState::Future)
-        {
+        let never_had_event = watcher.sent().events == 0
+            && matches!(watcher.state, SyncState::Synced | SyncState::Future);
+        if never_had_event {
             continue;
         }
+
         let span = &watcher.span;
         let size =
             span.start().len() + span.end().unwrap_or(span.start()).len() + size_of::<FanOut>();
@@ -44,30 +72,23 @@ pub(super) fn of(watchers: &Watchers, max_bytes: usize) -> Vec<(Bytes, FanOut)> 
             ranges.insert(span, watcher.options.fan_out());
         }
     }
+    ranges
+}
 
-    // The watchers that start at a key, and those that end before it.
-    let mut bounds = BTreeMap::<Bytes, (FanOut, FanOut)>::new();
+/// Returns the keys at which a range starts or ends.
+fn boundaries_of(ranges: HashMap<&Span, FanOut>) -> BTreeMap<Bytes, RangeBoundary> {
+    let mut boundaries = BTreeMap::<Bytes, RangeBoundary>::new();
     for (span, fan_out) in ranges {
         let range = span.range();
-        bounds
-            .entry(range.start().clone())
-            .or_default()
-            .0
-            .add(fan_out);
+        let start = range.start().clone();
+        boundaries.entry(start).or_default().starting.add(fan_out);
+
         let end = match range.end() {
             RangeEnd::Single => [span.start(), b"\0"].concat().into(),
             RangeEnd::Before(end) => end.clone(),
             RangeEnd::Unbounded => continue,
         };
-        bounds.entry(end).or_default().1.add(fan_out);
+        boundaries.entry(end).or_default().ending.add(fan_out);
     }
-    let sums = bounds
-        .into_iter()
-        .scan(FanOut::default(), |sum, (key, (starting, ending))| {
-            sum.add(starting);
-            sum.puts -= ending.puts;
-            sum.deletes -= ending.deletes;
-            Some((key, *sum))
-        });
-    sums.collect()
+    boundaries
 }

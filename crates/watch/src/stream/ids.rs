@@ -26,30 +26,38 @@ impl WatchIds {
         requested: i64,
         is_in_use: impl Fn(i64) -> bool,
     ) -> Option<i64> {
-        if requested != 0 {
-            if is_in_use(requested) {
-                return None;
-            }
-            self.ended.remove(&requested);
-            if requested >= self.next {
-                self.chosen.insert(requested);
-                // The counter reaches the highest ids last.
-                if self.chosen.len() > MAX_CHOSEN {
-                    self.chosen.pop_last();
-                }
-            }
-            return Some(requested);
+        if requested == 0 {
+            return Some(self.next_unused(is_in_use));
         }
+        if is_in_use(requested) {
+            return None;
+        }
+
+        self.ended.remove(&requested);
+        if requested >= self.next {
+            self.chosen.insert(requested);
+            // Forget the highest id, since the counter reaches it last.
+            if self.chosen.len() > MAX_CHOSEN {
+                self.chosen.pop_last();
+            }
+        }
+        Some(requested)
+    }
+
+    /// Takes the next id of the counter that the client hasn't chosen itself.
+    fn next_unused(&mut self, is_in_use: impl Fn(i64) -> bool) -> i64 {
         while self.chosen.remove(&self.next) || is_in_use(self.next) {
             self.next += 1;
         }
+
+        let id = self.next;
         self.next += 1;
-        Some(self.next - 1)
+        id
     }
 
     /// Notes that the server has cancelled a watcher.
     pub(super) fn end(&mut self, id: i64) {
-        // The counter has given out the lowest ids first.
+        // Forget the lowest id, which is the oldest if the counter assigned it.
         if self.ended.len() == MAX_ENDED {
             self.ended.pop_first();
         }

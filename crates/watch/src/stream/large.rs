@@ -6,30 +6,30 @@
 use stentor_mvcc::ChangeId;
 
 use super::Stop;
-use super::chunks::Chunks;
+use super::chunks::HeldHistory;
 use crate::engine::{Outbox, StreamError};
-use crate::history::chunk::{Chunk, Events, PrevKv};
-use crate::history::excerpt::Remaining;
+use crate::history::chunk::{Events, HistoryChunk, PrevKv, encode_event};
+use crate::history::excerpt::RemainingEvents;
 use crate::outbox::{EncodedEvent, EventRange, FRAGMENT, PIECE_BYTES};
-use crate::read::Request;
-use crate::watcher::{Options, Watcher};
+use crate::read::{PrevKvsRequest, ReadRequest};
+use crate::watcher::{Watcher, WatcherOptions};
 
 pub(super) struct LargeResponse {
     /// The header and the watch id of each message, encoded.
     head: Vec<u8>,
-    remaining: Remaining,
+    remaining: RemainingEvents,
     /// Number of bytes of the next event that were encoded already.
-    offset: usize,
+    event_offset: usize,
     /// The current message.
-    part: Part,
+    message: CurrentMessage,
     /// Maximum size of a fragment in bytes; `None` to send a single message.
     fragment_bytes: Option<usize>,
 }
 
 /// A message: the whole response, or one of its fragments.
-struct Part {
+struct CurrentMessage {
     /// Bytes left to encode.
-    left: usize,
+    bytes_left: usize,
     /// True once the message's head was encoded.
     has_begun: bool,
     /// True if the response ends with this message.
@@ -44,31 +44,33 @@ impl LargeResponse {
         events: EventRange,
         fragment_bytes: Option<usize>,
     ) -> LargeResponse {
-        let whole = head.len() + events.bytes;
-        let part = match fragment_bytes {
-            None => Part {
-                left: whole,
+        let message = match fragment_bytes {
+            None => CurrentMessage {
+                bytes_left: head.len() + events.bytes,
                 has_begun: false,
                 is_last: true,
             },
-            Some(_) => Part {
-                left: 0,
+            // Start as if a fragment had just ended, so that `next_piece` begins the first fragment.
+            Some(_) => CurrentMessage {
+                bytes_left: 0,
                 has_begun: true,
                 is_last: false,
             },
         };
-        let remaining = Remaining {
+
+        let remaining = RemainingEvents {
             span: watcher.span.clone(),
             options: watcher.options,
             from: events.first,
             last: events.last,
-            enough: 0,
+            byte_budget: 0,
         };
+
         LargeResponse {
             head,
             remaining,
-            offset: 0,
-            part,
+            event_offset: 0,
+            message,
             fragment_bytes,
         }
     }
@@ -80,67 +82,72 @@ impl LargeResponse {
         put: EventRange,
     ) -> LargeResponse {
         let mut response = LargeResponse::new(watcher, head, put, None);
-        response.remaining.options = Options::default();
+        response.remaining.options = WatcherOptions::default();
         response
     }
 
     /// Returns the length of the response in bytes, or `None` if it is sent in fragments, which have their own lengths.
     pub(super) fn len_if_whole(&self) -> Option<usize> {
-        self.fragment_bytes.is_none().then_some(self.part.left)
+        self.fragment_bytes
+            .is_none()
+            .then_some(self.message.bytes_left)
     }
 
-    /// Encodes the next piece. Begins each fragment in `out`.
+    /// Encodes and returns about [`PIECE_BYTES`] more of the response. `out` is only told when a fragment begins.
     pub(super) fn next_piece(
         &mut self,
-        chunks: &mut Chunks,
+        held_history: &mut HeldHistory,
         out: &mut dyn Outbox,
     ) -> Result<Vec<u8>, Stop> {
-        let next_fragment = self.fragment_bytes.filter(|_| self.part.left == 0);
-        let enough = next_fragment.unwrap_or(PIECE_BYTES) + self.offset;
-        let (chunk, end) = chunks.next_events(Remaining {
-            enough,
+        // A fragment begins with its length, so all of its events must be loaded for its first piece.
+        let new_fragment_bytes = if self.message.bytes_left == 0 {
+            self.fragment_bytes
+        } else {
+            None
+        };
+        let byte_budget = new_fragment_bytes.unwrap_or(PIECE_BYTES) + self.event_offset;
+
+        let (chunk, chunk_end) = held_history.next_events(RemainingEvents {
+            byte_budget,
             ..self.remaining.clone()
         })?;
-        let mut positions = self.positions(&chunk, enough);
-        let mut known = None;
+        let mut positions = self.next_positions(&chunk, byte_budget);
+
+        let mut prev_kvs = None;
         if self.remaining.options.prev_kv() {
-            let mut prev_kvs = Vec::new();
-            let mut bytes = 0;
-            for prev_kv in chunks.prev_kvs(Events::new(&chunk, &positions, None)?, usize::MAX) {
-                bytes += prev_kv.pair_len().unwrap_or(0);
-                prev_kvs.push(prev_kv);
-                if bytes >= enough {
-                    break;
-                }
-            }
-            if prev_kvs.len() < positions.len() && bytes < enough {
-                let enough = enough.max(chunks.read_ahead_bytes());
-                return Err(Stop::Read(chunks.read(Request::PrevKvs {
+            let changes = Events::new(&chunk, &positions, None)?;
+            let Some(known) = known_prev_kvs(held_history, changes, byte_budget) else {
+                let byte_budget = byte_budget.max(held_history.read_ahead_bytes());
+                let request = PrevKvsRequest {
                     watcher: None,
                     chunk,
                     positions,
-                    enough,
-                })));
-            }
-            positions.truncate(prev_kvs.len());
-            known = Some(prev_kvs);
+                    byte_budget,
+                };
+                return Err(Stop::Read(held_history.read(ReadRequest::PrevKvs(request))));
+            };
+            positions.truncate(known.len());
+            prev_kvs = Some(known);
         }
-        let events = Events::new(&chunk, &positions, known.as_deref())?;
-        if let Some(limit) = next_fragment.filter(|_| !events.is_empty()) {
-            self.part = self.next_part(events, limit);
-            out.begin(self.part.left);
+
+        let events = Events::new(&chunk, &positions, prev_kvs.as_deref())?;
+        if let Some(limit) = new_fragment_bytes
+            && !events.is_empty()
+        {
+            self.message = self.next_fragment(events, limit);
+            out.begin(self.message.bytes_left);
         }
-        self.encode(events, end)
+        self.encode(events, chunk_end)
     }
 
-    /// Returns the positions of the next events in a chunk, up to about `enough` bytes.
-    fn positions(&self, chunk: &Chunk, enough: usize) -> Vec<u32> {
+    /// Returns the positions of the next events in a chunk, up to about `byte_budget`.
+    fn next_positions(&self, chunk: &HistoryChunk, byte_budget: usize) -> Vec<u32> {
         let mut bytes = 0;
         let mut positions = Vec::new();
         let mut at = chunk.position_of(self.remaining.from);
-        while let Some(record) = chunk
-            .get(at)
-            .filter(|record| record.id <= self.remaining.last && bytes < enough)
+        while let Some(record) = chunk.get(at)
+            && record.id <= self.remaining.last
+            && bytes < byte_budget
         {
             if self.remaining.wants(record) {
                 bytes += record.encoded_pair().len();
@@ -152,75 +159,117 @@ impl LargeResponse {
     }
 
     /// Begins the next fragment: as many events as fit below `limit` bytes, at least one.
-    fn next_part(&self, events: Events<'_>, limit: usize) -> Part {
-        let head = self.head.len() + FRAGMENT.len();
-        let mut left = head;
+    fn next_fragment(&self, events: Events<'_>, limit: usize) -> CurrentMessage {
+        let head_len = self.head.len() + FRAGMENT.len();
+        let mut bytes_left = head_len;
         let mut is_last = false;
         for (record, prev_kv) in events.iter() {
-            let size = EncodedEvent::len_with(record, prev_kv.and_then(PrevKv::pair_len));
-            if left + size >= limit && left > head {
+            let event_len = EncodedEvent::len_with(record, prev_kv.and_then(PrevKv::pair_len));
+            let has_event = bytes_left > head_len;
+            if has_event && bytes_left + event_len >= limit {
                 break;
             }
-            left += size;
+            bytes_left += event_len;
             is_last = record.id == self.remaining.last;
         }
+
+        // The last message of a response isn't marked as a fragment.
         if is_last {
-            left -= FRAGMENT.len();
+            bytes_left -= FRAGMENT.len();
         }
-        Part {
-            left,
+        CurrentMessage {
+            bytes_left,
             has_begun: false,
             is_last,
         }
     }
 
-    /// Encodes about [`PIECE_BYTES`] of the current message from events that are complete up to `end` (exclusive).
+    /// Encodes about [`PIECE_BYTES`] of the current message. `events` come from a chunk that has every change before
+    /// `chunk_end`.
     ///
     /// # Errors
     /// Fails if history has changed since the message was started. A started message can't be withdrawn.
-    fn encode(&mut self, events: Events<'_>, end: ChangeId) -> Result<Vec<u8>, Stop> {
+    fn encode(&mut self, events: Events<'_>, chunk_end: ChangeId) -> Result<Vec<u8>, Stop> {
         let mut piece = Vec::new();
-        if !self.part.has_begun {
+        if !self.message.has_begun {
             piece.extend_from_slice(&self.head);
-            if !self.part.is_last {
+            if !self.message.is_last {
                 piece.extend(FRAGMENT);
             }
-            self.part.has_begun = true;
+            self.message.has_begun = true;
         }
-        let mut is_over = false;
+
+        let has_last_event = self.append_events(events, &mut piece)?;
+        if events.is_empty() {
+            // The rest of this chunk has no matching event.
+            self.remaining.from = chunk_end;
+        }
+
+        // The events must end exactly at the length that the message has announced.
+        let Some(bytes_left) = self.message.bytes_left.checked_sub(piece.len()) else {
+            return Err(Stop::Failed(StreamError::IncompleteResponse));
+        };
+        self.message.bytes_left = bytes_left;
+        let is_consistent = if has_last_event {
+            self.is_finished()
+        } else {
+            !self.is_finished() && self.remaining.from <= self.remaining.last
+        };
+        if !is_consistent {
+            return Err(Stop::Failed(StreamError::IncompleteResponse));
+        }
+
+        Ok(piece)
+    }
+
+    /// Appends events until the piece or the message is full, which may be within an event. Returns whether the last
+    /// event of the response is now complete.
+    fn append_events(&mut self, events: Events<'_>, piece: &mut Vec<u8>) -> Result<bool, Stop> {
+        let mut has_last_event = false;
         for (record, prev_kv) in events.iter() {
-            if piece.len() >= PIECE_BYTES || piece.len() >= self.part.left {
+            if piece.len() >= PIECE_BYTES || piece.len() >= self.message.bytes_left {
                 break;
             }
-            let event = EncodedEvent::new(record, prev_kv.map_or(Ok(None), PrevKv::pair)?);
-            let begun = piece.len();
-            event.append_part(self.offset, PIECE_BYTES - begun, &mut piece);
-            self.offset += piece.len() - begun;
-            if self.offset == event.len() {
-                is_over = record.id == self.remaining.last;
-                self.offset = 0;
+
+            let event = encode_event(record, prev_kv)?;
+            let len_before = piece.len();
+            event.append_part(self.event_offset, PIECE_BYTES - len_before, piece);
+            self.event_offset += piece.len() - len_before;
+
+            if self.event_offset == event.len() {
+                has_last_event = record.id == self.remaining.last;
+                self.event_offset = 0;
                 self.remaining.from = record.id.next();
             }
         }
-        if events.is_empty() {
-            // The rest of this chunk has no matching event.
-            self.remaining.from = end;
-        }
-        let differs = Stop::Failed(StreamError::IncompleteResponse);
-        let Some(left) = self.part.left.checked_sub(piece.len()) else {
-            return Err(differs);
-        };
-        self.part.left = left;
-        let has_more = self.remaining.from <= self.remaining.last;
-        if is_over == self.is_over() && (is_over || has_more) {
-            Ok(piece)
-        } else {
-            Err(differs)
-        }
+        Ok(has_last_event)
     }
 
     /// Returns whether the whole response was encoded.
-    pub(super) fn is_over(&self) -> bool {
-        self.part.is_last && self.part.left == 0
+    pub(super) fn is_finished(&self) -> bool {
+        self.message.is_last && self.message.bytes_left == 0
     }
+}
+
+/// Returns the previous pairs of `changes`, stopping once they reach `byte_budget`. Returns `None` if a pair before
+/// that point isn't in memory.
+fn known_prev_kvs(
+    held_history: &HeldHistory,
+    changes: Events<'_>,
+    byte_budget: usize,
+) -> Option<Vec<PrevKv>> {
+    let mut prev_kvs = Vec::new();
+    let mut bytes = 0;
+    for prev_kv in held_history.prev_kvs(changes, usize::MAX) {
+        bytes += prev_kv.pair_len().unwrap_or(0);
+        prev_kvs.push(prev_kv);
+        if bytes >= byte_budget {
+            break;
+        }
+    }
+
+    if prev_kvs.len() < changes.len() && bytes < byte_budget {
+        return None;
+    }
+    Some(prev_kvs)
 }

@@ -42,8 +42,8 @@ use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use self::core::Core;
 pub use self::fan_out::FanOut;
-pub use self::report::{OpenStream, StreamReport, WatcherReport, WatcherState};
-use crate::engine::{Hub, Outbox, Read, ReadDone, SentEvents, Source};
+pub use self::report::{StreamReport, WatchStreamHandle, WatcherReport, WatcherState};
+use crate::engine::{HistoryRead, Hub, Outbox, ReadDone, RelaySource, SentEvents};
 use crate::hub::filter::StreamId;
 use crate::hub::inbox::Inbox;
 use crate::integrity::InternalError;
@@ -68,7 +68,7 @@ pub struct StreamOptions {
     /// Decides what the client may watch.
     pub authority: Arc<dyn Authority>,
     /// Provides the events that the store lacks, if it is the copy of another cluster.
-    pub source: Option<Arc<dyn Source>>,
+    pub source: Option<Arc<dyn RelaySource>>,
 }
 
 /// Decides which ranges the client of a stream may watch.
@@ -96,9 +96,9 @@ pub trait Authority: Send + Sync {
 }
 
 /// Lets the client watch everything.
-struct Everything;
+struct AllowAll;
 
-impl Authority for Everything {
+impl Authority for AllowAll {
     fn version(&self) -> u64 {
         0
     }
@@ -112,16 +112,15 @@ impl Default for StreamOptions {
     /// Headers with only a revision, fragments of up to 2 MiB, responses of about 32 KiB, and permission to watch
     /// everything.
     fn default() -> StreamOptions {
-        let header = |revision: Revision| ResponseHeader {
-            revision: revision.get(),
-            ..Default::default()
-        };
         StreamOptions {
-            header: Arc::new(header),
+            header: Arc::new(|revision| ResponseHeader {
+                revision: revision.get(),
+                ..Default::default()
+            }),
             fragment_bytes: 2 << 20,
             response_bytes: 32 << 10,
             label: None,
-            authority: Arc::new(Everything),
+            authority: Arc::new(AllowAll),
             source: None,
         }
     }
@@ -136,7 +135,7 @@ pub enum FillOutcome {
     More,
     /// History has to be read. Run the read and pass its result to [`WatchStream::read_done`], or drop it and call
     /// [`WatchStream::forget_read`].
-    Read(Read),
+    Read(HistoryRead),
     /// There is nothing to do until the next request, tick, or [`WatchStream::changed`].
     Idle,
     /// The stream can't continue. End it with an error, without completing a partially sent response: the client
@@ -159,10 +158,10 @@ pub enum StreamError {
         "the credentials of this watch stream are no longer valid: log in again, and resume with a new one"
     )]
     Credentials,
-    /// The storage engine has failed in a way that may pass, or that another member doesn't share. The cause was logged.
+    /// The storage engine failed. The failure may be transient, or limited to this member. The cause was logged.
     #[error("history can't be read at the moment, resume with a new stream")]
     Storage,
-    /// The [`Source`] was replaced, or no longer accepts the credentials of the stream.
+    /// The [`RelaySource`] was replaced, or no longer accepts the credentials of the stream.
     #[error("the source can't continue this watch stream, resume with a new one")]
     Source,
 }
@@ -170,14 +169,14 @@ pub enum StreamError {
 /// Reason why a stream can't send the next response.
 enum Stop {
     /// This read has to be done first.
-    Read(Read),
+    Read(HistoryRead),
     /// The next events of this watcher don't fit into a message.
     TooLarge(WatcherKey),
     Failed(StreamError),
 }
 
-impl From<Read> for Stop {
-    fn from(read: Read) -> Stop {
+impl From<HistoryRead> for Stop {
+    fn from(read: HistoryRead) -> Stop {
         Stop::Read(read)
     }
 }
@@ -223,6 +222,7 @@ impl WatchStream {
                 }
             })
         });
+
         WatchStream {
             shared,
             hub: hub.clone(),
@@ -259,7 +259,7 @@ impl WatchStream {
     }
 
     /// Requests one progress notification for the whole stream. It is sent once all watchers are synced. A stream
-    /// without watchers never sends one. If only the [`Source`] has the keys of a watcher, the watchers have no common
+    /// without watchers never sends one. If only the [`RelaySource`] has the keys of a watcher, the watchers have no common
     /// position, and each gets a notification of its own.
     pub fn request_progress(&mut self) {
         self.shared.core.lock().request_progress();
@@ -285,9 +285,9 @@ impl WatchStream {
     /// Writes responses to the outbox until it is full or nothing is left to send.
     pub fn fill(&mut self, out: &mut dyn Outbox) -> FillOutcome {
         let mut core = self.shared.core.lock();
-        let next = core.fill(&self.shared, out);
+        let outcome = core.fill(&self.shared, out);
         self.awaits_permissions = core.awaits_permissions();
-        next
+        outcome
     }
 
     /// Accepts the result of a [`FillOutcome::Read`].
@@ -310,13 +310,14 @@ impl WatchStream {
         self.shared.core.lock().output.error()
     }
 
-    /// Returns about the lowest revision that a watcher still needs, or `None` while one replays changes from before its
-    /// creation. Visits each unsynced watcher.
+    /// Returns approximately the lowest revision that any watcher still needs. Returns `None` while a watcher replays
+    /// changes from before its creation. Visits each unsynced watcher.
     pub fn live_cursor(&self) -> Option<Revision> {
         self.shared.core.lock().live_cursor(&self.shared)
     }
 
-    /// Returns how many events a change causes on this stream. Each entry holds from its key up to that of the next one.
+    /// Returns how many events a change causes on this stream. Each entry applies from its key up to the next entry's
+    /// key.
     ///
     /// Visits every watcher. Leaves out those that never had an event, and further ranges once the result has reached
     /// about `max_bytes`.
@@ -339,16 +340,17 @@ impl WatchStream {
         self.shared.core.lock().usage.sent
     }
 
-    /// Returns the next response, decoded. Returns `None` if there is nothing to send, and from then on if the stream
-    /// can't continue: see [`WatchStream::error`]. Blocks while it reads history.
+    /// Returns the next response, decoded. Returns `None` if there is nothing to send, or if the stream can't continue:
+    /// see [`WatchStream::error`]. Blocks while it reads history.
     pub fn next_response(&mut self) -> Option<WatchResponse> {
-        let mut one = OneResponse::default();
+        let mut response = OneResponse::default();
         loop {
-            let next = self.fill(&mut one);
-            if one.is_complete() {
-                return self.decode(&one);
+            let outcome = self.fill(&mut response);
+            if response.is_complete() {
+                return self.decode(&response);
             }
-            match next {
+
+            match outcome {
                 FillOutcome::Read(read) => self.read_done(read.run()),
                 FillOutcome::Full | FillOutcome::More => {}
                 FillOutcome::Idle | FillOutcome::Broken(_) => return None,
@@ -360,17 +362,18 @@ impl WatchStream {
     /// `run` fails, or if the stream can't continue: see [`WatchStream::error`].
     ///
     /// Not cancel safe: a response that was taken partially is lost, so the stream must be dropped with the future.
-    pub async fn response<R, E>(&mut self, run: impl Fn(Read) -> R) -> Option<WatchResponse>
+    pub async fn response<R, E>(&mut self, run: impl Fn(HistoryRead) -> R) -> Option<WatchResponse>
     where
         R: Future<Output = Result<ReadDone, E>>,
     {
-        let mut one = OneResponse::default();
+        let mut response = OneResponse::default();
         loop {
-            let next = self.fill(&mut one);
-            if one.is_complete() {
-                return self.decode(&one);
+            let outcome = self.fill(&mut response);
+            if response.is_complete() {
+                return self.decode(&response);
             }
-            match next {
+
+            match outcome {
                 FillOutcome::Read(read) => self.read_done(run(read).await.ok()?),
                 FillOutcome::Full | FillOutcome::More => {}
                 FillOutcome::Idle => self.changed().await,
@@ -381,18 +384,22 @@ impl WatchStream {
 
     fn decode(&self, response: &OneResponse) -> Option<WatchResponse> {
         // The encoding matches prost's, which tests verify.
-        WatchResponse::decode(&response.bytes[..])
-            .inspect_err(|error| {
+        match WatchResponse::decode(&response.bytes[..]) {
+            Ok(response) => Some(response),
+            Err(error) => {
                 self.shared.core.lock().output.fail(StreamError::Internal);
                 InternalError::report(format_args!("a response is not encoded correctly: {error}"));
-            })
-            .ok()
+                None
+            }
+        }
     }
 
     /// Ready if there may be something to send. Otherwise the task is woken as soon as there is.
     pub fn poll_changed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.shared.inbox.poll(cx, || {
             if self.awaits_permissions {
+                // No event can be sent now. A tip of zero hides the revisions in the inbox, which would keep the task
+                // spinning.
                 Revision::ZERO
             } else {
                 self.hub.revision()
@@ -460,29 +467,27 @@ mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
     use super::*;
-    use crate::tests::{empty_store, put_key};
+    use crate::tests::{create_confirmed, empty_store, put_key};
     use crate::watcher::WatcherKey;
+
+    fn watch_from(hub: &Arc<Hub>, start_revision: i64) -> WatchStream {
+        let mut stream = WatchStream::open(hub, StreamOptions::default());
+        let request = WatchCreateRequest {
+            key: "k".into(),
+            start_revision,
+            ..Default::default()
+        };
+        create_confirmed(&mut stream, request);
+        stream
+    }
 
     #[test]
     fn streams_that_may_miss_events_end_with_an_error() {
         let store = empty_store();
         let hub = Hub::new(&store, Default::default());
-        let watch = |start_revision| {
-            let mut stream = WatchStream::open(&hub, StreamOptions::default());
-            stream.create(WatchCreateRequest {
-                key: "k".into(),
-                start_revision,
-                ..Default::default()
-            });
-            assert!(
-                stream
-                    .next_response()
-                    .is_some_and(|response| response.created)
-            );
-            stream
-        };
-        let mut stream = watch(0);
+        let mut stream = watch_from(&hub, 0);
         put_key(&store, "k", 0);
+
         // Looks up a watcher that must exist and doesn't. The report panics in debug builds.
         let unknown = WatcherKey {
             slot: 7,
@@ -492,18 +497,16 @@ mod tests {
         let _ = catch_unwind(AssertUnwindSafe(|| {
             core.lock().watchers.existing_mut(unknown).is_ok()
         }));
+
         assert_eq!(stream.error(), None);
         assert!(stream.next_response().is_none());
         assert_eq!(
             (stream.error(), stream.sent().events),
             (Some(StreamError::Internal), 0)
         );
+
         // The client resumes with a new stream.
-        assert_eq!(
-            watch(2)
-                .next_response()
-                .map(|response| response.events.len()),
-            Some(1)
-        );
+        let response = watch_from(&hub, 2).next_response().unwrap();
+        assert_eq!(response.events.len(), 1);
     }
 }

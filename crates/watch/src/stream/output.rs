@@ -10,7 +10,7 @@ use prost::Message;
 use stentor_proto::etcdserverpb::WatchResponse;
 
 use super::Stop;
-use super::chunks::Chunks;
+use super::chunks::HeldHistory;
 use super::large::LargeResponse;
 use super::reply::Reply;
 use crate::engine::{Outbox, StreamError};
@@ -19,14 +19,14 @@ use crate::engine::{Outbox, StreamError};
 const MAX_REPLIES: usize = 16;
 
 #[derive(Default)]
-pub(super) struct Output {
+pub(super) struct ResponseOutput {
     /// Replies to requests, and cancellations by the server.
     replies: VecDeque<Reply>,
-    /// Encoded bytes that the outbox had no room for. `sent` of them were sent since.
+    /// Encoded bytes that the outbox had no room for. The first `flushed_len` of them have been flushed since.
     unsent: Vec<u8>,
-    sent: usize,
+    flushed_len: usize,
     /// Number of bytes at the end of the encoder's events that follow `unsent`. The encoder must keep them.
-    unsent_events: usize,
+    unsent_event_bytes: usize,
     /// The rest of a response that is too large to be encoded at once.
     large: Option<Box<LargeResponse>>,
     /// Reason why the stream can't continue, if any.
@@ -35,12 +35,12 @@ pub(super) struct Output {
     pub(super) closing: Option<StreamError>,
 }
 
-impl Output {
+impl ResponseOutput {
     /// Ends the stream, possibly within a response.
     pub(super) fn fail(&mut self, error: StreamError) {
         self.unsent = Vec::new();
-        self.sent = 0;
-        self.unsent_events = 0;
+        self.flushed_len = 0;
+        self.unsent_event_bytes = 0;
         self.large = None;
         self.error.get_or_insert(error);
     }
@@ -63,12 +63,12 @@ impl Output {
 
     /// Returns the number of encoded bytes that wait for room.
     pub(super) fn unsent_bytes(&self) -> usize {
-        self.unsent.len() - self.sent + self.unsent_events
+        self.unsent.len() - self.flushed_len + self.unsent_event_bytes
     }
 
     /// Returns whether the encoder's events were sent only in part.
     pub(super) fn needs_events(&self) -> bool {
-        self.unsent_events > 0
+        self.unsent_event_bytes > 0
     }
 
     /// Returns whether the last response was sent completely.
@@ -76,13 +76,14 @@ impl Output {
         self.unsent_bytes() == 0 && self.large.is_none()
     }
 
-    /// Moves unsent bytes to the outbox, as many as it has room for. `events` are those of the last [`Output::send`].
+    /// Moves unsent bytes to the outbox, as many as it has room for. `events` are those of the last [`ResponseOutput::send`].
     pub(super) fn flush(&mut self, events: &[u8], out: &mut dyn Outbox) {
-        self.sent += put_some(&self.unsent[self.sent..], out);
-        if self.sent == self.unsent.len() {
+        self.flushed_len += put_some(&self.unsent[self.flushed_len..], out);
+        if self.flushed_len == self.unsent.len() {
             self.unsent = Vec::new();
-            self.sent = 0;
-            self.unsent_events -= put_some(&events[events.len() - self.unsent_events..], out);
+            self.flushed_len = 0;
+            self.unsent_event_bytes -=
+                put_some(&events[events.len() - self.unsent_event_bytes..], out);
         }
     }
 
@@ -94,9 +95,10 @@ impl Output {
             out.put(events);
             return;
         }
+
         self.unsent = head.to_vec();
-        self.sent = 0;
-        self.unsent_events = events.len();
+        self.flushed_len = 0;
+        self.unsent_event_bytes = events.len();
         self.flush(events, out);
     }
 
@@ -115,20 +117,22 @@ impl Output {
     /// Sends the next piece of a large response. Returns false if there is none.
     pub(super) fn continue_large(
         &mut self,
-        chunks: &mut Chunks,
+        held_history: &mut HeldHistory,
         out: &mut dyn Outbox,
     ) -> Result<bool, Stop> {
         let Some(large) = &mut self.large else {
             return Ok(false);
         };
-        let piece = large.next_piece(chunks, out)?;
-        if large.is_over() {
+
+        let piece = large.next_piece(held_history, out)?;
+        if large.is_finished() {
             self.large = None;
-            chunks.excerpt = None;
+            held_history.excerpt = None;
         }
+
         if !piece.is_empty() {
             self.unsent = piece;
-            self.sent = 0;
+            self.flushed_len = 0;
             self.flush(&[], out);
         }
         Ok(true)

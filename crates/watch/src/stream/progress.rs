@@ -2,8 +2,8 @@
 //!
 //! A notification reports the matched revision, and is sent only while everything up to that revision was delivered. It
 //! must not be below a revision that the watcher has already seen, nor below its start revision. Such a watcher has a
-//! *floor* until the matched revision has reached it. Only the response to a request may report the revision just before
-//! a watcher's start, since clients use it as a heartbeat. This module doesn't deliver events.
+//! *minimum revision* until the matched revision has reached it. Only the response to a request may report the revision
+//! just before a watcher's start, since clients use it as a heartbeat. This module doesn't deliver events.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -12,33 +12,33 @@ use stentor_proto::Revision;
 use super::reply::NO_WATCHER;
 use super::watchers::Watchers;
 use crate::collections::revision_queue::RevisionQueue;
-use crate::watcher::{Notification, SyncState, Watcher, WatcherKey};
+use crate::watcher::{Notification, StartPosition, SyncState, Watcher, WatcherKey};
 
 /// Progress notifications that are due, and their recipients.
 #[derive(Default)]
-pub(super) struct Progress {
-    requested: Option<Requested>,
-    /// Watchers that get a notification of their own once everything up to `due_at` was matched. Watchers that can't
-    /// get it yet are added again when they can. May contain keys of watchers that are gone.
+pub(super) struct ProgressNotifier {
+    requested: Option<ProgressRequests>,
+    /// Watchers that get an individual notification once the matched revision reaches `due_at`. A watcher that can't be
+    /// notified yet is queued again later. May contain keys of removed watchers.
     due: VecDeque<WatcherKey>,
     due_at: Revision,
     /// Watchers with `progress_notify`.
     subscribers: BTreeSet<WatcherKey>,
     /// Lowest revision that a notification may report, for watchers that are ahead of the matched revision.
-    floors: RevisionQueue<WatcherKey>,
-    /// The highest floor that a watcher has already seen, as opposed to one that it starts at.
-    seen: Revision,
+    min_revisions: RevisionQueue<WatcherKey>,
+    /// The highest minimum revision that a client has already seen, as opposed to merely asking to start there.
+    highest_seen: Revision,
 }
 
 /// The client's requests for a notification of the whole stream.
 #[derive(Clone, Copy)]
-struct Requested {
+struct ProgressRequests {
     /// The store's revision at the first request and at the last one.
     first: Revision,
     last: Revision,
 }
 
-impl Progress {
+impl ProgressNotifier {
     /// Adds a watcher with `progress_notify`.
     pub(super) fn subscribe(&mut self, key: WatcherKey) {
         self.subscribers.insert(key);
@@ -47,10 +47,10 @@ impl Progress {
     /// Removes a cancelled watcher.
     pub(super) fn remove(&mut self, key: WatcherKey) {
         self.subscribers.remove(&key);
-        self.floors.remove(key);
+        self.min_revisions.remove(key);
     }
 
-    /// Returns whether any watcher needs [`Progress::tick`].
+    /// Returns whether any watcher needs [`ProgressNotifier::tick`].
     pub(super) fn has_subscribers(&self) -> bool {
         !self.subscribers.is_empty()
     }
@@ -58,12 +58,13 @@ impl Progress {
     /// Requests a notification for the whole stream. The store is at revision `now`.
     pub(super) fn request(&mut self, now: Revision) {
         let first = self.requested.map_or(now, |requested| requested.first);
-        self.requested = Some(Requested { first, last: now });
+        self.requested = Some(ProgressRequests { first, last: now });
     }
 
     /// Schedules notifications for watchers that received no event since the last tick.
     pub(super) fn tick(&mut self, watchers: &mut Watchers, now: Revision) {
         self.schedule(Notification::IfIdle, now, watchers);
+
         for key in &self.subscribers {
             if let Ok(watcher) = watchers.existing_mut(*key) {
                 watcher.active = false;
@@ -95,36 +96,42 @@ impl Progress {
         mark_due(&mut self.due, &selected, Notification::Always, watchers);
     }
 
-    /// Prevents notifications below `floor` for a watcher whose cursor is `from`. There are none below the matched revision
-    /// anyway.
-    pub(super) fn set_floor(
+    /// Ensures that a watcher gets no notification below `start.min_progress_revision`. Needs an entry only if that is
+    /// above `matched`, since notifications report the matched revision.
+    pub(super) fn set_min_revision(
         &mut self,
         key: WatcherKey,
-        floor: Revision,
-        from: Revision,
+        start: StartPosition,
         matched: Revision,
     ) {
-        if floor < from {
-            self.seen = self.seen.max(floor);
+        let min_revision = start.min_progress_revision;
+        let client_has_seen_it = min_revision < start.from;
+        if client_has_seen_it {
+            self.highest_seen = self.highest_seen.max(min_revision);
         }
-        if floor > matched {
-            self.floors.insert(
-                key,
-                self.floors.get(key).map_or(floor, |old| floor.max(old)),
-            );
+
+        if min_revision > matched {
+            let earlier = self.min_revisions.get(key).unwrap_or_default();
+            self.min_revisions.insert(key, min_revision.max(earlier));
         }
     }
 
-    /// Queues the scheduled notification of a watcher that has become synced or has reached its floor.
+    /// Queues the scheduled notification of a watcher that has become synced, or whose minimum revision was reached.
     pub(super) fn resume(&mut self, key: WatcherKey, watcher: &Watcher) {
-        let is_ready = watcher.state != SyncState::Unsynced && self.floors.get(key).is_none();
-        if is_ready && watcher.notification != Notification::None {
+        if self.is_in_step(key, watcher) && watcher.notification != Notification::None {
             self.due.push_back(key);
         }
     }
 
+    /// Returns whether a watcher is neither behind the matched revision nor ahead of it, and can thus be notified.
+    fn is_in_step(&self, key: WatcherKey, watcher: &Watcher) -> bool {
+        watcher.state != SyncState::Unsynced && self.min_revisions.get(key).is_none()
+    }
+
     /// Returns the watch id of the next notification that can be sent. Call this only while everything up to the
-    /// matched revision was delivered. `wake_at` has the stream woken at a revision that no event may ever reach.
+    /// matched revision was delivered.
+    ///
+    /// Calls `wake_at` if a request must wait for a later revision, since no event may ever wake the stream for it.
     pub(super) fn next(
         &mut self,
         watchers: &mut Watchers,
@@ -132,47 +139,67 @@ impl Progress {
         has_unsynced: bool,
         wake_at: impl FnOnce(Revision),
     ) -> Option<i64> {
-        while let Some(key) = self.floors.pop_up_to(matched) {
+        while let Some(key) = self.min_revisions.pop_up_to(matched) {
             self.resume(key, watchers.existing_mut(key).ok()?);
         }
-        if watchers.is_empty() && !has_unsynced {
-            self.requested = None;
-        }
-        if let Some(Requested { first, last }) = self.requested
-            && matched >= first
-            && !has_unsynced
-        {
-            let lowest = self
-                .floors
-                .highest()
-                .map(|floor| floor.previous().max(self.seen));
-            match lowest.filter(|lowest| *lowest > matched) {
-                Some(lowest) => wake_at(lowest),
-                None => {
-                    self.requested = (matched < last).then_some(Requested { first: last, last });
-                    return Some(NO_WATCHER);
-                }
+
+        // A notification for the whole stream speaks for every watcher, so it waits until all have caught up.
+        if !has_unsynced {
+            if watchers.is_empty() {
+                self.requested = None;
+            }
+            if self.take_request(matched, wake_at) {
+                return Some(NO_WATCHER);
             }
         }
+
         if matched < self.due_at {
             return None;
         }
+        self.next_due_watcher(watchers)
+    }
+
+    /// Returns whether a notification at `matched` answers a request of the client, and if so forgets that request.
+    fn take_request(&mut self, matched: Revision, wake_at: impl FnOnce(Revision)) -> bool {
+        let Some(ProgressRequests { first, last }) = self.requested else {
+            return false;
+        };
+        if matched < first {
+            return false;
+        }
+
+        // Some watchers are ahead. The answer may be one below a watcher's start revision, but not below any revision
+        // that the client has seen.
+        if let Some(highest) = self.min_revisions.highest() {
+            let lowest_reportable = highest.previous().max(self.highest_seen);
+            if matched < lowest_reportable {
+                wake_at(lowest_reportable);
+                return false;
+            }
+        }
+
+        // A request that was made at a later revision needs another notification.
+        self.requested = (matched < last).then_some(ProgressRequests { first: last, last });
+        true
+    }
+
+    /// Returns the id of the next watcher that gets an individual notification.
+    fn next_due_watcher(&mut self, watchers: &mut Watchers) -> Option<i64> {
         while let Some(key) = self.due.pop_front() {
             let Some(watcher) = watchers.get_mut(key) else {
                 continue;
             };
-            // A watcher that was added again may be queued twice.
-            if watcher.notification == Notification::None {
-                continue;
-            }
-            let is_wanted = watcher.notification == Notification::Always || !watcher.active;
-            if is_wanted && (watcher.state == SyncState::Unsynced || self.floors.get(key).is_some())
-            {
-                continue;
-            }
-            watcher.notification = Notification::None;
-            if is_wanted {
-                return Some(watcher.id);
+
+            match watcher.notification {
+                // A watcher that was added again may be queued twice.
+                Notification::None => {}
+                Notification::IfIdle if watcher.active => watcher.notification = Notification::None,
+                // `resume` queues the watcher again once it is in step.
+                _ if !self.is_in_step(key, watcher) => {}
+                Notification::IfIdle | Notification::Always => {
+                    watcher.notification = Notification::None;
+                    return Some(watcher.id);
+                }
             }
         }
         None
@@ -190,10 +217,12 @@ fn mark_due(
         let Ok(watcher) = watchers.existing_mut(*key) else {
             return;
         };
+
         let is_unsynced = watcher.state == SyncState::Unsynced;
         if notification == Notification::IfIdle && (is_unsynced || watcher.active) {
             continue;
         }
+
         if watcher.notification == Notification::None && !is_unsynced {
             due.push_back(*key);
         }
@@ -205,24 +234,21 @@ fn mark_due(
 
 #[cfg(test)]
 mod tests {
-    use stentor_proto::etcdserverpb::{PutRequest, WatchCreateRequest};
+    use stentor_proto::etcdserverpb::WatchCreateRequest;
 
     use crate::engine::{Hub, StreamOptions, WatchStream};
     use crate::hub::StoreRevisions;
-    use crate::tests::{empty_store, put_key};
+    use crate::tests::{create_confirmed, empty_store, put_key};
 
     /// Returns the revision of the notification that is sent when the store is at `tip`.
     fn note_at(stream: &WatchStream, tip: StoreRevisions) -> Option<i64> {
         let mut core = stream.shared.core.lock();
         core.observe_tip(tip);
         core.advance_matched(&stream.shared, tip);
-        Some(
-            core.next_notification(&stream.shared)?
-                .encode(&core.options.header)
-                .header
-                .unwrap()
-                .revision,
-        )
+
+        let notification = core.next_notification(&stream.shared)?;
+        let response = notification.encode(&core.options.header);
+        Some(response.header.unwrap().revision)
     }
 
     /// Regression test for etcd issue 20262: an idle watcher lost its position to a compaction.
@@ -236,30 +262,22 @@ mod tests {
             progress_notify: true,
             ..Default::default()
         };
-        stream.create(request);
-        assert!(
-            stream
-                .next_response()
-                .is_some_and(|response| response.created)
-        );
-        let put = || put_key(&store, "other", 0);
+        create_confirmed(&mut stream, request);
+
         for _ in 0..2 {
-            (0..3).for_each(|_| put());
+            for _ in 0..3 {
+                put_key(&store, "other", 0);
+            }
             store.compact(hub.revision()).unwrap();
             let tip = hub.revisions();
             // The stream isn't notified of this write.
-            put();
-            // No notification below the compacted revision.
-            assert_eq!(
-                note_at(
-                    &stream,
-                    StoreRevisions {
-                        revision: tip.revision.previous(),
-                        ..tip
-                    }
-                ),
-                None
-            );
+            put_key(&store, "other", 0);
+
+            let below_compacted = StoreRevisions {
+                revision: tip.revision.previous(),
+                ..tip
+            };
+            assert_eq!(note_at(&stream, below_compacted), None);
             assert_eq!(note_at(&stream, tip), Some(tip.revision.get()));
             assert_eq!(note_at(&stream, hub.revisions()), None);
         }
@@ -271,38 +289,27 @@ mod tests {
         let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for (key, progress_notify) in [("busy", true), ("other", false)] {
-            stream.create(WatchCreateRequest {
+            let request = WatchCreateRequest {
                 key: key.into(),
                 progress_notify,
                 ..Default::default()
-            });
-            assert!(
-                stream
-                    .next_response()
-                    .is_some_and(|response| response.created)
-            );
-        }
-        let put = |key: &str, bytes| {
-            let put = PutRequest {
-                key: key.to_owned().into(),
-                value: vec![b'v'; bytes].into(),
-                ..Default::default()
             };
-            store.put(put).unwrap();
-        };
-        // Exceeds one response, while the client reads nothing.
-        (0..8).for_each(|_| put("busy", 20 << 10));
-        (0..3).for_each(|_| put("nobody's", 1));
+            create_confirmed(&mut stream, request);
+        }
+
+        // These events exceed one response, and the client reads nothing meanwhile.
+        for _ in 0..8 {
+            put_key(&store, "busy", 20 << 10);
+        }
+        for _ in 0..3 {
+            put_key(&store, "nobody's", 1);
+        }
         store.compact(hub.revision()).unwrap();
+
         let mut responses: Vec<_> = std::iter::from_fn(|| stream.next_response()).collect();
         let note = responses.pop().unwrap();
-        assert_eq!(
-            responses
-                .iter()
-                .map(|response| response.events.len())
-                .sum::<usize>(),
-            8
-        );
+        let events: usize = responses.iter().map(|response| response.events.len()).sum();
+        assert_eq!(events, 8);
         assert!(responses.len() > 1 && responses.iter().all(|response| !response.canceled));
         assert_eq!((note.watch_id, note.events.len()), (0, 0));
         assert_eq!(note.header.unwrap().revision, hub.revision().get());

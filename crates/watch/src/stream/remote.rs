@@ -1,7 +1,7 @@
-//! Remote watchers, which receive their events from the [`Source`] of the store, and the permissions of that source.
+//! Remote watchers, which receive their events from the [`RelaySource`] of the store, and the permissions of that source.
 //!
-//! A remote watcher is in none of the stream's other parts. It keeps its id, its cursor and its reserved range while it
-//! moves between them and this one.
+//! While a watcher is remote, it is absent from the stream's local indexes and queues. It keeps its id, its cursor and
+//! its reserved range when it switches between local and remote.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
@@ -15,26 +15,26 @@ use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use super::SharedStream;
 use super::watchers::Watchers;
-use crate::engine::{PermissionCheck, Source, SourceItem, SourceWatch, StreamOptions};
-use crate::overtaken::Ask;
+use crate::engine::{PermissionCheck, RelaySource, SourceItem, SourceWatch, StreamOptions};
+use crate::overtaken::SourceQuery;
 use crate::sync::Mutex;
 use crate::watcher::Watcher;
 
-/// Upper bound for the bytes of a response without events, and for the bytes that an event adds beside its own.
+/// Upper bounds in bytes for a response without events, and for the tag and length of each event.
 const HEAD_BYTES: usize = 64;
 const EVENT_OVERHEAD_BYTES: usize = 6;
 
 /// The remote watchers of a stream.
 pub(super) struct Remote {
-    source: Arc<dyn Source>,
+    source: Arc<dyn RelaySource>,
     watchers: BTreeMap<i64, RemoteWatcher>,
-    woken: Arc<Woken>,
-    /// Id of the watcher that was polled last. The others have their turn first.
-    last: i64,
+    woken: Arc<WokenWatchers>,
+    /// Id of the watcher that was polled last, for polling round-robin.
+    last_polled: i64,
     /// Version of the permissions that were checked last, or are being checked.
-    permissions: u64,
-    check: Option<PermissionCheck>,
-    /// Last result of [`Source::void_below`].
+    permissions_version: u64,
+    permission_check: Option<PermissionCheck>,
+    /// Last result of [`RelaySource::void_below`].
     void_below: Option<Revision>,
 }
 
@@ -43,9 +43,9 @@ pub(super) struct RemoteWatcher {
     pub(super) watcher: Watcher,
     /// True if the local store has its keys, so that it is remote only until it has caught up.
     pub(super) is_copied: bool,
-    pub(super) ask: Ask,
+    pub(super) query: SourceQuery,
     /// Lowest revision that a progress notification may report.
-    floor: Revision,
+    min_progress_revision: Revision,
     /// True if the next progress from the source is sent to the client.
     pub(super) wants_progress: bool,
     source_watch: Box<dyn SourceWatch>,
@@ -53,12 +53,22 @@ pub(super) struct RemoteWatcher {
 }
 
 /// Ids of the watchers for which the source may have an item.
-struct Woken {
+struct WokenWatchers {
     ids: Mutex<BTreeSet<i64>>,
     stream: Weak<SharedStream>,
 }
 
-impl Wake for Woken {
+impl WokenWatchers {
+    /// Removes and returns the next id after `last`, or else the lowest.
+    fn take_after(&self, last: i64) -> Option<i64> {
+        let mut ids = self.ids.lock();
+        let next = ids.range((Bound::Excluded(last), Bound::Unbounded)).next();
+        let id = *next.or(ids.first())?;
+        ids.take(&id)
+    }
+}
+
+impl Wake for WokenWatchers {
     fn wake(self: Arc<Self>) {
         if let Some(stream) = self.stream.upgrade() {
             stream.inbox.alert();
@@ -68,7 +78,7 @@ impl Wake for Woken {
 
 struct RemoteWaker {
     id: i64,
-    woken: Arc<Woken>,
+    woken: Arc<WokenWatchers>,
 }
 
 impl Wake for RemoteWaker {
@@ -79,19 +89,19 @@ impl Wake for RemoteWaker {
 }
 
 impl Remote {
-    pub(super) fn new(source: Arc<dyn Source>, stream: Weak<SharedStream>) -> Remote {
-        let woken = Arc::new(Woken {
+    pub(super) fn new(source: Arc<dyn RelaySource>, stream: Weak<SharedStream>) -> Remote {
+        let woken = Arc::new(WokenWatchers {
             ids: Mutex::default(),
             stream,
         });
-        let permissions = source.permissions_version();
+        let permissions_version = source.permissions_version();
         Remote {
             source,
             watchers: BTreeMap::new(),
             woken,
-            last: 0,
-            permissions,
-            check: None,
+            last_polled: 0,
+            permissions_version,
+            permission_check: None,
             void_below: None,
         }
     }
@@ -104,58 +114,59 @@ impl Remote {
         &self.watchers
     }
 
-    /// Adds a watcher, which continues at its cursor. It gets no progress notification below `floor`.
-    pub(super) fn add(&mut self, watcher: Watcher, floor: Revision, ask: Ask) {
+    /// Adds a watcher, which continues at its cursor. It gets no progress notification below `min_progress_revision`.
+    pub(super) fn add(
+        &mut self,
+        watcher: Watcher,
+        min_progress_revision: Revision,
+        query: SourceQuery,
+    ) {
         let id = watcher.id;
         let is_copied = self.is_copied(&watcher.span.range());
+
         let mut request = watcher.request();
-        request.net_changes = watcher.options.net_changes() && ask == Ask::AsRequested;
+        request.net_changes = watcher.options.net_changes() && query == SourceQuery::AsRequested;
         let source_watch = self.source.watch(request);
+
+        // Mark the watcher as woken, so that it is polled once. Only that poll gives the waker to the source.
         let waker = Waker::from(Arc::new(RemoteWaker {
             id,
             woken: self.woken.clone(),
         }));
         self.woken.ids.lock().insert(id);
-        self.watchers.insert(
-            id,
-            RemoteWatcher {
-                watcher,
-                is_copied,
-                ask,
-                floor,
-                wants_progress: false,
-                source_watch,
-                waker,
-            },
-        );
+
+        let remote = RemoteWatcher {
+            watcher,
+            is_copied,
+            query,
+            min_progress_revision,
+            wants_progress: false,
+            source_watch,
+            waker,
+        };
+        self.watchers.insert(id, remote);
     }
 
     pub(super) fn remove(&mut self, id: i64) -> Option<Watcher> {
         self.watchers.remove(&id).map(|remote| remote.watcher)
     }
 
-    /// Takes an item of the next watcher that has one. If there is none, the stream is woken when there is.
+    /// Polls the woken watchers round-robin, and returns the first item. After `None`, the next item wakes the stream.
     pub(super) fn next_item(&mut self) -> Option<(&mut RemoteWatcher, SourceItem)> {
-        // A watch at the source may wake itself while it is polled.
-        let woken = self.woken.ids.lock().len();
-        for _ in 0..woken {
-            let id = {
-                let mut ids = self.woken.ids.lock();
-                let id = *ids
-                    .range((Bound::Excluded(self.last), Bound::Unbounded))
-                    .next()
-                    .or(ids.first())?;
-                ids.take(&id)?
-            };
-            self.last = id;
+        // The number of polls is fixed in advance, since a watch at the source may wake itself while it is polled.
+        let woken_count = self.woken.ids.lock().len();
+        for _ in 0..woken_count {
+            let id = self.woken.take_after(self.last_polled)?;
+            self.last_polled = id;
+
             // The watcher may have been removed.
             let Some(remote) = self.watchers.get_mut(&id) else {
                 continue;
             };
-            if let Poll::Ready(item) = remote
-                .source_watch
-                .poll_next(&mut Context::from_waker(&remote.waker))
-            {
+
+            let cx = &mut Context::from_waker(&remote.waker);
+            if let Poll::Ready(item) = remote.source_watch.poll_next(cx) {
+                // The watch may have further items, for which no wake-up will come.
                 self.woken.ids.lock().insert(id);
                 return Some((self.watchers.get_mut(&id)?, item));
             }
@@ -163,8 +174,9 @@ impl Remote {
         None
     }
 
-    /// Requests progress for the selected watchers. Returns the ids and positions of those that have reached the local
-    /// revision `now` already, since the source may have nothing newer to report.
+    /// Asks the source for the progress of the selected watchers. Returns the ids and positions of those that have
+    /// already reached the local revision `now`. The caller notifies them at once, since the source may have nothing
+    /// newer to report.
     pub(super) fn request_progress(
         &mut self,
         now: Revision,
@@ -172,68 +184,101 @@ impl Remote {
     ) -> Vec<(i64, Revision)> {
         let mut reached = Vec::new();
         for (id, remote) in &mut self.watchers {
-            if is_selected(&mut remote.watcher) {
-                remote.wants_progress = true;
-                remote.source_watch.request_progress();
-                let position = remote.watcher.from.previous();
-                reached.extend((position >= now.max(remote.floor)).then_some((*id, position)));
+            if !is_selected(&mut remote.watcher) {
+                continue;
+            }
+
+            remote.wants_progress = true;
+            remote.source_watch.request_progress();
+
+            let position = remote.watcher.from.previous();
+            if position >= now.max(remote.min_progress_revision) {
+                reached.push((*id, position));
             }
         }
         reached
     }
 
-    /// Returns the result of [`Source::void_below`] if it has changed.
+    /// Returns the result of [`RelaySource::void_below`] if it has changed.
     pub(super) fn newly_void_below(&mut self) -> Option<Revision> {
-        let now = self.source.void_below();
-        now.filter(|_| std::mem::replace(&mut self.void_below, now) != now)
+        let below = self.source.void_below()?;
+        if self.void_below == Some(below) {
+            return None;
+        }
+
+        self.void_below = Some(below);
+        Some(below)
     }
 
     /// Returns whether the stream waits for the source's permissions.
     pub(super) fn is_checking(&self) -> bool {
-        self.check.is_some()
+        self.permission_check.is_some()
     }
 
-    /// Checks the permissions of all watchers if they may have changed. Returns the ids of those that are refused, or
+    /// Checks the permissions of all watchers at the source, if they may have changed. Returns the refused watchers, or
     /// `None` if the source can't tell.
     pub(super) fn poll_permissions(
         &mut self,
         local: &Watchers,
     ) -> Poll<Option<Vec<(i64, EtcdError)>>> {
-        let all = || {
-            local
-                .iter()
-                .map(|(_, watcher)| watcher)
-                .chain(self.watchers.values().map(|r| &r.watcher))
-        };
         loop {
-            if let Some(check) = &mut self.check {
+            if let Some(permission_check) = &mut self.permission_check {
                 let waker = Waker::from(self.woken.clone());
-                let checked = ready!(check.as_mut().poll(&mut Context::from_waker(&waker)));
-                self.check = None;
-                let Some(refused) = checked.map(HashMap::<_, _>::from_iter) else {
+                let checked = ready!(
+                    permission_check
+                        .as_mut()
+                        .poll(&mut Context::from_waker(&waker))
+                );
+                self.permission_check = None;
+
+                let Some(refused_ranges) = checked else {
                     return Poll::Ready(None);
                 };
-                let ids: Vec<_> = all()
-                    .filter_map(|w| Some((w.id, *refused.get(&w.span.range())?)))
-                    .collect();
+                let ids = self.refused_watchers(local, refused_ranges);
                 if !ids.is_empty() {
                     return Poll::Ready(Some(ids));
                 }
             }
+
+            // The permissions may also have changed again during a check.
             let version = self.source.permissions_version();
-            if std::mem::replace(&mut self.permissions, version) == version {
+            if version == self.permissions_version {
                 return Poll::Ready(Some(Vec::new()));
             }
-            self.check = Some(
-                self.source
-                    .check_permissions(all().map(|watcher| watcher.span.range()).collect()),
-            );
+            self.permissions_version = version;
+
+            let ranges = self.all_watchers(local).map(|watcher| watcher.span.range());
+            self.permission_check = Some(self.source.check_permissions(ranges.collect()));
         }
+    }
+
+    /// Returns the ids of the watchers whose ranges were refused, with the reasons.
+    fn refused_watchers(
+        &self,
+        local: &Watchers,
+        refused_ranges: Vec<(KeyInterval, EtcdError)>,
+    ) -> Vec<(i64, EtcdError)> {
+        let reasons: HashMap<_, _> = refused_ranges.into_iter().collect();
+        self.all_watchers(local)
+            .filter_map(|watcher| {
+                let reason = reasons.get(&watcher.span.range())?;
+                Some((watcher.id, *reason))
+            })
+            .collect()
+    }
+
+    /// Returns the local watchers, and then the remote ones.
+    fn all_watchers<'a>(&'a self, local: &'a Watchers) -> impl Iterator<Item = &'a Watcher> {
+        let local = local.iter().map(|(_, watcher)| watcher);
+        let remote = self.watchers.values().map(|remote| &remote.watcher);
+        local.chain(remote)
     }
 }
 
-/// Returns whether the history of a copy has all events from `from` on. It may lack those of its compacted revision,
-/// since a copy begins with a list. The first revision has no events.
+/// Returns whether a relay's copy has all events from `from` on.
+///
+/// A copy begins with a list, so it may lack the events of its compacted revision. That doesn't matter for the first
+/// revision, which has no events.
 pub(super) fn is_in_copy(from: Revision, compacted: Option<Revision>) -> bool {
     compacted.is_some_and(|compacted| from > compacted || compacted == Revision::FIRST)
 }
@@ -246,19 +291,17 @@ pub(super) fn responses(
     options: &StreamOptions,
 ) -> Vec<WatchResponse> {
     let mut responses: Vec<WatchResponse> = Vec::new();
-    let mut bytes = 0;
+    let mut last_response_bytes = 0;
     for event in events {
-        let revision = event
-            .kv
-            .as_ref()
-            .and_then(|pair| Revision::new(pair.mod_revision))
-            .unwrap_or_default();
-        let length = event.encoded_len() + EVENT_OVERHEAD_BYTES;
-        let is_inside = revision < watcher.from;
-        let is_full = match is_inside {
-            true => watcher.options.fragment() && bytes + length > options.fragment_bytes,
-            false => bytes + length > options.response_bytes.min(options.fragment_bytes),
+        let revision = revision_of(&event);
+        let event_bytes = event.encoded_len() + EVENT_OVERHEAD_BYTES;
+        let continues_revision = revision < watcher.from;
+        let is_full = if continues_revision {
+            watcher.options.fragment() && last_response_bytes + event_bytes > options.fragment_bytes
+        } else {
+            last_response_bytes + event_bytes > options.response_bytes.min(options.fragment_bytes)
         };
+
         let header = Some((options.header)(revision));
         match responses.last_mut() {
             Some(response) if !is_full => {
@@ -267,7 +310,7 @@ pub(super) fn responses(
             }
             previous => {
                 if let Some(previous) = previous {
-                    previous.fragment = is_inside;
+                    previous.fragment = continues_revision;
                 }
                 responses.push(WatchResponse {
                     header,
@@ -275,11 +318,17 @@ pub(super) fn responses(
                     events: vec![event],
                     ..Default::default()
                 });
-                bytes = HEAD_BYTES;
+                last_response_bytes = HEAD_BYTES;
             }
         }
-        bytes += length;
+
+        last_response_bytes += event_bytes;
         watcher.from = watcher.from.max(revision.next());
     }
     responses
+}
+
+fn revision_of(event: &Event) -> Revision {
+    let number = event.kv.as_ref().map_or(0, |pair| pair.mod_revision);
+    Revision::new(number).unwrap_or_default()
 }

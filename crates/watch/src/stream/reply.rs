@@ -43,7 +43,7 @@ pub(super) enum Reply {
     },
     /// Events of a remote watcher.
     Remote(Box<WatchResponse>),
-    /// A mark of a gap, or some of its net changes.
+    /// The `Begin` or `End` marker of a gap, or some of its net changes.
     Gap {
         id: i64,
         part: GapPart,
@@ -63,24 +63,28 @@ pub(super) fn grpc_text(error: EtcdError) -> String {
     format!("rpc error: code = {:?} desc = {error}", error.code())
 }
 
+/// Returns a response that has only a header.
+pub(super) fn empty_response(header: &HeaderFn, revision: Revision) -> WatchResponse {
+    WatchResponse {
+        header: Some(header(revision)),
+        ..Default::default()
+    }
+}
+
 impl Reply {
     pub(super) fn encode(self, header: &HeaderFn) -> WatchResponse {
-        let at = |revision| WatchResponse {
-            header: Some(header(revision)),
-            ..Default::default()
-        };
         match self {
             Reply::Created { id, revision } => WatchResponse {
                 watch_id: id,
                 created: true,
-                ..at(revision)
+                ..empty_response(header, revision)
             },
             Reply::Refused { revision, reason } => WatchResponse {
                 watch_id: NO_WATCHER,
                 created: true,
                 canceled: true,
                 cancel_reason: reason,
-                ..at(revision)
+                ..empty_response(header, revision)
             },
             Reply::Remote(response) => *response,
             Reply::Gap {
@@ -92,23 +96,23 @@ impl Reply {
                 watch_id: id,
                 gap: part.into(),
                 events,
-                ..at(revision)
+                ..empty_response(header, revision)
             },
             Reply::Progress { id, revision } => WatchResponse {
                 watch_id: id,
-                ..at(revision)
+                ..empty_response(header, revision)
             },
             Reply::Canceled { id, revision } => WatchResponse {
                 watch_id: id,
                 canceled: true,
-                ..at(revision)
+                ..empty_response(header, revision)
             },
             // Like etcd, leave the revision out: a client could mistake it for a position to resume from.
             Reply::Compacted { id, compacted } => WatchResponse {
                 watch_id: id,
                 canceled: true,
                 compact_revision: compacted.get(),
-                ..at(Revision::ZERO)
+                ..empty_response(header, Revision::ZERO)
             },
             Reply::Revoked {
                 id,
@@ -118,7 +122,7 @@ impl Reply {
                 watch_id: id,
                 canceled: true,
                 cancel_reason: grpc_text(reason),
-                ..at(revision)
+                ..empty_response(header, revision)
             },
             Reply::Failed {
                 id,
@@ -128,7 +132,7 @@ impl Reply {
                 watch_id: id,
                 canceled: true,
                 cancel_reason: reason,
-                ..at(revision)
+                ..empty_response(header, revision)
             },
         }
     }

@@ -9,7 +9,7 @@ use stentor_proto::{KeyInterval, Revision};
 
 use super::SharedStream;
 use super::core::Core;
-use crate::catch_up::Phase;
+use crate::catch_up::CatchUpPhase;
 use crate::engine::Gauges;
 use crate::watcher::{SyncState, Watcher};
 
@@ -20,7 +20,7 @@ pub enum WatcherState {
     Synced,
     /// Catching up from history.
     Unsynced,
-    /// Its stream has events that it can't send at the moment (backpressure). They may be those of other watchers.
+    /// Its stream has events that it can't send at the moment (backpressure), possibly for other watchers.
     Victim,
 }
 
@@ -89,9 +89,9 @@ pub struct WatcherReport {
 
 /// A handle to an open stream. The stream delivers nothing while a method runs.
 #[derive(Clone)]
-pub struct OpenStream(pub(crate) Arc<SharedStream>);
+pub struct WatchStreamHandle(pub(crate) Arc<SharedStream>);
 
-impl OpenStream {
+impl WatchStreamHandle {
     /// Returns a summary.
     pub fn report(&self) -> StreamReport {
         self.0.core.lock().report(&self.0)
@@ -105,7 +105,7 @@ impl OpenStream {
 
 /// The first change that a stream has yet to match against its synced watchers.
 #[derive(Clone, Copy)]
-struct Backlog {
+struct UnmatchedChange {
     from: Revision,
     /// Commit time of `from`; unknown after the store was replaced.
     since_unix_ms: Option<u64>,
@@ -114,146 +114,179 @@ struct Backlog {
 }
 
 impl Core {
-    fn backlog(&self, shared: &SharedStream) -> Option<Backlog> {
-        let (from, unix_ms) = shared.inbox.first_since(self.hub.revision())?;
-        let state = if self.hub.is_overdue(from) {
+    fn backlog(&self, shared: &SharedStream) -> Option<UnmatchedChange> {
+        let notice = shared.inbox.first_notice(self.hub.revision())?;
+        let state = if self.hub.is_overdue(notice.revision) {
             WatcherState::Victim
         } else {
             WatcherState::Synced
         };
-        Some(Backlog {
-            from,
+        Some(UnmatchedChange {
+            from: notice.revision,
             state,
-            since_unix_ms: Some(unix_ms).filter(|ms| *ms > 0),
+            since_unix_ms: notice.known_unix_ms(),
         })
     }
 
     /// Summarizes the stream. Called once per second for every stream, so it doesn't visit every watcher.
     fn report(&self, shared: &SharedStream) -> StreamReport {
         let backlog = self.backlog(shared);
-        let unsynced = self.unsynced.len();
-        let in_step = self.watchers.len() - unsynced;
         let victims = match backlog {
-            Some(backlog) if backlog.state == WatcherState::Victim => in_step,
-            _ => self.synced.victims(),
+            Some(backlog) if backlog.state == WatcherState::Victim => self.synced_len(),
+            _ => self.synced.victim_count(),
         };
-        let together = if self.synced.victims() > 0 {
-            self.synced.batch_from()
-        } else {
-            self.matched_if_run(backlog).next()
-        };
-        let behind = self
-            .unsynced
-            .keys()
-            .filter_map(|key| self.watchers.get(key))
-            .map(|watcher| watcher.from)
-            .min();
-        let behind_since = [
-            self.synced.behind_since_unix_ms(),
-            self.unsynced.oldest_since_unix_ms(),
-            backlog
-                .filter(|_| in_step > 0)
-                .and_then(|backlog| backlog.since_unix_ms),
-        ];
-        let remote = self.remote_watchers().count();
-        let replaying = self
+
+        // A remote watcher of copied keys is catching up, and counts as unsynced. Watchers of other keys stay remote
+        // for good, and count as synced.
+        let remote_count = self.remote_watchers().count();
+        let remote_unsynced = self
             .remote_watchers()
             .filter(|remote| remote.is_copied)
             .count();
-        let local_cursor = (!self.watchers.is_empty())
-            .then(|| behind.map_or(together, |behind| behind.min(together)));
-        let cursors = self
-            .remote_watchers()
-            .map(|remote| remote.watcher.from)
-            .chain(local_cursor);
+        let remote_synced = remote_count - remote_unsynced;
+
+        let remote_cursors = self.remote_watchers().map(|remote| remote.watcher.from);
+        let cursor = remote_cursors.chain(self.local_cursor(backlog)).min();
+
         StreamReport {
             id: shared.serial,
             label: self.options.label.clone(),
-            watchers: (self.watchers.len() + remote) as u64,
-            synced: (in_step - victims + remote - replaying) as u64,
-            unsynced: (unsynced + replaying) as u64,
+            watchers: (self.watchers.len() + remote_count) as u64,
+            synced: (self.synced_len() - victims + remote_synced) as u64,
+            unsynced: (self.unsynced.len() + remote_unsynced) as u64,
             victims: victims as u64,
-            cursor: cursors.min().unwrap_or_default(),
+            cursor: cursor.unwrap_or_default(),
             held_bytes: self.output.unsent_bytes() as u64,
             events: self.usage.sent.events,
             bytes: self.usage.sent.bytes,
-            behind_since_unix_ms: behind_since.into_iter().flatten().min(),
+            behind_since_unix_ms: self.behind_since_unix_ms(backlog),
         }
+    }
+
+    /// Returns the lowest revision that a local watcher still needs, or `None` if there is no local watcher.
+    fn local_cursor(&self, backlog: Option<UnmatchedChange>) -> Option<Revision> {
+        if self.watchers.is_empty() {
+            return None;
+        }
+
+        let synced_cursor = if self.synced.victim_count() > 0 {
+            self.synced.batch_from()
+        } else {
+            self.effective_matched(backlog).next()
+        };
+
+        let unsynced = self
+            .unsynced
+            .keys()
+            .filter_map(|key| self.watchers.get(key));
+        unsynced
+            .map(|watcher| watcher.from)
+            .chain([synced_cursor])
+            .min()
+    }
+
+    /// See [`StreamReport::behind_since_unix_ms`].
+    fn behind_since_unix_ms(&self, backlog: Option<UnmatchedChange>) -> Option<u64> {
+        let victims = self.synced.behind_since_unix_ms();
+        let unsynced = self.unsynced.oldest_since_unix_ms();
+        let unmatched = match backlog {
+            Some(backlog) if self.synced_len() > 0 => backlog.since_unix_ms,
+            _ => None,
+        };
+        [victims, unsynced, unmatched].into_iter().flatten().min()
     }
 
     fn report_watchers(&self, shared: &SharedStream, visit: &mut dyn FnMut(WatcherReport)) {
         let backlog = self.backlog(shared);
-        let matched = self.matched_if_run(backlog);
+        let matched = self.effective_matched(backlog);
+
         for (key, watcher) in self.watchers.iter() {
-            let (state, cursor, behind_since_unix_ms) = match (watcher.state, backlog) {
-                (SyncState::Unsynced, _) => (
-                    WatcherState::Unsynced,
-                    watcher.from,
-                    self.unsynced.behind_since_unix_ms(key),
-                ),
-                (SyncState::Victim, _) => (
-                    WatcherState::Victim,
-                    self.cursor(watcher),
-                    self.synced.behind_since_unix_ms(),
-                ),
-                (SyncState::Synced | SyncState::Future, Some(backlog)) => (
-                    backlog.state,
-                    watcher.from.max(backlog.from),
-                    backlog.since_unix_ms,
-                ),
-                (SyncState::Synced | SyncState::Future, None) => {
-                    (WatcherState::Synced, watcher.from.max(matched.next()), None)
+            visit(match (watcher.state, backlog) {
+                (SyncState::Unsynced, _) => {
+                    let since = self.unsynced.behind_since_unix_ms(key);
+                    watcher_report(watcher, WatcherState::Unsynced, watcher.from, since)
                 }
-            };
-            visit(report(watcher, state, cursor, behind_since_unix_ms));
+                (SyncState::Victim, _) => {
+                    let since = self.synced.behind_since_unix_ms();
+                    watcher_report(watcher, WatcherState::Victim, self.cursor(watcher), since)
+                }
+                (SyncState::Synced | SyncState::Future, Some(backlog)) => {
+                    let cursor = watcher.from.max(backlog.from);
+                    watcher_report(watcher, backlog.state, cursor, backlog.since_unix_ms)
+                }
+                (SyncState::Synced | SyncState::Future, None) => {
+                    let cursor = watcher.from.max(matched.next());
+                    watcher_report(watcher, WatcherState::Synced, cursor, None)
+                }
+            });
         }
+
         for remote in self.remote_watchers() {
             let state = if remote.is_copied {
                 WatcherState::Unsynced
             } else {
                 WatcherState::Synced
             };
-            visit(report(&remote.watcher, state, remote.watcher.from, None));
+            visit(watcher_report(
+                &remote.watcher,
+                state,
+                remote.watcher.from,
+                None,
+            ));
         }
     }
 
+    /// See [`WatchStream::live_cursor`](super::WatchStream::live_cursor).
     pub(super) fn live_cursor(&self, shared: &SharedStream) -> Option<Revision> {
+        let mut lowest = self.synced_live_cursor(shared);
+        for key in self.unsynced.keys() {
+            let Some(watcher) = self.watchers.get(key) else {
+                continue;
+            };
+            match self.unsynced.phase(key, watcher.from) {
+                CatchUpPhase::Replay => return None,
+                CatchUpPhase::Live => lowest = lowest.min(watcher.from),
+            }
+        }
+        Some(lowest)
+    }
+
+    /// Returns approximately the lowest revision that a synced watcher still needs.
+    fn synced_live_cursor(&self, shared: &SharedStream) -> Revision {
         let tip = self.hub.revision();
+
         // Victims take turns, so the next one has received the least.
-        let victim = self
+        let next_victim = self
             .synced
             .peek_victim()
-            .and_then(|key| self.watchers.get(key))
-            .map(|next| self.cursor(next));
-        let unmatched = shared
-            .inbox
-            .first(tip)
-            .filter(|_| self.watchers.len() > self.unsynced.len());
-        let unsynced = self.unsynced.keys().filter_map(|key| {
-            let from = self.watchers.get(key)?.from;
-            Some((self.unsynced.phase(key, from) == Phase::Live).then_some(from))
-        });
-        let synced = victim
-            .into_iter()
-            .chain(unmatched)
-            .min()
-            .unwrap_or(tip.next());
-        unsynced.fold(Some(synced), Option::min)
+            .and_then(|key| self.watchers.get(key));
+        let undelivered = next_victim.map(|victim| self.cursor(victim));
+        let unmatched = if self.synced_len() > 0 {
+            shared.inbox.first(tip)
+        } else {
+            None
+        };
+
+        let lowest = [undelivered, unmatched].into_iter().flatten().min();
+        lowest.unwrap_or(tip.next())
     }
 
     /// Returns the matched revision as it would be if the stream ran now. A stream without matching changes sleeps and
     /// doesn't advance it.
-    fn matched_if_run(&self, backlog: Option<Backlog>) -> Revision {
+    fn effective_matched(&self, backlog: Option<UnmatchedChange>) -> Revision {
         let matched = self.synced.matched();
+        if !self.synced.is_delivered() {
+            return matched;
+        }
+
         match backlog {
-            _ if !self.synced.is_delivered() => matched,
             Some(backlog) => matched.max(backlog.from.previous()),
             None => matched.max(self.hub.revision()),
         }
     }
 }
 
-fn report(
+fn watcher_report(
     watcher: &Watcher,
     state: WatcherState,
     cursor: Revision,
@@ -280,7 +313,7 @@ mod tests {
 
     use stentor_mvcc::Store;
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-    use stentor_proto::etcdserverpb::{PutRequest, WatchCreateRequest};
+    use stentor_proto::etcdserverpb::WatchCreateRequest;
 
     use crate::engine::{Hub, HubOptions, StreamOptions, WatchStream};
     use crate::tests::{empty_store, put_key};
@@ -311,12 +344,13 @@ mod tests {
         assert_eq!(done.behind_since_unix_ms, None);
     }
 
+    fn open(disk: &Disk) -> Store {
+        Store::open(MemoryEngine::open(disk).unwrap(), Default::default()).unwrap()
+    }
+
     /// Another member wrote the received store, so the commit times are unknown here.
     #[test]
     fn lag_is_unknown_after_the_store_was_replaced() {
-        let open = |disk: &Disk| {
-            Store::open(MemoryEngine::open(disk).unwrap(), Default::default()).unwrap()
-        };
         let store = Arc::new(open(&Disk::new()));
         let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
@@ -324,18 +358,13 @@ mod tests {
             key: "k".into(),
             ..Default::default()
         });
+
         let received = Disk::new();
-        drop(
-            open(&received)
-                .put(PutRequest {
-                    key: "k".into(),
-                    ..Default::default()
-                })
-                .unwrap(),
-        );
+        put_key(&open(&received), "k", 0);
         store
             .replace(Arc::new(MemoryEngine::open(&received).unwrap()))
             .unwrap();
+
         let reports: Vec<_> = hub.streams().iter().map(|stream| stream.report()).collect();
         assert_eq!(
             (reports[0].victims, reports[0].behind_since_unix_ms),

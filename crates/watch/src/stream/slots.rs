@@ -10,58 +10,70 @@ use crate::integrity::{Integrity, InternalError};
 use crate::watcher::{Watcher, WatcherKey};
 
 /// Number of slots allocated at a time. Fixed, so that a large stream doesn't over-allocate by a factor of two.
-const BLOCK: usize = 128;
+const SLOTS_PER_BLOCK: usize = 128;
 
-/// Reuses the slots of removed watchers, with a new generation.
+/// A slab of watchers. A reused slot gets a new generation, so that old keys don't match it.
 #[derive(Default)]
 pub(super) struct Slots {
-    blocks: Vec<Vec<Slot>>,
+    blocks: Vec<Vec<WatcherSlot>>,
     free: Vec<u32>,
     integrity: Integrity,
 }
 
 /// Storage for a watcher.
-pub(super) struct Slot {
+pub(super) struct WatcherSlot {
     watcher: Option<Watcher>,
     generation: u32,
     /// The previous slot in its ring. The next one is stored in the watcher, where it takes no extra space.
     previous: u32,
 }
 
+impl WatcherSlot {
+    /// Returns the key of the watcher in this slot, given the slot's number.
+    fn key(&self, number: u32) -> WatcherKey {
+        WatcherKey {
+            slot: number,
+            generation: self.generation,
+        }
+    }
+}
+
 /// A slot in use.
-pub(super) struct Linked<'a> {
+pub(super) struct LinkedSlot<'a> {
     pub(super) key: WatcherKey,
     pub(super) watcher: &'a mut Watcher,
     previous: &'a mut u32,
 }
 
 impl Slots {
-    fn slot(&self, slot: u32) -> Option<&Slot> {
+    fn slot(&self, slot: u32) -> Option<&WatcherSlot> {
         self.blocks
-            .get(slot as usize / BLOCK)?
-            .get(slot as usize % BLOCK)
+            .get(slot as usize / SLOTS_PER_BLOCK)?
+            .get(slot as usize % SLOTS_PER_BLOCK)
     }
 
     /// Returns the watcher of a key, or `None` if it was removed.
     pub(super) fn get(&self, key: WatcherKey) -> Option<&Watcher> {
         let slot = self.slot(key.slot)?;
-        slot.watcher
-            .as_ref()
-            .filter(|_| slot.generation == key.generation)
+        if slot.generation != key.generation {
+            return None;
+        }
+        slot.watcher.as_ref()
     }
 
     /// Like [`Slots::get`], but returns a mutable reference.
     pub(super) fn get_mut(&mut self, key: WatcherKey) -> Option<&mut Watcher> {
         let slot = slot_mut(&mut self.blocks, key.slot)?;
-        slot.watcher
-            .as_mut()
-            .filter(|_| slot.generation == key.generation)
+        if slot.generation != key.generation {
+            return None;
+        }
+        slot.watcher.as_mut()
     }
 
-    /// Returns a watcher that was not removed.
+    /// Returns a watcher that must still exist. Reports a violated invariant otherwise.
     pub(super) fn existing_mut(&mut self, key: WatcherKey) -> Result<&mut Watcher, InternalError> {
         match slot_mut(&mut self.blocks, key.slot) {
-            Some(Slot {
+            Some(WatcherSlot {
                 watcher: Some(watcher),
                 generation,
                 ..
@@ -75,17 +87,17 @@ impl Slots {
     /// Returns the watcher in a slot that an index or a ring refers to.
     pub(super) fn linked(&self, slot: u32) -> Result<&Watcher, InternalError> {
         let watcher = self.slot(slot).and_then(|slot| slot.watcher.as_ref());
-        watcher.ok_or_else(|| dangling(&self.integrity, slot))
+        watcher.ok_or_else(|| report_dangling(&self.integrity, slot))
     }
 
     /// Like [`Slots::linked`], but returns a mutable reference.
-    pub(super) fn linked_mut(&mut self, slot: u32) -> Result<Linked<'_>, InternalError> {
+    pub(super) fn linked_mut(&mut self, slot: u32) -> Result<LinkedSlot<'_>, InternalError> {
         match slot_mut(&mut self.blocks, slot) {
-            Some(Slot {
+            Some(WatcherSlot {
                 watcher: Some(watcher),
                 generation,
                 previous,
-            }) => Ok(Linked {
+            }) => Ok(LinkedSlot {
                 key: WatcherKey {
                     slot,
                     generation: *generation,
@@ -93,77 +105,75 @@ impl Slots {
                 watcher,
                 previous,
             }),
-            _ => Err(dangling(&self.integrity, slot)),
+            _ => Err(report_dangling(&self.integrity, slot)),
         }
     }
 
     /// Returns the key of a slot that an index refers to.
     pub(super) fn key(&self, slot: u32) -> Result<WatcherKey, InternalError> {
-        let at = self.slot(slot).filter(|at| at.watcher.is_some());
-        at.map(|at| WatcherKey {
-            slot,
-            generation: at.generation,
-        })
-        .ok_or_else(|| dangling(&self.integrity, slot))
+        match self.slot(slot) {
+            Some(stored) if stored.watcher.is_some() => Ok(stored.key(slot)),
+            _ => Err(report_dangling(&self.integrity, slot)),
+        }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (WatcherKey, &Watcher)> {
-        self.blocks
-            .iter()
-            .flatten()
-            .enumerate()
-            .filter_map(|(slot, at)| {
-                let watcher = at.watcher.as_ref()?;
-                Some((
-                    WatcherKey {
-                        slot: slot as u32,
-                        generation: at.generation,
-                    },
-                    watcher,
-                ))
-            })
+        let slots = self.blocks.iter().flatten().enumerate();
+        slots.filter_map(|(number, slot)| {
+            let watcher = slot.watcher.as_ref()?;
+            Some((slot.key(number as u32), watcher))
+        })
     }
 
     /// Adds a watcher, in a ring of its own.
     pub(super) fn insert(&mut self, mut watcher: Watcher) -> WatcherKey {
-        if let Some(slot) = self.free.pop()
-            && let Some(at) = slot_mut(&mut self.blocks, slot)
+        if let Some(number) = self.free.pop()
+            && let Some(reused) = slot_mut(&mut self.blocks, number)
         {
-            watcher.next = slot;
-            at.previous = slot;
-            at.watcher = Some(watcher);
-            return WatcherKey {
-                slot,
-                generation: at.generation,
-            };
+            watcher.next = number;
+            reused.previous = number;
+            reused.watcher = Some(watcher);
+            return reused.key(number);
         }
-        let slot =
-            self.blocks
-                .last()
-                .map_or(0, |last| (self.blocks.len() - 1) * BLOCK + last.len()) as u32;
-        watcher.next = slot;
-        let new = Slot {
+
+        let number = self.slot_count() as u32;
+        watcher.next = number;
+        let slot = WatcherSlot {
             watcher: Some(watcher),
             generation: 0,
-            previous: slot,
+            previous: number,
         };
-        match self.blocks.last_mut().filter(|block| block.len() < BLOCK) {
-            Some(block) => block.push(new),
-            None => {
-                // Let the first block grow on demand, since most streams are small.
-                let mut block = if slot == 0 {
-                    Vec::new()
-                } else {
-                    Vec::with_capacity(BLOCK)
-                };
-                block.push(new);
-                self.blocks.push(block);
-            }
+        let key = slot.key(number);
+        self.push(slot);
+        key
+    }
+
+    /// Returns the number of slots, whether in use or free.
+    fn slot_count(&self) -> usize {
+        match self.blocks.split_last() {
+            Some((last, full)) => full.len() * SLOTS_PER_BLOCK + last.len(),
+            None => 0,
         }
-        WatcherKey {
-            slot,
-            generation: 0,
+    }
+
+    /// Appends a slot, in a new block if the last one is full.
+    fn push(&mut self, slot: WatcherSlot) {
+        if let Some(block) = self.blocks.last_mut()
+            && block.len() < SLOTS_PER_BLOCK
+        {
+            block.push(slot);
+            return;
         }
+
+        // Let the first block grow on demand, since most streams are small.
+        let capacity = if self.blocks.is_empty() {
+            0
+        } else {
+            SLOTS_PER_BLOCK
+        };
+        let mut block = Vec::with_capacity(capacity);
+        block.push(slot);
+        self.blocks.push(block);
     }
 
     /// Removes a watcher, which must be in a ring of its own.
@@ -171,6 +181,7 @@ impl Slots {
         let slot = slot_mut(&mut self.blocks, key.slot)
             .filter(|slot| slot.generation == key.generation)?;
         let watcher = slot.watcher.take()?;
+
         slot.generation = slot.generation.wrapping_add(1);
         self.free.push(key.slot);
         Some(watcher)
@@ -180,6 +191,7 @@ impl Slots {
     pub(super) fn join_ring(&mut self, first: u32, slot: u32) -> Result<(), InternalError> {
         let last = std::mem::replace(self.linked_mut(first)?.previous, slot);
         self.linked_mut(last)?.watcher.next = slot;
+
         let joined = self.linked_mut(slot)?;
         *joined.previous = last;
         joined.watcher.next = first;
@@ -188,9 +200,10 @@ impl Slots {
 
     /// Moves a slot to a ring of its own.
     pub(super) fn leave_ring(&mut self, slot: u32) -> Result<(), InternalError> {
-        let left = self.linked_mut(slot)?;
-        let previous = std::mem::replace(left.previous, slot);
-        let next = std::mem::replace(&mut left.watcher.next, slot);
+        let leaving = self.linked_mut(slot)?;
+        let previous = std::mem::replace(leaving.previous, slot);
+        let next = std::mem::replace(&mut leaving.watcher.next, slot);
+
         self.linked_mut(previous)?.watcher.next = next;
         *self.linked_mut(next)?.previous = previous;
         Ok(())
@@ -207,14 +220,14 @@ impl Spans for Slots {
     }
 }
 
-fn slot_mut(blocks: &mut [Vec<Slot>], slot: u32) -> Option<&mut Slot> {
+fn slot_mut(blocks: &mut [Vec<WatcherSlot>], slot: u32) -> Option<&mut WatcherSlot> {
     blocks
-        .get_mut(slot as usize / BLOCK)?
-        .get_mut(slot as usize % BLOCK)
+        .get_mut(slot as usize / SLOTS_PER_BLOCK)?
+        .get_mut(slot as usize % SLOTS_PER_BLOCK)
 }
 
 #[cold]
-fn dangling(integrity: &Integrity, slot: u32) -> InternalError {
+fn report_dangling(integrity: &Integrity, slot: u32) -> InternalError {
     integrity.violated(format_args!(
         "an index of watchers refers to slot {slot}, which is empty"
     ))

@@ -17,11 +17,11 @@ use crate::watcher::WatcherKey;
 
 pub(super) struct Synced {
     matched: Revision,
-    batch: Option<Batch>,
+    batch: Option<MatchedBatch>,
 }
 
 /// Revisions that were matched and are being delivered.
-struct Batch {
+struct MatchedBatch {
     from: Revision,
     to: Revision,
     /// Commit time of the first change.
@@ -29,7 +29,15 @@ struct Batch {
     /// Victims in the order of their first event. May contain keys of removed watchers.
     victims: VecDeque<WatcherKey>,
     /// Number of victims that have not received everything and still exist.
-    count: usize,
+    unfinished_victims: usize,
+}
+
+/// A victim whose turn it is, with the first and the last revision of its batch.
+#[derive(Clone, Copy)]
+pub(super) struct Victim {
+    pub(super) key: WatcherKey,
+    pub(super) from: Revision,
+    pub(super) to: Revision,
 }
 
 impl Synced {
@@ -44,7 +52,7 @@ impl Synced {
         self.matched
     }
 
-    /// Marks everything below `revision` as matched. No synced watcher may need it.
+    /// Marks everything below `revision` as matched. The caller ensures that no synced watcher loses events by that.
     pub(super) fn skip_to(&mut self, revision: Revision) {
         self.matched = self.matched.max(revision.previous());
     }
@@ -57,11 +65,11 @@ impl Synced {
         victims: VecDeque<WatcherKey>,
         since_unix_ms: u64,
     ) {
-        self.batch = Some(Batch {
+        self.batch = Some(MatchedBatch {
             from,
             to,
             since_unix_ms,
-            count: victims.len(),
+            unfinished_victims: victims.len(),
             victims,
         });
     }
@@ -78,15 +86,17 @@ impl Synced {
             .map_or(self.matched.next(), |batch| batch.from)
     }
 
-    pub(super) fn victims(&self) -> usize {
-        self.batch.as_ref().map_or(0, |batch| batch.count)
+    pub(super) fn victim_count(&self) -> usize {
+        self.batch
+            .as_ref()
+            .map_or(0, |batch| batch.unfinished_victims)
     }
 
     /// Returns the commit time of the first undelivered change.
     pub(super) fn behind_since_unix_ms(&self) -> Option<u64> {
         self.batch
             .as_ref()
-            .filter(|batch| batch.count > 0)
+            .filter(|batch| batch.unfinished_victims > 0)
             .map(|batch| batch.since_unix_ms)
     }
 
@@ -94,23 +104,27 @@ impl Synced {
         self.batch.as_ref()?.victims.front().copied()
     }
 
-    /// Takes the next victim from the queue, with the revisions of the batch. Ends the batch if there is none.
+    /// Takes the next victim from the queue. Ends the batch if there is none.
     ///
     /// # Errors
     /// Fails if a victim is missing, since its events would be lost.
-    pub(super) fn next_victim(
-        &mut self,
-    ) -> Result<Option<(WatcherKey, Revision, Revision)>, InternalError> {
+    pub(super) fn next_victim(&mut self) -> Result<Option<Victim>, InternalError> {
         let Some(batch) = &mut self.batch else {
             return Ok(None);
         };
+
         if let Some(key) = batch.victims.pop_front() {
-            return Ok(Some((key, batch.from, batch.to)));
+            return Ok(Some(Victim {
+                key,
+                from: batch.from,
+                to: batch.to,
+            }));
         }
-        if batch.count > 0 {
+
+        if batch.unfinished_victims > 0 {
             return Err(InternalError::report(format_args!(
                 "{} victims were not served",
-                batch.count
+                batch.unfinished_victims
             )));
         }
         self.batch = None;
@@ -131,12 +145,16 @@ impl Synced {
 
     /// Stops counting a victim that has received everything, became unsynced or was cancelled.
     pub(super) fn remove_victim(&mut self) -> Result<(), InternalError> {
-        self.batch_of_victim()?.count -= 1;
+        self.batch_of_victim()?.unfinished_victims -= 1;
         Ok(())
     }
 
-    fn batch_of_victim(&mut self) -> Result<&mut Batch, InternalError> {
-        let batch = self.batch.as_mut().filter(|batch| batch.count > 0);
-        batch.ok_or_else(|| InternalError::report(format_args!("a victim belongs to no batch")))
+    fn batch_of_victim(&mut self) -> Result<&mut MatchedBatch, InternalError> {
+        match &mut self.batch {
+            Some(batch) if batch.unfinished_victims > 0 => Ok(batch),
+            _ => Err(InternalError::report(format_args!(
+                "a victim belongs to no batch"
+            ))),
+        }
     }
 }

@@ -15,8 +15,8 @@ use stentor_proto::Revision;
 
 use super::core::Overtaken;
 use super::watchers::Watchers;
-use crate::catch_up::{Phase, Way};
-use crate::history::chunk::Chunk;
+use crate::catch_up::{CatchUpPhase, ReadStrategy};
+use crate::history::chunk::HistoryChunk;
 use crate::integrity::InternalError;
 use crate::watcher::WatcherKey;
 
@@ -24,27 +24,27 @@ use crate::watcher::WatcherKey;
 pub(super) struct Unsynced {
     /// Watchers in the order of their turns. May contain keys of watchers that are gone.
     queue: VecDeque<WatcherKey>,
-    lags: HashMap<WatcherKey, Lag>,
+    states: HashMap<WatcherKey, UnsyncedState>,
     parked: Option<Box<Parked>>,
 }
 
 /// Watchers that have left the queue until the archive changes.
 struct Parked {
     keys: BTreeSet<WatcherKey>,
-    /// What the archive had when the first of them left.
+    /// The revisions of the archive when the first watcher was parked.
     archived: Archived,
 }
 
 /// State that a watcher needs only while it is unsynced. Its cursor is [`Watcher::from`](crate::watcher::Watcher::from).
-struct Lag {
+struct UnsyncedState {
     /// Newest committed revision when the watcher was created. The stream may have missed notifications up to here, so
     /// the watcher has to read these revisions itself.
     created_at: Revision,
     /// Commit time of the first change that it has not read yet; `None` before its first read.
     since_unix_ms: Option<u64>,
-    /// Bytes received beyond its share.
-    debt: u64,
-    way: Way,
+    /// Bytes received beyond its share per turn. The watcher skips turns to pay them off.
+    debt_bytes: u64,
+    strategy: ReadStrategy,
     overtaken: Option<Box<Overtaken>>,
 }
 
@@ -66,13 +66,13 @@ impl Unsynced {
         since_unix_ms: Option<u64>,
     ) {
         self.queue.push_back(key);
-        self.lags.insert(
+        self.states.insert(
             key,
-            Lag {
+            UnsyncedState {
                 created_at,
                 since_unix_ms,
-                debt: 0,
-                way: Way::Undecided,
+                debt_bytes: 0,
+                strategy: ReadStrategy::Undecided,
                 overtaken: None,
             },
         );
@@ -80,80 +80,83 @@ impl Unsynced {
 
     /// Removes a cancelled watcher.
     pub(super) fn remove(&mut self, key: WatcherKey) {
-        self.lags.remove(&key);
+        self.states.remove(&key);
         if let Some(parked) = &mut self.parked {
             parked.keys.remove(&key);
         }
-        self.release();
+        self.release_if_empty();
     }
 
     /// Releases the memory of the collections after the last watcher.
-    fn release(&mut self) {
-        if self.lags.is_empty() {
+    fn release_if_empty(&mut self) {
+        if self.states.is_empty() {
             *self = Unsynced::default();
         }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.lags.len()
+        self.states.len()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.lags.is_empty()
+        self.states.is_empty()
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = WatcherKey> {
-        self.lags.keys().copied()
+        self.states.keys().copied()
     }
 
     /// Returns the commit time of the first change that a watcher has not read yet, if known.
     pub(super) fn behind_since_unix_ms(&self, key: WatcherKey) -> Option<u64> {
-        self.lags.get(&key)?.since_unix_ms
+        self.states.get(&key)?.since_unix_ms
     }
 
     /// Returns the earliest commit time of a change that an unsynced watcher has not read yet.
     pub(super) fn oldest_since_unix_ms(&self) -> Option<u64> {
-        self.lags.values().filter_map(|lag| lag.since_unix_ms).min()
+        self.states
+            .values()
+            .filter_map(|state| state.since_unix_ms)
+            .min()
     }
 
     /// Returns the phase of a watcher whose cursor is `from`.
-    pub(super) fn phase(&self, key: WatcherKey, from: Revision) -> Phase {
-        if self
-            .lags
-            .get(&key)
-            .is_some_and(|lag| from <= lag.created_at)
-        {
-            Phase::Replay
-        } else {
-            Phase::Live
+    pub(super) fn phase(&self, key: WatcherKey, from: Revision) -> CatchUpPhase {
+        match self.states.get(&key) {
+            Some(state) if from <= state.created_at => CatchUpPhase::Replay,
+            _ => CatchUpPhase::Live,
         }
     }
 
-    fn lag(&mut self, key: WatcherKey) -> Result<&mut Lag, InternalError> {
-        self.lags.get_mut(&key).ok_or_else(|| not_unsynced(key))
+    fn state_mut(&mut self, key: WatcherKey) -> Result<&mut UnsyncedState, InternalError> {
+        self.states.get_mut(&key).ok_or_else(|| not_unsynced(key))
     }
 
-    /// Returns the way in which a watcher reads history.
-    pub(super) fn way(&mut self, key: WatcherKey) -> Result<&mut Way, InternalError> {
-        Ok(&mut self.lag(key)?.way)
+    /// Returns the read strategy of a watcher.
+    pub(super) fn strategy_mut(
+        &mut self,
+        key: WatcherKey,
+    ) -> Result<&mut ReadStrategy, InternalError> {
+        Ok(&mut self.state_mut(key)?.strategy)
     }
 
-    /// Sets the way of a watcher, unless it was cancelled.
-    pub(super) fn set_way(&mut self, key: WatcherKey, way: Way) {
-        self.lags.entry(key).and_modify(|lag| lag.way = way);
+    /// Sets the read strategy of a watcher, unless it was cancelled.
+    pub(super) fn set_strategy(&mut self, key: WatcherKey, strategy: ReadStrategy) {
+        if let Some(state) = self.states.get_mut(&key) {
+            state.strategy = strategy;
+        }
     }
 
-    /// Returns how far a watcher has come in passing compacted revisions, if it has begun.
+    /// Returns the state of a watcher that compaction has overtaken, if there is any.
     pub(super) fn overtaken(&self, key: WatcherKey) -> Option<&Overtaken> {
-        self.lags.get(&key)?.overtaken.as_deref()
+        self.states.get(&key)?.overtaken.as_deref()
     }
 
-    /// Like [`Unsynced::overtaken`], but begins if necessary. Returns `None` unless the watcher is unsynced.
+    /// Like [`Unsynced::overtaken`], but creates the state if necessary. Returns `None` unless the watcher is unsynced.
     pub(super) fn overtaken_mut(&mut self, key: WatcherKey) -> Option<&mut Overtaken> {
-        Some(self.lags.get_mut(&key)?.overtaken.get_or_insert_default())
+        Some(self.states.get_mut(&key)?.overtaken.get_or_insert_default())
     }
 
-    /// Ends the turn of a watcher, which gets no other while the archive has the revisions `archived`.
+    /// Ends the turn of a watcher, and keeps it out of the queue until the archive's revisions differ from `archived`.
     pub(super) fn park(&mut self, key: WatcherKey, archived: Archived) {
         let keys = BTreeSet::new();
         let parked = self
@@ -163,7 +166,7 @@ impl Unsynced {
     }
 
     /// Returns the number of watchers that wait for the archive.
-    pub(super) fn parked(&self) -> usize {
+    pub(super) fn parked_count(&self) -> usize {
         self.parked.as_ref().map_or(0, |parked| parked.keys.len())
     }
 
@@ -174,48 +177,57 @@ impl Unsynced {
         }
     }
 
-    /// Takes the next watcher from the queue. A watcher may receive `share` bytes per turn.
+    /// Takes the next watcher that can be served from the queue. Watchers that can't are rotated to the back.
     pub(super) fn next_turn(
         &mut self,
         watchers: &Watchers,
         tip: Revision,
-        share: u64,
+        bytes_per_turn: u64,
     ) -> Result<Turn, InternalError> {
         // Number of watchers at the end of the queue that wait for a future revision, and the lowest such revision.
-        let mut waiting = 0;
-        let mut first = Revision::MAX;
-        while waiting < self.queue.len()
+        let mut waiting_count = 0;
+        let mut lowest_awaited = Revision::MAX;
+        while waiting_count < self.queue.len()
             && let Some(key) = self.queue.pop_front()
         {
             // The watcher may have been cancelled.
             let Some(watcher) = watchers.get(key) else {
                 continue;
             };
-            let lag = self.lag(key)?;
+
+            let state = self.state_mut(key)?;
             if watcher.from > tip {
-                // Either it was created while the stream was being notified of a commit, which may have missed it, or
-                // an older store has replaced this one. It continues once the store reaches its cursor.
-                waiting += 1;
-                first = first.min(watcher.from);
-            } else if lag.debt >= share {
-                lag.debt -= share;
-                waiting = 0;
+                // Either the watcher was created while the stream was being notified of a commit, or the store was
+                // replaced by an older one. The watcher continues once the store reaches its cursor.
+                waiting_count += 1;
+                lowest_awaited = lowest_awaited.min(watcher.from);
+            } else if state.debt_bytes >= bytes_per_turn {
+                // The watcher skips this turn, since it received too much earlier. It must be visited again, so the
+                // count restarts.
+                state.debt_bytes -= bytes_per_turn;
+                waiting_count = 0;
             } else {
                 return Ok(Turn::Watcher(key));
             }
             self.queue.push_back(key);
         }
-        if waiting + self.parked() < self.lags.len() {
-            let lost = self.lags.len() - waiting - self.parked();
+
+        // Every watcher must now be waiting or parked. Any other has dropped out of the queue, which is a bug.
+        let lost = self
+            .states
+            .len()
+            .saturating_sub(waiting_count + self.parked_count());
+        if lost > 0 {
             return Err(InternalError::report(format_args!(
                 "{lost} unsynced watchers never get a turn"
             )));
         }
-        Ok(if waiting > 0 {
-            Turn::WaitFor(first)
+
+        if waiting_count > 0 {
+            Ok(Turn::WaitFor(lowest_awaited))
         } else {
-            Turn::Nobody
-        })
+            Ok(Turn::Nobody)
+        }
     }
 
     /// Returns a watcher to the front of the queue, because its events have to be read first.
@@ -229,32 +241,30 @@ impl Unsynced {
         key: WatcherKey,
         unix_ms: u64,
     ) -> Result<(), InternalError> {
-        self.lag(key)?.since_unix_ms = Some(unix_ms);
+        self.state_mut(key)?.since_unix_ms = Some(unix_ms);
         Ok(())
     }
 
-    /// Ends a turn in which a watcher received `bytes` and advanced to `next`. Returns whether it has caught up; then
-    /// it is no longer unsynced. `matched` is the matched revision of the synced watchers.
-    pub(super) fn end_turn(
+    /// Removes a watcher if its cursor `next` allows it to become synced, and returns whether it did. `matched` is the
+    /// matched revision of the synced watchers.
+    pub(super) fn remove_if_caught_up(
         &mut self,
         key: WatcherKey,
         next: Revision,
         matched: Revision,
-        bytes: u64,
-        share: u64,
     ) -> Result<bool, InternalError> {
-        let Entry::Occupied(lag) = self.lags.entry(key) else {
+        let Entry::Occupied(state) = self.states.entry(key) else {
             return Err(not_unsynced(key));
         };
-        // Synced watchers never return to the matched revision, and the inbox may lack changes up to `created_at`.
-        // Joining before it is past both would lose events.
-        if next > matched.max(lag.get().created_at) {
-            lag.remove();
-            self.release();
-            return Ok(true);
+
+        // Revisions up to `matched` are never matched again, and the inbox may lack changes up to `created_at`. A
+        // watcher that became synced before passing both would lose events.
+        let has_caught_up = next > matched.max(state.get().created_at);
+        if has_caught_up {
+            state.remove();
+            self.release_if_empty();
         }
-        self.requeue(key, bytes, share)?;
-        Ok(false)
+        Ok(has_caught_up)
     }
 
     /// Ends a turn in which a watcher received `bytes`, and after which it remains unsynced.
@@ -262,26 +272,23 @@ impl Unsynced {
         &mut self,
         key: WatcherKey,
         bytes: u64,
-        share: u64,
+        bytes_per_turn: u64,
     ) -> Result<(), InternalError> {
         if bytes > 0 {
-            let lag = self.lag(key)?;
-            lag.debt = (lag.debt + bytes).saturating_sub(share);
+            let state = self.state_mut(key)?;
+            state.debt_bytes = (state.debt_bytes + bytes).saturating_sub(bytes_per_turn);
         }
         self.queue.push_back(key);
         Ok(())
     }
 
     /// Moves the watchers that can continue from a complete chunk to the front, so that it is read once for all of them.
-    pub(super) fn prioritize_readers_of(&mut self, chunk: &Chunk, watchers: &Watchers) {
-        let inside = |key: &WatcherKey| {
-            watchers
-                .get(*key)
-                .is_some_and(|watcher| chunk.covers(watcher.from, None))
-        };
-        let (first, rest): (Vec<WatcherKey>, Vec<WatcherKey>) =
-            self.queue.drain(..).partition(inside);
-        self.queue = first.into_iter().chain(rest).collect();
+    pub(super) fn prioritize_readers_of(&mut self, chunk: &HistoryChunk, watchers: &Watchers) {
+        let (readers, others): (Vec<_>, Vec<_>) = self.queue.drain(..).partition(|key| {
+            let watcher = watchers.get(*key);
+            watcher.is_some_and(|watcher| chunk.covers(watcher.from, None))
+        });
+        self.queue = readers.into_iter().chain(others).collect();
     }
 }
 

@@ -8,9 +8,9 @@ use stentor_proto::mvccpb::Event;
 use crate::engine::{Hub, SentEvents};
 use crate::watcher::Watcher;
 
-/// Contribution of a stream to its hub's counters. [`Usage::close`] subtracts everything that ends with the stream.
+/// Contribution of a stream to its hub's counters. [`StreamUsage::close`] subtracts everything that ends with the stream.
 #[derive(Default)]
-pub(super) struct Usage {
+pub(super) struct StreamUsage {
     pub(super) sent: SentEvents,
     /// The part of `sent` that the hub's totals include.
     reported: SentEvents,
@@ -20,7 +20,7 @@ pub(super) struct Usage {
     long_range_bytes: usize,
 }
 
-impl Usage {
+impl StreamUsage {
     /// Counts events for the stream and for their watcher. Returns their size in bytes.
     pub(super) fn count_sent(&mut self, watcher: &mut Watcher, events: &[Event]) -> u64 {
         let bytes = events.iter().map(|event| event.encoded_len() as u64).sum();
@@ -28,7 +28,7 @@ impl Usage {
         bytes
     }
 
-    /// Like [`Usage::count_sent`], for events that are not in memory.
+    /// Like [`StreamUsage::count_sent`], for events that are not in memory.
     pub(super) fn count(&mut self, watcher: &mut Watcher, events: u64, bytes: u64) {
         watcher.count(events, bytes);
         self.sent.events += events;
@@ -46,6 +46,7 @@ impl Usage {
                 hub.readers.fetch_sub(1, Ordering::Relaxed);
             }
         }
+
         if self.sent.events != self.reported.events {
             hub.totals
                 .events
@@ -64,7 +65,7 @@ impl Usage {
         is_reserved
     }
 
-    /// Reverts [`Usage::reserve_range`].
+    /// Reverts [`StreamUsage::reserve_range`].
     pub(super) fn release_range(&mut self, hub: &Hub, bytes: usize) {
         self.long_range_bytes -= bytes;
         hub.release_ranges(bytes);

@@ -1,7 +1,7 @@
 //! The watchers of a stream, indexed by key, id and range.
 //!
 //! Each index refers to slots in use. If one refers to an empty slot, the violation is reported,
-//! [`Watchers::is_damaged`] returns true from then on, and the stream ends. The functions here only have to return.
+//! [`Watchers::is_damaged`] returns true from then on, and the stream ends. So the functions here may drop such errors.
 //! This module doesn't track which events watchers have received.
 
 use std::cmp::Reverse;
@@ -13,17 +13,19 @@ use hashbrown::hash_table::Entry;
 use stentor_mvcc::{ChangeKind, Record};
 use stentor_proto::Revision;
 
-use super::slots::{Linked, Slots};
-use crate::collections::span::SpanKind;
+use super::slots::{LinkedSlot, Slots};
+use crate::collections::span::{Span, SpanKind};
 use crate::collections::tree::{IntervalTree, Spans as _};
-use crate::hub::filter::Lengths;
-use crate::hub::inbox::Notified;
+use crate::hub::filter::PrefixLengths;
+use crate::hub::inbox::NotifiedRevisions;
 use crate::integrity::InternalError;
 use crate::watcher::{Interest, SyncState, Watcher, WatcherKey};
 
-/// Watchers with the same range that want the same kinds of change form a ring. If a change interests none of them, it
-/// therefore costs one lookup, regardless of their number. Watchers with filters that exclude every event are in no
-/// ring.
+/// The local watchers of a stream.
+///
+/// Watchers with the same range that want the same kinds of change form a *ring*: a circular list, which the indexes
+/// identify by its first slot. A change that interests none of them therefore costs one lookup, regardless of their
+/// number. Watchers with filters that exclude every event are in no ring.
 pub(super) struct Watchers {
     slots: Slots,
     /// Slots by watch id.
@@ -31,33 +33,36 @@ pub(super) struct Watchers {
     /// The first slot of each ring for a single key or a prefix.
     exact: HashTable<u32>,
     /// Prefix lengths in use.
-    lengths: Lengths,
+    lengths: PrefixLengths,
     /// The first slot of each ring for any other range, by [`Interest`].
     intervals: [IntervalTree; 4],
     /// Watchers that start at a future revision, sorted by it.
     future: BTreeSet<(Revision, u32)>,
-    keyed: RandomState,
+    hasher: RandomState,
     /// Number of watchers visited, for tests of cost.
     #[cfg(test)]
     pub(super) visits: usize,
 }
 
+/// Start revision and slot of each watcher in a ring that starts after the change being matched.
+type LateStarters = Vec<(Revision, u32)>;
+
 impl Watchers {
-    pub(super) fn new(keyed: RandomState) -> Watchers {
+    pub(super) fn new(hasher: RandomState) -> Watchers {
         Watchers {
             slots: Slots::default(),
             ids: HashTable::new(),
             exact: HashTable::new(),
-            lengths: Lengths::default(),
+            lengths: PrefixLengths::default(),
             intervals: Default::default(),
             future: BTreeSet::new(),
-            keyed,
+            hasher,
             #[cfg(test)]
             visits: 0,
         }
     }
 
-    /// Returns whether a violation was found. The stream must end then, since changes may match no watcher by mistake.
+    /// Returns whether an invariant was found violated. The stream must then end, since it might miss events.
     pub(super) fn is_damaged(&self) -> bool {
         self.slots.integrity().is_violated()
     }
@@ -80,7 +85,7 @@ impl Watchers {
         self.slots.get_mut(key)
     }
 
-    /// Returns a watcher that was not removed.
+    /// Returns a watcher that must still exist. Reports a violated invariant otherwise.
     pub(super) fn existing_mut(&mut self, key: WatcherKey) -> Result<&mut Watcher, InternalError> {
         self.slots.existing_mut(key)
     }
@@ -98,54 +103,53 @@ impl Watchers {
     }
 
     pub(super) fn by_id(&self, id: i64) -> Option<WatcherKey> {
-        let has_id = |slot: &u32| {
+        let slot = self.ids.find(self.hasher.hash_one(id), |slot| {
             self.slots
                 .linked(*slot)
                 .is_ok_and(|watcher| watcher.id == id)
-        };
-        let found = self.ids.find(self.keyed.hash_one(id), has_id)?;
-        self.slots.key(*found).ok()
+        })?;
+        self.slots.key(*slot).ok()
     }
 
-    /// Adds a watcher. Returns also whether it is the first one of its range that can receive events.
+    /// Adds a watcher. Also returns whether it is the first watcher of its range that can receive events.
     pub(super) fn insert(&mut self, watcher: Watcher) -> (WatcherKey, bool) {
         let id = watcher.id;
-        let receives_events = !watcher.options.exclude_everything();
+        let receives_events = !watcher.options.excludes_all_events();
+
         let key = self.slots.insert(watcher);
-        let slots = &self.slots;
-        let keyed = &self.keyed;
         self.ids
-            .insert_unique(keyed.hash_one(id), key.slot, |slot| {
-                hash_of_id(slots, keyed, *slot)
+            .insert_unique(self.hasher.hash_one(id), key.slot, |slot| {
+                hash_of_id(&self.slots, &self.hasher, *slot)
             });
         if receives_events {
-            self.link(key.slot);
+            self.link(key.slot).ok();
         }
-        (key, receives_events && !self.shares_range(key.slot))
+
+        let is_first = receives_events && !self.shares_range(key.slot);
+        (key, is_first)
     }
 
-    /// Removes a watcher, unless that was done before. Returns also whether it was the last one of its range that could
+    /// Removes a watcher, if it still exists. Also returns whether it was the last watcher of its range that could
     /// receive events.
     pub(super) fn remove(&mut self, key: WatcherKey) -> Option<(Watcher, bool)> {
-        let (id, receives_events) = self
-            .get(key)
-            .map(|watcher| (watcher.id, !watcher.options.exclude_everything()))?;
-        let slots = &self.slots;
-        match self
-            .ids
-            .find_entry(self.keyed.hash_one(id), |slot| *slot == key.slot)
-        {
-            Ok(entry) => drop(entry.remove()),
-            Err(_) => {
-                slots
-                    .integrity()
-                    .violated(format_args!("watch id {id} is missing from its index"));
-            }
+        let watcher = self.get(key)?;
+        let id = watcher.id;
+        let receives_events = !watcher.options.excludes_all_events();
+
+        let hash = self.hasher.hash_one(id);
+        if let Ok(entry) = self.ids.find_entry(hash, |slot| *slot == key.slot) {
+            entry.remove();
+        } else {
+            self.slots
+                .integrity()
+                .violated(format_args!("watch id {id} is missing from its index"));
         }
+
         let was_last = receives_events && !self.shares_range(key.slot);
         if receives_events {
-            self.unlink(key.slot);
+            self.unlink(key.slot).ok();
         }
+
         self.shrink();
         Some((self.slots.remove(key)?, was_last))
     }
@@ -155,16 +159,13 @@ impl Watchers {
         let Ok(watcher) = self.existing_mut(key) else {
             return;
         };
-        let is_future = from > matched.next() && !watcher.options.exclude_everything();
-        self.change_state(
-            key.slot,
-            if is_future {
-                SyncState::Future
-            } else {
-                SyncState::Synced
-            },
-            from,
-        );
+
+        let state = if from > matched.next() && !watcher.options.excludes_all_events() {
+            SyncState::Future
+        } else {
+            SyncState::Synced
+        };
+        self.change_state(key.slot, state, from);
     }
 
     /// Marks a watcher as unsynced. It reads history from `from` on.
@@ -176,13 +177,11 @@ impl Watchers {
 
     /// Activates watchers that start at `revision` or before.
     pub(super) fn start_up_to(&mut self, revision: Revision) {
-        while let Some((from, slot)) = self
-            .future
-            .first()
-            .copied()
-            .filter(|(from, _)| *from <= revision)
+        while let Some(&(from, slot)) = self.future.first()
+            && from <= revision
         {
             self.change_state(slot, SyncState::Synced, from);
+            // A damaged index may keep its entry, and this loop would never end.
             if self.is_damaged() {
                 return;
             }
@@ -193,36 +192,35 @@ impl Watchers {
         let Ok(watcher) = self.slots.linked(slot) else {
             return;
         };
-        let is_linked = !watcher.options.exclude_everything();
+        let is_linked = !watcher.options.excludes_all_events();
+
         // Unlink in the old state and link in the new one: the state selects the ring, and `from` is the key in
         // `future`.
         if is_linked {
-            self.unlink(slot);
+            self.unlink(slot).ok();
         }
-        if let Ok(Linked { watcher, .. }) = self.slots.linked_mut(slot) {
+        if let Ok(LinkedSlot { watcher, .. }) = self.slots.linked_mut(slot) {
             watcher.state = state;
             watcher.from = from;
         }
         if is_linked {
-            self.link(slot);
+            self.link(slot).ok();
         }
     }
 
     /// Calls `found` with the first slot of each ring that wants a put or delete of `key`.
-    fn rings(&self, key: &[u8], kind: ChangeKind, mut found: impl FnMut(u32)) {
-        let interests = [
-            Interest::Both,
-            if kind == ChangeKind::Delete {
-                Interest::Deletes
-            } else {
-                Interest::Puts
-            },
-        ];
+    fn each_matching_ring(&self, key: &[u8], kind: ChangeKind, mut found: impl FnMut(u32)) {
+        let interests = if kind == ChangeKind::Delete {
+            [Interest::Both, Interest::Deletes]
+        } else {
+            [Interest::Both, Interest::Puts]
+        };
+
         self.look_up(SpanKind::Key, key, interests, &mut found);
-        for &(len, _) in &self.lengths.0 {
-            let Some(prefix) = key.get(..len) else { break };
+        for prefix in self.lengths.prefixes_of(key) {
             self.look_up(SpanKind::Prefix, prefix, interests, &mut found);
         }
+
         for interest in interests {
             self.intervals[interest as usize]
                 .stab(key, &self.slots, &mut found)
@@ -230,6 +228,7 @@ impl Watchers {
         }
     }
 
+    /// Like [`Watchers::each_matching_ring`], for the rings of exactly this key or prefix.
     fn look_up(
         &self,
         kind: SpanKind,
@@ -240,15 +239,16 @@ impl Watchers {
         if self.exact.is_empty() {
             return;
         }
-        let is_it = |watcher: &Watcher| {
-            interests.contains(&watcher.interest())
+
+        for &first_slot in self.exact.iter_hash(self.hasher.hash_one((kind, bytes))) {
+            if let Ok(watcher) = self.slots.linked(first_slot)
+                && interests.contains(&watcher.interest())
                 && watcher.span.kind() == kind
                 && watcher.span.start() == bytes
-        };
-        let rings = self.exact.iter_hash(self.keyed.hash_one((kind, bytes)));
-        rings
-            .filter(|first| self.slots.linked(**first).is_ok_and(is_it))
-            .for_each(|first| found(*first));
+            {
+                found(first_slot);
+            }
+        }
     }
 
     /// Calls `found` once for each synced watcher that matches one of the records, in the order of their first match.
@@ -256,67 +256,99 @@ impl Watchers {
     pub(super) fn each_match(
         &mut self,
         records: &[Record],
-        notified: &Notified,
+        notified: &NotifiedRevisions,
         mut found: impl FnMut(WatcherKey, &mut Watcher),
     ) {
         let Some(last) = records.last() else { return };
-        // Before matching, since future watchers are in rings that no change reaches. Each one still gets nothing below
-        // its start (etcd issue 20221).
+
+        // Watchers that start in the future are ignored by matching, so first activate those that start within these
+        // records. Each still gets nothing below its start (etcd issue 20221).
         self.start_up_to(last.id.revision);
+
         let mut rings = Vec::new();
         let mut unmatched = self.len();
-        // For each ring visited: the watchers that start at a later revision. All others were reported.
-        let mut later: HashMap<u32, Vec<(Revision, u32)>> = HashMap::new();
-        for record in records
-            .iter()
-            .filter(|record| notified.has(record.id.revision))
-        {
-            // A stream with one watcher is done after its first event.
+        // Walk each ring (the watchers of one range) only once. `visited` remembers its watchers that start at a later
+        // revision, since only they can still match.
+        let mut visited: HashMap<u32, LateStarters> = HashMap::new();
+        for record in records {
+            let revision = record.id.revision;
+            if !notified.has(revision) {
+                continue;
+            }
+            // Stop once every watcher has matched. With a single watcher, that is after its first event.
             if unmatched == 0 {
                 return;
             }
-            let revision = record.id.revision;
-            self.rings(record.key(), record.kind, |first| rings.push(first));
-            for first in rings.drain(..) {
-                if let Some(later) = later.get_mut(&first) {
-                    while let Some((_, slot)) = later.pop_if(|(from, _)| *from <= revision) {
-                        if let Ok(Linked { key, watcher, .. }) = self.slots.linked_mut(slot) {
-                            found(key, watcher);
-                        }
-                    }
+
+            self.each_matching_ring(record.key(), record.kind, |first_slot| {
+                rings.push(first_slot)
+            });
+            for first_slot in rings.drain(..) {
+                if let Some(late_starters) = visited.get_mut(&first_slot) {
+                    self.match_late_starters(late_starters, revision, &mut found);
                     continue;
                 }
-                let mut starting = Vec::new();
-                self.each_in_ring(first, |key, watcher| {
-                    if watcher.state != SyncState::Synced {
-                        return;
-                    }
-                    if watcher.from <= revision {
-                        unmatched -= 1;
-                        found(key, watcher);
-                    } else {
-                        starting.push((watcher.from, key.slot));
-                    }
+
+                let mut late_starters = self.match_ring(first_slot, revision, |key, watcher| {
+                    unmatched -= 1;
+                    found(key, watcher);
                 });
+                // Remember the ring only if further records may need it.
                 if records.len() > 1 && unmatched > 0 {
-                    starting.sort_unstable_by_key(|starting| Reverse(*starting));
-                    later.insert(first, starting);
+                    late_starters.sort_unstable_by_key(|starter| Reverse(*starter));
+                    visited.insert(first_slot, late_starters);
                 }
             }
         }
     }
 
+    /// Calls `found` for the synced watchers of a ring that have started by `revision`. Returns those that start later.
+    fn match_ring(
+        &mut self,
+        first_slot: u32,
+        revision: Revision,
+        mut found: impl FnMut(WatcherKey, &mut Watcher),
+    ) -> LateStarters {
+        let mut late_starters = Vec::new();
+        self.each_in_ring(first_slot, |key, watcher| {
+            if watcher.state != SyncState::Synced {
+                return;
+            }
+            if watcher.from <= revision {
+                found(key, watcher);
+            } else {
+                late_starters.push((watcher.from, key.slot));
+            }
+        });
+        late_starters
+    }
+
+    /// Passes the watchers that have started by `revision` from `late_starters` to `found`. `late_starters` is in
+    /// descending order.
+    fn match_late_starters(
+        &mut self,
+        late_starters: &mut LateStarters,
+        revision: Revision,
+        found: &mut impl FnMut(WatcherKey, &mut Watcher),
+    ) {
+        while let Some((_, slot)) = late_starters.pop_if(|(from, _)| *from <= revision) {
+            if let Ok(LinkedSlot { key, watcher, .. }) = self.slots.linked_mut(slot) {
+                found(key, watcher);
+            }
+        }
+    }
+
     /// Calls `each` for every watcher of a ring.
-    fn each_in_ring(&mut self, first: u32, mut each: impl FnMut(WatcherKey, &mut Watcher)) {
-        let mut slot = first;
-        while let Ok(Linked { key, watcher, .. }) = self.slots.linked_mut(slot) {
+    fn each_in_ring(&mut self, first_slot: u32, mut each: impl FnMut(WatcherKey, &mut Watcher)) {
+        let mut slot = first_slot;
+        while let Ok(LinkedSlot { key, watcher, .. }) = self.slots.linked_mut(slot) {
             let next = watcher.next;
             #[cfg(test)]
             {
                 self.visits += 1;
             }
             each(key, watcher);
-            if next == first {
+            if next == first_slot {
                 return;
             }
             slot = next;
@@ -328,137 +360,156 @@ impl Watchers {
         let Ok(watcher) = self.slots.linked(slot) else {
             return false;
         };
+        if watcher.next != slot {
+            return true;
+        }
+
+        // The watcher is alone in its ring, but its range may have rings for other kinds of change.
         let span = &watcher.span;
-        let is_other = |first: u32| first != slot && self.slots.span(first) == Ok(span);
-        watcher.next != slot
-            || match span.kind() {
-                SpanKind::Key | SpanKind::Prefix => {
-                    let hash = self.keyed.hash_one((span.kind(), span.start()));
-                    self.exact.iter_hash(hash).any(|first| is_other(*first))
-                }
-                SpanKind::From | SpanKind::Interval => {
-                    let mut found = self
-                        .intervals
-                        .iter()
-                        .filter_map(|tree| tree.find(span, &self.slots).ok()?);
-                    found.any(is_other)
-                }
+        match span.kind() {
+            SpanKind::Key | SpanKind::Prefix => {
+                let rings = self.exact.iter_hash(exact_hash(&self.hasher, span));
+                self.has_other_ring(rings.copied(), slot, span)
             }
+            SpanKind::From | SpanKind::Interval => {
+                let rings = self
+                    .intervals
+                    .iter()
+                    .filter_map(|tree| tree.find(span, &self.slots).ok()?);
+                self.has_other_ring(rings, slot, span)
+            }
+        }
+    }
+
+    /// Returns whether any of `each_matching_ring` except `own_ring` has the range `span`. Rings are given by their
+    /// first slots.
+    fn has_other_ring(
+        &self,
+        mut rings: impl Iterator<Item = u32>,
+        own_ring: u32,
+        span: &Span,
+    ) -> bool {
+        rings.any(|first_slot| first_slot != own_ring && self.slots.span(first_slot) == Ok(span))
     }
 
     /// Appends a slot to the ring for its range, or starts a new ring.
-    fn link(&mut self, slot: u32) {
-        let Watchers {
-            slots,
-            exact,
-            lengths,
-            intervals,
-            future,
-            keyed,
-            ..
-        } = self;
-        let Ok(watcher) = slots.linked(slot) else {
-            return;
-        };
-        let span = &watcher.span;
-        let interest = watcher.interest();
-        let first = match span.kind() {
-            SpanKind::Key | SpanKind::Prefix => {
-                let hash = keyed.hash_one((span.kind(), span.start()));
-                let is_it = |other: &Watcher| other.interest() == interest && other.span == *span;
-                let is_ring = |first: &u32| slots.linked(*first).is_ok_and(is_it);
-                match exact.entry(hash, is_ring, |slot| hash_of_span(slots, keyed, *slot)) {
-                    Entry::Occupied(entry) => Some(*entry.get()),
-                    Entry::Vacant(_)
-                        if span.kind() == SpanKind::Prefix && !lengths.add(span.start().len()) =>
-                    {
-                        // There are too many prefix lengths: index this one as an interval.
-                        let interval = span.clone().into_interval();
-                        if let Ok(Linked { watcher, .. }) = slots.linked_mut(slot) {
-                            watcher.span = interval;
-                            self.link(slot);
-                        }
-                        return;
-                    }
-                    Entry::Vacant(entry) => {
-                        entry.insert(slot);
-                        None
-                    }
-                }
-            }
-            SpanKind::From | SpanKind::Interval => {
-                let tree = &mut intervals[interest as usize];
-                let Ok(found) = tree.find(span, slots) else {
-                    return;
-                };
-                if found.is_none() {
-                    tree.insert(slot, keyed.hash_one(span) as u32, slots).ok();
-                }
-                found
-            }
-        };
+    fn link(&mut self, slot: u32) -> Result<(), InternalError> {
+        let watcher = self.slots.linked(slot)?;
         if watcher.state == SyncState::Future {
-            future.insert((watcher.from, slot));
+            self.future.insert((watcher.from, slot));
         }
-        if let Some(first) = first {
-            slots.join_ring(first, slot).ok();
+
+        match watcher.span.kind() {
+            SpanKind::Key | SpanKind::Prefix => self.link_exact(slot),
+            SpanKind::From | SpanKind::Interval => self.link_interval(slot),
+        }
+    }
+
+    /// Links the watcher of a single key or a prefix.
+    fn link_exact(&mut self, slot: u32) -> Result<(), InternalError> {
+        let slots = &self.slots;
+        let watcher = slots.linked(slot)?;
+        let span = &watcher.span;
+
+        let entry = self.exact.entry(
+            exact_hash(&self.hasher, span),
+            |first_slot| {
+                slots
+                    .linked(*first_slot)
+                    .is_ok_and(|other| belong_in_one_ring(watcher, other))
+            },
+            |first_slot| hash_of_span(slots, &self.hasher, *first_slot),
+        );
+        let new_ring = match entry {
+            Entry::Occupied(ring) => return self.slots.join_ring(*ring.get(), slot),
+            Entry::Vacant(new_ring) => new_ring,
+        };
+
+        if span.kind() == SpanKind::Prefix && !self.lengths.add(span.start().len()) {
+            // There are too many prefix lengths, so this prefix is indexed as an interval.
+            let interval = span.clone().into_interval();
+            self.slots.linked_mut(slot)?.watcher.span = interval;
+            return self.link_interval(slot);
+        }
+
+        new_ring.insert(slot);
+        Ok(())
+    }
+
+    /// Links the watcher of any other range.
+    fn link_interval(&mut self, slot: u32) -> Result<(), InternalError> {
+        let watcher = self.slots.linked(slot)?;
+        let tree = &mut self.intervals[watcher.interest() as usize];
+
+        match tree.find(&watcher.span, &self.slots)? {
+            Some(first_slot) => self.slots.join_ring(first_slot, slot),
+            None => {
+                let priority = self.hasher.hash_one(&watcher.span) as u32;
+                tree.insert(slot, priority, &self.slots)
+            }
         }
     }
 
     /// Reverts [`Watchers::link`].
-    fn unlink(&mut self, slot: u32) {
-        let Watchers {
-            slots,
-            exact,
-            lengths,
-            intervals,
-            future,
-            keyed,
-            ..
-        } = self;
-        let Ok(watcher) = slots.linked(slot) else {
-            return;
-        };
-        let span = &watcher.span;
-        let tree = &mut intervals[watcher.interest() as usize];
-        let next = Some(watcher.next).filter(|next| *next != slot);
-        match span.kind() {
-            SpanKind::Key | SpanKind::Prefix => {
-                let hash = keyed.hash_one((span.kind(), span.start()));
-                match (exact.find_entry(hash, |other| *other == slot), next) {
-                    (Ok(mut first), Some(next)) => *first.get_mut() = next,
-                    (Ok(only), None) => drop(only.remove()),
-                    (Err(_), Some(_)) => {}
-                    (Err(_), None) => {
-                        slots
-                            .integrity()
-                            .violated(format_args!("a ring is missing from its index"));
-                    }
-                }
-                if next.is_none()
-                    && span.kind() == SpanKind::Prefix
-                    && !lengths.remove(span.start().len())
-                {
-                    slots
-                        .integrity()
-                        .violated(format_args!("a prefix length is missing from its index"));
-                }
-            }
-            SpanKind::From | SpanKind::Interval => {
-                let result = match next {
-                    None => tree.remove(slot, slots),
-                    Some(next) if tree.find(span, slots) == Ok(Some(slot)) => {
-                        tree.replace(slot, next, slots)
-                    }
-                    Some(_) => Ok(()),
-                };
-                result.ok();
-            }
-        }
+    fn unlink(&mut self, slot: u32) -> Result<(), InternalError> {
+        let watcher = self.slots.linked(slot)?;
         if watcher.state == SyncState::Future {
-            future.remove(&(watcher.from, slot));
+            self.future.remove(&(watcher.from, slot));
         }
-        slots.leave_ring(slot).ok();
+
+        let unindexed = match watcher.span.kind() {
+            SpanKind::Key | SpanKind::Prefix => self.unindex_exact(slot),
+            SpanKind::From | SpanKind::Interval => self.unindex_interval(slot),
+        };
+        self.slots.leave_ring(slot)?;
+        unindexed
+    }
+
+    /// Updates the index of keys and prefixes for a slot that is about to leave its ring.
+    fn unindex_exact(&mut self, slot: u32) -> Result<(), InternalError> {
+        let watcher = self.slots.linked(slot)?;
+        let span = &watcher.span;
+        let hash = exact_hash(&self.hasher, span);
+        let entry = self
+            .exact
+            .find_entry(hash, |first_slot| *first_slot == slot);
+
+        if watcher.next != slot {
+            // The ring remains. If the index refers to this slot, let it refer to the next slot instead.
+            if let Ok(mut first_slot) = entry {
+                *first_slot.get_mut() = watcher.next;
+            }
+            return Ok(());
+        }
+
+        let integrity = self.slots.integrity();
+        let Ok(ring) = entry else {
+            return Err(integrity.violated(format_args!("a ring is missing from its index")));
+        };
+        ring.remove();
+
+        if span.kind() == SpanKind::Prefix && !self.lengths.remove(span.start().len()) {
+            return Err(
+                integrity.violated(format_args!("a prefix length is missing from its index"))
+            );
+        }
+        Ok(())
+    }
+
+    /// Updates the interval tree for a slot that is about to leave its ring.
+    fn unindex_interval(&mut self, slot: u32) -> Result<(), InternalError> {
+        let watcher = self.slots.linked(slot)?;
+        let tree = &mut self.intervals[watcher.interest() as usize];
+
+        if watcher.next == slot {
+            return tree.remove(slot, &self.slots);
+        }
+
+        let is_first = tree.find(&watcher.span, &self.slots)? == Some(slot);
+        if is_first {
+            tree.replace(slot, watcher.next, &self.slots)?;
+        }
+        Ok(())
     }
 
     /// Shrinks the tables after most watchers were removed.
@@ -467,30 +518,40 @@ impl Watchers {
             slots,
             ids,
             exact,
-            keyed,
+            hasher,
             ..
         } = self;
+
         if ids.capacity() > 256 && ids.len() < ids.capacity() / 8 {
-            ids.shrink_to(ids.len() * 2, |slot| hash_of_id(slots, keyed, *slot));
+            ids.shrink_to(ids.len() * 2, |slot| hash_of_id(slots, hasher, *slot));
         }
         if exact.capacity() > 256 && exact.len() < exact.capacity() / 8 {
-            exact.shrink_to(exact.len() * 2, |slot| hash_of_span(slots, keyed, *slot));
+            exact.shrink_to(exact.len() * 2, |slot| hash_of_span(slots, hasher, *slot));
         }
     }
 }
 
-/// Returns the hash of the watcher's id, for tables that move their entries.
-fn hash_of_id(slots: &Slots, keyed: &RandomState, slot: u32) -> u64 {
-    slots
-        .linked(slot)
-        .map_or(0, |watcher| keyed.hash_one(watcher.id))
+fn belong_in_one_ring(a: &Watcher, b: &Watcher) -> bool {
+    a.interest() == b.interest() && a.span == b.span
 }
 
-/// Returns the hash of the watcher's range, for tables that move their entries.
-fn hash_of_span(slots: &Slots, keyed: &RandomState, slot: u32) -> u64 {
-    slots.linked(slot).map_or(0, |watcher| {
-        keyed.hash_one((watcher.span.kind(), watcher.span.start()))
-    })
+/// Returns the hash by which a single key or a prefix is indexed.
+fn exact_hash(hasher: &RandomState, span: &Span) -> u64 {
+    hasher.hash_one((span.kind(), span.start()))
+}
+
+/// Returns the hash of the watcher's id, for rehashing.
+fn hash_of_id(slots: &Slots, hasher: &RandomState, slot: u32) -> u64 {
+    slots
+        .linked(slot)
+        .map_or(0, |watcher| hasher.hash_one(watcher.id))
+}
+
+/// Returns the hash of the watcher's range, for rehashing.
+fn hash_of_span(slots: &Slots, hasher: &RandomState, slot: u32) -> u64 {
+    slots
+        .linked(slot)
+        .map_or(0, |watcher| exact_hash(hasher, &watcher.span))
 }
 
 #[cfg(test)]
@@ -500,39 +561,39 @@ mod tests {
     use rand::rngs::SmallRng;
     use rand::{Rng, SeedableRng};
     use stentor_proto::KeyInterval;
-    use stentor_proto::etcdserverpb::{DeleteRangeRequest, WatchCreateRequest};
+    use stentor_proto::etcdserverpb::WatchCreateRequest;
 
-    use super::super::slots::Slot;
+    use super::super::slots::WatcherSlot;
     use super::*;
-    use crate::collections::span::Span;
     use crate::engine::{Hub, StreamOptions, WatchStream};
-    use crate::tests::{empty_store, put_key};
-    use crate::watcher::Options;
+    use crate::tests::{at, delete_key, empty_store, put_key, random_key};
+    use crate::watcher::WatcherOptions;
 
-    fn options(filters: &[i32]) -> Options {
-        Options::of(&WatchCreateRequest {
+    fn options(filters: &[i32]) -> WatcherOptions {
+        WatcherOptions::of(&WatchCreateRequest {
             filters: filters.into(),
             ..Default::default()
         })
     }
 
     fn watcher(id: i64, range: &KeyInterval) -> Watcher {
-        Watcher::new(id, Span::of(range), Revision::FIRST, Options::default())
+        Watcher::new(
+            id,
+            Span::of(range),
+            Revision::FIRST,
+            WatcherOptions::default(),
+        )
     }
 
     #[test]
     fn idle_watchers_are_small() {
-        assert_eq!(size_of::<Slot>(), 64);
+        assert_eq!(size_of::<WatcherSlot>(), 64);
     }
 
-    fn matching(watchers: &mut Watchers, key: &[u8], is_delete: bool) -> Vec<i64> {
+    fn matching(watchers: &mut Watchers, key: &[u8], kind: ChangeKind) -> Vec<i64> {
         let mut firsts = Vec::new();
-        let kind = if is_delete {
-            ChangeKind::Delete
-        } else {
-            ChangeKind::Put
-        };
-        watchers.rings(key, kind, |first| firsts.push(first));
+        watchers.each_matching_ring(key, kind, |first| firsts.push(first));
+
         let mut found = Vec::new();
         for first in firsts {
             watchers.each_in_ring(first, |_, watcher| found.push(watcher.id));
@@ -541,44 +602,59 @@ mod tests {
         found
     }
 
+    /// What the linear scan knows about a watcher.
+    struct Known {
+        key: WatcherKey,
+        range: KeyInterval,
+        filters: &'static [i32],
+        /// Synced from this revision on.
+        from: Option<i64>,
+    }
+
+    impl Known {
+        fn wants(&self, key: &[u8], kind: ChangeKind, revision: i64) -> bool {
+            let excluding_filter = i32::from(kind == ChangeKind::Delete);
+            self.range.contains(key)
+                && self.from.is_some_and(|from| from <= revision)
+                && !self.filters.contains(&excluding_filter)
+        }
+    }
+
+    fn text(random: &mut SmallRng) -> Vec<u8> {
+        random_key(random, 1..4, b'a'..b'd')
+    }
+
+    /// Returns a new range, or one of the ranges that are `in_use`.
+    fn random_range(random: &mut SmallRng, in_use: &[KeyInterval]) -> KeyInterval {
+        match random.random_range(0..6) {
+            0 => KeyInterval::key(text(random)),
+            1 => KeyInterval::prefix(text(random)),
+            2 => KeyInterval::from_key(text(random)),
+            3 => KeyInterval::interval(text(random), text(random)),
+            _ if in_use.is_empty() => KeyInterval::all(),
+            _ => in_use[random.random_range(0..in_use.len())].clone(),
+        }
+    }
+
     #[test]
     fn matching_agrees_with_a_linear_scan() {
-        struct Known {
-            key: WatcherKey,
-            range: KeyInterval,
-            filters: &'static [i32],
-            /// Synced from this revision on.
-            from: Option<i64>,
-        }
-        let at = |revision| Revision::new(revision).unwrap();
         let random = &mut SmallRng::seed_from_u64(11);
-        let text = |random: &mut SmallRng| -> Vec<u8> {
-            (0..random.random_range(1..4))
-                .map(|_| random.random_range(b'a'..b'd'))
-                .collect()
-        };
         let mut watchers = Watchers::new(RandomState::new());
         let mut all: BTreeMap<i64, Known> = BTreeMap::new();
         let mut ranges: Vec<KeyInterval> = Vec::new();
         let mut found_any = 0;
         let mut shared = 0;
+
         // The store's revision equals the step.
         for id in 1..=3_000i64 {
-            let range = match random.random_range(0..6) {
-                0 => KeyInterval::key(text(random)),
-                1 => KeyInterval::prefix(text(random)),
-                2 => KeyInterval::from_key(text(random)),
-                3 => KeyInterval::interval(text(random), text(random)),
-                _ if ranges.is_empty() => KeyInterval::all(),
-                // Reuse a range of other watchers.
-                _ => ranges[random.random_range(0..ranges.len())].clone(),
-            };
+            let range = random_range(random, &ranges);
             if !range.is_empty() {
                 let same = all.values().any(|known| known.range == range);
                 let filters = [&[][..], &[], &[0], &[1]][random.random_range(0..4)];
                 let new = Watcher::new(id, Span::of(&range), at(0), options(filters));
                 let (key, is_first) = watchers.insert(new);
                 assert_eq!(is_first, !same);
+
                 shared += usize::from(same);
                 ranges.push(range.clone());
                 all.insert(
@@ -591,6 +667,7 @@ mod tests {
                     },
                 );
             }
+
             while all.len() > 200 || (id > 2_700 && !all.is_empty() && random.random()) {
                 let id = *all.keys().nth(random.random_range(0..all.len())).unwrap();
                 let known = all.remove(&id).unwrap();
@@ -600,6 +677,7 @@ mod tests {
                 assert!(watchers.get(known.key).is_none() && watchers.by_id(id).is_none());
                 ranges.retain(|r| all.values().any(|there| there.range == *r));
             }
+
             watchers.start_up_to(at(id));
             if !all.is_empty() {
                 let place = random.random_range(0..all.len());
@@ -612,38 +690,51 @@ mod tests {
                     None => watchers.leave_synced(known.key, at(1)),
                 }
             }
+
             let key = text(random);
-            let is_delete = random.random();
-            let interest = |known: &Known| {
-                known.range.contains(&key)
-                    && known.from.is_some_and(|from| from <= id)
-                    && !known.filters.contains(&i32::from(is_delete))
+            let kind = if random.random() {
+                ChangeKind::Delete
+            } else {
+                ChangeKind::Put
             };
             let expected: Vec<i64> = all
                 .iter()
-                .filter(|(_, known)| interest(known))
+                .filter(|(_, known)| known.wants(&key, kind, id))
                 .map(|(id, _)| *id)
                 .collect();
             found_any += expected.len();
             assert_eq!(
-                matching(&mut watchers, &key, is_delete),
+                matching(&mut watchers, &key, kind),
                 expected,
                 "{:?}",
                 key.escape_ascii()
             );
+
             if let Some((id, known)) = all.first_key_value() {
                 assert_eq!(watchers.by_id(*id), Some(known.key));
             }
             assert_eq!(watchers.len(), all.len());
         }
+
         assert!(found_any > 10_000 && shared > 500, "{found_any} {shared}");
-        all.values()
-            .for_each(|known| drop(watchers.remove(known.key).unwrap()));
+
+        for known in all.values() {
+            watchers.remove(known.key).unwrap();
+        }
         assert!(
             watchers.exact.is_empty()
                 && watchers.lengths.0.is_empty()
                 && watchers.future.is_empty()
         );
+    }
+
+    /// Reads all responses. Returns the number of their events, and of the watchers that were visited for them.
+    fn events_and_visits(stream: &mut WatchStream) -> (usize, usize) {
+        let events = std::iter::from_fn(|| stream.next_response())
+            .map(|response| response.events.len())
+            .sum();
+        let visits = std::mem::take(&mut stream.shared.core.lock().watchers.visits);
+        (events, visits)
     }
 
     #[test]
@@ -669,28 +760,13 @@ mod tests {
             };
             stream.create(request);
         }
-        let mut events = |is_delete| {
-            if is_delete {
-                store
-                    .delete_range(DeleteRangeRequest {
-                        key: "k".into(),
-                        ..Default::default()
-                    })
-                    .unwrap();
-            } else {
-                put_key(&store, "k", 0);
-            }
-            let events: usize = std::iter::from_fn(|| stream.next_response())
-                .map(|response| response.events.len())
-                .sum();
-            (
-                events,
-                std::mem::take(&mut stream.shared.core.lock().watchers.visits),
-            )
-        };
+
         for _ in 0..3 {
-            assert_eq!(events(false), (800, 800));
-            assert_eq!(events(true), (2_000, 2_000));
+            put_key(&store, "k", 0);
+            assert_eq!(events_and_visits(&mut stream), (800, 800));
+
+            delete_key(&store, "k");
+            assert_eq!(events_and_visits(&mut stream), (2_000, 2_000));
         }
     }
 
@@ -698,45 +774,58 @@ mod tests {
     fn prefixes_of_many_lengths_match() {
         let mut watchers = Watchers::new(RandomState::new());
         let key = "k".repeat(200);
-        let prefix = |len: i64| KeyInterval::prefix(key[..len as usize].to_owned());
-        // Two watchers of each prefix.
-        let mut keys: Vec<WatcherKey> = (1..=200)
-            .map(|id| watchers.insert(watcher(id, &prefix(id))).0)
-            .collect();
-        keys.extend((1..=200).map(|len| watchers.insert(watcher(1000 + len, &prefix(len))).0));
+
+        // Each prefix has two watchers.
+        let mut keys = Vec::new();
+        for base_id in [0, 1000] {
+            for len in 1..=200 {
+                let prefix = KeyInterval::prefix("k".repeat(len));
+                keys.push(watchers.insert(watcher(base_id + len as i64, &prefix)).0);
+            }
+        }
+
         assert_eq!(watchers.lengths.0.len(), 64);
-        assert_eq!(matching(&mut watchers, key.as_bytes(), false).len(), 400);
         assert_eq!(
-            matching(&mut watchers, b"kkk", true),
+            matching(&mut watchers, key.as_bytes(), ChangeKind::Put).len(),
+            400
+        );
+        assert_eq!(
+            matching(&mut watchers, b"kkk", ChangeKind::Delete),
             [1, 2, 3, 1001, 1002, 1003]
         );
+
         for key in keys.into_iter().rev() {
             watchers.remove(key).unwrap();
         }
         assert!(watchers.is_empty() && watchers.lengths.0.is_empty() && watchers.exact.is_empty());
-        assert!(matching(&mut watchers, key.as_bytes(), false).is_empty());
+        assert!(matching(&mut watchers, key.as_bytes(), ChangeKind::Put).is_empty());
+    }
+
+    fn watcher_of_k(id: i64, options: WatcherOptions) -> Watcher {
+        let span = Span::of(&KeyInterval::key("k"));
+        Watcher::new(id, span, Revision::FIRST, options)
     }
 
     #[test]
     fn watchers_that_filter_everything_are_in_no_ring() {
         let mut watchers = Watchers::new(RandomState::new());
         let nothing = options(&[0, 1]);
-        let mut add = |id, options| {
-            watchers.insert(Watcher::new(
-                id,
-                Span::of(&KeyInterval::key("k")),
-                Revision::FIRST,
-                options,
-            ))
-        };
-        let (first, is_first) = add(1, nothing);
+        let (first, is_first) = watchers.insert(watcher_of_k(1, nothing));
         assert!(!is_first);
-        assert!(add(2, Options::default()).1);
-        assert!(!add(3, nothing).1);
-        assert_eq!(matching(&mut watchers, b"k", false), [2]);
+        assert!(
+            watchers
+                .insert(watcher_of_k(2, WatcherOptions::default()))
+                .1
+        );
+        assert!(!watchers.insert(watcher_of_k(3, nothing)).1);
+        assert_eq!(matching(&mut watchers, b"k", ChangeKind::Put), [2]);
+
         assert!(!watchers.remove(first).unwrap().1);
         assert_eq!(
-            (matching(&mut watchers, b"k", false), watchers.len()),
+            (
+                matching(&mut watchers, b"k", ChangeKind::Put),
+                watchers.len()
+            ),
             (vec![2], 2)
         );
     }

@@ -26,7 +26,9 @@ fn unrelated() -> Vec<Vec<Write>> {
 }
 
 fn write_unrelated(run: &mut Run) {
-    unrelated().iter().for_each(|writes| run.write(writes));
+    for writes in &unrelated() {
+        run.write(writes);
+    }
 }
 
 fn connect(run: &mut Run, request: WatchCreateRequest) -> usize {
@@ -57,7 +59,9 @@ fn quiet_watchers_read_nothing() {
 #[test]
 fn watchers_read_only_their_own_changes() {
     let mut run = Run::forgetful();
-    (0..AGENTS).for_each(|n| run.put(&format!("task/{n}/job"), "v"));
+    for n in 0..AGENTS {
+        run.put(&format!("task/{n}/job"), "v");
+    }
     write_unrelated(&mut run);
     run.write(&[Write::Delete("task/".into(), "task0".into())]);
     for n in 0..AGENTS {
@@ -78,6 +82,7 @@ fn watchers_read_only_their_own_changes_after_a_snapshot() {
     for n in 0..AGENTS {
         connect(&mut run, agent(n));
     }
+
     run.drain_all();
     let mut writes = unrelated();
     writes[20].push(Write::Put("task/7/job".into(), "v".into()));
@@ -101,13 +106,21 @@ fn streams_that_were_blocked_read_only_their_own_changes() {
         StreamOptions::default(),
     );
     let client = run.client();
-    (0..AGENTS).for_each(|n| run.create(client, agent(n)));
+    for n in 0..AGENTS {
+        run.create(client, agent(n));
+    }
     run.drain_all();
-    (0..AGENTS).for_each(|n| run.put(&format!("task/{n}/job"), "v"));
+
+    for n in 0..AGENTS {
+        run.put(&format!("task/{n}/job"), "v");
+    }
     // One watcher gets its event, and the others stay victims.
     run.step(client);
-    (0..AGENTS).for_each(|n| run.put(&format!("task/{n}/job"), "w"));
+    for n in 0..AGENTS {
+        run.put(&format!("task/{n}/job"), "w");
+    }
     write_unrelated(&mut run);
+
     let read = changes_read(&mut run);
     assert!(
         read.scanned == 0 && (AGENTS..2 * AGENTS).contains(&read.looked_up),
@@ -123,8 +136,12 @@ fn watchers_stop_scanning_after_a_burst() {
         ..HubOptions::default()
     };
     let mut run = Run::new(options, StreamOptions::default());
-    (0..100).for_each(|_| run.put("busy", "v"));
-    (0..100).for_each(|_| run.put("other", "v"));
+    for _ in 0..100 {
+        run.put("busy", "v");
+    }
+    for _ in 0..100 {
+        run.put("other", "v");
+    }
     write_unrelated(&mut run);
     connect(&mut run, from(1, key("busy")));
     let read = changes_read(&mut run);
@@ -139,6 +156,7 @@ fn a_sparse_chunk_serves_no_other_range() {
     }
     write_unrelated(&mut run);
     run.reopen();
+
     let without_puts = WatchCreateRequest {
         filters: vec![0],
         ..key("task/1/a")
@@ -177,19 +195,24 @@ fn streams_that_ask_at_the_same_moment_share_one_read() {
         let mut run = Run::plain();
         write_unrelated(&mut run);
         run.reopen();
+
         let mut stalled = WatchStream::open(&run.hub, StreamOptions::default());
         stalled.create(from(1, request.clone()));
+
         let start = Barrier::new(STREAMS);
-        let replay = || {
-            let mut stream = WatchStream::open(&run.hub, StreamOptions::default());
-            stream.create(from(1, request.clone()));
-            start.wait();
-            let events: usize = std::iter::from_fn(|| stream.next_response())
-                .map(|r| r.events.len())
-                .sum();
-            assert_eq!(events as u64, expected.looked_up + expected.scanned);
-        };
-        std::thread::scope(|scope| (0..STREAMS).for_each(|_| drop(scope.spawn(replay))));
+        std::thread::scope(|scope| {
+            for _ in 0..STREAMS {
+                scope.spawn(|| {
+                    let mut stream = WatchStream::open(&run.hub, StreamOptions::default());
+                    stream.create(from(1, request.clone()));
+                    start.wait();
+                    let events: usize = std::iter::from_fn(|| stream.next_response())
+                        .map(|r| r.events.len())
+                        .sum();
+                    assert_eq!(events as u64, expected.looked_up + expected.scanned);
+                });
+            }
+        });
         assert_eq!(run.hub.changes_read(), expected);
     }
 }
@@ -210,6 +233,7 @@ fn long_lookups_continue_from_chunk_to_chunk() {
     }
     write_unrelated(&mut run);
     run.reopen();
+
     connect(&mut run, from(100, agent(1)));
     connect(&mut run, from(1, agent(1)));
     let read = changes_read(&mut run);

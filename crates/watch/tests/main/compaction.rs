@@ -39,6 +39,7 @@ fn a_watcher_starts_below_the_compacted_revision_if_it_has_missed_nothing() {
     run.delete("deleted");
     run.put("elsewhere", "");
     compact_everything(&mut run);
+
     let client = run.client();
     for (start, name) in [
         (1, "quiet"),
@@ -57,6 +58,7 @@ fn a_watcher_starts_below_the_compacted_revision_if_it_has_missed_nothing() {
         ),
         (3, 2)
     );
+
     run.reopen();
     assert_eq!(survivors(&mut run, client).len(), 3);
     assert_eq!(run.hub.changes_read(), ChangesRead::default());
@@ -71,6 +73,7 @@ fn an_option_cancels_every_start_below_the_compacted_revision() {
     let mut run = Run::new(options, StreamOptions::default());
     run.put("busy", "");
     compact_everything(&mut run);
+
     let client = run.client();
     run.create(client, from(2, key("quiet")));
     assert!(run.response(client).unwrap().created);
@@ -84,13 +87,17 @@ fn a_stalled_stream_loses_only_the_watchers_whose_events_are_gone() {
     for (mut run, expected) in [(Run::forgetful(), &[1][..]), (Run::plain(), &[0, 1, 2])] {
         let client = run.client();
         run.put("busy", "");
-        [key("busy"), key("idle"), from(2, key("busy"))]
-            .into_iter()
-            .for_each(|request| run.create(client, request));
-        (0..100).for_each(|_| run.put("busy", ""));
+        for request in [key("busy"), key("idle"), from(2, key("busy"))] {
+            run.create(client, request);
+        }
+
+        for _ in 0..100 {
+            run.put("busy", "");
+        }
         compact_everything(&mut run);
         assert_eq!(survivors(&mut run, client), expected);
         assert_eq!(run.hub.changes_read(), ChangesRead::default());
+
         run.put("idle", "");
         assert_eq!(survivors(&mut run, client), expected);
     }
@@ -102,7 +109,10 @@ fn a_range_with_many_later_changes_is_checked_to_its_end() {
     run.put("z", "");
     run.put("z", "");
     compact_everything(&mut run);
-    (0..1_000).for_each(|n| run.put(&format!("k{n}"), ""));
+    for n in 0..1_000 {
+        run.put(&format!("k{n}"), "");
+    }
+
     let client = run.client();
     run.create(client, from(2, range("k", "z")));
     run.create(client, from(2, range("k", "zz")));
@@ -123,9 +133,12 @@ fn a_compaction_during_any_read_spares_a_watcher_without_events() {
         let mut run = Run::new(options, StreamOptions::default());
         run.write(&["a", "b", "y", "z"].map(|key| Write::Put(key.into(), String::new())));
         run.put("m", "");
+
         let client = run.client();
         run.create(client, from(2, key("m")));
-        (0..steps).for_each(|_| _ = run.step(client));
+        for _ in 0..steps {
+            run.step(client);
+        }
         run.compact(3);
         assert_eq!(survivors(&mut run, client), [0], "after {steps} steps");
     }
@@ -139,6 +152,7 @@ fn no_watcher_continues_across_a_break_in_history() {
     run.create(client, key("quiet"));
     run.create(client, from(50, key("quiet")));
     run.drain(client);
+
     let bumped = Revision::new(100).unwrap();
     let bump = run.store.write(|group| {
         group.copy_changes(&[], bumped)?;
@@ -146,6 +160,7 @@ fn no_watcher_continues_across_a_break_in_history() {
         group.compact(bumped)
     });
     bump.unwrap();
+
     run.create(client, from(99, key("quiet")));
     let responses = std::iter::from_fn(|| run.response(client));
     assert_eq!(
@@ -244,6 +259,7 @@ fn net_changes_are_marked_and_precede_events_and_progress() {
             )
         })
         .collect();
+
     assert_eq!(responses[0], (GapPart::Begin, 1, 0));
     assert_eq!(responses[1..5], [(GapPart::Changes, 1, 1); 4]);
     assert_eq!(

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 
-use bytes::Bytes;
 use stentor_checks::ledger::revision_of;
 use stentor_mvcc::Store;
 use stentor_proto::etcdserverpb::watch_response::GapPart;
@@ -108,27 +107,33 @@ fn empty_ranges_are_refused() {
     }
 }
 
+fn long(byte: u8) -> WatchCreateRequest {
+    WatchCreateRequest {
+        key: vec![byte; 16 << 20].into(),
+        ..WatchCreateRequest::default()
+    }
+}
+
 #[test]
 fn long_ranges_have_a_limit_together() {
-    let long = |n: u8| WatchCreateRequest {
-        key: vec![n; 16 << 20].into(),
-        ..WatchCreateRequest::default()
-    };
     let mut run = run();
     for n in 0..4 {
         assert_created(&ask(&mut run, long(n)), n.into(), 4);
     }
+
     let response = ask(&mut run, long(4));
     assert_refused(
         &mut run,
         &response,
         EtcdError::RequestTooManyRequests.text(),
     );
+
     // A watcher that goes makes room for another, and so does a stream.
     run.clients[0].stream.cancel(2);
     assert!(run.response(0).unwrap().canceled);
     assert!(!ask(&mut run, long(4)).canceled);
     assert!(ask(&mut run, long(5)).canceled);
+
     run.clients.clear();
     run.client();
     for n in 0..4 {
@@ -193,6 +198,7 @@ fn start_below_the_compacted_revision_creates_and_cancels() {
     let mut run = run();
     run.put("b", "2");
     run.compact(5);
+
     assert_created(&ask(&mut run, from(2, key("a"))), 0, 5);
     let canceled = run.response(0).unwrap();
     assert!(canceled.canceled && !canceled.created);
@@ -205,6 +211,7 @@ fn start_below_the_compacted_revision_creates_and_cancels() {
         (0, 5, "")
     );
     assert_eq!(header_of(&canceled), 0);
+
     // The first request to cancel it is confirmed, as in etcd. The id is not reused.
     run.clients[0].stream.cancel(0);
     run.clients[0].stream.cancel(0);
@@ -231,6 +238,7 @@ fn start_at_the_compacted_revision_gets_every_event() {
     run.put("b", "1");
     run.compact(3);
     run.store.finish_compactions().unwrap();
+
     let request = WatchCreateRequest {
         prev_kv: true,
         ..from(3, range("a", "c"))
@@ -261,14 +269,17 @@ fn watch_ids_ascend_and_skip_used_ones() {
     run.clients[0].stream.cancel(2);
     assert!(run.response(0).unwrap().canceled);
     assert_created(&ask(&mut run, with_id(0)), 3, 4);
+
     // Chosen ids can be negative, or belong to a cancelled watcher.
     assert_created(&ask(&mut run, with_id(-7)), -7, 4);
     assert_created(&ask(&mut run, with_id(2)), 2, 4);
+
     // The counter skips an id that was chosen and cancelled.
     assert_created(&ask(&mut run, with_id(4)), 4, 4);
     run.clients[0].stream.cancel(4);
     assert!(run.response(0).unwrap().canceled);
     assert_created(&ask(&mut run, with_id(0)), 5, 4);
+
     let response = ask(&mut run, with_id(-7));
     assert_refused(
         &mut run,
@@ -315,17 +326,10 @@ impl Authority for Permissions {
     }
 
     fn check(&self, range: &KeyInterval) -> Result<(), EtcdError> {
-        let is_permitted = |key: &Bytes| {
-            self.keys
-                .lock()
-                .unwrap()
-                .iter()
-                .any(|permitted| key == permitted)
-        };
-        if range.single().is_some_and(is_permitted) {
-            Ok(())
-        } else {
-            Err(EtcdError::PermissionDenied)
+        let keys = self.keys.lock().unwrap();
+        match range.single() {
+            Some(key) if keys.iter().any(|permitted| key == permitted) => Ok(()),
+            _ => Err(EtcdError::PermissionDenied),
         }
     }
 }
@@ -338,10 +342,12 @@ fn a_watcher_ends_when_its_permission_is_revoked() {
     assert_created(&ask(&mut run, key("a")), 0, 4);
     assert_created(&ask(&mut run, key("b")), 1, 4);
     run.clients[0].stream.create(from(1, key("a")));
+
     run.put("a", "before");
     permissions.set(["b"]);
     run.put("a", "after");
     run.put("b", "after");
+
     let responses: Vec<_> = std::iter::from_fn(|| run.response(0)).collect();
     let revoked = responses.iter().filter(|response| response.canceled);
     assert!(
@@ -353,6 +359,7 @@ fn a_watcher_ends_when_its_permission_is_revoked() {
             .clone()
             .all(|response| response.cancel_reason == PERMISSION_DENIED)
     );
+
     let events: Vec<_> = responses
         .iter()
         .flat_map(|response| &response.events)
@@ -418,12 +425,14 @@ fn filters_remove_only_their_kind_of_event() {
         run.put("a", "1");
         run.delete("a");
         run.put("a", "2");
+
         let request = WatchCreateRequest {
             filters,
             ..from(1, key("a"))
         };
         assert_created(&ask(&mut run, request), 0, 4);
         assert_eq!(revisions(&mut run), expected);
+
         // Filtered events count as delivered, so progress is reported.
         run.clients[0].stream.request_progress();
         let progress = run.response(0).unwrap();
@@ -457,6 +466,7 @@ fn start_zero_misses_no_concurrent_commit() {
             ..Default::default()
         };
         store.put(put).unwrap();
+
         let created = std::iter::from_fn(|| run.response(0))
             .find(|r| r.created)
             .unwrap();

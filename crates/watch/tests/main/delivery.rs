@@ -12,7 +12,8 @@ use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_watch::engine::{
-    FillOutcome, History, HistoryView, Hub, Outbox, StoreRevisions, StreamOptions, WatchStream,
+    FillOutcome, HistoryProvider, HistoryView, Hub, Outbox, StoreRevisions, StreamOptions,
+    WatchStream,
 };
 
 use crate::model::Write;
@@ -74,10 +75,12 @@ fn watchers_of_the_same_key_get_previous_values_only_if_they_asked() {
         );
     }
     run.drain_all();
+
     run.put("a", "new");
     let mut out = Unlimited::default();
     let next = run.clients[client].stream.fill(&mut out);
     assert!(matches!(next, FillOutcome::Idle));
+
     let mut responses: Vec<_> = out
         .0
         .iter()
@@ -129,6 +132,7 @@ fn large_previous_values_are_delivered_complete() {
                 &"w".repeat(if n < 30 { 100 } else { 90_000 }),
             );
         }
+
         run.create(
             clients[0],
             WatchCreateRequest {
@@ -138,12 +142,14 @@ fn large_previous_values_are_delivered_complete() {
             },
         );
         run.drain_all();
+
         for n in 0..60 {
             run.delete(&format!("a{n:02}"));
         }
         // Deleted in a single revision.
         run.write(&[Write::Delete("b".into(), "c".into())]);
         run.put("b00", "again");
+
         // Deleted one by one. The watchers match one of the deletes, or all of them.
         for request in [range("b50", "b55"), key("b59"), range("a", "c")] {
             run.create(
@@ -155,6 +161,7 @@ fn large_previous_values_are_delivered_complete() {
                 },
             );
         }
+
         run.drain_all();
         run.check(true).unwrap();
         assert_eq!(run.reached.previous, 2 * 120 + 5 + 1);
@@ -185,12 +192,14 @@ fn large_revisions_are_sent_whole_or_in_fragments() {
             },
         );
         run.drain(client);
+
         run.write(&big);
         // Responses to requests wait until a started response is complete.
         let first = run.response(client).unwrap();
         run.create(client, key("new"));
         run.clients[client].stream.cancel(1);
         let rest = all(&mut run, client);
+
         assert_eq!(first.fragment, fragment);
         let parts = usize::from(fragment);
         assert!(
@@ -204,6 +213,7 @@ fn large_revisions_are_sent_whole_or_in_fragments() {
             rest[..parts].first().map_or(30, |_| first.events.len()),
             if fragment { 20 } else { 30 }
         );
+
         let headers: Vec<i64> = rest[..parts].iter().map(header_of).collect();
         assert!(headers.iter().all(|h| *h == header_of(&first)));
         assert!(rest[parts].created && rest[parts + 1].canceled);
@@ -236,11 +246,14 @@ fn unsynced_watchers_get_equal_shares_of_bytes() {
     let mut run = Run::forgetful();
     let client = run.client();
     for _ in 0..12 {
-        (0..50).for_each(|_| run.put("small", &"v".repeat(10_000)));
+        for _ in 0..50 {
+            run.put("small", &"v".repeat(10_000));
+        }
         run.put("large", &"v".repeat(500_000));
     }
     run.create(client, from(1, key("small")));
     run.create(client, from(1, key("large")));
+
     let mut bytes = [0, 0];
     let mut other_at_end = None;
     while let Some(response) = run.response(client) {
@@ -254,6 +267,7 @@ fn unsynced_watchers_get_equal_shares_of_bytes() {
             other_at_end.get_or_insert(bytes[0].min(bytes[1]));
         }
     }
+
     assert!(
         other_at_end.is_some_and(|bytes| bytes > 3_000_000),
         "{other_at_end:?} of 6,000,000 bytes"
@@ -272,7 +286,9 @@ fn live_events_do_not_wait_for_a_long_replay() {
     }
     run.create(client, key("live"));
     run.create(client, from(1, key("a")));
-    (0..3).for_each(|_| drop(run.response(client)));
+    for _ in 0..3 {
+        run.response(client);
+    }
     run.put("live", "now");
     let soon: Vec<i64> = (0..2)
         .filter_map(|_| run.response(client))
@@ -288,10 +304,14 @@ fn live_events_do_not_wait_for_the_backlog_of_a_busy_watcher() {
     run.create(client, key("busy"));
     run.create(client, key("live"));
     run.drain(client);
+
     let value = "v".repeat(1_000);
-    (0..3_000).for_each(|_| run.put("busy", &value));
+    for _ in 0..3_000 {
+        run.put("busy", &value);
+    }
     let mut events = run.response(client).unwrap().events.len();
     run.put("live", "now");
+
     let mut bytes = 0;
     while let Some(response) = run
         .response(client)
@@ -301,6 +321,7 @@ fn live_events_do_not_wait_for_the_backlog_of_a_busy_watcher() {
         events += response.events.len();
     }
     assert!(bytes <= 160 << 10, "{bytes} bytes of 3,000,000 came first");
+
     events += all(&mut run, client)
         .iter()
         .map(|response| response.events.len())
@@ -320,8 +341,11 @@ fn a_replay_does_not_wait_for_a_long_backlog() {
         run.create(client, key("live"));
         assert!(run.response(client).unwrap().created);
     }
+
     let value = "v".repeat(1_000);
-    (0..200).for_each(|_| run.put("live", &value));
+    for _ in 0..200 {
+        run.put("live", &value);
+    }
     run.create(client, from(1, key("a")));
     let soon: Vec<i64> = (0..6)
         .filter_map(|_| run.response(client))
@@ -340,12 +364,18 @@ fn progress_requests_are_served_once_all_watchers_are_synced() {
     let client = run.client();
     run.clients[client].stream.request_progress();
     assert!(run.response(client).is_none(), "there are no watchers");
+
     run.put("a", "1");
     run.create(client, from(1, key("a")));
     run.create(client, key("b"));
-    (0..2).for_each(|_| drop(run.response(client)));
+    for _ in 0..2 {
+        run.response(client);
+    }
+
     // Several requests while a watcher catches up get a single notification, after it has caught up.
-    (0..3).for_each(|_| run.clients[client].stream.request_progress());
+    for _ in 0..3 {
+        run.clients[client].stream.request_progress();
+    }
     let responses = all(&mut run, client);
     assert_eq!(
         responses.iter().map(|r| r.watch_id).collect::<Vec<_>>(),
@@ -406,6 +436,7 @@ fn ticks_notify_idle_watchers() {
         run.create(client, request);
     }
     run.drain(client);
+
     run.put("busy", "1");
     run.drain(client);
     run.clients[client].stream.tick();
@@ -417,6 +448,7 @@ fn ticks_notify_idle_watchers() {
             .collect::<Vec<_>>(),
         [(1, 2)]
     );
+
     run.clients[client].stream.tick();
     let progress = all(&mut run, client);
     assert_eq!(
@@ -426,8 +458,11 @@ fn ticks_notify_idle_watchers() {
             .collect::<Vec<_>>(),
         [(0, 2), (1, 2)]
     );
+
     // Several ticks while the client reads nothing cause a single notification.
-    (0..5).for_each(|_| run.clients[client].stream.tick());
+    for _ in 0..5 {
+        run.clients[client].stream.tick();
+    }
     assert_eq!(all(&mut run, client).len(), 2);
 }
 
@@ -443,6 +478,7 @@ fn compaction_and_shutdown_notify_idle_watchers() {
         },
     );
     run.drain(client);
+
     for _ in 0..5 {
         run.put("other", "x");
     }
@@ -450,6 +486,7 @@ fn compaction_and_shutdown_notify_idle_watchers() {
     let progress = run.response(client).unwrap();
     assert_eq!((progress.watch_id, header_of(&progress)), (0, 6));
     assert!(run.response(client).is_none());
+
     run.clients[client].stream.stop();
     assert_eq!(all(&mut run, client).len(), 1);
 }
@@ -462,12 +499,16 @@ fn cancelled_watchers_get_nothing_more() {
     // An unsynced watcher, and a watcher with events due.
     run.create(client, from(1, key("a")));
     run.create(client, key("a"));
-    (0..2).for_each(|_| drop(run.response(client)));
+    for _ in 0..2 {
+        run.response(client);
+    }
+
     run.put("a", "2");
     run.create(client, key("a"));
     run.clients[client].stream.cancel(0);
     run.clients[client].stream.cancel(1);
     run.clients[client].stream.cancel(1);
+
     let responses = all(&mut run, client);
     let seen: Vec<(i64, bool, i64)> = responses
         .iter()
@@ -512,11 +553,13 @@ fn watchers_that_filter_everything_are_not_woken() {
     while run.clients[client].stream.poll_changed(cx).is_ready() {
         run.drain(client);
     }
+
     run.put("a", "2");
     assert!(run.clients[client].stream.poll_changed(cx).is_pending());
     run.clients[client].stream.request_progress();
     run.drain(client);
     assert_eq!((run.reached.stream_progress, run.reached.reads), (1, 0));
+
     run.compact(3);
     run.drain(client);
     run.check(true).unwrap();
@@ -531,6 +574,7 @@ fn installing_a_snapshot_leaves_no_gap() {
     run.create(client, key("a"));
     run.create(client, from(6, key("a")));
     run.drain(client);
+
     // Meanwhile, a different member has continued.
     let other = Disk::new();
     let ahead = open(&other);
@@ -544,11 +588,13 @@ fn installing_a_snapshot_leaves_no_gap() {
     }
     ahead.flush().unwrap();
     drop(ahead);
+
     run.store
         .replace(Arc::new(
             stentor_mvcc::engine::memory::MemoryEngine::open(&other).unwrap(),
         ))
         .unwrap();
+
     let responses = all(&mut run, client);
     let revisions: Vec<i64> = responses
         .iter()
@@ -564,7 +610,7 @@ fn installing_a_snapshot_leaves_no_gap() {
 /// A history that fails to read.
 struct Unreadable;
 
-impl History for Unreadable {
+impl HistoryProvider for Unreadable {
     fn view(&self) -> Box<dyn HistoryView> {
         Box::new(Unreadable)
     }
@@ -590,16 +636,34 @@ impl HistoryView for Unreadable {
     }
 }
 
-#[test]
-fn unreadable_history_cancels_with_the_reason() {
+/// Returns a hub at revision 9 whose history can't be read.
+fn unreadable_hub() -> Arc<Hub> {
     let tip = StoreRevisions {
         revision: Revision::new(9).unwrap(),
         compacted: None,
     };
-    let hub = Hub::with_history(Arc::new(Unreadable), tip, Default::default());
+    Hub::with_history(Arc::new(Unreadable), tip, Default::default())
+}
+
+/// Reports that a snapshot has replaced the store. The revisions in between exist only in history.
+fn install_snapshot(hub: &Hub, revision: i64) {
+    hub.committed(&Commit {
+        records: Arc::new([]),
+        revision: Revision::new(revision).unwrap(),
+        compacted: None,
+        oldest_known_revision: Revision::ZERO,
+        is_replacement: true,
+        large_deletes: Vec::new(),
+    });
+}
+
+#[test]
+fn unreadable_history_cancels_with_the_reason() {
+    let hub = unreadable_hub();
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(from(3, key("a")));
     stream.create(key("a"));
+
     let responses: Vec<WatchResponse> = std::iter::from_fn(|| stream.next_response()).collect();
     assert_eq!(responses.len(), 3);
     assert!(
@@ -618,26 +682,17 @@ fn unreadable_history_cancels_with_the_reason() {
 
 #[test]
 fn unreadable_history_cancels_only_the_watchers_that_need_it() {
-    let tip = |revision| StoreRevisions {
-        revision: Revision::new(revision).unwrap(),
-        compacted: None,
-    };
-    let hub = Hub::with_history(Arc::new(Unreadable), tip(9), Default::default());
+    let hub = unreadable_hub();
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(key("a"));
     stream.create(from(40, key("a")));
     stream.create(from(60, key("a")));
-    (0..3).for_each(|_| drop(stream.next_response()));
-    // A snapshot: the revisions in between exist only in history.
-    let records: Arc<[Record]> = Arc::new([]);
-    hub.committed(&Commit {
-        records,
-        revision: tip(50).revision,
-        compacted: None,
-        floor: Revision::ZERO,
-        is_replacement: true,
-        large_deletes: Vec::new(),
-    });
+    for _ in 0..3 {
+        stream.next_response();
+    }
+
+    install_snapshot(&hub, 50);
+
     let canceled: Vec<(i64, String)> = std::iter::from_fn(|| stream.next_response())
         .map(|r| (r.watch_id, r.cancel_reason))
         .collect();
@@ -648,22 +703,12 @@ fn unreadable_history_cancels_only_the_watchers_that_need_it() {
 
 #[test]
 fn unreadable_history_is_not_read_again_without_need() {
-    let tip = |revision| StoreRevisions {
-        revision: Revision::new(revision).unwrap(),
-        compacted: None,
-    };
-    let hub = Hub::with_history(Arc::new(Unreadable), tip(9), Default::default());
+    let hub = unreadable_hub();
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(key("a"));
     assert!(stream.next_response().is_some_and(|r| r.created));
-    hub.committed(&Commit {
-        records: Arc::new([]),
-        revision: tip(50).revision,
-        compacted: None,
-        floor: Revision::ZERO,
-        is_replacement: true,
-        large_deletes: Vec::new(),
-    });
+
+    install_snapshot(&hub, 50);
     assert!(stream.next_response().is_some_and(|r| r.canceled));
     assert!(stream.next_response().is_none() && stream.is_empty());
 }

@@ -12,6 +12,7 @@ fn etcd_14296_refusals_carry_no_watch_id() {
     let client = run.client();
     run.create(client, key("a"));
     run.drain(client);
+
     for request in [
         range("b", "a"),
         from(-1, key("a")),
@@ -31,6 +32,7 @@ fn etcd_14296_refusals_carry_no_watch_id() {
         assert!(refused.canceled);
         assert_eq!(refused.watch_id, -1);
     }
+
     run.put("a", "still there");
     assert_eq!(run.response(client).unwrap().watch_id, 0);
 }
@@ -43,6 +45,7 @@ fn etcd_15220_progress_does_not_overtake_events() {
         run.create(client, key("a"));
     }
     run.drain(client);
+
     for n in 0..50 {
         run.put("a", &n.to_string());
         run.clients[client].stream.request_progress();
@@ -50,6 +53,7 @@ fn etcd_15220_progress_does_not_overtake_events() {
             run.step(client);
         }
     }
+
     run.drain(client);
     assert!(run.reached.stream_progress > 5);
     run.check(true).unwrap();
@@ -65,6 +69,7 @@ fn etcd_17529_hundreds_of_prev_kv_watchers_miss_nothing() {
         },
         Default::default(),
     );
+
     let client = run.client();
     for n in 0..500 {
         run.create(
@@ -76,12 +81,14 @@ fn etcd_17529_hundreds_of_prev_kv_watchers_miss_nothing() {
         );
     }
     run.drain(client);
+
     for n in 0..200 {
         run.put(&format!("k{}", n % 25), &"v".repeat(100));
         for _ in 0..15 {
             run.step(client);
         }
     }
+
     run.drain(client);
     assert_eq!(run.reached.events, 200 * 20);
     run.check(true).unwrap();
@@ -98,6 +105,7 @@ fn etcd_17555_compaction_past_a_stalled_reader_is_reported() {
             },
             Default::default(),
         );
+
         let client = run.client();
         for n in 0..2000 {
             run.create(
@@ -109,11 +117,13 @@ fn etcd_17555_compaction_past_a_stalled_reader_is_reported() {
             );
         }
         run.drain(client);
+
         for n in 0..50 {
             run.put("a", &n.to_string());
         }
         run.compact(40);
         run.store.finish_compactions().unwrap();
+
         run.drain(client);
         // Either the events or the cancellation must have arrived.
         run.check(true).unwrap();
@@ -165,6 +175,7 @@ fn etcd_19179_watching_from_the_compacted_revision_misses_no_delete() {
     run.delete("b");
     run.compact(5);
     run.store.finish_compactions().unwrap();
+
     run.create(
         client,
         WatchCreateRequest {
@@ -189,6 +200,7 @@ fn etcd_20221_future_starts_get_nothing_earlier() {
         },
     );
     run.drain(client);
+
     for _ in 0..5 {
         run.put("a", "early");
         run.clients[client].stream.tick();
@@ -199,7 +211,10 @@ fn etcd_20221_future_starts_get_nothing_earlier() {
         (run.seen(client, 0).events.len(), run.seen(client, 0).noted),
         (0, 0)
     );
-    (0..3).for_each(|_| run.put("a", "late"));
+
+    for _ in 0..3 {
+        run.put("a", "late");
+    }
     run.drain(client);
     assert_eq!(run.seen(client, 0).revisions(), [8, 9]);
     run.check(true).unwrap();
@@ -217,10 +232,14 @@ fn etcd_20262_idle_watchers_can_resume_after_compaction() {
         },
     );
     run.drain(client);
-    (0..20).for_each(|_| run.put("other", "x"));
+
+    for _ in 0..20 {
+        run.put("other", "x");
+    }
     run.compact(20);
     run.drain(client);
     run.store.finish_compactions().unwrap();
+
     run.break_stream(client);
     run.put("quiet", "at last");
     run.drain(client);
@@ -232,7 +251,9 @@ fn etcd_20262_idle_watchers_can_resume_after_compaction() {
 fn etcd_20693_negative_starts_do_not_affect_other_watchers() {
     let mut run = Run::forgetful();
     let client = run.client();
-    (0..10).for_each(|_| run.put("a", "x"));
+    for _ in 0..10 {
+        run.put("a", "x");
+    }
     run.create(client, from(1, key("a")));
     run.create(client, from(-1, key("a")));
     run.drain(client);
@@ -243,13 +264,16 @@ fn etcd_20693_negative_starts_do_not_affect_other_watchers() {
 fn etcd_21174_each_overtaken_watcher_is_cancelled_once() {
     let mut run = Run::forgetful();
     let client = run.client();
-    (0..20).for_each(|_| run.put("a", "x"));
+    for _ in 0..20 {
+        run.put("a", "x");
+    }
     for _ in 0..2000 {
         run.create(client, from(2, key("a")));
     }
     for _ in 0..2000 {
         run.step(client);
     }
+
     run.compact(15);
     run.drain(client);
     assert_eq!(run.reached.compacted, 2000);
@@ -266,7 +290,9 @@ fn etcd_21174_each_overtaken_watcher_is_cancelled_once() {
 fn etcd_19441_catching_up_stays_below_message_limits() {
     let mut run = Run::forgetful();
     let client = run.client();
-    (0..400).for_each(|_| run.put("a", &"v".repeat(20_000)));
+    for _ in 0..400 {
+        run.put("a", &"v".repeat(20_000));
+    }
     run.create(client, from(1, key("a")));
     let mut events = 0;
     while let Some(response) = run.response(client) {

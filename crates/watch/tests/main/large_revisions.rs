@@ -35,6 +35,7 @@ fn responses(options: Options, hub_options: HubOptions) -> (Vec<WatchResponse>, 
     let store = filled_store(options);
     let hub = Hub::new(&store, hub_options);
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
+
     let watches = [
         range("k", "l"),
         WatchCreateRequest {
@@ -52,21 +53,22 @@ fn responses(options: Options, hub_options: HubOptions) -> (Vec<WatchResponse>, 
         range("a", "k"),
         range("l", "\0"),
     ];
-    watches
-        .iter()
-        .for_each(|watch| stream.create(watch.clone()));
+    for watch in &watches {
+        stream.create(watch.clone());
+    }
     let mut responses: Vec<_> = std::iter::from_fn(|| stream.next_response()).collect();
-    let delete = |from: &str, to: &str| Write::Delete(from.into(), to.into());
+
     let writes = [
-        delete("k3", "l"),
+        Write::Delete("k3".into(), "l".into()),
         Write::Put("m".into(), "v".into()),
-        delete("k1", "k3"),
-        delete("k", "k1"),
+        Write::Delete("k1".into(), "k3".into()),
+        Write::Delete("k".into(), "k1".into()),
     ];
     let revision = store.txn(txn_of(&writes)).unwrap().header.unwrap().revision;
-    watches
-        .into_iter()
-        .for_each(|watch| stream.create(from(revision, watch)));
+    for watch in watches {
+        stream.create(from(revision, watch));
+    }
+
     responses.extend(std::iter::from_fn(|| stream.next_response()));
     responses.retain(|response| !response.created);
     responses.sort_by_key(|response| response.watch_id);
@@ -81,6 +83,7 @@ fn watchers_get_the_same_events_from_little_memory() {
         .map(|response| response.events.len())
         .collect();
     assert_eq!(counts, [KEYS, 2_020, 1, 1, 1, 1, 1].repeat(2));
+
     let hub_options = HubOptions {
         cache_bytes: MEMORY_BYTES,
         chunk_bytes: 10_000,
@@ -101,6 +104,7 @@ fn compacting_a_large_delete_cancels_only_the_watchers_that_missed_it() {
         assert!(stream.next_response().unwrap().created);
         stream
     });
+
     store
         .txn(txn_of(&[Write::Delete("k".into(), "l".into())]))
         .unwrap();
@@ -108,6 +112,7 @@ fn compacting_a_large_delete_cancels_only_the_watchers_that_missed_it() {
         .txn(txn_of(&[Write::Put("other".into(), "v".into())]))
         .unwrap();
     store.compact(store.view().revision()).unwrap();
+
     let response = other.next_response().unwrap();
     assert_eq!((response.canceled, response.events.len()), (false, 1));
     assert_eq!(
@@ -125,11 +130,13 @@ fn a_compaction_during_the_delivery_of_a_large_delete_cancels_nobody() {
         stream.create(key(watched));
         assert!(stream.next_response().unwrap().created);
     }
+
     store
         .txn(txn_of(&[Write::Delete("k".into(), "l".into())]))
         .unwrap();
     assert_eq!(stream.next_response().unwrap().events.len(), 1);
     assert_eq!(hub.gauges().unsynced, 2);
+
     store
         .txn(txn_of(&[Write::Put("other".into(), "v".into())]))
         .unwrap();

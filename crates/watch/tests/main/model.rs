@@ -18,6 +18,7 @@ pub(crate) fn apply(log: &mut Log, writes: &[Write]) {
     let revision = log.revision + 1;
     let mut pairs = log.pairs().clone();
     let mut changes = Vec::new();
+
     for write in writes {
         match write {
             Write::Put(key, value) => {
@@ -31,6 +32,7 @@ pub(crate) fn apply(log: &mut Log, writes: &[Write]) {
                     version,
                     lease: 0,
                 };
+
                 pairs.insert(key.clone(), pair.clone());
                 changes.push(Published {
                     revision,
@@ -50,6 +52,7 @@ pub(crate) fn apply(log: &mut Log, writes: &[Write]) {
             }
         }
     }
+
     if !changes.is_empty() {
         log.publish(revision, &changes, Duration::ZERO).unwrap();
     }

@@ -46,10 +46,13 @@ impl Drop for Replay {
     }
 }
 
+fn pick(random: &mut SmallRng, choices: &[usize]) -> usize {
+    choices[random.random_range(0..choices.len())]
+}
+
 /// Runs one case, checking some properties on the way.
 fn one(seed: u64) -> Run {
     let random = &mut SmallRng::seed_from_u64(seed);
-    let pick = |random: &mut SmallRng, from: &[usize]| from[random.random_range(0..from.len())];
     let options = HubOptions {
         recent_bytes: pick(random, &[0, 400, 2000, 100_000]),
         cache_bytes: pick(random, &[0, 1000, 1 << 20]),
@@ -66,6 +69,7 @@ fn one(seed: u64) -> Run {
         archive_bytes: [None, None, None, Some(3_000), Some(u64::MAX)][seed as usize % 5],
     };
     let mut run = Run::keeping(keeps, options, stream_options);
+
     // Four streams of a range share a broadcast.
     let clients = pick(random, &[1, 1, 2, 2, 3, 5]);
     for _ in 0..clients {
@@ -73,6 +77,7 @@ fn one(seed: u64) -> Run {
         // Some clients take whole responses, others a few bytes at a time.
         run.clients[client].connection.room = pick(random, &[0, 0, 7, 60, 1000]);
     }
+
     let wild = random.random_bool(0.3);
     for step in 0..random.random_range(20..150) {
         act(&mut run, random, wild);
@@ -80,6 +85,7 @@ fn one(seed: u64) -> Run {
             run.count_states();
         }
     }
+
     run.check(false).unwrap_or_else(|broken| panic!("{broken}"));
     run
 }
@@ -92,7 +98,11 @@ fn act(run: &mut Run, random: &mut SmallRng, wild: bool) {
             run.write(&writes);
         }
         // Exceeds the revisions that an inbox records individually.
-        25 if random.random_bool(0.3) => (0..80).for_each(|_| run.write(&writes(random))),
+        25 if random.random_bool(0.3) => {
+            for _ in 0..80 {
+                run.write(&writes(random));
+            }
+        }
         25..35 => {
             let group: Vec<Vec<Write>> = (0..random.random_range(1..6))
                 .map(|_| writes(random))
@@ -125,16 +135,7 @@ fn act(run: &mut Run, random: &mut SmallRng, wild: bool) {
         91..94 => {
             let newest = run.log.revision;
             let back = random.random_range(0..=newest.min(if wild { 3 } else { 30 }));
-            // Compact the rest of a partially sent response.
-            let is_between = |run: &Run| run.clients[client].stream.is_between_responses();
-            (0..30)
-                .take_while(|_| is_between(run) && run.step(client))
-                .count();
-            run.compact(if is_between(run) {
-                newest - back
-            } else {
-                newest
-            });
+            compact_during_response(run, client, newest - back);
         }
         94..96 => drop(run.store.compact_step(random.random_range(1..20)).unwrap()),
         96..98 => run.break_stream(client),
@@ -163,6 +164,21 @@ fn reclaim(run: &mut Run) {
     run.store.finish_compactions().unwrap();
 }
 
+/// Compacts the rest of a partially sent response. If the client doesn't begin one soon, compacts at `otherwise`.
+fn compact_during_response(run: &mut Run, client: usize, otherwise: i64) {
+    for _ in 0..30 {
+        if !run.clients[client].stream.is_between_responses() || !run.step(client) {
+            break;
+        }
+    }
+
+    if run.clients[client].stream.is_between_responses() {
+        run.compact(otherwise);
+    } else {
+        run.compact(run.log.revision);
+    }
+}
+
 fn compact_during_gap(run: &mut Run, client: usize, random: &mut SmallRng) {
     for _ in 0..30 {
         if run.clients[client]
@@ -178,16 +194,21 @@ fn compact_during_gap(run: &mut Run, client: usize, random: &mut SmallRng) {
     }
 }
 
-fn writes(random: &mut SmallRng) -> Vec<Write> {
-    let key = |random: &mut SmallRng| KEYS[random.random_range(0..KEYS.len())].to_owned();
+fn key(random: &mut SmallRng) -> String {
+    KEYS[random.random_range(0..KEYS.len())].to_owned()
+}
+
+fn value(random: &mut SmallRng) -> String {
     // A few values are large enough for a sparse chunk to be cached.
-    let value = |random: &mut SmallRng| {
-        "v".repeat(if random.random_bool(0.005) {
-            4_000
-        } else {
-            random.random_range(0..60)
-        })
+    let len = if random.random_bool(0.005) {
+        4_000
+    } else {
+        random.random_range(0..60)
     };
+    "v".repeat(len)
+}
+
+fn writes(random: &mut SmallRng) -> Vec<Write> {
     match random.random_range(0..10) {
         0..5 => vec![Write::Put(key(random), value(random))],
         5..7 => vec![Write::Delete(key(random), String::new())],
@@ -325,6 +346,7 @@ impl Reached {
                 self.replaced,
             ),
         ];
+
         for (what, count) in all {
             assert!(count >= 10, "only {count} {what}");
         }

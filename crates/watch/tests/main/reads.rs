@@ -12,8 +12,8 @@ use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, WatchCreateRequest};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_watch::engine::{
-    FanOut, FillOutcome, History, HistoryView, Hub, HubOptions, StoreRevisions, StreamError,
-    StreamOptions, WatchStream,
+    FanOut, FillOutcome, HistoryProvider, HistoryView, Hub, HubOptions, StoreRevisions,
+    StreamError, StreamOptions, WatchStream,
 };
 
 use crate::connection::Connection;
@@ -45,7 +45,7 @@ struct CountedView {
     pairs: Arc<Mutex<Vec<usize>>>,
 }
 
-impl History for Counted {
+impl HistoryProvider for Counted {
     fn view(&self) -> Box<dyn HistoryView> {
         Box::new(CountedView {
             view: self.store.view(),
@@ -96,6 +96,14 @@ impl HistoryView for CountedView {
     }
 }
 
+fn put(store: &Store, key: &str) {
+    let request = PutRequest {
+        key: key.to_owned().into(),
+        ..PutRequest::default()
+    };
+    store.put(request).unwrap();
+}
+
 /// Takes all pending responses, `room` bytes at a time. Returns the number of events.
 fn take_all(stream: &mut WatchStream, room: usize) -> usize {
     let mut connection = Connection::of_room(room);
@@ -122,13 +130,9 @@ fn changes_read(revisions: usize) -> usize {
     const WATCHERS: usize = 10;
     let store = open(&Disk::new());
     for n in 0..revisions {
-        store
-            .put(PutRequest {
-                key: format!("k{}", n % WATCHERS).into(),
-                ..PutRequest::default()
-            })
-            .unwrap();
+        put(&store, &format!("k{}", n % WATCHERS));
     }
+
     let tip = StoreRevisions {
         revision: store.view().revision(),
         compacted: None,
@@ -140,8 +144,11 @@ fn changes_read(revisions: usize) -> usize {
         ..HubOptions::default()
     };
     let hub = Hub::with_history(Arc::new(Counted::new(store, &changes)), tip, options);
+
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
-    (0..WATCHERS).for_each(|n| stream.create(from(1, key(&format!("k{n}")))));
+    for n in 0..WATCHERS {
+        stream.create(from(1, key(&format!("k{n}"))));
+    }
     assert_eq!(take_all(&mut stream, 1_000), revisions);
     changes.load(Ordering::Relaxed)
 }
@@ -165,11 +172,9 @@ fn catching_up_reads_each_revision_once() {
 fn revisions_larger_than_memory_are_read_a_few_times() {
     const KEYS: usize = 20_000;
     let store = open(&Disk::new());
-    let keys = (0..KEYS).map(|n| PutRequest {
-        key: format!("k{n:05}").into(),
-        ..PutRequest::default()
-    });
-    keys.for_each(|put| drop(store.put(put).unwrap()));
+    for n in 0..KEYS {
+        put(&store, &format!("k{n:05}"));
+    }
     let all = DeleteRangeRequest {
         key: "k".into(),
         range_end: "l".into(),
@@ -178,12 +183,8 @@ fn revisions_larger_than_memory_are_read_a_few_times() {
     store.delete_range(all).unwrap();
     let deletion = store.view().revision();
     // The next change evicts it from memory.
-    store
-        .put(PutRequest {
-            key: "k".into(),
-            ..PutRequest::default()
-        })
-        .unwrap();
+    put(&store, "k");
+
     for (cache_bytes, fragment, most) in [(1 << 20, false, 3), (0, false, 5), (0, true, 8)] {
         let changes = Arc::new(AtomicUsize::new(0));
         let history = Counted::new(store.clone(), &changes);
@@ -200,6 +201,7 @@ fn revisions_larger_than_memory_are_read_a_few_times() {
             },
             options,
         );
+
         let mut streams: Vec<_> = (0..3)
             .map(|_| {
                 let options = StreamOptions {
@@ -212,9 +214,10 @@ fn revisions_larger_than_memory_are_read_a_few_times() {
                 stream
             })
             .collect();
-        streams
-            .iter_mut()
-            .for_each(|stream| assert_eq!(take_all(stream, 40_000), KEYS + 1));
+
+        for stream in &mut streams {
+            assert_eq!(take_all(stream, 40_000), KEYS + 1);
+        }
         let read = changes.load(Ordering::Relaxed);
         assert!(
             read <= most * streams.len() * KEYS,
@@ -226,7 +229,7 @@ fn revisions_larger_than_memory_are_read_a_few_times() {
 /// Returns a hub without memory for the deletion of `keys` keys, and the revision of that.
 fn after_deletion(
     keys: usize,
-    history: impl FnOnce(Arc<Store>) -> Arc<dyn History>,
+    history: impl FnOnce(Arc<Store>) -> Arc<dyn HistoryProvider>,
 ) -> (Arc<Hub>, i64) {
     let store = open(&Disk::new());
     let puts: Vec<_> = (0..keys)
@@ -237,22 +240,18 @@ fn after_deletion(
         .txn(txn_of(&[Write::Delete("k".into(), "l".into())]))
         .unwrap();
     let revision = store.view().revision();
+
     let options = HubOptions {
         cache_bytes: 100_000,
         chunk_bytes: 100_000,
         ..HubOptions::default()
     };
-    (
-        Hub::with_history(
-            history(store),
-            StoreRevisions {
-                revision,
-                compacted: None,
-            },
-            options,
-        ),
-        revision.get(),
-    )
+    let tip = StoreRevisions {
+        revision,
+        compacted: None,
+    };
+    let hub = Hub::with_history(history(store), tip, options);
+    (hub, revision.get())
 }
 
 #[test]
@@ -261,7 +260,9 @@ fn watchers_of_few_keys_read_little_of_a_large_revision() {
     let changes = Arc::new(AtomicUsize::new(0));
     let (hub, deletion) = after_deletion(KEYS, |store| Arc::new(Counted::new(store, &changes)));
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
-    (0..50).for_each(|n| stream.create(from(deletion, key(&format!("k{:05}", n * 400 + 7)))));
+    for n in 0..50 {
+        stream.create(from(deletion, key(&format!("k{:05}", n * 400 + 7))));
+    }
     assert_eq!(take_all(&mut stream, 40_000), 50);
     let read = changes.load(Ordering::Relaxed);
     assert!(read < 2 * KEYS, "{read} changes");
@@ -273,18 +274,19 @@ const REPLACED: usize = 4_000;
 /// Replaces keys with values of 1,000 bytes, and returns the reads of pairs for `watchers` that share the keys.
 fn pair_reads(watchers: usize, replace: fn(String) -> Write) -> Vec<usize> {
     let store = open(&Disk::new());
-    let name = |n: usize| format!("{}/{n:04}", n % watchers);
-    (0..REPLACED).for_each(|n| {
-        drop(
-            store
-                .txn(txn_of(&[Write::Put(name(n), format!("{:1000}", name(n)))]))
-                .unwrap(),
-        )
-    });
+    let keys: Vec<_> = (0..REPLACED)
+        .map(|n| format!("{}/{n:04}", n % watchers))
+        .collect();
+    for key in &keys {
+        let put = Write::Put(key.clone(), format!("{key:1000}"));
+        store.txn(txn_of(&[put])).unwrap();
+    }
+
     let first = store.view().revision().next().get();
-    (0..REPLACED)
-        .rev()
-        .for_each(|n| drop(store.txn(txn_of(&[replace(name(n))])).unwrap()));
+    for key in keys.into_iter().rev() {
+        store.txn(txn_of(&[replace(key)])).unwrap();
+    }
+
     let tip = StoreRevisions {
         revision: store.view().revision(),
         compacted: None,
@@ -298,6 +300,7 @@ fn pair_reads(watchers: usize, replace: fn(String) -> Write) -> Vec<usize> {
             ..from(first, range(&format!("{n}/"), &format!("{n}0")))
         });
     }
+
     let events = std::iter::from_fn(|| stream.next_response()).flat_map(|response| response.events);
     let right = events.filter(|event| {
         event
@@ -329,7 +332,7 @@ fn watchers_stop_reading_ahead_when_they_displace_each_other() {
 #[derive(Clone)]
 struct FakePrevious(View, Result<Bytes, EngineError>);
 
-impl History for FakePrevious {
+impl HistoryProvider for FakePrevious {
     fn view(&self) -> Box<dyn HistoryView> {
         Box::new(self.clone())
     }
@@ -393,6 +396,7 @@ fn watchers_are_cancelled_if_a_revision_exceeds_the_largest_message() {
         ..from(deletion, range("k", "l"))
     });
     stream.create(from(deletion, range("k", "l")));
+
     let responses: Vec<_> = std::iter::from_fn(|| stream.next_response())
         .filter(|r| !r.created)
         .collect();
@@ -411,19 +415,16 @@ fn late_streams_share_their_previous_pairs() {
     const KEYS: usize = 100;
     let store = open(&Disk::new());
     for n in 0..2 * KEYS {
-        store
-            .put(PutRequest {
-                key: format!("k{}", n % KEYS).into(),
-                ..PutRequest::default()
-            })
-            .unwrap();
+        put(&store, &format!("k{}", n % KEYS));
     }
+
     let tip = StoreRevisions {
         revision: store.view().revision(),
         compacted: None,
     };
     let history = Arc::new(Counted::new(store, &Arc::default()));
     let hub = Hub::with_history(history.clone(), tip, HubOptions::default());
+
     // Each stream starts before the previous one, so that it needs a chunk of its own.
     for missed in [KEYS - 2, KEYS - 1, KEYS] {
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
@@ -459,14 +460,11 @@ fn the_live_cursor_follows_a_watcher_that_has_fallen_behind() {
         );
         stream.create(key("k"));
         assert!(stream.next_response().unwrap().created);
+
         for _ in 0..5 {
-            store
-                .put(PutRequest {
-                    key: "k".into(),
-                    ..PutRequest::default()
-                })
-                .unwrap();
+            put(&store, "k");
         }
+
         for next in 2..=7 {
             assert_eq!(stream.live_cursor().unwrap().get(), next);
             stream.next_response();
@@ -498,13 +496,9 @@ fn the_fan_out_of_a_key_is_the_number_of_its_events() {
         [],
         "no watcher has had an event"
     );
+
     let events = KEYS.map(|key| {
-        store
-            .put(PutRequest {
-                key: key.into(),
-                ..Default::default()
-            })
-            .unwrap();
+        put(&store, key);
         let puts = take_all(&mut stream, 1 << 20) as u64;
         store
             .delete_range(DeleteRangeRequest {
@@ -517,7 +511,8 @@ fn the_fan_out_of_a_key_is_the_number_of_its_events() {
             deletes: take_all(&mut stream, 1 << 20) as u64,
         }
     });
-    let counted = |max_bytes| {
+
+    let [unlimited, limited] = [usize::MAX, 20].map(|max_bytes| {
         let parts = stream.fan_out(max_bytes);
         KEYS.map(|key| {
             parts
@@ -525,10 +520,10 @@ fn the_fan_out_of_a_key_is_the_number_of_its_events() {
                 .rfind(|(from, _)| *from <= key)
                 .map_or(FanOut::default(), |(_, of)| *of)
         })
-    };
-    assert_eq!(counted(usize::MAX), events);
+    });
+    assert_eq!(unlimited, events);
     assert_eq!(
-        counted(20).map(|of| of.puts),
+        limited.map(|of| of.puts),
         [0, 3, 0, 0, 0, 0, 0, 0, 0],
         "only the first range fits"
     );
@@ -554,6 +549,7 @@ fn only_the_first_stream_reads_the_pairs_of_a_large_delete_twice() {
             prev_kv: false,
         })
         .unwrap();
+
     let tip = StoreRevisions {
         revision: store.view().revision(),
         compacted: None,
@@ -568,6 +564,7 @@ fn only_the_first_stream_reads_the_pairs_of_a_large_delete_twice() {
             ..HubOptions::default()
         },
     );
+
     for passes in [2, 1, 1] {
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         stream.create(WatchCreateRequest {

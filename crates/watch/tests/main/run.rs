@@ -7,13 +7,15 @@ use std::time::Duration;
 use stentor_checks::ledger::{Ledger, NOBODY, Seen};
 use stentor_checks::log::Log;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_mvcc::history::{Archive, Archived, MemoryDisk, Retention, Step};
+use stentor_mvcc::history::{Archive, ArchiveStep, Archived, MemoryDisk, Retention};
 use stentor_mvcc::internal::ResponseGuard;
-use stentor_mvcc::{Group, Options, Store};
+use stentor_mvcc::{Options, Store};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
-use stentor_watch::engine::{FillOutcome, Hub, HubOptions, Read, StreamOptions, WatchStream};
+use stentor_watch::engine::{
+    FillOutcome, HistoryRead, Hub, HubOptions, StreamOptions, WatchStream,
+};
 
 use crate::connection::Connection;
 use crate::model::{self, Write, txn_of};
@@ -64,7 +66,7 @@ pub(crate) struct Run {
     archive: Option<Arc<Archive>>,
     pub(crate) archive_disk: MemoryDisk,
     /// The last break in history.
-    floor: i64,
+    oldest_known_revision: i64,
 }
 
 /// What a store keeps of its compacted history.
@@ -94,7 +96,7 @@ pub(crate) struct Client {
     pub(crate) stream: WatchStream,
     pub(crate) ledger: Ledger,
     /// The read that the stream is waiting for.
-    read: Option<Read>,
+    read: Option<HistoryRead>,
     /// For each request without a response, whether it starts below a break in history.
     are_below_break: VecDeque<bool>,
     /// The watcher that the next response must cancel.
@@ -124,8 +126,9 @@ impl Run {
             disk,
             archive: None,
             archive_disk: MemoryDisk::default(),
-            floor: 2,
+            oldest_known_revision: 2,
         };
+
         run.start_hub();
         run.step_archive();
         run
@@ -148,17 +151,17 @@ impl Run {
         self.archive.as_ref().is_some_and(|archive| {
             let was_closed = archive.revisions() == Archived::Unknown;
             let step = archive.step(&self.store, 1, Duration::ZERO).unwrap();
-            was_closed || !matches!(step, Step::Idle { .. })
+            was_closed || !matches!(step, ArchiveStep::Idle { .. })
         })
     }
 
     /// Compacts everything and forgets what has happened before, as a restore does.
     pub(crate) fn break_history(&mut self) {
         self.compact(self.log.revision);
-        self.floor = self.floor.max(self.log.revision);
-        let floor = Revision::new(self.floor).unwrap();
+        self.oldest_known_revision = self.oldest_known_revision.max(self.log.revision);
+        let oldest_known_revision = Revision::new(self.oldest_known_revision).unwrap();
         let broken = self.store.write(|group| {
-            group.break_history(floor);
+            group.break_history(oldest_known_revision);
             Ok(())
         });
         broken.unwrap();
@@ -209,17 +212,19 @@ impl Run {
 
     /// Applies several transactions as a single commit, as happens under load.
     pub(crate) fn write_group(&mut self, group: &[Vec<Write>]) {
-        let commit = |commit: &mut Group<'_>| {
-            group
-                .iter()
-                .try_for_each(|writes| commit.txn(&txn_of(writes)).map(drop))
-        };
         let responding = ResponseGuard::new(&self.store);
-        self.store.write(commit).unwrap();
+        let committed = self.store.write(|commit| {
+            for writes in group {
+                commit.txn(&txn_of(writes))?;
+            }
+            Ok(())
+        });
+        committed.unwrap();
         drop(responding);
-        group
-            .iter()
-            .for_each(|writes| model::apply(&mut self.log, writes));
+
+        for writes in group {
+            model::apply(&mut self.log, writes);
+        }
         assert_eq!(
             self.store.view().revision().get(),
             self.log.revision,
@@ -250,7 +255,8 @@ impl Run {
     }
 
     fn send(&mut self, client: usize, request: WatchCreateRequest) {
-        let is_below = (1..self.floor.min(self.log.compacted())).contains(&request.start_revision);
+        let is_below = (1..self.oldest_known_revision.min(self.log.compacted()))
+            .contains(&request.start_revision);
         self.clients[client].are_below_break.push_back(is_below);
         self.clients[client].stream.create(request);
     }
@@ -274,6 +280,7 @@ impl Run {
             }
             return true;
         }
+
         let next = this.stream.fill(this.connection.open());
         let response = this.connection.take();
         let got = response.is_some() || this.connection.has_moved();
@@ -281,6 +288,7 @@ impl Run {
         if let Some(response) = response {
             self.receive(client, &response);
         }
+
         match next {
             FillOutcome::Full | FillOutcome::More => {}
             FillOutcome::Idle => return got,
@@ -315,7 +323,9 @@ impl Run {
     }
 
     pub(crate) fn drain_all(&mut self) {
-        (0..self.clients.len()).for_each(|client| self.drain(client));
+        for client in 0..self.clients.len() {
+            self.drain(client);
+        }
     }
 
     /// Returns the next response, running reads as needed.
@@ -348,6 +358,7 @@ impl Run {
             header_of(response) <= self.log.revision,
             "{response:?} is ahead of the store"
         );
+
         match response {
             WatchResponse { watch_id, .. } if response.gap() == GapPart::End => {
                 let seen = &ledger.watchers[watch_id];
@@ -386,11 +397,12 @@ impl Run {
                 ..
             } => {
                 let seen = &ledger.watchers[watch_id];
-                let is_in_lineage = seen.next() >= self.floor;
+                let is_in_lineage = seen.next() >= self.oldest_known_revision;
                 assert!(
                     !(is_in_lineage && self.keeps.has_all_events()),
                     "the archive has the events of {seen:?}"
                 );
+
                 reached.gaps_cancelled += usize::from(seen.open_gap.is_some());
                 if is_in_lineage && seen.is_canceled_needlessly(&self.log) {
                     assert!(
@@ -399,6 +411,7 @@ impl Run {
                     );
                     reached.compacted_needlessly += 1;
                 }
+
                 reached.compacted += 1;
                 reached.compacted_while_live +=
                     usize::from(!seen.events.is_empty() || seen.noted > 0);
@@ -426,6 +439,7 @@ impl Run {
         this.are_below_break.clear();
         this.doomed = None;
         this.connection = Connection::of_room(this.connection.room);
+
         for request in this.ledger.resume() {
             self.reached.resumed += 1;
             self.send(client, request);
@@ -469,9 +483,12 @@ impl Run {
             self.clients[client].connection =
                 Connection::of_room(self.clients[client].connection.room);
         }
+
         self.store = open_keeping(&self.disk, self.keeps);
         self.start_hub();
-        (0..self.clients.len()).for_each(|client| self.break_stream(client));
+        for client in 0..self.clients.len() {
+            self.break_stream(client);
+        }
     }
 
     /// Replaces the store by the store of another member, which has applied further writes, and has optionally
@@ -480,17 +497,22 @@ impl Run {
         // The disk belongs to the new member from here on.
         self.disk.write_back();
         self.disk.crash();
+
         let before = self.log.revision;
         let old = std::mem::replace(&mut self.store, open_keeping(&self.disk, self.keeps));
-        writes.iter().for_each(|writes| self.write(writes));
+        for writes in writes {
+            self.write(writes);
+        }
         if let Some(back) = compacted_back {
             self.compact(self.log.revision - back);
         }
         self.store.flush().unwrap();
+
         self.store = old;
         self.store
             .replace(Arc::new(MemoryEngine::open(&self.disk).unwrap()))
             .unwrap();
+
         let is_watched = self
             .clients
             .iter()
@@ -502,6 +524,7 @@ impl Run {
         let gauges = self.hub.gauges();
         self.reached.unsynced += gauges.unsynced as usize;
         self.reached.victims += gauges.victims as usize;
+
         let there: usize = self.clients.iter().map(|c| c.stream.len()).sum();
         assert_eq!(gauges.watchers(), there as u64);
         assert_eq!(gauges.streams, self.clients.len() as u64);

@@ -44,7 +44,9 @@ fn watchers_at_the_same_revision_share_a_read() {
     run.options.cache_bytes = 8 << 20;
     run.reopen();
     let client = run.client();
-    (0..3000).for_each(|_| run.put("a", "x"));
+    for _ in 0..3000 {
+        run.put("a", "x");
+    }
     for _ in 0..50 {
         run.create(client, from(1, key("a")));
     }

@@ -8,7 +8,7 @@ use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::{KeyInterval, Revision};
 use stentor_watch::engine::{
-    HubOptions, PermissionCheck, Source, SourceItem, SourceWatch, StreamOptions,
+    HubOptions, PermissionCheck, RelaySource, SourceItem, SourceWatch, StreamOptions,
 };
 
 use crate::requests::{from, key};
@@ -18,7 +18,7 @@ use crate::run::Run;
 #[derive(Clone)]
 struct OneEvent(Option<Event>);
 
-impl Source for OneEvent {
+impl RelaySource for OneEvent {
     fn is_copied(&self, range: &KeyInterval) -> bool {
         range.start().starts_with(b"copied/")
     }
@@ -67,13 +67,22 @@ fn events_from_the_source_count_as_sent() {
         ..StreamOptions::default()
     };
     let mut run = Run::new(HubOptions::default(), options);
+
     let client = run.client();
     run.create(client, key("k"));
     run.create(client, key("k"));
     while run.response(client).is_some() {}
+
     let sent = run.clients[client].stream.sent();
     assert_eq!(sent.events, 2);
     assert_eq!(sent.bytes, 2 * bytes);
+}
+
+/// Returns whether a new watcher of a key from revision 2 on gets the event of the source.
+fn is_remote(run: &mut Run, name: &str) -> bool {
+    let client = run.client();
+    run.create(client, from(2, key(name)));
+    std::iter::from_fn(|| run.response(client)).any(|response| !response.events.is_empty())
 }
 
 #[test]
@@ -90,16 +99,15 @@ fn the_source_serves_only_what_the_copy_may_lack() {
         ..StreamOptions::default()
     };
     let mut run = Run::new(HubOptions::default(), options);
-    let is_remote = |run: &mut Run, name| {
-        let client = run.client();
-        run.create(client, from(2, key(name)));
-        std::iter::from_fn(|| run.response(client)).any(|response| !response.events.is_empty())
-    };
-    (0..3).for_each(|_| run.put("copied/busy", ""));
+
+    for _ in 0..3 {
+        run.put("copied/busy", "");
+    }
     assert!(
         is_remote(&mut run, "copied/quiet"),
         "a copy is incomplete until its first compaction"
     );
+
     run.compact(4);
     assert_eq!(
         ["copied/quiet", "copied/busy", "other"].map(|name| is_remote(&mut run, name)),

@@ -11,6 +11,7 @@ fn main() -> Result<()> {
     let mut out = None;
     let mut includes = Vec::new();
     let mut files = Vec::new();
+
     while let Some(argument) = arguments.next() {
         if let Some(path) = argument.strip_prefix("--descriptor_set_out=") {
             out = Some(PathBuf::from(path));
@@ -31,11 +32,13 @@ fn main() -> Result<()> {
         }
     }
     let out = out.context("no output file: pass -o FILE")?;
+
     let mut compiler = protox::Compiler::new(&includes)?;
     compiler
         .include_imports(true)
         .include_source_info(true)
         .open_files(&files)?;
+
     // Includes custom options, for which the typed set has no fields.
     let set = compiler.encode_file_descriptor_set();
     std::fs::write(&out, set).with_context(|| format!("cannot write {}", out.display()))

@@ -16,13 +16,13 @@ use x509_parser::prelude::{
 };
 
 use super::subject::Subject;
-use crate::failure::Failure;
+use crate::failure::CliFailure;
 
-/// Time before its creation at which a certificate becomes valid, since clocks may differ.
-const BACKDATED: Duration = Duration::from_secs(3_600);
+/// How far the start of a certificate's validity is backdated, since clocks may differ.
+const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(3_600);
 
-/// Beginning of the names of CAs that this command has created.
-const NAME: &str = "Stentor CA ";
+/// Prefix of the common name of every CA created by this command.
+const CA_NAME_PREFIX: &str = "Stentor CA ";
 
 /// Reason why a certificate can't be signed.
 #[derive(Debug, thiserror::Error)]
@@ -51,9 +51,9 @@ pub(super) enum Error {
     Signing(#[from] rcgen::Error),
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
-        Failure::error(error)
+impl From<Error> for CliFailure {
+    fn from(error: Error) -> CliFailure {
+        CliFailure::error(error)
     }
 }
 
@@ -82,7 +82,7 @@ pub(super) struct Issued {
 pub(super) struct Serial(u128);
 
 impl Serial {
-    /// Derives the number from a new key, which makes it unique.
+    /// Derives the serial number from a freshly generated key, which makes it unique.
     fn of(key: &KeyPair) -> Serial {
         let digest = Sha256::digest(key.public_key_raw());
         Serial(
@@ -125,29 +125,32 @@ impl Authority {
         validity: Duration,
     ) -> Result<(Authority, String), Error> {
         let key = KeyPair::generate()?;
-        let mut params = CertificateParams::default();
-        // Verifiers look for a CA by its name, so each needs its own.
+
+        // Verifiers look up a CA by name, so make the name unique with a hash of the key.
         let id: String = Sha256::digest(key.public_key_raw())
             .iter()
             .take(4)
             .map(|byte| format!("{byte:02x}"))
             .collect();
+        let mut params = CertificateParams::default();
         params
             .distinguished_name
-            .push(DnType::CommonName, format!("{NAME}{id}"));
-        Ok((
-            Authority::self_signed(params, &key, now, validity)?,
-            key.serialize_pem(),
-        ))
+            .push(DnType::CommonName, format!("{CA_NAME_PREFIX}{id}"));
+
+        let authority = Authority::self_signed(params, &key, now, validity)?;
+        Ok((authority, key.serialize_pem()))
     }
 
-    /// Returns this CA with a new lifetime. Its name and key stay, so old and new certificates accept each other.
+    /// Returns this CA with a new lifetime. The name and key are unchanged, so certificates issued before and after the
+    /// renewal remain compatible.
     pub(super) fn renew(self, now: SystemTime, validity: Duration) -> Result<Authority, Error> {
         let name = self.params.distinguished_name.get(&DnType::CommonName);
-        let is_ours = matches!(name, Some(DnValue::Utf8String(name)) if name.starts_with(NAME));
+        let is_ours =
+            matches!(name, Some(DnValue::Utf8String(name)) if name.starts_with(CA_NAME_PREFIX));
         if !is_ours || blocks(&self.pem).count() != 1 {
             return Err(Error::ForeignAuthority);
         }
+
         Authority::self_signed(self.params, &self.key, now, validity)
     }
 
@@ -160,46 +163,45 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         // The default serial number is derived from the key, so a renewal would repeat it.
-        params.serial_number = Some(number_at(now));
+        params.serial_number = Some(serial_number_from_time(now));
         set_lifetime(&mut params, now, now + validity);
+
         Authority::load(&params.self_signed(key)?.pem(), &key.serialize_pem())
     }
 
-    /// Reads a CA, which another tool may have created.
+    /// Loads a CA, possibly one created by another tool. If `pem` has several certificates for `key`, uses the one that
+    /// expires last.
     pub(super) fn load(pem: &str, key: &str) -> Result<Authority, Error> {
         let key = KeyPair::from_pem(key).map_err(Error::Key)?;
         let blocks: Vec<Pem> = blocks(pem).collect();
-        let own = (blocks.iter().filter_map(|block| block.parse_x509().ok()))
-            .filter(|found| {
-                found.public_key().subject_public_key.data.as_ref() == key.public_key_raw()
+        let ca_certificate = blocks
+            .iter()
+            .filter_map(|block| block.parse_x509().ok())
+            .filter(|certificate| {
+                certificate.public_key().subject_public_key.data.as_ref() == key.public_key_raw()
             })
-            .max_by_key(|found| found.validity().not_after.timestamp())
+            .max_by_key(|certificate| certificate.validity().not_after.timestamp())
             .ok_or(Error::Mismatch)?;
-        if !own.is_ca() {
+        if !ca_certificate.is_ca() {
             return Err(Error::NotAuthority);
         }
+
         let mut params = CertificateParams::default();
-        params.distinguished_name = name_of(&own).ok_or(Error::UnsupportedName)?;
-        for extension in own.extensions() {
+        params.distinguished_name =
+            subject_name_of(&ca_certificate).ok_or(Error::UnsupportedName)?;
+        for extension in ca_certificate.extensions() {
             if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
                 params.key_identifier_method = KeyIdMethod::PreSpecified(id.0.to_vec());
             }
         }
-        let expires = end_of(&own);
-        // The text is copied for every client, so anything else in the file, such as a key, must stay behind.
-        let pem = pem.split_inclusive("-----END CERTIFICATE-----");
-        let pem = pem.filter_map(|part| {
-            Some(format!(
-                "{}\n",
-                &part[part.rfind("-----BEGIN CERTIFICATE-----")?..]
-            ))
-        });
+
         Ok(Authority {
-            pem: pem.collect(),
-            raw_name: own.subject().as_raw().to_vec(),
+            // This text is handed to every client, so strip anything else from it, such as a private key.
+            pem: only_certificates(pem),
+            raw_name: ca_certificate.subject().as_raw().to_vec(),
             params,
             key,
-            expires,
+            expires: expiry_of(&ca_certificate),
         })
     }
 
@@ -213,18 +215,23 @@ impl Authority {
         if self.expires <= now {
             return Err(Error::Expired);
         }
+
         let mut params = subject.params()?;
         let expires = self.expires.min(now + validity);
         set_lifetime(&mut params, now, expires);
+
         let key = KeyPair::generate()?;
         let serial = Serial::of(&key);
         params.serial_number = Some(serial.number());
         let certificate = params
             .signed_by(&key, &Issuer::from_params(&self.params, &self.key))?
             .pem();
-        // Verifiers compare the bytes of names, and not every name can be encoded again in the same way.
+
+        // Check that the issuer's name matches the CA's byte for byte, as verifiers require. Not every name survives
+        // being decoded and encoded again.
         self.subject_of(&certificate)
             .map_err(|_| Error::UnsupportedName)?;
+
         Ok(Issued {
             certificate,
             key: key.serialize_pem(),
@@ -233,52 +240,44 @@ impl Authority {
         })
     }
 
-    /// Returns a signed revocation list that adds `serials` to the entries of `earlier`.
+    /// Returns a signed revocation list that adds `serials` to the entries of `existing_list`.
     pub(super) fn revoke(
         &self,
-        earlier: Option<&str>,
+        existing_list: Option<&str>,
         serials: &[Serial],
         now: SystemTime,
     ) -> Result<String, Error> {
         if self.expires <= now {
             return Err(Error::Expired);
         }
-        let date = |time| date_time_ymd(1970, 1, 1) + since_epoch(time);
-        let entry = |serial_number, revocation_time| RevokedCertParams {
-            serial_number,
-            revocation_time,
-            reason_code: None,
-            invalidity_date: None,
+
+        let mut revoked_certs = match existing_list {
+            Some(existing_list) => read_revocation_list(existing_list)?,
+            None => Vec::new(),
         };
-        let mut revoked_certs = Vec::new();
-        if let Some(earlier) = earlier {
-            let (_, block) =
-                parse_x509_pem(earlier.as_bytes()).map_err(|_| Error::NotRevocationList)?;
-            let (_, list) = CertificateRevocationList::from_der(&block.contents)
-                .map_err(|_| Error::NotRevocationList)?;
-            for old in list.iter_revoked_certificates() {
-                revoked_certs.push(entry(
-                    serial_number(old.raw_serial()),
-                    old.revocation_date.to_datetime(),
-                ));
-            }
-        }
+
+        let epoch = date_time_ymd(1970, 1, 1);
         for number in serials.iter().map(|serial| serial.number()) {
             if revoked_certs.iter().all(|old| old.serial_number != number) {
-                revoked_certs.push(entry(number, date(now)));
+                revoked_certs.push(RevokedCertParams {
+                    serial_number: number,
+                    revocation_time: epoch + since_epoch(now),
+                    reason_code: None,
+                    invalidity_date: None,
+                });
             }
         }
+
         let list = CertificateRevocationListParams {
-            this_update: date(now - BACKDATED),
-            next_update: date(self.expires),
-            crl_number: number_at(now),
+            this_update: epoch + since_epoch(now - CLOCK_SKEW_ALLOWANCE),
+            next_update: epoch + since_epoch(self.expires),
+            crl_number: serial_number_from_time(now),
             issuing_distribution_point: None,
             revoked_certs,
             key_identifier_method: self.params.key_identifier_method.clone(),
         };
-        Ok(list
-            .signed_by(&Issuer::from_params(&self.params, &self.key))?
-            .pem()?)
+        let issuer = Issuer::from_params(&self.params, &self.key);
+        Ok(list.signed_by(&issuer)?.pem()?)
     }
 
     /// Returns the subject of a certificate that names this CA as its issuer.
@@ -288,29 +287,55 @@ impl Authority {
         if certificate.issuer().as_raw() != self.raw_name {
             return Err(Error::OtherAuthority);
         }
+
         Subject::of(&certificate).ok_or(Error::ForeignCertificate)
     }
 }
 
-pub(super) fn end_of(certificate: &X509Certificate<'_>) -> SystemTime {
-    UNIX_EPOCH
-        + Duration::from_secs(
-            certificate
-                .validity()
-                .not_after
-                .timestamp()
-                .try_into()
-                .unwrap_or(0),
-        )
+/// Returns the entries of a revocation list in PEM format.
+fn read_revocation_list(pem: &str) -> Result<Vec<RevokedCertParams>, Error> {
+    let (_, block) = parse_x509_pem(pem.as_bytes()).map_err(|_| Error::NotRevocationList)?;
+    let (_, list) = CertificateRevocationList::from_der(&block.contents)
+        .map_err(|_| Error::NotRevocationList)?;
+
+    let entries = list
+        .iter_revoked_certificates()
+        .map(|entry| RevokedCertParams {
+            serial_number: serial_number(entry.raw_serial()),
+            revocation_time: entry.revocation_date.to_datetime(),
+            reason_code: None,
+            invalidity_date: None,
+        });
+    Ok(entries.collect())
 }
 
+/// Returns the text of the certificates in a PEM file.
+fn only_certificates(pem: &str) -> String {
+    let mut certificates = String::new();
+    for part in pem.split_inclusive("-----END CERTIFICATE-----") {
+        if let Some(start) = part.rfind("-----BEGIN CERTIFICATE-----") {
+            certificates.push_str(&part[start..]);
+            certificates.push('\n');
+        }
+    }
+    certificates
+}
+
+/// Returns when a certificate expires.
+pub(super) fn expiry_of(certificate: &X509Certificate<'_>) -> SystemTime {
+    let unix_seconds = certificate.validity().not_after.timestamp();
+    UNIX_EPOCH + Duration::from_secs(unix_seconds.try_into().unwrap_or(0))
+}
+
+/// Decodes the certificates in a PEM file, up to the first invalid block.
 pub(super) fn blocks(pem: &str) -> impl Iterator<Item = Pem> {
     Pem::iter_from_buffer(pem.as_bytes())
         .map_while(Result::ok)
         .filter(|block| block.label == "CERTIFICATE")
 }
 
-fn name_of(certificate: &X509Certificate<'_>) -> Option<DistinguishedName> {
+/// Converts a certificate's subject to rcgen's type, preserving the string encodings where possible.
+fn subject_name_of(certificate: &X509Certificate<'_>) -> Option<DistinguishedName> {
     let mut name = DistinguishedName::new();
     for attribute in certificate.subject().iter_attributes() {
         let text = attribute.as_str().ok()?;
@@ -319,21 +344,21 @@ fn name_of(certificate: &X509Certificate<'_>) -> Option<DistinguishedName> {
             Tag::Ia5String => DnValue::Ia5String(text.try_into().ok()?),
             _ => DnValue::Utf8String(text.to_owned()),
         };
-        name.push(
-            DnType::from_oid(&attribute.attr_type().iter()?.collect::<Vec<_>>()),
-            value,
-        );
+
+        let oid: Vec<_> = attribute.attr_type().iter()?.collect();
+        name.push(DnType::from_oid(&oid), value);
     }
     Some(name)
 }
 
 fn set_lifetime(params: &mut CertificateParams, now: SystemTime, expires: SystemTime) {
-    params.not_before = date_time_ymd(1970, 1, 1) + since_epoch(now).saturating_sub(BACKDATED);
+    params.not_before =
+        date_time_ymd(1970, 1, 1) + since_epoch(now).saturating_sub(CLOCK_SKEW_ALLOWANCE);
     params.not_after = date_time_ymd(1970, 1, 1) + since_epoch(expires);
 }
 
-/// Returns a number that grows with the time.
-fn number_at(now: SystemTime) -> SerialNumber {
+/// Returns the microseconds since 1970 as a serial number, so that later numbers are higher.
+fn serial_number_from_time(now: SystemTime) -> SerialNumber {
     u64::try_from(since_epoch(now).as_micros())
         .unwrap_or(u64::MAX)
         .into()

@@ -12,7 +12,7 @@ use std::{fs, io};
 
 use self::authority::{Authority, Issued, Serial};
 use self::subject::Subject;
-use crate::failure::{Exit, Failure, Result, io_text};
+use crate::failure::{CliFailure, Exit, Result, io_text};
 use crate::go;
 use crate::moment::date;
 use crate::print::show;
@@ -24,12 +24,12 @@ const VALIDITY: Duration = Duration::from_secs(730 * 86_400);
 /// The list of revoked certificates, which the server reads from its `--cert-dir`.
 const CA_REVOKED: &str = "ca.crl";
 
-/// A line with the serial number and the name for each certificate. One that was renewed stays valid, so it must be
-/// possible to revoke it.
+/// File that records the serial number and owner of every issued certificate, one per line. Revocation needs it, since
+/// a certificate stays valid after a renewal has replaced its file.
 const CA_ISSUED: &str = "ca.issued";
 
-const PUBLIC: u32 = 0o644;
-const PRIVATE: u32 = 0o600;
+const PUBLIC_MODE: u32 = 0o644;
+const PRIVATE_MODE: u32 = 0o600;
 
 /// Create, renew and revoke certificates for members and clients
 #[derive(Debug, clap::Args)]
@@ -42,9 +42,9 @@ Examples:
   stentorctl cert member m4 10.0.0.4 m4.example.org
   stentorctl cert client billing --valid-for 90d
   stentorctl cert renew")]
-pub(crate) struct Args {
+pub(crate) struct CertArgs {
     #[command(subcommand)]
-    command: Command,
+    command: CertCommand,
     /// Directory of the CA and all certificates
     #[arg(long, global = true, default_value = "certs")]
     dir: PathBuf,
@@ -54,7 +54,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Command {
+enum CertCommand {
     /// Create a certificate authority (CA), and optionally its first certificates
     Ca {
         /// Also create certificates for these members; repeat a name to give it several hosts
@@ -114,9 +114,9 @@ fn lifetime(text: &str) -> Result<Duration, String> {
     }
 }
 
-impl Args {
+impl CertArgs {
     pub(crate) fn run(self) -> Result<()> {
-        Directory {
+        CaDirectory {
             path: self.dir,
             now: SystemTime::now(),
             valid_for: self.valid_for,
@@ -129,26 +129,28 @@ impl Args {
 type Subjects = BTreeMap<String, Subject>;
 
 /// The directory of a CA. Each command checks all of its input before it changes a file.
-struct Directory {
+struct CaDirectory {
     path: PathBuf,
     now: SystemTime,
     valid_for: Option<Duration>,
 }
 
-impl Directory {
-    fn run(&self, command: Command) -> Result<()> {
+impl CaDirectory {
+    fn run(&self, command: CertCommand) -> Result<()> {
         match command {
-            Command::Ca {
+            CertCommand::Ca {
                 members,
                 clients,
                 force,
-            } => self.create_ca(&first_subjects(&members, &clients)?, force),
-            Command::Member { name, hosts, force } => {
+            } => self.create_ca(&initial_subjects(&members, &clients)?, force),
+            CertCommand::Member { name, hosts, force } => {
                 self.create(Subject::member(&name, &hosts)?, name, force)
             }
-            Command::Client { name, force } => self.create(Subject::client(&name)?, name, force),
-            Command::Renew { names, ca } => self.renew(names, ca),
-            Command::Revoke { names } => self.revoke(&names),
+            CertCommand::Client { name, force } => {
+                self.create(Subject::client(&name)?, name, force)
+            }
+            CertCommand::Renew { names, ca } => self.renew(names, ca),
+            CertCommand::Revoke { names } => self.revoke(&names),
         }
     }
 
@@ -158,96 +160,82 @@ impl Directory {
                           --force replaces it by one that accepts none of its certificates";
             refuse_existing(&self.path, [CA_KEY, CA_CERTIFICATE], advice)?;
         }
-        subjects
-            .keys()
-            .try_for_each(|name| self.check_new(name, force))?;
+        for name in subjects.keys() {
+            self.check_can_create(name, force)?;
+        }
+
         let (authority, key) = Authority::create(self.now, self.valid_for.unwrap_or(CA_VALIDITY))?;
-        write(&self.path, CA_KEY, &key, PRIVATE)?;
-        write(&self.path, CA_CERTIFICATE, &authority.pem, PUBLIC)?;
-        let key = self.path.join(CA_KEY);
+        write(&self.path, CA_KEY, &key, PRIVATE_MODE)?;
+        write(&self.path, CA_CERTIFICATE, &authority.pem, PUBLIC_MODE)?;
+
+        let key_path = self.path.join(CA_KEY);
         let until = date(authority.expires);
         show(format!(
             "{}: CA, valid until {until}. Keep {} secret, and keep a copy\n",
             self.path.display(),
-            key.display()
+            key_path.display()
         ))?;
+
         self.issue(&authority, subjects)
     }
 
     fn create(&self, subject: Subject, name: String, force: bool) -> Result<()> {
-        self.check_new(&name, force)?;
-        self.issue(&self.authority()?, &Subjects::from([(name, subject)]))
+        self.check_can_create(&name, force)?;
+        self.issue(&self.load_authority()?, &Subjects::from([(name, subject)]))
     }
 
     fn renew(&self, names: Vec<String>, renews_ca: bool) -> Result<()> {
-        let mut authority = self.authority()?;
-        let mut subjects = Subjects::new();
-        for name in if names.is_empty() {
-            self.names()?
+        let mut authority = self.load_authority()?;
+
+        let names = if names.is_empty() {
+            self.certificate_names()?
         } else {
             names
-        } {
+        };
+        let mut subjects = Subjects::new();
+        for name in names {
             let path = self.directory_of(&name)?.join(CERTIFICATE);
-            let subject = authority.subject_of(&read(&path)?).map_err(|why| {
+            let subject = authority.subject_of(&read(&path)?).map_err(|cause| {
                 let advice = "Name the certificates to renew, or replace this one with --force";
-                Failure::error(format!("can't renew {}: {why}. {advice}", path.display()))
+                CliFailure::error(format!("can't renew {}: {cause}. {advice}", path.display()))
             })?;
             subjects.insert(name, subject);
         }
+
         if renews_ca {
             authority = authority.renew(self.now, self.valid_for.unwrap_or(CA_VALIDITY))?;
-            write(&self.path, CA_CERTIFICATE, &authority.pem, PUBLIC)?;
+            write(&self.path, CA_CERTIFICATE, &authority.pem, PUBLIC_MODE)?;
             show(format!(
                 "{}: CA, valid until {}\n",
                 self.path.display(),
                 date(authority.expires)
             ))?;
         } else if subjects.is_empty() {
-            return Err(Failure::error(format!(
+            return Err(CliFailure::error(format!(
                 "{} has no certificates to renew",
                 self.path.display()
             )));
         }
+
         self.issue(&authority, &subjects)?;
         show("Copy the new files over the old ones. Members use them without a restart\n")
     }
 
     fn revoke(&self, names: &[String]) -> Result<()> {
-        let authority = self.authority()?;
+        let authority = self.load_authority()?;
         let issued = self.read_optional(CA_ISSUED)?.unwrap_or_default();
         let mut serials = Vec::new();
         for name in names {
-            let own = issued
-                .lines()
-                .filter_map(|line| line.split_once(' '))
-                .filter(|(_, owner)| owner == name);
-            let own: Option<Vec<_>> = own.map(|(serial, _)| Serial::parse(serial)).collect();
-            let file = self.path.join(CA_ISSUED);
-            match own {
-                None => {
-                    return Err(Failure::error(format!(
-                        "{} has an invalid line for {name:?}",
-                        file.display()
-                    )));
-                }
-                Some(own) if own.is_empty() => {
-                    return Err(Failure::error(format!(
-                        "{} has no certificate for {name:?}",
-                        file.display()
-                    )));
-                }
-                Some(own) => serials.extend(own),
-            }
+            serials.extend(self.serials_of(name, &issued)?);
         }
-        let list = authority.revoke(
-            self.read_optional(CA_REVOKED)?.as_deref(),
-            &serials,
-            self.now,
-        )?;
-        write(&self.path, CA_REVOKED, &list, PUBLIC)?;
-        for name in self.names()? {
-            write(&self.path.join(name), CA_REVOKED, &list, PUBLIC)?;
+
+        let existing_list = self.read_optional(CA_REVOKED)?;
+        let list = authority.revoke(existing_list.as_deref(), &serials, self.now)?;
+        write(&self.path, CA_REVOKED, &list, PUBLIC_MODE)?;
+        for name in self.certificate_names()? {
+            write(&self.path.join(name), CA_REVOKED, &list, PUBLIC_MODE)?;
         }
+
         show(format!(
             "Revoked the certificates of {}. Replace them with `cert renew`, or delete their directories\n\
              Copy {} to the --cert-dir of all members and relays, and restart them one at a time\n",
@@ -256,10 +244,33 @@ impl Directory {
         ))
     }
 
+    /// Returns the serial numbers of all certificates ever issued to `name`. `issued` is the text of [`CA_ISSUED`].
+    fn serials_of(&self, name: &str, issued: &str) -> Result<Vec<Serial>> {
+        let serials: Option<Vec<_>> = issued
+            .lines()
+            .filter_map(|line| line.split_once(' '))
+            .filter(|(_, owner)| *owner == name)
+            .map(|(serial, _)| Serial::parse(serial))
+            .collect();
+
+        let problem = match serials {
+            None => "an invalid line",
+            Some(serials) if serials.is_empty() => "no certificate",
+            Some(serials) => return Ok(serials),
+        };
+        let file = self.path.join(CA_ISSUED);
+        Err(CliFailure::error(format!(
+            "{} has {problem} for {name:?}",
+            file.display()
+        )))
+    }
+
+    /// Issues a certificate for each subject, and writes it to the subject's directory.
     fn issue(&self, authority: &Authority, subjects: &Subjects) -> Result<()> {
         let validity = self.valid_for.unwrap_or(VALIDITY);
         let mut issued = self.read_optional(CA_ISSUED)?.unwrap_or_default();
         let revoked = self.read_optional(CA_REVOKED)?;
+
         for (name, subject) in subjects {
             let Issued {
                 certificate,
@@ -268,17 +279,21 @@ impl Directory {
                 expires,
             } = authority.issue(subject, self.now, validity)?;
             let dir = self.directory_of(name)?;
-            // The record comes first, so that no certificate exists without one.
+
+            // Record the serial number first, so that every certificate on disk can be revoked.
             issued += &format!("{serial} {name}\n");
-            write(&self.path, CA_ISSUED, &issued, PUBLIC)?;
+            write(&self.path, CA_ISSUED, &issued, PUBLIC_MODE)?;
+
             if let Some(list) = &revoked {
-                write(&dir, CA_REVOKED, list, PUBLIC)?;
+                write(&dir, CA_REVOKED, list, PUBLIC_MODE)?;
             }
-            write(&dir, CA_CERTIFICATE, &authority.pem, PUBLIC)?;
-            write(&dir, KEY, &key, PRIVATE)?;
-            write(&dir, CERTIFICATE, &certificate, PUBLIC)?;
-            let is_cut = self.now + validity > authority.expires + Duration::from_secs(1);
-            let note = if is_cut {
+            write(&dir, CA_CERTIFICATE, &authority.pem, PUBLIC_MODE)?;
+            write(&dir, KEY, &key, PRIVATE_MODE)?;
+            write(&dir, CERTIFICATE, &certificate, PUBLIC_MODE)?;
+
+            // The CA's expiry is truncated to whole seconds, hence the tolerance.
+            let is_limited_by_ca = self.now + validity > authority.expires + Duration::from_secs(1);
+            let note = if is_limited_by_ca {
                 ", when the CA expires: extend that with `cert renew --ca`"
             } else {
                 ""
@@ -292,19 +307,20 @@ impl Directory {
         Ok(())
     }
 
-    fn authority(&self) -> Result<Authority> {
+    fn load_authority(&self) -> Result<Authority> {
         let certificate = self.path.join(CA_CERTIFICATE);
         let key = self.path.join(CA_KEY);
         if key.try_exists().is_ok_and(|exists| !exists) {
             let advice = "Name the directory of your CA with --dir. For a new cluster, create one with `cert ca`";
-            return Err(Failure::error(format!(
+            return Err(CliFailure::error(format!(
                 "{} doesn't exist. {advice}",
                 key.display()
             )));
         }
-        Authority::load(&read(&certificate)?, &read(&key)?).map_err(|why| {
-            Failure::error(format!(
-                "can't use the CA in {}: {why}",
+
+        Authority::load(&read(&certificate)?, &read(&key)?).map_err(|cause| {
+            CliFailure::error(format!(
+                "can't use the CA in {}: {cause}",
                 self.path.display()
             ))
         })
@@ -313,16 +329,20 @@ impl Directory {
     /// Reads a file of the CA that may not exist yet.
     fn read_optional(&self, name: &str) -> Result<Option<String>> {
         let path = self.path.join(name);
-        let exists = path.try_exists().map_err(failed("read", &path))?;
-        exists.then(|| read(&path)).transpose()
+        let exists = path.try_exists().map_err(io_failure("read", &path))?;
+        if !exists {
+            return Ok(None);
+        }
+        read(&path).map(Some)
     }
 
     /// Returns the names of all directories with a certificate.
-    fn names(&self) -> Result<Vec<String>> {
+    fn certificate_names(&self) -> Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in fs::read_dir(&self.path).map_err(failed("read", &self.path))? {
-            let entry = entry.map_err(failed("read", &self.path))?;
-            // A certificate that can't be read must cause an error, instead of expiring unnoticed.
+        for entry in fs::read_dir(&self.path).map_err(io_failure("read", &self.path))? {
+            let entry = entry.map_err(io_failure("read", &self.path))?;
+            // Include inaccessible directories too, so that their certificates cause an error instead of expiring
+            // unnoticed.
             if entry.path().is_dir() && entry.path().join(CERTIFICATE).try_exists().unwrap_or(true)
             {
                 names.push(entry.file_name().to_string_lossy().into_owned());
@@ -332,10 +352,9 @@ impl Directory {
     }
 
     fn directory_of(&self, name: &str) -> Result<PathBuf> {
-        if ["", ".", "..", CA_KEY, CA_CERTIFICATE, CA_REVOKED, CA_ISSUED].contains(&name)
-            || name.contains(|c: char| c == '/' || c.is_control())
-        {
-            return Err(Failure::args(format!(
+        let reserved = ["", ".", "..", CA_KEY, CA_CERTIFICATE, CA_REVOKED, CA_ISSUED];
+        if reserved.contains(&name) || name.contains(|c: char| c == '/' || c.is_control()) {
+            return Err(CliFailure::args(format!(
                 "{name:?} can't be the name of a directory in {}",
                 self.path.display()
             )));
@@ -343,31 +362,33 @@ impl Directory {
         Ok(self.path.join(name))
     }
 
-    fn check_new(&self, name: &str, force: bool) -> Result<()> {
+    fn check_can_create(&self, name: &str, force: bool) -> Result<()> {
         let dir = self.directory_of(name)?;
-        let advice = "Extend it with `cert renew`, or replace it with --force";
         if force {
-            Ok(())
-        } else {
-            refuse_existing(&dir, [CERTIFICATE, KEY], advice)
+            return Ok(());
         }
+
+        let advice = "Extend it with `cert renew`, or replace it with --force";
+        refuse_existing(&dir, [CERTIFICATE, KEY], advice)
     }
 }
 
 /// Parses `--members` and `--clients`.
-fn first_subjects(members: &[String], clients: &[String]) -> Result<Subjects> {
+fn initial_subjects(members: &[String], clients: &[String]) -> Result<Subjects> {
     let mut hosts = BTreeMap::<&str, Vec<String>>::new();
     for member in members {
         let (name, host) = member.split_once('=').unwrap_or((member, member));
         hosts.entry(name).or_default().push(host.to_owned());
     }
+
     let mut subjects = Subjects::new();
     for (name, hosts) in &hosts {
         subjects.insert((*name).to_owned(), Subject::member(name, hosts)?);
     }
+
     for name in clients {
         if hosts.contains_key(name.as_str()) {
-            return Err(Failure::args(format!(
+            return Err(CliFailure::args(format!(
                 "{name:?} can't be both a member and a client"
             )));
         }
@@ -376,50 +397,47 @@ fn first_subjects(members: &[String], clients: &[String]) -> Result<Subjects> {
     Ok(subjects)
 }
 
-/// Returns when the first certificate in a file expires, or `None` if it can't be read.
+/// Returns the earliest expiry of the certificates in a file, or `None` if the file can't be read.
 pub(crate) fn expiry(path: &Path) -> Option<SystemTime> {
     authority::blocks(&read(path).ok()?)
-        .filter_map(|block| Some(authority::end_of(&block.parse_x509().ok()?)))
+        .filter_map(|block| Some(authority::expiry_of(&block.parse_x509().ok()?)))
         .min()
 }
 
 fn refuse_existing(dir: &Path, files: [&str; 2], advice: &str) -> Result<()> {
-    match files
-        .iter()
-        .map(|file| dir.join(file))
-        .find(|path| path.symlink_metadata().is_ok())
-    {
-        Some(path) => Err(Failure::error(format!(
-            "{} exists already. {advice}",
-            path.display()
-        ))),
-        None => Ok(()),
+    for file in files {
+        let path = dir.join(file);
+        if path.symlink_metadata().is_ok() {
+            let message = format!("{} exists already. {advice}", path.display());
+            return Err(CliFailure::error(message));
+        }
     }
+    Ok(())
 }
 
 fn read(path: &Path) -> Result<String> {
-    fs::read_to_string(path).map_err(failed("read", path))
+    fs::read_to_string(path).map_err(io_failure("read", path))
 }
 
 /// Writes a file atomically and durably. Creates its directory if necessary.
 fn write(dir: &Path, name: &str, text: &str, mode: u32) -> Result<()> {
     let path = dir.join(name);
-    let write = || {
-        fs::create_dir_all(dir)?;
-        stentor_proto::durable::replace(&path, text.as_bytes(), mode)?;
-        // The umask must not hide a certificate from the user of the server.
-        #[cfg(unix)]
-        fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(mode))?;
-        io::Result::Ok(())
-    };
-    write().map_err(failed("write", &path))
+    fs::create_dir_all(dir).map_err(io_failure("write", &path))?;
+    stentor_conventions::durable::replace(&path, text.as_bytes(), mode)
+        .map_err(io_failure("write", &path))?;
+
+    // Set the mode explicitly, since the umask might keep the server's user from reading a certificate.
+    #[cfg(unix)]
+    fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(mode))
+        .map_err(io_failure("write", &path))?;
+    Ok(())
 }
 
-fn failed(what: &str, path: &Path) -> impl Fn(io::Error) -> Failure {
+fn io_failure(action: &str, path: &Path) -> impl Fn(io::Error) -> CliFailure {
     move |error| {
-        Failure::new(
+        CliFailure::new(
             Exit::Io,
-            format!("can't {what} {}: {}", path.display(), io_text(&error)),
+            format!("can't {action} {}: {}", path.display(), io_text(&error)),
         )
     }
 }

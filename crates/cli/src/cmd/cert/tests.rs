@@ -13,10 +13,12 @@ const START: i64 = 1_800_000_000;
 
 /// Runs a subcommand some days after `START`. Returns the message of its error.
 fn run(dir: &Path, day: i64, line: &str) -> Result<(), String> {
-    let definition = Command::augment_subcommands(clap::Command::new("cert").no_binary_name(true));
-    let command = Command::from_arg_matches(&definition.get_matches_from(line.split(' '))).unwrap();
+    let definition =
+        CertCommand::augment_subcommands(clap::Command::new("cert").no_binary_name(true));
+    let command =
+        CertCommand::from_arg_matches(&definition.get_matches_from(line.split(' '))).unwrap();
     let now = UNIX_EPOCH + Duration::from_secs((START + day * DAY) as u64);
-    Directory {
+    CaDirectory {
         path: dir.to_owned(),
         now,
         valid_for: None,
@@ -26,13 +28,8 @@ fn run(dir: &Path, day: i64, line: &str) -> Result<(), String> {
 }
 
 fn inspect<T>(path: PathBuf, look: impl FnOnce(&X509Certificate<'_>) -> T) -> T {
-    look(
-        &parse_x509_pem(&fs::read(path).unwrap())
-            .unwrap()
-            .1
-            .parse_x509()
-            .unwrap(),
-    )
+    let (_, block) = parse_x509_pem(&fs::read(path).unwrap()).unwrap();
+    look(&block.parse_x509().unwrap())
 }
 
 fn last_day(path: PathBuf) -> i64 {
@@ -51,6 +48,7 @@ fn only_members_can_be_servers_and_keys_are_private() {
         "ca --members m1=10.0.0.1,m1=DB.example.,m2 --clients root",
     )
     .unwrap();
+
     let described = |name: &str| {
         inspect(dir.join(name).join(CERTIFICATE), |certificate| {
             let purposes = certificate.extended_key_usage().unwrap().unwrap().value;
@@ -73,10 +71,11 @@ fn only_members_can_be_servers_and_keys_are_private() {
         ("member at m2 localhost 127.0.0.1 ::1".to_owned(), true)
     );
     assert_eq!(described("root"), ("user root".to_owned(), false));
+
     for (file, mode) in [
-        ("ca.key", PRIVATE),
-        ("m1/tls.key", PRIVATE),
-        ("m1/ca.crt", PUBLIC),
+        ("ca.key", PRIVATE_MODE),
+        ("m1/tls.key", PRIVATE_MODE),
+        ("m1/ca.crt", PUBLIC_MODE),
     ] {
         assert_eq!(
             fs::metadata(dir.join(file)).unwrap().permissions().mode() & 0o777,
@@ -97,6 +96,7 @@ fn mistakes_are_explained_and_change_nothing() {
             .contains("neither an IP address")
     );
     assert_eq!(fs::read_dir(dir).unwrap().count(), 0);
+
     run(dir, 0, "ca --clients a").unwrap();
     let keys = || {
         [
@@ -120,11 +120,13 @@ fn mistakes_are_explained_and_change_nothing() {
         assert!(message.contains(expected), "{line}: {message}");
     }
     assert_eq!((keys(), fs::read_dir(dir).unwrap().count()), (before, 4));
+
     assert!(refuse_directory_of_ca(dir).is_err() && refuse_directory_of_ca(&dir.join("a")).is_ok());
     assert!(lifetime("12m").is_err());
 
     run(dir, 0, "ca --force").unwrap();
     assert!(run(dir, 0, "renew").unwrap_err().contains("another CA"));
+
     fs::copy(dir.join("a/tls.key"), dir.join("ca.key")).unwrap();
     assert!(
         run(dir, 0, "client b")
@@ -150,10 +152,13 @@ fn renewed_certificates_keep_their_names_and_never_outlive_the_ca() {
     };
     let days = || ["m/tls.crt", "a/tls.crt", "a/ca.crt"].map(|file| last_day(dir.join(file)));
     let before = identity();
+
     run(dir, 700, "renew m").unwrap();
     assert_eq!(days(), [1_430, 730, 3_650]);
+
     run(dir, 3_600, "renew").unwrap();
     assert_eq!(days(), [3_650; 3]);
+
     assert!(
         run(dir, 4_000, "renew")
             .unwrap_err()
@@ -182,16 +187,19 @@ fn revoking_covers_renewed_certificates_and_keeps_earlier_entries() {
                 .map(|it| (it.serial().clone(), day(it.revocation_date))),
         )
     };
+
     run(dir, 0, "ca --members m --clients a,b").unwrap();
     let first = serial("a");
     run(dir, 1, "renew a").unwrap();
     run(dir, 2, "revoke a").unwrap();
     run(dir, 3, "revoke a b").unwrap();
     run(dir, 4, "member later").unwrap();
+
     let expected = [(first, 2), (serial("a"), 2), (serial("b"), 3)];
     for name in ["", "m", "later"] {
         assert_eq!(revoked(name), expected, "{name}");
     }
+
     fs::write(dir.join(CA_REVOKED), "damaged").unwrap();
     assert!(run(dir, 5, "revoke m").unwrap_err().contains("not a list"));
 }
@@ -210,12 +218,14 @@ fn a_ca_of_another_tool_signs_but_is_not_renewed() {
     let certificate = params.self_signed(&key).unwrap().pem();
     fs::write(dir.join(CA_KEY), key.serialize_pem()).unwrap();
     fs::write(dir.join(CA_CERTIFICATE), key.serialize_pem() + &certificate).unwrap();
+
     run(dir, 0, "client a").unwrap();
     assert_eq!(
         read(&dir.join("a/ca.crt")).unwrap(),
         certificate,
         "the key of the CA is not copied"
     );
+
     assert!(
         run(dir, 0, "renew --ca")
             .unwrap_err()

@@ -8,7 +8,7 @@ use stentor_proto::etcdserverpb::{
 };
 use tokio::time::Instant;
 
-use crate::failure::{Exit, Failure, Result, text};
+use crate::failure::{CliFailure, Exit, Result, text};
 use crate::go;
 use crate::print::show;
 use crate::progress::count_bar;
@@ -17,11 +17,11 @@ use crate::session::Session;
 mod memory;
 mod report;
 
-use report::Report;
+use report::LoadReport;
 
 /// Measure the performance of a cluster by writing to it
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum CheckCommand {
     /// Write at a constant rate, and check throughput and latency
     #[command(after_help = "Example:\n  stentorctl check perf --load=m --auto-compact")]
     Perf {
@@ -60,46 +60,47 @@ pub(crate) struct Common {
     auto_defrag: bool,
 }
 
-/// Parameters of a load: the number of writers, writes per second for `perf`, and keys for `datascale`.
+/// Parameters of a load.
 #[derive(Clone, Copy, Debug)]
 struct Load {
-    perf: (usize, u32),
-    datascale: (usize, u64),
+    /// Maximum number of concurrent writes.
+    writers: usize,
+    /// The rate of `perf`.
+    writes_per_second: u32,
+    /// The number of keys that `datascale` writes.
+    keys: u64,
 }
 
 const VALUE_BYTES: usize = 1024;
 
-fn load(name: &str) -> Result<Load> {
-    match name {
-        "s" | "small" => Ok(Load {
-            perf: (50, 150),
-            datascale: (50, 10_000),
-        }),
-        "m" | "medium" => Ok(Load {
-            perf: (200, 1_000),
-            datascale: (200, 100_000),
-        }),
-        "l" | "large" => Ok(Load {
-            perf: (500, 8_000),
-            datascale: (500, 1_000_000),
-        }),
-        "xl" | "xLarge" => Ok(Load {
-            perf: (1_000, 15_000),
-            datascale: (1_000, 3_000_000),
-        }),
-        _ => Err(Failure::unsupported(format!("unknown load option {name}"))),
-    }
+fn load_by_name(name: &str) -> Result<Load> {
+    let (writers, writes_per_second, keys) = match name {
+        "s" | "small" => (50, 150, 10_000),
+        "m" | "medium" => (200, 1_000, 100_000),
+        "l" | "large" => (500, 8_000, 1_000_000),
+        "xl" | "xLarge" => (1_000, 15_000, 3_000_000),
+        _ => {
+            return Err(CliFailure::unsupported(format!(
+                "unknown load option {name}"
+            )));
+        }
+    };
+    Ok(Load {
+        writers,
+        writes_per_second,
+        keys,
+    })
 }
 
-impl Command {
+impl CheckCommand {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         match self {
-            Command::Perf {
+            CheckCommand::Perf {
                 common,
                 prefix,
                 duration,
             } => perf(session, &common, prefix, duration).await,
-            Command::Datascale { common, prefix } => datascale(session, &common, prefix).await,
+            CheckCommand::Datascale { common, prefix } => datascale(session, &common, prefix).await,
         }
     }
 }
@@ -110,41 +111,51 @@ async fn perf(
     prefix: String,
     duration: Duration,
 ) -> Result<()> {
-    let (writers, rate) = load(&common.load)?.perf;
-    let reserved = CheckKeys::reserve(session, prefix).await?;
-    let report = run_at_rate(writers, rate, duration, |n, due| reserved.put(n, due)).await;
-    reserved.clean(common).await?;
+    let Load {
+        writers,
+        writes_per_second: rate,
+        ..
+    } = load_by_name(&common.load)?;
+    let check_keys = CheckKeys::reserve(session, prefix).await?;
+
+    let report = run_at_rate(writers, rate, duration, |index, due| {
+        check_keys.put(index, due)
+    })
+    .await;
+    check_keys.clean_up(common).await?;
+
     let (text, passed) = report.evaluate(rate);
     show(text)?;
     if passed {
         Ok(())
     } else {
-        Err(Failure::silent(Exit::Error))
+        Err(CliFailure::silent(Exit::Error))
     }
 }
 
-/// Starts `rate` writes per second, of which at most `writers` run at the same time.
+/// Starts `rate` writes per second, with at most `writers` in flight. `put` gets each write's index and due time.
 async fn run_at_rate<F>(
     writers: usize,
     rate: u32,
     duration: Duration,
     put: impl Fn(u64, Instant) -> F,
-) -> Report
+) -> LoadReport
 where
-    F: Future<Output = Write>,
+    F: Future<Output = TimedWrite>,
 {
-    let mut report = Report::default();
+    let mut report = LoadReport::default();
     let bar = count_bar(duration.as_secs(), "seconds");
     let start = Instant::now();
     let mut tick = tokio::time::interval(Duration::from_secs(1).div_f64(f64::from(rate)));
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Burst);
+
     let mut writes = FuturesUnordered::new();
-    let mut next = 0;
+    let mut next_index = 0;
     loop {
         // Process responses immediately. Otherwise the latency would include the wait for the next write.
         let due = tokio::select! {
             Some(write) = writes.next() => {
-                report.take(write);
+                report.record(write);
                 continue;
             }
             // Measure from the time at which the write was due, even if no writer was free then.
@@ -153,56 +164,65 @@ where
         if start.elapsed() >= duration {
             break;
         }
-        writes.push(put(next, due));
-        next += 1;
+
+        writes.push(put(next_index, due));
+        next_index += 1;
         bar.set_position(start.elapsed().as_secs());
     }
+
     while let Some(write) = writes.next().await {
-        report.take(write);
+        report.record(write);
     }
     report.took = start.elapsed();
     report
 }
 
 async fn datascale(session: &Session, common: &Common, prefix: String) -> Result<()> {
-    let (writers, keys) = load(&common.load)?.datascale;
-    let reserved = CheckKeys::reserve(session, prefix).await?;
-    let resident = || async {
-        memory::resident_bytes(session, &reserved.client)
-            .await
-            .map_err(|why| {
-                Failure::error(format!(
-                    "FAIL: Could not read process_resident_memory_bytes: {why}"
-                ))
-            })
-    };
+    let Load { writers, keys, .. } = load_by_name(&common.load)?;
+    let check_keys = CheckKeys::reserve(session, prefix).await?;
     show(format!(
         "Start data scale check for work load [{keys} key-value pairs, {VALUE_BYTES} bytes per key-value, {writers} \
          concurrent clients].\n"
     ))?;
-    let before = resident().await?;
-    let mut report = Report::default();
+    let bytes_before = server_memory(session, &check_keys.client).await?;
+
+    let mut report = LoadReport::default();
     let bar = count_bar(keys, "keys");
-    let mut puts = futures::stream::iter((0..keys).map(|n| reserved.put(n, Instant::now())))
-        .buffer_unordered(writers);
+    let mut puts =
+        futures::stream::iter((0..keys).map(|index| check_keys.put(index, Instant::now())))
+            .buffer_unordered(writers);
     while let Some(write) = puts.next().await {
-        report.take(write);
+        report.record(write);
         bar.inc(1);
     }
     drop(bar);
-    let after = resident().await?;
-    reserved.clean(common).await?;
+
+    let bytes_after = server_memory(session, &check_keys.client).await?;
+    check_keys.clean_up(common).await?;
+
     if !report.errors.is_empty() {
-        return show(report.errors_text()).and(Err(Failure::silent(Exit::Error)));
+        show(report.errors_text())?;
+        return Err(CliFailure::silent(Exit::Error));
     }
-    let megabytes = (after as f64 - before as f64) / f64::from(1 << 20);
+    let megabytes = (bytes_after as f64 - bytes_before as f64) / f64::from(1 << 20);
     show(format!(
         "PASS: Approximate system memory used : {megabytes:.2} MB.\n"
     ))
 }
 
+/// Returns the server's resident memory in bytes, or fails the check.
+async fn server_memory(session: &Session, client: &Client) -> Result<u64> {
+    memory::resident_bytes(session, client)
+        .await
+        .map_err(|why| {
+            CliFailure::error(format!(
+                "FAIL: Could not read process_resident_memory_bytes: {why}"
+            ))
+        })
+}
+
 /// Result of a write: its duration or error.
-type Write = Result<Duration, String>;
+type TimedWrite = Result<Duration, String>;
 
 /// Keys below a prefix that only this check uses.
 struct CheckKeys {
@@ -216,21 +236,22 @@ impl CheckKeys {
     async fn reserve(session: &Session, prefix: String) -> Result<CheckKeys> {
         let client = session.connect().await?;
         let (key, range_end) = KeyInterval::prefix(prefix.clone()).to_wire();
-        let found = client
-            .call(RangeRequest {
-                key,
-                range_end,
-                limit: 1,
-                ..Default::default()
-            })
-            .await?;
+        let first_key = RangeRequest {
+            key,
+            range_end,
+            limit: 1,
+            ..Default::default()
+        };
+
+        let found = client.call(first_key).await?;
         if !found.kvs.is_empty() {
             let quoted = go::quote(prefix.as_bytes());
             let message = format!(
                 "prefix {quoted} has keys. Delete with \"stentorctl del --prefix {prefix}\" first."
             );
-            return Err(Failure::new(Exit::Interrupted, message));
+            return Err(CliFailure::new(Exit::Interrupted, message));
         }
+
         Ok(CheckKeys {
             client,
             prefix,
@@ -238,32 +259,32 @@ impl CheckKeys {
         })
     }
 
-    async fn put(&self, n: u64, due: Instant) -> Write {
-        let key = format!("{}{n:016x}", self.prefix).into();
+    async fn put(&self, index: u64, due: Instant) -> TimedWrite {
+        let key = format!("{}{index:016x}", self.prefix).into();
         let request = PutRequest {
             key,
             value: self.value.clone(),
             ..Default::default()
         };
-        self.client
-            .call(request)
-            .await
-            .map(|_| due.elapsed())
-            .map_err(|e| text(&e))
+
+        match self.client.call(request).await {
+            Ok(_) => Ok(due.elapsed()),
+            Err(error) => Err(text(&error)),
+        }
     }
 
-    async fn clean(&self, common: &Common) -> Result<()> {
+    /// Deletes the written keys. Then compacts and defragments, if the flags ask for that.
+    async fn clean_up(&self, common: &Common) -> Result<()> {
         let (key, range_end) = KeyInterval::prefix(self.prefix.clone()).to_wire();
-        let deleted = self
-            .client
-            .call(DeleteRangeRequest {
-                key,
-                range_end,
-                prev_kv: false,
-            })
-            .await?;
+        let delete = DeleteRangeRequest {
+            key,
+            range_end,
+            prev_kv: false,
+        };
+        let deleted = self.client.call(delete).await?;
+
         if common.auto_compact {
-            let revision = deleted.header.map_or(0, |h| h.revision);
+            let revision = deleted.header.map_or(0, |header| header.revision);
             show(format!("Compacting with revision {revision}\n"))?;
             self.client
                 .call(CompactionRequest {
@@ -273,6 +294,7 @@ impl CheckKeys {
                 .await?;
             show(format!("Compacted with revision {revision}\n"))?;
         }
+
         if common.auto_defrag {
             let endpoint = self.client.endpoint();
             show(format!("Defragmenting \"{endpoint}\"\n"))?;

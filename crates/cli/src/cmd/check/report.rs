@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use super::Write;
+use super::TimedWrite;
 
-/// Results so far.
+/// The latencies and errors of the writes so far.
 #[derive(Debug, Default)]
-pub(super) struct Report {
-    seconds: Vec<f64>,
+pub(super) struct LoadReport {
+    latency_seconds: Vec<f64>,
     pub(super) errors: BTreeMap<String, usize>,
     pub(super) took: Duration,
 }
@@ -21,22 +21,28 @@ const MAX_DEVIATION_SECONDS: f64 = 0.1;
 /// Minimum throughput as a fraction of the requested rate.
 const MIN_RATE_FRACTION: f64 = 0.9;
 
-impl Report {
-    pub(super) fn take(&mut self, write: Write) {
+impl LoadReport {
+    pub(super) fn record(&mut self, write: TimedWrite) {
         match write {
-            Ok(took) => self.seconds.push(took.as_secs_f64()),
+            Ok(took) => self.latency_seconds.push(took.as_secs_f64()),
             Err(why) => *self.errors.entry(why).or_default() += 1,
         }
     }
 
     fn slowest(&self) -> f64 {
-        self.seconds.iter().copied().fold(0.0, f64::max)
+        self.latency_seconds.iter().copied().fold(0.0, f64::max)
     }
 
     fn deviation(&self) -> f64 {
-        let count = self.seconds.len().max(1) as f64;
-        let mean = self.seconds.iter().sum::<f64>() / count;
-        (self.seconds.iter().map(|s| (s - mean).powi(2)).sum::<f64>() / count).sqrt()
+        let count = self.latency_seconds.len().max(1) as f64;
+        let mean = self.latency_seconds.iter().sum::<f64>() / count;
+        (self
+            .latency_seconds
+            .iter()
+            .map(|s| (s - mean).powi(2))
+            .sum::<f64>()
+            / count)
+            .sqrt()
     }
 
     /// Formats one line per kind of error.
@@ -49,43 +55,53 @@ impl Report {
         format!("FAIL: too many errors\n{lines}")
     }
 
-    /// Formats the result. Returns true if all checks have passed.
+    /// Returns the text of the report, and whether all criteria were met.
     pub(super) fn evaluate(&self, rate: u32) -> (String, bool) {
-        let reached = self.seconds.len() as f64 / self.took.as_secs_f64().max(f64::MIN_POSITIVE);
-        let slowest = self.slowest();
-        let spread = self.deviation();
         let mut out = String::new();
         let mut passed = self.errors.is_empty();
         if !passed {
             out += &self.errors_text();
         }
-        let mut criterion = |good: bool, pass: String, fail: String| {
-            passed &= good;
-            let _ = if good {
-                writeln!(out, "PASS: {pass}")
-            } else {
-                writeln!(out, "FAIL: {fail}")
+
+        for criterion in self.criteria(rate) {
+            passed &= criterion.is_ok();
+            let _ = match criterion {
+                Ok(text) => writeln!(out, "PASS: {text}"),
+                Err(text) => writeln!(out, "FAIL: {text}"),
             };
-        };
-        // Round the value, because the last write ends slightly before or after the test.
-        let writes = reached.round();
-        criterion(
-            reached >= f64::from(rate) * MIN_RATE_FRACTION,
-            format!("Throughput is {writes} writes/s"),
-            format!("Throughput too low: {writes} writes/s"),
-        );
-        criterion(
-            slowest <= MAX_WRITE_SECONDS,
-            format!("Slowest request took {slowest:.6}s"),
-            format!("Slowest request took too long: {slowest:.6}s"),
-        );
-        criterion(
-            spread <= MAX_DEVIATION_SECONDS,
-            format!("Stddev is {spread:.6}s"),
-            format!("Stddev too high: {spread:.6}s"),
-        );
+        }
+
         out += if passed { "PASS\n" } else { "FAIL\n" };
         (out, passed)
+    }
+
+    /// Describes the throughput, the maximum latency and the deviation. Each is an error if it violates its limit.
+    fn criteria(&self, rate: u32) -> [Result<String, String>; 3] {
+        let achieved_rate =
+            self.latency_seconds.len() as f64 / self.took.as_secs_f64().max(f64::MIN_POSITIVE);
+        // Round the value, because the last write ends slightly before or after the test.
+        let rounded_rate = achieved_rate.round();
+        let throughput = if achieved_rate >= f64::from(rate) * MIN_RATE_FRACTION {
+            Ok(format!("Throughput is {rounded_rate} writes/s"))
+        } else {
+            Err(format!("Throughput too low: {rounded_rate} writes/s"))
+        };
+
+        let slowest = self.slowest();
+        let latency = if slowest <= MAX_WRITE_SECONDS {
+            Ok(format!("Slowest request took {slowest:.6}s"))
+        } else {
+            Err(format!("Slowest request took too long: {slowest:.6}s"))
+        };
+
+        let deviation_seconds = self.deviation();
+        let deviation = if deviation_seconds <= MAX_DEVIATION_SECONDS {
+            Ok(format!("Stddev is {deviation_seconds:.6}s"))
+        } else {
+            Err(format!("Stddev too high: {deviation_seconds:.6}s"))
+        };
+
+        [throughput, latency, deviation]
     }
 }
 
@@ -93,12 +109,14 @@ impl Report {
 mod tests {
     use super::*;
 
-    fn report(writes: &[Write]) -> Report {
-        let mut report = Report {
+    fn report(rounded_rate: &[TimedWrite]) -> LoadReport {
+        let mut report = LoadReport {
             took: Duration::from_secs(1),
             ..Default::default()
         };
-        writes.iter().cloned().for_each(|w| report.take(w));
+        for write in rounded_rate {
+            report.record(write.clone());
+        }
         report
     }
 
@@ -113,7 +131,7 @@ mod tests {
     #[test]
     fn each_violated_limit_fails() {
         let fast = Ok(Duration::from_millis(10));
-        for (writes, says) in [
+        for (rounded_rate, says) in [
             (vec![fast.clone(); 50], "Throughput too low: 50 writes/s"),
             (
                 [vec![fast.clone(); 99], vec![Ok(Duration::from_secs(1))]].concat(),
@@ -132,7 +150,7 @@ mod tests {
                 "ERROR(no) -> 1",
             ),
         ] {
-            let (text, passed) = report(&writes).evaluate(100);
+            let (text, passed) = report(&rounded_rate).evaluate(100);
             assert!(
                 !passed && text.contains(says) && text.ends_with("FAIL\n"),
                 "{text}"

@@ -6,9 +6,9 @@ use stentor_proto::etcdserverpb::RangeResponse;
 
 use super::lease_holder::{LeaseHolder, read_own_key};
 use crate::cmd::bytes;
-use crate::failure::{Failure, Result};
+use crate::failure::{CliFailure, Result};
 use crate::interrupts::Interrupts;
-use crate::print::{Format, Show, pair_message, show};
+use crate::print::{OutputFormat, Show, pair_message, show};
 use crate::session::Session;
 
 /// Campaign in an election and lead until interrupted, or observe the leader
@@ -19,7 +19,7 @@ Candidates lead in the order of their arrival. etcdctl and other programs can ta
 Examples:
   stentorctl elect billing 10.0.0.1:80
   stentorctl elect --listen billing")]
-pub(crate) struct Args {
+pub(crate) struct ElectArgs {
     /// Name of the election, and the value that other clients see while this one leads
     #[arg(value_name = "NAME [PROPOSAL]")]
     name_and_proposal: Vec<OsString>,
@@ -31,20 +31,21 @@ pub(crate) struct Args {
 /// TTL of the leader's lease, equal to etcdctl's. If the leader dies, the other candidates wait this long.
 const TTL: Duration = Duration::from_secs(60);
 
-impl Args {
+impl ElectArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let (name, proposal) = match self.name_and_proposal.as_slice() {
             [name] if self.listen => (name, None),
-            [_] => return Err(Failure::args("no proposal argument but -l not set")),
-            [_, _] if self.listen => return Err(Failure::args("proposal given but -l is set")),
+            [_] => return Err(CliFailure::args("no proposal argument but -l not set")),
+            [_, _] if self.listen => return Err(CliFailure::args("proposal given but -l is set")),
             [name, proposal] => (name, Some(proposal)),
             _ => {
                 let message =
                     "elect takes one election name argument and an optional proposal argument";
-                return Err(Failure::args(message));
+                return Err(CliFailure::args(message));
             }
         };
-        session.printer.refuse(Format::Table)?;
+        session.printer.refuse_format(OutputFormat::Table)?;
+
         let Some(proposal) = proposal else {
             let mut interrupts = Interrupts::listen()?;
             return tokio::select! {
@@ -52,13 +53,15 @@ impl Args {
                 () = interrupts.next() => Ok(()),
             };
         };
+
         let mut holder = LeaseHolder::begin(session, TTL).await?;
-        let done = lead(&mut holder, name, proposal, session).await;
-        let ended = holder.end().await;
-        done.and(ended)
+        let result = lead(&mut holder, name, proposal, session).await;
+        let release_result = holder.end().await;
+        result.and(release_result)
     }
 }
 
+/// Campaigns, prints the leader key, and then leads until a signal arrives or the leadership is lost.
 async fn lead(
     holder: &mut LeaseHolder,
     name: &OsStr,
@@ -71,38 +74,35 @@ async fn lead(
         .campaign(bytes(proposal))
         .lease(&holder.lease);
     let leadership = holder.wait_for(campaign).await?;
-    show(
-        session
-            .printer
-            .get(&read_own_key(leadership.key(), session).await?, Show::Pairs),
-    )?;
+
+    let own_key = read_own_key(leadership.key(), session).await?;
+    show(session.printer.get(&own_key, Show::Pairs))?;
+
     holder
         .hold(leadership.lost())
         .await
-        .map_err(|why| Failure::error(format!("elect: {why}")))
+        .map_err(|why| CliFailure::error(format!("elect: {why}")))
 }
 
 /// Prints each new leader and each new proposal.
 async fn listen(name: &OsStr, session: &Session) -> Result<()> {
-    // Check the connection first, because an observation would wait for the server without a message.
+    // Connect first to report an unreachable server. `observe` would wait for it silently.
     session.connect().await?;
+
     let mut leaders = session.client()?.election(bytes(name)).observe().await?;
     while let Some(leader) = leaders.next().await {
         if let Some(pair) = leader? {
-            show(
-                session
-                    .printer
-                    .get(&range_response(&pair, session).await?, Show::Pairs),
-            )?;
+            let response = range_response(&pair, session).await?;
+            show(session.printer.get(&response, Show::Pairs))?;
         }
     }
-    Err(Failure::error("elect: observer lost"))
+    Err(CliFailure::error("elect: observer lost"))
 }
 
 /// Wraps the pair in a response, since all formats except `simple` print its header.
 async fn range_response(pair: &KeyValue, session: &Session) -> Result<RangeResponse> {
     let header = match session.printer.format {
-        Format::Simple => None,
+        OutputFormat::Simple => None,
         _ => read_own_key(pair.key(), session).await?.header,
     };
     Ok(RangeResponse {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use stentor_client::{Client, Lease, LeaseState, OwnershipLoss};
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
-use crate::failure::{Failure, Result};
+use crate::failure::{CliFailure, Result};
 use crate::interrupts::Interrupts;
 use crate::session::Session;
 
@@ -20,8 +20,10 @@ pub(super) struct LeaseHolder {
 impl LeaseHolder {
     /// Creates the lease. If this client dies, other clients wait at most `ttl`.
     pub(super) async fn begin(session: &Session, ttl: Duration) -> Result<LeaseHolder> {
-        // Listen first: a signal that killed the process would leave the lease behind until it expires.
+        // Install the signal handlers first. A signal that killed the process would leave the lease behind until it
+        // expires.
         let mut interrupts = Interrupts::listen()?;
+
         let client = session.client()?;
         let lease = tokio::select! {
             lease = client.lease(ttl) => lease?,
@@ -37,21 +39,21 @@ impl LeaseHolder {
     /// Waits for the lock or leadership. Returns an error after a signal.
     pub(super) async fn wait_for<T>(
         &mut self,
-        turn: impl IntoFuture<Output = stentor_client::Result<T>>,
+        acquisition: impl IntoFuture<Output = stentor_client::Result<T>>,
     ) -> Result<T> {
         tokio::select! {
-            taken = turn.into_future() => Ok(taken?),
+            acquired = acquisition.into_future() => Ok(acquired?),
             () = self.interrupts.next() => Err(interrupted()),
         }
     }
 
-    /// Holds the lock or leadership until a signal arrives. Returns the reason if it is lost before.
+    /// Holds the lock or leadership until a signal arrives. If it is lost first, fails with the reason.
     pub(super) async fn hold(
         &mut self,
         lost: impl Future<Output = OwnershipLoss>,
     ) -> Result<(), String> {
         tokio::select! {
-            why = lost => Err(match why {
+            loss = lost => Err(match loss {
                 // etcdctl detects only this reason, and prints this message.
                 OwnershipLoss::LeaseDoubtful | OwnershipLoss::Lease(_) => "session expired".to_owned(),
                 other => format!("session expired: {other}"),
@@ -71,8 +73,8 @@ impl LeaseHolder {
 }
 
 /// Returns the error for an interrupted wait, worded like etcdctl's.
-fn interrupted() -> Failure {
-    Failure::error("context canceled")
+fn interrupted() -> CliFailure {
+    CliFailure::error("context canceled")
 }
 
 /// Reads the current state of the key that represents the lock or leadership.

@@ -6,10 +6,10 @@ use stentor_client::LockGuard;
 
 use super::lease_holder::{LeaseHolder, read_own_key};
 use crate::cmd::bytes;
-use crate::cmd::exec::{Exec, ended};
-use crate::failure::{Exit, Failure, Result};
+use crate::cmd::exec::{Exec, describe_exit};
+use crate::failure::{CliFailure, Exit, Result};
 use crate::flags::seconds;
-use crate::print::{Format, Show, show};
+use crate::print::{OutputFormat, Show, show};
 use crate::session::Session;
 
 /// Acquire a lock, and hold it until interrupted or while a command runs
@@ -24,7 +24,7 @@ ETCD_LOCK_REV.
 Examples:
   stentorctl lock nightly
   stentorctl lock nightly -- sh -c 'backup --token \"$ETCD_LOCK_REV\"'")]
-pub(crate) struct Args {
+pub(crate) struct LockArgs {
     /// Name of the lock, and the command to run while holding it
     #[arg(value_name = "NAME [COMMAND ARG...]")]
     name_and_command: Vec<OsString>,
@@ -34,28 +34,30 @@ pub(crate) struct Args {
 }
 
 /// TTL that etcdctl uses if the given one is missing or invalid.
-const LONG_TTL: Duration = Duration::from_secs(60);
+const FALLBACK_TTL: Duration = Duration::from_secs(60);
 
-impl Args {
+impl LockArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let Some((name, command)) = self.name_and_command.split_first() else {
-            return Err(Failure::args(
+            return Err(CliFailure::args(
                 "lock takes a lock name argument and an optional command to execute",
             ));
         };
-        session.printer.refuse(Format::Table)?;
-        let ttl = u64::try_from(self.ttl)
-            .ok()
-            .filter(|ttl| *ttl > 0)
-            .map_or(LONG_TTL, Duration::from_secs);
+        session.printer.refuse_format(OutputFormat::Table)?;
+        let ttl = match self.ttl {
+            seconds @ 1.. => Duration::from_secs(seconds.unsigned_abs()),
+            _ => FALLBACK_TTL,
+        };
+
         let mut holder = LeaseHolder::begin(session, ttl).await?;
-        let done = under_lock(&mut holder, name, Exec::new(command), session).await;
-        let ended = holder.end().await;
-        done.and(ended)
+        let result = acquire_and_hold(&mut holder, name, Exec::new(command), session).await;
+        let release_result = holder.end().await;
+        result.and(release_result)
     }
 }
 
-async fn under_lock(
+/// Acquires the lock, and holds it while `exec` runs. Without a command, holds it until a signal arrives.
+async fn acquire_and_hold(
     holder: &mut LeaseHolder,
     name: &OsStr,
     exec: Option<Exec>,
@@ -63,25 +65,36 @@ async fn under_lock(
 ) -> Result<()> {
     let lock = holder.client.lock(bytes(name)).lease(&holder.lease);
     let guard = holder.wait_for(lock).await?;
-    let pair = read_own_key(guard.key(), session).await?;
-    if pair.kvs.is_empty() {
-        return Err(Failure::error("lock lost on init"));
+
+    let response = read_own_key(guard.key(), session).await?;
+    if response.kvs.is_empty() {
+        return Err(CliFailure::error("lock lost on init"));
     }
+
     if let Some(exec) = exec {
-        // Use the current revision. The previous holder may have seen revisions after the creation of this key.
-        return run(&exec, &guard, pair.header.map_or(0, |h| h.revision)).await;
+        // Pass the store's current revision as `ETCD_LOCK_REV`. This key's create revision may be lower than revisions
+        // that the previous holder saw.
+        return run_command(
+            &exec,
+            &guard,
+            response.header.map_or(0, |header| header.revision),
+        )
+        .await;
     }
-    show(session.printer.get(&pair, Show::Pairs))?;
-    holder.hold(guard.lost()).await.map_err(Failure::error)
+
+    show(session.printer.get(&response, Show::Pairs))?;
+    holder.hold(guard.lost()).await.map_err(CliFailure::error)
 }
 
 /// Runs the command until it ends, even if the lock is lost in the meantime.
-async fn run(exec: &Exec, guard: &LockGuard, revision: i64) -> Result<()> {
+async fn run_command(exec: &Exec, guard: &LockGuard, revision: i64) -> Result<()> {
     let key = crate::os::string(guard.key().to_vec())?;
-    let mut running = pin!(exec.status(vec![
+    let variables = vec![
         ("ETCD_LOCK_KEY", key),
-        ("ETCD_LOCK_REV", revision.to_string().into())
-    ]));
+        ("ETCD_LOCK_REV", revision.to_string().into()),
+    ];
+
+    let mut running = pin!(exec.status(variables));
     let status = tokio::select! {
         status = &mut running => status,
         why = guard.lost() => {
@@ -89,16 +102,17 @@ async fn run(exec: &Exec, guard: &LockGuard, revision: i64) -> Result<()> {
             running.await
         }
     };
+
     match status {
         Ok(status) if status.success() => Ok(()),
-        // Exit code that Go reports for a process ended by a signal.
         Ok(status) => {
+            // etcdctl exits with 255 if the command was killed by a signal.
             let code = status
                 .code()
                 .and_then(|code| u8::try_from(code).ok())
                 .unwrap_or(u8::MAX);
-            Err(Failure::new(Exit::Command(code), ended(status)))
+            Err(CliFailure::new(Exit::Command(code), describe_exit(status)))
         }
-        Err(cause) => Err(Failure::error(cause)),
+        Err(cause) => Err(CliFailure::error(cause)),
     }
 }

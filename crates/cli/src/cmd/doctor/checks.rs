@@ -1,10 +1,10 @@
-//! Evaluates what the members have reported. No advice may cost data or the majority, even if it is followed blindly.
+//! Evaluates the members' reports. All advice must be safe to follow blindly: it must never lose data or quorum.
 
 use stentor_proto::EtcdError;
 use stentor_proto::introspectionpb::{DiagnosticsResponse, WatchReach};
 
-use super::survey::{Cluster, Server};
-use super::{Check, Finding, Status};
+use super::survey::{Cluster, SurveyedServer};
+use super::{DoctorCheck, Finding, Status};
 use crate::print::size;
 
 const SECOND: u64 = 1_000;
@@ -12,66 +12,62 @@ const MINUTE: u64 = 60 * SECOND;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 
-/// Time before the expiry of a certificate from which the server warns, too.
+/// How long before a certificate's expiry to report it. The server starts warning at the same time.
 const EXPIRY_WARNING: u64 = 30 * DAY;
-/// Maximum age of a compaction or a snapshot that a client has asked for: a daily job may be late, but not miss twice.
-const RECENT: u64 = 2 * DAY;
+/// Maximum age of a compaction or snapshot requested by a client. It allows a daily job to be late, but not to fail
+/// twice.
+const MAX_CLIENT_JOB_AGE: u64 = 2 * DAY;
 /// Share of the quota, in percent, above which a write that doesn't fit raises the alarm.
 pub(super) const FULL_PERCENT: i64 = 80;
 
-/// Returns the findings of a check; at least one.
-pub(super) fn run(check: Check, cluster: &Cluster) -> Vec<Finding> {
-    let mut found = Findings::default();
+/// Runs a check, and returns at least one finding.
+pub(super) fn run(check: DoctorCheck, cluster: &Cluster) -> Vec<Finding> {
+    let mut findings = Findings::default();
     let only_relays = cluster.servers.iter().all(|server| server.is_relay);
     let summary = match check {
-        Check::Voters | Check::Backups if only_relays => {
-            return vec![Finding::new(
-                Status::Skipped,
-                "this concerns the source of a relay: run doctor there",
-                "",
-            )];
+        DoctorCheck::Voters | DoctorCheck::Backups if only_relays => {
+            return skipped("this concerns the source of a relay: run doctor there");
         }
-        Check::Voters if cluster.has_journal() => {
-            let journal = cluster
-                .servers
-                .iter()
-                .find_map(|server| server.diagnostics.as_ref().ok());
-            let journal = journal.map_or("a database", |report| &report.journal);
-            return vec![Finding::new(
-                Status::Skipped,
-                format!("no majority is needed: the log is in {journal}"),
-                "",
-            )];
+        DoctorCheck::Voters if cluster.has_journal() => {
+            let journal = cluster.journal_name().unwrap_or("a database");
+            return skipped(format!("no majority is needed: the log is in {journal}"));
         }
-        Check::Health => health(cluster, &mut found),
-        Check::Voters => voters(cluster, &mut found),
-        Check::Compaction => compaction(cluster, &mut found),
-        Check::Watches => watches(cluster, &mut found),
-        Check::Quota => quota(cluster, &mut found),
-        Check::Certificates => certificates(cluster, &mut found),
-        Check::Backups => backups(cluster, &mut found),
-        Check::Access => access(cluster, &mut found),
-        Check::Disk => disk(cluster, &mut found),
-        Check::Clock => clock(cluster, &mut found),
+        DoctorCheck::Health => check_health(cluster, &mut findings),
+        DoctorCheck::Voters => check_voters(cluster, &mut findings),
+        DoctorCheck::Compaction => check_compaction(cluster, &mut findings),
+        DoctorCheck::Watches => check_watches(cluster, &mut findings),
+        DoctorCheck::Quota => check_quota(cluster, &mut findings),
+        DoctorCheck::Certificates => check_certificates(cluster, &mut findings),
+        DoctorCheck::Backups => check_backups(cluster, &mut findings),
+        DoctorCheck::Access => check_access(cluster, &mut findings),
+        DoctorCheck::Disk => check_disk(cluster, &mut findings),
+        DoctorCheck::Clock => check_clocks(cluster, &mut findings),
     };
+
     // Without the member list, we may have missed members.
-    if found.0.is_empty() && cluster.members.is_none() && !only_relays {
-        found.add(Status::Unknown, None, NO_LIST, "");
+    if findings.0.is_empty() && cluster.members.is_none() && !only_relays {
+        findings.add(Status::Unknown, None, NO_MEMBER_LIST, "");
     }
-    if found.0.is_empty() {
-        found.add(Status::Ok, None, summary, "");
+    if findings.0.is_empty() {
+        findings.add(Status::Ok, None, summary, "");
     }
-    if check == Check::Health && !cluster.out_of_reach.is_empty() {
+
+    if check == DoctorCheck::Health && !cluster.unexamined_members.is_empty() {
         let why = "not examined by any check, since other members advertise the same URL; add them to --endpoints";
-        found.0.push(Finding {
-            members: cluster.out_of_reach.clone(),
+        findings.0.push(Finding {
+            members: cluster.unexamined_members.clone(),
             ..Finding::new(Status::Skipped, why, "")
         });
     }
-    found.0
+    findings.0
 }
 
-const NO_LIST: &str = "no endpoint has listed the members; name a voter in --endpoints";
+/// Returns the findings of a check that was not run.
+pub(super) fn skipped(reason: impl Into<String>) -> Vec<Finding> {
+    vec![Finding::new(Status::Skipped, reason, "")]
+}
+
+const NO_MEMBER_LIST: &str = "no endpoint has listed the members; name a voter in --endpoints";
 
 const JOURNAL_ADVICE: &str = "Read its log, and check the database. Members resume by themselves when it is back.\n\
                               Don't delete their caches meanwhile: if the database has lost data, they still have it.";
@@ -81,21 +77,22 @@ const JOURNAL_ADVICE: &str = "Read its log, and check the database. Members resu
 struct Findings(Vec<Finding>);
 
 impl Findings {
-    /// Adds a finding. The same one for several servers is listed once.
+    /// Adds a finding. If several servers have the same finding, it is listed once with all their names.
     fn add(
         &mut self,
         status: Status,
-        server: Option<&Server>,
+        server: Option<&SurveyedServer>,
         message: impl Into<String>,
         advice: &'static str,
     ) {
         let new = Finding::new(status, message, advice);
         let name = server.map(|server| server.name.clone());
-        match self
+
+        let duplicate = self
             .0
             .iter_mut()
-            .find(|old| (old.status, &old.message) == (new.status, &new.message))
-        {
+            .find(|old| old.status == new.status && old.message == new.message);
+        match duplicate {
             Some(old) => old.members.extend(name),
             None => self.0.push(Finding {
                 members: Vec::from_iter(name),
@@ -104,112 +101,124 @@ impl Findings {
         }
     }
 
-    fn problem(&mut self, server: &Server, message: impl Into<String>, advice: &'static str) {
+    fn add_problem(
+        &mut self,
+        server: &SurveyedServer,
+        message: impl Into<String>,
+        advice: &'static str,
+    ) {
         self.add(Status::Problem, Some(server), message, advice);
     }
 
-    fn unknown(&mut self, server: &Server, why: &str) {
+    fn add_unknown(&mut self, server: &SurveyedServer, why: &str) {
         self.add(Status::Unknown, Some(server), why, "");
     }
 
-    /// Returns the servers that have reported their diagnostics, and notes the others as unknown.
-    fn reports<'a>(&mut self, cluster: &'a Cluster) -> Vec<(&'a Server, &'a DiagnosticsResponse)> {
+    /// Returns the servers that reported diagnostics. Adds an `Unknown` finding for each other server.
+    fn collect_reports<'a>(
+        &mut self,
+        cluster: &'a Cluster,
+    ) -> Vec<(&'a SurveyedServer, &'a DiagnosticsResponse)> {
         let mut reports = Vec::new();
         for server in &cluster.servers {
             match &server.diagnostics {
                 Ok(report) => reports.push((server, report)),
-                Err(why) => self.unknown(server, why),
+                Err(why) => self.add_unknown(server, why),
             }
         }
         reports
     }
 }
 
-// Each of the checks returns the summary that is shown if it finds nothing.
+// Each check adds its problems to `findings`, and returns a summary that is shown only if it added none.
 
-fn health(cluster: &Cluster, found: &mut Findings) -> String {
+fn check_health(cluster: &Cluster, findings: &mut Findings) -> String {
     for server in &cluster.servers {
-        // A member that refuses this client may well be healthy.
-        let refusals = [
-            EtcdError::PermissionDenied,
-            EtcdError::UserEmpty,
-            EtcdError::AuthFailed,
-        ];
-        let is_refusal =
-            |why: &&String| refusals.iter().any(|refusal| why.contains(refusal.text()));
-        if let Some(refusal) = server.health_error.as_ref().filter(is_refusal) {
-            found.unknown(server, refusal);
-        } else if let Some(health_error) = &server.health_error {
-            let advice = if server.is_relay {
-                "Run doctor at its source, which `stentorctl relay status` names. If that is healthy, read the relay's log."
-            } else if health_error.contains("CORRUPT") {
-                "Read the members' logs to find the cause. Don't disarm this alarm before you know it."
-            } else if health_error.contains("NOSPACE") {
-                "Free space as the check of the quota says. The alarm then clears by itself."
-            } else if cluster.has_journal() {
-                JOURNAL_ADVICE
-            } else {
-                "Check that it runs and can be reached, and read its log. If data is lost, see docs/guides/recovery.md.\n\
-                 Don't stop other members or delete a data directory meanwhile."
-            };
-            found.problem(server, health_error, advice);
+        match &server.health_error {
+            // A member that refuses this client may well be healthy.
+            Some(error) if is_refusal(error) => findings.add_unknown(server, error),
+            Some(error) => {
+                findings.add_problem(server, error, health_advice(cluster, server, error))
+            }
+            None => {}
         }
-        for disagreement in server
-            .diagnostics
-            .iter()
-            .flat_map(|report| &report.journal_disagreements)
-        {
-            let advice = "Keep that cache: unless it has run on a copy of the database, it has writes that were lost.\n\
-                          See \"A cache disagrees\" in docs/guides/postgresql.md.";
-            found.problem(server, disagreement, advice);
-        }
-        for folder in server
-            .diagnostics
-            .iter()
-            .flat_map(|report| &report.lost_writes)
-        {
-            let advice = "Members went back to older copies of their data. Keep this folder: it may be the only copy.\n\
-                          See \"Get lost writes back\" in docs/guides/recovery.md.";
-            found.problem(
-                server,
-                format!("{folder} has writes that the cluster has lost"),
-                advice,
-            );
-        }
-        if let Some(report) = server
-            .diagnostics
-            .as_ref()
-            .ok()
-            .filter(|report| !report.write_error.is_empty())
-        {
-            let advice = match cluster.has_journal() {
-                true => JOURNAL_ADVICE,
-                false => {
-                    "Check its disk for free space and errors. Don't delete files in its data directory."
-                }
-            };
-            found.problem(
-                server,
-                format!("can't write: {}", report.write_error),
-                advice,
-            );
+
+        if let Ok(report) = &server.diagnostics {
+            find_storage_problems(cluster, server, report, findings);
         }
     }
-    format!(
-        "healthy: {}",
-        cluster
-            .servers
-            .iter()
-            .map(|server| server.name.as_str())
-            .collect::<Vec<_>>()
-            .join(", ")
-    )
+
+    let names: Vec<_> = cluster
+        .servers
+        .iter()
+        .map(|server| server.name.as_str())
+        .collect();
+    format!("healthy: {}", names.join(", "))
 }
 
-fn voters(cluster: &Cluster, found: &mut Findings) -> String {
+/// Returns whether an error is about this client's login or permissions.
+fn is_refusal(error: &str) -> bool {
+    let refusals = [
+        EtcdError::PermissionDenied,
+        EtcdError::UserEmpty,
+        EtcdError::AuthFailed,
+    ];
+    refusals
+        .iter()
+        .any(|refusal| error.contains(refusal.text()))
+}
+
+fn health_advice(cluster: &Cluster, server: &SurveyedServer, error: &str) -> &'static str {
+    if server.is_relay {
+        "Run doctor at its source, which `stentorctl relay status` names. If that is healthy, read the relay's log."
+    } else if error.contains("CORRUPT") {
+        "Read the members' logs to find the cause. Don't disarm this alarm before you know it."
+    } else if error.contains("NOSPACE") {
+        "Free space as the check of the quota says. The alarm then clears by itself."
+    } else if cluster.has_journal() {
+        JOURNAL_ADVICE
+    } else {
+        "Check that it runs and can be reached, and read its log. If data is lost, see docs/guides/recovery.md.\n\
+         Don't stop other members or delete a data directory meanwhile."
+    }
+}
+
+/// Adds a problem for writes that may have been lost, and for a server that can't write.
+fn find_storage_problems(
+    cluster: &Cluster,
+    server: &SurveyedServer,
+    report: &DiagnosticsResponse,
+    findings: &mut Findings,
+) {
+    for disagreement in &report.journal_disagreements {
+        let advice = "Keep that cache: unless it has run on a copy of the database, it has writes that were lost.\n\
+                      See \"A cache disagrees\" in docs/guides/postgresql.md.";
+        findings.add_problem(server, disagreement, advice);
+    }
+
+    for folder in &report.lost_writes {
+        let message = format!("{folder} has writes that the cluster has lost");
+        let advice = "Members went back to older copies of their data. Keep this folder: it may be the only copy.\n\
+                      See \"Get lost writes back\" in docs/guides/recovery.md.";
+        findings.add_problem(server, message, advice);
+    }
+
+    if !report.write_error.is_empty() {
+        let message = format!("can't write: {}", report.write_error);
+        let advice = if cluster.has_journal() {
+            JOURNAL_ADVICE
+        } else {
+            "Check its disk for free space and errors. Don't delete files in its data directory."
+        };
+        findings.add_problem(server, message, advice);
+    }
+}
+
+fn check_voters(cluster: &Cluster, findings: &mut Findings) -> String {
     let Some(members) = &cluster.members else {
         return String::new();
     };
+
     let voters = members.iter().filter(|member| !member.is_learner).count();
     if voters % 2 == 0 {
         let message = format!(
@@ -217,8 +226,9 @@ fn voters(cluster: &Cluster, found: &mut Findings) -> String {
             voters.saturating_sub(1)
         );
         let advice = "When all members are healthy, add one with `member add --learner`, and then promote it.";
-        found.add(Status::Problem, None, message, advice);
+        findings.add(Status::Problem, None, message, advice);
     }
+
     if voters == 1 {
         "1 voter, which must not fail".to_owned()
     } else {
@@ -230,345 +240,422 @@ fn voters(cluster: &Cluster, found: &mut Findings) -> String {
     }
 }
 
-/// Reports the reach that all members have, since a watcher may resume on any of them.
-fn watches(cluster: &Cluster, found: &mut Findings) -> String {
-    let mut common = WatchReach::default();
-    for (server, report) in found.reports(cluster) {
+/// Reports the oldest revisions from which a watch can start. Takes the most restrictive value of any member, since a
+/// watcher may resume on any of them.
+fn check_watches(cluster: &Cluster, findings: &mut Findings) -> String {
+    let mut common_reach = WatchReach::default();
+    for (server, report) in findings.collect_reports(cluster) {
         let Some(reach) = report.watch_reach else {
-            found.unknown(
+            findings.add_unknown(
                 server,
                 "this version doesn't report how far back watchers can start",
             );
             continue;
         };
-        common.events = common.events.max(reach.events);
-        common.net_changes = common.net_changes.max(reach.net_changes);
-        common.far_from_deletes = common.far_from_deletes.max(reach.far_from_deletes);
+        common_reach.events = common_reach.events.max(reach.events);
+        common_reach.net_changes = common_reach.net_changes.max(reach.net_changes);
+        common_reach.far_from_deletes = common_reach.far_from_deletes.max(reach.far_from_deletes);
     }
 
     format!(
         "all events from revision {}; quiet ranges and net changes from {}, or from {} if far from deleted keys",
-        common.events, common.net_changes, common.far_from_deletes
+        common_reach.events, common_reach.net_changes, common_reach.far_from_deletes
     )
 }
 
-fn compaction(cluster: &Cluster, found: &mut Findings) -> String {
-    let reports = found.reports(cluster);
+fn check_compaction(cluster: &Cluster, findings: &mut Findings) -> String {
+    let reports = findings.collect_reports(cluster);
     if reports
         .iter()
         .all(|(_, report)| report.compacts_automatically)
     {
         return "the history is compacted automatically".to_owned();
     }
-    let advice = "Set auto-compaction-retention on all members, to 1h for example, and restart them one at a time.\n\
-                  Not needed if a client compacts, as Kubernetes does every five minutes.";
-    // If some members compact automatically, a recent compaction need not come from a client.
-    let is_mixed = reports
+
+    // A recent compaction shows that a client compacts regularly only if no member compacts automatically.
+    let some_member_auto_compacts = reports
         .iter()
         .any(|(server, report)| report.compacts_automatically && !server.is_relay);
     let members = reports.iter().filter(|(server, _)| !server.is_relay);
     let age = members
-        .filter_map(|(_, report)| age(report, report.compacted_unix_ms))
+        .filter_map(|(_, report)| age_ms(report, report.compacted_unix_ms))
         .min();
+
     let message = match age {
-        _ if is_mixed => {
+        _ if some_member_auto_compacts => {
             "automatic compaction is off here, and stops whenever such a member leads".to_owned()
         }
-        Some(age) if age <= RECENT => {
-            return format!("a client compacted the history {} ago", span(age));
+        Some(age) if age <= MAX_CLIENT_JOB_AGE => {
+            return format!(
+                "a client compacted the history {} ago",
+                format_duration(age)
+            );
         }
         Some(age) => format!(
             "the last compaction was {} ago, so the history grows until the quota is full",
-            span(age)
+            format_duration(age)
         ),
         None => {
             "no compaction since the start, so the history grows until the quota is full".to_owned()
         }
     };
-    for (server, _) in reports
-        .iter()
-        .filter(|(_, report)| !report.compacts_automatically)
-    {
-        found.problem(server, &message, advice);
+
+    let advice = "Set auto-compaction-retention on all members, to 1h for example, and restart them one at a time.\n\
+                  Not needed if a client compacts, as Kubernetes does every five minutes.";
+    for (server, report) in reports {
+        if !report.compacts_automatically {
+            findings.add_problem(server, &message, advice);
+        }
     }
     String::new()
 }
 
-fn quota(cluster: &Cluster, found: &mut Findings) -> String {
+fn check_quota(cluster: &Cluster, findings: &mut Findings) -> String {
     let mut fullest = None;
     for server in &cluster.servers {
-        if let (Ok(status), Some(free)) = (&server.status, server.free_bytes)
-            && free < status.db_size.unsigned_abs()
-        {
-            let used = size(status.db_size.unsigned_abs());
-            let message = format!(
-                "its disk has {} free, which is less than the {used} of its store",
-                size(free)
-            );
-            let advice = "A repair or a restore needs room for a second store, and the disk may be full before the quota.\n\
-                          Compact the history, or enlarge the disk to three times the quota.";
-            found.problem(server, message, advice);
-        }
+        find_lack_of_disk_space(server, findings);
+
         let (used, quota) = match &server.status {
             Ok(status) if status.db_size_quota > 0 => (status.db_size, status.db_size_quota),
-            // 0 means no quota for Stentor, but etcd before 3.6 always reports it.
+            // Skip servers without a quota. A value of 0 means that only on Stentor, which is recognized by its
+            // diagnostics: etcd before 3.6 always reports 0.
             Ok(status) if status.db_size_quota < 0 || server.diagnostics.is_ok() => continue,
-            other => {
-                let why = other
-                    .as_ref()
-                    .err()
-                    .map_or("it doesn't report its quota", String::as_str);
-                found.unknown(server, why);
+            Ok(_) => {
+                findings.add_unknown(server, "it doesn't report its quota");
+                continue;
+            }
+            Err(why) => {
+                findings.add_unknown(server, why);
                 continue;
             }
         };
+
         let percent = used.saturating_mul(100) / quota;
         let message = format!("{percent} % of {} is used", size(quota.unsigned_abs()));
         if percent >= FULL_PERCENT {
             let advice = "Writes stop at 100 %. `stentorctl top` shows what takes the space. Compact the history,\n\
                           or raise quota-backend-bytes on all members. Each needs three times as much disk,\n\
                           and 100 bytes of memory for each key: see docs/guides/sizing.md.";
-            found.problem(server, &message, advice);
+            findings.add_problem(server, &message, advice);
         }
         fullest = fullest.max(Some((percent, message)));
     }
-    fullest.map_or_else(|| "there is no quota".to_owned(), |(_, message)| message)
+
+    match fullest {
+        Some((_, message)) => message,
+        None => "there is no quota".to_owned(),
+    }
 }
 
-fn certificates(cluster: &Cluster, found: &mut Findings) -> String {
+/// Adds a problem if a server's disk has no room for a second store.
+fn find_lack_of_disk_space(server: &SurveyedServer, findings: &mut Findings) {
+    let (Ok(status), Some(free)) = (&server.status, server.free_bytes) else {
+        return;
+    };
+
+    let used = status.db_size.unsigned_abs();
+    if free < used {
+        let message = format!(
+            "its disk has {} free, which is less than the {} of its store",
+            size(free),
+            size(used)
+        );
+        let advice = "A repair or a restore needs room for a second store, and the disk may be full before the quota.\n\
+                      Compact the history, or enlarge the disk to three times the quota.";
+        findings.add_problem(server, message, advice);
+    }
+}
+
+fn check_certificates(cluster: &Cluster, findings: &mut Findings) -> String {
     let advice = "Renew it with the same CA, and copy the new files over the old ones; no restart is needed.\n\
                   With a CA of stentorctl, run `stentorctl cert renew`, and add --ca if ca.crt expires.";
+
+    // Each file is judged by the clock of the machine that uses it.
     let mut files = Vec::new();
-    for (server, report) in found.reports(cluster) {
-        files.extend(
-            report
-                .certificates
-                .iter()
-                .map(|file| (Some(server), file, report.now_unix_ms)),
-        );
+    for (server, report) in findings.collect_reports(cluster) {
+        for file in &report.certificates {
+            files.push((Some(server), file, report.now_unix_ms));
+        }
     }
-    files.extend(
-        cluster
-            .own_certificate
-            .iter()
-            .map(|file| (None, file, cluster.now_unix_ms)),
-    );
+    if let Some(file) = &cluster.own_certificate {
+        files.push((None, file, cluster.now_unix_ms));
+    }
+
     for &(server, file, now) in &files {
-        let what = match file.expires_unix_ms {
+        let problem = match file.expires_unix_ms {
             0 => "can't be read as a certificate".to_owned(),
-            end if end <= now => format!("expired {} ago", span(now - end)),
-            end if end - now < EXPIRY_WARNING => format!("expires in {}", span(end - now)),
+            expires if expires <= now => format!("expired {} ago", format_duration(now - expires)),
+            expires if expires - now < EXPIRY_WARNING => {
+                format!("expires in {}", format_duration(expires - now))
+            }
             _ => continue,
         };
+
         let owner = if server.is_none() {
             "this client's "
         } else {
             ""
         };
-        found.add(
+        findings.add(
             Status::Problem,
             server,
-            format!("{owner}{} {what}", file.path),
+            format!("{owner}{} {problem}", file.path),
             advice,
         );
     }
-    let first = files
+
+    let shortest_validity = files
         .iter()
         .map(|(_, file, now)| file.expires_unix_ms.saturating_sub(*now))
         .min();
-    first.map_or_else(
-        || "there are none to renew".to_owned(),
-        |left| format!("the first expires in {}", span(left)),
-    )
+    match shortest_validity {
+        Some(remaining) => format!("the first expires in {}", format_duration(remaining)),
+        None => "there are none to renew".to_owned(),
+    }
 }
 
-fn backups(cluster: &Cluster, found: &mut Findings) -> String {
-    let mut newest = None;
-    let mut is_covered = false;
-    for (server, report) in found.reports(cluster) {
-        let scheduled = age(report, report.scheduled_snapshot_unix_ms);
-        let sent = age(report, report.sent_snapshot_unix_ms);
-        newest = [newest, scheduled, sent].into_iter().flatten().min();
-        is_covered |= report.snapshot_interval_ms > 0 || sent.is_some_and(|age| age <= RECENT);
-        // A snapshot is due after one interval, and may take a while.
-        let limit = report
-            .snapshot_interval_ms
-            .saturating_add((report.snapshot_interval_ms / 2).max(MINUTE));
-        if report.snapshot_interval_ms > 0 && scheduled.is_none_or(|age| age > limit) {
-            let message = scheduled.map_or_else(
-                || "no scheduled snapshot has succeeded yet".to_owned(),
-                |age| format!("the newest scheduled snapshot is {} old", span(age)),
-            );
+fn check_backups(cluster: &Cluster, findings: &mut Findings) -> String {
+    let mut newest_age = None;
+    let mut has_backup_routine = false;
+    for (server, report) in findings.collect_reports(cluster) {
+        let scheduled_age = age_ms(report, report.scheduled_snapshot_unix_ms);
+        let sent_age = age_ms(report, report.sent_snapshot_unix_ms);
+        newest_age = [newest_age, scheduled_age, sent_age]
+            .into_iter()
+            .flatten()
+            .min();
+        has_backup_routine |= report.snapshot_interval_ms > 0
+            || sent_age.is_some_and(|age| age <= MAX_CLIENT_JOB_AGE);
+
+        if let Some(message) = overdue_snapshot(report.snapshot_interval_ms, scheduled_age) {
             let advice = "Its log says why. Check the space and the permissions of snapshot-dir.\n\
                           Until then, back up with `stentorctl snapshot save`.";
-            found.problem(server, message, advice);
+            findings.add_problem(server, message, advice);
         }
     }
-    let summary = newest.map(|age| format!("the newest snapshot is {} old", span(age)));
+
+    let summary =
+        newest_age.map(|age| format!("the newest snapshot is {} old", format_duration(age)));
     // A member that didn't respond may be the one with the snapshots.
-    if !is_covered && found.0.is_empty() && cluster.members.is_some() {
+    if !has_backup_routine && findings.0.is_empty() && cluster.members.is_some() {
         let message = summary
             .as_deref()
             .unwrap_or("no snapshots are scheduled, and none was saved since the members started");
-        let advice = match cluster.has_journal() {
-            true => {
-                "Run `stentorctl snapshot save` daily. If you back up the database instead, skip this check."
-            }
-            false => {
-                "Set snapshot-dir, or run `stentorctl snapshot save` daily. Keep copies on another machine."
-            }
+        let advice = if cluster.has_journal() {
+            "Run `stentorctl snapshot save` daily. If you back up the database instead, skip this check."
+        } else {
+            "Set snapshot-dir, or run `stentorctl snapshot save` daily. Keep copies on another machine."
         };
-        found.add(Status::Problem, None, message, advice);
+        findings.add(Status::Problem, None, message, advice);
     }
     summary.unwrap_or_default()
 }
 
-fn access(cluster: &Cluster, found: &mut Findings) -> String {
-    let reports = found.reports(cluster);
-    for &(server, report) in &reports {
-        for listener in report
-            .client_listeners
-            .iter()
-            .filter(|listener| !listener.is_local)
-        {
-            if !report.auth_enabled && !listener.requires_certificate {
-                let message = format!(
-                    "anyone who reaches {} can read and change everything",
-                    listener.url
-                );
-                let advice = "Give all clients certificates or users first. Then require them, with cert-dir\n\
-                              or `stentorctl auth enable`. Until then, restrict the port with a firewall.";
-                found.problem(server, message, advice);
-            } else if !listener.is_encrypted {
-                let message = format!("passwords and data are not encrypted at {}", listener.url);
-                found.problem(
-                    server,
-                    message,
-                    "Add an https URL, move all clients to it, and then remove this one.",
-                );
-            }
-        }
-        for listener in report
-            .peer_listeners
-            .iter()
-            .filter(|it| !it.is_local && !it.requires_certificate)
-        {
-            let message = format!("anyone who reaches {} can act as a member", listener.url);
-            let advice = "Let only the other members through the firewall to this port, or require peer certificates.\n\
-                          To change to https, update one member at a time with `member update`.";
-            found.problem(server, message, advice);
-        }
+/// Describes the problem if snapshots are scheduled, and the newest is missing or too old.
+fn overdue_snapshot(interval_ms: u64, age_ms: Option<u64>) -> Option<String> {
+    if interval_ms == 0 {
+        return None;
     }
-    let is_public = reports.iter().any(|(_, report)| {
-        report
-            .client_listeners
-            .iter()
-            .any(|listener| !listener.is_local)
-    });
-    let summary = match is_public {
-        _ if reports.iter().all(|(_, report)| report.auth_enabled) => "authentication is enabled",
-        true => {
-            "clients need a certificate; without authentication, each of them may do everything"
-        }
-        false => "only local clients can connect",
+
+    // A snapshot is due after one interval, and may take a while.
+    let max_age_ms = interval_ms.saturating_add((interval_ms / 2).max(MINUTE));
+    match age_ms {
+        Some(age) if age <= max_age_ms => None,
+        Some(age) => Some(format!(
+            "the newest scheduled snapshot is {} old",
+            format_duration(age)
+        )),
+        None => Some("no scheduled snapshot has succeeded yet".to_owned()),
+    }
+}
+
+fn check_access(cluster: &Cluster, findings: &mut Findings) -> String {
+    let reports = findings.collect_reports(cluster);
+    for &(server, report) in &reports {
+        find_unprotected_listeners(server, report, findings);
+    }
+
+    let mut listeners = reports
+        .iter()
+        .flat_map(|(_, report)| &report.client_listeners);
+    let summary = if reports.iter().all(|(_, report)| report.auth_enabled) {
+        "authentication is enabled"
+    } else if listeners.all(|listener| listener.is_local) {
+        "only local clients can connect"
+    } else {
+        "clients need a certificate; without authentication, each of them may do everything"
     };
     summary.to_owned()
 }
 
-fn disk(cluster: &Cluster, found: &mut Findings) -> String {
-    let mut limit = 0;
-    for (server, report) in found.reports(cluster) {
-        let slow = report.slow_log_syncs;
-        let all = report.log_syncs;
-        let is_slow = slow > (all / 100).max(2);
-        limit = limit.max(report.slow_log_sync_ms);
+fn find_unprotected_listeners(
+    server: &SurveyedServer,
+    report: &DiagnosticsResponse,
+    findings: &mut Findings,
+) {
+    for listener in &report.client_listeners {
+        if listener.is_local {
+            continue;
+        }
+
+        let url = &listener.url;
+        if !report.auth_enabled && !listener.requires_certificate {
+            let message = format!("anyone who reaches {url} can read and change everything");
+            let advice = "Give all clients certificates or users first. Then require them, with cert-dir\n\
+                          or `stentorctl auth enable`. Until then, restrict the port with a firewall.";
+            findings.add_problem(server, message, advice);
+        } else if !listener.is_encrypted {
+            let message = format!("passwords and data are not encrypted at {url}");
+            let advice = "Add an https URL, move all clients to it, and then remove this one.";
+            findings.add_problem(server, message, advice);
+        }
+    }
+
+    for listener in &report.peer_listeners {
+        if !listener.is_local && !listener.requires_certificate {
+            let message = format!("anyone who reaches {} can act as a member", listener.url);
+            let advice = "Let only the other members through the firewall to this port, or require peer certificates.\n\
+                          To change to https, update one member at a time with `member update`.";
+            findings.add_problem(server, message, advice);
+        }
+    }
+}
+
+fn check_disk(cluster: &Cluster, findings: &mut Findings) -> String {
+    let mut threshold_ms = 0;
+    for (server, report) in findings.collect_reports(cluster) {
+        let slow_syncs = report.slow_log_syncs;
+        let total_syncs = report.log_syncs;
+        // Tolerate slow syncs up to 1 % of the total, and at least two.
+        let is_slow = slow_syncs > (total_syncs / 100).max(2);
+        threshold_ms = threshold_ms.max(report.slow_log_sync_ms);
+
         if !report.journal.is_empty() {
             if !report.journal_warning.is_empty() {
                 let advice = "Writes get slower until it ends. End it in the database, unless it will finish soon.";
-                found.problem(server, &report.journal_warning, advice);
+                findings.add_problem(server, &report.journal_warning, advice);
             }
             if is_slow {
-                let message =
-                    format!("{slow} of {all} appends since its start took more than {limit} ms");
+                let message = format!(
+                    "{slow_syncs} of {total_syncs} appends since its start took more than {threshold_ms} ms"
+                );
                 let advice = "Check the load and the disks of the database and its standby, and the network to them.";
-                found.problem(server, message, advice);
+                findings.add_problem(server, message, advice);
             }
         } else if report.skips_syncs {
             let advice = "Remove that setting, unless the data is disposable.";
-            found.problem(
+            findings.add_problem(
                 server,
                 "with unsafe-no-fsync, a power failure loses acknowledged writes",
                 advice,
             );
-        } else if all == 0 {
-            found.unknown(server, "it has written nothing since its start");
+        } else if total_syncs == 0 {
+            findings.add_unknown(server, "it has written nothing since its start");
         } else if is_slow {
             let message = format!(
-                "{slow} of {all} syncs since its start took more than {} ms",
+                "{slow_syncs} of {total_syncs} syncs since its start took more than {} ms",
                 report.slow_log_sync_ms
             );
             let advice = "Slow syncs delay writes and cause elections. Keep other work off its disk, or use an SSD.";
-            found.problem(server, message, advice);
+            findings.add_problem(server, message, advice);
         }
     }
-    let what = if cluster.has_journal() {
+
+    let operations = if cluster.has_journal() {
         "appends to the journal"
     } else {
         "syncs of the log"
     };
-    format!("{what} rarely or never take more than {limit} ms")
+    format!("{operations} rarely or never take more than {threshold_ms} ms")
 }
 
-fn clock(cluster: &Cluster, found: &mut Findings) -> String {
-    let advice = "Check the time service (NTP) on both machines. Stentor needs no restart.";
-    // The least and the most by which each clock can be ahead of this machine's.
+/// Compares each server's clock with the median clock, and the median clock with this machine's.
+fn check_clocks(cluster: &Cluster, findings: &mut Findings) -> String {
     let mut clocks = Vec::new();
-    for (server, report) in found.reports(cluster) {
-        let ahead_of = |time: u64| i128::from(report.now_unix_ms) - i128::from(time);
-        clocks.push((
-            server,
-            ahead_of(server.asked_unix_ms.1),
-            ahead_of(server.asked_unix_ms.0),
-        ));
+    for (server, report) in findings.collect_reports(cluster) {
+        clocks.push((server, ClockLead::over_this_machine(server, report)));
     }
-    clocks.sort_by_key(|&(_, least, most)| least + most);
-    let Some(&(median, low, high)) = clocks.get(clocks.len().saturating_sub(1) / 2) else {
+
+    clocks.sort_by_key(|(_, lead)| lead.min_ms + lead.max_ms);
+    let Some(&(median, median_lead)) = clocks.get(clocks.len().saturating_sub(1) / 2) else {
         return String::new();
     };
-    let mut compare = |server: &Server, least: i128, most: i128, limit: u64, other: &str| {
-        let (certain, side) = if least > 0 {
-            (least, "ahead of")
-        } else {
-            (-most, "behind")
-        };
-        if certain > limit.into() {
-            let message = format!(
-                "its clock is {} {side} that of {other}",
-                span(certain.try_into().unwrap_or(u64::MAX))
+
+    for (server, lead) in clocks {
+        if !std::ptr::eq(server, median) {
+            find_clock_skew(
+                server,
+                lead.over(median_lead),
+                SECOND,
+                &median.name,
+                findings,
             );
-            found.problem(server, message, advice);
-        } else if most - least > (2 * limit).into() {
-            found.unknown(server, "the responses were too slow to compare clocks");
         }
-    };
-    for &(server, least, most) in clocks
-        .iter()
-        .filter(|(server, ..)| !std::ptr::eq(*server, median))
-    {
-        compare(server, least - high, most - low, SECOND, &median.name);
     }
+
     // All members could be wrong in the same way.
-    compare(median, low, high, MINUTE, "this machine");
+    find_clock_skew(median, median_lead, MINUTE, "this machine", findings);
     "no clock differs".to_owned()
 }
 
-/// Returns how long ago something happened on a server, in milliseconds, or `None` for the time 0.
-fn age(report: &DiagnosticsResponse, unix_ms: u64) -> Option<u64> {
+/// How far one clock is ahead of another. Only bounds are known, since a server reads its clock at some time between
+/// the request and the response.
+#[derive(Clone, Copy)]
+struct ClockLead {
+    min_ms: i128,
+    max_ms: i128,
+}
+
+impl ClockLead {
+    fn over_this_machine(server: &SurveyedServer, report: &DiagnosticsResponse) -> ClockLead {
+        let (sent, received) = server.asked_unix_ms;
+        let server_time = i128::from(report.now_unix_ms);
+        ClockLead {
+            min_ms: server_time - i128::from(received),
+            max_ms: server_time - i128::from(sent),
+        }
+    }
+
+    /// Returns the lead over another server, given the leads of both over this machine.
+    fn over(self, other: ClockLead) -> ClockLead {
+        ClockLead {
+            min_ms: self.min_ms - other.max_ms,
+            max_ms: self.max_ms - other.min_ms,
+        }
+    }
+}
+
+/// Adds a problem if a server's clock certainly differs from that of `other` by more than `limit_ms`.
+fn find_clock_skew(
+    server: &SurveyedServer,
+    lead: ClockLead,
+    limit_ms: u64,
+    other: &str,
+    findings: &mut Findings,
+) {
+    let (certain_ms, direction) = if lead.min_ms > 0 {
+        (lead.min_ms, "ahead of")
+    } else {
+        (-lead.max_ms, "behind")
+    };
+
+    if certain_ms > limit_ms.into() {
+        let skew = format_duration(certain_ms.try_into().unwrap_or(u64::MAX));
+        let message = format!("its clock is {skew} {direction} that of {other}");
+        let advice = "Check the time service (NTP) on both machines. Stentor needs no restart.";
+        findings.add_problem(server, message, advice);
+    } else if lead.max_ms - lead.min_ms > (2 * limit_ms).into() {
+        findings.add_unknown(server, "the responses were too slow to compare clocks");
+    }
+}
+
+/// Returns how long ago `unix_ms` was by the server's clock, or `None` if it is 0, which means never.
+fn age_ms(report: &DiagnosticsResponse, unix_ms: u64) -> Option<u64> {
     (unix_ms > 0).then(|| report.now_unix_ms.saturating_sub(unix_ms))
 }
 
-/// Formats milliseconds roughly, rounded down.
-fn span(ms: u64) -> String {
+/// Formats milliseconds in the largest unit that fits at least twice, rounded down.
+fn format_duration(ms: u64) -> String {
     let units = [(DAY, "d"), (HOUR, "h"), (MINUTE, "m")];
     let (size, unit) = units
         .into_iter()

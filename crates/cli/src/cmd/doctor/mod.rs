@@ -1,5 +1,4 @@
-//! `doctor`: checks a running cluster for what hurts later. `survey` asks the members, and `checks` evaluates the
-//! responses.
+//! `doctor`: checks a running cluster for risks. `survey` asks the members, and `checks` evaluates the responses.
 
 mod checks;
 pub(crate) mod status;
@@ -12,8 +11,8 @@ use std::fmt::Write as _;
 use clap::ValueEnum;
 use serde::Serialize;
 
-use crate::failure::{Failure, Result};
-use crate::print::{Format, show};
+use crate::failure::{CliFailure, Result};
+use crate::print::{OutputFormat, show};
 use crate::session::Session;
 use crate::{escape, json};
 
@@ -26,14 +25,14 @@ be made.
 Examples:
   stentorctl doctor
   stentorctl doctor --skip backups,disk -w json")]
-pub(crate) struct Args {
+pub(crate) struct DoctorArgs {
     /// Checks to leave out
     #[arg(long, value_name = "CHECK,...", value_delimiter = ',')]
-    skip: Vec<Check>,
+    skip: Vec<DoctorCheck>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Check {
+enum DoctorCheck {
     /// Every member serves reads, can write, and has no alarm
     Health,
     /// The number of voters is odd
@@ -70,45 +69,43 @@ enum Status {
 #[derive(Debug, PartialEq, Eq)]
 struct Finding {
     status: Status,
-    /// The members that it concerns; empty for the whole cluster.
+    /// The affected members; empty if the finding is about the whole cluster.
     members: Vec<String>,
     message: String,
     /// Advice for the operator; empty unless this is a problem.
     advice: &'static str,
 }
 
-impl Args {
+impl DoctorArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.require_simple_or_json()?;
-        // Invalid settings say nothing about the cluster.
+        // Fail on invalid settings now, or the survey would report the members as unreachable.
         session.client()?;
+
         let cluster = survey::survey(session).await;
         let mut findings = Vec::new();
-        for &check in Check::value_variants() {
-            let found = match self.skip.contains(&check) {
-                true => vec![Finding::new(Status::Skipped, "left out with --skip", "")],
-                false => checks::run(check, &cluster),
+        for &check in DoctorCheck::value_variants() {
+            let check_findings = if self.skip.contains(&check) {
+                checks::skipped("left out with --skip")
+            } else {
+                checks::run(check, &cluster)
             };
-            findings.extend(found.into_iter().map(|finding| (check, finding)));
+            findings.extend(check_findings.into_iter().map(|finding| (check, finding)));
         }
-        let count = |status| {
-            findings
-                .iter()
-                .filter(|(_, finding)| finding.status == status)
-                .count()
-        };
-        let problems = count(Status::Problem);
-        let unknown = count(Status::Unknown);
+
+        let problems = count_with_status(&findings, Status::Problem);
+        let unknown = count_with_status(&findings, Status::Unknown);
         let passed = problems + unknown == 0;
-        show(if session.printer.format == Format::Json {
-            json(&findings, passed)
+        show(if session.printer.format == OutputFormat::Json {
+            format_json(&findings, passed)
         } else {
-            text(&findings)
+            format_text(&findings)
         })?;
+
         if passed {
             Ok(())
         } else {
-            Err(Failure::error(format!(
+            Err(CliFailure::error(format!(
                 "problems: {problems}, unknown: {unknown}"
             )))
         }
@@ -126,73 +123,60 @@ impl Finding {
     }
 }
 
-fn name(variant: impl std::fmt::Debug) -> String {
+fn count_with_status(findings: &[(DoctorCheck, Finding)], status: Status) -> usize {
+    findings
+        .iter()
+        .filter(|(_, finding)| finding.status == status)
+        .count()
+}
+
+fn variant_name(variant: impl std::fmt::Debug) -> String {
     format!("{variant:?}").to_lowercase()
 }
 
-fn text(findings: &[(Check, Finding)]) -> String {
+fn format_text(findings: &[(DoctorCheck, Finding)]) -> String {
     let mut out = String::new();
-    for (
-        check,
-        Finding {
-            status,
-            members,
-            message,
-            advice,
-        },
-    ) in findings
-    {
-        let members = if members.is_empty() {
+    for (check, finding) in findings {
+        let status = variant_name(finding.status);
+        let check = variant_name(check);
+        let members = if finding.members.is_empty() {
             String::new()
         } else {
-            members.join(", ") + ": "
+            finding.members.join(", ") + ": "
         };
-        let _ = writeln!(
-            out,
-            "{:9}{:14}{members}{}",
-            name(status),
-            name(check),
-            escape::text(message.trim_end())
-        );
-        for line in advice.lines() {
+        let message = escape::text(finding.message.trim_end());
+        let _ = writeln!(out, "{status:9}{check:14}{members}{message}");
+
+        for line in finding.advice.lines() {
             let _ = writeln!(out, "{:23}{line}", "");
         }
     }
     out
 }
 
-fn json(findings: &[(Check, Finding)], passed: bool) -> String {
+fn format_json(findings: &[(DoctorCheck, Finding)], passed: bool) -> String {
     #[derive(Serialize)]
-    struct Report<'a> {
+    struct DoctorJson<'a> {
         passed: bool,
-        findings: Vec<Entry<'a>>,
+        findings: Vec<FindingJson<'a>>,
     }
     #[derive(Serialize)]
-    struct Entry<'a> {
+    struct FindingJson<'a> {
         check: String,
         status: String,
         members: &'a [String],
         message: &'a str,
         advice: String,
     }
-    let findings = findings.iter().map(
-        |(
-            check,
-            Finding {
-                status,
-                members,
-                message,
-                advice,
-            },
-        )| Entry {
-            check: name(check),
-            status: name(status),
-            members,
-            message: message.trim_end(),
-            advice: advice.replace('\n', " "),
-        },
-    );
-    json::line(Report {
+
+    let findings = findings.iter().map(|(check, finding)| FindingJson {
+        check: variant_name(check),
+        status: variant_name(finding.status),
+        members: &finding.members,
+        message: finding.message.trim_end(),
+        advice: finding.advice.replace('\n', " "),
+    });
+    json::line(DoctorJson {
         passed,
         findings: findings.collect(),
     })

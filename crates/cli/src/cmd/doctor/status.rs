@@ -3,11 +3,11 @@
 use serde::Serialize;
 
 use super::checks::FULL_PERCENT;
-use super::survey::{Server, survey};
-use crate::failure::{Failure, Result};
-use crate::print::{Format, show, size};
+use super::survey::{SurveyedServer, survey};
+use crate::failure::{CliFailure, Result};
+use crate::print::{OutputFormat, show, size};
 use crate::session::Session;
-use crate::table::Table;
+use crate::table::TextTable;
 use crate::{escape, json};
 
 /// Show all members, with their role, their health, and how full they are
@@ -15,31 +15,36 @@ use crate::{escape, json};
 #[command(after_help = "\
 Finds the members through the endpoints, and asks each of them. The exit status is 1 if one is unhealthy or doesn't \
 respond. `endpoint status` has more figures, and `doctor` checks for what will cause trouble later.")]
-pub(crate) struct Args {
+pub(crate) struct StatusArgs {
     /// Accepted without effect, since `endpoint status` needs it
     #[arg(long, hide = true)]
     cluster: bool,
 }
 
-impl Args {
+impl StatusArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session
             .printer
-            .refuse_all(&[Format::Fields, Format::Protobuf])?;
-        // Invalid settings say nothing about the cluster.
+            .refuse_formats(&[OutputFormat::Fields, OutputFormat::Protobuf])?;
+        // Fail on invalid settings now, or the survey would report the members as unreachable.
         session.client()?;
+
         let cluster = survey(session).await;
         let servers: Vec<_> = cluster.servers.iter().map(Row::of).collect();
-        let mut table = Table::new(&["name", "role", "revision", "used", "health"]);
-        servers.iter().for_each(|server| table.row(server.cells()));
+
+        let mut table = TextTable::new(&["name", "role", "revision", "used", "health"]);
+        for server in &servers {
+            table.row(server.cells());
+        }
         show(match session.printer.format {
-            Format::Json => json::line(Overview {
+            OutputFormat::Json => json::line(Overview {
                 servers: &servers,
                 has_all_members: cluster.members.is_some(),
             }),
-            Format::Table => table.to_string(),
-            _ => table.plain(&[0, 1, 3, 4]),
+            OutputFormat::Table => table.to_string(),
+            _ => table.without_borders(&[0, 1, 3, 4]),
         })?;
+
         if cluster.members.is_none() {
             eprintln!(
                 "These are only the given endpoints, since none of them has listed the members of a cluster."
@@ -47,17 +52,15 @@ impl Args {
         }
         if servers
             .iter()
-            .any(|server| server.percent() >= Some(FULL_PERCENT))
+            .any(|server| server.quota_used_percent() >= Some(FULL_PERCENT))
         {
             eprintln!("Writes stop when the quota is full. `top` shows what fills it.");
         }
-        match servers
-            .iter()
-            .filter(|server| server.problem.is_some())
-            .count()
-        {
+
+        let with_problem = servers.iter().filter(|server| server.problem.is_some());
+        match with_problem.count() {
             0 => Ok(()),
-            unhealthy => Err(Failure::error(format!(
+            unhealthy => Err(CliFailure::error(format!(
                 "not healthy: {unhealthy}; `doctor` says what to do"
             ))),
         }
@@ -82,7 +85,7 @@ struct Row<'a> {
 }
 
 impl Row<'_> {
-    fn of(server: &Server) -> Row<'_> {
+    fn of(server: &SurveyedServer) -> Row<'_> {
         let status = server.status.as_ref().ok();
         Row {
             name: &server.name,
@@ -104,22 +107,32 @@ impl Row<'_> {
     }
 
     /// Returns the used share of the quota, if the server reports one.
-    fn percent(&self) -> Option<i64> {
-        Some(self.used_bytes?.saturating_mul(100) / self.quota_bytes.filter(|quota| *quota > 0)?)
+    fn quota_used_percent(&self) -> Option<i64> {
+        let quota = self.quota_bytes.filter(|quota| *quota > 0)?;
+        Some(self.used_bytes?.saturating_mul(100) / quota)
     }
 
     fn cells(&self) -> Vec<String> {
-        let [used, quota] = [self.used_bytes, self.quota_bytes]
-            .map(|bytes| bytes.map_or("?".to_owned(), |it| size(it.unsigned_abs())));
+        let used = size_if_known(self.used_bytes);
+        let usage = match self.quota_used_percent() {
+            Some(percent) => format!(
+                "{used} of {} ({percent} %)",
+                size_if_known(self.quota_bytes)
+            ),
+            None => used,
+        };
+
         vec![
             self.name.to_owned(),
             self.role.unwrap_or("?").to_owned(),
             self.revision
                 .map_or("?".to_owned(), |revision| revision.to_string()),
-            self.percent()
-                .map(|percent| format!("{used} of {quota} ({percent} %)"))
-                .unwrap_or(used),
+            usage,
             escape::text(self.problem.unwrap_or("ok")),
         ]
     }
+}
+
+fn size_if_known(bytes: Option<i64>) -> String {
+    bytes.map_or("?".to_owned(), |bytes| size(bytes.unsigned_abs()))
 }

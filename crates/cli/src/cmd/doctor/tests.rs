@@ -1,7 +1,7 @@
 use stentor_proto::etcdserverpb::{Member, StatusResponse};
 use stentor_proto::introspectionpb::{CertificateFile, DiagnosticsResponse, Listener, WatchReach};
 
-use super::survey::{Cluster, Server};
+use super::survey::{Cluster, SurveyedServer};
 use super::*;
 
 const DAY: u64 = 86_400_000;
@@ -36,7 +36,8 @@ fn sound() -> Cluster {
         slow_log_sync_ms: 64,
         ..Default::default()
     };
-    let server = |name: &str| Server {
+
+    let server = |name: &str| SurveyedServer {
         health_error: None,
         status: Ok(StatusResponse {
             db_size: 790,
@@ -45,8 +46,9 @@ fn sound() -> Cluster {
         }),
         diagnostics: Ok(diagnostics.clone()),
         asked_unix_ms: (NOW - 10, NOW + 10),
-        ..Server::unreachable(name, String::new())
+        ..SurveyedServer::unreachable(name, String::new())
     };
+
     let member = Member {
         peer_ur_ls: vec!["URL".into()],
         ..Member::default()
@@ -64,7 +66,7 @@ fn sound() -> Cluster {
 /// Returns a line for each finding other than success.
 fn findings(cluster: &Cluster) -> Vec<String> {
     let mut lines = Vec::new();
-    for &check in Check::value_variants() {
+    for &check in DoctorCheck::value_variants() {
         for finding in checks::run(check, cluster)
             .into_iter()
             .filter(|finding| finding.status != Status::Ok)
@@ -76,8 +78,8 @@ fn findings(cluster: &Cluster) -> Vec<String> {
             );
             lines.push(format!(
                 "{} {} {}: {}",
-                name(finding.status),
-                name(check),
+                variant_name(finding.status),
+                variant_name(check),
                 finding.members.join(","),
                 finding.message
             ));
@@ -92,9 +94,10 @@ type Change = fn(&mut DiagnosticsResponse);
 #[track_caller]
 fn expect(members: usize, change: Change, expected: &str) {
     let mut cluster = sound();
-    cluster.servers[..members]
-        .iter_mut()
-        .for_each(|server| change(server.diagnostics.as_mut().unwrap()));
+    for server in &mut cluster.servers[..members] {
+        change(server.diagnostics.as_mut().unwrap());
+    }
+
     let found = findings(&cluster);
     assert_eq!(found.len(), usize::from(!expected.is_empty()), "{found:?}");
     assert!(
@@ -116,6 +119,7 @@ fn each_risk_of_one_member_is_found() {
         |it| it.write_error = "full".into(),
         "problem health a: can't write: full",
     );
+
     expect(
         1,
         |it| it.certificates[0].expires_unix_ms -= 2 * DAY,
@@ -131,6 +135,7 @@ fn each_risk_of_one_member_is_found() {
         |it| it.certificates[0].expires_unix_ms = 0,
         "problem certificates a: tls.crt can't be read",
     );
+
     expect(
         1,
         |it| it.scheduled_snapshot_unix_ms -= 4 * DAY,
@@ -141,6 +146,7 @@ fn each_risk_of_one_member_is_found() {
         |it| it.scheduled_snapshot_unix_ms = 0,
         "problem backups a: no scheduled snapshot",
     );
+
     expect(
         2,
         |it| it.client_listeners[0].requires_certificate = false,
@@ -166,6 +172,7 @@ fn each_risk_of_one_member_is_found() {
         |it| (it.auth_enabled, it.client_listeners[0]) = (true, Listener::default()),
         "problem access a: passwords",
     );
+
     expect(
         1,
         |it| it.slow_log_syncs += 1,
@@ -177,6 +184,7 @@ fn each_risk_of_one_member_is_found() {
         "problem disk a: with unsafe-no-fsync",
     );
     expect(1, |it| it.log_syncs = 0, "unknown disk a");
+
     expect(1, |it| it.now_unix_ms += 1_010, "");
     expect(
         1,
@@ -212,6 +220,7 @@ fn clients_may_compact_and_back_up_instead_of_the_members() {
         |it| (it.compacts_automatically, it.compacted_unix_ms) = (false, NOW),
         "problem compaction a: automatic",
     );
+
     expect(2, |it| it.snapshot_interval_ms = 0, "");
     expect(
         3,
@@ -228,13 +237,13 @@ fn clients_may_compact_and_back_up_instead_of_the_members() {
 #[test]
 fn a_cluster_with_a_failed_member_is_not_told_that_one_may_fail() {
     let mut cluster = sound();
-    cluster.servers[2] = Server::unreachable("c", "down".into());
+    cluster.servers[2] = SurveyedServer::unreachable("c", "down".into());
     assert_eq!(
-        checks::run(Check::Voters, &cluster)[0].message,
+        checks::run(DoctorCheck::Voters, &cluster)[0].message,
         "3 voters, of which 2 must be running"
     );
     assert!(
-        checks::run(Check::Health, &cluster)[0]
+        checks::run(DoctorCheck::Health, &cluster)[0]
             .advice
             .contains("recovery.md")
     );
@@ -245,11 +254,13 @@ fn voters_the_quota_and_the_own_certificate_are_checked() {
     let mut cluster = sound();
     cluster.members.as_mut().unwrap()[2].is_learner = true;
     cluster.servers[1].status.as_mut().unwrap().db_size = 800;
-    (cluster.servers[0].free_bytes, cluster.servers[2].free_bytes) = (Some(790), Some(789));
+    cluster.servers[0].free_bytes = Some(790);
+    cluster.servers[2].free_bytes = Some(789);
     cluster.own_certificate = Some(CertificateFile {
         path: "me.crt".into(),
         expires_unix_ms: NOW + 3 * DAY,
     });
+
     let expected = [
         "problem voters : 2 voters survive no more failures than 1",
         "problem quota b: 80 % of 1000 B is used",
@@ -262,7 +273,7 @@ fn voters_the_quota_and_the_own_certificate_are_checked() {
 #[test]
 fn a_check_that_misses_a_member_doesnt_pass() {
     let mut cluster = sound();
-    cluster.servers[2] = Server::unreachable("c", "down".to_owned());
+    cluster.servers[2] = SurveyedServer::unreachable("c", "down".to_owned());
     let found = findings(&cluster);
     assert_eq!(
         (found[0].as_str(), found.len()),
@@ -273,8 +284,10 @@ fn a_check_that_misses_a_member_doesnt_pass() {
         found[1..].iter().all(|line| line.starts_with("unknown")),
         "{found:?}"
     );
+
     cluster.servers[2].health_error = Some(stentor_proto::EtcdError::PermissionDenied.to_string());
     assert!(findings(&cluster)[0].starts_with("unknown health c"));
+
     let unlisted = findings(&Cluster {
         members: None,
         ..sound()
@@ -293,7 +306,7 @@ fn a_check_that_misses_a_member_doesnt_pass() {
 fn members_on_a_journal_get_no_advice_about_a_majority_or_their_disks() {
     let mut cluster = Cluster {
         members: Some(vec![Member::default(); 4]),
-        out_of_reach: vec!["d".into()],
+        unexamined_members: vec!["d".into()],
         ..sound()
     };
     for report in cluster
@@ -301,8 +314,11 @@ fn members_on_a_journal_get_no_advice_about_a_majority_or_their_disks() {
         .iter_mut()
         .flat_map(|server| &mut server.diagnostics)
     {
-        (report.journal, report.log_syncs, report.slow_log_syncs) = ("DB".into(), 0, 0);
+        report.journal = "DB".into();
+        report.log_syncs = 0;
+        report.slow_log_syncs = 0;
     }
+
     let found = findings(&cluster);
     assert!(
         found[0].starts_with("skipped health d: not examined"),
@@ -314,8 +330,10 @@ fn members_on_a_journal_get_no_advice_about_a_majority_or_their_disks() {
     );
 
     let report = cluster.servers[0].diagnostics.as_mut().unwrap();
-    (report.write_error, report.log_syncs, report.slow_log_syncs) = ("unreachable".into(), 10, 10);
-    for check in [Check::Health, Check::Disk] {
+    report.write_error = "unreachable".into();
+    report.log_syncs = 10;
+    report.slow_log_syncs = 10;
+    for check in [DoctorCheck::Health, DoctorCheck::Disk] {
         assert!(
             checks::run(check, &cluster)[0]
                 .advice
@@ -323,6 +341,7 @@ fn members_on_a_journal_get_no_advice_about_a_majority_or_their_disks() {
             "{check:?}"
         );
     }
+
     cluster.servers[1]
         .diagnostics
         .as_mut()
@@ -340,7 +359,7 @@ fn watches_reach_as_far_back_as_on_every_member() {
         far_from_deletes: 5,
     });
     assert_eq!(
-        checks::run(Check::Watches, &cluster)[0].message,
+        checks::run(DoctorCheck::Watches, &cluster)[0].message,
         "all events from revision 90; quiet ranges and net changes from 60, or from 5 if far from deleted keys"
     );
     expect(1, |report| report.watch_reach = None, "unknown watches a");

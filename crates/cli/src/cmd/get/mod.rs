@@ -3,16 +3,16 @@ mod at;
 use std::ffi::OsString;
 
 use stentor_client::history::Moment;
-use stentor_client::raw::{Client, Error};
+use stentor_client::raw::Error;
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
-use super::{bytes, key_range, linearizable, refuse_with};
-use crate::failure::{Failure, Result};
+use super::{bytes, key_range, linearizable, refuse_conflicts};
+use crate::failure::{CliFailure, Result};
 use crate::flags::int;
 use crate::moment;
-use crate::print::{Format, Show, hint, show};
-use crate::progress::waiting;
+use crate::print::{OutputFormat, Show, hint, show};
+use crate::progress::with_spinner;
 use crate::session::Session;
 
 /// Read a key or a range of keys
@@ -26,7 +26,7 @@ Examples:
   stentorctl get hello --rev 2 -w json
   stentorctl get --prefix /app/ --at 10m
   stentorctl get --prefix '' --count-only -w fields")]
-pub(crate) struct Args {
+pub(crate) struct GetArgs {
     /// Key, or start and end of the range [KEY, RANGE_END)
     #[arg(value_name = "KEY [RANGE_END]")]
     pub(crate) key_and_end: Vec<OsString>,
@@ -80,26 +80,30 @@ pub(crate) struct Args {
     stream: bool,
 }
 
-impl Args {
+impl GetArgs {
     /// Creates the request for these arguments.
     pub(crate) fn request(&self) -> Result<RangeRequest> {
+        // `run` removes `--at` before calling this, so it is only still set within a transaction.
         if self.at.is_some() {
-            return Err(Failure::args("`--at` is not supported in transactions"));
+            return Err(CliFailure::args("`--at` is not supported in transactions"));
         }
+
         let Some(key) = self.key_and_end.first() else {
-            return Err(Failure::args(
+            return Err(CliFailure::args(
                 "get command needs one argument as key and an optional argument as range_end",
             ));
         };
-        let end = self.key_and_end.get(1).map(|e| bytes(e));
+        let end = self.key_and_end.get(1).map(|end| bytes(end));
         let (key, range_end) = key_range(bytes(key), end, self.prefix, self.from_key)?.to_wire();
+
         if self.keys_only && self.count_only {
-            return Err(Failure::args(
+            return Err(CliFailure::args(
                 "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
             ));
         }
         let linearizable = linearizable(&self.consistency)?;
         let target = self.sort_target()?;
+
         Ok(RangeRequest {
             key,
             range_end,
@@ -120,11 +124,12 @@ impl Args {
     fn sort_order(&self, target: SortTarget) -> Result<SortOrder> {
         match self.order.to_uppercase().as_str() {
             "" => Ok(SortOrder::None),
-            // The result is always in this order. With an explicit order, the server couldn't stop at the limit.
+            // Results are sorted by key anyway. Asking for that explicitly would keep the server from stopping at the
+            // limit.
             "ASCEND" if target == SortTarget::Key => Ok(SortOrder::None),
             "ASCEND" => Ok(SortOrder::Ascend),
             "DESCEND" => Ok(SortOrder::Descend),
-            _ => Err(Failure::unsupported(format!(
+            _ => Err(CliFailure::unsupported(format!(
                 "bad sort order {}",
                 self.order
             ))),
@@ -138,7 +143,7 @@ impl Args {
             "MODIFY" => Ok(SortTarget::Mod),
             "VALUE" => Ok(SortTarget::Value),
             "VERSION" => Ok(SortTarget::Version),
-            _ => Err(Failure::unsupported(format!(
+            _ => Err(CliFailure::unsupported(format!(
                 "bad sort target {}",
                 self.sort_by
             ))),
@@ -149,20 +154,10 @@ impl Args {
         let at = self.at.take();
         let request = self.request()?;
         if at.is_some() {
-            refuse_with("--at", &unsupported_by_history(&request))?;
+            refuse_conflicts("--at", &unsupported_by_history(&request))?;
         }
-        let format = session.printer.format;
-        if self.count_only && format != Format::Fields {
-            return Err(Failure::args(
-                "--count-only is only for `--write-out=fields`",
-            ));
-        }
-        if self.print_value_only && format != Format::Simple {
-            return Err(Failure::args(
-                "print-value-only is only for `--write-out=simple`",
-            ));
-        }
-        session.printer.refuse(Format::Table)?;
+        self.check_format(session)?;
+
         let is_one_key = request.range_end.is_empty();
         let limit = request.limit;
         let session = &session.long_running_if(!is_one_key);
@@ -172,31 +167,38 @@ impl Args {
             Show::Pairs
         };
         let response = match at {
-            Some(moment) => waiting("reading", at::read(request, moment, session)).await?,
-            None if self.stream => {
-                // Only the simple format can be printed before the end. A pipe may block, and the server drops a stalled read.
-                let is_early = format == Format::Simple
-                    && std::fs::metadata("/dev/stdout").is_ok_and(|out| out.is_file());
-                let print = |chunk: &RangeResponse| show(session.printer.get(chunk, shown));
-                stream(
-                    &session.connect().await?,
-                    request,
-                    is_early.then_some(&print),
-                )
-                .await?
-            }
-            None => waiting("reading", session.connect().await?.call(request)).await?,
+            Some(moment) => with_spinner("reading", at::read(request, moment, session)).await?,
+            None if self.stream => read_in_chunks(request, shown, session).await?,
+            None => with_spinner("reading", session.connect().await?.call(request)).await?,
         };
+
         show(session.printer.get(&response, shown))?;
         // The other formats already say whether there are more keys.
-        if format == Format::Simple && response.more {
+        let is_simple = session.printer.format == OutputFormat::Simple;
+        if is_simple && response.more {
             hint(&format!("There are more keys than these {limit}."));
-        } else if format == Format::Simple && is_one_key && response.count == 0 {
+        } else if is_simple && is_one_key && response.count == 0 {
             hint(
                 "There is no such key. To read the keys that begin with it, add --prefix, or use `ls`.",
             );
         }
         Ok(())
+    }
+
+    /// Refuses an output format that doesn't fit the flags.
+    fn check_format(&self, session: &Session) -> Result<()> {
+        let format = session.printer.format;
+        if self.count_only && format != OutputFormat::Fields {
+            return Err(CliFailure::args(
+                "--count-only is only for `--write-out=fields`",
+            ));
+        }
+        if self.print_value_only && format != OutputFormat::Simple {
+            return Err(CliFailure::args(
+                "print-value-only is only for `--write-out=simple`",
+            ));
+        }
+        session.printer.refuse_format(OutputFormat::Table)
     }
 }
 
@@ -214,25 +216,34 @@ fn unsupported_by_history(request: &RangeRequest) -> [(&'static str, bool); 8] {
     ]
 }
 
-/// Fetches a range in chunks, and combines them to a single response. With `print`, that gets the pairs instead.
-async fn stream(
-    client: &Client,
+/// Fetches a range in chunks, and combines them into one response. If possible, prints the pairs as they arrive instead
+/// of including them in the response.
+async fn read_in_chunks(
     request: RangeRequest,
-    print: Option<&impl Fn(&RangeResponse) -> Result<()>>,
+    shown: Show,
+    session: &Session,
 ) -> Result<RangeResponse> {
+    // Only the simple format can be printed incrementally. Do so only to a regular file: a pipe may block, and the
+    // server aborts a stalled read.
+    let prints_early = session.printer.format == OutputFormat::Simple
+        && std::fs::metadata("/dev/stdout").is_ok_and(|out| out.is_file());
+
+    let client = session.connect().await?;
     let mut chunks = client.range_stream(request).await?;
-    let mut whole = RangeResponse::default();
+    let mut combined = RangeResponse::default();
     while let Some(chunk) = chunks.next().await? {
         let chunk = chunk
             .range_response
             .ok_or(Error::Protocol("a chunk without a response"))?;
-        match print {
-            Some(print) => print(&chunk)?,
-            None => whole.kvs.extend(chunk.kvs),
+        if prints_early {
+            show(session.printer.get(&chunk, shown))?;
+        } else {
+            combined.kvs.extend(chunk.kvs);
         }
-        whole.header = chunk.header.or(whole.header);
-        whole.more |= chunk.more;
-        whole.count = whole.count.max(chunk.count);
+
+        combined.header = chunk.header.or(combined.header);
+        combined.more |= chunk.more;
+        combined.count = combined.count.max(chunk.count);
     }
-    Ok(whole)
+    Ok(combined)
 }

@@ -3,18 +3,18 @@ use std::time::Duration;
 use stentor_client::Revision;
 use stentor_client::history::{Difference, Moment};
 
-use super::selection::Selection;
+use super::selection::KeySelection;
 use crate::failure::Result;
-use crate::print::{Format, diff_json, show, stamp, warn_if_unreliable};
+use crate::print::{OutputFormat, diff_json, show, stamp, warn_if_unreliable};
 use crate::session::Session;
 use crate::{json, moment};
 
 /// List the keys that were added, changed or removed since some time (Stentor only)
 #[derive(Debug, clap::Args)]
 #[command(after_help = format!("{}\n\n{EXAMPLES}", moment::HELP))]
-pub(crate) struct Args {
+pub(crate) struct DiffArgs {
     #[command(flatten)]
-    keys: Selection,
+    keys: KeySelection,
     /// Moment of the old state [default: 10m, or where history starts if that is later]
     #[arg(long, visible_alias = "since", value_name = "MOMENT", value_parser = moment::parse)]
     from: Option<Moment>,
@@ -35,27 +35,32 @@ Examples:
   stentorctl diff --prefix /app/ --from 09:00 --to 09:30
   stentorctl restore-keys --prefix /app/ --at 10m     put the keys back";
 
-impl Args {
+impl DiffArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let printer = session.printer;
         printer.require_simple_or_json()?;
+
         let history = session.long_running().client()?.history();
         let from = match history.resolve(self.from.unwrap_or(DEFAULT_FROM)).await {
             Err(error) if self.from.is_none() && moment::is_before_history(&error) => {
                 history.oldest().await?
             }
-            found => found?,
+            resolved => resolved?,
         };
         let to = history.resolve(self.to).await?;
-        [from, to].into_iter().for_each(warn_if_unreliable);
+        warn_if_unreliable(from);
+        warn_if_unreliable(to);
+
         let scan = history.diff(self.keys.range(), from, to);
-        if printer.format == Format::Json {
+        if printer.format == OutputFormat::Json {
             return show(json::line(diff_json(from, to, &scan.read_all().await?)));
         }
 
         let mut scan = if self.values { scan } else { scan.keys_only() };
+        // Start the scan before printing the heading, so that a rejected request prints only its error.
         let mut next = scan.next().await.transpose()?;
         show(format!("From {} to {}:\n", stamp(from), stamp(to)))?;
+
         let mut added = 0_u64;
         let mut changed = 0_u64;
         let mut removed = 0_u64;
@@ -71,32 +76,34 @@ impl Args {
         show(format!(
             "{added} added, {changed} changed, {removed} removed\n"
         ))?;
-        let from = from.revision;
-        let to = to.revision;
-        let history = session.command(&format!(
-            "history --since {}{}",
-            from.min(to),
-            self.keys.arguments()
-        ));
-        if added + changed + removed == 0 {
+
+        let differences = added + changed + removed;
+        self.suggest_next_step(from.revision, to.revision, differences, session);
+        Ok(())
+    }
+
+    fn suggest_next_step(&self, from: Revision, to: Revision, differences: u64, session: &Session) {
+        let arguments = format!("history --since {}{}", from.min(to), self.keys.arguments());
+        let history_command = session.command_line(&arguments);
+
+        if differences == 0 {
             eprintln!(
-                "Changes that were reverted in between don't show here, but in:\n  {history}"
+                "Changes that were reverted in between don't show here, but in:\n  {history_command}"
             );
             self.keys.suggest_prefix();
         } else if from == Revision::FIRST {
             eprintln!(
-                "The store was empty then, so all keys are new. To see how they have changed since:\n  {history}"
+                "The store was empty then, so all keys are new. To see how they have changed since:\n  {history_command}"
             );
         } else {
-            let values = if self.values {
+            let values_hint = if self.values {
                 ""
             } else {
                 "`--values` shows what has changed. "
             };
             eprintln!(
-                "{values}`undo REVISION` takes a change back, and `restore-keys` puts keys back as they were."
+                "{values_hint}`undo REVISION` takes a change back, and `restore-keys` puts keys back as they were."
             );
         }
-        Ok(())
     }
 }

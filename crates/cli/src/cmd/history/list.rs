@@ -3,18 +3,18 @@ use std::collections::BTreeMap;
 use stentor_client::Revision;
 use stentor_client::history::{History, Moment, Scan, Stamp, Version};
 
-use super::selection::Selection;
+use super::selection::KeySelection;
 use crate::failure::Result;
 use crate::moment;
-use crate::print::{Format, show, stamp, versions_json, warn_if_unreliable};
+use crate::print::{OutputFormat, show, stamp, versions_json, warn_if_unreliable};
 use crate::session::Session;
 
 /// List the changes of a key or a prefix, with time and user (Stentor only)
 #[derive(Debug, clap::Args)]
 #[command(after_help = format!("{DETAILS}\n\n{}\n\n{EXAMPLES}", moment::HELP))]
-pub(crate) struct Args {
+pub(crate) struct HistoryArgs {
     #[command(flatten)]
-    keys: Selection,
+    keys: KeySelection,
     /// List only the changes after this moment
     #[arg(long, alias = "from", value_name = "MOMENT", value_parser = moment::parse)]
     since: Option<Moment>,
@@ -41,7 +41,7 @@ Examples:
 /// Default limit for a prefix, whose history may be most of the store.
 const PREFIX_LIMIT: usize = 100;
 
-/// Number of changes above which they are also counted by prefix, since a rare one is easily overlooked.
+/// Number of changes above which a summary by prefix is printed, since a rarely changed prefix is easy to overlook.
 const LONG_LIST: u64 = 30;
 
 /// Maximum number of prefixes in that summary.
@@ -49,10 +49,11 @@ const MAX_GROUPS: usize = 12;
 
 /// The changes after a revision, newest first.
 #[allow(clippy::large_enum_variant, reason = "there is only one")]
-enum Changes {
-    /// Unlike the changes of a prefix, these include the last one before a compaction.
+enum HistoryScan {
+    /// The versions of one key. Unlike the changes of a prefix, they include the last version before a compaction.
     OfKey {
         versions: Scan<Version>,
+        /// The version that was read ahead, and is returned next.
         older: Option<Version>,
         after: Revision,
     },
@@ -61,55 +62,55 @@ enum Changes {
 
 /// Summary of the listed changes.
 #[derive(Default)]
-struct Tally {
+struct ChangeTally {
     changes: u64,
     has_users: bool,
-    /// Number of changes by the next part of their key; at most one more than [`MAX_GROUPS`].
+    /// Number of changes under each sub-prefix. Counting stops once there are more than [`MAX_GROUPS`].
     groups: BTreeMap<Vec<u8>, u64>,
 }
 
-impl Args {
+impl HistoryArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let printer = session.printer;
-        printer.refuse_all(&[Format::Fields, Format::Protobuf])?;
+        printer.refuse_formats(&[OutputFormat::Fields, OutputFormat::Protobuf])?;
         if self.diff {
-            printer.refuse(Format::Table)?;
+            printer.refuse_format(OutputFormat::Table)?;
         }
-        let is_json = printer.format == Format::Json;
+        let is_json = printer.format == OutputFormat::Json;
         let is_prefix = self.keys.is_prefix();
+
         let history = session.long_running().client()?.history();
-        let since = self.resolve(&history).await?;
-        let limit = self.limit.unwrap_or(if is_prefix && self.since.is_none() {
-            PREFIX_LIMIT
-        } else {
-            0
-        }) as u64;
-        let mut changes = self.changes(&history, since, is_json || self.diff);
-        let mut tally = Tally::default();
+        let since = self.resolve_since(&history).await?;
+        let limit = self.effective_limit() as u64;
+        let mut changes = self.start_scan(&history, since, is_json || self.diff);
+
+        let mut tally = ChangeTally::default();
         let mut versions = Vec::new();
-        let more = loop {
+        let has_more = loop {
             let Some(version) = changes.next().await? else {
                 break false;
             };
             if limit > 0 && tally.changes == limit {
                 break true;
             }
+
             tally.add(&version, self.keys.key().len());
-            match self.diff && !is_json {
-                true => {
-                    show(printer.version_with_diff(&version, version.previous.as_ref(), is_prefix))?
-                }
-                false => versions.push(version),
+            if self.diff && !is_json {
+                show(printer.version_with_diff(&version, version.previous.as_ref(), is_prefix))?;
+            } else {
+                versions.push(version);
             }
         };
+
         let oldest = history.oldest().await?;
         if is_json {
-            return show(versions_json(&versions, more, oldest));
+            return show(versions_json(&versions, has_more, oldest));
         }
         if !versions.is_empty() {
             show(printer.versions(&versions, is_prefix))?;
         }
-        if more {
+
+        if has_more {
             eprintln!("There are older changes than these {limit}. `--limit 0` lists all.");
         } else if since.is_none() && oldest.revision > Revision::FIRST {
             eprintln!(
@@ -117,37 +118,57 @@ impl Args {
                 stamp(oldest)
             );
         }
-        self.explain(&tally, since, session);
+        self.print_hints(&tally, since, session);
         Ok(())
     }
 
-    /// Returns the revision of `--since`, or `None` if all kept history is newer.
-    async fn resolve(&self, history: &History) -> Result<Option<Stamp>> {
-        let Some(since) = self.since else {
-            return Ok(None);
-        };
-        match history.resolve(since).await {
-            Err(error) if moment::is_before_history(&error) => Ok(None),
-            found => Ok(Some(found.inspect(|found| warn_if_unreliable(*found))?)),
+    /// Returns the maximum number of changes to list, or 0 for no limit.
+    fn effective_limit(&self) -> usize {
+        match self.limit {
+            Some(limit) => limit,
+            None if self.keys.is_prefix() && self.since.is_none() => PREFIX_LIMIT,
+            None => 0,
         }
     }
 
-    fn changes(&self, history: &History, since: Option<Stamp>, needs_values: bool) -> Changes {
+    /// Returns the revision of `--since`, or `None` if all kept history is newer.
+    async fn resolve_since(&self, history: &History) -> Result<Option<Stamp>> {
+        let Some(since) = self.since else {
+            return Ok(None);
+        };
+
+        match history.resolve(since).await {
+            Ok(resolved) => {
+                warn_if_unreliable(resolved);
+                Ok(Some(resolved))
+            }
+            Err(error) if moment::is_before_history(&error) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn start_scan(
+        &self,
+        history: &History,
+        since: Option<Stamp>,
+        needs_values: bool,
+    ) -> HistoryScan {
         let after = since.map_or(Revision::ZERO, |since| since.revision);
         if self.keys.is_prefix() {
             let scan = history.changes(self.keys.range(), after);
-            return Changes::OfPrefix(if needs_values { scan } else { scan.keys_only() });
+            return HistoryScan::OfPrefix(if needs_values { scan } else { scan.keys_only() });
         }
+
         let scan = history.versions(self.keys.key());
-        Changes::OfKey {
+        HistoryScan::OfKey {
             versions: if needs_values { scan } else { scan.keys_only() },
             older: None,
             after,
         }
     }
 
-    /// Says what the list lacks, and what to do next.
-    fn explain(&self, tally: &Tally, since: Option<Stamp>, session: &Session) {
+    /// Prints to standard error what the list leaves out, and what to do next.
+    fn print_hints(&self, tally: &ChangeTally, since: Option<Stamp>, session: &Session) {
         if tally.changes == 0 {
             match since {
                 Some(since) => eprintln!("No changes since {}.", stamp(since)),
@@ -155,34 +176,37 @@ impl Args {
             }
             return self.keys.suggest_prefix();
         }
+
         if tally.changes > LONG_LIST && (2..=MAX_GROUPS).contains(&tally.groups.len()) {
-            let group = |(prefix, count): (&Vec<u8>, &u64)| {
-                format!("{} ({count})", session.printer.key(prefix))
-            };
-            let groups: Vec<_> = tally.groups.iter().map(group).collect();
+            let groups: Vec<_> = tally
+                .groups
+                .iter()
+                .map(|(prefix, count)| format!("{} ({count})", session.printer.key(prefix)))
+                .collect();
             eprintln!(
                 "These changes are in {}. Name a prefix to see only its changes.",
                 groups.join(", ")
             );
         }
+
         if !tally.has_users {
             eprintln!("Users are recorded only while authentication and the audit log are on.");
         }
-        let diff = if self.diff {
+        let diff_hint = if self.diff {
             ""
         } else {
             "`--diff` shows what has changed. "
         };
-        eprintln!("{diff}`undo REVISION` takes a change back.");
+        eprintln!("{diff_hint}`undo REVISION` takes a change back.");
     }
 }
 
-impl Changes {
-    /// Returns the next version, with the pair that it has replaced if that is known.
+impl HistoryScan {
+    /// Returns the next version, with the pair that it replaced if that is known.
     async fn next(&mut self) -> Result<Option<Version>> {
         match self {
-            Changes::OfPrefix(scan) => Ok(scan.next().await.transpose()?),
-            Changes::OfKey {
+            HistoryScan::OfPrefix(scan) => Ok(scan.next().await.transpose()?),
+            HistoryScan::OfKey {
                 versions,
                 older,
                 after,
@@ -191,28 +215,31 @@ impl Changes {
                     Some(version) => Some(version),
                     None => versions.next().await.transpose()?,
                 };
-                let Some(mut version) =
-                    version.filter(|version| version.kv.mod_revision() > *after)
-                else {
-                    return Ok(None);
+                let mut version = match version {
+                    Some(version) if version.kv.mod_revision() > *after => version,
+                    _ => return Ok(None),
                 };
+
+                // The scan stays one version ahead, since the replaced pair is the next older version.
                 *older = versions.next().await.transpose()?;
-                let previous = older
-                    .as_ref()
-                    .filter(|older| !older.deleted && version.kv.version() != 1);
-                version.previous = previous.map(|previous| previous.kv.clone());
+                let is_creation = version.kv.version() == 1;
+                version.previous = match older {
+                    Some(older) if !older.deleted && !is_creation => Some(older.kv.clone()),
+                    _ => None,
+                };
                 Ok(Some(version))
             }
         }
     }
 }
 
-impl Tally {
+impl ChangeTally {
     fn add(&mut self, version: &Version, prefix_bytes: usize) {
         self.changes += 1;
         self.has_users |= version.user.is_some();
+
         if self.groups.len() <= MAX_GROUPS {
-            // A slash directly after the prefix would put all keys into one group.
+            // Skip one byte after the prefix, since a slash there would put all keys into one group.
             let key = version.kv.key();
             let group = crate::cmd::ls::directory(key, prefix_bytes + 1).unwrap_or(key);
             *self.groups.entry(group.to_vec()).or_default() += 1;

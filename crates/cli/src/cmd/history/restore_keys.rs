@@ -5,18 +5,18 @@ use stentor_client::Revision;
 use stentor_client::history::{Moment, RestorePlan};
 
 use super::selection::key_or_prefix;
-use crate::cmd::{ADD_PREFIX, bytes};
-use crate::failure::{Exit, Failure, Result};
+use crate::cmd::{PREFIX_FLAG_HINT, bytes};
+use crate::failure::{CliFailure, Exit, Result};
 use crate::interrupts::Interrupts;
-use crate::print::{Format, restore_json, show, stamp};
-use crate::progress::waiting;
+use crate::print::{OutputFormat, restore_json, show, stamp};
+use crate::progress::with_spinner;
 use crate::session::Session;
 use crate::{escape, moment};
 
 /// Put a key or a prefix back as it was at some time (Stentor only)
 #[derive(Debug, clap::Args)]
 #[command(after_help = format!("{DETAILS}\n\n{}\n\n{EXAMPLES}", moment::HELP))]
-pub(crate) struct Args {
+pub(crate) struct RestoreKeysArgs {
     /// Key or prefix
     #[arg(id = "KEY")]
     key: OsString,
@@ -27,12 +27,12 @@ pub(crate) struct Args {
     #[arg(long, value_name = "MOMENT", value_parser = moment::parse)]
     at: Moment,
     #[command(flatten)]
-    execution: Execution,
+    execution: RestoreFlags,
 }
 
-// The flags that `undo` has too.
+// Flags shared with `undo`. A doc comment would appear in `--help`.
 #[derive(Debug, clap::Args)]
-pub(super) struct Execution {
+pub(super) struct RestoreFlags {
     /// Show how the values would change
     #[arg(long, alias = "diff")]
     pub(super) values: bool,
@@ -57,14 +57,15 @@ Examples:
   stentorctl restore-keys --prefix /app/ --at 09:30 --dry-run --values
   stentorctl restore-keys /app/db --at 1234 --yes";
 
-impl Args {
+impl RestoreKeysArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        self.execution.check(session)?;
+        self.execution.check_flags(session)?;
         let range = key_or_prefix(bytes(&self.key), self.prefix);
         let history = session.long_running().client()?.history();
+
         let target = history.resolve(self.at).await?;
         if !target.is_reliable {
-            return Err(Failure::args(format!(
+            return Err(CliFailure::args(format!(
                 "nothing was changed: {}. It may be {}. `history KEY` lists the revisions of a key. Check what a \
                  revision would restore, and then run that command without `--dry-run`:\n  {}",
                 moment::UNRELIABLE,
@@ -72,26 +73,34 @@ impl Args {
                 self.command("--dry-run --values ", target.revision, session),
             )));
         }
-        let mut plan = waiting("comparing", history.plan_restore(range, target)).await?;
+
+        let mut plan = with_spinner("comparing", history.plan_restore(range, target)).await?;
         if plan.target().revision == Revision::FIRST && !matches!(self.at, Moment::Revision(_)) {
-            return Err(Failure::args(
+            return Err(CliFailure::args(
                 "the store was still empty at that time, so all of these keys would be deleted. `history KEY` shows \
                  later moments; to delete the keys anyway, use `--at 1`",
             ));
         }
-        let [finish, undo] =
-            [plan.target(), plan.base()].map(|at| self.command("", at.revision, session));
-        let advice = format!("finish it with:\n  {finish}\nor undo it with:\n  {undo}");
-        if let Some(revision) = self.execution.run(&mut plan, &advice, session).await? {
-            let keys = count(plan.changes().len());
+
+        let finish_command = self.command("", plan.target().revision, session);
+        let undo_command = self.command("", plan.base().revision, session);
+        let recovery_advice =
+            format!("finish it with:\n  {finish_command}\nor undo it with:\n  {undo_command}");
+
+        if let Some(revision) = self
+            .execution
+            .run(&mut plan, &recovery_advice, session)
+            .await?
+        {
+            let key_count = format_key_count(plan.changes().len());
             show(format!(
-                "Restored {keys} at revision {revision}. To undo this:\n  {undo}\n"
+                "Restored {key_count} at revision {revision}. To undo this:\n  {undo_command}\n"
             ))?;
         } else if plan.changes().is_empty()
             && !self.prefix
             && self.key.as_encoded_bytes().ends_with(b"/")
         {
-            eprintln!("{ADD_PREFIX}");
+            eprintln!("{PREFIX_FLAG_HINT}");
         }
         Ok(())
     }
@@ -104,50 +113,58 @@ impl Args {
         } else {
             ""
         };
-        session.command(&format!(
+        session.command_line(&format!(
             "restore-keys {flags}--at {at}{prefix}{dashes} {}",
             escape::shell(self.key.as_encoded_bytes())
         ))
     }
 }
 
-impl Execution {
+impl RestoreFlags {
     /// Refuses flags that don't fit together.
-    pub(super) fn check(&self, session: &Session) -> Result<()> {
+    pub(super) fn check_flags(&self, session: &Session) -> Result<()> {
         session.printer.require_simple_or_json()?;
-        if session.printer.format == Format::Json && !self.yes && !self.dry_run {
-            return Err(Failure::args(
+        if session.printer.format == OutputFormat::Json && !self.yes && !self.dry_run {
+            return Err(CliFailure::args(
                 "`--write-out=json` requires `--yes` or `--dry-run`",
             ));
         }
         Ok(())
     }
 
-    /// Shows a plan, asks, and applies it. Returns the revision if the caller has a success to report. `advice` says
-    /// what to do after an interruption.
+    /// Shows a plan, asks for confirmation, and applies it. `recovery_advice` says what to do after an interruption.
+    ///
+    /// Returns the resulting revision for the caller to report, or `None` if the outcome was already printed: as JSON,
+    /// as a dry run, or because there is nothing to restore.
     pub(super) async fn run(
         &self,
         plan: &mut RestorePlan,
-        advice: &str,
+        recovery_advice: &str,
         session: &Session,
     ) -> Result<Option<Revision>> {
-        if session.printer.format == Format::Json {
+        if session.printer.format == OutputFormat::Json {
             let revision = if self.dry_run {
                 Ok(None)
             } else {
-                apply(plan, advice).await.map(Some)
+                apply(plan, recovery_advice).await.map(Some)
             };
+            // The plan is printed after a failure too, since it says how many changes were applied.
             show(restore_json(plan, *revision.as_ref().unwrap_or(&None)))?;
-            return revision.map(|_| None);
+            revision?;
+            return Ok(None);
         }
+
         show(session.printer.restore_plan(plan, self.values))?;
-        let keys = count(plan.changes().len());
+        let key_count = format_key_count(plan.changes().len());
         if plan.changes().is_empty() {
-            return show("Nothing to restore.\n").map(|()| None);
+            show("Nothing to restore.\n")?;
+            return Ok(None);
         }
         if self.dry_run {
-            return show(format!("Would restore {keys}.\n")).map(|()| None);
+            show(format!("Would restore {key_count}.\n"))?;
+            return Ok(None);
         }
+
         if !self.yes {
             let deleted = plan
                 .changes()
@@ -159,29 +176,31 @@ impl Execution {
             } else {
                 String::new()
             };
-            confirm(&format!("Restore {keys}{deleting}?")).await?;
+            confirm(&format!("Restore {key_count}{deleting}?")).await?;
         }
-        apply(plan, advice).await.map(Some)
+        apply(plan, recovery_advice).await.map(Some)
     }
 }
 
-/// Applies a plan, and gives the advice if it stops. It also gives it beforehand, since the process may be killed.
-async fn apply(plan: &mut RestorePlan, advice: &str) -> Result<Revision> {
+/// Applies a plan. Prints the advice after a failure, and also beforehand, since the process may be killed.
+async fn apply(plan: &mut RestorePlan, recovery_advice: &str) -> Result<Revision> {
     let mut interrupts = Interrupts::listen()?;
     if !plan.changes().is_empty() {
-        eprintln!("If the restore is interrupted, {advice}");
+        eprintln!("If the restore is interrupted, {recovery_advice}");
     }
+
     let applied = tokio::select! {
-        applied = waiting("restoring", plan.apply()) => applied.map_err(Failure::from),
+        applied = with_spinner("restoring", plan.apply()) => applied.map_err(CliFailure::from),
         () = interrupts.next() => {
-            Err(Failure::new(Exit::Interrupted, "interrupted; one more transaction may have been applied"))
+            Err(CliFailure::new(Exit::Interrupted, "interrupted; one more transaction may have been applied"))
         }
     };
+
     if applied.is_err() {
         eprintln!(
-            "Stopped after {} of {}. You can {advice}",
+            "Stopped after {} of {}. You can {recovery_advice}",
             plan.applied(),
-            count(plan.changes().len())
+            format_key_count(plan.changes().len())
         );
     }
     applied
@@ -190,30 +209,32 @@ async fn apply(plan: &mut RestorePlan, advice: &str) -> Result<Revision> {
 /// Asks a question on the terminal, and fails unless the answer is yes.
 async fn confirm(question: &str) -> Result<()> {
     if !std::io::stdin().is_terminal() {
-        return Err(Failure::args(
+        return Err(CliFailure::args(
             "nothing was changed: without a terminal, confirm with `--yes`",
         ));
     }
+
     eprint!("{question} [y/N] ");
-    // On another thread, so that connections stay alive meanwhile.
+    // Another thread waits for the answer, so that connections stay alive meanwhile.
     let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next().transpose());
     let answer = answer
         .await
         .map_err(std::io::Error::other)??
         .unwrap_or_default();
+
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(Failure::new(
+        _ => Err(CliFailure::new(
             Exit::Interrupted,
             "not confirmed; nothing was changed",
         )),
     }
 }
 
-pub(super) fn count(keys: usize) -> String {
-    if keys == 1 {
+pub(super) fn format_key_count(key_count: usize) -> String {
+    if key_count == 1 {
         "1 key".to_owned()
     } else {
-        format!("{keys} keys")
+        format!("{key_count} keys")
     }
 }

@@ -5,11 +5,11 @@ use std::ffi::OsString;
 use bytes::Bytes;
 use stentor_client::KeyRange;
 
-use crate::cmd::{ADD_PREFIX, bytes};
+use crate::cmd::{PREFIX_FLAG_HINT, bytes};
 use crate::{escape, go};
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Selection {
+pub(super) struct KeySelection {
     /// Key or prefix; all keys if it is missing
     #[arg(id = "KEY")]
     key: Option<OsString>,
@@ -18,7 +18,7 @@ pub(super) struct Selection {
     prefix: Option<bool>,
 }
 
-impl Selection {
+impl KeySelection {
     /// Returns the key or the prefix, which is empty for all keys.
     pub(super) fn key(&self) -> Bytes {
         self.key.as_deref().map(bytes).unwrap_or_default()
@@ -41,17 +41,15 @@ impl Selection {
             (false, true) => " --prefix=false",
             _ => "",
         };
-        format!(
-            "{flag}{} {}",
-            if key.starts_with(b"-") { " --" } else { "" },
-            escape::shell(&key)
-        )
+
+        let dashes = if key.starts_with(b"-") { " --" } else { "" };
+        format!("{flag}{dashes} {}", escape::shell(&key))
     }
 
     /// Explains an empty result that may be due to a missing `--prefix`.
     pub(super) fn suggest_prefix(&self) {
         if !self.is_prefix() {
-            eprintln!("{ADD_PREFIX}");
+            eprintln!("{PREFIX_FLAG_HINT}");
         }
     }
 }

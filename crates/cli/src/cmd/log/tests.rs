@@ -11,17 +11,23 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::log_entry::{ProposalId, encode};
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::storagepb::{LogEntry, MemberChange, MemberRecord, member_change};
-use stentor_raft::log::{Durability, EntryKind, HardState, Log, LogPosition, Options};
+use stentor_raft::log::{Durability, EntryKind, HardState, Log, LogOptions, LogPosition};
 
 use super::*;
 
 /// Creates a data directory as a server leaves it, with these entries in its log.
-fn directory(entries: &[Entry], commit: u64) -> tempfile::TempDir {
+fn directory(entries: &[RaftLogEntry], commit: u64) -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
-    fs::create_dir(directory.path().join(STORE)).unwrap();
-    File::create(directory.path().join(STORE).join(LOCK)).unwrap();
+    fs::create_dir(directory.path().join(STORE_PREFIX)).unwrap();
+    File::create(directory.path().join(STORE_PREFIX).join(LOCK_FILE)).unwrap();
+
     let disk = Arc::new(SystemDisk::new(directory.path().join(LOG), directory.path()).unwrap());
-    let mut log = Log::create(disk, LogPosition { term: 1, index: 4 }, Options::default()).unwrap();
+    let mut log = Log::create(
+        disk,
+        LogPosition { term: 1, index: 4 },
+        LogOptions::default(),
+    )
+    .unwrap();
     let state = HardState {
         term: 2,
         vote: 0,
@@ -68,8 +74,8 @@ fn data(op: Op) -> bytes::Bytes {
     )
 }
 
-fn entry(index: u64, term: u64, kind: EntryKind, data: bytes::Bytes) -> Entry {
-    Entry {
+fn entry(index: u64, term: u64, kind: EntryKind, data: bytes::Bytes) -> RaftLogEntry {
+    RaftLogEntry {
         position: LogPosition { term, index },
         kind,
         context: bytes::Bytes::new(),
@@ -120,6 +126,7 @@ fn every_entry_kind_is_printed_completely() {
         peer_urls: vec!["http://m:1".into()],
         ..Default::default()
     };
+
     let ops = [
         (
             Op::Put(put),
@@ -192,11 +199,13 @@ fn every_entry_kind_is_printed_completely() {
         "alarm",
         "member",
     ];
+
     let entries: Vec<_> = (5..)
         .zip(&ops)
         .map(|(index, (op, _))| entry(index, 1, EntryKind::Normal, data(op.clone())))
         .collect();
     let directory = directory(&entries, 6);
+
     for ((line, kind), (index, (_, request))) in lines(directory.path())
         .into_iter()
         .zip(kinds)
@@ -218,6 +227,7 @@ fn ineffective_entries_and_membership_changes_are_marked() {
     // and the context is field 4.
     let mut change = vec![0x18, 9, 0x22, beside.len() as u8];
     change.extend_from_slice(&beside);
+
     let entries = [
         entry(5, 1, EntryKind::Normal, bytes::Bytes::new()),
         entry(6, 1, EntryKind::Normal, data(revoke())),
@@ -225,6 +235,7 @@ fn ineffective_entries_and_membership_changes_are_marked() {
         entry(8, 2, EntryKind::Change, change.into()),
     ];
     let directory = directory(&entries, 8);
+
     let lines = lines(directory.path());
     assert_eq!(
         lines[0],
@@ -239,6 +250,7 @@ fn ineffective_entries_and_membership_changes_are_marked() {
         (&lines[3]["raft_change"], &lines[3]["type"]),
         (&json!({"add_voter": "9"}), &json!("lease_revoke"))
     );
+
     assert_eq!(
         summary(&reading(directory.path())),
         "entries 5 to 8; committed up to at least 8"
@@ -273,14 +285,16 @@ fn a_torn_log_end_is_reported_and_not_repaired() {
     };
     let directory = directory(&[put(5)], 5);
     let disk = Arc::new(SystemDisk::new(directory.path().join(LOG), directory.path()).unwrap());
-    let mut log = Log::open(disk, Options::default()).unwrap().unwrap();
+    let mut log = Log::open(disk, LogOptions::default()).unwrap().unwrap();
     log.append(None, &[put(6)], Durability::Buffered).unwrap();
     drop(log);
+
     let segment = directory.path().join(LOG).join("0000000000000001.log");
     let mut bytes = fs::read(&segment).unwrap();
     let last = bytes.iter().rposition(|byte| *byte == 7).unwrap();
     bytes[last / 512 * 512..].fill(0);
     fs::write(&segment, bytes).unwrap();
+
     let before = contents(directory.path());
     let held = lock(directory.path()).unwrap();
     assert_eq!(lines(directory.path()).len(), 1);
@@ -299,13 +313,14 @@ fn directories_without_data_are_refused() {
     let refused = |path: &Path| lock(path).unwrap_err().message.unwrap();
     assert!(refused(directory.path()).ends_with("has no store of a member that uses Raft"));
     assert!(refused(&directory.path().join("none")).ends_with("no such file or directory"));
-    let store = directory.path().join(MEMBER).join(STORE);
+
+    let store = directory.path().join(MEMBER).join(STORE_PREFIX);
     fs::create_dir_all(&store).unwrap();
-    File::create(store.join(LOCK)).unwrap();
+    File::create(store.join(LOCK_FILE)).unwrap();
     let dump = Dump {
         data_dir: directory.path().to_owned(),
         wal_dir: None,
     };
-    let error = Command::Dump(dump).run().unwrap_err().message.unwrap();
+    let error = LogCommand::Dump(dump).run().unwrap_err().message.unwrap();
     assert!(error.contains("there is no log"), "{error}");
 }

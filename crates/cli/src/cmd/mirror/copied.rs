@@ -1,4 +1,4 @@
-//! Tracks the keys at a mirror's destination, and determines how they differ from a list. Does no I/O.
+//! Tracks the keys at a mirror's destination, and compares them with a full listing of the source. Does no I/O.
 
 use std::collections::HashMap;
 
@@ -7,41 +7,42 @@ use stentor_client::{KeyValue, Revision};
 
 /// Change to make at the destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Change {
+pub(super) struct MirroredChange {
     pub(super) key: Bytes,
     /// The new value, or `None` to delete the key.
     pub(super) value: Option<Bytes>,
     pub(super) revision: Revision,
 }
 
-/// Keys copied to the destination. They are needed to distinguish keys deleted at the source from unrelated ones at the
-/// destination.
+/// The keys that were copied to the destination. They tell a key that the source has deleted from an unrelated key that
+/// only the destination ever had.
 #[derive(Debug, Default)]
 pub(super) struct Copied {
-    keys: HashMap<Bytes, Known>,
-    /// Number of lists so far.
-    list: u64,
+    keys: HashMap<Bytes, CopiedKey>,
+    /// Number of the current listing of the source.
+    list_number: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Known {
+struct CopiedKey {
     /// Revision of the last copied change.
     revision: Revision,
-    /// Number of the last list that contained the key, or that was read before its last change.
-    list: u64,
+    /// Value of [`Copied::list_number`] when the key was last listed or written. If it is outdated at the end of a
+    /// listing, the source no longer has the key.
+    list_number: u64,
 }
 
 impl Copied {
     /// Prepares for a new list.
     pub(super) fn begin_list(&mut self) {
-        self.list += 1;
+        self.list_number += 1;
     }
 
     /// Returns whether the destination already has a listed pair, and if so records that it was listed.
     pub(super) fn confirm(&mut self, pair: &KeyValue) -> bool {
         match self.keys.get_mut(pair.key()) {
-            Some(known) if known.revision == pair.mod_revision() => {
-                known.list = self.list;
+            Some(copied) if copied.revision == pair.mod_revision() => {
+                copied.list_number = self.list_number;
                 true
             }
             _ => false,
@@ -49,21 +50,22 @@ impl Copied {
     }
 
     /// Returns deletions for copied keys that are missing from the complete list.
-    pub(super) fn unlisted(&self, revision: Revision) -> Vec<Change> {
-        let gone = self
+    pub(super) fn unlisted(&self, revision: Revision) -> Vec<MirroredChange> {
+        let missing = self
             .keys
             .iter()
-            .filter(|(_, known)| known.list != self.list);
-        gone.map(|(key, _)| Change {
-            key: key.clone(),
-            value: None,
-            revision,
-        })
-        .collect()
+            .filter(|(_, copied)| copied.list_number != self.list_number);
+        missing
+            .map(|(key, _)| MirroredChange {
+                key: key.clone(),
+                value: None,
+                revision,
+            })
+            .collect()
     }
 
     /// Records a change that was written to the destination.
-    pub(super) fn take(&mut self, change: &Change) {
+    pub(super) fn record(&mut self, change: &MirroredChange) {
         if change.value.is_some() {
             self.put(&change.key, change.revision);
         } else {
@@ -75,9 +77,9 @@ impl Copied {
         // Copy the key, because a key received from the network keeps its whole message in memory.
         self.keys.insert(
             Bytes::copy_from_slice(key),
-            Known {
+            CopiedKey {
                 revision,
-                list: self.list,
+                list_number: self.list_number,
             },
         );
     }

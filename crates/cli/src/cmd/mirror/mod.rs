@@ -11,12 +11,12 @@ use stentor_client::{ErrorKind, Revision};
 
 use self::sync::{Mirror, Prefixes};
 use super::bytes;
-use crate::failure::{Exit, Failure, Result};
+use crate::failure::{CliFailure, Exit, Result};
 use crate::flags::{int, uint};
 use crate::interrupts::Interrupts;
 use crate::print::show;
 use crate::session::{Session, credentials};
-use crate::tls::Settings;
+use crate::tls::TlsFlags;
 use crate::{go, password};
 
 /// Copy keys to another cluster, and keep the copy up to date
@@ -32,7 +32,7 @@ kept, including keys that the source deleted while no mirror was running.
 Examples:
   stentorctl make-mirror 10.1.0.1:2379
   stentorctl make-mirror --prefix /config/ --dest-prefix /from-a/config/ 10.1.0.1:2379,10.1.0.2:2379")]
-pub(crate) struct Args {
+pub(crate) struct MirrorArgs {
     /// Comma-separated addresses of the other cluster
     #[arg(value_name = "DESTINATION")]
     destination: Vec<String>,
@@ -73,9 +73,9 @@ pub(crate) struct Args {
 }
 
 /// Interval between printed counts of copied keys.
-const REPORT: Duration = Duration::from_secs(30);
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
-impl Args {
+impl MirrorArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let destination = self.destination(session)?;
         let prefixes = self.prefixes()?;
@@ -83,21 +83,24 @@ impl Args {
         let max_txn_ops = usize::try_from(self.max_txn_ops)
             .unwrap_or(usize::MAX)
             .max(1);
+
         let written = Cell::new(0);
         let source = session.connected_client().await?;
         let destination = destination.connected_client().await?;
         let mut mirror = Mirror::new(source, destination, prefixes, max_txn_ops, &written);
+
         let mut interrupts = Interrupts::listen()?;
-        let ended = tokio::select! {
+        let result = tokio::select! {
             Err(error) = mirror.run(from) => match error.kind() {
-                // The revisions of the old store can't be used to continue.
+                // Don't suggest `--rev` below, since the old store's revisions mean nothing in the new one.
                 ErrorKind::HistoryReset | ErrorKind::OtherCluster => return Err(error.into()),
                 _ => Err(error.into()),
             },
-            ended = report(&written) => ended,
-            () = interrupts.next() => Err(Failure::silent(Exit::Interrupted)),
+            result = report_progress(&written) => result,
+            () = interrupts.next() => Err(CliFailure::silent(Exit::Interrupted)),
         };
-        match mirror.next() {
+
+        match mirror.resume_revision() {
             Some(next) => {
                 eprintln!(
                     "the destination has all changes before revision {next}: continue with --rev={next}"
@@ -108,15 +111,18 @@ impl Args {
                  the destination"
             ),
         }
-        ended.map(|never| match never {})
+        result.map(|never| match never {})
     }
 
     /// Returns the connection settings for the other cluster.
     fn destination(&self, session: &Session) -> Result<Session> {
         let [endpoints] = self.destination.as_slice() else {
-            return Err(Failure::args("make-mirror takes one destination argument"));
+            return Err(CliFailure::args(
+                "make-mirror takes one destination argument",
+            ));
         };
-        let tls = Settings {
+
+        let tls = TlsFlags {
             cacert: self.dest_cacert.clone(),
             cert: self.dest_cert.clone(),
             key: self.dest_key.clone(),
@@ -125,7 +131,8 @@ impl Args {
         };
         let tls = tls
             .checked()
-            .map_err(|_| Failure::args("--dest-cert and --dest-key must be used together"))?;
+            .map_err(|_| CliFailure::args("--dest-cert and --dest-key must be used together"))?;
+
         let credentials = credentials(&self.dest_user, &self.dest_password, || {
             password::ask("Destination password: ")
         })?;
@@ -141,7 +148,7 @@ impl Args {
         let destination = bytes(&self.dest_prefix);
         let destination = match (self.no_dest_prefix, destination.is_empty()) {
             (true, false) => {
-                return Err(Failure::args(
+                return Err(CliFailure::args(
                     "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
                 ));
             }
@@ -156,9 +163,9 @@ impl Args {
     }
 }
 
-async fn report(written: &Cell<u64>) -> Result<Infallible> {
+async fn report_progress(written: &Cell<u64>) -> Result<Infallible> {
     loop {
-        tokio::time::sleep(REPORT).await;
+        tokio::time::sleep(REPORT_INTERVAL).await;
         show(format!("{}\n", written.get()))?;
     }
 }

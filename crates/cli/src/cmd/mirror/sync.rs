@@ -17,7 +17,7 @@ use stentor_client::{
     Client, Error, ErrorKind, KeyRange, KeyValue, Position, Result, Revision, Update,
 };
 
-use super::copied::{Change, Copied};
+use super::copied::{Copied, MirroredChange};
 
 /// Key prefixes at the source and the destination.
 #[derive(Clone, Debug)]
@@ -34,30 +34,33 @@ pub(super) struct Mirror<'a> {
     max_txn_ops: usize,
     copied: Copied,
     /// The destination has all changes up to this revision. Zero during a list or a gap, when it mixes revisions.
-    seen: Revision,
-    phase: Phase,
+    copied_revision: Revision,
+    phase: MirrorPhase,
     /// Changes that have not been written yet. A transaction may write each key only once.
-    pending: BTreeMap<Bytes, Change>,
+    pending: BTreeMap<Bytes, MirroredChange>,
     /// Number of puts and deletions written to the destination.
     written: &'a Cell<u64>,
 }
 
-/// The kind of the changes since the last position.
+/// The kind of changes that the source is currently sending.
 #[derive(Clone, Copy, PartialEq)]
-enum Phase {
+enum MirrorPhase {
+    /// Ordinary events, one revision at a time.
     Revision,
+    /// The last change of each key within a span of revisions whose events are no longer available.
     Gap,
+    /// A full listing of the source's keys.
     List,
 }
 
 /// Maximum size of the keys and values in a transaction, in bytes. Matches the default request limit of servers.
-const BATCH_BYTES: usize = 3 << 19;
+const MAX_TXN_BYTES: usize = 3 << 19;
 
-/// Maximum number of changes of a list or a gap that wait in memory, however many a transaction may have.
+/// Maximum number of changes that are buffered during a list or a gap, even if `max_txn_ops` is higher.
 const MAX_PENDING: usize = 1000;
 
 /// Pause before a failed operation is repeated. The client has already retried it for some time.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 impl<'a> Mirror<'a> {
     pub(super) fn new(
@@ -67,16 +70,14 @@ impl<'a> Mirror<'a> {
         max_txn_ops: usize,
         written: &'a Cell<u64>,
     ) -> Mirror<'a> {
-        let copied = Copied::default();
-        let seen = Revision::ZERO;
         Mirror {
             source,
             destination,
             prefixes,
             max_txn_ops,
-            copied,
-            seen,
-            phase: Phase::Revision,
+            copied: Copied::default(),
+            copied_revision: Revision::ZERO,
+            phase: MirrorPhase::Revision,
             pending: BTreeMap::new(),
             written,
         }
@@ -87,7 +88,7 @@ impl<'a> Mirror<'a> {
     pub(super) async fn run(&mut self, from: Option<Revision>) -> Result<Infallible> {
         let after = from.map(Revision::previous);
         if let Some(from) = from {
-            self.seen = from.previous();
+            self.copied_revision = from.previous();
             self.mark_copied(from).await?;
         }
         self.follow(after.map(Position::from)).await
@@ -95,8 +96,8 @@ impl<'a> Mirror<'a> {
 
     /// Returns the revision from which another run can continue: the destination has all earlier changes. `None` while
     /// a list or a gap is being copied.
-    pub(super) fn next(&self) -> Option<Revision> {
-        (self.seen > Revision::ZERO).then(|| self.seen.next())
+    pub(super) fn resume_revision(&self) -> Option<Revision> {
+        (self.copied_revision > Revision::ZERO).then(|| self.copied_revision.next())
     }
 
     /// Marks the keys that existed before a revision as copied. Waits until the source has reached that revision.
@@ -108,15 +109,20 @@ impl<'a> Mirror<'a> {
                 // The previous revision may just have been compacted.
                 Err(error) if error.kind() == ErrorKind::Compacted => break keys.at(from).await?,
                 Err(error) if error.kind() == ErrorKind::FutureRevision || is_temporary(&error) => {
-                    pause(&error, &mut is_reported).await;
+                    pause_before_retry(&error, &mut is_reported).await;
                 }
                 other => break other?,
             }
         };
+
         for pair in listing.pairs() {
-            // Later changes still have to be copied, so they must not count as seen.
-            let revision = Some(pair.mod_revision()).filter(|revision| *revision < from);
-            self.copied.put(pair.key(), revision.unwrap_or_default());
+            // A change at `from` has yet to be copied. Record it with revision zero, which matches no listed pair.
+            let revision = if pair.mod_revision() < from {
+                pair.mod_revision()
+            } else {
+                Revision::ZERO
+            };
+            self.copied.put(pair.key(), revision);
         }
         Ok(())
     }
@@ -126,25 +132,28 @@ impl<'a> Mirror<'a> {
         while let Some(update) = updates.next().await {
             match update? {
                 Update::Reset(reset) => {
-                    self.begin(Phase::List, reset.cause).await?;
+                    self.begin_phase(MirrorPhase::List, reset.cause).await?;
                     self.copied.begin_list();
                 }
-                Update::Gap(gap) => self.begin(Phase::Gap, Some(gap.cause)).await?,
-                Update::Put(pair) if self.phase == Phase::List && self.copied.confirm(&pair) => {}
+                Update::Gap(gap) => self.begin_phase(MirrorPhase::Gap, Some(gap.cause)).await?,
+                // Skip a listed pair that the destination already has.
+                Update::Put(pair)
+                    if self.phase == MirrorPhase::List && self.copied.confirm(&pair) => {}
                 Update::Put(pair) => self.stage(&pair, Some(pair.value().clone())).await?,
                 Update::Delete(pair) => self.stage(&pair, None).await?,
-                Update::Synced(position) => self.reach(position.revision()).await?,
+                Update::Synced(position) => self.complete_revision(position.revision()).await?,
             }
+
             if let Some(position) = updates.checkpoint() {
-                self.reach(position.revision()).await?;
+                self.complete_revision(position.revision()).await?;
             }
         }
         // The stream ends only after an error.
         std::future::pending().await
     }
 
-    /// Begins a list or a gap, unless the source has another history.
-    async fn begin(&mut self, phase: Phase, cause: Option<Error>) -> Result<()> {
+    /// Begins a list or a gap. Fails if `cause` is anything but unavailable events, such as a replaced source.
+    async fn begin_phase(&mut self, phase: MirrorPhase, cause: Option<Error>) -> Result<()> {
         if let Some(cause) = cause {
             if !matches!(cause.kind(), ErrorKind::Compacted | ErrorKind::TooLarge) {
                 return Err(cause);
@@ -153,37 +162,40 @@ impl<'a> Mirror<'a> {
         }
 
         self.phase = phase;
-        self.seen = Revision::ZERO;
+        self.copied_revision = Revision::ZERO;
         self.flush().await
     }
 
-    /// Collects a change, so that a revision is copied atomically if the destination accepts it as one transaction.
+    /// Buffers a change. The changes of one revision are written together, so that they stay atomic if they fit into
+    /// one transaction.
     async fn stage(&mut self, pair: &KeyValue, value: Option<Bytes>) -> Result<()> {
-        let change = Change {
+        let change = MirroredChange {
             key: pair.key().clone(),
             value,
             revision: pair.mod_revision(),
         };
         self.pending.insert(change.key.clone(), change);
 
-        if self.phase != Phase::Revision && self.pending.len() >= self.max_txn_ops.min(MAX_PENDING)
+        if self.phase != MirrorPhase::Revision
+            && self.pending.len() >= self.max_txn_ops.min(MAX_PENDING)
         {
             self.flush().await?;
         }
         Ok(())
     }
 
-    /// Brings the destination to a revision whose changes have all arrived.
-    async fn reach(&mut self, revision: Revision) -> Result<()> {
+    /// Writes what remains to bring the destination up to `revision`, all of whose changes have arrived.
+    async fn complete_revision(&mut self, revision: Revision) -> Result<()> {
         self.flush().await?;
-        if self.phase == Phase::List {
+        if self.phase == MirrorPhase::List {
             // Delete last: only the complete list shows which keys are gone.
             self.write(&self.copied.unlisted(revision)).await?;
         }
 
-        // Only after the writes, or a run that continues from `next` would skip this revision.
-        self.seen = revision;
-        self.phase = Phase::Revision;
+        // Advance only after the writes. Otherwise a run that continues from `resume_revision` could skip this
+        // revision.
+        self.copied_revision = revision;
+        self.phase = MirrorPhase::Revision;
         Ok(())
     }
 
@@ -194,27 +206,32 @@ impl<'a> Mirror<'a> {
 
     /// Writes changes of different keys in as few transactions as possible. Retries while the destination is
     /// unavailable.
-    async fn write(&mut self, changes: &[Change]) -> Result<()> {
+    async fn write(&mut self, changes: &[MirroredChange]) -> Result<()> {
         let mut rest = changes;
-        let mut most = self.max_txn_ops;
+        let mut max_ops = self.max_txn_ops;
         let mut is_reported = false;
         while !rest.is_empty() {
-            let (now, later) = rest.split_at(fitting_changes(rest, most));
-            match self
-                .destination
-                .txn()
-                .then_all(now.iter().map(|change| self.prefixes.step(change)))
-                .await
-            {
+            let (batch, after_batch) = rest.split_at(fitting_changes(rest, max_ops));
+            let ops = batch
+                .iter()
+                .map(|change| self.prefixes.destination_op(change));
+
+            match self.destination.txn().then_all(ops).await {
                 Ok(_) => {
-                    now.iter().for_each(|change| self.copied.take(change));
-                    self.written.set(self.written.get() + now.len() as u64);
-                    rest = later;
+                    for change in batch {
+                        self.copied.record(change);
+                    }
+                    self.written.set(self.written.get() + batch.len() as u64);
+                    rest = after_batch;
                     is_reported = false;
                 }
-                Err(error) if now.len() > 1 && is_too_much(&error) => most = now.len() / 2,
+                Err(error) if batch.len() > 1 && is_txn_too_large(&error) => {
+                    max_ops = batch.len() / 2
+                }
                 // The write may have been applied; repeating it is harmless.
-                Err(error) if is_temporary(&error) => pause(&error, &mut is_reported).await,
+                Err(error) if is_temporary(&error) => {
+                    pause_before_retry(&error, &mut is_reported).await
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -227,12 +244,13 @@ impl<'a> Mirror<'a> {
 }
 
 impl Prefixes {
-    fn step(&self, change: &Change) -> Op {
-        let below = change
+    /// Returns the operation that makes a change at the destination, with the key's prefix replaced.
+    fn destination_op(&self, change: &MirroredChange) -> Op {
+        let suffix = change
             .key
             .strip_prefix(&self.source[..])
             .unwrap_or(&change.key);
-        let key = [&self.destination, below].concat();
+        let key = [&self.destination, suffix].concat();
         match &change.value {
             Some(value) => put(key, value.clone()).into(),
             None => delete(key).into(),
@@ -241,16 +259,20 @@ impl Prefixes {
 }
 
 /// Returns how many of the first changes fit into one transaction, at least one.
-fn fitting_changes(changes: &[Change], most: usize) -> usize {
+fn fitting_changes(changes: &[MirroredChange], max_ops: usize) -> usize {
     let mut bytes = 0;
-    let fits = |change: &&Change| {
+    let mut count = 0;
+    for change in changes.iter().take(max_ops) {
         bytes += change.key.len() + change.value.as_ref().map_or(0, Bytes::len);
-        bytes <= BATCH_BYTES
-    };
-    changes.iter().take(most).take_while(fits).count().max(1)
+        if bytes > MAX_TXN_BYTES {
+            break;
+        }
+        count += 1;
+    }
+    count.max(1)
 }
 
-fn is_too_much(error: &Error) -> bool {
+fn is_txn_too_large(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::TooManyOps | ErrorKind::TooLarge)
 }
 
@@ -259,9 +281,9 @@ fn is_temporary(error: &Error) -> bool {
 }
 
 /// Waits before a retry. Reports the error once per outage.
-async fn pause(error: &Error, is_reported: &mut bool) {
+async fn pause_before_retry(error: &Error, is_reported: &mut bool) {
     if !std::mem::replace(is_reported, true) {
         eprintln!("{error:#}; retrying");
     }
-    tokio::time::sleep(PAUSE).await;
+    tokio::time::sleep(RETRY_PAUSE).await;
 }

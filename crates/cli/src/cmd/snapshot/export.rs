@@ -1,14 +1,14 @@
 //! `snapshot export`.
 
 use std::io::{BufReader, BufWriter, Seek as _, SeekFrom, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
-use stentor_cli::snapshot::Format;
+use stentor_cli::snapshot::SnapshotFormat;
 use stentor_mvcc::internal::Uncached;
 
-use super::file::{Input, Partial, check, failed};
-use crate::failure::{Failure, Result};
+use super::file::{PartialFile, SnapshotInput, io_failure, read_summary};
+use crate::failure::{CliFailure, Result};
 use crate::print::show;
 
 /// Convert a snapshot for etcd, to be restored with `etcdutl snapshot restore`
@@ -25,59 +25,65 @@ pub(crate) struct Export {
 }
 
 impl Export {
-    /// Converts the file. Stops and removes the partial file after `stop` was set.
+    /// Converts the file. If `stop` is set meanwhile, stops and removes the partial file.
     pub(super) fn run(self, stop: &AtomicBool) -> Result<()> {
         let Export { source, target } = self;
-        // Don't lose the backup.
-        if target
-            .canonicalize()
-            .is_ok_and(|target| source.canonicalize().is_ok_and(|source| source == target))
-        {
-            return Err(Failure::args(
+        // The converted file would replace the backup.
+        if is_same_file(&source, &target) {
+            return Err(CliFailure::args(
                 "snapshot export requires two different files",
             ));
         }
-        let input = Input::open(&source, &std::env::temp_dir(), stop)?;
+
+        let input = SnapshotInput::open(&source, &std::env::temp_dir(), stop)?;
         let source = &input.name;
-        let summary = check(&input, "verifying", stop)?;
-        summary.verify().map_err(Failure::error)?;
-        match summary.format {
-            Format::Stentor => {}
-            Format::Etcd => {
-                return Err(Failure::error(format!(
-                    "{} is a snapshot of etcd already",
-                    source.display()
-                )));
-            }
-            Format::Unknown => {
-                return Err(Failure::error(format!(
-                    "{} is not a snapshot of Stentor",
-                    source.display()
-                )));
-            }
-        }
-        let part = Partial::create(&target)?;
+        verify_source(&input, stop)?;
+
+        let part = PartialFile::create(&target)?;
         let snapshot = input
             .source("converting", stop)
-            .map_err(failed("open", source))?;
+            .map_err(io_failure("open", source))?;
         let snapshot = BufReader::with_capacity(1 << 20, snapshot);
         let mut database = BufWriter::with_capacity(1 << 20, Uncached::new(&part.file));
-        let header = stentor_state::etcd_snapshot::export(snapshot, &mut database)
-            .map_err(|e| Failure::error(format!("cannot convert {}: {e}", source.display())))?;
+        let header =
+            stentor_state::etcd_snapshot::export(snapshot, &mut database).map_err(|error| {
+                CliFailure::error(format!("cannot convert {}: {error}", source.display()))
+            })?;
         drop(database);
+
         // The hash can only be computed now, because the first page is written last.
-        let hash = part.check("hashing", stop)?.actual;
-        let append = || {
-            (&part.file)
-                .seek(SeekFrom::End(0))
-                .and_then(|_| (&part.file).write_all(&hash))
-        };
-        append().map_err(failed("write", &part.path))?;
+        let hash = part.read_summary("hashing", stop)?.actual;
+        let mut file = &part.file;
+        file.seek(SeekFrom::End(0))
+            .map_err(io_failure("write", &part.path))?;
+        file.write_all(&hash)
+            .map_err(io_failure("write", &part.path))?;
         part.persist()?;
+
         show(format!(
             "Snapshot exported to {} at revision {}: restore it with etcdutl snapshot restore\n",
             target.display(),
             header.revision
         ))
     }
+}
+
+fn is_same_file(a: &Path, b: &Path) -> bool {
+    matches!((a.canonicalize(), b.canonicalize()), (Ok(a), Ok(b)) if a == b)
+}
+
+/// Fails unless the input is an intact snapshot of Stentor.
+fn verify_source(input: &SnapshotInput, stop: &AtomicBool) -> Result<()> {
+    let summary = read_summary(input, "verifying", stop)?;
+    summary.verify().map_err(CliFailure::error)?;
+
+    let problem = match summary.format {
+        SnapshotFormat::Stentor => return Ok(()),
+        SnapshotFormat::Etcd => "is a snapshot of etcd already",
+        SnapshotFormat::Unknown => "is not a snapshot of Stentor",
+    };
+    Err(CliFailure::error(format!(
+        "{} {problem}",
+        input.name.display()
+    )))
 }

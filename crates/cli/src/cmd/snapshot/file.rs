@@ -9,78 +9,79 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
-use stentor_cli::snapshot::{MAGIC, SnapshotError, Summary, summarize};
+use stentor_cli::snapshot::{MAGIC, SnapshotError, SnapshotSummary, summarize};
+use stentor_conventions::durable;
 use stentor_mvcc::internal::Uncached;
-use stentor_proto::durable;
 use stentor_state::etcd_snapshot::EtcdSnapshot;
 use tempfile::TempPath;
 
 use super::stopped;
-use crate::failure::{Exit, Failure, Result, io_text};
+use crate::failure::{CliFailure, Exit, Result, io_text};
 use crate::progress::bytes_bar;
 
 /// File name that stands for standard input or output.
-pub(super) const STANDARD: &str = "-";
+pub(super) const STDIO_PATH: &str = "-";
 
 /// An open snapshot, which can be read several times.
-pub(super) struct Input {
+pub(super) struct SnapshotInput {
     file: File,
     /// Name for messages.
     pub(super) name: PathBuf,
 }
 
-impl Input {
-    /// Opens a file, or standard input for `-`. A pipe is first copied to a file without a name in `scratch`, which
-    /// disappears however this process ends.
-    pub(super) fn open(path: &Path, scratch: &Path, stop: &AtomicBool) -> Result<Input> {
-        if path == Path::new(STANDARD) {
+impl SnapshotInput {
+    /// Opens a file, or standard input for `-`. A pipe is first copied to an unnamed file in `scratch_dir`, which
+    /// disappears no matter how this process ends.
+    pub(super) fn open(
+        path: &Path,
+        scratch_dir: &Path,
+        stop: &AtomicBool,
+    ) -> Result<SnapshotInput> {
+        if path == Path::new(STDIO_PATH) {
             if io::stdin().is_terminal() {
-                return Err(Failure::args(
+                return Err(CliFailure::args(
                     "standard input is a terminal: pipe a snapshot into this command",
                 ));
             }
-            return Input::buffer(
+            return SnapshotInput::copy_from_pipe(
                 Box::new(io::stdin()),
                 "standard input".into(),
-                scratch,
+                scratch_dir,
                 stop,
             );
         }
-        let unreadable = |error| unreadable(path, error);
-        let file = File::open(path).map_err(unreadable)?;
-        if file.metadata().map_err(unreadable)?.is_file() {
-            return Ok(Input {
+
+        let file = File::open(path).map_err(|error| unreadable(path, error))?;
+        let metadata = file.metadata().map_err(|error| unreadable(path, error))?;
+        if metadata.is_file() {
+            return Ok(SnapshotInput {
                 file,
                 name: path.to_owned(),
             });
         }
-        Input::buffer(Box::new(file), path.to_owned(), scratch, stop)
+        SnapshotInput::copy_from_pipe(Box::new(file), path.to_owned(), scratch_dir, stop)
     }
 
-    fn buffer(
+    fn copy_from_pipe(
         mut pipe: Box<dyn Read + Send>,
         name: PathBuf,
-        scratch: &Path,
+        scratch_dir: &Path,
         stop: &AtomicBool,
-    ) -> Result<Input> {
-        let mut file = tempfile::tempfile_in(scratch).map_err(failed("write", scratch))?;
+    ) -> Result<SnapshotInput> {
+        let mut file =
+            tempfile::tempfile_in(scratch_dir).map_err(io_failure("write", scratch_dir))?;
+
         let (sender, chunks) = mpsc::sync_channel(4);
-        // A read can't be interrupted, so it gets a thread that may outlive this function.
-        std::thread::spawn(move || {
-            let mut read = || {
-                let mut chunk = Vec::new();
-                pipe.by_ref()
-                    .take(1 << 20)
-                    .read_to_end(&mut chunk)
-                    .map(|_| chunk)
-            };
-            while sender.send(read()).is_ok() {}
-        });
+        // A blocking read can't be interrupted, so read on a thread that may outlive this function.
+        std::thread::spawn(move || while sender.send(read_chunk(&mut pipe)).is_ok() {});
+
         while !stop.load(Ordering::Relaxed) {
             match chunks.recv_timeout(Duration::from_millis(100)) {
-                Ok(Ok(chunk)) if chunk.is_empty() => return Ok(Input { file, name }),
-                Ok(Ok(chunk)) => file.write_all(&chunk).map_err(failed("write", scratch))?,
-                Ok(Err(error)) => return Err(failed("read", &name)(error)),
+                Ok(Ok(chunk)) if chunk.is_empty() => return Ok(SnapshotInput { file, name }),
+                Ok(Ok(chunk)) => file
+                    .write_all(&chunk)
+                    .map_err(io_failure("write", scratch_dir))?,
+                Ok(Err(error)) => return Err(io_failure("read", &name)(error)),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
             }
@@ -88,21 +89,24 @@ impl Input {
         Err(stopped())
     }
 
-    /// Starts to read from the beginning. `what` is the label of the progress bar.
+    /// Returns a reader that starts at the beginning of the file, and shows a progress bar with `label`.
     pub(super) fn source<'a>(
         &'a self,
-        what: &'static str,
+        label: &'static str,
         stop: &'a AtomicBool,
-    ) -> io::Result<Source<'a>> {
+    ) -> io::Result<ProgressReader<'a>> {
         let mut file = &self.file;
         file.rewind()?;
-        let bar = bytes_bar(what);
+        let bar = bytes_bar(label);
         bar.set_length(file.metadata()?.len());
-        // The pages of etcd's snapshots are read in any order, which is slow without the cache.
+
+        // Bypass the page cache only for Stentor's snapshots. Those of etcd are read in random order, which is slow
+        // without the cache.
         let mut start = [0; MAGIC.len()];
         let is_sequential = file.read_exact(&mut start).is_ok() && start == *MAGIC;
         file.rewind()?;
-        Ok(Source {
+
+        Ok(ProgressReader {
             file,
             uncached: is_sequential.then(|| Uncached::new(file)),
             stop,
@@ -111,20 +115,28 @@ impl Input {
     }
 }
 
-/// A file with a progress bar. It can't be read any more after `stop` was set.
-pub(super) struct Source<'a> {
+/// Reads up to 1 MiB. The chunk is empty at the end of the input.
+fn read_chunk(pipe: impl Read) -> io::Result<Vec<u8>> {
+    let mut chunk = Vec::new();
+    pipe.take(1 << 20).read_to_end(&mut chunk)?;
+    Ok(chunk)
+}
+
+/// Reads a file while updating a progress bar. Reads fail once `stop` is set.
+pub(super) struct ProgressReader<'a> {
     file: &'a File,
     uncached: Option<Uncached<&'a File>>,
     stop: &'a AtomicBool,
     bar: ProgressBar,
 }
 
-impl Read for Source<'_> {
+impl Read for ProgressReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         // Don't return `Interrupted`, because callers retry it.
         if self.stop.load(Ordering::Relaxed) {
             return Err(ErrorKind::Other.into());
         }
+
         let len = match &mut self.uncached {
             Some(file) => file.read(buffer)?,
             None => self.file.read(buffer)?,
@@ -134,7 +146,7 @@ impl Read for Source<'_> {
     }
 }
 
-impl Seek for Source<'_> {
+impl Seek for ProgressReader<'_> {
     fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
         let position = self.file.seek(position)?;
         self.bar.set_position(position);
@@ -142,16 +154,23 @@ impl Seek for Source<'_> {
     }
 }
 
-/// Reads and hashes a whole file with a progress bar, labelled `what`.
-pub(super) fn check(input: &Input, what: &'static str, stop: &AtomicBool) -> Result<Summary> {
+/// Reads and hashes a whole file, showing a progress bar with `label`. The caller must verify the hash.
+pub(super) fn read_summary(
+    input: &SnapshotInput,
+    label: &'static str,
+    stop: &AtomicBool,
+) -> Result<SnapshotSummary> {
     let path = &input.name;
-    let summary = || -> Result<Summary, SnapshotError> {
-        let mut file = input.source(what, stop)?;
-        let length = file.file.metadata()?.len();
-        summarize(&mut file, length)
-    };
-    summary().map_err(|error| match error {
-        SnapshotError::Length(_) => Failure::error(format!(
+    let mut source = input
+        .source(label, stop)
+        .map_err(|error| unreadable(path, error))?;
+    let metadata = input
+        .file
+        .metadata()
+        .map_err(|error| unreadable(path, error))?;
+
+    summarize(&mut source, metadata.len()).map_err(|error| match error {
+        SnapshotError::Length(_) => CliFailure::error(format!(
             "{} is not a complete snapshot: {error}",
             path.display()
         )),
@@ -159,60 +178,67 @@ pub(super) fn check(input: &Input, what: &'static str, stop: &AtomicBool) -> Res
     })
 }
 
-/// Opens a snapshot of etcd, and prints warnings about it. `what` is the label of the progress bar.
+/// Opens a snapshot of etcd, and prints warnings about it. Shows a progress bar with `label`.
 pub(super) fn open_etcd<'a>(
-    input: &'a Input,
-    what: &'static str,
+    input: &'a SnapshotInput,
+    label: &'static str,
     stop: &'a AtomicBool,
-) -> Result<EtcdSnapshot<Source<'a>>> {
+) -> Result<EtcdSnapshot<ProgressReader<'a>>> {
     let path = &input.name;
-    let source = input.source(what, stop).map_err(failed("open", path))?;
+    let source = input
+        .source(label, stop)
+        .map_err(io_failure("open", path))?;
     let snapshot = EtcdSnapshot::open(source).map_err(|error| unreadable(path, error))?;
+
     for warning in snapshot.warnings() {
         eprintln!("warning: {warning}");
     }
     Ok(snapshot)
 }
 
-pub(super) fn unreadable(path: &Path, error: impl Display) -> Failure {
-    Failure::error(format!("cannot read {}: {error}", path.display()))
+pub(super) fn unreadable(path: &Path, error: impl Display) -> CliFailure {
+    CliFailure::error(format!("cannot read {}: {error}", path.display()))
 }
 
 /// Returns a function that describes the failure of an operation on a file.
-pub(super) fn failed(what: &str, path: &Path) -> impl Fn(io::Error) -> Failure + Copy {
+pub(super) fn io_failure(action: &str, path: &Path) -> impl Fn(io::Error) -> CliFailure + Copy {
     move |error| {
         let path = path.display();
-        Failure::new(
+        CliFailure::new(
             Exit::Interrupted,
             format!(
-                "could not {what} {path} ({what} {path}: {})",
+                "could not {action} {path} ({action} {path}: {})",
                 io_text(&error)
             ),
         )
     }
 }
 
-/// A file that is being written as `FILE.part`. It is removed unless it is [persisted](Partial::persist).
-pub(super) struct Partial {
+/// A file that is being written as `FILE.part`. It is removed unless it is [persisted](PartialFile::persist).
+pub(super) struct PartialFile {
     pub(super) file: File,
     pub(super) path: PathBuf,
     temporary: TempPath,
     target: PathBuf,
 }
 
-impl Partial {
+impl PartialFile {
     /// Creates the file, readable only by its owner. Replaces one that was left by a crash.
-    pub(super) fn create(target: &Path) -> Result<Partial> {
+    pub(super) fn create(target: &Path) -> Result<PartialFile> {
         // The rename would replace a device or a pipe, or a link such as /dev/stdout.
         let is_special = target.metadata().is_ok_and(|found| !found.is_file());
-        if is_special || target == Path::new(STANDARD) || target.parent() == Some(Path::new("/dev"))
+        if is_special
+            || target == Path::new(STDIO_PATH)
+            || target.parent() == Some(Path::new("/dev"))
         {
             let message = "is not a regular file; only `snapshot save -` writes to standard output";
-            return Err(Failure::args(format!("{} {message}", target.display())));
+            return Err(CliFailure::args(format!("{} {message}", target.display())));
         }
-        // An old file would keep its owner and its permissions. If it can't be removed, creating the new one fails.
-        let _ = std::fs::remove_file(Partial::path(target));
-        Partial::create_new(target)
+
+        // Remove a leftover file, since reusing it would keep its owner and permissions. If that fails, so does
+        // `create_new`.
+        let _ = std::fs::remove_file(PartialFile::path(target));
+        PartialFile::create_new(target)
     }
 
     fn path(target: &Path) -> PathBuf {
@@ -221,22 +247,17 @@ impl Partial {
         path.into()
     }
 
-    /// Creates the file, unless another process is writing it.
-    pub(super) fn create_new(target: &Path) -> Result<Partial> {
-        let path = Partial::path(target);
-        let open = || {
-            let mut options = OpenOptions::new();
-            #[cfg(unix)]
-            std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-            let file = options
-                .read(true)
-                .write(true)
-                .create_new(true)
-                .open(&path)?;
-            Ok((file, TempPath::try_from_path(&path)?))
-        };
-        let (file, temporary) = open().map_err(failed("open", &path))?;
-        Ok(Partial {
+    /// Creates the file. Fails if it already exists, since another process may be writing it.
+    pub(super) fn create_new(target: &Path) -> Result<PartialFile> {
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create_new(true);
+        #[cfg(unix)]
+        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+
+        let path = PartialFile::path(target);
+        let file = options.open(&path).map_err(io_failure("open", &path))?;
+        let temporary = TempPath::try_from_path(&path).map_err(io_failure("open", &path))?;
+        Ok(PartialFile {
             file,
             path,
             temporary,
@@ -244,41 +265,47 @@ impl Partial {
         })
     }
 
-    /// Reads and hashes what was written, with a progress bar labelled `what`.
-    pub(super) fn check(&self, what: &'static str, stop: &AtomicBool) -> Result<Summary> {
-        let file = self.file.try_clone().map_err(failed("open", &self.path))?;
-        check(
-            &Input {
-                file,
-                name: self.path.clone(),
-            },
-            what,
-            stop,
-        )
+    /// Reads and hashes what was written, showing a progress bar with `label`.
+    pub(super) fn read_summary(
+        &self,
+        label: &'static str,
+        stop: &AtomicBool,
+    ) -> Result<SnapshotSummary> {
+        let file = self
+            .file
+            .try_clone()
+            .map_err(io_failure("open", &self.path))?;
+        let input = SnapshotInput {
+            file,
+            name: self.path.clone(),
+        };
+        read_summary(&input, label, stop)
     }
 
     /// Syncs the file and gives it its final name.
     pub(super) fn persist(self) -> Result<()> {
-        let Partial {
+        let PartialFile {
             file,
             path,
             temporary,
             target,
         } = self;
+
         // Sync before the rename, or a power failure could replace the previous backup by an incomplete file.
-        file.sync_all().map_err(failed("write", &path))?;
+        file.sync_all().map_err(io_failure("write", &path))?;
+
         temporary
             .persist(&target)
-            .map_err(|e| e.error)
+            .map_err(|error| error.error)
             .and_then(|()| durable::sync(durable::parent(&target)))
-            .map_err(|e| {
+            .map_err(|error| {
                 let message = format!(
                     "could not rename {} to {} ({})",
                     path.display(),
                     target.display(),
-                    io_text(&e)
+                    io_text(&error)
                 );
-                Failure::new(Exit::Interrupted, message)
+                CliFailure::new(Exit::Interrupted, message)
             })
     }
 }

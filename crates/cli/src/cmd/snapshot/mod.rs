@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use stentor_cli::snapshot::Format as SnapshotFormat;
+use stentor_cli::snapshot::SnapshotFormat;
 
-use self::file::{Input, check, open_etcd};
-use crate::failure::{Exit, Failure, Result};
+use self::file::{SnapshotInput, open_etcd, read_summary};
+use crate::failure::{CliFailure, Exit, Result};
 use crate::interrupts::Interrupts;
-use crate::print::{Format, show};
+use crate::print::{OutputFormat, show};
 use crate::session::Session;
 
 /// Back up the store to a file, or restore it; move data from and to etcd
@@ -31,7 +31,7 @@ Examples:
   gunzip < backup.snap.gz | stentorctl snapshot restore - --data-dir new.etcd
   stentorctl snapshot restore from-etcd.db --data-dir new.stentor --bump-revision 0
   stentorctl snapshot export backup.snap for-etcd.db")]
-pub(crate) enum Command {
+pub(crate) enum SnapshotCommand {
     /// Save a member's store, or the keys of kine, to a file
     ///
     /// Of several endpoints, the first one with current data is used.
@@ -48,69 +48,72 @@ pub(crate) enum Command {
     Export(export::Export),
 }
 
-impl Command {
+impl SnapshotCommand {
     /// Returns whether the command contacts no server.
     pub(crate) fn is_offline(&self) -> bool {
-        !matches!(self, Command::Save { .. })
+        !matches!(self, SnapshotCommand::Save { .. })
     }
 
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         match self {
-            Command::Save { file } => match file.as_slice() {
+            SnapshotCommand::Save { file } => match file.as_slice() {
                 [file] => save::save(file, session).await,
-                _ => Err(Failure::args(
+                _ => Err(CliFailure::args(
                     "snapshot save expects one argument <filename>",
                 )),
             },
-            Command::Status { file } => match file.as_slice() {
+            SnapshotCommand::Status { file } => match file.as_slice() {
                 [file] => status(file, session),
-                _ => Err(Failure::args(
+                _ => Err(CliFailure::args(
                     "snapshot status requires exactly one argument",
                 )),
             },
-            Command::Restore(restore) => {
-                unless_interrupted(&mut Interrupts::listen()?, move |stop| restore.run(stop)).await
+            SnapshotCommand::Restore(restore) => {
+                run_interruptibly(&mut Interrupts::listen()?, move |stop| restore.run(stop)).await
             }
-            Command::Export(export) => {
-                unless_interrupted(&mut Interrupts::listen()?, move |stop| export.run(stop)).await
+            SnapshotCommand::Export(export) => {
+                run_interruptibly(&mut Interrupts::listen()?, move |stop| export.run(stop)).await
             }
         }
     }
 }
 
 fn status(path: &Path, session: &Session) -> Result<()> {
-    session.printer.refuse(Format::Protobuf)?;
+    session.printer.refuse_format(OutputFormat::Protobuf)?;
+
     let stop = AtomicBool::new(false);
-    let input = Input::open(path, &std::env::temp_dir(), &stop)?;
-    let mut summary = check(&input, "reading", &stop)?;
+    let input = SnapshotInput::open(path, &std::env::temp_dir(), &stop)?;
+    let mut summary = read_summary(&input, "reading", &stop)?;
     if summary.stated.is_some() {
-        summary.verify().map_err(Failure::error)?;
+        summary.verify().map_err(CliFailure::error)?;
     }
+
     if summary.format == SnapshotFormat::Etcd {
         summary.head = Some(open_etcd(&input, "reading", &stop)?.header().clone());
     }
     show(session.printer.snapshot(&summary))
 }
 
-fn stopped() -> Failure {
-    Failure::new(Exit::Interrupted, "interrupted")
+fn stopped() -> CliFailure {
+    CliFailure::new(Exit::Interrupted, "interrupted")
 }
 
-/// Runs blocking work on another thread. A signal sets the flag passed to `work`, waits until it has ended, and returns
-/// an error.
-async fn unless_interrupted<T: Send + 'static>(
+/// Runs blocking work on another thread. On a signal, sets the stop flag passed to `work`, waits for `work` to return,
+/// and fails.
+async fn run_interruptibly<T: Send + 'static>(
     interrupts: &mut Interrupts,
     work: impl FnOnce(&AtomicBool) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let stop = Arc::<AtomicBool>::default();
-    let seen = stop.clone();
-    let mut working = tokio::task::spawn_blocking(move || work(&seen));
-    let ended = tokio::select! {
-        ended = &mut working => ended,
+    let worker_stop = stop.clone();
+    let mut worker = tokio::task::spawn_blocking(move || work(&worker_stop));
+
+    let joined = tokio::select! {
+        joined = &mut worker => joined,
         () = interrupts.next() => {
             stop.store(true, Ordering::Relaxed);
-            working.await.map(|_| Err(stopped()))
+            worker.await.map(|_| Err(stopped()))
         }
     };
-    ended.unwrap_or_else(|panicked| Err(Failure::error(panicked)))
+    joined.unwrap_or_else(|panicked| Err(CliFailure::error(panicked)))
 }

@@ -1,6 +1,7 @@
 //! `snapshot restore`.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write as _};
 #[cfg(unix)]
@@ -8,16 +9,15 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
-use stentor_cli::snapshot::Format;
+use stentor_cli::snapshot::SnapshotFormat;
+use stentor_conventions::layout::{self, MEMBER, MEMBER_FILE, RESTORE_NOTE, SNAPSHOT};
+use stentor_conventions::{durable, placeholder};
 use stentor_mvcc::internal::Uncached;
-use stentor_proto::durable;
-use stentor_proto::layout::{self, MEMBER, SNAPSHOT};
-use stentor_proto::placeholder;
-use stentor_proto::snapshot::{MEMBER_FILE, RESTORE_NOTE, encode_restore};
+use stentor_mvcc::internal::snapshot_header::encode_restore;
 use stentor_proto::storagepb::{self, MemberRecord};
 
-use super::file::{Input, Partial, check, failed, open_etcd, unreadable};
-use crate::failure::{Failure, Result};
+use super::file::{PartialFile, SnapshotInput, io_failure, open_etcd, read_summary, unreadable};
+use crate::failure::{CliFailure, Result};
 use crate::print::show;
 
 /// Create a data directory from a snapshot of Stentor or etcd 3.4 to 3.7; the server loads it at its first start
@@ -57,38 +57,41 @@ pub(crate) struct Restore {
 }
 
 impl Restore {
-    /// Prepares the data directory. Stops and removes partial files after `stop` was set.
+    /// Prepares the data directory. If `stop` is set meanwhile, stops and removes partial files.
     pub(super) fn run(self, stop: &AtomicBool) -> Result<()> {
         let [file] = self.file.as_slice() else {
-            return Err(Failure::args(
+            return Err(CliFailure::args(
                 "snapshot restore requires exactly one argument",
             ));
         };
         let members = self.members()?;
         if self.mark_compacted && self.bump_revision == Some(0) {
-            return Err(Failure::args(
+            return Err(CliFailure::args(
                 "--mark-compacted requires a --bump-revision above 0",
             ));
         }
+
         let dir = self
             .data_dir
             .clone()
             .unwrap_or_else(|| format!("{}.etcd", self.name).into());
-        ensure_free("data-dir", &dir)?;
+        ensure_empty("data-dir", &dir)?;
         if let Some(wal_dir) = &self.wal_dir {
-            ensure_free("wal-dir", wal_dir)?;
+            ensure_empty("wal-dir", wal_dir)?;
         }
-        // The data's own file system has room for a copy of a pipe, unlike /tmp. Nothing is created there yet.
-        let existing = dir
+
+        // Buffer piped input on the data directory's file system, since /tmp may be too small. The directory itself may
+        // not exist yet.
+        let existing_ancestor = dir
             .ancestors()
             .find(|dir| dir.is_dir())
             .unwrap_or(Path::new("."));
-        let input = Input::open(file, existing, stop)?;
-        let file = &input.name;
-        let summary = check(&input, "verifying", stop)?;
+        let input = SnapshotInput::open(file, existing_ancestor, stop)?;
+        let summary = read_summary(&input, "verifying", stop)?;
         if !self.skip_hash_check {
-            summary.verify().map_err(Failure::error)?;
+            summary.verify().map_err(CliFailure::error)?;
         }
+
         let restore = storagepb::Restore {
             bump_revision: self.bump_revision.unwrap_or(0),
             mark_compacted: self.bump_revision.is_some_and(|bump| bump > 0),
@@ -99,32 +102,9 @@ impl Restore {
             token: self.initial_cluster_token,
             name: self.name,
         };
-        match summary.format {
-            Format::Stentor => place(&restore, &dir, |target| {
-                let mut source = input
-                    .source("copying", stop)
-                    .map_err(failed("open", file))?;
-                io::copy(&mut source, target)
-                    .map(drop)
-                    .map_err(failed("copy", file))
-            })?,
-            Format::Etcd => {
-                let snapshot = open_etcd(&input, "converting", stop)?;
-                place(&restore, &dir, |target| {
-                    snapshot
-                        .convert(target)
-                        .map(drop)
-                        .map_err(|e| unreadable(file, e))
-                })?;
-            }
-            Format::Unknown => {
-                return Err(Failure::error(format!(
-                    "{} is not a snapshot of Stentor or etcd",
-                    file.display()
-                )));
-            }
-        }
-        warn_about_owner(&dir, existing);
+        install_snapshot(&input, summary.format, &restore, &dir, stop)?;
+
+        warn_about_owner(&dir, existing_ancestor);
         let dir = dir.display();
         show(format!(
             "Snapshot copied to {dir}: start the server with --data-dir={dir} to restore it\n"
@@ -133,19 +113,21 @@ impl Restore {
 
     /// Returns the members of the new cluster, or none if they were not given.
     fn members(&self) -> Result<Vec<MemberRecord>> {
-        let urls = self
+        let advertised_urls = self
             .initial_advertise_peer_urls
             .as_deref()
-            .map(|urls| sorted(urls.split(',')));
+            .map(|urls| normalize_urls(urls.split(',')));
         let Some(cluster) = &self.initial_cluster else {
-            // Without the list, this member would start as a single node and serve old data beside the real cluster.
-            let incomplete = "--initial-advertise-peer-urls requires --initial-cluster, with all members of the new cluster";
-            return if urls.is_some() {
-                Err(Failure::args(incomplete))
+            // Without `--initial-cluster`, this member would start as a single node and serve old data beside the real
+            // cluster.
+            let message = "--initial-advertise-peer-urls requires --initial-cluster, with all members of the new cluster";
+            return if advertised_urls.is_some() {
+                Err(CliFailure::args(message))
             } else {
                 Ok(Vec::new())
             };
         };
+
         let mut members: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for item in cluster
             .split(',')
@@ -153,36 +135,76 @@ impl Restore {
             .filter(|item| !item.is_empty())
         {
             let Some((name, url)) = item.split_once('=') else {
-                return Err(Failure::args(format!(
+                return Err(CliFailure::args(format!(
                     "--initial-cluster: {item:?} is not in the form NAME=URL"
                 )));
             };
             members.entry(name).or_default().push(url);
         }
-        let Some(own) = members.get(self.name.as_str()) else {
+
+        let Some(own_urls) = members.get(self.name.as_str()) else {
             let name = &self.name;
-            return Err(Failure::args(format!(
+            return Err(CliFailure::args(format!(
                 "couldn't find local name {name:?} in the initial cluster configuration"
             )));
         };
-        if urls.is_some_and(|urls| urls != sorted(own.iter().copied())) {
+        if advertised_urls.is_some_and(|urls| urls != normalize_urls(own_urls.iter().copied())) {
             let text = "--initial-cluster and --initial-advertise-peer-urls have different URLs for this member";
-            return Err(Failure::args(text));
+            return Err(CliFailure::args(text));
         }
-        let record = |(name, urls): (&str, Vec<&str>)| MemberRecord {
+
+        let records = members.into_iter().map(|(name, urls)| MemberRecord {
             name: name.to_owned(),
-            peer_urls: sorted(urls.into_iter()),
+            peer_urls: normalize_urls(urls.into_iter()),
             ..MemberRecord::default()
-        };
-        Ok(members.into_iter().map(record).collect())
+        });
+        Ok(records.collect())
+    }
+}
+
+/// Copies a snapshot of Stentor into the data directory, or converts a snapshot of etcd on the way.
+fn install_snapshot(
+    input: &SnapshotInput,
+    format: SnapshotFormat,
+    restore: &storagepb::Restore,
+    dir: &Path,
+    stop: &AtomicBool,
+) -> Result<()> {
+    let file = &input.name;
+    match format {
+        SnapshotFormat::Stentor => populate_data_dir(restore, dir, |target| {
+            let mut source = input
+                .source("copying", stop)
+                .map_err(io_failure("open", file))?;
+            io::copy(&mut source, target).map_err(io_failure("copy", file))?;
+            Ok(())
+        }),
+        SnapshotFormat::Etcd => {
+            let snapshot = open_etcd(input, "converting", stop)?;
+            populate_data_dir(restore, dir, |target| {
+                snapshot
+                    .convert(target)
+                    .map_err(|error| unreadable(file, error))?;
+                Ok(())
+            })
+        }
+        SnapshotFormat::Unknown => Err(CliFailure::error(format!(
+            "{} is not a snapshot of Stentor or etcd",
+            file.display()
+        ))),
     }
 }
 
 /// Warns if root has restored into another user's directory, since the server probably runs as that user.
 #[cfg(unix)]
-fn warn_about_owner(dir: &Path, above: &Path) {
-    let owner = |path: &Path| path.metadata().ok().map(|found| (found.uid(), found.gid()));
-    if let (Some((0, _)), Some((user @ 1.., group))) = (owner(&dir.join(MEMBER)), owner(above)) {
+fn warn_about_owner(dir: &Path, ancestor: &Path) {
+    let (Ok(restored), Ok(ancestor)) = (dir.join(MEMBER).metadata(), ancestor.metadata()) else {
+        return;
+    };
+
+    if restored.uid() == 0 && ancestor.uid() != 0 {
+        let user = ancestor.uid();
+        let group = ancestor.gid();
         let dir = crate::escape::shell(dir.as_os_str().as_encoded_bytes());
         eprintln!(
             "warning: only root can read the files. If the server isn't root, run: chown -R {user}:{group} {dir}"
@@ -193,7 +215,7 @@ fn warn_about_owner(dir: &Path, above: &Path) {
 #[cfg(windows)]
 fn warn_about_owner(_: &Path, _: &Path) {}
 
-fn sorted<'a>(urls: impl Iterator<Item = &'a str>) -> Vec<String> {
+fn normalize_urls<'a>(urls: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut urls: Vec<_> = urls
         .map(|url| url.trim().trim_end_matches('/').to_owned())
         .collect();
@@ -201,83 +223,108 @@ fn sorted<'a>(urls: impl Iterator<Item = &'a str>) -> Vec<String> {
     urls
 }
 
-/// Checks that a directory is missing or empty. The root of a new file system counts as empty, and so do the folders
-/// that repairs have set aside: a runbook for etcd deletes only `member` before it restores.
-fn ensure_free(flag: &str, dir: &Path) -> Result<()> {
-    let first = match fs::read_dir(dir) {
-        Ok(mut entries) => entries.find(|entry| {
-            !entry.as_ref().is_ok_and(|entry| {
-                let name = entry.file_name();
-                name == "lost+found" || layout::is_set_aside(&name.to_string_lossy())
-            })
-        }),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => None,
-        Err(e) => Some(Err(e)),
-    };
-    let detail = match first {
-        None => return Ok(()),
-        Some(Ok(entry)) => format!(
-            "it contains {:?}. Restore into a new directory, and keep this one until the restored cluster works",
-            entry.file_name()
+/// Checks that a directory is missing or empty.
+///
+/// Ignores `lost+found`, and the folders that repairs have set aside, since a runbook for etcd deletes only `member`
+/// before it restores.
+fn ensure_empty(flag: &str, dir: &Path) -> Result<()> {
+    let detail = match first_content(dir) {
+        Ok(None) => return Ok(()),
+        Ok(Some(name)) => format!(
+            "it contains {name:?}. Restore into a new directory, and keep this one until the restored cluster works"
         ),
-        Some(Err(e)) => e.to_string(),
+        Err(error) => error.to_string(),
     };
-    // The beginning is etcdutl's text.
-    Err(Failure::error(format!(
+
+    // The message starts with etcdutl's wording.
+    Err(CliFailure::error(format!(
         "{flag} \"{}\" not empty or could not be read: {detail}",
         dir.display()
     )))
 }
 
+/// Returns the name of the first entry that keeps a directory from counting as empty.
+fn first_content(dir: &Path) -> io::Result<Option<OsString>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        entries => entries?,
+    };
+
+    for entry in entries {
+        let name = entry?.file_name();
+        if name != "lost+found" && !layout::is_set_aside(&name.to_string_lossy()) {
+            return Ok(Some(name));
+        }
+    }
+    Ok(None)
+}
+
 /// Writes the restore options and the snapshot into the directory. The file gets its final name only when it is complete
 /// and synced. Removes a partial file.
-fn place(
+fn populate_data_dir(
     restore: &storagepb::Restore,
     dir: &Path,
     write_snapshot: impl FnOnce(&mut BufWriter<Uncached<&File>>) -> Result<()>,
 ) -> Result<()> {
-    let member = &dir.join(MEMBER);
+    let member_dir = &dir.join(MEMBER);
     let mut builder = fs::DirBuilder::new();
     #[cfg(unix)]
     builder.mode(0o700);
     builder
         .recursive(true)
-        .create(member)
-        .map_err(failed("create", dir))?;
-    // The note comes first, so that no server takes the directory for a new one if this process is killed.
-    let note = member.join(MEMBER_FILE);
-    let noted = File::create_new(&note)
-        .and_then(|mut file| file.write_all(RESTORE_NOTE.as_bytes()).map(|()| file));
-    noted
-        .and_then(|file| file.sync_all())
-        .map_err(failed("write", &note))?;
-    let write = || {
-        let part = Partial::create_new(&member.join(SNAPSHOT))?;
-        let unwritten = failed("write", &part.path);
-        let mut out = BufWriter::with_capacity(1 << 20, Uncached::new(&part.file));
-        out.write_all(&encode_restore(restore)).map_err(unwritten)?;
-        write_snapshot(&mut out)?;
-        out.flush().map_err(unwritten)?;
-        drop(out);
-        part.persist()
-    };
-    write().inspect_err(|_| {
-        // If the note remains, the next attempt only needs another directory.
-        let _ = fs::remove_file(&note).and_then(|()| fs::remove_dir(member));
-    })?;
-    placeholder::complete(member).map_err(failed("write", member))?;
-    // With this note, a server notices if only `snap` and `wal` were moved into place.
+        .create(member_dir)
+        .map_err(io_failure("create", dir))?;
+
+    // First write a note that marks the directory as being restored. If this process is killed, the note keeps a server
+    // from treating the directory as new.
+    let note_path = member_dir.join(MEMBER_FILE);
+    write_restore_note(&note_path).map_err(io_failure("write", &note_path))?;
+
+    if let Err(failure) = write_snapshot_file(&member_dir.join(SNAPSHOT), restore, write_snapshot) {
+        // Cleaning up is best effort. If the note remains, the user can still restore into another directory.
+        let _ = fs::remove_file(&note_path).and_then(|()| fs::remove_dir(member_dir));
+        return Err(failure);
+    }
+
+    placeholder::complete(member_dir).map_err(io_failure("write", member_dir))?;
+    // Put a second note into `wal`, so that a server notices if only `snap` and `wal` were moved into place.
     durable::replace(
-        &member.join(placeholder::WAL),
+        &member_dir.join(placeholder::WAL),
         RESTORE_NOTE.as_bytes(),
         0o600,
     )
-    .map_err(failed("write", member))?;
-    durable::sync(dir).map_err(failed("write", dir))?;
+    .map_err(io_failure("write", member_dir))?;
+
+    durable::sync(dir).map_err(io_failure("write", dir))?;
     // The directory may be new, so make its own name durable as well.
     fs::canonicalize(dir)
         .and_then(|dir| durable::sync(durable::parent(&dir)))
-        .map_err(failed("write", dir))
+        .map_err(io_failure("write", dir))
+}
+
+fn write_restore_note(path: &Path) -> io::Result<()> {
+    let mut file = File::create_new(path)?;
+    file.write_all(RESTORE_NOTE.as_bytes())?;
+    file.sync_all()
+}
+
+/// Writes the restore options and then the snapshot to a new file, atomically.
+fn write_snapshot_file(
+    path: &Path,
+    restore: &storagepb::Restore,
+    write_snapshot: impl FnOnce(&mut BufWriter<Uncached<&File>>) -> Result<()>,
+) -> Result<()> {
+    let part = PartialFile::create_new(path)?;
+    let write_failure = io_failure("write", &part.path);
+
+    let mut out = BufWriter::with_capacity(1 << 20, Uncached::new(&part.file));
+    out.write_all(&encode_restore(restore))
+        .map_err(write_failure)?;
+    write_snapshot(&mut out)?;
+    out.flush().map_err(write_failure)?;
+    drop(out);
+
+    part.persist()
 }
 
 #[cfg(test)]
@@ -287,8 +334,8 @@ mod tests {
     use super::*;
     use crate::failure::Exit;
     use sha2::{Digest as _, Sha256};
-    use stentor_cli::snapshot::{MAGIC, Summary, summarize};
-    use stentor_proto::snapshot::read_restore;
+    use stentor_cli::snapshot::{MAGIC, SnapshotSummary, summarize};
+    use stentor_mvcc::internal::snapshot_header::read_restore;
 
     fn restore(file: &Path, dir: &Path) -> Restore {
         Restore {
@@ -324,6 +371,7 @@ mod tests {
         let file = snapshot(temp.path(), MAGIC);
         let dir = temp.path().join("a/b");
         run(restore(&file, &dir)).unwrap();
+
         let placed = fs::read(dir.join(MEMBER).join(SNAPSHOT)).unwrap();
         let mut rest = Cursor::new(&placed[..]);
         let restore_of = read_restore(&mut rest).unwrap().unwrap();
@@ -338,6 +386,7 @@ mod tests {
             RESTORE_NOTE
         );
         assert!(dir.join("member/snap/db").is_file() && dir.join("member/wal").is_dir());
+
         assert!(
             run(restore(&file, &dir))
                 .unwrap_err()
@@ -375,6 +424,7 @@ mod tests {
                 .unwrap()
                 .contains("not a snapshot of Stentor or etcd")
         );
+
         let file = snapshot(temp.path(), MAGIC);
         let mut bytes = fs::read(&file).unwrap();
         bytes[600] ^= 1;
@@ -387,6 +437,7 @@ mod tests {
                 .contains("damaged")
         );
         assert!(!dir.exists());
+
         run(Restore {
             skip_hash_check: true,
             ..restore(&file, &dir)
@@ -400,7 +451,10 @@ mod tests {
         let file = snapshot(temp.path(), MAGIC);
         let dir = temp.path().join("data");
         let record = storagepb::Restore::default();
-        place(&record, &dir, |_| Err(Failure::silent(Exit::Interrupted))).unwrap_err();
+        populate_data_dir(&record, &dir, |_| {
+            Err(CliFailure::silent(Exit::Interrupted))
+        })
+        .unwrap_err();
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
         run(restore(&file, &dir)).unwrap();
     }
@@ -418,6 +472,7 @@ mod tests {
             ..restore(&file, &dir)
         };
         run(args).unwrap();
+
         let placed = read_restore(&mut File::open(dir.join(MEMBER).join(SNAPSHOT)).unwrap())
             .unwrap()
             .unwrap();
@@ -445,7 +500,7 @@ mod tests {
         assert_eq!(placed.sha256[..], summarize_file(&file).actual);
     }
 
-    fn summarize_file(file: &Path) -> Summary {
+    fn summarize_file(file: &Path) -> SnapshotSummary {
         summarize(
             &mut File::open(file).unwrap(),
             fs::metadata(file).unwrap().len(),

@@ -13,9 +13,9 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{RangeRequest, SnapshotResponse};
 use tokio::sync::mpsc;
 
-use super::file::{Partial, STANDARD, failed};
-use super::{kine, stopped, unless_interrupted};
-use crate::failure::{Exit, Failure, Result, io_text, text};
+use super::file::{PartialFile, STDIO_PATH, io_failure};
+use super::{kine, run_interruptibly, stopped};
+use crate::failure::{CliFailure, Exit, Result, io_text, text};
 use crate::interrupts::Interrupts;
 use crate::print::show;
 use crate::progress::bytes_bar;
@@ -27,18 +27,21 @@ const WAITING_CHUNKS: usize = 8;
 /// Saves a snapshot to FILE.part, and renames it to FILE after verifying and syncing it. Removes the partial file after
 /// a failure.
 pub(super) async fn save(path: &Path, session: &Session) -> Result<()> {
-    if path == Path::new(STANDARD) {
+    if path == Path::new(STDIO_PATH) {
         return to_standard_output(session).await;
     }
-    // Listen first, so that no signal leaves the partial file behind.
+
+    // Install the signal handlers first, so that no signal leaves the partial file behind.
     let mut interrupts = Interrupts::listen()?;
-    let part = Partial::create(path)?;
-    let unwritten = failed("write", &part.path);
+    let part = PartialFile::create(path)?;
+
+    let write_failure = io_failure("write", &part.path);
     let version = tokio::select! {
-        fetched = fetch(part.file.try_clone().map_err(unwritten)?, unwritten, session) => fetched?,
+        fetched = fetch(part.file.try_clone().map_err(write_failure)?, write_failure, session) => fetched?,
         () = interrupts.next() => return Err(stopped()),
     };
-    unless_interrupted(&mut interrupts, move |_| part.persist()).await?;
+    run_interruptibly(&mut interrupts, move |_| part.persist()).await?;
+
     let mut out = format!("Snapshot saved at {}\n", path.display());
     if !version.is_empty() {
         out += &format!("Server version {version}\n");
@@ -48,56 +51,60 @@ pub(super) async fn save(path: &Path, session: &Session) -> Result<()> {
 
 async fn to_standard_output(session: &Session) -> Result<()> {
     if io::stdout().is_terminal() {
-        return Err(Failure::args(
+        return Err(CliFailure::args(
             "standard output is a terminal: redirect it, or name a file",
         ));
     }
-    let unwritten = |error: io::Error| {
-        Failure::new(
-            Exit::Io,
-            format!(
-                "the snapshot is incomplete: can't write it ({})",
-                io_text(&error)
-            ),
-        )
-    };
-    fetch(crate::os::stdout()?, unwritten, session)
-        .await
-        .map(drop)
+
+    fetch(crate::os::stdout()?, output_failure, session).await?;
+    Ok(())
 }
 
-/// Writes and verifies a snapshot. After any failure, the output lacks its hash, so it can't pass for complete. Returns
-/// the server's version, or an empty string if the server doesn't send it.
+fn output_failure(error: io::Error) -> CliFailure {
+    let cause = io_text(&error);
+    CliFailure::new(
+        Exit::Io,
+        format!("the snapshot is incomplete: can't write it ({cause})"),
+    )
+}
+
+/// Downloads a snapshot to `out` and verifies it. After any failure, the output lacks its trailing hash, so it can't be
+/// mistaken for a complete snapshot. Returns the server's version, or an empty string if the server doesn't send it.
 async fn fetch(
     out: File,
-    unwritten: impl Fn(io::Error) -> Failure,
+    write_failure: impl Fn(io::Error) -> CliFailure,
     session: &Session,
 ) -> Result<String> {
     let mut download = Download::start(session).await?;
-    let (chunks, mut waiting) = mpsc::channel::<Bytes>(WAITING_CHUNKS);
-    // On a thread, so that the connection stays alive while a disk or the reader of a pipe is slow.
-    let writing = tokio::task::spawn_blocking(move || {
+
+    let (sender, mut receiver) = mpsc::channel::<Bytes>(WAITING_CHUNKS);
+    // Another thread writes, so that the connection stays alive while a disk or the reader of a pipe is slow.
+    let writer = tokio::task::spawn_blocking(move || {
         let mut verifier = Verifier::new(Uncached::new(out));
-        while let Some(data) = waiting.blocking_recv() {
-            verifier.pass(&data)?;
+        while let Some(data) = receiver.blocking_recv() {
+            verifier.write_chunk(&data)?;
         }
         Ok(verifier)
     });
+
     while let Some(data) = download
         .next()
         .await
-        .map_err(|failure| failure.within("the snapshot is incomplete"))?
+        .map_err(|failure| failure.with_context("the snapshot is incomplete"))?
     {
-        if chunks.send(data).await.is_err() {
+        // The writer only stops early after an error, which is reported below.
+        if sender.send(data).await.is_err() {
             break;
         }
     }
-    drop(chunks);
-    let written = writing
+    drop(sender);
+
+    let written = writer
         .await
         .unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
-    if !written.and_then(Verifier::finish).map_err(unwritten)? {
-        return Err(Failure::error(
+    let is_intact = written.and_then(Verifier::finish).map_err(write_failure)?;
+    if !is_intact {
+        return Err(CliFailure::error(
             "the snapshot is damaged, since it doesn't match its hash: save it again",
         ));
     }
@@ -126,13 +133,14 @@ async fn choose_member(session: &Session) -> Result<Client> {
             Err(error) => eprintln!("Skipping {endpoint}: {}", text(&error)),
         }
     }
-    Err(Failure::error(
+
+    Err(CliFailure::error(
         "no endpoint has confirmed that its data is current. To save what a member has, even if that is old, \
          name only that one in --endpoints",
     ))
 }
 
-/// Connects to a member, and lets it catch up by a linearizable read.
+/// Connects to a member, and does a linearizable read, which succeeds only once the member has caught up.
 async fn connect_if_current(session: &Session, endpoint: &str) -> Result<Client, Error> {
     let client = session.connect_once(&[endpoint.to_owned()]).await?;
     let read = RangeRequest {
@@ -146,24 +154,25 @@ async fn connect_if_current(session: &Session, endpoint: &str) -> Result<Client,
 
 /// A snapshot that is being received, with a progress bar.
 struct Download {
-    /// Missing if `first` is the whole snapshot.
+    /// `None` if `first_chunk` is the whole snapshot, as it is for kine.
     stream: Option<Responses<SnapshotResponse>>,
-    first: Option<SnapshotResponse>,
+    first_chunk: Option<SnapshotResponse>,
     version: String,
     bar: ProgressBar,
 }
 
 impl Download {
-    /// The command timeout applies until the first data arrives.
+    /// Requests the snapshot. The command timeout applies until the first data arrives.
     async fn start(session: &Session) -> Result<Download> {
         let client = choose_member(session).await?;
-        let begun = tokio::time::timeout(session.command_timeout, async {
+        let opening = tokio::time::timeout(session.command_timeout, async {
             let mut stream = client.snapshot().await?;
-            let first = stream.next().await?;
-            Ok::<_, Error>((stream, first))
+            let first_chunk = stream.next().await?;
+            Ok::<_, Error>((stream, first_chunk))
         });
-        let (stream, first) = match begun.await.map_err(|_| Error::DeadlineExceeded)? {
-            Ok((stream, first)) => (Some(stream), first),
+
+        let (stream, first_chunk) = match opening.await.map_err(|_| Error::DeadlineExceeded)? {
+            Ok((stream, first_chunk)) => (Some(stream), first_chunk),
             Err(_) if kine::is_kine(&client, session).await => (
                 None,
                 Some(SnapshotResponse {
@@ -173,20 +182,22 @@ impl Download {
             ),
             Err(error) => return Err(error.into()),
         };
+
         Ok(Download {
             stream,
-            first,
+            first_chunk,
             version: String::new(),
             bar: bytes_bar("fetching"),
         })
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>> {
-        let chunk = match (self.first.take(), &mut self.stream) {
+        let chunk = match (self.first_chunk.take(), &mut self.stream) {
             (None, Some(stream)) => stream.next().await?,
-            (first, _) => first,
+            (first_chunk, _) => first_chunk,
         };
         let Some(chunk) = chunk else { return Ok(None) };
+
         self.bar.inc(chunk.blob.len() as u64);
         self.bar
             .set_length(self.bar.position().saturating_add(chunk.remaining_bytes));
@@ -197,10 +208,11 @@ impl Download {
     }
 }
 
-/// Hashes a snapshot that passes through, and holds back the hash at its end until it is known to match.
+/// Writes a snapshot to `out` while hashing it. Withholds the snapshot's trailing hash until that is known to match.
 struct Verifier<W> {
     out: W,
     hash: Sha256,
+    /// The last 32 bytes received, which haven't been hashed or written yet.
     tail: Vec<u8>,
 }
 
@@ -213,15 +225,19 @@ impl<W: Write> Verifier<W> {
         }
     }
 
-    fn pass(&mut self, data: &[u8]) -> io::Result<()> {
-        let (body, end) = data.split_at(data.len().saturating_sub(Sha256::output_size()));
-        let surplus = (self.tail.len() + end.len()).saturating_sub(Sha256::output_size());
-        for ready in [&self.tail[..surplus], body] {
+    fn write_chunk(&mut self, data: &[u8]) -> io::Result<()> {
+        // Any chunk may be the final one, so always withhold the last 32 bytes. Write everything before them: the bytes
+        // that this chunk pushes out of `tail`, and the chunk's own body.
+        let (body, data_tail) = data.split_at(data.len().saturating_sub(Sha256::output_size()));
+        let released_bytes =
+            (self.tail.len() + data_tail.len()).saturating_sub(Sha256::output_size());
+        for ready in [&self.tail[..released_bytes], body] {
             self.hash.update(ready);
             self.out.write_all(ready)?;
         }
-        self.tail.drain(..surplus);
-        self.tail.extend_from_slice(end);
+
+        self.tail.drain(..released_bytes);
+        self.tail.extend_from_slice(data_tail);
         Ok(())
     }
 
@@ -246,8 +262,9 @@ mod tests {
             let pass = |data: &[u8]| {
                 let mut written = Vec::new();
                 let mut verifier = Verifier::new(&mut written);
-                data.chunks(chunk_bytes)
-                    .for_each(|chunk| verifier.pass(chunk).unwrap());
+                for chunk in data.chunks(chunk_bytes) {
+                    verifier.write_chunk(chunk).unwrap();
+                }
                 (verifier.finish().unwrap(), written)
             };
             assert_eq!(pass(&snapshot), (true, snapshot.clone()));

@@ -10,16 +10,16 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
 use crate::cmd::{del, get, put};
-use crate::failure::{Failure, Result};
+use crate::failure::{CliFailure, Result};
 use crate::flags::like_go;
 use crate::go;
 
 /// The operations of a transaction.
 #[derive(Debug, Subcommand)]
 enum Operation {
-    Get(get::Args),
-    Put(put::Args),
-    Del(del::Args),
+    Get(get::GetArgs),
+    Put(put::PutArgs),
+    Del(del::DelArgs),
 }
 
 /// Parses a transaction. Calls `prompt` with the name of each part before reading it.
@@ -28,11 +28,14 @@ pub(crate) fn read(
     mut prompt: impl FnMut(&str) -> Result<()>,
 ) -> Result<TxnRequest> {
     prompt("compares:")?;
-    let compare = block(input, |line, _| compare(line))?;
+    let compare = read_block(input, |line, _| compare(line))?;
+
     prompt("success requests (get, put, del):")?;
-    let success = block(input, operation)?;
+    let success = read_block(input, operation)?;
+
     prompt("failure requests (get, put, del):")?;
-    let failure = block(input, operation)?;
+    let failure = read_block(input, operation)?;
+
     Ok(TxnRequest {
         compare,
         success,
@@ -40,104 +43,105 @@ pub(crate) fn read(
     })
 }
 
-/// Parses lines up to an empty one. `item` may read further lines from the input.
-fn block<R: BufRead, T>(
+/// Parses lines up to an empty one. `parse_line` may read further lines from the input.
+fn read_block<R: BufRead, T>(
     input: &mut R,
-    mut item: impl FnMut(&str, &mut R) -> Result<T>,
+    mut parse_line: impl FnMut(&str, &mut R) -> Result<T>,
 ) -> Result<Vec<T>> {
     let mut items = Vec::new();
     loop {
-        let line = line(input)?;
+        let line = read_line(input)?;
         let line = line.trim();
         if line.is_empty() {
             return Ok(items);
         }
-        items.push(item(line, input)?);
+        items.push(parse_line(line, input)?);
     }
 }
 
-/// Reads a line without its end. An incomplete line counts as the end of the input.
-fn line(input: &mut impl BufRead) -> Result<String> {
+/// Reads a line without its newline. An unterminated line counts as the end of the input.
+fn read_line(input: &mut impl BufRead) -> Result<String> {
     let mut line = Vec::new();
-    input.read_until(b'\n', &mut line).map_err(Failure::input)?;
+    input
+        .read_until(b'\n', &mut line)
+        .map_err(CliFailure::input)?;
     if line.pop() != Some(b'\n') {
-        return Err(Failure::input("EOF"));
+        return Err(CliFailure::input("EOF"));
     }
-    String::from_utf8(line)
-        .map_err(|_| Failure::input("the line is not valid UTF-8: write other bytes as \"\\xff\""))
+    String::from_utf8(line).map_err(|_| {
+        CliFailure::input("the line is not valid UTF-8: write other bytes as \"\\xff\"")
+    })
 }
 
 /// Result of parsing a comparison, up to the first error.
 #[derive(Debug, Default)]
-struct Parts<'a> {
+struct ComparisonParts<'a> {
     key: Vec<u8>,
     operator: &'a str,
     value: Option<Vec<u8>>,
 }
 
 /// Parses `"key") OPERATOR "value"`. Ignores the rest of the line.
-fn parts(text: &str) -> Parts<'_> {
-    let mut parts = Parts::default();
+fn split_comparison(text: &str) -> ComparisonParts<'_> {
+    let mut parts = ComparisonParts::default();
     let Some((key, rest)) = go::unquote(text.trim_start_matches(' ')) else {
         return parts;
     };
     parts.key = key;
-    let Some(rest) = rest.strip_prefix(')').filter(|r| r.starts_with(' ')) else {
+
+    let Some(rest) = rest.strip_prefix(')').filter(|rest| rest.starts_with(' ')) else {
         return parts;
     };
     let rest = rest.trim_start_matches(' ');
     let (operator, rest) = rest.split_at(rest.find(char::is_whitespace).unwrap_or(rest.len()));
     parts.operator = operator;
+
     parts.value = go::unquote(rest.trim_start_matches(' ')).map(|(value, _)| value);
     parts
 }
 
 /// Parses a comparison, such as `mod("key") > "0"`.
 fn compare(line: &str) -> Result<Compare> {
-    let malformed = |more: String| Failure::input(format!("malformed comparison: {line}{more}"));
-    let (target, rest) = line
-        .split_once('(')
-        .ok_or_else(|| malformed(String::new()))?;
-    let parts = parts(rest);
+    let (target, rest) = line.split_once('(').ok_or_else(|| malformed(line, ""))?;
+    let parts = split_comparison(rest);
     let Some(value) = parts.value else {
         let key = go::quote(&parts.key);
-        return Err(malformed(format!(
-            "; got {target}({key}) {} \"\"",
-            parts.operator
-        )));
+        let detail = format!("; got {target}({key}) {} \"\"", parts.operator);
+        return Err(malformed(line, &detail));
     };
-    let invalid = || Failure::input(format!("invalid txn compare request: {line}"));
-    let number = |base| {
-        str::from_utf8(&value)
-            .ok()
-            .and_then(|v| go::parse_int(v, base).ok())
-            .ok_or_else(invalid)
-    };
+
     let (target, operand) = match target {
-        "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number(10)?)),
+        "ver" | "version" => (
+            CompareTarget::Version,
+            TargetUnion::Version(parse_number(&value, 10, line)?),
+        ),
         "c" | "create" => (
             CompareTarget::Create,
-            TargetUnion::CreateRevision(number(10)?),
+            TargetUnion::CreateRevision(parse_number(&value, 10, line)?),
         ),
-        "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number(10)?)),
-        "val" | "value" => (
-            CompareTarget::Value,
-            TargetUnion::Value(Bytes::from(value.clone())),
+        "m" | "mod" => (
+            CompareTarget::Mod,
+            TargetUnion::ModRevision(parse_number(&value, 10, line)?),
         ),
-        "lease" => (CompareTarget::Lease, TargetUnion::Lease(number(16)?)),
-        unknown => return Err(malformed(format!(" (unknown target {unknown})"))),
+        "val" | "value" => (CompareTarget::Value, TargetUnion::Value(value.into())),
+        "lease" => (
+            CompareTarget::Lease,
+            TargetUnion::Lease(parse_number(&value, 16, line)?),
+        ),
+        unknown => return Err(malformed(line, &format!(" (unknown target {unknown})"))),
     };
+
     let result = match parts.operator {
         "=" => CompareResult::Equal,
         "!=" => CompareResult::NotEqual,
         ">" => CompareResult::Greater,
         "<" => CompareResult::Less,
         unknown => {
-            return Err(malformed(format!(
-                " (unknown operator {unknown}, expected one of = != > <)"
-            )));
+            let detail = format!(" (unknown operator {unknown}, expected one of = != > <)");
+            return Err(malformed(line, &detail));
         }
     };
+
     Ok(Compare {
         result: result.into(),
         target: target.into(),
@@ -147,15 +151,28 @@ fn compare(line: &str) -> Result<Compare> {
     })
 }
 
+fn malformed(line: &str, detail: &str) -> CliFailure {
+    CliFailure::input(format!("malformed comparison: {line}{detail}"))
+}
+
+/// Parses the value of the comparison in `read_line` as a number.
+fn parse_number(value: &[u8], base: u32, line: &str) -> Result<i64> {
+    str::from_utf8(value)
+        .ok()
+        .and_then(|text| go::parse_int(text, base).ok())
+        .ok_or_else(|| CliFailure::input(format!("invalid txn compare request: {line}")))
+}
+
 /// Parses an operation in the notation of the command line, such as `put key "a value"`. A put without a value uses the
 /// rest of the input as its value.
 fn operation(line: &str, input: &mut impl BufRead) -> Result<RequestOp> {
     let words = words(line)?;
     if words.len() < 2 {
-        return Err(Failure::input(format!(
+        return Err(CliFailure::input(format!(
             "invalid txn compare request: {line}"
         )));
     }
+
     let command = like_go(Operation::augment_subcommands(
         clap::Command::new("txn")
             .no_binary_name(true)
@@ -164,11 +181,12 @@ fn operation(line: &str, input: &mut impl BufRead) -> Result<RequestOp> {
     ));
     let operation = command
         .try_get_matches_from(words)
-        .and_then(|m| Operation::from_arg_matches(&m))
-        .map_err(|e| {
-            eprintln!("{}", e.render().to_string().trim_end());
-            Failure::input(format!("invalid txn request: {line}"))
+        .and_then(|matches| Operation::from_arg_matches(&matches))
+        .map_err(|error| {
+            eprintln!("{}", error.render().to_string().trim_end());
+            CliFailure::input(format!("invalid txn request: {line}"))
         })?;
+
     let request = match operation {
         Operation::Get(get) => Request::RequestRange(get.request()?),
         Operation::Put(put) => Request::RequestPut(put.request(input)?),
@@ -184,30 +202,42 @@ fn operation(line: &str, input: &mut impl BufRead) -> Result<RequestOp> {
 pub(crate) fn words(line: &str) -> Result<Vec<OsString>> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
-    while let Some(first) = rest.chars().next() {
-        let word = match first {
-            '"' if is_closed(rest) => Some(
-                go::unquote(rest)
-                    .ok_or_else(|| Failure::input("invalid escape sequence in a quoted string"))?,
-            ),
-            '"' => None,
-            '\'' => rest[1..]
-                .split_once('\'')
-                .map(|(word, after)| (word.into(), after)),
-            _ => {
-                let (word, after) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
-                Some((word.into(), after))
+    while !rest.is_empty() {
+        match take_word(rest)? {
+            Some((word, after)) => {
+                words.push(crate::os::string(word)?);
+                rest = after.trim_start();
             }
-        };
-        let (word, after) = word.unzip();
-        words.extend(word.map(crate::os::string).transpose()?);
-        rest = after.unwrap_or_else(|| &rest[1..]).trim_start();
+            // Skip the unclosed quote.
+            None => rest = rest[1..].trim_start(),
+        }
     }
     Ok(words)
 }
 
+/// Returns the word at the start of `text`, and the text after it. Returns `None` at a quote that is never closed.
+fn take_word(text: &str) -> Result<Option<(Vec<u8>, &str)>> {
+    if text.starts_with('"') {
+        if !has_closing_quote(text) {
+            return Ok(None);
+        }
+        let unquoted = go::unquote(text)
+            .ok_or_else(|| CliFailure::input("invalid escape sequence in a quoted string"))?;
+        return Ok(Some(unquoted));
+    }
+
+    if let Some(quoted) = text.strip_prefix('\'') {
+        return Ok(quoted
+            .split_once('\'')
+            .map(|(word, after)| (word.into(), after)));
+    }
+
+    let (word, after) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
+    Ok(Some((word.into(), after)))
+}
+
 /// Returns whether the double quote at the start of `text` is followed by another one that isn't escaped.
-fn is_closed(text: &str) -> bool {
+fn has_closing_quote(text: &str) -> bool {
     text[1..]
         .replace(r"\\", "")
         .replace(r#"\""#, "")
@@ -244,6 +274,7 @@ mod tests {
             txn.compare[1].target_union,
             Some(TargetUnion::Value("x\ny".into()))
         );
+
         let Some(Request::RequestPut(put)) = &txn.success[0].request else {
             panic!("{txn:?}")
         };

@@ -5,8 +5,8 @@ use stentor_proto::etcdserverpb::request_op::Request;
 
 use super::refuse_arguments;
 use crate::failure::Result;
-use crate::print::{Format, show};
-use crate::progress::waiting;
+use crate::print::{OutputFormat, show};
+use crate::progress::with_spinner;
 use crate::session::Session;
 
 /// Execute one of two lists of operations atomically, depending on comparisons
@@ -25,7 +25,7 @@ Example:
 
   put hello \"it was not\"
 ")]
-pub(crate) struct Args {
+pub(crate) struct TxnArgs {
     #[arg(hide = true)]
     none: Vec<String>,
     /// Print a prompt before each part of the input
@@ -33,24 +33,26 @@ pub(crate) struct Args {
     interactive: bool,
 }
 
-impl Args {
+impl TxnArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         refuse_arguments(&self.none, "txn command does not accept argument")?;
-        session.printer.refuse(Format::Table)?;
-        let prompt = |what: &str| {
-            if self.interactive {
-                show(format!("{what}\n"))
-            } else {
-                Ok(())
-            }
-        };
-        let request = grammar::read(&mut std::io::stdin().lock(), prompt)?;
+        session.printer.refuse_format(OutputFormat::Table)?;
+
+        let request = grammar::read(&mut std::io::stdin().lock(), |part| self.prompt(part))?;
+
         let client = session
             .long_running_if(has_range(&request))
             .connect()
             .await?;
-        let response = waiting("running the transaction", client.call(request)).await?;
+        let response = with_spinner("running the transaction", client.call(request)).await?;
         show(session.printer.txn(&response))
+    }
+
+    fn prompt(&self, part: &str) -> Result<()> {
+        if self.interactive {
+            show(format!("{part}\n"))?;
+        }
+        Ok(())
     }
 }
 

@@ -1,4 +1,4 @@
-//! `watch --follow` and `watch --since`, which don't end at a compaction if they can help it.
+//! `watch --follow` and `watch --since`, which continue past a compaction where possible.
 
 use stentor_client::{
     Client, Error, ErrorKind, Gap, KeyValue, Position, Prev, Reset, Revision, Update,
@@ -6,71 +6,72 @@ use stentor_client::{
 use stentor_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use stentor_proto::mvccpb::{Event, event::EventType};
 
+use super::job::WatchJob;
 use super::state::StateFile;
-use super::watcher::Watcher;
-use crate::failure::{Failure, Result};
-use crate::print::{Mark, pair_message, show, warn_if_unreliable};
+use crate::failure::{CliFailure, Result};
+use crate::print::{FollowMark, pair_message, show, warn_if_unreliable};
 use crate::session::Session;
 
 /// Passes updates on to the output, the command and the state file, in this order.
-struct Follower<'a> {
-    watcher: &'a Watcher,
+struct UpdateSink<'a> {
+    job: &'a WatchJob,
     session: &'a Session,
     state: Option<StateFile>,
     /// The revision up to which all changes have been handled; zero during a reset.
-    handled: Revision,
+    handled_revision: Revision,
     /// Events that are printed together, since they all have `pending_revision`.
     pending: Vec<Event>,
     pending_revision: Revision,
 }
 
-/// Runs until an error.
-pub(super) async fn run(watcher: &Watcher, client: &Client, session: &Session) -> Result<()> {
-    let state = watcher.state.as_deref().map(StateFile::lock).transpose()?;
-    let position = start_position(watcher, state.as_ref(), client).await?;
-    let mut follower = Follower {
-        watcher,
+/// Runs the watch until it fails.
+pub(super) async fn run(job: &WatchJob, client: &Client, session: &Session) -> Result<()> {
+    let state = job.state.as_deref().map(StateFile::lock).transpose()?;
+    let position = start_position(job, state.as_ref(), client).await?;
+    let mut sink = UpdateSink {
+        job,
         session,
         state,
-        handled: position.as_ref().map_or(Revision::ZERO, Position::revision),
+        handled_revision: position.as_ref().map_or(Revision::ZERO, Position::revision),
         pending: Vec::new(),
         pending_revision: Revision::ZERO,
     };
 
-    let mut updates = client.follow(watcher.range.clone()).resume(position);
-    if watcher.prev_kv {
+    let mut updates = client.follow(job.range.clone()).resume(position);
+    if job.prev_kv {
         updates = updates.prev_kv();
     }
 
     while let Some(update) = updates.next().await {
         let prev = updates.prev();
-        match update.map_err(|error| explain(error, watcher))? {
-            Update::Put(pair) => follower.event(EventType::Put, &pair, prev).await?,
-            Update::Delete(pair) => follower.event(EventType::Delete, &pair, prev).await?,
-            Update::Reset(reset) => follower.reset(reset).await?,
-            Update::Gap(gap) => follower.gap(gap).await?,
-            Update::Synced(position) => follower.synced(position).await?,
+        match update.map_err(|error| add_flag_advice(error, job))? {
+            Update::Put(pair) => sink.on_event(EventType::Put, &pair, prev).await?,
+            Update::Delete(pair) => sink.on_event(EventType::Delete, &pair, prev).await?,
+            Update::Reset(reset) => sink.on_reset(reset).await?,
+            Update::Gap(gap) => sink.on_gap(gap).await?,
+            Update::Synced(position) => sink.on_synced(position).await?,
         }
         if let Some(position) = updates.checkpoint() {
-            follower.checkpoint(position).await?;
+            sink.checkpoint(position).await?;
         }
     }
     Ok(())
 }
 
-/// Completes the library's advice, which can't name the flags of this program.
-fn explain(error: Error, watcher: &Watcher) -> Failure {
-    if !watcher.follow || error.kind() != ErrorKind::OtherCluster {
+/// Adds the relevant flag to an error of the client library, which doesn't know this program's flags.
+fn add_flag_advice(error: Error, job: &WatchJob) -> CliFailure {
+    if !job.follow || error.kind() != ErrorKind::OtherCluster {
         return error.into();
     }
-    Failure::error(format!(
+    CliFailure::error(format!(
         "{error:#} (--accept-replaced-cluster allows a reset from any cluster that replaces it)"
     ))
 }
 
-/// Returns `None` to begin with the existing keys.
+/// Returns the position after which the watch starts: from the state file, `--since` or `--rev`, in that order. Returns
+/// `None` to begin with the existing keys.
 async fn start_position(
-    watcher: &Watcher,
+    job: &WatchJob,
     state: Option<&StateFile>,
     client: &Client,
 ) -> Result<Option<Position>> {
@@ -80,7 +81,7 @@ async fn start_position(
         return Ok(Some(saved));
     }
 
-    let after = match (watcher.since, Revision::new(watcher.revision)) {
+    let after = match (job.since, Revision::new(job.revision)) {
         (Some(since), _) => {
             let stamp = client.history().resolve(since).await?;
             warn_if_unreliable(stamp);
@@ -88,7 +89,7 @@ async fn start_position(
         }
         (None, Some(Revision::ZERO)) => return Ok(None),
         (None, Some(first)) => first.previous(),
-        (None, None) => return Err(Failure::args("`--rev` must not be negative")),
+        (None, None) => return Err(CliFailure::args("`--rev` must not be negative")),
     };
 
     let position = Position::from(after);
@@ -99,8 +100,8 @@ async fn start_position(
     Ok(Some(position))
 }
 
-impl Follower<'_> {
-    async fn event(&mut self, kind: EventType, pair: &KeyValue, prev: &Prev) -> Result<()> {
+impl UpdateSink<'_> {
+    async fn on_event(&mut self, kind: EventType, pair: &KeyValue, prev: &Prev) -> Result<()> {
         if pair.mod_revision() != self.pending_revision {
             self.flush().await?;
             self.pending_revision = pair.mod_revision();
@@ -118,7 +119,7 @@ impl Follower<'_> {
         Ok(())
     }
 
-    async fn reset(&mut self, reset: Reset) -> Result<()> {
+    async fn on_reset(&mut self, reset: Reset) -> Result<()> {
         self.flush().await?;
 
         let cause = reset.cause.map(|cause| format!("{cause:#}"));
@@ -129,53 +130,56 @@ impl Follower<'_> {
             );
         }
 
-        // This position is saved first, since it only says that the next run must begin with a reset too.
+        // Unlike other positions, a reset's position is saved before the command runs. It only says that the next run
+        // must begin with a reset too.
         self.save(&reset.position)?;
-        self.handled = Revision::ZERO;
-        self.mark(Mark::Reset { cause }).await
+        self.handled_revision = Revision::ZERO;
+        self.emit_mark(FollowMark::Reset { cause }).await
     }
 
-    async fn gap(&mut self, gap: Gap) -> Result<()> {
+    async fn on_gap(&mut self, gap: Gap) -> Result<()> {
         self.flush().await?;
 
         self.require_follow(&gap.to_string())?;
         eprintln!("Warning: {gap}. The last change of each key follows.");
 
         let cause = format!("{:#}", gap.cause);
-        self.mark(Mark::Gap { cause }).await
+        self.emit_mark(FollowMark::Gap { cause }).await
     }
 
-    async fn synced(&mut self, position: Position) -> Result<()> {
+    async fn on_synced(&mut self, position: Position) -> Result<()> {
         self.flush().await?;
-        if !self.watcher.follow {
+        if !self.job.follow {
             return Ok(());
         }
 
-        self.handled = position.revision();
-        self.mark(Mark::Synced {
+        self.handled_revision = position.revision();
+        self.emit_mark(FollowMark::Synced {
             position: position.to_string(),
         })
         .await?;
         self.save(&position)
     }
 
-    /// Saves the progress within a backlog, which a command that fails now and then might otherwise never finish.
+    /// Saves the progress within a backlog. Otherwise a command that fails now and then might never get through the
+    /// backlog.
     async fn checkpoint(&mut self, position: &Position) -> Result<()> {
         self.flush().await?;
-        self.handled = position.revision();
+        self.handled_revision = position.revision();
         self.save(position)
     }
 
-    /// Ends a watch that has promised every change.
+    /// Fails with `loss` unless `--follow` is set, since a plain watch must not skip any change.
     fn require_follow(&self, loss: &str) -> Result<()> {
-        if self.watcher.follow {
+        if self.job.follow {
             return Ok(());
         }
-        Err(Failure::error(format!(
+        Err(CliFailure::error(format!(
             "{loss}. With --follow, the watch goes on"
         )))
     }
 
+    /// Prints the pending events, and runs the command for each.
     async fn flush(&mut self) -> Result<()> {
         if self.pending.is_empty() {
             return Ok(());
@@ -190,23 +194,28 @@ impl Follower<'_> {
             events: std::mem::take(&mut self.pending),
             ..Default::default()
         };
-        if !self.watcher.follow {
-            return self.watcher.show(&response, self.session).await;
+        if !self.job.follow {
+            return self.job.show(&response, self.session).await;
         }
 
         show(self.session.printer.watch(&response))?;
-        if let Some(handler) = &self.watcher.handler {
+        if let Some(handler) = &self.job.handler {
             for event in &response.events {
-                handler.run_for_event(event, self.handled).await?;
+                handler.run_for_event(event, self.handled_revision).await?;
             }
         }
         Ok(())
     }
 
-    async fn mark(&self, mark: Mark) -> Result<()> {
-        show(self.session.printer.mark(&mark, self.handled.get()))?;
-        match &self.watcher.handler {
-            Some(handler) => handler.run_for_mark(&mark, self.handled).await,
+    /// Prints a [`FollowMark`], and runs the command for it.
+    async fn emit_mark(&self, mark: FollowMark) -> Result<()> {
+        show(
+            self.session
+                .printer
+                .mark(&mark, self.handled_revision.get()),
+        )?;
+        match &self.job.handler {
+            Some(handler) => handler.run_for_mark(&mark, self.handled_revision).await,
             None => Ok(()),
         }
     }

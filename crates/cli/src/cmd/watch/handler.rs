@@ -1,4 +1,4 @@
-//! Describes events and marks to the command of a watch.
+//! Runs the user's command for each event and each [`FollowMark`] of a watch.
 
 use std::ffi::OsString;
 use std::io::{self, Seek as _, Write as _};
@@ -8,16 +8,16 @@ use stentor_client::Revision;
 use stentor_proto::etcdserverpb::WatchResponse;
 use stentor_proto::mvccpb::{Event, KeyValue};
 
-use crate::cmd::exec::{Exec, ended};
-use crate::failure::{Exit, Failure, Result};
-use crate::print::{Mark, event_type};
+use crate::cmd::exec::{Exec, describe_exit};
+use crate::failure::{CliFailure, Exit, Result};
+use crate::print::{FollowMark, event_type};
 use crate::{go, os};
 
-const KEY: &str = "STENTOR_WATCH_KEY";
-const QUOTED_KEY: &str = "ETCD_WATCH_KEY";
-const VALUE: &str = "ETCD_WATCH_VALUE";
+const KEY_VARIABLE: &str = "STENTOR_WATCH_KEY";
+const QUOTED_KEY_VARIABLE: &str = "ETCD_WATCH_KEY";
+const VALUE_VARIABLE: &str = "ETCD_WATCH_VALUE";
 
-/// The command of a watch. Its methods fail unless it succeeds.
+/// The command that a watch runs. Each method fails if the command fails.
 #[derive(Clone, Debug)]
 pub(crate) struct Handler(pub(super) Exec);
 
@@ -27,29 +27,38 @@ impl Handler {
         let revision = response.header.map_or(0, |header| header.revision);
         for event in &response.events {
             let pair = event.kv.clone().unwrap_or_default();
-            let variables = variables(&event_type(event), &pair, revision);
+            let variables = environment_variables(&event_type(event), &pair, revision);
 
             let status = self.0.run(variables, Stdio::null()).await;
             if is_too_large(&status) {
-                // Leaving the value out would make it look empty to a script that was written for etcdctl.
+                // Don't retry without the value: a script written for etcdctl would take it to be empty.
                 eprintln!(
-                    "The value is too large for {VALUE}. With --follow, the command can read it from standard \
+                    "The value is too large for {VALUE_VARIABLE}. With --follow, the command can read it from standard \
                      input; see --help."
                 );
             }
-            self.check(status)?;
+            self.require_success(status)?;
         }
         Ok(())
     }
 
-    /// Runs the command for an event of `--follow`. All changes up to `handled` are done.
-    pub(super) async fn run_for_event(&self, event: &Event, handled: Revision) -> Result<()> {
+    /// Runs the command for an event of `--follow`. All changes up to `handled_revision` have been handled.
+    pub(super) async fn run_for_event(
+        &self,
+        event: &Event,
+        handled_revision: Revision,
+    ) -> Result<()> {
         let pair = event.kv.clone().unwrap_or_default();
-        let mut variables = variables(&event_type(event), &pair, handled.get());
+        let mut variables =
+            environment_variables(&event_type(event), &pair, handled_revision.get());
 
-        // The limit depends on the system, and on the rest of the environment.
-        let mut status = self.0.run(variables.clone(), input(&pair.value)?).await;
-        for omitted in [VALUE, QUOTED_KEY, KEY] {
+        // The size limit depends on the system and on the rest of the environment. So just try, and drop one variable
+        // after another while the environment is too large.
+        let mut status = self
+            .0
+            .run(variables.clone(), stdin_with_value(&pair.value)?)
+            .await;
+        for omitted in [VALUE_VARIABLE, QUOTED_KEY_VARIABLE, KEY_VARIABLE] {
             if !is_too_large(&status) {
                 break;
             }
@@ -58,36 +67,48 @@ impl Handler {
                 go::quote(&pair.key)
             );
             variables.retain(|(name, _)| *name != omitted);
-            status = self.0.run(variables.clone(), input(&pair.value)?).await;
+            status = self
+                .0
+                .run(variables.clone(), stdin_with_value(&pair.value)?)
+                .await;
         }
-        self.check(status)
+        self.require_success(status)
     }
 
-    pub(super) async fn run_for_mark(&self, mark: &Mark, handled: Revision) -> Result<()> {
-        let variables = variables(mark.name(), &KeyValue::default(), handled.get());
-        self.check(self.0.run(variables, Stdio::null()).await)
+    pub(super) async fn run_for_mark(
+        &self,
+        mark: &FollowMark,
+        handled_revision: Revision,
+    ) -> Result<()> {
+        let variables =
+            environment_variables(mark.name(), &KeyValue::default(), handled_revision.get());
+        self.require_success(self.0.run(variables, Stdio::null()).await)
     }
 
-    fn check(&self, status: io::Result<ExitStatus>) -> Result<()> {
+    fn require_success(&self, status: io::Result<ExitStatus>) -> Result<()> {
         let cause = match status {
             Ok(status) if status.success() => return Ok(()),
-            Ok(status) => ended(status),
-            Err(error) => self.0.not_started(&error),
+            Ok(status) => describe_exit(status),
+            Err(error) => self.0.describe_start_failure(&error),
         };
         eprintln!("command [{}] error ({cause})", self.0.quoted());
-        Err(Failure::silent(Exit::Error))
+        Err(CliFailure::silent(Exit::Error))
     }
 }
 
-fn variables(kind: &str, pair: &KeyValue, revision: i64) -> Vec<(&'static str, OsString)> {
+fn environment_variables(
+    kind: &str,
+    pair: &KeyValue,
+    revision: i64,
+) -> Vec<(&'static str, OsString)> {
     let mut variables = vec![
         ("ETCD_WATCH_REVISION", revision.to_string().into()),
         (
             "ETCD_WATCH_EVENT_TYPE",
             go::quote(kind.to_uppercase()).into(),
         ),
-        (QUOTED_KEY, go::quote(&pair.key).into()),
-        (VALUE, go::quote(&pair.value).into()),
+        (QUOTED_KEY_VARIABLE, go::quote(&pair.key).into()),
+        (VALUE_VARIABLE, go::quote(&pair.value).into()),
         ("STENTOR_WATCH_EVENT", kind.to_lowercase().into()),
         (
             "STENTOR_WATCH_MOD_REVISION",
@@ -95,17 +116,18 @@ fn variables(kind: &str, pair: &KeyValue, revision: i64) -> Vec<(&'static str, O
         ),
     ];
 
-    // Failing for a key that no variable can hold would stop the watch at this event for ever.
+    // Omit a key that an environment variable can't hold. Failing instead would block the watch at this event forever.
     if !pair.key.contains(&0)
         && let Ok(key) = os::string(pair.key.to_vec())
     {
-        variables.push((KEY, key));
+        variables.push((KEY_VARIABLE, key));
     }
     variables
 }
 
-/// Returns a file with the value. From a pipe, the command would take a part for the whole if this process died.
-fn input(value: &[u8]) -> io::Result<Stdio> {
+/// Returns a standard input that contains `value`. It is a file because, with a pipe, the command would read a
+/// truncated value without noticing if this process died.
+fn stdin_with_value(value: &[u8]) -> io::Result<Stdio> {
     let mut file = os::unnamed_file()?;
     file.write_all(value)?;
     file.rewind()?;

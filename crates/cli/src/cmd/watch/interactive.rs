@@ -7,52 +7,56 @@ use clap::{Args as _, FromArgMatches as _};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::Args;
+use super::WatchArgs;
 use crate::cmd::txn::grammar::words;
-use crate::failure::{Exit, Failure, Result};
+use crate::failure::{CliFailure, Exit, Result};
 use crate::flags::like_go;
 use crate::session::Session;
-use crate::usage::{Place, help_or_failure};
+use crate::usage::{CommandPath, help_or_failure};
 
 /// Parsed input line.
 #[derive(Debug)]
-enum Line {
-    Watch(Box<Args>),
+enum InputLine {
+    Watch(Box<WatchArgs>),
     Progress,
 }
 
 /// Reads lines while the watches run. The end of the input is an error, as in etcdctl.
-pub(crate) async fn run(session: &Session, env: &[OsString]) -> Result<()> {
+pub(crate) async fn run(session: &Session, env_keys: &[OsString]) -> Result<()> {
     let client = session.client_reporting_outages()?;
-    let (send, mut lines) = mpsc::channel(1);
-    std::thread::spawn(move || read_lines(&send));
+    let (line_sender, mut lines) = mpsc::channel(1);
+    std::thread::spawn(move || read_lines(&line_sender));
+
     let mut watches = JoinSet::new();
-    let mut progress: Vec<mpsc::Sender<()>> = Vec::new();
+    let mut progress_senders: Vec<mpsc::Sender<()>> = Vec::new();
     loop {
         let text = tokio::select! {
             line = lines.recv() => line,
-            Some(ended) = watches.join_next() => {
-                ended.unwrap_or_else(|e| Err(Failure::error(e)))?;
+            Some(joined) = watches.join_next() => {
+                joined.unwrap_or_else(|error| Err(CliFailure::error(error)))?;
                 continue;
             }
         };
-        let text = text.ok_or_else(|| Failure::input("error reading watch request line: EOF"))?;
-        match read(&text, env)? {
-            Ok(Line::Progress) => {
-                progress.retain(|p| !p.is_closed());
+        let text =
+            text.ok_or_else(|| CliFailure::input("error reading watch request line: EOF"))?;
+
+        match parse_line(&text, env_keys)? {
+            Ok(InputLine::Progress) => {
+                progress_senders.retain(|sender| !sender.is_closed());
                 // Ignore errors: a watch with a full queue already has pending requests.
-                for ask in &progress {
-                    ask.try_send(()).ok();
+                for sender in &progress_senders {
+                    sender.try_send(()).ok();
                 }
             }
-            Ok(Line::Watch(args)) => {
+            Ok(InputLine::Watch(args)) => {
                 args.check_interactive()?;
-                let watcher = args.watcher(env)?;
-                let (asks, asked) = mpsc::channel(1);
-                progress.push(asks);
+                let job = args.job(env_keys)?;
+
+                let (progress_sender, progress_requests) = mpsc::channel(1);
+                progress_senders.push(progress_sender);
                 let client = client.clone();
                 let session = session.clone();
-                watches.spawn(async move { watcher.run(&client, &session, asked).await });
+                watches.spawn(async move { job.run(&client, &session, progress_requests).await });
             }
             Err(rejection) => eprintln!("{rejection}"),
         }
@@ -60,14 +64,15 @@ pub(crate) async fn run(session: &Session, env: &[OsString]) -> Result<()> {
 }
 
 /// Sends each complete line. Drops an incomplete line at the end of the input.
-fn read_lines(send: &mpsc::Sender<String>) {
+fn read_lines(line_sender: &mpsc::Sender<String>) {
     let mut input = std::io::stdin().lock();
     loop {
         let mut line = Vec::new();
         if input.read_until(b'\n', &mut line).is_err() || line.pop() != Some(b'\n') {
             return;
         }
-        if send
+
+        if line_sender
             .blocking_send(String::from_utf8_lossy(&line).into_owned())
             .is_err()
         {
@@ -76,39 +81,39 @@ fn read_lines(send: &mpsc::Sender<String>) {
     }
 }
 
-/// Parses a line. The inner error describes an invalid line, after which reading continues.
-fn read(line: &str, env: &[OsString]) -> Result<Result<Line, String>> {
+/// Parses a line. An outer `Err` ends the command. `Ok(Err(message))` rejects only this line, and reading continues.
+fn parse_line(line: &str, env_keys: &[OsString]) -> Result<Result<InputLine, String>> {
     let words = words(line)?;
-    Ok(match words.first().and_then(|w| w.to_str()) {
+    Ok(match words.first().and_then(|word| word.to_str()) {
         None => Err(format!(
             "Invalid command: {line} (watch and progress supported)"
         )),
-        Some("progress") => Ok(Line::Progress),
-        Some("watch") if words.len() < 2 && env.is_empty() => Err(format!(
+        Some("progress") => Ok(InputLine::Progress),
+        Some("watch") if words.len() < 2 && env_keys.is_empty() => Err(format!(
             "Invalid command {line} (command type or key is not provided)"
         )),
-        Some("watch") => Ok(Line::Watch(Box::new(parse(words)?))),
+        Some("watch") => Ok(InputLine::Watch(Box::new(parse_watch_args(words)?))),
         Some(_) => Err(format!("Invalid command {line} (only support watch)")),
     })
 }
 
-fn parse(words: Vec<OsString>) -> Result<Args> {
-    let command = like_go(Args::augment_args(clap::Command::new("watch")));
+fn parse_watch_args(words: Vec<OsString>) -> Result<WatchArgs> {
+    let command = like_go(WatchArgs::augment_args(clap::Command::new("watch")));
     let parsed = command
         .try_get_matches_from(words)
-        .and_then(|m| Args::from_arg_matches(&m));
-    parsed.map_err(|error| match help_or_failure(&error, &Place::default()) {
-        Ok(()) => Failure::silent(Exit::BadArgs),
-        Err(failure) => {
-            // Keep only the first line of the message, because usage information doesn't help here.
-            let message = failure
-                .message
-                .as_deref()
-                .and_then(|m| m.lines().next())
-                .unwrap_or_default();
-            Failure::args(message)
-        }
-    })
+        .and_then(|matches| WatchArgs::from_arg_matches(&matches));
+    parsed.map_err(|error| line_failure(&error))
+}
+
+/// Converts an error in a line's arguments to a failure. If the line asks for help, prints that instead of a message.
+fn line_failure(error: &clap::Error) -> CliFailure {
+    let Err(failure) = help_or_failure(error, &CommandPath::default()) else {
+        return CliFailure::silent(Exit::BadArgs);
+    };
+
+    // Keep only the first line of the message, because usage information doesn't help here.
+    let message = failure.message.unwrap_or_default();
+    CliFailure::args(message.lines().next().unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -118,12 +123,15 @@ mod tests {
     #[test]
     fn input_lines_are_parsed_like_etcdctl() {
         let none = [];
-        assert!(matches!(read("progress", &none), Ok(Ok(Line::Progress))));
         assert!(matches!(
-            read("watch 'a b' --rev 3 -- echo x", &none),
-            Ok(Ok(Line::Watch(_)))
+            parse_line("progress", &none),
+            Ok(Ok(InputLine::Progress))
         ));
-        let rejection = |line| read(line, &none).unwrap().unwrap_err();
+        assert!(matches!(
+            parse_line("watch 'a b' --rev 3 -- echo x", &none),
+            Ok(Ok(InputLine::Watch(_)))
+        ));
+        let rejection = |line| parse_line(line, &none).unwrap().unwrap_err();
         assert_eq!(
             rejection(""),
             "Invalid command:  (watch and progress supported)"
@@ -134,22 +142,22 @@ mod tests {
             "Invalid command watch (command type or key is not provided)"
         );
         assert_eq!(
-            read("watch a --nope", &none).unwrap_err(),
-            Failure::args("unknown flag: --nope")
+            parse_line("watch a --nope", &none).unwrap_err(),
+            CliFailure::args("unknown flag: --nope")
         );
     }
 
     #[test]
     fn the_environment_names_keys_where_the_line_names_none() {
         let env = ["k".into(), "m".into()];
-        let Ok(Ok(Line::Watch(args))) = read("watch", &env) else {
+        let Ok(Ok(InputLine::Watch(args))) = parse_line("watch", &env) else {
             panic!("no watch")
         };
-        let watcher = args.watcher(&env).unwrap();
-        assert_eq!(watcher.range, stentor_client::KeyRange::interval("k", "m"));
-        let Ok(Ok(Line::Watch(args))) = read("watch other", &env) else {
+        let job = args.job(&env).unwrap();
+        assert_eq!(job.range, stentor_client::KeyRange::interval("k", "m"));
+        let Ok(Ok(InputLine::Watch(args))) = parse_line("watch other", &env) else {
             panic!("no watch")
         };
-        assert_eq!(args.watcher(&env).unwrap_err().exit, Exit::BadArgs);
+        assert_eq!(args.job(&env).unwrap_err().exit, Exit::BadArgs);
     }
 }

@@ -1,24 +1,27 @@
 mod follow;
 mod handler;
 mod interactive;
+mod job;
 mod state;
-mod watcher;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use stentor_client::KeyRange;
 use stentor_client::history::Moment;
 use tokio::sync::mpsc;
 
 use self::handler::Handler;
-use self::watcher::Watcher;
+use self::job::WatchJob;
 use super::exec::Exec;
-use super::{ADD_PREFIX, bytes, client_range, key_range, lacks_prefix, refuse_with};
-use crate::failure::{Exit, Failure, Result};
+use super::{
+    PREFIX_FLAG_HINT, bytes, client_range, key_range, may_need_prefix_flag, refuse_conflicts,
+};
+use crate::failure::{CliFailure, Exit, Result};
 use crate::flags::int;
 use crate::moment;
-use crate::print::{Format, hint};
+use crate::print::{OutputFormat, hint};
 use crate::session::Session;
 
 /// Print the changes of a key or a range of keys
@@ -50,7 +53,7 @@ Examples:
   stentorctl watch -i
   watch hello --rev=1
   progress")]
-pub(crate) struct Args {
+pub(crate) struct WatchArgs {
     /// Key, or start and end of the range [KEY, RANGE_END)
     #[arg(value_name = "KEY [RANGE_END]")]
     key_and_end: Vec<OsString>,
@@ -89,66 +92,22 @@ pub(crate) struct Args {
     exec: Vec<OsString>,
 }
 
-/// Returns the key that environment variables name, if any, and then its range end.
+/// Returns the key and the range end from the environment, as far as they are set. A range end without a key is
+/// ignored.
 fn keys_from_environment() -> Vec<OsString> {
-    let get = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     ["ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"]
         .into_iter()
-        .map_while(get)
+        .map_while(|name| std::env::var_os(name).filter(|value| !value.is_empty()))
         .collect()
 }
 
-impl Args {
+impl WatchArgs {
     /// Creates the watch for these arguments. Uses the environment's keys if the arguments contain none.
-    pub(crate) fn watcher(self, env: &[OsString]) -> Result<Watcher> {
-        if self.since.is_some() {
-            refuse_with(
-                "--since",
-                &[
-                    ("--rev", self.rev != 0),
-                    ("--progress-notify", self.progress_notify),
-                ],
-            )?;
-        }
-        if self.follow {
-            refuse_with("--follow", &[("--progress-notify", self.progress_notify)])?;
-        } else if self.state.is_some() || self.accept_replaced_cluster {
-            return Err(Failure::args(
-                "`--state` and `--accept-replaced-cluster` need `--follow`",
-            ));
-        }
-        let keys = match (&self.key_and_end[..], env) {
-            (keys, []) | ([], keys) => keys,
-            _ => {
-                return Err(Failure::args(
-                    "bad number of arguments (found conflicting environment key)",
-                ));
-            }
-        };
-        let prefix = self.prefix || (keys.is_empty() && !self.from_key);
-        let (key, end) = match keys {
-            [] if self.prefix || self.from_key || self.since.is_some() => (Bytes::new(), None),
-            [key] => (bytes(key), None),
-            [_, _] if self.prefix => {
-                return Err(Failure::args(
-                    "`range_end` and `--prefix` are mutually exclusive",
-                ));
-            }
-            [key, end] => (bytes(key), Some(bytes(end))),
-            _ => return Err(Failure::args("bad number of arguments")),
-        };
-        let (key, range_end) = key_range(key, end, prefix, self.from_key)?.to_wire();
-        if lacks_prefix(&key, &range_end) {
-            hint(ADD_PREFIX);
-        }
-        // Servers watch from the lowest key if none is given, but refuse the read that precedes a watch.
-        let key = if key.is_empty() {
-            Bytes::from_static(b"\0")
-        } else {
-            key
-        };
-        Ok(Watcher {
-            range: client_range(key, range_end),
+    pub(crate) fn job(self, env_keys: &[OsString]) -> Result<WatchJob> {
+        self.check_flags()?;
+
+        Ok(WatchJob {
+            range: self.range(env_keys)?,
             revision: self.rev,
             prev_kv: self.prev_kv,
             progress_notify: self.progress_notify,
@@ -159,9 +118,71 @@ impl Args {
         })
     }
 
-    /// Refuses the flags that don't work for watches that share a client and a thread.
+    /// Refuses flags that don't fit together.
+    fn check_flags(&self) -> Result<()> {
+        if self.since.is_some() {
+            refuse_conflicts(
+                "--since",
+                &[
+                    ("--rev", self.rev != 0),
+                    ("--progress-notify", self.progress_notify),
+                ],
+            )?;
+        }
+
+        if self.follow {
+            refuse_conflicts("--follow", &[("--progress-notify", self.progress_notify)])?;
+        } else if self.state.is_some() || self.accept_replaced_cluster {
+            return Err(CliFailure::args(
+                "`--state` and `--accept-replaced-cluster` need `--follow`",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the range that either the arguments or the environment name.
+    fn range(&self, env_keys: &[OsString]) -> Result<KeyRange> {
+        let keys = match (&self.key_and_end[..], env_keys) {
+            (keys, []) | ([], keys) => keys,
+            _ => {
+                return Err(CliFailure::args(
+                    "bad number of arguments (found conflicting environment key)",
+                ));
+            }
+        };
+
+        // Without a key, watch the empty prefix, which covers all keys.
+        let prefix = self.prefix || (keys.is_empty() && !self.from_key);
+        let (key, end) = match keys {
+            [] if self.prefix || self.from_key || self.since.is_some() => (Bytes::new(), None),
+            [key] => (bytes(key), None),
+            [_, _] if self.prefix => {
+                return Err(CliFailure::args(
+                    "`range_end` and `--prefix` are mutually exclusive",
+                ));
+            }
+            [key, end] => (bytes(key), Some(bytes(end))),
+            _ => return Err(CliFailure::args("bad number of arguments")),
+        };
+
+        let (key, range_end) = key_range(key, end, prefix, self.from_key)?.to_wire();
+        if may_need_prefix_flag(&key, &range_end) {
+            hint(PREFIX_FLAG_HINT);
+        }
+
+        // Servers accept an empty key in a watch, but not in the read that the library makes first. So use the lowest
+        // valid key.
+        let key = if key.is_empty() {
+            Bytes::from_static(b"\0")
+        } else {
+            key
+        };
+        Ok(client_range(key, range_end))
+    }
+
+    /// Rejects the flags that don't work with `--interactive`, where all watches share one client and one thread.
     fn check_interactive(&self) -> Result<()> {
-        refuse_with(
+        refuse_conflicts(
             "--interactive",
             &[
                 ("--state", self.state.is_some()),
@@ -171,28 +192,29 @@ impl Args {
     }
 
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        session.printer.refuse(Format::Table)?;
-        let env = keys_from_environment();
+        session.printer.refuse_format(OutputFormat::Table)?;
+        let env_keys = keys_from_environment();
         if self.interactive {
-            refuse_with(
+            refuse_conflicts(
                 "--interactive",
                 &[("--since", self.since.is_some()), ("--follow", self.follow)],
             )?;
             self.check_interactive()?;
-            return interactive::run(session, &env).await;
+            return interactive::run(session, &env_keys).await;
         }
 
         let accepts_replaced_cluster = self.accept_replaced_cluster;
-        let watcher = self.watcher(&env)?;
+        let job = self.job(&env_keys)?;
         let mut builder = session.builder_reporting_outages()?;
         if accepts_replaced_cluster {
             builder = builder.accept_replaced_cluster();
         }
-        let client = builder.build().map_err(Failure::args)?;
+        let client = builder.build().map_err(CliFailure::args)?;
 
-        let (_progress, asked) = mpsc::channel(1);
-        watcher.run(&client, session, asked).await?;
-        Err(Failure::new(
+        // Only interactive watches request progress, so nothing is sent on this channel.
+        let (_progress_sender, progress_requests) = mpsc::channel(1);
+        job.run(&client, session, progress_requests).await?;
+        Err(CliFailure::new(
             Exit::Interrupted,
             "watch is canceled by the server",
         ))

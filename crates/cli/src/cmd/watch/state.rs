@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 
 use stentor_client::Position;
 
-use crate::failure::{Exit, Failure, Result, io_text};
+use crate::failure::{CliFailure, Exit, Result, io_text};
 
 /// A state file that no other watch uses. Its methods block.
 pub(super) struct StateFile {
     path: PathBuf,
-    /// Two watches with one file would skip each other's changes. The file itself can't be locked, since it is replaced.
+    /// Lock on a separate `.lock` file, since each save replaces the state file itself. Two watches that shared a state
+    /// file would skip each other's changes.
     _lock: File,
 }
 
@@ -38,7 +39,7 @@ impl StateFile {
                 "{} is damaged, or is not a state file. If --state names the right file, delete it to begin with a reset",
                 self.path.display()
             );
-            Failure::new(Exit::Io, message)
+            CliFailure::new(Exit::Io, message)
         })?;
         Ok(Some(position))
     }
@@ -50,13 +51,14 @@ impl StateFile {
     }
 
     fn replace(&self, content: &str) -> io::Result<()> {
-        let new = with_suffix(&self.path, ".new");
-        let mut file = File::create(&new)?;
+        let temporary_path = with_suffix(&self.path, ".new");
+        let mut file = File::create(&temporary_path)?;
         file.write_all(content.as_bytes())?;
 
-        // Otherwise a power failure could leave an empty file. If it undoes the rename, changes are merely repeated.
+        // Sync before renaming, or a power failure could leave an empty file. The rename needn't be synced: if it is
+        // lost, some changes are merely handled again.
         file.sync_data()?;
-        fs::rename(new, &self.path)
+        fs::rename(temporary_path, &self.path)
     }
 }
 
@@ -83,11 +85,11 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-fn failure(action: &str, path: &Path, error: &io::Error) -> Failure {
+fn failure(action: &str, path: &Path, error: &io::Error) -> CliFailure {
     let message = format!(
         "cannot {action} the state file {}: {}",
         path.display(),
         io_text(error)
     );
-    Failure::new(Exit::Io, message)
+    CliFailure::new(Exit::Io, message)
 }

@@ -45,11 +45,11 @@ struct DiffJson {
     differences: Vec<DifferenceJson>,
 }
 
-pub(crate) fn diff_json(from: Stamp, to: Stamp, found: &[Difference]) -> impl Serialize {
+pub(crate) fn diff_json(from: Stamp, to: Stamp, differences: &[Difference]) -> impl Serialize {
     DiffJson {
         from: stamp(from),
         to: stamp(to),
-        differences: found.iter().map(difference).collect(),
+        differences: differences.iter().map(difference).collect(),
     }
 }
 
@@ -63,7 +63,7 @@ struct RestoreJson<D> {
     revision: i64,
 }
 
-/// `revision` is that of the last transaction, if the plan was applied completely.
+/// Formats a restore plan. `revision` is the revision of its last transaction, if the plan was applied completely.
 pub(crate) fn restore_json(plan: &RestorePlan, revision: Option<Revision>) -> String {
     json::line(RestoreJson {
         diff: diff_json(plan.base(), plan.target(), plan.changes()),

@@ -18,6 +18,7 @@ fn response() -> WatchersResponse {
     let synced = WatcherState::Synced;
     let unsynced = WatcherState::Unsynced;
     let blocked = WatcherState::Blocked;
+
     WatchersResponse {
         header: Some(ResponseHeader {
             cluster_id: 1,
@@ -114,7 +115,7 @@ fn response() -> WatchersResponse {
     }
 }
 
-fn shown(format: Format, list: &WatcherList) -> String {
+fn shown(format: OutputFormat, list: &WatcherList) -> String {
     String::from_utf8(Printer { format, hex: false }.watchers(list)).unwrap()
 }
 
@@ -134,7 +135,10 @@ fn formats_watchers_as_tables() {
 └────────┴────────────────┴───────────────────────────┴──────┴────┴──────────────────────┴──────────┴─────┴────────┴──────┴────────┴─────────┴─────────────────────────┘
 ";
     assert_eq!(
-        shown(Format::Table, &WatcherList::first(response(), false)),
+        shown(
+            OutputFormat::Table,
+            &WatcherList::first(response(), WatcherRows::Watchers)
+        ),
         format!("{SUMMARY}{expected}{NOTE}")
     );
 }
@@ -148,9 +152,13 @@ STREAM  PEER            CLIENT                     USER  ID  RANGE              
      4  [::1]:5         -                          -      0  \"single\"              synced      0       -  1001       0      0 B  fragment
 ";
     assert_eq!(
-        shown(Format::Simple, &WatcherList::first(response(), false)),
+        shown(
+            OutputFormat::Simple,
+            &WatcherList::first(response(), WatcherRows::Watchers)
+        ),
         format!("{SUMMARY}{expected}{NOTE}")
     );
+
     let expected = "
 STREAM  PEER            CLIENT                     USER    AGE  WATCHERS  SYNCED  UNSYNCED  BLOCKED  LAG  BEHIND  EVENTS    BYTES    HELD
      3  10.0.0.9:40112  tonic/0.14.2               ada   1m30s         1       0         0        1   11   1m15s       5     70 B  64 KiB
@@ -158,12 +166,14 @@ STREAM  PEER            CLIENT                     USER    AGE  WATCHERS  SYNCED
     12  10.0.0.7:51034  kube-apiserver/v1.35.0 (…  -     1m30s         1       0         1        0  900    4.2s   20000  5.1 MiB     0 B
 ";
     let mut streams = response();
-    streams
-        .streams
-        .iter_mut()
-        .for_each(|stream| stream.matching = 1);
+    for stream in &mut streams.streams {
+        stream.matching = 1;
+    }
     assert_eq!(
-        shown(Format::Simple, &WatcherList::first(streams, true)),
+        shown(
+            OutputFormat::Simple,
+            &WatcherList::first(streams, WatcherRows::Streams)
+        ),
         format!("{SUMMARY}{expected}{NOTE}")
     );
 }
@@ -186,14 +196,18 @@ fn a_cluster_shows_members_and_what_is_missing() {
         members,
         is_relay: false,
     });
+
     // Both members have a stream 12.
     response.watchers.truncate(2);
-    (
-        response.watchers[1].member_id,
-        response.watchers[1].stream_id,
-    ) = (1, 12);
-    (response.streams[0].member_id, response.streams[0].id) = (1, 12);
-    let text = shown(Format::Simple, &WatcherList::first(response, false));
+    response.watchers[1].member_id = 1;
+    response.watchers[1].stream_id = 12;
+    response.streams[0].member_id = 1;
+    response.streams[0].id = 12;
+
+    let text = shown(
+        OutputFormat::Simple,
+        &WatcherList::first(response, WatcherRows::Watchers),
+    );
     let lines: Vec<_> = text.lines().skip(2).collect();
     let starts = [
         "MEMBER  STREAM  PEER            CLIENT ",
@@ -229,6 +243,7 @@ fn the_summary_does_not_speak_for_a_missing_member() {
             ..WatchersResponse::default()
         })
     };
+
     let partial = line(vec![member(""), member(""), member("no response")]);
     assert!(
         partial.contains("; only 2 of 3 members: streams 0;"),
@@ -238,6 +253,7 @@ fn the_summary_does_not_speak_for_a_missing_member() {
         partial.contains("; all events sent there, unknown elsewhere;"),
         "{partial}"
     );
+
     let whole = line(vec![member(""), member("")]);
     assert!(
         whole.contains("; streams 0;") && whole.contains("; all events sent;"),
@@ -248,11 +264,13 @@ fn the_summary_does_not_speak_for_a_missing_member() {
 #[test]
 fn an_unknown_lag_is_not_shown_as_none() {
     let mut response = response();
-    (
-        response.watchers[0].lag_ms,
-        response.watchers[0].behind_since_unix_ms,
-    ) = (0, 0);
-    let text = shown(Format::Simple, &WatcherList::first(response, false));
+    response.watchers[0].lag_ms = 0;
+    response.watchers[0].behind_since_unix_ms = 0;
+
+    let text = shown(
+        OutputFormat::Simple,
+        &WatcherList::first(response, WatcherRows::Watchers),
+    );
     assert!(text.contains("unsynced  900       ?"), "{text}");
 }
 
@@ -264,7 +282,10 @@ fn formats_watchers_as_json() {
     response.streams.truncate(1);
     let expected = r#"{"header":{"cluster_id":1,"member_id":2,"revision":1000,"raft_term":2},"now_unix_ms":1700000090000,"totals":{"streams":3,"synced":1,"unsynced":1,"blocked":1,"matching":3,"slowest_lag_revisions":900,"slowest_lag_ms":75300,"held_bytes":8400000,"compact_revision":7},"watchers":[{"stream_id":3,"watch_id":7,"key":"YQA=","range_end":"Yg==","state":"blocked","next_revision":990,"lag_revisions":11,"lag_ms":75300,"behind_since_unix_ms":1700000014700,"events":5,"bytes":70}],"streams":[{"id":3,"peer":"10.0.0.9:40112","user_agent":"tonic/0.14.2","opened_unix_ms":1700000000000,"watchers":1,"synced":0,"unsynced":0,"blocked":1,"next_revision":990,"lag_revisions":11,"lag_ms":75300,"behind_since_unix_ms":1700000014700,"events":5,"bytes":70,"held_bytes":65536,"user":"ada"}]}"#;
     assert_eq!(
-        shown(Format::Json, &WatcherList::first(response, false)),
+        shown(
+            OutputFormat::Json,
+            &WatcherList::first(response, WatcherRows::Watchers)
+        ),
         format!("{expected}\n")
     );
 }
@@ -272,12 +293,13 @@ fn formats_watchers_as_json() {
 /// The two lists are two seconds apart.
 #[test]
 fn rates_are_computed_between_two_surveys() {
-    let first = WatcherList::next(response(), false, None);
-    let text = shown(Format::Simple, &first);
+    let first = WatcherList::next(response(), WatcherRows::Watchers, None);
+    let text = shown(OutputFormat::Simple, &first);
     assert!(
         text.contains("EVENTS/S") && text.contains("    -        -"),
         "no rates yet: {text}"
     );
+
     let mut later = response();
     later.now_unix_ms += 2_000;
     later.watchers[0].events += 5_000;
@@ -285,7 +307,8 @@ fn rates_are_computed_between_two_surveys() {
     // A different watcher has replaced the third one.
     later.watchers[2].watch_id = 1;
     later.streams[2].events += 10;
-    let list = WatcherList::next(later, false, Some(first));
+
+    let list = WatcherList::next(later, WatcherRows::Watchers, Some(first));
     let rates = list.rates.as_ref().unwrap();
     let cells = |(member, stream, watcher)| rate_cells(rates.get(&(member, stream, Some(watcher))));
     assert_eq!(cells((0, 12, -1)), ["2500", "20 KiB"]);
@@ -298,7 +321,7 @@ fn rates_are_computed_between_two_surveys() {
 fn ranges_are_shown_by_their_meaning() {
     let range = |key: &[u8], end: &[u8]| {
         let printer = Printer {
-            format: Format::Simple,
+            format: OutputFormat::Simple,
             hex: false,
         };
         printer.range(&Watcher {
@@ -307,6 +330,7 @@ fn ranges_are_shown_by_their_meaning() {
             ..Watcher::default()
         })
     };
+
     assert_eq!(range(b"a", b""), "\"a\"");
     assert_eq!(range(b"a/", b"a0"), "\"a/\"...");
     assert_eq!(range(b"a", b"c"), "[\"a\", \"c\")");
@@ -317,7 +341,7 @@ fn ranges_are_shown_by_their_meaning() {
         "\"\\x1b[31m\\n\"",
         "no control characters"
     );
-    assert_eq!(range(&[b'k'; 500], b"").chars().count(), KEY_CHARS + 1);
+    assert_eq!(range(&[b'k'; 500], b"").chars().count(), MAX_KEY_CHARS + 1);
 }
 
 #[test]

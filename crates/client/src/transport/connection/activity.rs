@@ -1,6 +1,7 @@
-//! Notices each part of a response, to tell a slow call from a silent one.
+//! Records when each part of a response arrives, to tell a slow call from one that receives nothing.
 //!
-//! Data on the connection is no such sign: a proxy responds to pings itself, and sends each call to another member.
+//! Traffic on the connection doesn't prove progress: a proxy answers pings itself, and may route each call to a
+//! different member.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -15,14 +16,20 @@ use tower::Service;
 
 /// Time at which a call or stream last received data. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Activity(Arc<Mutex<Option<Instant>>>);
+pub(crate) struct LastActivity(Arc<Mutex<Option<Instant>>>);
 
-/// A channel that can record the [`Activity`] of its calls.
-pub(crate) struct Tracked(Channel, Activity);
+/// A channel that can record the [`LastActivity`] of its calls.
+pub(crate) struct Tracked {
+    channel: Channel,
+    activity: LastActivity,
+}
 
-impl Activity {
+impl LastActivity {
     pub(crate) fn track(&self, channel: &Channel) -> Tracked {
-        Tracked(channel.clone(), self.clone())
+        Tracked {
+            channel: channel.clone(),
+            activity: self.clone(),
+        }
     }
 
     pub(crate) fn record(&self) {
@@ -32,11 +39,19 @@ impl Activity {
     pub(crate) fn last(&self) -> Option<Instant> {
         *self.0.lock()
     }
+
+    /// Returns a body that records the arrival of each frame.
+    fn track_body(self, body: Body) -> Body {
+        Body::new(body.map_frame(move |frame| {
+            self.record();
+            frame
+        }))
+    }
 }
 
 impl From<&Channel> for Tracked {
     fn from(channel: &Channel) -> Tracked {
-        Activity::default().track(channel)
+        LastActivity::default().track(channel)
     }
 }
 
@@ -46,20 +61,16 @@ impl Service<http::Request<Body>> for Tracked {
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.0.poll_ready(context)
+        self.channel.poll_ready(context)
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let response = self.0.call(request);
-        let activity = self.1.clone();
-        let record = move |frame| {
-            activity.record();
-            frame
-        };
+        let response = self.channel.call(request);
+        let activity = self.activity.clone();
+
         Box::pin(async move {
-            Ok(response
-                .await?
-                .map(|body| Body::new(body.map_frame(record))))
+            let response = response.await?;
+            Ok(response.map(|body| activity.track_body(body)))
         })
     }
 }

@@ -14,12 +14,12 @@ use crate::endpoint::{InvalidEndpoint, Scheme};
 use crate::fault::Fault;
 use crate::reason::Reason;
 use crate::transport::connection::io::{Io, MonitoredIo};
-use crate::transport::connection::preface::Unusable;
+use crate::transport::connection::preface::PrefaceFailure;
 use crate::transport::connection::socket;
 #[cfg(feature = "tls")]
 use crate::transport::connection::tls::Connector;
 use crate::transport::connection::{ChannelState, DialHistory, Purpose, resolver};
-use crate::transport::{KeepAlive, Observer, caught};
+use crate::transport::{ClientHooks, KeepAlive, catch_panic};
 use crate::{Endpoint, fault};
 
 /// Takes the endpoint, the number of earlier attempts for the same purpose, and the timeout.
@@ -37,11 +37,11 @@ impl Dial {
         F: Future<Output = io::Result<A>> + Send + 'static,
         A: IntoIterator<Item = SocketAddr>,
     {
-        Dial(Arc::new(move |endpoint, number, timeout| {
-            let found = look_up(endpoint.authority().to_owned());
+        Dial(Arc::new(move |endpoint, attempt_number, timeout| {
+            let lookup = look_up(endpoint.authority().to_owned());
             Box::pin(async move {
-                let addresses = Vec::from_iter(found.await?);
-                let stream = resolver::connect(addresses, number, timeout).await?;
+                let addresses = Vec::from_iter(lookup.await?);
+                let stream = resolver::connect(addresses, attempt_number, timeout).await?;
                 Ok(Box::new(socket::eager(stream)) as Box<dyn Io>)
             })
         }))
@@ -57,7 +57,7 @@ impl Dial {
         Dial(Arc::new(move |endpoint, _, _| {
             let connect = connect.clone();
             Box::pin(async move {
-                let connected = caught(async { connect(endpoint).await }).await;
+                let connected = catch_panic(async { connect(endpoint).await }).await;
                 let io = connected
                     .map_err(|panicked| io::Error::other(format!("the connector {panicked}")))??;
                 Ok(Box::new(io) as Box<dyn Io>)
@@ -76,7 +76,7 @@ pub(crate) struct DialOptions {
     pub(crate) connect_timeout: Duration,
     /// Interval and timeout of the pings, sent only while a call or stream is open.
     pub(crate) keep_alive: KeepAlive,
-    pub(crate) observer: Observer,
+    pub(crate) observer: ClientHooks,
     pub(crate) user_agent: HeaderValue,
 }
 
@@ -84,6 +84,7 @@ pub(crate) struct DialOptions {
 pub(crate) fn user_agent(program: &str) -> Result<HeaderValue, Fault> {
     const CLIENT: &str = concat!("stentor-client/", env!("CARGO_PKG_VERSION"));
     let name = format!("{program} {CLIENT}");
+
     // A header could carry other bytes, but not every server reads them.
     if name.is_ascii() {
         HeaderValue::from_str(name.trim_start()).map_err(|_| Fault::Name)
@@ -92,7 +93,8 @@ pub(crate) fn user_agent(program: &str) -> Result<HeaderValue, Fault> {
     }
 }
 
-/// Flow-control window of a connection. A stream that isn't read keeps its own window, which must not block the others.
+/// Flow-control window of a connection. It is large because each unread stream ties up its own window's worth, and must
+/// not block the other streams.
 pub const CONNECTION_WINDOW_BYTES: u32 = 256 << 20;
 
 const TIMED_OUT: &str = "connection timed out";
@@ -118,7 +120,7 @@ impl DialOptions {
     }
 
     /// Checks that the scheme of an endpoint matches the TLS settings.
-    pub(crate) fn admit(&self, endpoint: &Endpoint) -> Result<(), InvalidEndpoint> {
+    pub(crate) fn check_scheme(&self, endpoint: &Endpoint) -> Result<(), InvalidEndpoint> {
         match (endpoint.scheme, self.has_tls()) {
             (Scheme::Https, false) if cfg!(feature = "tls") => {
                 Err(endpoint.invalid("https:// requires TLS settings: call `ClientBuilder::tls`"))
@@ -131,7 +133,10 @@ impl DialOptions {
                 Err(endpoint.invalid("http:// is not encrypted, but the client has TLS settings: use https://"))
             }
             #[cfg(feature = "tls")]
-            (_, true) => self.tls.as_ref().map_or(Ok(()), |tls| tls.name(endpoint).map(drop)),
+            (_, true) => match &self.tls {
+                Some(tls) => tls.name(endpoint).map(drop),
+                None => Ok(()),
+            },
             _ => Ok(()),
         }
     }
@@ -143,27 +148,12 @@ impl DialOptions {
         purpose: Purpose,
         history: &Arc<DialHistory>,
     ) -> Result<Dialed, Fault> {
-        let unreachable = |reason: Reason| Fault::Unreachable {
-            endpoint: endpoint.to_string(),
-            reason,
-        };
-        let keep_alive = self.keep_alive.for_connection();
-        let mut transport = Channel::builder(endpoint.uri.clone())
-            .http2_keep_alive_interval(keep_alive.interval)
-            .keep_alive_timeout(keep_alive.timeout)
-            .keep_alive_while_idle(false)
-            .initial_stream_window_size(purpose.stream_window_bytes())
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        if self.has_tls() {
-            transport = transport.origin(endpoint.origin_of_tls());
-        }
-        transport = transport
-            .user_agent(self.user_agent.clone())
-            .map_err(|e| unreachable(Reason::of(e)))?;
         let options = DialOptions {
-            keep_alive,
+            keep_alive: self.keep_alive.for_connection(),
             ..self.clone()
         };
+        let transport = options.configure_http2(endpoint, purpose)?;
+
         let state = Arc::new(ChannelState::new(
             options,
             endpoint.clone(),
@@ -173,36 +163,86 @@ impl DialOptions {
             let state = state.clone();
             move |_| connect(state.clone())
         });
+
         let deadline = Instant::now() + self.connect_timeout;
         // Without the box, Rust 1.90 can't prove that the futures of the callers are `Send`.
         let connecting =
             futures_util::FutureExt::boxed(transport.connect_with_connector(connector));
-        let channel = timeout_at(deadline, connecting)
-            .await
-            .map_err(|_| unreachable(TIMED_OUT.into()))?
-            .map_err(
-                |e| match (fault::is_tls_failure(&e), fault::transport_failure(e)) {
-                    (true, reason) => Fault::Tls {
-                        endpoint: endpoint.to_string(),
-                        reason,
-                    },
-                    (false, reason) => state.explain(unreachable(reason)),
-                },
-            )?;
+        let channel = match timeout_at(deadline, connecting).await {
+            Ok(Ok(channel)) => channel,
+            Ok(Err(error)) => return Err(connect_fault(&state, error)),
+            Err(_) => return Err(unreachable(endpoint, TIMED_OUT)),
+        };
+
         match timeout_at(deadline, state.wait_until_open()).await {
             Ok(Ok(())) => Ok(Dialed { channel, state }),
-            Ok(Err(why @ Unusable::ExpectsTls)) => Err(Fault::Tls {
-                endpoint: endpoint.to_string(),
-                reason: why.to_string().into(),
-            }),
-            // A TLS server in Go closes the connection in silence.
-            Ok(Err(Unusable::Ended(why))) if !self.has_tls() => {
-                let text = format!("{why}; if it expects TLS, use https://");
-                Err(unreachable(why.worded(text)))
-            }
-            Ok(Err(Unusable::Ended(why))) => Err(state.explain(unreachable(why))),
-            Ok(Err(why)) => Err(state.explain(unreachable(why.to_string().into()))),
-            Err(_) => Err(unreachable(SILENT.into())),
+            Ok(Err(failure)) => Err(preface_fault(&state, failure)),
+            Err(_) => Err(unreachable(endpoint, SILENT)),
+        }
+    }
+
+    /// Returns the gRPC library's settings for a connection.
+    fn configure_http2(
+        &self,
+        endpoint: &Endpoint,
+        purpose: Purpose,
+    ) -> Result<tonic::transport::Endpoint, Fault> {
+        let mut transport = Channel::builder(endpoint.uri.clone())
+            .http2_keep_alive_interval(self.keep_alive.interval)
+            .keep_alive_timeout(self.keep_alive.timeout)
+            .keep_alive_while_idle(false)
+            .initial_stream_window_size(purpose.stream_window_bytes())
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        if self.has_tls() {
+            transport = transport.origin(endpoint.origin_of_tls());
+        }
+
+        transport
+            .user_agent(self.user_agent.clone())
+            .map_err(|error| unreachable(endpoint, Reason::of(error)))
+    }
+}
+
+fn unreachable(endpoint: &Endpoint, reason: impl Into<Reason>) -> Fault {
+    Fault::Unreachable {
+        endpoint: endpoint.to_string(),
+        reason: reason.into(),
+    }
+}
+
+/// Classifies a failure to establish a connection.
+fn connect_fault(state: &ChannelState, error: tonic::transport::Error) -> Fault {
+    let is_tls_failure = fault::is_tls_failure(&error);
+    let reason = fault::transport_failure(error);
+
+    if is_tls_failure {
+        Fault::Tls {
+            endpoint: state.endpoint.to_string(),
+            reason,
+        }
+    } else {
+        state.blame_certificate_refusal(unreachable(&state.endpoint, reason))
+    }
+}
+
+/// Classifies an established connection on which the server has not begun to speak HTTP/2.
+fn preface_fault(state: &ChannelState, failure: PrefaceFailure) -> Fault {
+    let endpoint = &state.endpoint;
+    match failure {
+        PrefaceFailure::ExpectsTls => Fault::Tls {
+            endpoint: endpoint.to_string(),
+            reason: failure.to_string().into(),
+        },
+        // Go's TLS servers close a plaintext connection without sending an alert.
+        PrefaceFailure::Ended(reason) if !state.options.has_tls() => {
+            let text = format!("{reason}; if it expects TLS, use https://");
+            unreachable(endpoint, reason.with_text(text))
+        }
+        PrefaceFailure::Ended(reason) => {
+            state.blame_certificate_refusal(unreachable(endpoint, reason))
+        }
+        PrefaceFailure::OtherProtocol(_) | PrefaceFailure::Closed => {
+            state.blame_certificate_refusal(unreachable(endpoint, failure.to_string()))
         }
     }
 }
@@ -215,19 +255,24 @@ async fn connect(state: Arc<ChannelState>) -> Result<TokioIo<MonitoredIo>, tower
         history,
         ..
     } = &*state;
+
     let opening = async {
-        let number = history.attempts.fetch_add(1, Ordering::Relaxed);
-        let io = (options.dial.0)(endpoint.clone(), number, options.connect_timeout).await?;
+        let attempt_number = history.attempts.fetch_add(1, Ordering::Relaxed);
+        let io =
+            (options.dial.0)(endpoint.clone(), attempt_number, options.connect_timeout).await?;
+
         #[cfg(feature = "tls")]
         if let Some(tls) = &options.tls {
             let encrypted = tls.encrypt(endpoint, io).await;
-            // Not before the handshake: calls that failed with the previous stream may still ask for the reason.
-            *state.refusal.lock() = None;
+            // Clear the previous refusal only after the handshake: calls that failed on the previous stream may still
+            // need it for their errors.
+            *state.certificate_refusal.lock() = None;
             return encrypted;
         }
         Ok::<_, tower::BoxError>(io)
     };
-    // Limited here too, since a connection reopens itself within a call, which may have no timeout.
+
+    // The timeout applies here too, since a connection reopens itself within a call, which may have no timeout.
     let io = tokio::time::timeout(options.connect_timeout, opening)
         .await
         .map_err(|_| TIMED_OUT)??;

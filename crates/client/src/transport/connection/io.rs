@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use parking_lot::Mutex;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tonic::Status;
@@ -17,8 +17,8 @@ use crate::Endpoint;
 use crate::fault::Fault;
 use crate::reason::Reason;
 use crate::transport::connection::keepalive::FrameScanner;
-use crate::transport::connection::preface::{ServerPreface, Unusable};
-use crate::transport::{Activity, ClientEvent, Counter, DialOptions};
+use crate::transport::connection::preface::{PrefaceFailure, ServerPreface};
+use crate::transport::{ClientEvent, Counter, DialOptions, LastActivity};
 
 /// A byte stream of any kind.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -44,13 +44,13 @@ pub(crate) struct ChannelState {
     pub(super) history: Arc<DialHistory>,
     /// Reason why the server refused this client's certificate. In TLS 1.3 it arrives after the handshake, where the
     /// HTTP/2 library reports only a closed connection.
-    pub(super) refusal: Mutex<Option<Reason>>,
+    pub(super) certificate_refusal: Mutex<Option<Reason>>,
     status: watch::Sender<IoStatus>,
-    output: Mutex<Output>,
+    write_state: Mutex<WriteState>,
     /// When the host last sent anything, including the end of the stream.
-    pub(super) received: Activity,
-    /// When it last sent part of a response. Pings and window updates may come from a proxy.
-    pub(crate) progress: Activity,
+    pub(super) received: LastActivity,
+    /// When the host last sent part of a response. Pings and window updates may come from a proxy.
+    pub(crate) progress: LastActivity,
 }
 
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ struct IoStatus {
     /// Number of open streams: at most one, except while a new one replaces the previous one.
     open: usize,
     /// Reason why the last stream could not be used.
-    failure: Option<Unusable>,
+    failure: Option<PrefaceFailure>,
     /// The server's limit for concurrent HTTP/2 streams.
     #[cfg_attr(not(feature = "raw"), allow(dead_code))]
     max_streams: Option<u32>,
@@ -66,7 +66,7 @@ struct IoStatus {
 
 /// Counts the writes of a channel, and the streams that can still write.
 #[derive(Default)]
-struct Output {
+struct WriteState {
     /// Number of streams that haven't ended, including those that aren't open yet.
     streams: usize,
     writes: WriteCount,
@@ -82,25 +82,25 @@ impl ChannelState {
         endpoint: Endpoint,
         history: Arc<DialHistory>,
     ) -> ChannelState {
-        let (refusal, status, output, received, progress) = Default::default();
         ChannelState {
             options,
             endpoint,
             history,
-            refusal,
-            status,
-            output,
-            received,
-            progress,
+            certificate_refusal: Mutex::default(),
+            status: watch::Sender::default(),
+            write_state: Mutex::default(),
+            received: LastActivity::default(),
+            progress: LastActivity::default(),
         }
     }
 
     /// Classifies the status of a call on the channel.
     pub(crate) fn fault(&self, status: &Status) -> Fault {
-        self.explain(Fault::from_status(status, self.endpoint.as_str()))
+        self.blame_certificate_refusal(Fault::from_status(status, self.endpoint.as_str()))
     }
 
-    /// Like [`fault`](Self::fault), for a call that began at `writes`. Recognizes a request that was never sent.
+    /// Like [`fault`](Self::fault), but recognizes a request that was never sent. `writes` is the write count from
+    /// before the call.
     pub(crate) fn fault_since(&self, writes: WriteCount, status: &Status) -> Fault {
         match self.fault(status) {
             Fault::Connection { endpoint, reason } if self.has_ended_at(writes) => {
@@ -111,19 +111,19 @@ impl ChannelState {
     }
 
     pub(crate) fn writes(&self) -> WriteCount {
-        self.output.lock().writes
+        self.write_state.lock().writes
     }
 
-    /// Returns whether the connection has ended without another write. While a stream is left, the HTTP/2 library could
-    /// still flush a request from its buffer.
+    /// Returns whether the connection has ended with its write count still at `writes`, so that nothing was sent since.
+    /// As long as a stream is alive, the HTTP/2 library could still flush a buffered request.
     pub(crate) fn has_ended_at(&self, writes: WriteCount) -> bool {
-        let output = self.output.lock();
-        output.streams == 0 && output.writes == writes
+        let write_state = self.write_state.lock();
+        write_state.streams == 0 && write_state.writes == writes
     }
 
-    /// Replaces a broken connection by the refusal that caused it.
-    pub(super) fn explain(&self, fault: Fault) -> Fault {
-        match (fault, self.refusal.lock().clone()) {
+    /// Turns a connection failure into a TLS failure if the server refused the client's certificate.
+    pub(super) fn blame_certificate_refusal(&self, fault: Fault) -> Fault {
+        match (fault, self.certificate_refusal.lock().clone()) {
             (
                 Fault::Connection { endpoint, .. } | Fault::Unreachable { endpoint, .. },
                 Some(reason),
@@ -141,25 +141,26 @@ impl ChannelState {
         self.status.borrow().max_streams
     }
 
-    /// Records the result of a read. Timeouts are no sign of life.
-    fn received(&self, read: &io::Result<()>) {
-        if read.as_ref().map_or_else(
-            |error| error.kind() == io::ErrorKind::ConnectionReset,
-            |()| true,
-        ) {
+    /// Records a read as a sign of life. A reset comes from the host and counts; other errors, such as timeouts, don't.
+    fn record_read(&self, read: &io::Result<()>) {
+        let is_sign_of_life = match read {
+            Ok(()) => true,
+            Err(error) => error.kind() == io::ErrorKind::ConnectionReset,
+        };
+        if is_sign_of_life {
             self.received.record();
         }
     }
 
     /// Waits until a stream is open, or until it is known why that is impossible.
-    pub(super) async fn wait_until_open(&self) -> Result<(), Unusable> {
+    pub(super) async fn wait_until_open(&self) -> Result<(), PrefaceFailure> {
         let mut status = self.status.subscribe();
-        // The sender lives as long as `self`.
-        match status
+        // The wait can't fail, since the sender lives as long as `self`.
+        let settled = status
             .wait_for(|status| status.open > 0 || status.failure.is_some())
-            .await
-            .as_deref()
-        {
+            .await;
+
+        match settled.as_deref() {
             Ok(IoStatus {
                 open: 0,
                 failure: Some(failure),
@@ -185,12 +186,12 @@ pub(super) struct MonitoredIo {
 
 impl MonitoredIo {
     pub(super) fn new(io: Box<dyn Io>, state: Arc<ChannelState>) -> MonitoredIo {
-        state.output.lock().streams += 1;
-        let preface = Some(ServerPreface::default());
+        state.write_state.lock().streams += 1;
+
         MonitoredIo {
             io,
             frames: FrameScanner::default(),
-            preface,
+            preface: Some(ServerPreface::default()),
             has_ended: false,
             state,
         }
@@ -203,12 +204,13 @@ impl MonitoredIo {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let read = ready!(Pin::new(&mut self.io).poll_read(context, buffer));
+
         #[cfg(feature = "tls")]
         if let Err(error) = &read
             && self.state.options.has_tls()
             && let Some(reason) = super::tls::refusal(error)
         {
-            *self.state.refusal.lock() = Some(reason);
+            *self.state.certificate_refusal.lock() = Some(reason);
         }
         Poll::Ready(read)
     }
@@ -218,11 +220,11 @@ impl MonitoredIo {
         if self.has_ended {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
-        self.state.output.lock().writes.0 += 1;
+        self.state.write_state.lock().writes.0 += 1;
         Ok(())
     }
 
-    /// Reads pending data after a failed write, since an unread alert may contain the reason.
+    /// Reads pending data after a failed write, since an unread TLS alert may contain the reason.
     fn after_write<T>(
         &mut self,
         context: &mut Context<'_>,
@@ -240,14 +242,16 @@ impl MonitoredIo {
         let Some(preface) = &mut self.preface else {
             return;
         };
-        let decided = match read {
-            Err(error) => Some(Err(Unusable::Ended(copied(error)))),
-            Ok(()) if bytes.is_empty() => Some(Err(Unusable::Ended(CLOSED.into()))),
+
+        let verdict = match read {
+            Err(error) => Some(Err(PrefaceFailure::Ended(describe_io_error(error)))),
+            Ok(()) if bytes.is_empty() => Some(Err(PrefaceFailure::Ended(CLOSED.into()))),
             Ok(()) => preface.receive(bytes),
         };
-        match decided {
+
+        match verdict {
             None => {}
-            Some(Ok(())) => self.opened(),
+            Some(Ok(())) => self.mark_open(),
             Some(Err(failure)) => self
                 .state
                 .status
@@ -255,14 +259,17 @@ impl MonitoredIo {
         }
     }
 
-    fn opened(&mut self) {
+    /// Publishes that the server speaks HTTP/2, and reports a reconnect unless this is the first connection.
+    fn mark_open(&mut self) {
         let max_streams = self
             .preface
             .take()
             .and_then(|preface| preface.max_streams());
         self.state.status.send_modify(|status| {
-            (status.open, status.max_streams) = (status.open + 1, max_streams)
+            status.open += 1;
+            status.max_streams = max_streams;
         });
+
         let ChannelState {
             options,
             endpoint,
@@ -278,18 +285,19 @@ impl MonitoredIo {
     }
 
     /// Records the end of the stream, once.
-    fn end(&mut self) {
+    fn mark_ended(&mut self) {
         if std::mem::replace(&mut self.has_ended, true) {
             return;
         }
-        self.state.output.lock().streams -= 1;
+
+        self.state.write_state.lock().streams -= 1;
         self.state.status.send_modify(|status| {
             let failure = match self.preface {
                 None => {
                     status.open -= 1;
-                    Unusable::Closed
+                    PrefaceFailure::Closed
                 }
-                Some(_) => Unusable::Ended(CLOSED.into()),
+                Some(_) => PrefaceFailure::Ended(CLOSED.into()),
             };
             // An earlier reason is more specific.
             status.failure.get_or_insert(failure);
@@ -299,7 +307,7 @@ impl MonitoredIo {
 
 impl Drop for MonitoredIo {
     fn drop(&mut self) {
-        self.end();
+        self.mark_ended();
     }
 }
 
@@ -309,19 +317,23 @@ impl AsyncRead for MonitoredIo {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
+        let filled_before = buffer.filled().len();
         // A refusal must be recorded before `inspect_preface` wakes the caller of `open`, which looks for it.
         let read = ready!(self.read(context, buffer));
         let this = &mut *self;
-        let new = buffer.filled().get(before..).unwrap_or_default();
-        this.state.received(&read);
-        this.inspect_preface(&read, new);
-        if this.frames.receive(new, &this.state.progress) {
+        let new_bytes = buffer.filled().get(filled_before..).unwrap_or_default();
+
+        this.state.record_read(&read);
+        this.inspect_preface(&read, new_bytes);
+
+        let wants_fewer_pings = this.frames.receive(new_bytes, &this.state.progress);
+        if wants_fewer_pings {
             this.state.options.keep_alive.slow_down();
         }
-        // Recorded before the HTTP/2 library fails the open calls, which then ask whether they were sent.
-        if read.is_err() || new.is_empty() {
-            this.end();
+
+        // Record the end before the HTTP/2 library fails the open calls, which then ask whether they were sent.
+        if read.is_err() || new_bytes.is_empty() {
+            this.mark_ended();
         }
         Poll::Ready(read)
     }
@@ -363,13 +375,12 @@ impl AsyncWrite for MonitoredIo {
 }
 
 /// Describes an error that is also passed on to the HTTP/2 library. `io::Error` can't be cloned.
-fn copied(error: &io::Error) -> Reason {
-    let similar = || io::Error::new(error.kind(), error.to_string());
-    Reason::of(
-        error
-            .raw_os_error()
-            .map_or_else(similar, io::Error::from_raw_os_error),
-    )
+fn describe_io_error(error: &io::Error) -> Reason {
+    let copy = match error.raw_os_error() {
+        Some(code) => io::Error::from_raw_os_error(code),
+        None => io::Error::new(error.kind(), error.to_string()),
+    };
+    Reason::of(copy)
 }
 
 debug_fields!(ChannelState { endpoint });

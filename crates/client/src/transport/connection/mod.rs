@@ -33,7 +33,7 @@ use crate::fault::Fault;
 use crate::transport::token::Token;
 use crate::transport::{Unary, grpc};
 
-pub(crate) use activity::{Activity, Tracked};
+pub(crate) use activity::{LastActivity, Tracked};
 #[cfg(feature = "raw")]
 pub use dial::CONNECTION_WINDOW_BYTES;
 pub(crate) use dial::{Dial, DialOptions, Dialed, user_agent};
@@ -53,7 +53,7 @@ pub enum Purpose {
     Bulk,
     /// Watch streams that are always read.
     Watch,
-    /// Watch streams that wait for their consumers. Each of them can keep a full window.
+    /// Watch streams that aren't read while their consumer is busy. Each can tie up a full flow-control window.
     PacedWatch,
     /// Lease renewals, which must not wait.
     Lease,
@@ -87,13 +87,14 @@ impl Purpose {
 
 /// An open connection to an endpoint.
 #[derive(Clone, Debug)]
-pub(crate) struct Connection {
+pub(crate) struct PooledConnection {
     pub(crate) channel: Channel,
     pub(crate) state: Arc<ChannelState>,
     pub(crate) endpoint: Endpoint,
+    /// Index of the endpoint in the pool.
     pub(crate) index: usize,
     pub(super) purpose: Purpose,
-    /// Number of the connection among those for the same purpose.
+    /// Sequence number among the connections to this endpoint for this purpose, starting at 0.
     pub(super) number: u64,
     /// Id of the member that responded first.
     pub(super) member: Arc<OnceLock<u64>>,
@@ -101,7 +102,7 @@ pub(crate) struct Connection {
     pub(super) failed: Arc<AtomicBool>,
 }
 
-impl Connection {
+impl PooledConnection {
     /// Sends a request once.
     pub(crate) async fn send<Q: Unary>(
         &self,
@@ -110,8 +111,9 @@ impl Connection {
     ) -> Result<Q::Response, Fault> {
         let mut head = Request::new(());
         if let Some(token) = token {
-            token.sign(&mut head);
+            token.attach_to(&mut head);
         }
+
         let response = grpc::unary((&self.channel).into(), head, Arc::new(request));
         response.await.map_err(|status| self.state.fault(&status))
     }

@@ -7,7 +7,7 @@ use crate::reason::Reason;
 
 /// Reason why a server can't be called over an established connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Unusable {
+pub(super) enum PrefaceFailure {
     /// The server responded with a TLS record, or with a text that asks for HTTPS.
     #[error("the server expects TLS: use https://")]
     ExpectsTls,
@@ -34,34 +34,43 @@ const MAX_CONCURRENT_STREAMS: u8 = 3;
 const TLS_ALERT: u8 = 21;
 const TLS_HANDSHAKE: u8 = 22;
 /// Maximum number of bytes of a foreign protocol's response shown in an error.
-const SHOWN: usize = 40;
+const MAX_EXCERPT_BYTES: usize = 40;
 
 impl ServerPreface {
-    /// Takes the next received bytes. Returns `None` while more are needed.
-    pub(super) fn receive(&mut self, bytes: &[u8]) -> Option<Result<(), Unusable>> {
+    /// Appends received bytes, and decides whether the server speaks HTTP/2. Returns `None` while more bytes are
+    /// needed.
+    pub(super) fn receive(&mut self, bytes: &[u8]) -> Option<Result<(), PrefaceFailure>> {
         self.0.extend_from_slice(bytes);
+
         match self.0[..] {
             [] => None,
-            // The length of a SETTINGS frame never reaches the highest of its three bytes.
+            // A frame header has a length (3 bytes), a type, flags and a stream id (4 bytes). SETTINGS are short, so
+            // the first byte is 0, and they belong to stream 0.
             [0, _, _, SETTINGS, _, 0, 0, 0, 0, ..] => self.settings().map(|_| Ok(())),
             [0, ..] if self.0.len() < FRAME_HEADER => None,
-            [TLS_ALERT | TLS_HANDSHAKE, 3, ..] => Some(Err(Unusable::ExpectsTls)),
+            // A TLS record begins with its type and the major version 3.
+            [TLS_ALERT | TLS_HANDSHAKE, 3, ..] => Some(Err(PrefaceFailure::ExpectsTls)),
             [TLS_ALERT | TLS_HANDSHAKE] => None,
-            _ if self.0.windows(5).any(|word| word == b"HTTPS") => Some(Err(Unusable::ExpectsTls)),
-            _ => {
-                let line = self
-                    .0
-                    .split(|byte| matches!(byte, b'\r' | b'\n'))
-                    .next()
-                    .unwrap_or_default();
-                let shown = line.get(..SHOWN).unwrap_or(line).escape_ascii().to_string();
-                Some(Err(Unusable::OtherProtocol(shown)))
+            _ if self.0.windows(5).any(|word| word == b"HTTPS") => {
+                Some(Err(PrefaceFailure::ExpectsTls))
             }
+            _ => Some(Err(PrefaceFailure::OtherProtocol(self.excerpt()))),
         }
+    }
+
+    /// Returns the start of the first line in printable form, for an error message.
+    fn excerpt(&self) -> String {
+        let mut lines = self.0.split(|byte| matches!(byte, b'\r' | b'\n'));
+        let line = lines.next().unwrap_or_default();
+        line.get(..MAX_EXCERPT_BYTES)
+            .unwrap_or(line)
+            .escape_ascii()
+            .to_string()
     }
 
     /// Returns the limit for concurrent streams in the SETTINGS frame, if there is one.
     pub(super) fn max_streams(&self) -> Option<u32> {
+        // Each setting is an id of 2 bytes and a value of 4 bytes.
         self.settings()?
             .chunks(6)
             .find_map(|setting| match *setting {
@@ -93,16 +102,23 @@ mod tests {
         }
     }
 
+    fn receive(bytes: &[u8]) -> Option<Result<(), PrefaceFailure>> {
+        ServerPreface::default().receive(bytes)
+    }
+
+    fn other(text: &str) -> Option<Result<(), PrefaceFailure>> {
+        Some(Err(PrefaceFailure::OtherProtocol(text.to_owned())))
+    }
+
     #[test]
     fn servers_of_other_protocols_are_identified() {
-        let receive = |bytes: &[u8]| ServerPreface::default().receive(bytes);
-        let other = |text: &str| Some(Err(Unusable::OtherProtocol(text.to_owned())));
         assert_eq!(
             receive(&[TLS_ALERT, 3, 3, 0, 2, 2, 50]),
-            Some(Err(Unusable::ExpectsTls))
+            Some(Err(PrefaceFailure::ExpectsTls))
         );
         let asks = b"HTTP/1.1 400 Bad Request\r\n\r\nThe plain HTTP request was sent to HTTPS port";
-        assert_eq!(receive(asks), Some(Err(Unusable::ExpectsTls)));
+        assert_eq!(receive(asks), Some(Err(PrefaceFailure::ExpectsTls)));
+
         assert_eq!(
             receive(b"HTTP/1.1 400 Bad Request\r\n\r\n"),
             other("HTTP/1.1 400 Bad Request")
@@ -111,7 +127,11 @@ mod tests {
             receive(b"-ERR unknown command\r\n"),
             other("-ERR unknown command")
         );
-        assert_eq!(receive(&[0xff; 1000]), other(&"\\xff".repeat(SHOWN)));
+        assert_eq!(
+            receive(&[0xff; 1000]),
+            other(&"\\xff".repeat(MAX_EXCERPT_BYTES))
+        );
+
         // A valid frame, but not the required SETTINGS frame.
         assert_eq!(
             receive(&[0, 0, 8, 6, 0, 0, 0, 0, 0]),

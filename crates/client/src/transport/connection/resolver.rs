@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures_util::TryFutureExt as _;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 
@@ -15,23 +16,25 @@ use crate::transport::race::HEAD_START;
 /// is open. Without keepalive, NAT gateways and firewalls drop idle connections, and the next call would time out.
 const IDLE: Duration = Duration::from_secs(30);
 
-/// Connects to an address of a name. Each attempt `number` begins with the next address, in case the previous one
-/// accepts connections but serves nothing.
+/// Connects to one of a host's addresses. `attempt_number` selects the address to try first, so that a retry gets past
+/// an address that accepts connections but serves nothing.
 ///
 /// All addresses are tried within `timeout`.
 pub(super) async fn connect(
     mut addresses: Vec<SocketAddr>,
-    number: usize,
+    attempt_number: usize,
     timeout: Duration,
 ) -> io::Result<TcpStream> {
     let count = addresses.len().max(1);
-    addresses.rotate_left(number % count);
+    addresses.rotate_left(attempt_number % count);
+
     // A name has few addresses, so the cast is lossless.
     let head_start = HEAD_START.min(timeout / (count as u32 + 1));
     let stream = first_of(addresses, head_start, TcpStream::connect).await?;
+
     stream.set_nodelay(true)?;
     let keep_alive = TcpKeepalive::new().with_time(IDLE);
-    // Sets the probe interval only on systems that support it.
+    // Not every system lets a socket set the interval between probes.
     #[cfg(any(
         target_os = "linux",
         target_os = "android",
@@ -53,20 +56,25 @@ async fn first_of<S, F>(
 where
     F: Future<Output = io::Result<S>>,
 {
-    let several = addresses.len() > 1;
-    let connect = |address| {
-        let connecting = connect(address);
-        async move {
-            connecting.await.map_err(|error| match several {
-                true => io::Error::new(error.kind(), Reason::of(error).context(address)),
-                false => error,
-            })
-        }
-    };
-    let no_address = || io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
-    race::first_of(addresses, head_start, connect)
-        .await
-        .map_err(|failure| failure.unwrap_or_else(no_address))
+    let has_several = addresses.len() > 1;
+    let connected = race::first_of(addresses, head_start, |address| {
+        connect(address).map_err(move |error| {
+            if has_several {
+                io::Error::new(error.kind(), Reason::of(error).context(address))
+            } else {
+                error
+            }
+        })
+    });
+
+    match connected.await {
+        Ok(stream) => Ok(stream),
+        Err(Some(last_error)) => Err(last_error),
+        Err(None) => Err(io::Error::new(
+            io::ErrorKind::NotFound,
+            "the host name has no address",
+        )),
+    }
 }
 
 #[cfg(test)]
@@ -85,7 +93,7 @@ mod tests {
     use crate::transport::connection::dial::{Dial, DialOptions, Dialed, user_agent};
     use crate::transport::connection::io::DialHistory;
     use crate::transport::connection::keepalive::KeepAlive;
-    use crate::transport::observe::Observer;
+    use crate::transport::observe::ClientHooks;
 
     fn address(last: u8) -> SocketAddr {
         ([127, 0, 0, last], 1).into()
@@ -109,6 +117,7 @@ mod tests {
                 }
             }
         };
+
         let begun = Instant::now();
         let all = (1..=4).map(address).collect();
         assert_eq!(
@@ -130,6 +139,7 @@ mod tests {
             tokio::time::sleep(HEAD_START * if silent { 1000 } else { 2 }).await;
             Ok(to)
         };
+
         assert_eq!(
             first_of(vec![address(1), address(2)], HEAD_START, connect)
                 .await
@@ -147,6 +157,7 @@ mod tests {
                 .unwrap_err()
                 .to_string()
         };
+
         assert_eq!(told(vec![address(1)]).await, refused().to_string());
         assert_eq!(
             told(vec![address(1), address(2)]).await,
@@ -168,6 +179,7 @@ mod tests {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
             let (tell, came) = mpsc::unbounded_channel();
+
             let accepting = tokio::spawn(async move {
                 let mut served = JoinSet::new();
                 while let Ok((stream, _)) = listener.accept().await {
@@ -181,6 +193,7 @@ mod tests {
                     });
                 }
             });
+
             Host {
                 address,
                 came,
@@ -221,13 +234,14 @@ mod tests {
                 let found = zone.addresses.lock().unwrap().clone();
                 async { Ok(found) }
             };
+
             DialOptions {
                 dial: Dial::tcp(names),
                 #[cfg(feature = "tls")]
                 tls: None,
                 connect_timeout: Duration::from_secs(60),
                 keep_alive: KeepAlive::new(IDLE, IDLE),
-                observer: Observer::default(),
+                observer: ClientHooks::default(),
                 user_agent: user_agent("").unwrap(),
             }
         }
@@ -239,6 +253,7 @@ mod tests {
         let stream = connect(vec![host.address], 0, Duration::from_secs(60))
             .await
             .unwrap();
+
         let socket = SockRef::from(&stream);
         assert!(socket.keepalive().unwrap() && stream.nodelay().unwrap());
         #[cfg(target_os = "linux")]
@@ -314,14 +329,17 @@ mod tests {
         let gone = Host::start().await;
         zone.set(&[&first, &second, &gone]);
         gone.stop().await;
+
         open(&options, &line).await.unwrap();
         first.came().await;
         open(&options, &line).await.unwrap();
         second.came().await;
+
         // The third address refuses the connection, so the next one is used.
         open(&options, &line).await.unwrap();
         first.came().await;
         assert!(second.came.try_recv().is_err());
+
         // Connections for another purpose start with the first address, so that a client uses one member.
         open(&options, &Arc::default()).await.unwrap();
         first.came().await;

@@ -44,10 +44,12 @@ impl AsyncRead for EagerReader {
         if let Poll::Ready(read) = Pin::new(&mut self.0).poll_read(context, buffer) {
             return Poll::Ready(read);
         }
-        // Without the budget, a fast server could keep this task from ever yielding.
+
+        // Bypassing tokio also bypasses its cooperative scheduling. Charge the task's budget here, or a fast server
+        // could keep the task from ever yielding.
         let budget = ready!(coop::poll_proceed(context));
         match self.read_now(buffer) {
-            // tokio has registered the waker.
+            // The `poll_read` above has registered the waker.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
             read => {
                 budget.made_progress();

@@ -1,5 +1,5 @@
-//! Checks the identity of a member, and whether it can serve: on each new connection, and while its endpoint is suspect
-//! or has failed.
+//! Health checks: which cluster a member belongs to, and whether it can serve. They run on each new connection, and
+//! while an endpoint is suspect or failed.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -15,56 +15,62 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::endpoint::Endpoint;
 use crate::fault::{EndpointProblem, Fault, Reaction};
 use crate::reason::Reason;
-use crate::transport::connection::{Connection, Purpose};
+use crate::transport::connection::{PooledConnection, Purpose};
 use crate::transport::pool::health::Health;
-use crate::transport::pool::{Pool, PoolState, Successors, USUAL_MEMBERS};
+use crate::transport::pool::{Pool, PoolState, Successors, TYPICAL_CLUSTER_SIZE};
 use crate::transport::race::staggered;
 
-/// Maximum time for which a new connection waits to learn its cluster, if the endpoint last led to the client's. A slow
-/// member must not cost a call its timeout.
+/// Maximum time for which a new connection waits to learn its cluster, if the endpoint last led to the client's own
+/// cluster. A slow member must not cost a call its timeout.
 const IDENTIFY_TIME: Duration = Duration::from_secs(1);
 
-/// Time after which a silent member counts as gone, at the first check. It can be short, since only new
-/// calls go elsewhere: those that were sent keep their connection and their own timeout.
+/// Timeout of the first check, after which the member counts as gone. It can be short, since only new calls go
+/// elsewhere: calls in progress keep their connection and their own timeout.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Checks that reach only members without a leader take a new connection this many times in a row, and then only
-/// once in as many. The whole cluster may lack a leader, and handshakes of all clients would delay the election.
+/// Number of checks in a row that open a new connection after reaching a member without a leader. After that, only one
+/// in this many checks does. The whole cluster may lack a leader, and handshakes of all clients would delay the election.
 const REDIALS: u64 = 6;
+
+/// The response of a member to a probe.
+struct ProbeResponse {
+    /// Names the member and its cluster.
+    header: Option<ResponseHeader>,
+    /// `None` if this user may not see the status.
+    status: Option<StatusResponse>,
+}
 
 impl Pool {
     /// Checks the endpoints that are in use, in the background.
     ///
-    /// The check of a `silent` connection uses that connection, since others to its endpoint may lead to other members.
-    pub(crate) fn suspect(&self, silent: Option<&Connection>) {
+    /// `silent` is the connection of a call that gets no response. Its endpoint is checked over this very connection,
+    /// since another connection to the same address may lead to another member.
+    pub(crate) fn check_endpoints(&self, silent: Option<&PooledConnection>) {
         let suspects = self.health().suspect(Instant::now());
         for index in suspects {
-            self.start_check(
-                index,
-                silent
-                    .filter(|it| it.index == index && !it.has_failed())
-                    .cloned(),
-            );
+            let connection = silent.filter(|silent| silent.index == index && !silent.has_failed());
+            self.start_check(index, connection.cloned());
         }
     }
 
     /// Replaces the task that checks an endpoint. The old one may be waiting for a member that hangs.
-    pub(super) fn start_check(&self, index: usize, silent: Option<Connection>) {
-        let Some(endpoint) = self.0.member(index) else {
+    pub(super) fn start_check(&self, index: usize, silent: Option<PooledConnection>) {
+        let Some(endpoint) = self.0.endpoint(index) else {
             return;
         };
-        // Locked before the task runs, or it could start its own successor, which this would then cancel.
+
+        // Lock before spawning. Otherwise the task could start its own successor, which the assignment would then cancel.
         let mut check = endpoint.check.lock();
-        let task = self
-            .owner()
-            .handle
-            .spawn(run(Arc::downgrade(&self.0), index, silent));
+        let task =
+            self.owner()
+                .handle
+                .spawn(check_until_usable(Arc::downgrade(&self.0), index, silent));
         *check = Some(AbortOnDropHandle::new(task));
     }
 
-    /// Returns how long to wait for a member that may be merely busy, after `limit` was not enough.
-    pub(crate) fn longer_timeout(&self, limit: Duration) -> Duration {
-        (limit * 2).min(self.max_check_timeout())
+    /// Returns the next timeout for a member that may be merely busy, after a request has exceeded `time_limit`.
+    pub(crate) fn longer_timeout(&self, time_limit: Duration) -> Duration {
+        (time_limit * 2).min(self.max_check_timeout())
     }
 
     fn max_check_timeout(&self) -> Duration {
@@ -72,76 +78,83 @@ impl Pool {
     }
 
     /// Refuses a new connection that leads to another cluster, before any write is sent there.
-    pub(super) async fn check_cluster(&self, connection: Connection) -> Result<Connection, Fault> {
-        // The first response will define the cluster.
+    pub(super) async fn check_cluster(
+        &self,
+        connection: PooledConnection,
+    ) -> Result<PooledConnection, Fault> {
+        // On the first connection to the only endpoint there is nothing to compare with: its first response defines the
+        // client's cluster.
         if self.len() == 1 && self.identity().cluster() == 0 && connection.number == 0 {
             return Ok(connection);
         }
+
         let is_own_cluster = self.identity().is_own_cluster(connection.index);
-        match self
-            .probe(
-                &connection,
-                if is_own_cluster {
-                    IDENTIFY_TIME
-                } else {
-                    self.max_check_timeout()
-                },
-            )
-            .await
-        {
-            Ok((header, _)) => self.recognize(&connection, header).await?,
+        let time_limit = if is_own_cluster {
+            IDENTIFY_TIME
+        } else {
+            self.max_check_timeout()
+        };
+        match self.probe(&connection, time_limit).await {
+            Ok(ProbeResponse { header, .. }) => self.identify_or_adopt(&connection, header).await?,
             Err(fault @ Fault::DeadlineExceeded) if !is_own_cluster => return Err(fault),
             Err(_) => return Ok(connection),
         }
-        // If each recovery took the same number of requests, a round-robin proxy could send the retry to the same
-        // unhealthy member for ever.
+
+        // Send an extra request half of the time. If each reconnect took the same number of requests, a round-robin
+        // proxy could send every retry to the same unhealthy member.
         if self.is_behind_proxy() && self.health().flip_coin() {
             self.probe(&connection, IDENTIFY_TIME).await.ok();
         }
         Ok(connection)
     }
 
-    /// Like [`identify`](Self::identify), but moves to another cluster if that is the successor of the client's.
-    async fn recognize(
+    /// Like [`identify`](Self::identify), but if the client's cluster is gone and an acceptable [successor](Successors)
+    /// responds, the client adopts the successor as its cluster.
+    async fn identify_or_adopt(
         &self,
-        connection: &Connection,
+        connection: &PooledConnection,
         header: Option<ResponseHeader>,
     ) -> Result<(), Fault> {
         let identified = self.identify(connection, header);
-        let Err(other @ Fault::OtherCluster { cluster, own, .. }) = &identified else {
+        let Err(mismatch @ Fault::OtherCluster { cluster, own, .. }) = &identified else {
             return identified;
         };
-        let Some(request) = self.identity().succession(*cluster, Instant::now()) else {
+        let Some(request) = self
+            .identity()
+            .descent_request_if_gone(*cluster, Instant::now())
+        else {
             return identified;
         };
-        let refuse = |why| {
-            let remedy = "To use it all the same, restart the program without a saved position, or see `ClientBuilder::accept_replaced_cluster`";
-            Err(Fault::Replaced(format!("{other}. {why}. {remedy}").into()))
-        };
-        if self.identity().is_stray(connection.index) {
-            return refuse("The two have run side by side");
+
+        // The client's cluster is gone. Find out whether the other cluster may replace it.
+        if self.identity().ran_beside_own_cluster(connection.index) {
+            return Err(not_a_successor(mismatch, "The two have run side by side"));
         }
         if self.0.options.successors == Successors::Restored {
             match timeout(self.max_check_timeout(), connection.send(None, request)).await {
                 Ok(Ok(response)) if response.descends => {}
-                Ok(Ok(_)) => return refuse("It has no record of being restored from that cluster"),
-                Ok(Err(fault)) if fault.reaction() == Reaction::Fail => {
-                    return refuse(
-                        "It doesn't tell whether it was restored from that cluster, as only Stentor does",
-                    );
+                Ok(Ok(_)) => {
+                    let why = "It has no record of being restored from that cluster";
+                    return Err(not_a_successor(mismatch, why));
                 }
+                Ok(Err(fault)) if fault.reaction() == Reaction::Fail => {
+                    return Err(not_a_successor(
+                        mismatch,
+                        "It doesn't tell whether it was restored from that cluster, as only Stentor does",
+                    ));
+                }
+                // No answer this time. The endpoint stays unusable, and a later check asks again.
                 _ => return identified,
             }
         }
-        if self.identity().adopt(*cluster, Instant::now()) {
+
+        if self.identity().adopt_cluster(*cluster, Instant::now()) {
             tracing::warn!("cluster {own:x} no longer responds: using cluster {cluster:x} instead");
-            self.0
-                .members
-                .lock()
-                .known
-                .values()
-                .for_each(|endpoint| endpoint.leave(None));
+            for endpoint in self.0.endpoints.lock().known.values() {
+                endpoint.discard_connections(None);
+            }
         }
+
         self.identify(connection, header)
     }
 
@@ -149,37 +162,42 @@ impl Pool {
         self.0.options.successors == Successors::Any
     }
 
-    /// Asks all endpoints for their cluster, and returns one that leads to this one.
+    /// Asks all endpoints for their cluster, and returns an endpoint that leads to the given cluster.
     pub(crate) async fn endpoint_of(&self, cluster: u64) -> Option<Endpoint> {
         let endpoints = self.endpoints();
         let clusters = join_all(endpoints.iter().map(|(index, _)| self.cluster_at(*index))).await;
-        std::iter::zip(endpoints, clusters)
-            .find_map(|((_, endpoint), found)| (found == Some(cluster)).then_some(endpoint))
+
+        for ((_, endpoint), found) in std::iter::zip(endpoints, clusters) {
+            if found == Some(cluster) {
+                return Some(endpoint);
+            }
+        }
+        None
     }
 
     async fn cluster_at(&self, index: usize) -> Option<u64> {
         match self.0.open(index, Purpose::Call).await {
             Ok(connection) => {
-                let (header, _) = self.probe(&connection, CHECK_TIMEOUT).await.ok()?;
-                Some(header?.cluster_id)
+                let response = self.probe(&connection, CHECK_TIMEOUT).await.ok()?;
+                Some(response.header?.cluster_id)
             }
             Err(Fault::OtherCluster { cluster, .. }) => Some(cluster),
             Err(_) => None,
         }
     }
 
-    /// Requests a member's status; `None` if it responds but requires another token or the root role.
+    /// Requests a member's status. Returns `None` if the member responds, but requires another token or the root role.
     pub(super) async fn status(
         &self,
-        connection: &Connection,
-        limit: Duration,
+        connection: &PooledConnection,
+        time_limit: Duration,
     ) -> Result<Option<StatusResponse>, EndpointProblem> {
         let endpoint = &connection.endpoint;
-        let fault = match self.probe(connection, limit).await {
-            Ok((header, status)) => {
-                self.recognize(connection, header)
+        let fault = match self.probe(connection, time_limit).await {
+            Ok(ProbeResponse { header, status }) => {
+                self.identify_or_adopt(connection, header)
                     .await
-                    .map_err(|fault| EndpointProblem::of_opening(&fault))?;
+                    .map_err(|fault| EndpointProblem::from_connect_fault(&fault))?;
                 return Ok(status);
             }
             Err(Fault::DeadlineExceeded) => {
@@ -189,128 +207,172 @@ impl Pool {
             }
             Err(fault) => fault,
         };
+
         match fault.reaction() {
             Reaction::RetryElsewhere(Some(problem)) => Err(problem),
-            _ if fault.is_of_another_service() => Err(EndpointProblem::Unfit(
+            _ if fault.is_from_another_service() => Err(EndpointProblem::Unfit(
                 format!("{endpoint} does not serve clients of etcd: {fault}").into(),
             )),
             _ => Ok(None),
         }
     }
 
-    /// Returns the header that names the member and its cluster, and the status if this user may see it.
+    /// Asks a member for its identity and status, within a time limit.
     async fn probe(
         &self,
-        connection: &Connection,
-        limit: Duration,
-    ) -> Result<(Option<ResponseHeader>, Option<StatusResponse>), Fault> {
-        let attempt = || async {
-            let token = self.token();
-            let status = connection.send(token.as_ref(), StatusRequest {}).await;
-            let header = match (status, self.login(connection.index)) {
-                // Some releases of etcd tell their status only to the root role.
-                (Err(Fault::Etcd(EtcdError::PermissionDenied)), _) => {
-                    connection
-                        .send(token.as_ref(), MemberListRequest::default())
-                        .await?
-                        .header
-                }
-                // The token has expired, or this is another cluster.
-                (Err(Fault::Etcd(EtcdError::InvalidAuthToken)), Some(login)) => {
-                    connection.send(None, login).await?.header
-                }
-                (status, _) => {
-                    let status = status?;
-                    self.health().reported(connection.index, &status);
-                    return Ok((status.header, Some(status)));
-                }
-            };
-            Ok((header, None))
-        };
+        connection: &PooledConnection,
+        time_limit: Duration,
+    ) -> Result<ProbeResponse, Fault> {
         // A proxy may pass one request to a member that hangs, and the next to a healthy one.
-        let times = if self.is_behind_proxy() {
-            USUAL_MEMBERS
+        let max_probes = if self.is_behind_proxy() {
+            TYPICAL_CLUSTER_SIZE
         } else {
             1
         };
-        timeout(limit, staggered(times, limit / 4, attempt))
+
+        let probes = staggered(max_probes, time_limit / 4, || self.probe_once(connection));
+        timeout(time_limit, probes)
             .await
             .unwrap_or(Err(Fault::DeadlineExceeded))
     }
 
-    /// Returns the request that identifies a member which refuses the token. It is expensive for the member, so it is
-    /// only used to tell several endpoints apart, or after another cluster has responded.
-    fn login(&self, index: usize) -> Option<AuthenticateRequest> {
-        self.token()?
-            .login
-            .as_deref()
-            .filter(|_| self.len() > 1 || !self.identity().is_own_cluster(index))
-            .cloned()
+    /// Requests the member's status. If that is refused, sends another request just for the ids in its response header.
+    async fn probe_once(&self, connection: &PooledConnection) -> Result<ProbeResponse, Fault> {
+        let token = self.token();
+        let status = connection.send(token.as_ref(), StatusRequest {}).await;
+
+        let header = match (status, self.identifying_login(connection.index)) {
+            (Ok(status), _) => {
+                self.health().record_status(connection.index, &status);
+                return Ok(ProbeResponse {
+                    header: status.header,
+                    status: Some(status),
+                });
+            }
+            // Some releases of etcd tell their status only to the root role.
+            (Err(Fault::Etcd(EtcdError::PermissionDenied)), _) => {
+                let request = MemberListRequest::default();
+                connection.send(token.as_ref(), request).await?.header
+            }
+            // The token has expired, or this is another cluster.
+            (Err(Fault::Etcd(EtcdError::InvalidAuthToken)), Some(login)) => {
+                connection.send(None, login).await?.header
+            }
+            (Err(fault), _) => return Err(fault),
+        };
+        Ok(ProbeResponse {
+            header,
+            status: None,
+        })
     }
 
-    /// Checks whether a connection leads to a member that can serve, and returns the finding. `number` counts the checks
-    /// in a row.
-    async fn check(&self, connection: &Connection, number: u64, limit: &mut Duration) -> Reason {
-        let asked = Instant::now();
-        let status = self.status(connection, *limit).await;
-        if asked.elapsed() >= *limit {
-            *limit = self.longer_timeout(*limit);
+    /// Returns a login request, whose response identifies a member that refuses the token. Logins are expensive for the
+    /// member, so this returns `None` unless there are several endpoints to tell apart, or another cluster has
+    /// responded.
+    fn identifying_login(&self, index: usize) -> Option<AuthenticateRequest> {
+        let login = self.token()?.login?;
+        if self.len() > 1 || !self.identity().is_own_cluster(index) {
+            Some(AuthenticateRequest::clone(&login))
+        } else {
+            None
         }
-        let found = status.and_then(|status| fitness(status, &connection.endpoint, &self.health()));
-        let problem = match found {
+    }
+
+    /// Checks whether a connection leads to a member that can serve, and updates the endpoint's health. Returns a
+    /// description of the result for error messages.
+    ///
+    /// `check_number` counts consecutive checks. If the check times out, `time_limit` is raised for the next one.
+    async fn check_member(
+        &self,
+        connection: &PooledConnection,
+        check_number: u64,
+        time_limit: &mut Duration,
+    ) -> Reason {
+        let asked_at = Instant::now();
+        let status = self.status(connection, *time_limit).await;
+        if asked_at.elapsed() >= *time_limit {
+            *time_limit = self.longer_timeout(*time_limit);
+        }
+
+        let assessment =
+            status.and_then(|status| assess_status(status, &connection.endpoint, &self.health()));
+        let problem = match assessment {
             Ok(finding) => {
-                self.identity().served(connection.index);
-                self.succeeded(connection);
+                self.identity().record_passed_check(connection.index);
+                self.mark_healthy(connection);
                 return finding.into();
             }
             Err(problem) => problem,
         };
+
         let finding = problem.reason().clone();
         match problem {
-            // The status may be waiting behind other responses.
-            EndpointProblem::Unreachable(_) if connection.state.progress.last() > Some(asked) => {}
-            EndpointProblem::Unfit(_) if number > REDIALS && !number.is_multiple_of(REDIALS) => {
-                self.problem(connection.index, problem);
+            // Other responses arrived meanwhile, so the member is alive, and the status may just be queued behind them.
+            EndpointProblem::Unreachable(_)
+                if connection.state.progress.last() > Some(asked_at) => {}
+            // The endpoint counts as failed, but keeps its connection; see `REDIALS`.
+            EndpointProblem::Unfit(_)
+                if check_number > REDIALS && !check_number.is_multiple_of(REDIALS) =>
+            {
+                self.record_problem(connection.index, problem);
             }
-            _ => self.failed(connection, problem),
+            _ => self.mark_failed(connection, problem),
         }
         finding
     }
 }
 
+/// Returns the fault for a cluster that has taken the place of the client's cluster, and that the client doesn't accept.
+fn not_a_successor(other_cluster: &Fault, why: &str) -> Fault {
+    let remedy = "To use it all the same, restart the program without a saved position, or see `ClientBuilder::accept_replaced_cluster`";
+    Fault::Replaced(format!("{other_cluster}. {why}. {remedy}").into())
+}
+
 /// Describes a member by its status, or returns why it can't serve.
-fn fitness(
+fn assess_status(
     status: Option<StatusResponse>,
     endpoint: &Endpoint,
     health: &Health,
 ) -> Result<String, EndpointProblem> {
-    let unfit = |why| Err(EndpointProblem::Unfit(format!("{endpoint} {why}").into()));
-    match status {
-        None => Ok(format!("{endpoint} responds")),
-        // A learner refuses writes, so voters are better. But it may serve the reads and watches of a client that was
-        // given nothing else.
-        Some(status) if status.is_learner && health.knows_voter() => unfit("is a learner"),
-        // Servers without members, such as kine, have no leader either.
-        Some(StatusResponse {
-            leader: 0,
-            header: Some(header),
-            ..
-        }) if header.member_id != 0 => unfit("responds, but has no leader"),
-        Some(status) if status.errors.is_empty() => {
-            Ok(format!("{endpoint} responds and has a leader"))
-        }
-        Some(status) => Ok(format!(
-            "{endpoint} responds, but reports: {}",
-            status.errors.join(", ")
-        )),
+    let Some(status) = status else {
+        return Ok(format!("{endpoint} responds"));
+    };
+
+    // A learner refuses writes, so voters are preferred. A client that knows no voter may still use it for reads and
+    // watches.
+    if status.is_learner && health.knows_voter() {
+        return Err(unfit(endpoint, "is a learner"));
+    }
+
+    // Servers without Raft, such as kine, report neither a member id nor a leader.
+    let is_member = status.header.is_some_and(|header| header.member_id != 0);
+    if is_member && status.leader == 0 {
+        return Err(unfit(endpoint, "responds, but has no leader"));
+    }
+
+    if status.errors.is_empty() {
+        Ok(format!("{endpoint} responds and has a leader"))
+    } else {
+        let errors = status.errors.join(", ");
+        Ok(format!("{endpoint} responds, but reports: {errors}"))
     }
 }
 
-/// Checks an endpoint for as long as its health asks for that. The pool owns this task, so the task holds on to the pool
-/// only during steps with a time limit.
-async fn run(pool: Weak<PoolState>, index: usize, mut silent: Option<Connection>) {
-    let mut limit = CHECK_TIMEOUT;
-    for number in 1.. {
+fn unfit(endpoint: &Endpoint, why: &str) -> EndpointProblem {
+    EndpointProblem::Unfit(format!("{endpoint} {why}").into())
+}
+
+/// Checks an endpoint repeatedly, until it is usable or removed.
+///
+/// The pool owns this task, so a lasting strong reference would keep both alive. The task upgrades `pool` only for
+/// steps with a time limit.
+async fn check_until_usable(
+    pool: Weak<PoolState>,
+    index: usize,
+    mut silent: Option<PooledConnection>,
+) {
+    let mut time_limit = CHECK_TIMEOUT;
+    for check_number in 1.. {
         let Some(pause) = pool
             .upgrade()
             .and_then(|pool| pool.health.lock().next_check(index))
@@ -318,21 +380,27 @@ async fn run(pool: Weak<PoolState>, index: usize, mut silent: Option<Connection>
             return;
         };
         sleep(pause).await;
+
         let Some(pool) = pool.upgrade().map(Pool) else {
             return;
         };
         pool.0.add_original_endpoints();
+
         let connection = match silent.take() {
             Some(connection) => Ok(Ok(connection)),
-            None => timeout(limit, pool.0.open(index, Purpose::Call)).await,
+            None => timeout(time_limit, pool.0.open(index, Purpose::Call)).await,
         };
+
         let finding = match connection {
-            Ok(Ok(connection)) => pool.check(&connection, number, &mut limit).await,
-            // The attempt to connect records its failure itself, and goes on after the timeout.
+            Ok(Ok(connection)) => {
+                pool.check_member(&connection, check_number, &mut time_limit)
+                    .await
+            }
+            // `dial` records its own failure, and continues in the background if the wait times out.
             Ok(Err(fault)) => fault.reason(),
             Err(_) => continue,
         };
-        pool.health().checked(index, finding, Instant::now());
+        pool.health().record_finding(index, finding, Instant::now());
     }
 }
 
@@ -355,11 +423,11 @@ mod tests {
         };
         let mut health = health();
 
-        health.reported(0, &learner);
-        assert!(fitness(Some(learner.clone()), &endpoint, &health).is_ok());
+        health.record_status(0, &learner);
+        assert!(assess_status(Some(learner.clone()), &endpoint, &health).is_ok());
 
-        health.reported(1, &StatusResponse::default());
-        assert!(fitness(Some(learner), &endpoint, &health).is_err());
+        health.record_status(1, &StatusResponse::default());
+        assert!(assess_status(Some(learner), &endpoint, &health).is_err());
     }
 
     #[test]
@@ -374,7 +442,7 @@ mod tests {
                 ..Default::default()
             };
             assert_eq!(
-                fitness(Some(status), &Endpoint::parse("a:1").unwrap(), &health()).is_ok(),
+                assess_status(Some(status), &Endpoint::parse("a:1").unwrap(), &health()).is_ok(),
                 member_id == 0
             );
         }

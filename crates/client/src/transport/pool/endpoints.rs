@@ -8,14 +8,14 @@ use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::endpoint::Endpoint;
-use crate::transport::connection::{Connection, DialHistory, Purpose};
+use crate::transport::connection::{DialHistory, PooledConnection, Purpose};
 use crate::transport::pool::health::Health;
 use crate::transport::single_flight::SingleFlight;
 
-/// The endpoints by number. Numbers are not reused.
+/// The endpoints by index. Indexes are not reused.
 pub(super) struct Endpoints {
     pub(super) known: BTreeMap<usize, Arc<PooledEndpoint>>,
-    next: usize,
+    next_index: usize,
     /// Endpoints last set by the program. The cluster may have reported others since.
     pub(super) original: Vec<Endpoint>,
 }
@@ -23,15 +23,15 @@ pub(super) struct Endpoints {
 pub(super) struct PooledEndpoint {
     pub(super) endpoint: Endpoint,
     /// Connections by [`Purpose`].
-    slots: [Slot; 8],
+    slots: [PurposeSlot; 8],
     /// The task that checks the endpoint, or did so last.
     pub(super) check: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
 /// The connection of one purpose to one endpoint.
 #[derive(Default)]
-pub(super) struct Slot {
-    pub(super) connection: SingleFlight<Connection>,
+pub(super) struct PurposeSlot {
+    pub(super) connection: SingleFlight<PooledConnection>,
     /// Connections opened or tried so far.
     pub(super) dials: AtomicU64,
     pub(super) history: Arc<DialHistory>,
@@ -47,7 +47,7 @@ impl Endpoints {
             .enumerate()
             .collect();
         Endpoints {
-            next: known.len(),
+            next_index: known.len(),
             known,
             original,
         }
@@ -55,36 +55,35 @@ impl Endpoints {
 
     /// Replaces all endpoints. Those with an equal host and port keep their state.
     pub(super) fn set(&mut self, endpoints: Vec<Endpoint>, health: &mut Health) {
-        let named = |member: &PooledEndpoint| {
-            endpoints
+        self.known.retain(|&index, known| {
+            let stays = endpoints
                 .iter()
-                .any(|e| e.authority() == member.endpoint.authority())
-        };
-        self.known.retain(|&index, member| {
-            let stays = named(member);
+                .any(|endpoint| known.has_address_of(endpoint));
             if !stays {
                 health.remove(index);
             }
             stays
         });
+
         self.add(endpoints, health);
     }
 
-    /// Adds missing endpoints. Returns false if there are none.
+    /// Adds the endpoints that aren't known yet. Returns whether there were any.
     pub(super) fn add(&mut self, endpoints: Vec<Endpoint>, health: &mut Health) -> bool {
-        let before = self.next;
+        let first_new_index = self.next_index;
         for endpoint in endpoints {
-            if self
+            let is_known = self
                 .known
                 .values()
-                .all(|member| member.endpoint.authority() != endpoint.authority())
-            {
-                self.known.insert(self.next, PooledEndpoint::new(endpoint));
-                health.add(self.next);
-                self.next += 1;
+                .any(|known| known.has_address_of(&endpoint));
+            if !is_known {
+                self.known
+                    .insert(self.next_index, PooledEndpoint::new(endpoint));
+                health.add(self.next_index);
+                self.next_index += 1;
             }
         }
-        self.next > before
+        self.next_index > first_new_index
     }
 }
 
@@ -97,19 +96,22 @@ impl PooledEndpoint {
         })
     }
 
-    pub(super) fn slot(&self, purpose: Purpose) -> &Slot {
+    fn has_address_of(&self, other: &Endpoint) -> bool {
+        self.endpoint.authority() == other.authority()
+    }
+
+    pub(super) fn slot(&self, purpose: Purpose) -> &PurposeSlot {
         &self.slots[purpose as usize]
     }
 
-    /// Discards the connections that may lead to a member; all of them if it is unknown.
-    pub(super) fn leave(&self, member: Option<&u64>) {
+    /// Discards the connections that may lead to a member, or all connections if the member is unknown.
+    pub(super) fn discard_connections(&self, member: Option<&u64>) {
         for slot in &self.slots {
-            slot.connection.discard(|held| {
-                held.member
-                    .get()
-                    .zip(member)
-                    .is_none_or(|(held, member)| held == member)
-            });
+            slot.connection
+                .discard(|connection| match (connection.member.get(), member) {
+                    (Some(reached), Some(member)) => reached == member,
+                    _ => true,
+                });
         }
     }
 }

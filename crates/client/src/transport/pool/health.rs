@@ -7,10 +7,12 @@
 //!    └───── the check ends ─────┴── a check or call works ──┘
 //! ```
 //!
-//! Calls go to usable and suspect endpoints. Suspect and failed ones have a [check](super::check) running.
+//! Calls go to usable and suspect endpoints. Suspect and failed endpoints have a [check](super::check) running. The
+//! *finding* of a check describes its result, for error messages.
 //!
-//! A check can't tell whether a single call was lost or is merely slow. A *hedge* helps in the first case, and harms in
-//! the second. So one call tries it, and the other silent ones follow only if that has helped.
+//! A call is *silent* if it has received no data for a while. A check can't tell whether such a call was lost or is
+//! merely slow. A *hedge*, which is a second attempt in parallel, helps in the first case and adds load in the second.
+//! So one call tries a hedge, and the other silent calls follow only if it helped.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,11 +22,11 @@ use tokio::time::Instant;
 
 use crate::fault::EndpointProblem;
 use crate::reason::Reason;
-use crate::transport::{Pauses, Purpose, Random};
+use crate::transport::{Purpose, Random, RetryDelays};
 use crate::{Backoff, ErrorKind};
 
 #[derive(Debug)]
-enum State {
+enum HealthState {
     /// Has the time and the finding of the last check, if there was one.
     Usable(Option<(Instant, Reason)>),
     Suspect,
@@ -35,8 +37,8 @@ enum State {
 
 #[derive(Debug)]
 struct EndpointHealth {
-    state: State,
-    pauses: Pauses,
+    state: HealthState,
+    retry_delays: RetryDelays,
     /// Start of the current period without failures. After a long one, delays start again at the minimum.
     healthy_since: Option<Instant>,
     /// Last failure and its time, kept after recovery.
@@ -60,13 +62,15 @@ pub(crate) struct Silence {
 /// The results of earlier hedges.
 #[derive(Debug, Default)]
 struct HedgeOutcomes {
-    next: Option<Instant>,
+    /// Earliest time at which the next call may try a hedge.
+    next_trial_at: Option<Instant>,
     /// Last time that a silent call proved to be lost.
-    lost: Option<Instant>,
+    last_lost_at: Option<Instant>,
+    /// End of the cooldown after a server has proved to be merely slow.
     slow_until: Option<Instant>,
 }
 
-/// Time for which the finding of a check is current, however many calls are silent.
+/// Time for which the finding of a check stays valid. Silent calls trigger no new check meanwhile.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time without hedges after a server has proved to be merely slow.
@@ -78,15 +82,16 @@ const QUICK_HEDGES: u32 = 2;
 /// Time without failures after which the next one counts as the first.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
-/// Health of all endpoints, by their numbers.
+/// Health of all endpoints, by index.
 #[derive(Debug)]
 pub(crate) struct Health {
-    members: BTreeMap<usize, EndpointHealth>,
+    endpoints: BTreeMap<usize, EndpointHealth>,
     backoff: Backoff,
     random: Random,
     /// Next endpoint in round-robin order.
     next: usize,
-    /// Leases have their own, so that a slow list doesn't cost a lock.
+    /// Hedge outcomes of ordinary calls (index 0) and of lease calls (index 1). They are separate so that a slow list
+    /// can't delay a renewal, and so lose the client a lock.
     outcomes: [HedgeOutcomes; 2],
 }
 
@@ -99,43 +104,47 @@ impl Health {
         } else {
             (random.next() % endpoints as u64) as usize
         };
+
         let mut health = Health {
-            members: BTreeMap::new(),
+            endpoints: BTreeMap::new(),
             backoff,
             random,
             next,
             outcomes: Default::default(),
         };
-        (0..endpoints).for_each(|index| health.add(index));
+        for index in 0..endpoints {
+            health.add(index);
+        }
         health
     }
 
     pub(crate) fn add(&mut self, index: usize) {
-        let member = EndpointHealth {
-            state: State::Usable(None),
-            pauses: self.backoff.start(),
+        let endpoint = EndpointHealth {
+            state: HealthState::Usable(None),
+            retry_delays: self.backoff.start(),
             healthy_since: None,
             last_problem: None,
             is_voter: false,
         };
-        self.members.insert(index, member);
+        self.endpoints.insert(index, endpoint);
     }
 
     pub(crate) fn remove(&mut self, index: usize) {
-        self.members.remove(&index);
+        self.endpoints.remove(&index);
     }
 
     /// Returns the usable endpoints, best first; equal ones take turns.
     pub(crate) fn candidates<R: Ord>(&mut self, rank: impl Fn(usize) -> R) -> Vec<usize> {
-        let in_turn = self
-            .members
+        let round_robin = self
+            .endpoints
             .range(self.next..)
-            .chain(self.members.range(..self.next));
-        let mut usable: Vec<_> = in_turn
-            .filter(|(_, member)| member.is_usable())
+            .chain(self.endpoints.range(..self.next));
+        let mut usable: Vec<_> = round_robin
+            .filter(|(_, endpoint)| endpoint.is_usable())
             .map(|(index, _)| *index)
             .collect();
         usable.sort_by_key(|&index| rank(index));
+
         if let Some(first) = usable.first() {
             self.next = first + 1;
         }
@@ -144,26 +153,29 @@ impl Health {
 
     /// Returns the usable endpoints.
     pub(crate) fn usable(&self) -> impl Iterator<Item = usize> {
-        self.members
+        self.endpoints
             .iter()
-            .filter(|(_, member)| member.is_usable())
+            .filter(|(_, endpoint)| endpoint.is_usable())
             .map(|(index, _)| *index)
     }
 
     /// Records whether an endpoint leads to a voter.
-    pub(super) fn reported(&mut self, index: usize, status: &StatusResponse) {
-        if let Some(member) = self.members.get_mut(&index) {
-            member.is_voter = !status.is_learner;
+    pub(super) fn record_status(&mut self, index: usize, status: &StatusResponse) {
+        if let Some(endpoint) = self.endpoints.get_mut(&index) {
+            endpoint.is_voter = !status.is_learner;
         }
     }
 
     /// Returns whether any endpoint is known to lead to a voter, even one that is down.
     pub(super) fn knows_voter(&self) -> bool {
-        self.members.values().any(|member| member.is_voter)
+        self.endpoints.values().any(|endpoint| endpoint.is_voter)
     }
 
-    /// Returns whether a problem tells an operator more than the last one. A member that hangs passes its checks and then
-    /// refuses again, and an endpoint that was down may come back as another cluster.
+    /// Returns whether a problem is worth logging.
+    ///
+    /// Repetitions aren't, even after a brief recovery: a member that hangs passes its checks and then fails again.
+    /// While an endpoint is down, only a new problem other than being unreachable counts, such as coming back as
+    /// another cluster.
     pub(super) fn is_new_problem(
         &self,
         index: usize,
@@ -173,55 +185,62 @@ impl Health {
         let Some((last, at)) = self.last_problem(index) else {
             return true;
         };
-        match self.problem(index) {
-            Some(_) => last != problem && !matches!(problem, EndpointProblem::Unreachable(_)),
-            None => last != problem || now >= *at + HEALTHY_AFTER,
+
+        let is_different = last != problem;
+        let is_down = self.problem(index).is_some();
+        if is_down {
+            is_different && !matches!(problem, EndpointProblem::Unreachable(_))
+        } else {
+            is_different || now >= *at + HEALTHY_AFTER
         }
     }
 
     /// Records a failed call or check. Returns true if the endpoint was in use, and needs a new check.
     pub(crate) fn failed(&mut self, index: usize, problem: EndpointProblem, now: Instant) -> bool {
-        let Some(member) = self.members.get_mut(&index) else {
+        let Some(endpoint) = self.endpoints.get_mut(&index) else {
             return false;
         };
-        member.last_problem = Some((problem, now));
-        if !member.is_usable() {
+
+        endpoint.last_problem = Some((problem, now));
+        if !endpoint.is_usable() {
             return false;
         }
-        if member
-            .healthy_since
-            .take()
-            .is_some_and(|since| now >= since + HEALTHY_AFTER)
+
+        if let Some(since) = endpoint.healthy_since.take()
+            && now >= since + HEALTHY_AFTER
         {
-            member.pauses.reset();
+            endpoint.retry_delays.reset();
         }
-        member.state = State::Failed { since: now };
+        endpoint.state = HealthState::Failed { since: now };
         true
     }
 
     /// Records a successful call or a passed check. Returns true if the endpoint had failed before.
     pub(crate) fn succeeded(&mut self, index: usize, now: Instant) -> bool {
-        let Some(member) = self.members.get_mut(&index) else {
+        let Some(endpoint) = self.endpoints.get_mut(&index) else {
             return false;
         };
-        member.healthy_since.get_or_insert(now);
-        let had_failed = !member.is_usable();
+        endpoint.healthy_since.get_or_insert(now);
+
+        let had_failed = !endpoint.is_usable();
         if had_failed {
-            member.state = State::Usable(None);
+            endpoint.state = HealthState::Usable(None);
         }
         had_failed
     }
 
-    /// Suspects the endpoints of which nothing current is known. Returns them, since each needs a check.
+    /// Marks the usable endpoints without a recent check as suspect. Returns their indexes, for the caller to start
+    /// checks.
     pub(super) fn suspect(&mut self, now: Instant) -> Vec<usize> {
         let mut suspects = Vec::new();
-        for (&index, member) in &mut self.members {
-            if let State::Usable(check) = &member.state
-                && check
-                    .as_ref()
-                    .is_none_or(|(at, _)| *at + CHECK_INTERVAL <= now)
-            {
-                member.state = State::Suspect;
+        for (&index, endpoint) in &mut self.endpoints {
+            let needs_check = match endpoint.state {
+                HealthState::Usable(None) => true,
+                HealthState::Usable(Some((checked_at, _))) => checked_at + CHECK_INTERVAL <= now,
+                HealthState::Suspect | HealthState::Failed { .. } => false,
+            };
+            if needs_check {
+                endpoint.state = HealthState::Suspect;
                 suspects.push(index);
             }
         }
@@ -229,28 +248,26 @@ impl Health {
     }
 
     /// Records the end of a check.
-    pub(super) fn checked(&mut self, index: usize, finding: Reason, now: Instant) {
-        if let Some(member) = self
-            .members
-            .get_mut(&index)
-            .filter(|member| member.is_usable())
+    pub(super) fn record_finding(&mut self, index: usize, finding: Reason, now: Instant) {
+        if let Some(endpoint) = self.endpoints.get_mut(&index)
+            && endpoint.is_usable()
         {
-            member.state = State::Usable(Some((now, finding)));
+            endpoint.state = HealthState::Usable(Some((now, finding)));
         }
     }
 
     /// Returns the delay before the next check of an endpoint, or `None` if it needs none.
     pub(super) fn next_check(&mut self, index: usize) -> Option<Duration> {
-        let member = self.members.get_mut(&index)?;
-        match member.state {
-            State::Usable(_) => None,
-            State::Suspect => Some(Duration::ZERO),
-            State::Failed { .. } => Some(member.pauses.after_failure(&mut self.random)),
+        let endpoint = self.endpoints.get_mut(&index)?;
+        match endpoint.state {
+            HealthState::Usable(_) => None,
+            HealthState::Suspect => Some(Duration::ZERO),
+            HealthState::Failed { .. } => Some(endpoint.retry_delays.next_delay(&mut self.random)),
         }
     }
 
     /// Returns whether a silent call may hedge now.
-    pub(crate) fn admits_hedge(&mut self, silence: &Silence, now: Instant) -> bool {
+    pub(crate) fn try_admit_hedge(&mut self, silence: &Silence, now: Instant) -> bool {
         let Silence {
             purpose,
             since,
@@ -258,33 +275,42 @@ impl Health {
             hedges,
             has_failed,
         } = *silence;
+        if now < since + timeout {
+            return false;
+        }
+
+        // A hedge only adds to the load of a slow server. Lease calls hedge anyway, since a lease could expire during
+        // the cooldown.
         let outcomes = self.outcomes(purpose);
         let seems_slow = outcomes.slow_until > Some(now)
             || (hedges >= QUICK_HEDGES && now < since + HEDGE_COOLDOWN);
-        // Leases can't afford the cooldown.
-        if now < since + timeout || (seems_slow && !has_failed && purpose != Purpose::Lease) {
+        if seems_slow && !has_failed && purpose != Purpose::Lease {
             return false;
         }
-        if outcomes.lost > Some(since) {
+
+        // Another call's hedge has succeeded while this call was silent, so this call is probably lost too.
+        if outcomes.last_lost_at > Some(since) {
             return true;
         }
-        let is_due = outcomes.next <= Some(now);
+
+        // Otherwise, one call per timeout finds out whether a hedge helps.
+        let is_due = outcomes.next_trial_at <= Some(now);
         if is_due {
-            outcomes.next = Some(now + timeout);
+            outcomes.next_trial_at = Some(now + timeout);
         }
         is_due
     }
 
     /// Records that a hedge succeeded promptly, and before the attempt that it repeated.
-    pub(crate) fn was_lost(&mut self, purpose: Purpose, now: Instant) {
+    pub(crate) fn record_lost_call(&mut self, purpose: Purpose, now: Instant) {
         *self.outcomes(purpose) = HedgeOutcomes {
-            lost: Some(now),
+            last_lost_at: Some(now),
             ..HedgeOutcomes::default()
         };
     }
 
     /// Records that a silent attempt got its response after all.
-    pub(crate) fn was_slow(&mut self, purpose: Purpose, now: Instant) {
+    pub(crate) fn record_slow_server(&mut self, purpose: Purpose, now: Instant) {
         self.outcomes(purpose).slow_until = Some(now + HEDGE_COOLDOWN);
     }
 
@@ -299,46 +325,58 @@ impl Health {
 
     /// Returns the failure of an endpoint and when it began.
     pub(crate) fn problem(&self, index: usize) -> Option<(&EndpointProblem, Instant)> {
-        let State::Failed { since } = self.members.get(&index)?.state else {
+        let HealthState::Failed { since } = self.endpoints.get(&index)?.state else {
             return None;
         };
-        Some((&self.last_problem(index)?.0, since))
+        let (problem, _) = self.last_problem(index)?;
+        Some((problem, since))
     }
 
-    /// Returns what is known about an endpoint, for the error of a call that was sent at this time. If it was never
-    /// sent, only a failure is of interest.
+    /// Describes an endpoint's health for the error of a call that was sent at `sent`. For a call that was never sent,
+    /// only failed endpoints are described.
     pub(super) fn finding(&self, index: usize, sent: Option<Instant>) -> Option<Reason> {
-        match &self.members.get(&index)?.state {
-            State::Usable(Some((at, finding))) if sent? <= *at + CHECK_INTERVAL => {
+        match (&self.endpoints.get(&index)?.state, sent) {
+            (HealthState::Usable(Some((at, finding))), Some(sent))
+                if sent <= *at + CHECK_INTERVAL =>
+            {
                 Some(finding.clone())
             }
-            State::Suspect => sent.map(|_| "no response".into()),
-            _ => Some(self.problem(index)?.0.reason().clone()),
+            (HealthState::Suspect, Some(_)) => Some("no response".into()),
+            _ => {
+                let (problem, _) = self.problem(index)?;
+                Some(problem.reason().clone())
+            }
         }
     }
 
-    /// Returns the kind of error if every endpoint fails in the same way, and only an operator can change that.
-    pub(super) fn distrust(&self) -> Option<ErrorKind> {
-        let kind = |&index| match self.problem(index)?.0 {
-            EndpointProblem::Untrusted(_) => Some(ErrorKind::Tls),
-            EndpointProblem::Replaced(_) => Some(ErrorKind::OtherCluster),
-            _ => None,
-        };
-        self.members
-            .keys()
-            .map(kind)
-            .reduce(|all, next| all.filter(|_| all == next))?
+    /// Returns the error kind if all endpoints fail because of TLS, or all because their cluster was replaced. Only an
+    /// operator can fix either.
+    pub(super) fn common_trust_failure(&self) -> Option<ErrorKind> {
+        let mut common_kind = None;
+        for &index in self.endpoints.keys() {
+            let kind = match self.problem(index)? {
+                (EndpointProblem::Untrusted(_), _) => ErrorKind::Tls,
+                (EndpointProblem::Replaced(_), _) => ErrorKind::OtherCluster,
+                _ => return None,
+            };
+
+            if common_kind.is_some_and(|common| common != kind) {
+                return None;
+            }
+            common_kind = Some(kind);
+        }
+        common_kind
     }
 
     /// Returns the last failure and its time.
     pub(crate) fn last_problem(&self, index: usize) -> Option<&(EndpointProblem, Instant)> {
-        self.members.get(&index)?.last_problem.as_ref()
+        self.endpoints.get(&index)?.last_problem.as_ref()
     }
 }
 
 impl EndpointHealth {
     fn is_usable(&self) -> bool {
-        !matches!(self.state, State::Failed { .. })
+        !matches!(self.state, HealthState::Failed { .. })
     }
 }
 
@@ -372,9 +410,11 @@ mod tests {
         seen.truncate(3);
         seen.sort();
         assert_eq!(seen, [0, 1, 2]);
+
         assert!(health.failed(1, down(), now));
         assert!(!health.failed(1, down(), now), "one check is enough");
         assert!((0..10).all(|_| health.pick(None) != Some(1)));
+
         assert!(health.next_check(1).is_some());
         assert!(health.succeeded(1, now) && !health.succeeded(1, now));
         assert_eq!(health.next_check(1), None);
@@ -389,7 +429,8 @@ mod tests {
         assert_eq!(health.suspect(now), [1]);
         assert!(health.suspect(now).is_empty());
         assert_eq!(health.pick(None), Some(1));
-        health.checked(1, "fine".into(), now);
+
+        health.record_finding(1, "fine".into(), now);
         assert!(health.suspect(now).is_empty());
         assert_eq!(health.finding(1, Some(now)), Some("fine".into()));
         assert_eq!(health.finding(1, Some(now + 2 * CHECK_INTERVAL)), None);
@@ -416,6 +457,7 @@ mod tests {
         seen.sort();
         assert_eq!(seen, [1, 2]);
         assert_eq!(health.next_check(0), None);
+
         health.failed(2, down(), Instant::now());
         health.succeeded(2, Instant::now());
         assert_eq!(health.usable().collect::<Vec<_>>(), [1, 2]);
@@ -435,6 +477,7 @@ mod tests {
             health.succeeded(0, now);
             now += Duration::from_millis(100);
         }
+
         // The delays continue at their previous level after an immediate further failure, and don't start again at
         // zero.
         health.failed(0, down(), now);
@@ -443,6 +486,7 @@ mod tests {
             .max()
             .unwrap();
         assert!(longest > Duration::from_millis(500), "{longest:?}");
+
         health.succeeded(0, now);
         now += HEALTHY_AFTER;
         health.failed(0, down(), now);

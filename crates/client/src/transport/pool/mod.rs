@@ -37,7 +37,9 @@ use crate::transport::pool::identity::Identity;
 use crate::transport::race::{HEAD_START, first_of, staggered};
 use crate::transport::runtime::Owner;
 use crate::transport::token::Token;
-use crate::transport::{ClientEvent, Connection, DialOptions, Observer, Purpose, Random, spans};
+use crate::transport::{
+    ClientEvent, ClientHooks, DialOptions, PooledConnection, Purpose, Random, spans,
+};
 use crate::{Backoff, Endpoint, Error, ErrorKind};
 
 pub(crate) use health::{HEDGE_COOLDOWN, Silence};
@@ -56,37 +58,38 @@ pub(crate) struct PoolOptions {
     /// Time without any data after which a call counts as silent.
     pub(crate) try_timeout: Duration,
     pub(crate) successors: Successors,
-    pub(crate) observer: Observer,
+    pub(crate) observer: ClientHooks,
     pub(crate) owner: Owner,
     /// The newest token, which the pools of single members share. Checks use it, but don't replace it.
     pub(crate) token: Arc<Mutex<Option<Token>>>,
 }
 
-/// Lock order: `members`, `health`, the slot of a connection. The other locks are held alone.
+/// Lock order: `endpoints`, `health`, the slot of a connection. The other locks are held alone.
 struct PoolState {
     options: PoolOptions,
-    members: Mutex<Endpoints>,
+    endpoints: Mutex<Endpoints>,
     identity: Mutex<Identity>,
     is_behind_proxy: AtomicBool,
     health: Mutex<Health>,
     /// Notified when an endpoint recovers or the endpoints change.
     recoveries: watch::Sender<()>,
     /// Notified when a failure shows that every endpoint fails because of TLS or its cluster.
-    distrust: watch::Sender<()>,
+    trust_failures: watch::Sender<()>,
 }
 
-/// Time without any usable member of the reported ones before the program's endpoints are tried again.
+/// Time for which all endpoints from the cluster's member list must be down before the configured endpoints are tried
+/// again.
 const RETRY_ORIGINALS_AFTER: Duration = Duration::from_secs(10);
 
-/// Number of members that the client expects behind an only endpoint.
-const USUAL_MEMBERS: usize = 3;
+/// Number of members that the client assumes behind a single endpoint, such as a load balancer.
+const TYPICAL_CLUSTER_SIZE: usize = 3;
 
 /// Preference for an endpoint, best first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Usual,
     /// A connection to this endpoint is already being opened for other calls, so it may be unreachable.
-    Awaited,
+    Connecting,
     Avoided,
 }
 
@@ -94,13 +97,13 @@ impl Pool {
     pub(crate) fn new(options: PoolOptions, random: Random) -> Pool {
         let health = Health::new(options.endpoints.len(), options.backoff, random);
         Pool(Arc::new(PoolState {
-            members: Mutex::new(Endpoints::new(options.endpoints.clone())),
+            endpoints: Mutex::new(Endpoints::new(options.endpoints.clone())),
             options,
             identity: Mutex::default(),
             is_behind_proxy: AtomicBool::new(false),
             health: Mutex::new(health),
             recoveries: watch::Sender::default(),
-            distrust: watch::Sender::default(),
+            trust_failures: watch::Sender::default(),
         }))
     }
 
@@ -124,41 +127,40 @@ impl Pool {
 
     /// Returns the number of endpoints.
     pub(crate) fn len(&self) -> usize {
-        self.0.members.lock().known.len()
+        self.0.endpoints.lock().known.len()
     }
 
-    /// Returns the endpoints with their numbers.
+    /// Returns the endpoints with their indexes.
     pub(crate) fn endpoints(&self) -> Vec<(usize, Endpoint)> {
-        self.0
-            .members
-            .lock()
+        let endpoints = self.0.endpoints.lock();
+        endpoints
             .known
             .iter()
-            .map(|(index, member)| (*index, member.endpoint.clone()))
+            .map(|(index, pooled)| (*index, pooled.endpoint.clone()))
             .collect()
     }
 
     /// Checks that an endpoint matches the TLS settings.
-    pub(crate) fn admit(&self, endpoint: &Endpoint) -> Result<(), InvalidEndpoint> {
-        self.0.options.dial.admit(endpoint)
+    pub(crate) fn check_scheme(&self, endpoint: &Endpoint) -> Result<(), InvalidEndpoint> {
+        self.0.options.dial.check_scheme(endpoint)
     }
 
     /// Replaces the endpoints, as requested by the program.
     pub(crate) fn set_endpoints(&self, endpoints: Vec<Endpoint>) {
-        self.0.members.lock().original.clone_from(&endpoints);
+        self.0.endpoints.lock().original.clone_from(&endpoints);
         self.replace_endpoints(endpoints);
     }
 
     /// Replaces the endpoints. Those with an equal host and port keep their state. Connections to removed ones are not
     /// used for new calls.
     pub(crate) fn replace_endpoints(&self, endpoints: Vec<Endpoint>) {
-        self.0.members.lock().set(endpoints, &mut self.health());
+        self.0.endpoints.lock().set(endpoints, &mut self.health());
         self.0.recoveries.send_replace(());
     }
 
     /// Returns whether an endpoint is still one of the client's.
-    pub(crate) fn has(&self, index: usize) -> bool {
-        self.0.members.lock().known.contains_key(&index)
+    pub(crate) fn has_endpoint(&self, index: usize) -> bool {
+        self.0.endpoints.lock().known.contains_key(&index)
     }
 
     /// Returns the health of the endpoints.
@@ -171,24 +173,27 @@ impl Pool {
         self.0.recoveries.subscribe()
     }
 
-    /// Returns a receiver that is notified when a further failure shows that every endpoint fails because of TLS or its cluster.
-    /// Only an operator can change that, so callers should not wait for it.
-    pub(crate) fn distrust(&self) -> watch::Receiver<()> {
-        self.0.distrust.subscribe()
+    /// Returns a receiver that is notified of each new failure after which all endpoints fail because of TLS, or all
+    /// because their cluster was replaced. Only an operator can fix either, so callers should stop waiting.
+    pub(crate) fn trust_failures(&self) -> watch::Receiver<()> {
+        self.0.trust_failures.subscribe()
     }
 
     /// Waits for a future, unless every endpoint turns out to lead to a cluster that the client doesn't accept.
-    pub(crate) async fn unless_replaced<T>(
+    pub(crate) async fn unless_cluster_replaced<T>(
         &self,
         future: impl Future<Output = T>,
     ) -> Result<T, Fault> {
         let replaced = async {
-            let mut distrust = self.distrust();
-            while distrust.changed().await.is_ok()
-                && self.health().distrust() != Some(ErrorKind::OtherCluster)
-            {}
+            let mut trust_failures = self.trust_failures();
+            while trust_failures.changed().await.is_ok() {
+                if self.health().common_trust_failure() == Some(ErrorKind::OtherCluster) {
+                    break;
+                }
+            }
             self.findings(None)
         };
+
         tokio::select! {
             biased;
             output = future => Ok(output),
@@ -199,18 +204,22 @@ impl Pool {
     /// Returns a connection to a usable endpoint. If one is slow, others are tried in parallel. Waits while all
     /// endpoints are unhealthy, so callers need a deadline. Cancel safe: an attempt to connect continues in the
     /// background.
-    pub(crate) async fn connection(&self, purpose: Purpose, avoid: Option<usize>) -> Connection {
+    pub(crate) async fn connection(
+        &self,
+        purpose: Purpose,
+        avoid: Option<usize>,
+    ) -> PooledConnection {
         let mut recoveries = self.0.recoveries.subscribe();
         loop {
-            // Marked before the candidates are read, or a recovery in between would leave this waiting.
+            // Mark before reading the candidates, or a recovery in between would go unnoticed.
             recoveries.mark_unchanged();
             let candidates = self.0.candidates(purpose, avoid);
-            if let Some(connection) = candidates
-                .first()
-                .and_then(|&index| self.0.open_connection(index, purpose))
+            if let Some(&best) = candidates.first()
+                && let Some(connection) = self.0.existing_connection(best, purpose)
             {
                 return connection;
             }
+
             let opening = first_of(candidates, HEAD_START, |index| self.0.open(index, purpose));
             tokio::select! {
                 biased;
@@ -222,18 +231,21 @@ impl Pool {
     }
 
     /// Waits until an etcd-compatible server has responded. Cancel safe.
-    pub(crate) async fn reached(&self) {
+    pub(crate) async fn wait_until_reachable(&self) {
         loop {
             let connection = self.connection(Purpose::Call, None).await;
             match self.status(&connection, self.try_timeout()).await {
-                Ok(_) => return self.succeeded(&connection),
-                Err(problem) => self.failed(&connection, problem),
+                Ok(_) => return self.mark_healthy(&connection),
+                Err(problem) => self.mark_failed(&connection, problem),
             }
         }
     }
 
     /// Returns a connection to the first endpoint, even if it is unhealthy.
-    pub(crate) async fn first(&self, purpose: Purpose) -> Result<Connection, Fault> {
+    pub(crate) async fn connect_to_first(
+        &self,
+        purpose: Purpose,
+    ) -> Result<PooledConnection, Fault> {
         self.0.open(0, purpose).await
     }
 
@@ -248,26 +260,25 @@ impl Pool {
     }
 
     /// Records that a call on the connection got a response.
-    pub(crate) fn succeeded(&self, connection: &Connection) {
+    pub(crate) fn mark_healthy(&self, connection: &PooledConnection) {
         let came_back = self.health().succeeded(connection.index, Instant::now());
         if came_back {
             let endpoint = connection.endpoint.clone();
             tracing::info!(%endpoint, "endpoint recovered");
-            self.0
-                .options
-                .observer
-                .emit(|| ClientEvent::EndpointUp { endpoint });
+            let observer = &self.0.options.observer;
+            observer.emit(|| ClientEvent::EndpointUp { endpoint });
             self.0.recoveries.send_replace(());
         }
     }
 
-    /// Records the failure of a call. A passed deadline says nothing about the member, since it may have been short.
-    pub(crate) fn report(&self, connection: &Connection, fault: &Fault) {
+    /// Records the failure of a call. An exceeded deadline doesn't count against the member, since it may have been
+    /// short.
+    pub(crate) fn report_fault(&self, connection: &PooledConnection, fault: &Fault) {
         match fault.reaction() {
             Reaction::RetryElsewhere(Some(problem))
                 if !matches!(fault, Fault::DeadlineExceeded) =>
             {
-                self.failed(connection, problem);
+                self.mark_failed(connection, problem);
             }
             // The connection may have been opened before the first login, when its cluster could not be checked.
             Reaction::RetryWithNewToken
@@ -280,26 +291,28 @@ impl Pool {
     }
 
     /// Records that a connection or its member is unhealthy.
-    pub(crate) fn failed(&self, connection: &Connection, problem: EndpointProblem) {
+    pub(crate) fn mark_failed(&self, connection: &PooledConnection, problem: EndpointProblem) {
         connection.failed.store(true, Ordering::Relaxed);
         if !self.discard(connection) {
             // A newer connection is in use, which this failure doesn't affect.
             return;
         }
-        if let (EndpointProblem::Unfit(_), Some(endpoint)) =
-            (&problem, self.0.member(connection.index))
+
+        // A member that can't serve is of no use on the connections for other purposes either.
+        if matches!(problem, EndpointProblem::Unfit(_))
+            && let Some(endpoint) = self.0.endpoint(connection.index)
         {
-            endpoint.leave(connection.member.get());
+            endpoint.discard_connections(connection.member.get());
         }
-        self.problem(connection.index, problem);
+        self.record_problem(connection.index, problem);
     }
 
     /// Stops using a connection for new calls. Returns false if it has been replaced, or is being replaced.
-    pub(crate) fn discard(&self, connection: &Connection) -> bool {
-        let Some(member) = self.0.member(connection.index) else {
+    pub(crate) fn discard(&self, connection: &PooledConnection) -> bool {
+        let Some(pooled) = self.0.endpoint(connection.index) else {
             return false;
         };
-        member
+        pooled
             .slot(connection.purpose)
             .connection
             .discard(|held| held.number == connection.number)
@@ -313,31 +326,30 @@ impl Pool {
     /// Records which member has responded, and checks that it belongs to the client's cluster.
     pub(crate) fn identify(
         &self,
-        connection: &Connection,
+        connection: &PooledConnection,
         header: Option<ResponseHeader>,
     ) -> Result<(), Fault> {
-        let endpoint = &connection.endpoint;
-        let Some(ResponseHeader {
-            cluster_id: cluster,
-            member_id,
-            ..
-        }) = header
-        else {
+        let Some(header) = header else {
             return Ok(());
         };
-        if *connection.member.get_or_init(|| member_id) != member_id {
+
+        let first_member = *connection.member.get_or_init(|| header.member_id);
+        if header.member_id != first_member {
             self.0.is_behind_proxy.store(true, Ordering::Relaxed);
         }
-        let Err(own) = self
+
+        let cluster = header.cluster_id;
+        let checked = self
             .identity()
-            .responded(connection.index, cluster, Instant::now())
-        else {
+            .record_response(connection.index, cluster, Instant::now());
+        let Err(own) = checked else {
             return Ok(());
         };
-        // An idle client would otherwise never hear that its cluster is still there.
-        self.suspect(None);
+
+        // Check the other endpoints. An idle client would otherwise never learn that its own cluster is still there.
+        self.check_endpoints(None);
         Err(Fault::OtherCluster {
-            endpoint: endpoint.to_string(),
+            endpoint: connection.endpoint.to_string(),
             cluster,
             own,
         })
@@ -349,53 +361,60 @@ impl Pool {
 
     /// Returns the reason why no endpoint is usable, if there is one.
     pub(crate) fn why_unavailable(&self) -> Option<Error> {
-        let kind = self.health().distrust().unwrap_or(ErrorKind::Unavailable);
+        let kind = self
+            .health()
+            .common_trust_failure()
+            .unwrap_or(ErrorKind::Unavailable);
         Some(Error::with(kind, self.findings(None)?))
     }
 
     /// Joins the [findings](Health::finding) of all endpoints.
     pub(crate) fn findings(&self, sent: Option<Instant>) -> Option<Reason> {
-        let finding = |(index, endpoint): (usize, Endpoint)| {
-            let finding = self.health().finding(index, sent)?;
-            Some(if finding.as_str().contains(endpoint.as_str()) {
-                finding
+        let mut findings = Vec::new();
+        for (index, endpoint) in self.endpoints() {
+            let Some(finding) = self.health().finding(index, sent) else {
+                continue;
+            };
+            if finding.as_str().contains(endpoint.as_str()) {
+                findings.push(finding);
             } else {
-                finding.context(endpoint)
-            })
-        };
-        let mut findings: Vec<_> = self.endpoints().into_iter().filter_map(finding).collect();
-        // Reports append the source to the message, so the finding that it belongs to comes last.
+                findings.push(finding.context(endpoint));
+            }
+        }
+
+        // Error reports append the source to the message, so the finding that has the source comes last.
         findings.sort_by_key(|finding| finding.source().is_some());
         let text = findings
             .iter()
             .map(Reason::as_str)
             .collect::<Vec<_>>()
             .join("; ");
-        Some(findings.pop()?.worded(text))
+        Some(findings.pop()?.with_text(text))
     }
 
-    /// Marks an endpoint as unhealthy.
-    fn problem(&self, index: usize, problem: EndpointProblem) {
+    /// Marks an endpoint as unhealthy, reports that to the log and the hooks, and starts checking the endpoint.
+    fn record_problem(&self, index: usize, problem: EndpointProblem) {
         let reason = problem.text().to_owned();
         let is_new_problem = self
             .health()
             .is_new_problem(index, &problem, Instant::now());
         let went_down = self.health().failed(index, problem, Instant::now());
-        if self.health().distrust().is_some() {
-            self.0.distrust.send_replace(());
+
+        if self.health().common_trust_failure().is_some() {
+            self.0.trust_failures.send_replace(());
         }
+
         if (went_down || is_new_problem)
-            && let Some(member) = self.0.member(index)
+            && let Some(pooled) = self.0.endpoint(index)
         {
-            let endpoint = member.endpoint.clone();
+            let endpoint = pooled.endpoint.clone();
             if is_new_problem {
                 tracing::warn!(%endpoint, reason, "endpoint failed");
             }
-            self.0
-                .options
-                .observer
-                .emit(|| ClientEvent::EndpointDown { endpoint, reason });
+            let observer = &self.0.options.observer;
+            observer.emit(|| ClientEvent::EndpointDown { endpoint, reason });
         }
+
         if went_down {
             self.start_check(index, None);
         }
@@ -403,33 +422,33 @@ impl Pool {
 }
 
 impl PoolState {
-    fn member(&self, index: usize) -> Option<Arc<PooledEndpoint>> {
-        self.members.lock().known.get(&index).cloned()
+    fn endpoint(&self, index: usize) -> Option<Arc<PooledEndpoint>> {
+        self.endpoints.lock().known.get(&index).cloned()
     }
 
     /// Returns the usable endpoints, best first.
     fn candidates(&self, purpose: Purpose, avoid: Option<usize>) -> Vec<usize> {
-        let members = self.members.lock();
-        let is_awaited = |index| {
-            members
-                .known
-                .get(&index)
-                .is_some_and(|m| m.slot(purpose).connection.is_fetching())
-        };
-        self.health.lock().candidates(|index| match Some(index) {
-            avoided if avoided == avoid => Rank::Avoided,
-            _ if is_awaited(index) => Rank::Awaited,
-            _ => Rank::Usual,
+        let endpoints = self.endpoints.lock();
+        self.health.lock().candidates(|index| {
+            if Some(index) == avoid {
+                Rank::Avoided
+            } else if let Some(pooled) = endpoints.known.get(&index)
+                && pooled.slot(purpose).connection.is_fetching()
+            {
+                Rank::Connecting
+            } else {
+                Rank::Usual
+            }
         })
     }
 
     /// Returns the connection for this purpose, if it is open.
-    fn open_connection(&self, index: usize, purpose: Purpose) -> Option<Connection> {
-        self.member(index)?
+    fn existing_connection(&self, index: usize, purpose: Purpose) -> Option<PooledConnection> {
+        self.endpoint(index)?
             .slot(purpose)
             .connection
             .value()
-            .filter(Connection::is_open)
+            .filter(PooledConnection::is_open)
     }
 
     /// Returns the connection for this purpose, and opens it if necessary.
@@ -437,86 +456,97 @@ impl PoolState {
         self: &Arc<PoolState>,
         index: usize,
         purpose: Purpose,
-    ) -> Result<Connection, Fault> {
-        let member = self.member(index).ok_or(Fault::NoEndpoint)?;
-        let is_only = self.members.lock().known.len() == 1;
-        // An only endpoint gets as many parallel attempts as its members would if each had its own.
-        let dial = || {
-            self.dial(
-                &member,
-                index,
-                purpose,
-                if is_only { USUAL_MEMBERS } else { 1 },
-            )
+    ) -> Result<PooledConnection, Fault> {
+        let pooled = self.endpoint(index).ok_or(Fault::NoEndpoint)?;
+
+        // A single endpoint may be a load balancer. Make as many parallel attempts as if each member had its own
+        // endpoint.
+        let is_only_endpoint = self.endpoints.lock().known.len() == 1;
+        let attempts = if is_only_endpoint {
+            TYPICAL_CLUSTER_SIZE
+        } else {
+            1
         };
-        let fetch = member.slot(purpose).connection.get(
-            Connection::is_open,
+        let fetch = pooled.slot(purpose).connection.get(
+            PooledConnection::is_open,
             &self.options.owner.handle,
-            dial,
+            || self.dial(&pooled, index, purpose, attempts),
         );
-        // Not held while waiting: if the endpoint is removed, the attempt to connect is cancelled.
-        drop(member);
+
+        // Don't hold the endpoint while waiting, so that its removal cancels the attempt to connect.
+        drop(pooled);
         fetch.wait().await.unwrap_or(Err(Fault::Closed))
     }
 
     /// Opens a connection. A failure marks the endpoint as unhealthy, even if no caller waits any more.
     fn dial(
         self: &Arc<PoolState>,
-        member: &PooledEndpoint,
+        pooled: &PooledEndpoint,
         index: usize,
         purpose: Purpose,
         attempts: usize,
-    ) -> impl Future<Output = Result<Connection, Fault>> + use<> {
-        let slot = member.slot(purpose);
+    ) -> impl Future<Output = Result<PooledConnection, Fault>> + use<> {
+        let slot = pooled.slot(purpose);
         let number = slot.dials.fetch_add(1, Ordering::Relaxed);
         let pool = Arc::downgrade(self);
         let dial = self.options.dial.clone();
         let history = slot.history.clone();
-        let endpoint = member.endpoint.clone();
+        let endpoint = pooled.endpoint.clone();
         let span = spans::dial(&endpoint);
+
         let dialling = async move {
-            let dialed = staggered(attempts, dial.connect_timeout / 4, || {
+            let head_start = dial.connect_timeout / 4;
+            let dialed = staggered(attempts, head_start, || {
                 dial.open(&endpoint, purpose, &history)
             })
             .await;
+
             let pool = Pool(pool.upgrade().ok_or(Fault::Closed)?);
-            let checked = async {
-                let Dialed { channel, state } = dialed?;
-                pool.check_cluster(Connection {
-                    channel,
-                    state,
-                    endpoint,
-                    index,
-                    purpose,
-                    number,
-                    member: Arc::default(),
-                    failed: Arc::default(),
-                })
-                .await
+            let checked = match dialed {
+                Ok(Dialed { channel, state }) => {
+                    let connection = PooledConnection {
+                        channel,
+                        state,
+                        endpoint,
+                        index,
+                        purpose,
+                        number,
+                        member: Arc::default(),
+                        failed: Arc::default(),
+                    };
+                    pool.check_cluster(connection).await
+                }
+                Err(fault) => Err(fault),
             };
+
+            if let Err(fault) = &checked {
+                pool.record_problem(index, EndpointProblem::from_connect_fault(fault));
+            }
             checked
-                .await
-                .inspect_err(|fault| pool.problem(index, EndpointProblem::of_opening(fault)))
         };
         dialling.instrument(span)
     }
 
-    /// Adds the program's endpoints to those reported by the cluster if all of the latter have failed for long: the
+    /// Falls back on the configured endpoints if all endpoints from the cluster's member list have long been down. The
     /// members may have been replaced while the client was disconnected.
     fn add_original_endpoints(&self) {
-        let mut members = self.members.lock();
+        let mut endpoints = self.endpoints.lock();
         let mut health = self.health.lock();
-        let is_lost = |index| {
+
+        let all_are_down = endpoints.known.keys().all(|&index| {
             health
                 .problem(index)
                 .is_some_and(|(_, since)| since.elapsed() >= RETRY_ORIGINALS_AFTER)
-        };
-        if members.known.keys().copied().all(is_lost) {
-            let original = members.original.clone();
-            if members.add(original, &mut health) {
-                drop((health, members));
-                self.recoveries.send_replace(());
-            }
+        });
+        if !all_are_down {
+            return;
+        }
+
+        let original = endpoints.original.clone();
+        if endpoints.add(original, &mut health) {
+            drop(health);
+            drop(endpoints);
+            self.recoveries.send_replace(());
         }
     }
 }

@@ -1,4 +1,4 @@
-use crate::txn::stm::sets::{Sets, pairs_by_key};
+use crate::txn::stm::sets::{ReadWriteSets, pairs_by_key};
 use crate::txn::{CompletedTxn, get};
 use crate::{Client, Error, ErrorKind, Result, Revision};
 
@@ -6,23 +6,27 @@ use crate::{Client, Error, ErrorKind, Result, Revision};
 pub(super) enum CommitResult {
     /// Committed, at this revision.
     Done(Revision),
-    /// The commit failed because another client changed the data. The next run starts with the values known from this
-    /// one.
-    Conflict(Sets),
+    /// Another client changed the keys. Contains their current values, with which the next run starts.
+    Conflict(ReadWriteSets),
 }
 
 /// Applies all writes atomically, if the keys that were read have not changed.
-pub(super) async fn commit(client: &Client, sets: Sets) -> Result<CommitResult> {
+pub(super) async fn commit(client: &Client, sets: ReadWriteSets) -> Result<CommitResult> {
     if sets.writes.is_empty() {
-        return Ok(CommitResult::Done(sets.first.unwrap_or(Revision::ZERO)));
+        return Ok(CommitResult::Done(
+            sets.read_revision.unwrap_or(Revision::ZERO),
+        ));
     }
+
     let keys = sets.keys();
+    // The failure branch reads all keys, which saves the next run a round trip.
     let txn = client
         .txn()
         .when_all(sets.conditions())
         .then_all(sets.steps())
         .or_else_all(keys.iter().map(get));
-    let sent = if sets.at_most_once() {
+
+    let sent = if sets.applies_at_most_once() {
         txn.send_guarded().await
     } else {
         txn.send_once().await
@@ -32,16 +36,17 @@ pub(super) async fn commit(client: &Client, sets: Sets) -> Result<CommitResult> 
         maybe_applied_before,
         endpoint,
     } = sent?;
+
     if outcome.succeeded {
         return Ok(CommitResult::Done(outcome.revision));
     }
-    let now = pairs_by_key(keys, outcome.results)?;
-    if maybe_applied_before && !sets.is_certainly_not_applied(&now) {
+
+    let current = pairs_by_key(keys, outcome.results)?;
+    if maybe_applied_before && !sets.is_certainly_not_applied(&current) {
         let text = "the keys that were read were changed, by a commit without a response or by another client";
         return Err(Error::with(ErrorKind::Ambiguous, text).at(&endpoint));
     }
-    Ok(CommitResult::Conflict(Sets::after_conflict(
-        now,
-        outcome.revision,
-    )))
+
+    let sets = ReadWriteSets::after_conflict(current, outcome.revision);
+    Ok(CommitResult::Conflict(sets))
 }

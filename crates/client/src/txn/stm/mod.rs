@@ -15,10 +15,10 @@ use std::pin::Pin;
 use bytes::Bytes;
 use futures_core::future::BoxFuture;
 use parking_lot::Mutex;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 
 use crate::txn::stm::commit::{CommitResult, commit};
-use crate::txn::stm::sets::Sets;
+use crate::txn::stm::sets::ReadWriteSets;
 use crate::{Client, Error, ErrorKind, IntoBytes, Result, Revision};
 
 pub use transaction::Transaction;
@@ -69,7 +69,8 @@ impl Client {
     /// keys it read have not changed meanwhile. Otherwise the function runs again, so it should have no other side
     /// effects.
     ///
-    /// Each run reads all keys at one revision. It is also repeated if another client has since put a key that it only writes.
+    /// Each run reads all keys at one revision. A run also conflicts if, after that revision, another client puts a key
+    /// that the run writes without having read it.
     ///
     /// ```no_run
     /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
@@ -133,18 +134,23 @@ impl<T> Stm<'_, T> {
             attempts,
         } = self;
         let mut body = body.into_inner();
-        let mut pauses = client.core.backoff.start();
-        let mut sets = Sets::default();
+        let mut retry_delays = client.core.backoff.start();
+        let mut sets = ReadWriteSets::default();
+
         for attempt in 1..=attempts {
             let transaction = Transaction::new(&client, sets);
-            let ran = match transaction.fetch(&prefetch).await {
+            let result = match transaction.fetch(&prefetch).await {
                 Ok(()) => body(transaction.clone()).await,
                 Err(error) => Err(error),
             };
             let ended = transaction.end()?;
-            sets = match ran {
-                _ if ended.overtaken => Sets::default(),
-                Ok(value) => match commit(&client, ended.sets).await? {
+
+            sets = if ended.was_compacted {
+                // A read failed because its revision was compacted. Ignore the function's result, and start afresh.
+                ReadWriteSets::default()
+            } else {
+                let value = result?;
+                match commit(&client, ended.sets).await? {
                     CommitResult::Done(revision) => {
                         return Ok(Committed {
                             value,
@@ -153,14 +159,15 @@ impl<T> Stm<'_, T> {
                         });
                     }
                     CommitResult::Conflict(sets) => sets,
-                },
-                Err(error) => return Err(error),
+                }
             };
+
             if attempt < attempts {
-                client.core.back_off(&mut pauses).await;
+                client.core.back_off(&mut retry_delays).await;
             }
         }
-        Err(Error::new(ErrorKind::Conflict).after(attempts))
+
+        Err(Error::new(ErrorKind::Conflict).with_attempts(attempts))
     }
 }
 

@@ -2,38 +2,38 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 
 use crate::txn::get;
-use crate::txn::stm::sets::{Sets, Write, pairs_by_key};
+use crate::txn::stm::sets::{BufferedWrite, ReadWriteSets, pairs_by_key};
 use crate::{Client, Error, ErrorKind, IntoBytes, KeyValue, LeaseId, Result, Revision};
 
 /// Handle through which the function of [`Client::stm`](crate::Client::stm) reads and writes in one run of the
 /// transaction. Clones refer to the same run.
 #[derive(Clone)]
-pub struct Transaction(Arc<Attempt>);
+pub struct Transaction(Arc<SharedRun>);
 
-struct Attempt {
+struct SharedRun {
     client: Client,
-    run: Mutex<Option<Running>>,
+    run: Mutex<Option<RunState>>,
     /// Serializes fetches, because the first one determines the revision of the others.
     fetching: tokio::sync::Mutex<()>,
 }
 
 /// State of the current run.
-pub(super) struct Running {
-    pub(super) sets: Sets,
-    /// True if the revision that it reads was compacted.
-    pub(super) overtaken: bool,
+pub(super) struct RunState {
+    pub(super) sets: ReadWriteSets,
+    /// True if the revision at which the run reads was compacted.
+    pub(super) was_compacted: bool,
 }
 
 impl Transaction {
-    pub(super) fn new(client: &Client, sets: Sets) -> Transaction {
-        let run = Mutex::new(Some(Running {
+    pub(super) fn new(client: &Client, sets: ReadWriteSets) -> Transaction {
+        let run = Mutex::new(Some(RunState {
             sets,
-            overtaken: false,
+            was_compacted: false,
         }));
-        Transaction(Arc::new(Attempt {
+        Transaction(Arc::new(SharedRun {
             client: client.clone(),
             run,
             fetching: Default::default(),
@@ -46,17 +46,16 @@ impl Transaction {
     /// Returns the errors of a read. Return them from the function, which then runs again if that can help.
     pub async fn get(&self, key: impl IntoBytes) -> Result<Option<Bytes>> {
         let key = key.into_bytes();
-        let written = self
-            .0
-            .run
-            .lock()
-            .as_ref()
-            .and_then(|run| run.sets.writes.get(&key).cloned());
-        match written {
-            Some(Write::Put { value, .. }) => Ok(Some(value)),
-            Some(Write::Delete) => Ok(None),
+        match self.pending_write(&key) {
+            Some(BufferedWrite::Put { value, .. }) => Ok(Some(value)),
+            Some(BufferedWrite::Delete) => Ok(None),
             None => Ok(self.stored(key).await?.map(|pair| pair.into_parts().1)),
         }
+    }
+
+    fn pending_write(&self, key: &Bytes) -> Option<BufferedWrite> {
+        let run = self.0.run.lock();
+        run.as_ref()?.sets.writes.get(key).cloned()
     }
 
     /// Returns the stored pair with its revisions, without the writes of this run.
@@ -69,17 +68,18 @@ impl Transaction {
     pub async fn stored(&self, key: impl IntoBytes) -> Result<Option<KeyValue>> {
         let key = key.into_bytes();
         self.fetch(std::slice::from_ref(&key)).await?;
+
         let run = self.0.run.lock();
         run.as_ref()
             .and_then(|run| run.sets.reads.get(&key).cloned())
-            .ok_or_else(ended)
+            .ok_or_else(run_ended_error)
     }
 
     /// Creates or changes a key when the run is committed. The key is detached from its lease.
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) {
         self.write(
             key.into_bytes(),
-            Write::Put {
+            BufferedWrite::Put {
                 value: value.into_bytes(),
                 lease: None,
             },
@@ -95,7 +95,7 @@ impl Transaction {
     ) {
         self.write(
             key.into_bytes(),
-            Write::Put {
+            BufferedWrite::Put {
                 value: value.into_bytes(),
                 lease: Some(lease.into()),
             },
@@ -104,7 +104,7 @@ impl Transaction {
 
     /// Deletes a key when the run is committed.
     pub fn delete(&self, key: impl IntoBytes) {
-        self.write(key.into_bytes(), Write::Delete);
+        self.write(key.into_bytes(), BufferedWrite::Delete);
     }
 
     /// Discards all writes so far. Reads remain part of the transaction.
@@ -114,8 +114,8 @@ impl Transaction {
         }
     }
 
-    /// Writes after the end of the run are ignored.
-    fn write(&self, key: Bytes, write: Write) {
+    /// Buffers a write. Writes after the end of the run are ignored.
+    fn write(&self, key: Bytes, write: BufferedWrite) {
         if let Some(run) = self.0.run.lock().as_mut() {
             run.sets.writes.insert(key, write);
         }
@@ -124,38 +124,46 @@ impl Transaction {
     /// Reads the keys that were not read yet, all at one revision.
     pub(super) async fn fetch(&self, keys: &[Bytes]) -> Result<()> {
         let _one_at_a_time = self.0.fetching.lock().await;
-        let (missing, at) = match self.0.run.lock().as_mut() {
-            Some(run) => (run.sets.missing(keys), run.sets.first),
-            None => return Err(ended()),
+        let (missing, pinned_revision) = match self.0.run.lock().as_mut() {
+            Some(run) => (run.sets.missing(keys), run.sets.read_revision),
+            None => return Err(run_ended_error()),
         };
         if missing.is_empty() {
             return Ok(());
         }
-        let read = |key| get(key).at(at.unwrap_or(Revision::ZERO));
-        let response = self.0.client.txn().then_all(missing.iter().map(read)).await;
+
+        // The first fetch reads the newest revision, and pins all later fetches to it.
+        let revision = pinned_revision.unwrap_or(Revision::ZERO);
+        let reads = missing.iter().map(|key| get(key).at(revision));
+        let response = self.0.client.txn().then_all(reads).await;
+
         let mut run = self.0.run.lock();
         let Some(run) = run.as_mut() else {
-            return Err(ended());
+            return Err(run_ended_error());
         };
-        let outcome = response.inspect_err(|error| {
-            run.overtaken |= at.is_some() && error.kind() == ErrorKind::Compacted;
-        })?;
-        run.sets
-            .first
+        let outcome = match response {
+            Ok(outcome) => outcome,
+            Err(error) => {
+                run.was_compacted |=
+                    pinned_revision.is_some() && error.kind() == ErrorKind::Compacted;
+                return Err(error);
+            }
+        };
+
+        let sets = &mut run.sets;
+        sets.read_revision
             .get_or_insert(outcome.revision.max(Revision::FIRST));
-        run.sets
-            .reads
-            .extend(pairs_by_key(missing, outcome.results)?);
+        sets.reads.extend(pairs_by_key(missing, outcome.results)?);
         Ok(())
     }
 
     /// Ends the run. Remaining handles have no effect afterwards.
-    pub(super) fn end(&self) -> Result<Running> {
-        self.0.run.lock().take().ok_or_else(ended)
+    pub(super) fn end(&self) -> Result<RunState> {
+        self.0.run.lock().take().ok_or_else(run_ended_error)
     }
 }
 
-fn ended() -> Error {
+fn run_ended_error() -> Error {
     Error::with(ErrorKind::Closed, "this run of the transaction has ended")
 }
 

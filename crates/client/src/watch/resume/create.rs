@@ -1,6 +1,6 @@
 //! Create requests in flight, and the classification of refusals.
 //!
-//! Only a create request gets a response from every server in every state, so it also shows that a stream is alive.
+//! A create request is the only request that every server answers in every state, so it also serves as a ping.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,12 +15,13 @@ use crate::{Error, ErrorKind};
 
 /// Create requests that wait for their responses, oldest first.
 #[derive(Debug)]
-pub(super) struct Creates {
+pub(super) struct PendingCreates {
     /// `None` for a [ping], or a watcher that was removed meanwhile.
     in_flight: VecDeque<Option<WatcherId>>,
     /// Time of the last data on the stream.
     pub(super) last_heard: Instant,
-    /// Like `last_heard`, but the time of the oldest request if that is later.
+    /// Start of the silence that the timeout measures: the later of `last_heard` and the time when the queue last
+    /// became non-empty.
     silent_since: Instant,
     /// A shorter time limit that applies until the stream has received anything.
     pub(super) first_timeout: Option<Duration>,
@@ -28,7 +29,7 @@ pub(super) struct Creates {
 
 /// Maximum number of create requests in flight per stream. It hides the round-trip time without flooding a server to
 /// which thousands of watchers return.
-const IN_FLIGHT: usize = 64;
+const MAX_IN_FLIGHT: usize = 64;
 
 /// Returns a request that the server refuses without creating anything.
 pub(super) fn ping(cluster: u64) -> WatchCreateRequest {
@@ -36,18 +37,18 @@ pub(super) fn ping(cluster: u64) -> WatchCreateRequest {
         // Every server refuses an empty range.
         key: "ping".into(),
         range_end: "ping".into(),
-        // Recent ones refuse this before they check, and log, permissions.
+        // Recent servers refuse a negative revision before they check, and log, permissions.
         start_revision: -1,
-        // Old ones repeat the id in their refusal, and 0 would silence the first watcher.
-        // kine, which has no cluster id, may ignore any other.
+        // Old servers echo the id in their refusal and stop delivering to the watcher with that id, so avoid 0, the id
+        // of the first watcher. kine, which has no cluster id, may ignore a request with any id but 0.
         watch_id: if cluster == 0 { 0 } else { -1 },
         ..WatchCreateRequest::default()
     }
 }
 
-impl Creates {
-    pub(super) fn new(now: Instant) -> Creates {
-        Creates {
+impl PendingCreates {
+    pub(super) fn new(now: Instant) -> PendingCreates {
+        PendingCreates {
             in_flight: VecDeque::new(),
             last_heard: now,
             silent_since: now,
@@ -59,6 +60,7 @@ impl Creates {
         self.in_flight.is_empty()
     }
 
+    /// Forgets the watcher of a pending request.
     pub(super) fn abandon(&mut self, id: WatcherId) {
         // The slot stays, since responses are matched by order. Without it, the next watcher would get this response.
         for slot in &mut self.in_flight {
@@ -69,7 +71,7 @@ impl Creates {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.in_flight.len() >= IN_FLIGHT
+        self.in_flight.len() >= MAX_IN_FLIGHT
     }
 
     pub(super) fn sent(&mut self, id: Option<WatcherId>, now: Instant) {
@@ -85,22 +87,23 @@ impl Creates {
         self.silent_since = self.silent_since.max(at);
     }
 
-    pub(super) fn acknowledged(&mut self) -> Option<Option<WatcherId>> {
+    /// Removes the oldest request, to which the next response belongs. Returns `None` if no request is pending, and
+    /// `Some(None)` if the request has no watcher.
+    pub(super) fn pop_oldest(&mut self) -> Option<Option<WatcherId>> {
         self.in_flight.pop_front()
     }
 
     /// Returns when the requests time out, or when a ping is due if there are none.
     pub(super) fn due(&self, timeout: Duration) -> Instant {
-        self.silent_since
-            + self
-                .first_timeout
-                .filter(|_| !self.is_empty())
-                .unwrap_or(timeout)
+        match self.first_timeout {
+            Some(first_timeout) if !self.is_empty() => self.silent_since + first_timeout,
+            _ => self.silent_since + timeout,
+        }
     }
 }
 
 /// Reason why the server refused a watcher.
-pub(super) enum Refusal {
+pub(super) enum WatcherRefusal {
     /// A retry would fail too.
     Final(Error),
     /// A retry may succeed with a new token. If it fails too, the refusal is final.
@@ -110,34 +113,45 @@ pub(super) enum Refusal {
 }
 
 /// Classifies a refusal or cancellation by the server's message.
-pub(super) fn refusal(response: &WatchResponse) -> Refusal {
+pub(super) fn refusal(response: &WatchResponse) -> WatcherRefusal {
     if response.compact_revision > 0 {
-        return Refusal::Final(Error::compacted(revision(response.compact_revision)));
+        return WatcherRefusal::Final(Error::compacted(revision(response.compact_revision)));
     }
-    let text = without_code(&response.cancel_reason);
-    let error = |kind| Error::from_server(kind, text);
-    match EtcdError::from_text(text) {
+
+    let text = strip_grpc_prefix(&response.cancel_reason);
+    if text.is_empty() {
+        return WatcherRefusal::Final(Error::with(ErrorKind::Cancelled, "no reason given"));
+    }
+
+    let cause = EtcdError::from_text(text);
+    let kind = match cause {
+        Some(EtcdError::PermissionDenied) => ErrorKind::PermissionDenied,
+        Some(EtcdError::InvalidAuthToken | EtcdError::UserEmpty | EtcdError::AuthOldRevision) => {
+            ErrorKind::Unauthenticated
+        }
+        Some(EtcdError::Compacted) => ErrorKind::Compacted,
+        _ if text == EMPTY_RANGE => ErrorKind::InvalidArgument,
+        _ => ErrorKind::Cancelled,
+    };
+    let error = Error::from_server(kind, text);
+
+    match cause {
         // etcd 3.4 and 3.5 also send this for an expired token.
-        Some(EtcdError::PermissionDenied) => Refusal::Token(error(ErrorKind::PermissionDenied)),
-        Some(EtcdError::InvalidAuthToken | EtcdError::UserEmpty) => {
-            Refusal::Token(error(ErrorKind::Unauthenticated))
-        }
-        Some(EtcdError::AuthOldRevision) => Refusal::Outdated(error(ErrorKind::Unauthenticated)),
-        Some(EtcdError::Compacted) => Refusal::Final(error(ErrorKind::Compacted)),
-        _ if text == EMPTY_RANGE => Refusal::Final(error(ErrorKind::InvalidArgument)),
-        _ if text.is_empty() => {
-            Refusal::Final(Error::with(ErrorKind::Cancelled, "no reason given"))
-        }
-        _ => Refusal::Final(error(ErrorKind::Cancelled)),
+        Some(EtcdError::PermissionDenied) => WatcherRefusal::Token(error),
+        Some(EtcdError::InvalidAuthToken | EtcdError::UserEmpty) => WatcherRefusal::Token(error),
+        Some(EtcdError::AuthOldRevision) => WatcherRefusal::Outdated(error),
+        _ => WatcherRefusal::Final(error),
     }
 }
 
 /// Removes the prefix that etcd's Go library may add to a message: `rpc error: code = X desc = TEXT`.
-fn without_code(reason: &str) -> &str {
-    let printed = reason
-        .strip_prefix("rpc error: code = ")
-        .and_then(|rest| rest.split_once(" desc = "));
-    printed.map_or(reason, |(_, text)| text)
+fn strip_grpc_prefix(reason: &str) -> &str {
+    if let Some(rest) = reason.strip_prefix("rpc error: code = ")
+        && let Some((_code, text)) = rest.split_once(" desc = ")
+    {
+        return text;
+    }
+    reason
 }
 
 /// Message of etcd for an empty range, which ends at or before its start.
@@ -156,8 +170,8 @@ mod tests {
             ..WatchResponse::default()
         };
         match refusal(&response) {
-            Refusal::Final(error) => (error.kind(), false),
-            Refusal::Token(error) | Refusal::Outdated(error) => (error.kind(), true),
+            WatcherRefusal::Final(error) => (error.kind(), false),
+            WatcherRefusal::Token(error) | WatcherRefusal::Outdated(error) => (error.kind(), true),
         }
     }
 
@@ -171,6 +185,7 @@ mod tests {
         );
         let compacted = EtcdError::Compacted.text();
         assert_eq!(classify(0, compacted), (ErrorKind::Compacted, false));
+
         for (error, kind) in [
             (EtcdError::PermissionDenied, ErrorKind::PermissionDenied),
             (EtcdError::InvalidAuthToken, ErrorKind::Unauthenticated),
@@ -185,6 +200,7 @@ mod tests {
             assert_eq!(classify(0, error.text()), (kind, true), "{error:?}");
             assert_eq!(classify(0, &printed), (kind, true), "{printed}");
         }
+
         assert_eq!(
             classify(0, EMPTY_RANGE),
             (ErrorKind::InvalidArgument, false)

@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_proto::bug;
+use stentor_conventions::bug;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::etcdserverpb::{
@@ -12,18 +12,18 @@ use tokio::time::Instant;
 
 use crate::keyspace::revision;
 use crate::transport::Purpose;
-use crate::transport::{Backoff, Pauses, Random, spans};
-use crate::watch::buffer::Buffer;
-use crate::watch::resume::create::{Creates, Refusal, ping, refusal};
-use crate::watch::resume::progress::{Progress, ProgressOptions};
+use crate::transport::{Backoff, Random, RetryDelays, spans};
+use crate::watch::buffer::WatchBuffer;
+use crate::watch::resume::create::{PendingCreates, WatcherRefusal, ping, refusal};
+use crate::watch::resume::progress::{ProgressOptions, ProgressSchedule};
 use crate::watch::resume::version::ServerVersion;
-use crate::watch::resume::watcher::{Creation, Delivery, Phase, Watcher, WatcherId};
+use crate::watch::resume::watcher::{Creation, Delivery, Watcher, WatcherId, WatcherPhase};
 use crate::{Endpoint, Error, ErrorKind, Interruption, Revision};
 
 /// Action requested by the group.
 #[derive(Debug)]
 pub(crate) enum Action {
-    /// Open a stream. Completed by [`WatcherGroup::opened`] or [`WatcherGroup::broke`].
+    /// Open a stream. Completed by [`WatcherGroup::opened`] or [`WatcherGroup::handle_break`].
     Open,
     /// Drop the stream, or stop opening one.
     Close,
@@ -31,7 +31,8 @@ pub(crate) enum Action {
     Send(WatchRequest),
     /// Ask the member of the open stream for its version. Completed by [`WatcherGroup::version`].
     RequestVersion,
-    /// Read a key, linearizably. Completed by [`WatcherGroup::read_done`] or [`WatcherGroup::read_failed`].
+    /// Read a key, linearizably. Completed by [`WatcherGroup::handle_read_result`] or
+    /// [`WatcherGroup::handle_read_failure`].
     Read {
         /// Number of the read.
         number: u64,
@@ -55,9 +56,9 @@ pub(crate) struct GroupOptions {
     pub(crate) backoff: Backoff,
     pub(crate) progress: ProgressOptions,
     /// True if a refused token can be replaced.
-    pub(crate) has_credentials: bool,
+    pub(crate) can_replace_token: bool,
     /// True if watchers refused because of outdated credentials can be retried.
-    pub(crate) can_catch_up: bool,
+    pub(crate) can_retry_outdated_auth: bool,
 }
 
 /// Counters of a group.
@@ -75,7 +76,7 @@ pub(crate) struct Counters {
     pub(crate) torn_revisions: u64,
     /// Ignored progress notifications, because the server's version sends unreliable ones.
     pub(crate) untrusted_notifications: u64,
-    /// Requested progress notifications that may be older than one of the watchers.
+    /// Number of times a watcher ignored a progress notification because it may predate the watcher's creation.
     pub(crate) early_notifications: u64,
     /// Progress notifications that advanced a cursor.
     pub(crate) progress_notifications: u64,
@@ -89,22 +90,23 @@ pub(crate) struct WatcherGroup {
     options: GroupOptions,
     pub(super) watchers: BTreeMap<WatcherId, Watcher>,
     stream: StreamState,
-    pauses: Pauses,
+    retry_delays: RetryDelays,
     random: Random,
     /// The current read, and the watchers that wait for it.
-    read: Option<Read>,
-    reads: u64,
+    pending_read: Option<RevisionRead>,
+    read_count: u64,
     /// Time at which a failed read is repeated.
     read_again_at: Option<Instant>,
-    read_pauses: Pauses,
+    read_retry_delays: RetryDelays,
     actions: VecDeque<Action>,
     /// Time of the last sign of life on the last stream that broke.
     pub(crate) last_heard: Instant,
     pub(crate) counters: Counters,
 }
 
+/// A linearizable read of the store's revision, which watchers need before they are created.
 #[derive(Debug)]
-struct Read {
+struct RevisionRead {
     number: u64,
     /// Watchers that wait for the read. The key belongs to the range of the first one.
     watchers: Vec<WatcherId>,
@@ -121,11 +123,11 @@ enum StreamState {
     },
     /// The stream was requested, and is not open yet.
     Opening,
-    Open(Box<OpenStream>),
+    Open(Box<EstablishedStream>),
 }
 
 #[derive(Debug)]
-struct OpenStream {
+struct EstablishedStream {
     endpoint: Endpoint,
     since: Instant,
     /// Version of the member. While it is unknown, requested progress notifications are ignored.
@@ -134,20 +136,33 @@ struct OpenStream {
     version_requested: bool,
     /// Cluster id in the responses; 0 if none had one.
     cluster: u64,
-    creates: Creates,
-    ids: HashMap<i64, WatcherId>,
-    progress: Progress,
+    creates: PendingCreates,
+    /// The active watchers, by the id that the server assigned on this stream.
+    by_server_id: HashMap<i64, WatcherId>,
+    progress: ProgressSchedule,
     /// Highest revision in the member's responses.
-    reached: Revision,
-    /// Highest revision that the watchers knew of at the last periodic progress request.
-    expected: Revision,
+    member_revision: Revision,
+    /// Highest revision that the watchers knew of at the last periodic progress request. The member must reach it by
+    /// the next request.
+    expected_revision: Revision,
+}
+
+/// Whether the client reads the responses of a stream.
+#[derive(Clone, Copy, PartialEq)]
+enum StreamFlow {
+    Reading,
+    /// The only watcher applies backpressure, and its buffer is full.
+    Blocked,
 }
 
 /// Watcher id in the response to a refused create request. Some etcd versions, such as 3.5.1, send 0 instead, and then
 /// deliver nothing more to the watcher with this id.
 const NO_WATCHER: i64 = -1;
 
-/// Minimum lifetime of a stream after which its end counts as a first failure.
+/// Watcher id in a progress notification for all watchers of the stream.
+const ALL_WATCHERS: i64 = -1;
+
+/// A stream that lasted this long resets the backoff when it breaks.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
 impl WatcherGroup {
@@ -156,12 +171,12 @@ impl WatcherGroup {
             options,
             watchers: BTreeMap::new(),
             stream: StreamState::Idle,
-            pauses: options.backoff.start(),
+            retry_delays: options.backoff.start(),
             random,
-            read: None,
-            reads: 0,
+            pending_read: None,
+            read_count: 0,
             read_again_at: None,
-            read_pauses: options.backoff.start(),
+            read_retry_delays: options.backoff.start(),
             actions: VecDeque::new(),
             last_heard: Instant::now(),
             counters: Counters::default(),
@@ -177,7 +192,7 @@ impl WatcherGroup {
     }
 
     /// Returns the buffer for which the stream must wait and its kind of connection, if its only watcher applies backpressure.
-    pub(crate) fn backpressure(&self) -> Option<(&Buffer, Purpose)> {
+    pub(crate) fn backpressure(&self) -> Option<(&WatchBuffer, Purpose)> {
         self.watchers.values().next()?.backpressure()
     }
 
@@ -188,91 +203,116 @@ impl WatcherGroup {
 
     /// Returns the time at which [`tick`](Self::tick) must be called, unless something else happens before.
     pub(crate) fn wake_at(&self) -> Option<Instant> {
-        let stream = match &self.stream {
+        let stream_wake_at = match &self.stream {
             StreamState::Idle | StreamState::Opening => None,
             StreamState::Waiting { until } => Some(*until),
-            StreamState::Open(open) => Some(
-                open.creates
-                    .due(self.options.progress.timeout)
-                    .min(open.progress.wake_at()),
-            ),
+            StreamState::Open(stream) => {
+                let silence_deadline = stream.creates.due(self.options.progress.timeout);
+                Some(silence_deadline.min(stream.progress.wake_at()))
+            }
         };
-        [stream, self.read_again_at].into_iter().flatten().min()
+        [stream_wake_at, self.read_again_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
+    /// Handles the timers that are due: retries, pings, and progress requests.
     pub(crate) fn tick(&mut self, now: Instant) {
         if self.read_again_at.is_some_and(|at| at <= now) {
             self.read_again_at = None;
-            self.advance(now);
+            self.advance_watchers(now);
         }
-        // A stream that isn't read can't be expected to respond.
-        let is_read = !self
-            .backpressure()
-            .is_some_and(|(buffer, _)| buffer.is_full());
-        if !is_read {
+
+        // While the client isn't reading the stream, silence says nothing about the server. Restart the timeout.
+        let flow = self.flow();
+        if flow == StreamFlow::Blocked {
             self.data_received(now);
         }
+
         match &mut self.stream {
             StreamState::Waiting { until } if *until <= now => {
                 self.stream = StreamState::Opening;
                 self.actions.push_back(Action::Open);
             }
-            StreamState::Open(open) if open.creates.due(self.options.progress.timeout) <= now => {
-                if !open.creates.is_empty() {
-                    return self.abandon_stream("the server does not respond on this stream", now);
+            StreamState::Open(stream)
+                if stream.creates.due(self.options.progress.timeout) <= now =>
+            {
+                // The stream has been silent. Ping it, or give up if a request is already unanswered.
+                if stream.creates.is_empty() {
+                    stream.creates.sent(None, now);
+                    self.actions
+                        .push_back(send(RequestUnion::CreateRequest(ping(stream.cluster))));
+                } else {
+                    self.abandon_stream("the server does not respond on this stream", now);
                 }
-                open.creates.sent(None, now);
-                self.actions
-                    .push_back(send(RequestUnion::CreateRequest(ping(open.cluster))));
             }
-            StreamState::Open(open) if open.progress.wake_at() <= now => {
-                // A member that merely lags has caught up by now. This one may have another history than the member
-                // that was read, and would keep the watchers waiting for ever. The next read shows whether it has.
-                if is_read && open.reached < open.expected {
-                    return self.abandon_stream(
-                        "the member stays behind a revision that the store had reached",
-                        now,
-                    );
-                }
-                let served = self
-                    .watchers
-                    .values()
-                    .filter(|watcher| matches!(watcher.phase, Phase::Active(_)));
-                open.expected = served
-                    .map(Watcher::seen)
-                    .max()
-                    .filter(|_| is_read)
-                    .unwrap_or_default();
-                open.progress.asked(now);
-                self.send_progress_request();
+            StreamState::Open(stream) if stream.progress.wake_at() <= now => {
+                self.check_progress(flow, now)
             }
             _ => {}
         }
     }
 
+    fn flow(&self) -> StreamFlow {
+        match self.backpressure() {
+            Some((buffer, _)) if buffer.is_full() => StreamFlow::Blocked,
+            _ => StreamFlow::Reading,
+        }
+    }
+
+    /// Sends the periodic progress request, or abandons the stream if its member has not caught up since the previous
+    /// request.
+    fn check_progress(&mut self, flow: StreamFlow, now: Instant) {
+        let StreamState::Open(stream) = &mut self.stream else {
+            return;
+        };
+
+        // A member that merely lags would have caught up by now. This member may have a different history than the
+        // member that served the read, and would keep the watchers waiting for ever. The read before the next stream's
+        // watchers are created detects whether the store has lost revisions.
+        if flow == StreamFlow::Reading && stream.member_revision < stream.expected_revision {
+            return self.abandon_stream(
+                "the member stays behind a revision that the store had reached",
+                now,
+            );
+        }
+
+        stream.expected_revision = match flow {
+            StreamFlow::Reading => {
+                let active = self.watchers.values().filter(|watcher| watcher.is_active());
+                active.map(Watcher::seen_revision).max().unwrap_or_default()
+            }
+            StreamFlow::Blocked => Revision::ZERO,
+        };
+
+        stream.progress.record_request(now);
+        self.send_progress_request();
+    }
+
     /// Records that data arrived on the stream, even if it is only part of a response.
     pub(crate) fn data_received(&mut self, at: Instant) {
-        if let StreamState::Open(open) = &mut self.stream {
-            open.creates.data_received(at);
+        if let StreamState::Open(stream) = &mut self.stream {
+            stream.creates.data_received(at);
         }
     }
 
     /// Replaces a stream that responds, but can't be trusted. All watchers resume at their cursors.
     fn replace_stream(&mut self, kind: ErrorKind, why: &str, now: Instant) {
         self.actions.push_back(Action::Close);
-        self.broke(Error::with(kind, why), now, now);
+        self.handle_break(Error::with(kind, why), now, now);
     }
 
     /// Replaces a stream that makes no progress.
     fn abandon_stream(&mut self, why: &str, now: Instant) {
-        let last_heard = if let StreamState::Open(open) = &self.stream {
-            open.creates.last_heard
-        } else {
-            now
+        let last_heard = match &self.stream {
+            StreamState::Open(stream) => stream.creates.last_heard,
+            _ => now,
         };
+
         self.counters.silent_streams += 1;
         self.actions.push_back(Action::Close);
-        self.broke(Error::with(ErrorKind::Unavailable, why), last_heard, now);
+        self.handle_break(Error::with(ErrorKind::Unavailable, why), last_heard, now);
     }
 
     /// Adds a watcher.
@@ -282,7 +322,7 @@ impl WatcherGroup {
             self.stream = StreamState::Opening;
             self.actions.push_back(Action::Open);
         }
-        self.advance(now);
+        self.advance_watchers(now);
     }
 
     /// Removes the watcher of a dropped watch, and cancels it on the server.
@@ -306,20 +346,26 @@ impl WatcherGroup {
     pub(crate) fn drained(&mut self, id: WatcherId, now: Instant) {
         if let Some(watcher) = self.watchers.get_mut(&id) {
             watcher.unpause();
-            self.advance(now);
+            self.advance_watchers(now);
         }
     }
 
     /// Requests a progress notification for the program, if a stream is open.
     pub(crate) fn request_progress(&mut self, now: Instant) {
-        // Servers ignore the request while a stream has no watcher. Each ignored one would later make a response look
-        // older than the watchers, which then can't use it.
-        let is_served =
-            |watcher: &Watcher| matches!(watcher.phase, Phase::Creating | Phase::Active(_));
-        if let StreamState::Open(open) = &mut self.stream
-            && self.watchers.values().any(is_served)
-        {
-            open.progress.asked(now);
+        let StreamState::Open(stream) = &mut self.stream else {
+            return;
+        };
+
+        // Servers ignore the request while a stream has no watcher. Notifications are matched to requests by counting,
+        // so an ignored request would make later notifications seem to predate the watchers, which would discard them.
+        let server_has_watcher = self.watchers.values().any(|watcher| {
+            matches!(
+                watcher.phase,
+                WatcherPhase::Creating | WatcherPhase::Active(_)
+            )
+        });
+        if server_has_watcher {
+            stream.progress.record_request(now);
             self.send_progress_request();
         }
     }
@@ -333,94 +379,99 @@ impl WatcherGroup {
 
     /// Requests the member's version, unless it is known or was requested.
     fn request_version(&mut self) {
-        let StreamState::Open(open) = &mut self.stream else {
+        let StreamState::Open(stream) = &mut self.stream else {
             return;
         };
-        if open.version.is_none() && !open.version_requested {
-            open.version_requested = true;
+        if stream.version.is_none() && !stream.version_requested {
+            stream.version_requested = true;
             self.actions.push_back(Action::RequestVersion);
         }
     }
 
     /// Starts to use a stream that was opened.
     pub(crate) fn opened(&mut self, endpoint: Endpoint, now: Instant) {
-        let progress = Progress::new(self.options.progress, now, &mut self.random);
-        self.stream = StreamState::Open(Box::new(OpenStream {
+        let progress = ProgressSchedule::new(self.options.progress, now, &mut self.random);
+        self.stream = StreamState::Open(Box::new(EstablishedStream {
             endpoint,
             since: now,
             version: None,
             version_requested: false,
             cluster: 0,
-            creates: Creates::new(now),
-            ids: HashMap::new(),
+            creates: PendingCreates::new(now),
+            by_server_id: HashMap::new(),
             progress,
-            reached: Revision::ZERO,
-            expected: Revision::ZERO,
+            member_revision: Revision::ZERO,
+            expected_revision: Revision::ZERO,
         }));
+
         self.request_version();
-        self.advance(now);
+        self.advance_watchers(now);
     }
 
-    /// Gives a new stream less time for its first response. Now and then it has the full time, for a busy server.
+    /// Shortens the timeout for the first response of a new stream. After repeated timeouts, an occasional stream keeps
+    /// the full timeout, so that a server that is merely slow can still be used.
     pub(crate) fn limit_first_wait(&mut self, timeout: Duration) {
         const FULL_TIMEOUT_EVERY: u64 = 8;
-        if let StreamState::Open(open) = &mut self.stream
+
+        if let StreamState::Open(stream) = &mut self.stream
             && !(self.counters.silent_streams + 1).is_multiple_of(FULL_TIMEOUT_EVERY)
         {
-            open.creates.first_timeout = Some(timeout.min(self.options.progress.timeout));
+            stream.creates.first_timeout = Some(timeout.min(self.options.progress.timeout));
         }
     }
 
     /// Sets the member's version. If it could not be determined, it is requested again with the next progress
     /// notification.
     pub(crate) fn version(&mut self, version: Option<ServerVersion>) {
-        if let StreamState::Open(open) = &mut self.stream {
-            open.version = version;
-            open.version_requested = false;
+        if let StreamState::Open(stream) = &mut self.stream {
+            stream.version = version;
+            stream.version_requested = false;
         }
     }
 
     /// Handles a stream that broke or could not be opened. Another one is opened after a pause. `last_heard` is the time
     /// of the server's last sign of life.
-    pub(crate) fn broke(&mut self, error: Error, last_heard: Instant, now: Instant) {
-        match &self.stream {
-            // Opening alone doesn't reset the pauses: a member that ends each stream at once would cause a busy loop.
-            StreamState::Open(open) if now.duration_since(open.since) >= HEALTHY_AFTER => {
-                self.pauses.reset()
-            }
-            _ => {}
+    pub(crate) fn handle_break(&mut self, error: Error, last_heard: Instant, now: Instant) {
+        // Reset the backoff only if the stream lasted a while: a member that ends each stream at once would cause a
+        // busy loop.
+        if let StreamState::Open(stream) = &self.stream
+            && now.duration_since(stream.since) >= HEALTHY_AFTER
+        {
+            self.retry_delays.reset();
         }
+
         if self.watchers.is_empty() {
             self.stream = StreamState::Idle;
             return;
         }
+
         self.counters.breaks += 1;
         self.last_heard = last_heard;
-        self.interrupt_all(
-            &Interruption::Broken {
-                error,
-                since: last_heard.into_std(),
-            },
-            last_heard,
-        );
-        let pause = self.pauses.after_failure(&mut self.random);
+        let why = Interruption::Broken {
+            error,
+            since: last_heard.into_std(),
+        };
+        self.interrupt_all(&why, last_heard);
+
+        let pause = self.retry_delays.next_delay(&mut self.random);
         self.stream = StreamState::Waiting { until: now + pause };
     }
 
     fn interrupt_all(&mut self, why: &Interruption, since: Instant) {
         // A read from before the interruption can't show whether the store was replaced during it.
-        self.read = None;
+        self.pending_read = None;
         for watcher in self.watchers.values_mut() {
-            self.counters.torn_revisions += u64::from(watcher.interrupt(why, since));
+            let is_torn = watcher.interrupt(why, since);
+            self.counters.torn_revisions += u64::from(is_torn);
         }
     }
 
     /// Removes half of the watchers, for another group. Called while there is no stream.
     pub(crate) fn split(&mut self) -> BTreeMap<WatcherId, Watcher> {
-        let middle = self.watchers.keys().nth(self.watchers.len() / 2).copied();
-        middle
-            .map(|id| self.watchers.split_off(&id))
-            .unwrap_or_default()
+        match self.watchers.keys().nth(self.watchers.len() / 2) {
+            Some(&middle) => self.watchers.split_off(&middle),
+            None => BTreeMap::new(),
+        }
     }
 
     /// Replaces a working stream, to move it to another endpoint. Returns false if there is no stream.
@@ -428,6 +479,7 @@ impl WatcherGroup {
         if !matches!(self.stream, StreamState::Open(_)) || self.watchers.is_empty() {
             return false;
         }
+
         self.interrupt_all(&Interruption::Moved, now);
         self.stream = StreamState::Opening;
         self.actions.extend([Action::Close, Action::Open]);
@@ -437,33 +489,45 @@ impl WatcherGroup {
     /// Returns whether all watchers are served, except those paused by slow programs.
     pub(crate) fn is_serving(&self) -> bool {
         matches!(self.stream, StreamState::Open(_))
-            && self
-                .watchers
-                .values()
-                .all(|watcher| matches!(watcher.phase, Phase::Active(_) | Phase::Paused))
+            && self.watchers.values().all(|watcher| {
+                matches!(
+                    watcher.phase,
+                    WatcherPhase::Active(_) | WatcherPhase::Paused
+                )
+            })
     }
 
-    /// Takes the result of a linearizable read, which found the store at `current`.
-    pub(crate) fn read_done(&mut self, number: u64, current: Revision, cluster: u64, now: Instant) {
-        let Some(read) = self.read.take_if(|read| read.number == number) else {
+    /// Handles the result of a linearizable read. The watchers that waited for it are created, moved to another group,
+    /// or ended if the store has lost their history.
+    pub(crate) fn handle_read_result(
+        &mut self,
+        number: u64,
+        store_revision: Revision,
+        cluster: u64,
+        now: Instant,
+    ) {
+        let Some(read) = self.pending_read.take_if(|read| read.number == number) else {
             return;
         };
-        self.read_pauses.reset();
+        self.read_retry_delays.reset();
+
         for id in read.watchers {
             let Some(watcher) = self.watchers.get_mut(&id) else {
                 continue;
             };
+
             // The cluster comes first, since revisions of different clusters can't be compared.
-            match watcher
+            let checked = watcher
                 .check_cluster(cluster)
-                .and_then(|()| watcher.store_is_at(current))
-            {
-                Err(error) => self.end(id, error),
-                Ok(()) if watcher.becomes_distant(current) => self.remove_distant(id),
+                .and_then(|()| watcher.accept_store_revision(store_revision));
+            match checked {
+                Err(error) => self.end_watcher(id, error),
+                Ok(()) if watcher.classify_distance(store_revision) => self.remove_distant(id),
                 Ok(()) => {}
             }
         }
-        self.advance(now);
+
+        self.advance_watchers(now);
     }
 
     /// Removes a watcher that needs a separate stream. The server has not created it yet.
@@ -475,123 +539,132 @@ impl WatcherGroup {
         }
     }
 
-    /// Handles a failed read. A permanent error only affects the watcher that the key belongs to.
-    pub(crate) fn read_failed(&mut self, number: u64, error: &Error, now: Instant) {
-        let Some(read) = self.read.take_if(|read| read.number == number) else {
+    /// Handles a failed read. A permanent error, such as a denied permission, ends only the first watcher, whose key
+    /// was read. The others get a new read.
+    pub(crate) fn handle_read_failure(&mut self, number: u64, error: &Error, now: Instant) {
+        let Some(read) = self.pending_read.take_if(|read| read.number == number) else {
             return;
         };
+
         if error.is_recoverable() {
-            self.read_again_at = Some(now + self.read_pauses.after_failure(&mut self.random));
+            self.read_again_at = Some(now + self.read_retry_delays.next_delay(&mut self.random));
         } else if let Some(first) = read.watchers.first() {
-            self.end(*first, error.clone());
+            self.end_watcher(*first, error.clone());
         }
+
         for id in read.watchers {
             if let Some(watcher) = self.watchers.get_mut(&id) {
-                watcher.phase = Phase::NeedsRead;
+                watcher.phase = WatcherPhase::NeedsRead;
             }
         }
-        self.advance(now);
+        self.advance_watchers(now);
     }
 
     /// Handles a response.
     pub(crate) fn received(&mut self, response: WatchResponse, now: Instant) {
-        let StreamState::Open(open) = &mut self.stream else {
+        let StreamState::Open(stream) = &mut self.stream else {
             bug!("a response on a stream that is not open");
             return;
         };
-        open.creates.data_received(now);
+
+        stream.creates.data_received(now);
         let header = response.header.unwrap_or_default();
         let cluster = header.cluster_id;
-        let current = revision(header.revision);
-        open.cluster = open.cluster.max(cluster);
-        open.reached = open.reached.max(current);
-        // First, since a refusal has the id -1 too, and must take its request out of the queue.
+        let store_revision = revision(header.revision);
+        stream.cluster = stream.cluster.max(cluster);
+        stream.member_revision = stream.member_revision.max(store_revision);
+
+        // Check for a create response first: a refusal has the same id as `ALL_WATCHERS`, and must take its request out
+        // of the queue.
         if response.created {
-            return self.create_response(&response, now);
+            return self.handle_create_response(&response, now);
         }
-        // The id -1 stands for all watchers of the stream.
-        if response.watch_id == -1 && response.events.is_empty() && !response.canceled {
-            self.watchers
-                .values()
-                .for_each(|watcher| watcher.pass_on(&response));
-            return self.progress_notified(current, cluster, now);
+
+        if response.watch_id == ALL_WATCHERS && response.events.is_empty() && !response.canceled {
+            for watcher in self.watchers.values() {
+                watcher.forward_raw_response(&response);
+            }
+            return self.handle_stream_progress(store_revision, cluster, now);
         }
-        // Ignores responses that were sent before the server processed the cancellation of their watcher.
-        let Some(&id) = open.ids.get(&response.watch_id) else {
-            return;
-        };
+
+        // The id is unknown if the server sent the response before it processed the cancellation of the watcher.
+        if let Some(&id) = stream.by_server_id.get(&response.watch_id) {
+            self.handle_watcher_response(id, response, now);
+        }
+    }
+
+    /// Handles a response for a single watcher.
+    fn handle_watcher_response(&mut self, id: WatcherId, response: WatchResponse, now: Instant) {
         let Some(watcher) = self.watchers.get_mut(&id) else {
             bug!("the server delivers events to watcher {id}, which is not part of the group");
             return;
         };
-        if let Err(error) = watcher.check_cluster(cluster) {
-            return self.end(id, error);
+
+        let header = response.header.unwrap_or_default();
+        if let Err(error) = watcher.check_cluster(header.cluster_id) {
+            return self.end_watcher(id, error);
         }
         if response.canceled || response.compact_revision > 0 {
-            return self.cancelled(id, &response, now);
+            return self.handle_cancellation(id, &response, now);
         }
-        if response.gap != i32::from(GapPart::None) {
-            if let Delivery::Invalid(reason) = watcher.receive_gap(response) {
-                self.replace_stream(ErrorKind::Protocol, reason, now);
-            }
-            return;
-        }
-        if response.events.is_empty() {
-            watcher.pass_on(&response);
-            self.counters.progress_notifications += u64::from(watcher.progress(current));
-            return;
-        }
-        // Copy first: the cursor filters the copy, and `receive` moves the cursor.
-        let copy = watcher.for_program(&response);
-        match watcher.receive(
-            response.events,
-            response.fragment,
-            &mut self.counters.stale_events,
-        ) {
-            Delivery::Done => copy
-                .into_iter()
-                .for_each(|copy| watcher.buffer.response(copy)),
+
+        let delivery = if response.gap != i32::from(GapPart::None) {
+            watcher.receive_gap(response)
+        } else if response.events.is_empty() {
+            watcher.forward_raw_response(&response);
+            let has_advanced = watcher.apply_progress(revision(header.revision));
+            self.counters.progress_notifications += u64::from(has_advanced);
+            Delivery::Done
+        } else {
+            watcher.receive_events(response, &mut self.counters.stale_events)
+        };
+
+        match delivery {
+            Delivery::Done => {}
             Delivery::Overflow => self.pause(id, now),
             Delivery::Invalid(reason) => self.replace_stream(ErrorKind::Protocol, reason, now),
-            Delivery::Failed => self.end(id, Error::internal()),
+            Delivery::Failed => self.end_watcher(id, Error::internal()),
         }
     }
 
     /// Handles a requested progress notification, which is for all watchers of the stream.
-    fn progress_notified(&mut self, current: Revision, cluster: u64, now: Instant) {
-        let StreamState::Open(open) = &mut self.stream else {
+    fn handle_stream_progress(&mut self, store_revision: Revision, cluster: u64, now: Instant) {
+        let StreamState::Open(stream) = &mut self.stream else {
             return;
         };
-        open.progress.notified(now, &mut self.random);
+        stream.progress.record_notification(now, &mut self.random);
+
         // Old versions let the notification overtake events (etcd issue 15220), which the cursor would then skip.
-        let trusted = open
+        let is_trusted = stream
             .version
             .is_some_and(ServerVersion::sends_progress_in_order);
-        self.counters.untrusted_notifications += u64::from(!trusted);
-        // etcd may send a progress notification after the response to a later create request. It doesn't cover that
-        // watcher.
-        for asked in self
-            .watchers
-            .values()
-            .filter_map(|watcher| watcher.requests_if_created_before(current))
-        {
-            open.progress.notified_after(asked);
-        }
-        let mut replaced = Vec::new();
-        for (id, watcher) in &mut self.watchers {
-            match watcher.check_cluster(cluster) {
-                Ok(()) if !watcher.is_covered_by(&open.progress) => {
-                    self.counters.early_notifications += u64::from(trusted)
-                }
-                Ok(()) if trusted => {
-                    self.counters.progress_notifications += u64::from(watcher.progress(current))
-                }
-                Ok(()) => {}
-                Err(error) => replaced.push((*id, error)),
+        self.counters.untrusted_notifications += u64::from(!is_trusted);
+
+        // etcd may send a progress notification after the response to a later create request, and then it doesn't cover
+        // that watcher. So find out how recent this notification is: if its revision is higher than the store's was at
+        // a watcher's creation, it answers a request that was sent after that creation.
+        for watcher in self.watchers.values() {
+            if let Some(requests) = watcher.requests_if_created_before(store_revision) {
+                stream.progress.notified_after(requests);
             }
         }
-        for (id, error) in replaced {
-            self.end(id, error);
+
+        // Advance the watchers that were certainly created before the notification was requested.
+        let mut of_other_cluster = Vec::new();
+        for (id, watcher) in &mut self.watchers {
+            match watcher.check_cluster(cluster) {
+                Err(error) => of_other_cluster.push((*id, error)),
+                Ok(()) if !is_trusted => {}
+                Ok(()) if watcher.is_covered_by(&stream.progress) => {
+                    let has_advanced = watcher.apply_progress(store_revision);
+                    self.counters.progress_notifications += u64::from(has_advanced);
+                }
+                Ok(()) => self.counters.early_notifications += 1,
+            }
+        }
+
+        for (id, error) in of_other_cluster {
+            self.end_watcher(id, error);
         }
     }
 
@@ -601,59 +674,58 @@ impl WatcherGroup {
             return;
         };
         self.counters.overflows += 1;
-        // `interrupt` overwrites the phase, which has the id that the cancellation needs.
+
+        // Save the phase: it holds the server's id, which the cancellation needs, and `interrupt` overwrites it.
         let phase = watcher.phase;
         watcher.interrupt(&Interruption::SlowConsumer, now);
         if !watcher.buffer.pause() {
             // The program made room in the meantime.
             watcher.unpause();
         }
+
         self.cancel_on_server(id, phase);
-        self.advance(now);
+        self.advance_watchers(now);
     }
 
     /// Handles the cancellation of a watcher by the server.
-    fn cancelled(&mut self, id: WatcherId, response: &WatchResponse, now: Instant) {
+    fn handle_cancellation(&mut self, id: WatcherId, response: &WatchResponse, now: Instant) {
         if response.compact_revision > 0 {
-            // etcd ignores all progress requests of the stream until the client cancels it too.
-            self.cancel_on_server(id, Phase::Active(response.watch_id));
-        } else if let StreamState::Open(open) = &mut self.stream {
-            open.ids.remove(&response.watch_id);
+            // etcd ignores all progress requests of the stream until the client also cancels the compacted watcher.
+            self.cancel_on_server(id, WatcherPhase::Active(response.watch_id));
+        } else if let StreamState::Open(stream) = &mut self.stream {
+            stream.by_server_id.remove(&response.watch_id);
         }
-        self.refused(id, response, now);
+        self.handle_refusal(id, response, now);
     }
 
     /// Handles a watcher that the server refused or cancelled.
-    fn refused(&mut self, id: WatcherId, response: &WatchResponse, now: Instant) {
-        if let Some(watcher) = self.watchers.get(&id) {
-            watcher.pass_on(response);
-        }
-        let (error, outdated) = match refusal(response) {
-            Refusal::Final(error) => return self.end(id, error),
-            Refusal::Token(error) => (error, false),
-            Refusal::Outdated(error) => (error, true),
+    fn handle_refusal(&mut self, id: WatcherId, response: &WatchResponse, now: Instant) {
+        let Some(watcher) = self.watchers.get_mut(&id) else {
+            return;
         };
-        let may_be_mended = |watcher: &mut Watcher| match outdated {
-            true => self.options.can_catch_up,
-            false => self.options.has_credentials && !watcher.refreshed,
+        watcher.forward_raw_response(response);
+
+        let (error, pause) = match refusal(response) {
+            WatcherRefusal::Token(error)
+                if self.options.can_replace_token && !watcher.token_replaced =>
+            {
+                watcher.interrupt(&broken_now(&error, now), now);
+                watcher.token_replaced = true;
+                (error, Duration::ZERO)
+            }
+            WatcherRefusal::Outdated(error) if self.options.can_retry_outdated_auth => {
+                watcher.interrupt(&broken_now(&error, now), now);
+                (error, watcher.next_outdated_auth_delay())
+            }
+            WatcherRefusal::Final(error)
+            | WatcherRefusal::Token(error)
+            | WatcherRefusal::Outdated(error) => {
+                return self.end_watcher(id, error);
+            }
         };
-        if !self.watchers.get_mut(&id).is_some_and(may_be_mended) {
-            return self.end(id, error);
-        }
-        if let Some(mut watcher) = self.watchers.remove(&id) {
-            watcher.interrupt(
-                &Interruption::Broken {
-                    error: error.clone(),
-                    since: now.into_std(),
-                },
-                now,
-            );
-            let pause = if outdated {
-                watcher.outdated()
-            } else {
-                Duration::ZERO
-            };
-            watcher.refreshed = !outdated;
+
+        // A stream keeps the token with which it was opened, so the watcher has to leave the group.
+        if let Some(watcher) = self.watchers.remove(&id) {
             self.actions.push_back(Action::Refused {
                 id,
                 watcher: Box::new(watcher),
@@ -665,143 +737,157 @@ impl WatcherGroup {
     }
 
     /// Ends a watcher, and cancels it on the server.
-    fn end(&mut self, id: WatcherId, error: Error) {
-        if let Some(watcher) = self.watchers.remove(&id) {
-            self.cancel_on_server(id, watcher.phase);
-            let error = match &self.stream {
-                StreamState::Open(open) if error.endpoint().is_none() => error.at(&open.endpoint),
-                _ => error,
-            };
-            spans::failed(&watcher.span, &error);
-            watcher.buffer.end(Some(error));
-            self.close_if_empty();
-        }
+    fn end_watcher(&mut self, id: WatcherId, error: Error) {
+        let Some(watcher) = self.watchers.remove(&id) else {
+            return;
+        };
+        self.cancel_on_server(id, watcher.phase);
+
+        let error = match &self.stream {
+            StreamState::Open(stream) if error.endpoint().is_none() => error.at(&stream.endpoint),
+            _ => error,
+        };
+        spans::failed(&watcher.span, &error);
+        watcher.buffer.end(Some(error));
+
+        self.close_if_empty();
     }
 
     /// Cancels a watcher on the server. If its creation is still pending, it is cancelled after the response.
-    fn cancel_on_server(&mut self, id: WatcherId, phase: Phase) {
-        let StreamState::Open(open) = &mut self.stream else {
+    fn cancel_on_server(&mut self, id: WatcherId, phase: WatcherPhase) {
+        let StreamState::Open(stream) = &mut self.stream else {
             return;
         };
-        if phase == Phase::Creating {
-            open.creates.abandon(id);
-        }
-        if let Phase::Active(server_id) = phase {
-            // If the id is missing, the watcher was cancelled before.
-            if open.ids.remove(&server_id).is_some() {
-                self.actions.push_back(cancel(server_id));
+
+        match phase {
+            WatcherPhase::Creating => stream.creates.abandon(id),
+            WatcherPhase::Active(server_id) => {
+                let was_cancelled_before = stream.by_server_id.remove(&server_id).is_none();
+                if !was_cancelled_before {
+                    self.actions.push_back(cancel(server_id));
+                }
             }
+            WatcherPhase::NeedsRead
+            | WatcherPhase::Reading
+            | WatcherPhase::Queued
+            | WatcherPhase::Paused => {}
         }
     }
 
     fn close_if_empty(&mut self) {
         if self.watchers.is_empty() && !matches!(self.stream, StreamState::Idle) {
             self.stream = StreamState::Idle;
-            self.read = None;
+            self.pending_read = None;
             self.actions.push_back(Action::Close);
         }
     }
 
     /// Starts the next steps: a read for the watchers that need one, and creation of the others.
-    fn advance(&mut self, now: Instant) {
-        // The read waits for the stream. Opening can take as long as an outage, in which the store may be replaced.
+    fn advance_watchers(&mut self, now: Instant) {
+        // Don't read before the stream is open. Opening can take as long as an outage, during which the store may be
+        // replaced.
         if !matches!(self.stream, StreamState::Open(_)) {
             return;
         }
-        if self.read.is_none() && self.read_again_at.is_none() {
+
+        if self.pending_read.is_none() && self.read_again_at.is_none() {
             self.start_read();
         }
         self.send_creates(now);
     }
 
+    /// Starts one read of the store's revision for all watchers that need it.
     fn start_read(&mut self) {
-        // Watchers that arrive later wait for the next read. They may know of a newer revision than this one returns,
-        // which would look like lost history.
+        // Watchers that arrive later must wait for the next read. They may know of a newer revision than this read
+        // returns, which would look like lost history.
         let mut key = None;
         let mut watchers = Vec::new();
         for (id, watcher) in &mut self.watchers {
-            if watcher.phase == Phase::NeedsRead {
-                watcher.phase = Phase::Reading;
+            if watcher.phase == WatcherPhase::NeedsRead {
+                watcher.phase = WatcherPhase::Reading;
                 key.get_or_insert_with(|| watcher.readable_key());
                 watchers.push(*id);
             }
         }
-        if let Some(key) = key {
-            self.reads += 1;
-            self.actions.push_back(Action::Read {
-                number: self.reads,
-                key,
-            });
-            self.read = Some(Read {
-                number: self.reads,
-                watchers,
-            });
-        }
-    }
 
-    fn send_creates(&mut self, now: Instant) {
-        let StreamState::Open(open) = &mut self.stream else {
+        let Some(key) = key else {
             return;
         };
+        self.read_count += 1;
+        let number = self.read_count;
+        self.actions.push_back(Action::Read { number, key });
+        self.pending_read = Some(RevisionRead { number, watchers });
+    }
+
+    /// Sends create requests for the queued watchers, up to the limit of requests in flight.
+    fn send_creates(&mut self, now: Instant) {
+        let StreamState::Open(stream) = &mut self.stream else {
+            return;
+        };
+
         let queued = self
             .watchers
             .iter_mut()
-            .filter(|(_, watcher)| watcher.phase == Phase::Queued);
+            .filter(|(_, watcher)| watcher.phase == WatcherPhase::Queued);
         let mut without_cursor = None;
         for (id, watcher) in queued {
-            if open.creates.is_full() {
+            if stream.creates.is_full() {
                 break;
             }
             let Some(create) = watcher.create_request() else {
                 without_cursor = Some(*id);
                 break;
             };
-            watcher.phase = Phase::Creating;
+
+            watcher.phase = WatcherPhase::Creating;
             watcher.creation = Creation {
-                requests: open.progress.requests(),
+                requests: stream.progress.requests(),
                 revision: None,
             };
-            open.creates.sent(Some(*id), now);
+            stream.creates.sent(Some(*id), now);
             self.actions
                 .push_back(send(RequestUnion::CreateRequest(create)));
         }
+
         if let Some(id) = without_cursor {
             // The server would choose the start, and events before that would be lost.
             bug!("watcher {id} is to be created without a cursor");
-            self.end(id, Error::internal());
+            self.end_watcher(id, Error::internal());
         }
     }
 
     /// Handles the response to a create request. Responses are matched by order, since a refusal has no id.
-    fn create_response(&mut self, response: &WatchResponse, now: Instant) {
-        let StreamState::Open(open) = &mut self.stream else {
+    fn handle_create_response(&mut self, response: &WatchResponse, now: Instant) {
+        let StreamState::Open(stream) = &mut self.stream else {
             return;
         };
-        let Some(slot) = open.creates.acknowledged() else {
+        let Some(requester) = stream.creates.pop_oldest() else {
             return self.replace_stream(
                 ErrorKind::Protocol,
                 "a response to a create that was never sent",
                 now,
             );
         };
-        let refused = response.canceled || response.compact_revision > 0;
-        match slot {
-            None if refused => {}
+
+        let is_refused = response.canceled || response.compact_revision > 0;
+        match requester {
+            // The request was a ping, or its watcher has been removed since.
+            None if is_refused => {}
             None => self.actions.push_back(cancel(response.watch_id)),
-            Some(id) if refused => self.refused(id, response, now),
-            Some(id) => {
-                if open.ids.contains_key(&response.watch_id) {
-                    // Events of two watchers with the same id can't be distinguished.
-                    return self.replace_stream(
-                        ErrorKind::Protocol,
-                        "two watchers with the same id",
-                        now,
-                    );
-                }
-                self.created(id, response, now);
+            Some(id) if is_refused => self.handle_refusal(id, response, now),
+            // Events of two watchers with the same id can't be distinguished.
+            Some(_) if stream.by_server_id.contains_key(&response.watch_id) => {
+                return self.replace_stream(
+                    ErrorKind::Protocol,
+                    "two watchers with the same id",
+                    now,
+                );
             }
+            Some(id) => self.handle_created(id, response, now),
         }
-        // See `NO_WATCHER`. The refusal was handled first, so that the next stream doesn't repeat it.
+
+        // A server that names a watcher id in a refusal stops delivering to that watcher (see `NO_WATCHER`), so replace
+        // the stream. The refused watcher was removed above, and won't cause the same on the next stream.
         if response.canceled && response.watch_id != NO_WATCHER && !self.watchers.is_empty() {
             return self.replace_stream(
                 ErrorKind::Unavailable,
@@ -809,12 +895,13 @@ impl WatcherGroup {
                 now,
             );
         }
+
         self.send_creates(now);
     }
 
     /// Records that the server has created a watcher.
-    fn created(&mut self, id: WatcherId, response: &WatchResponse, now: Instant) {
-        let StreamState::Open(open) = &mut self.stream else {
+    fn handle_created(&mut self, id: WatcherId, response: &WatchResponse, now: Instant) {
+        let StreamState::Open(stream) = &mut self.stream else {
             return;
         };
         let Some(watcher) = self.watchers.get_mut(&id) else {
@@ -822,16 +909,26 @@ impl WatcherGroup {
             self.actions.push_back(cancel(response.watch_id));
             return;
         };
-        open.ids.insert(response.watch_id, id);
-        if let Some(gap) = watcher.created(response.watch_id, &open.endpoint, now) {
+
+        stream.by_server_id.insert(response.watch_id, id);
+        if let Some(downtime) = watcher.created(response.watch_id, &stream.endpoint, now) {
             self.counters.resumes += 1;
-            watcher.buffer.resumed(open.endpoint.clone(), gap);
+            watcher.buffer.resumed(stream.endpoint.clone(), downtime);
         }
+
         let header = response.header.unwrap_or_default();
         watcher.creation.revision = Some(revision(header.revision));
         if let Err(error) = watcher.check_cluster(header.cluster_id) {
-            self.end(id, error);
+            self.end_watcher(id, error);
         }
+    }
+}
+
+/// Returns an interruption that starts `now`, because the server has just sent an error.
+fn broken_now(error: &Error, now: Instant) -> Interruption {
+    Interruption::Broken {
+        error: error.clone(),
+        since: now.into_std(),
     }
 }
 

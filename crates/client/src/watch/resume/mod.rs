@@ -1,6 +1,6 @@
 //! State machine for a stream and its watchers, free of I/O. Responses and failures are inputs, [`Action`]s are
 //! outputs, and time and randomness are arguments. Events for the program go to each watcher's
-//! [`Buffer`](crate::watch::buffer::Buffer).
+//! [`WatchBuffer`](crate::watch::buffer::WatchBuffer).
 //!
 //! # Resuming
 //!
@@ -36,4 +36,4 @@ mod tests;
 
 pub(crate) use group::{Action, Counters, GroupOptions, WatcherGroup};
 pub(crate) use version::ServerVersion;
-pub(crate) use watcher::{Distance, Spec, Start, Watcher, WatcherId};
+pub(crate) use watcher::{Spec, StartDistance, StartPoint, Watcher, WatcherId};

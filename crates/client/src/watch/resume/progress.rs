@@ -27,7 +27,7 @@ impl Default for ProgressOptions {
 
 /// Progress requests of one stream.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct ProgressSchedule {
     options: ProgressOptions,
     /// Time of the next request.
     due: Instant,
@@ -35,25 +35,30 @@ pub(crate) struct Progress {
     is_waiting: bool,
     /// Number of progress requests on this stream.
     requests: u64,
-    /// The newest progress notification responds to this request or a later one. Servers ignore some requests.
-    notified: u64,
+    /// Lower bound for the number of the request that the newest notification answers, counting from 1. Notifications
+    /// don't name their request, and servers ignore some requests, so the exact number is unknown.
+    min_answered_request: u64,
 }
 
-impl Progress {
-    pub(crate) fn new(options: ProgressOptions, now: Instant, random: &mut Random) -> Progress {
-        Progress {
+impl ProgressSchedule {
+    pub(crate) fn new(
+        options: ProgressOptions,
+        now: Instant,
+        random: &mut Random,
+    ) -> ProgressSchedule {
+        ProgressSchedule {
             options,
-            due: now + options.pause(random),
+            due: now + options.jittered_interval(random),
             is_waiting: false,
             requests: 0,
-            notified: 0,
+            min_answered_request: 0,
         }
     }
 
     /// Records the response to a progress request.
-    pub(crate) fn notified(&mut self, now: Instant, random: &mut Random) {
-        self.notified += 1;
-        self.due = now + self.options.pause(random);
+    pub(crate) fn record_notification(&mut self, now: Instant, random: &mut Random) {
+        self.min_answered_request += 1;
+        self.due = now + self.options.jittered_interval(random);
         self.is_waiting = false;
     }
 
@@ -62,19 +67,18 @@ impl Progress {
         self.requests
     }
 
-    /// Records that the newest progress notification responds to a later request than the first `requests` ones.
+    /// Records that the newest notification answers a request with a number above `requests`.
     pub(crate) fn notified_after(&mut self, requests: u64) {
-        self.notified = self.notified.max(requests + 1);
+        self.min_answered_request = self.min_answered_request.max(requests + 1);
     }
 
-    /// Returns whether the newest progress notification certainly responds to a later request than the first `requests`
-    /// ones.
+    /// Returns whether the newest notification certainly answers a request with a number above `requests`.
     pub(crate) fn is_notified_after(&self, requests: u64) -> bool {
-        self.notified > requests
+        self.min_answered_request > requests
     }
 
-    /// Records a request. The program's requests don't postpone the repetition of an earlier one.
-    pub(crate) fn asked(&mut self, now: Instant) {
+    /// Records a request. While an earlier request is pending, further requests don't postpone its retry.
+    pub(crate) fn record_request(&mut self, now: Instant) {
         self.requests += 1;
         if !self.is_waiting || self.due <= now {
             self.due = now + self.options.timeout;
@@ -88,7 +92,7 @@ impl Progress {
 }
 
 impl ProgressOptions {
-    fn pause(self, random: &mut Random) -> Duration {
+    fn jittered_interval(self, random: &mut Random) -> Duration {
         self.interval.mul_f64(5.0 / 6.0) + random.below(self.interval / 3)
     }
 }
@@ -101,12 +105,12 @@ mod tests {
     fn progress_is_requested_about_every_30_seconds() {
         let start = Instant::now();
         let mut random = Random::seeded(5);
-        let mut progress = Progress::new(ProgressOptions::default(), start, &mut random);
+        let mut progress = ProgressSchedule::new(ProgressOptions::default(), start, &mut random);
         for _ in 1..20 {
             let now = progress.wake_at();
-            progress.asked(now);
+            progress.record_request(now);
             assert_eq!(progress.wake_at(), now + Duration::from_secs(10));
-            progress.notified(now, &mut random);
+            progress.record_notification(now, &mut random);
         }
         let mean_s = (progress.wake_at() - start).as_secs_f64() / 20.0;
         assert!((25.0..35.0).contains(&mean_s), "{mean_s}");

@@ -19,10 +19,11 @@ impl ServerVersion {
 
     /// Parses `3.5.8` or `3.6.0-rc.1`. A pre-release counts as the version before it.
     pub(crate) fn parse(text: &str) -> Option<ServerVersion> {
-        let (numbers, before_release) = match text.split_once(['-', '+']) {
+        let (numbers, is_prerelease) = match text.split_once(['-', '+']) {
             Some((numbers, _)) => (numbers, text.contains('-')),
             None => (text, false),
         };
+
         let mut parts = numbers.split('.').map(|part| part.parse::<u32>().ok());
         let major = parts.next()??;
         let minor = parts.next()??;
@@ -30,19 +31,21 @@ impl ServerVersion {
         if parts.next().is_some() {
             return None;
         }
+
         let version = ServerVersion {
             major,
             minor,
             patch,
         };
-        Some(if before_release {
-            version.before()
+        Some(if is_prerelease {
+            version.predecessor()
         } else {
             version
         })
     }
 
-    fn before(self) -> ServerVersion {
+    /// Returns the highest possible version below this version, using `u32::MAX` for unknown components.
+    fn predecessor(self) -> ServerVersion {
         match (self.minor, self.patch) {
             (_, 1..) => ServerVersion {
                 patch: self.patch - 1,
@@ -64,16 +67,16 @@ impl ServerVersion {
     /// Returns whether the response to a progress request is reliable. Before 3.4.25 and 3.5.8 etcd could send it ahead
     /// of events at or below its revision (etcd issue 15220).
     pub(crate) fn sends_progress_in_order(self) -> bool {
-        self.has(&[(4, 25), (5, 8)])
+        self.includes_fix(&[(4, 25), (5, 8)])
     }
 
     /// Returns a known watch bug of this version that clients can't work around.
-    pub(crate) fn flaw(self) -> Option<&'static str> {
+    pub(crate) fn known_watch_bug(self) -> Option<&'static str> {
         if !self.sends_progress_in_order() {
             Some(
                 "progress notifications can be ahead of events and are not relied on, and events can be lost by a compaction",
             )
-        } else if !self.has(&[(4, 36), (5, 18)]) {
+        } else if !self.includes_fix(&[(4, 36), (5, 18)]) {
             // Three bugs, the last of which is fixed in these versions.
             Some("events can be lost by a compaction")
         } else {
@@ -81,13 +84,17 @@ impl ServerVersion {
         }
     }
 
-    /// Returns whether the version includes a fix, given the first patch release with it for some minor versions of 3.
-    /// Later minor versions have it, earlier ones don't.
-    fn has(self, since: &[(u32, u32)]) -> bool {
-        match since.iter().find(|(minor, _)| *minor == self.minor) {
-            _ if self.major != 3 => self.major > 3,
+    /// Returns whether the version includes a fix. `first_fixed` lists the `(minor, patch)` releases of etcd 3 that
+    /// introduced it. Minor versions above all of those have the fix; other unlisted ones don't.
+    fn includes_fix(self, first_fixed: &[(u32, u32)]) -> bool {
+        if self.major != 3 {
+            return self.major > 3;
+        }
+
+        match first_fixed.iter().find(|(minor, _)| *minor == self.minor) {
+            // The patch `u32::MAX` stands for a pre-release of the next minor version.
             Some((_, patch)) => self.patch >= *patch && self.patch != u32::MAX,
-            None => since.iter().all(|(minor, _)| self.minor > *minor),
+            None => first_fixed.iter().all(|(minor, _)| self.minor > *minor),
         }
     }
 }
@@ -112,10 +119,21 @@ impl fmt::Display for ServerVersion {
 mod tests {
     use super::*;
 
+    fn trusted(text: &str) -> bool {
+        ServerVersion::parse(text).is_some_and(ServerVersion::sends_progress_in_order)
+    }
+
+    fn shown(text: &str) -> String {
+        ServerVersion::parse(text).unwrap().to_string()
+    }
+
+    fn known_watch_bug(text: &str) -> &'static str {
+        let version = ServerVersion::parse(text).unwrap();
+        version.known_watch_bug().unwrap_or_default()
+    }
+
     #[test]
     fn old_servers_are_known_by_their_version() {
-        let trusted =
-            |text| ServerVersion::parse(text).is_some_and(ServerVersion::sends_progress_in_order);
         for text in [
             "3.4.25",
             "3.4.44",
@@ -128,6 +146,7 @@ mod tests {
         ] {
             assert!(trusted(text), "{text}");
         }
+
         for text in [
             "3.4.24",
             "3.3.27",
@@ -146,7 +165,6 @@ mod tests {
 
     #[test]
     fn versions_are_formatted_as_reported() {
-        let shown = |text| ServerVersion::parse(text).unwrap().to_string();
         assert_eq!(shown("3.5.1"), "3.5.1");
         assert_eq!(shown("3.6.0-rc.1"), "3.6.0 before its release");
         assert_eq!(shown("4.0.0-alpha"), "4.0.0 before its release");
@@ -154,26 +172,22 @@ mod tests {
 
     #[test]
     fn known_watch_bugs_are_reported_by_version() {
-        let flaw = |text| {
-            ServerVersion::parse(text)
-                .unwrap()
-                .flaw()
-                .unwrap_or_default()
-        };
         for text in ["3.3.27", "3.4.24", "3.5.1", "3.5.8-rc.0", "3.6.0-alpha.0"] {
             assert!(
-                flaw(text).contains("progress") && flaw(text).contains("lost"),
+                known_watch_bug(text).contains("progress")
+                    && known_watch_bug(text).contains("lost"),
                 "{text}"
             );
         }
         for text in ["3.4.25", "3.4.35", "3.5.8", "3.5.17", "3.5.18-rc.0"] {
             assert!(
-                !flaw(text).contains("progress") && flaw(text).contains("lost"),
+                !known_watch_bug(text).contains("progress")
+                    && known_watch_bug(text).contains("lost"),
                 "{text}"
             );
         }
         for text in ["3.4.36", "3.5.18", "3.6.0", "3.7.3", "4.0.0"] {
-            assert_eq!(flaw(text), "", "{text}");
+            assert_eq!(known_watch_bug(text), "", "{text}");
         }
     }
 }

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_proto::bug;
+use stentor_conventions::bug;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
@@ -9,12 +9,12 @@ use stentor_proto::mvccpb;
 use tokio::time::Instant;
 use tracing::Span;
 
-use crate::fault::OUTDATED_PAUSE;
+use crate::fault::OUTDATED_AUTH_DELAY;
 use crate::keyspace::{KnownCluster, Namespace, revision};
 use crate::transport::Purpose;
 use crate::transport::spans;
-use crate::watch::buffer::Buffer;
-use crate::watch::resume::progress::Progress;
+use crate::watch::buffer::WatchBuffer;
+use crate::watch::resume::progress::ProgressSchedule;
 use crate::{Batch, Endpoint, Error, Interruption, KeyRange, Revision, WatchEvent, WatchItem};
 
 /// Id of a watcher within the client. It stays the same on every stream.
@@ -24,7 +24,7 @@ pub(crate) type WatcherId = u64;
 #[derive(Clone, Debug)]
 pub(crate) struct Spec {
     pub(crate) range: KeyRange,
-    pub(crate) start: Start,
+    pub(crate) start: StartPoint,
     /// Cluster in which `start` was determined, if known.
     pub(crate) cluster: KnownCluster,
     pub(crate) prev_kv: bool,
@@ -34,7 +34,8 @@ pub(crate) struct Spec {
     pub(crate) own_stream: bool,
     /// The kind of connection, if the stream isn't read while the buffer is full. Requires `own_stream`.
     pub(crate) backpressure: Option<Purpose>,
-    /// True if compacted events may be replaced by a gap. Requires `backpressure`.
+    /// True if the server may send net changes, the last change of each key, in place of compacted events. Requires
+    /// `backpressure`.
     pub(crate) net_changes: bool,
     /// True if the program also wants the server's messages.
     pub(crate) responses: bool,
@@ -42,7 +43,7 @@ pub(crate) struct Spec {
 
 impl Spec {
     /// Creates a specification for all changes of a range.
-    pub(crate) fn new(range: KeyRange, start: Start) -> Spec {
+    pub(crate) fn new(range: KeyRange, start: StartPoint) -> Spec {
         let cluster = KnownCluster::default();
         Spec {
             range,
@@ -62,7 +63,7 @@ impl Spec {
 
 /// Start of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Start {
+pub(crate) enum StartPoint {
     /// Starts after the current revision of the store.
     Now,
     /// Starts at a revision, which may be in the future.
@@ -74,7 +75,7 @@ pub(crate) enum Start {
 /// Distance between a watcher's start and the store's revision. Servers ignore progress requests while a watcher
 /// of the stream is behind or starts in the future, so such watchers use separate streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Distance {
+pub(crate) enum StartDistance {
     /// Up to date, or not known yet.
     Near,
     /// The watcher must first catch up with a long history.
@@ -85,36 +86,37 @@ pub(crate) enum Distance {
     Alone,
 }
 
-/// Minimum number of revisions that justifies a separate stream. A server reads fewer within seconds.
+/// A watcher that starts at least this many revisions back gets a separate stream. A server replays a shorter history
+/// within seconds.
 const LONG_HISTORY: i64 = 100_000;
 
 /// State of a watcher, independent of its stream.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     spec: Spec,
-    pub(crate) buffer: Buffer,
+    pub(crate) buffer: WatchBuffer,
     /// The cursor: the lowest revision not delivered yet. `None` until the start of a watch from "now" is known.
-    next: Option<Revision>,
+    cursor: Option<Revision>,
     /// A revision that the store is known to have reached.
-    seen: Revision,
+    seen_revision: Revision,
     cluster: KnownCluster,
-    pub(crate) phase: Phase,
+    pub(crate) phase: WatcherPhase,
     pub(crate) creation: Creation,
-    pub(crate) distance: Distance,
+    pub(crate) distance: StartDistance,
     /// Events of the newest revision, while more of them may follow.
     partial: PartialRevision,
-    /// True if its token was refused and its stream has a new one. Tokens are refreshed only once.
-    pub(crate) refreshed: bool,
+    /// True if the watcher was refused and is retrying with a new token. A second refusal is final.
+    pub(crate) token_replaced: bool,
     /// Number of refusals because of outdated credentials since the watcher was last served.
-    outdated: u32,
+    outdated_auth_refusals: u32,
     /// Start of the current interruption; `None` while the watcher is served.
-    interrupted: Option<Instant>,
+    interrupted_since: Option<Instant>,
     pub(crate) span: Span,
 }
 
 /// Phase of a watcher on its stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(crate) enum WatcherPhase {
     /// Waits for a linearizable read of the store's revision.
     NeedsRead,
     /// The read is in progress.
@@ -178,39 +180,46 @@ impl CompleteRevisions {
 }
 
 impl Watcher {
-    pub(crate) fn new(spec: Spec, buffer: Buffer) -> Watcher {
-        let (next, seen) = match spec.start {
-            Start::Now => (None, Revision::ZERO),
-            Start::From(revision) => (Some(revision.max(Revision::FIRST)), Revision::ZERO),
-            Start::After(revision) => (Some(revision.next()), revision),
+    pub(crate) fn new(spec: Spec, buffer: WatchBuffer) -> Watcher {
+        let (cursor, seen_revision) = match spec.start {
+            StartPoint::Now => (None, Revision::ZERO),
+            StartPoint::From(revision) => (Some(revision.max(Revision::FIRST)), Revision::ZERO),
+            StartPoint::After(revision) => (Some(revision.next()), revision),
         };
-        if let Start::After(revision) = spec.start {
+        if let StartPoint::After(revision) = spec.start {
             buffer.set_start(revision);
         }
+
         let distance = if spec.own_stream {
-            Distance::Alone
+            StartDistance::Alone
         } else {
-            Distance::Near
+            StartDistance::Near
         };
+
         Watcher {
             span: spans::watch(&spec.range),
             cluster: spec.cluster,
             spec,
             buffer,
-            next,
-            seen,
-            phase: Phase::NeedsRead,
+            cursor,
+            seen_revision,
+            phase: WatcherPhase::NeedsRead,
             creation: Creation::default(),
             distance,
             partial: PartialRevision::default(),
-            refreshed: false,
-            outdated: 0,
-            interrupted: None,
+            token_replaced: false,
+            outdated_auth_refusals: 0,
+            interrupted_since: None,
         }
     }
 
+    /// Returns whether the server delivers events to the watcher.
+    pub(crate) fn is_active(&self) -> bool {
+        matches!(self.phase, WatcherPhase::Active(_))
+    }
+
     /// Returns the buffer if the stream must wait for room in it.
-    pub(crate) fn backpressure(&self) -> Option<(&Buffer, Purpose)> {
+    pub(crate) fn backpressure(&self) -> Option<(&WatchBuffer, Purpose)> {
         Some((&self.buffer, self.spec.backpressure?))
     }
 
@@ -221,23 +230,24 @@ impl Watcher {
 
     /// Returns the request to create the watcher at its cursor, or `None` if it has no cursor yet.
     pub(crate) fn create_request(&self) -> Option<WatchCreateRequest> {
-        let start_revision = self.next?.get();
+        let start_revision = self.cursor?.get();
         let (key, range_end) = self.spec.range.covering().to_wire();
-        let filters = [
-            (self.spec.skip_puts, FilterType::Noput),
-            (self.spec.skip_deletes, FilterType::Nodelete),
-        ];
+
+        let mut filters = Vec::new();
+        if self.spec.skip_puts {
+            filters.push(FilterType::Noput as i32);
+        }
+        if self.spec.skip_deletes {
+            filters.push(FilterType::Nodelete as i32);
+        }
+
         Some(WatchCreateRequest {
             key,
             range_end,
             start_revision,
             // Unrequested progress notifications are rare, but reliable even on old servers.
             progress_notify: true,
-            filters: filters
-                .into_iter()
-                .filter(|(skip, _)| *skip)
-                .map(|(_, filter)| filter as i32)
-                .collect(),
+            filters,
             prev_kv: self.spec.prev_kv,
             watch_id: 0,
             fragment: self.spec.fragment,
@@ -251,99 +261,134 @@ impl Watcher {
     }
 
     /// Returns a revision that the store is known to have reached.
-    pub(crate) fn seen(&self) -> Revision {
-        self.seen
+    pub(crate) fn seen_revision(&self) -> Revision {
+        self.seen_revision
     }
 
-    /// Takes the result of a linearizable read, which found the store at `current`.
-    pub(crate) fn store_is_at(&mut self, current: Revision) -> Result<(), Error> {
-        if current < self.seen {
+    /// Checks the store's revision from a linearizable read, and queues the watcher for creation. Fails if the store
+    /// has lost revisions that the watcher knows of.
+    pub(crate) fn accept_store_revision(&mut self, store_revision: Revision) -> Result<(), Error> {
+        if store_revision < self.seen_revision {
             let text = format!(
-                "the store is at revision {current}, but was at {} before",
-                self.seen
+                "the store is at revision {store_revision}, but was at {} before",
+                self.seen_revision
             );
             return Err(Error::history_reset(self.cluster.id(), text));
         }
-        // "Now" becomes a revision before the first create request. If the server chose the start and the stream broke
-        // before its response, the next request would start later, and miss the events in between.
-        if self.next.is_none() {
-            self.next = Some(current.next());
-            self.buffer.set_start(current);
+
+        // Fix the start of a watch from "now" before the first create request. If the server chose the start and the
+        // stream broke before its response, the next request would start later, and miss the events in between.
+        if self.cursor.is_none() {
+            self.cursor = Some(store_revision.next());
+            self.buffer.set_start(store_revision);
         }
-        self.seen = current;
-        self.phase = Phase::Queued;
+
+        self.seen_revision = store_revision;
+        self.phase = WatcherPhase::Queued;
         Ok(())
     }
 
-    /// Classifies the distance between the cursor and the store, which is at `current`. Returns true if the watcher
-    /// needs a separate stream.
-    pub(crate) fn becomes_distant(&mut self, current: Revision) -> bool {
-        // A watcher that was served before has the same distance as the others, which were disconnected at the same
-        // time.
-        let (Some(next), Distance::Near, None) = (self.next, self.distance, self.interrupted)
-        else {
+    /// Updates the distance between the cursor and the store's revision. Returns true if the watcher must move to a
+    /// separate stream.
+    pub(crate) fn classify_distance(&mut self, store_revision: Revision) -> bool {
+        let Some(cursor) = self.cursor else {
             return false;
         };
-        if next > current.next() {
-            self.distance = Distance::Ahead;
-        } else if current.get() - next.get() >= LONG_HISTORY {
-            self.distance = Distance::Behind;
+        // A watcher moves at most once. A resuming watcher doesn't move at all: the rest of its group was disconnected
+        // at the same time, and is just as far behind.
+        if self.distance != StartDistance::Near || self.interrupted_since.is_some() {
+            return false;
         }
-        self.distance != Distance::Near
+
+        if cursor > store_revision.next() {
+            self.distance = StartDistance::Ahead;
+        } else if store_revision.get() - cursor.get() >= LONG_HISTORY {
+            self.distance = StartDistance::Behind;
+        }
+        self.distance != StartDistance::Near
     }
 
-    /// Returns a response without the events that were delivered before, if the program wants it and anything is left.
-    pub(crate) fn for_program(&self, response: &WatchResponse) -> Option<WatchResponse> {
-        let mut copy = self.spec.responses.then(|| response.clone())?;
+    /// Copies a response without the events that were delivered before. Returns `None` if the program didn't ask
+    /// for raw responses, or if all events are repetitions.
+    fn copy_raw_response(&self, response: &WatchResponse) -> Option<WatchResponse> {
+        if !self.spec.responses {
+            return None;
+        }
+
+        let mut copy = response.clone();
         copy.events
-            .retain(|event| event.kv.as_ref().map(|kv| revision(kv.mod_revision)) >= self.next);
-        (response.events.is_empty() || !copy.events.is_empty()).then_some(copy)
+            .retain(|event| revision_of(event) >= self.cursor);
+
+        let has_only_repetitions = copy.events.is_empty() && !response.events.is_empty();
+        if has_only_repetitions {
+            None
+        } else {
+            Some(copy)
+        }
     }
 
-    /// Passes on a response without events, if the program wants it.
-    pub(crate) fn pass_on(&self, response: &WatchResponse) {
-        if let Some(copy) = self.for_program(response) {
+    /// Queues a response without events, if the program asked for raw responses.
+    pub(crate) fn forward_raw_response(&self, response: &WatchResponse) {
+        if let Some(copy) = self.copy_raw_response(response) {
             self.buffer.response(copy);
         }
     }
 
-    /// Takes the events of a response or fragment. Only complete revisions go into the buffer.
-    pub(crate) fn receive(
+    /// Processes a response or fragment with events. Events below the cursor are dropped, and counted in
+    /// `stale_events`.
+    pub(crate) fn receive_events(
         &mut self,
-        events: Vec<mvccpb::Event>,
-        more_follows: bool,
-        stale: &mut u64,
+        response: WatchResponse,
+        stale_events: &mut u64,
     ) -> Delivery {
-        let Some(next) = self.next else {
+        // Copy first: the cursor filters the copy, and `assemble_revisions` moves the cursor.
+        let copy = self.copy_raw_response(&response);
+        let delivery = self.assemble_revisions(response, stale_events);
+
+        if delivery == Delivery::Done
+            && let Some(copy) = copy
+        {
+            self.buffer.response(copy);
+        }
+        delivery
+    }
+
+    /// Groups events by their revision. Only complete revisions go into the buffer.
+    fn assemble_revisions(&mut self, response: WatchResponse, stale_events: &mut u64) -> Delivery {
+        let Some(cursor) = self.cursor else {
             bug!("received events of {:?} without a cursor", self.spec.range);
             return Delivery::Failed;
         };
+
         let mut complete = CompleteRevisions::default();
-        for event in events {
-            let Some(at) = event.kv.as_ref().map(|kv| revision(kv.mod_revision)) else {
+        for event in response.events {
+            let Some(event_revision) = revision_of(&event) else {
                 return Delivery::Invalid("an event without a key");
             };
-            if at < next {
+            if event_revision < cursor {
                 // The member is behind the previous one, or the server repeats events.
-                *stale += 1;
+                *stale_events += 1;
                 continue;
             }
-            if at < self.partial.revision {
+            if event_revision < self.partial.revision {
                 return Delivery::Invalid("a revision after a higher one");
             }
-            if at > self.partial.revision {
+
+            if event_revision > self.partial.revision {
                 complete.add(std::mem::take(&mut self.partial));
-                self.partial.revision = at;
+                self.partial.revision = event_revision;
             }
-            if let Some(event) = self.read(event) {
+            if let Some(event) = self.convert_event(event) {
                 self.partial.bytes += event.bytes();
                 self.partial.events.push(event);
             }
         }
+
         // Fragments can end within a revision. It is complete only when a later one begins, or with the last fragment.
-        if !more_follows {
+        if !response.fragment {
             complete.add(std::mem::take(&mut self.partial));
         }
+
         // Check for room before `deliver` moves the cursor, so that the dropped events are requested again.
         if self.spec.backpressure.is_none()
             && !self.buffer.has_room(complete.bytes + self.partial.bytes)
@@ -351,11 +396,13 @@ impl Watcher {
             self.partial = PartialRevision::default();
             return Delivery::Overflow;
         }
+
         self.deliver(complete);
         Delivery::Done
     }
 
-    /// Takes a part of a gap. Only its end moves the cursor, so an interrupted gap starts again.
+    /// Processes one part of a gap, in which the server sends net changes in place of compacted events. Only the end of
+    /// the gap moves the cursor, so an interrupted gap starts again.
     pub(crate) fn receive_gap(&mut self, response: WatchResponse) -> Delivery {
         if !self.spec.net_changes {
             return Delivery::Invalid("a gap that was not requested");
@@ -368,25 +415,30 @@ impl Watcher {
             }
             GapPart::Changes => {
                 let events = response.events.into_iter();
-                let events: Vec<_> = events.filter_map(|event| self.read(event)).collect();
+                let events: Vec<_> = events
+                    .filter_map(|event| self.convert_event(event))
+                    .collect();
                 let bytes = events.iter().map(WatchEvent::bytes).sum();
                 self.buffer.push_gap(WatchItem::NetChanges(events), bytes);
             }
             GapPart::End => {
-                self.progress(revision(response.header.unwrap_or_default().revision));
+                self.apply_progress(revision(response.header.unwrap_or_default().revision));
             }
             GapPart::None => return Delivery::Invalid("an unknown part of a gap"),
         }
         Delivery::Done
     }
 
+    /// Moves complete revisions into the buffer, and the cursor past them.
     fn deliver(&mut self, complete: CompleteRevisions) {
         let Some(last) = complete.last else { return };
+
         // The cursor follows the events. The header's revision can be ahead of events that are still to come, and
         // resuming there would lose the rest of a replay (gazette/core issue 337).
-        self.reached(last);
+        self.advance_cursor_past(last);
+
         if complete.events.is_empty() {
-            // Only advances the position, since all events were filtered out.
+            // All events were filtered out, but the watch's position still advances.
             self.buffer.progress(last);
         } else {
             self.buffer
@@ -396,44 +448,47 @@ impl Watcher {
 
     /// Converts an event. Returns `None` for a key outside of the range, which is possible if the range consists of two
     /// intervals.
-    fn read(&self, event: mvccpb::Event) -> Option<WatchEvent> {
+    fn convert_event(&self, event: mvccpb::Event) -> Option<WatchEvent> {
         let event = Namespace::default().event(event, self.spec.prev_kv)?;
         self.spec.range.contains(event.kv().key()).then_some(event)
     }
 
     /// Records that the server has delivered everything up to `revision`. The cursor never moves backwards, or past a
     /// future start. Returns true if it moved.
-    pub(crate) fn progress(&mut self, revision: Revision) -> bool {
-        let due = self.next.is_some_and(|next| next <= revision);
+    pub(crate) fn apply_progress(&mut self, revision: Revision) -> bool {
+        let is_newer = self.cursor.is_some_and(|cursor| cursor <= revision);
         // Moving past a partial revision would make its remaining events look like repetitions.
-        let whole = self.partial.revision == Revision::ZERO;
-        if !due || !whole || !matches!(self.phase, Phase::Active(_)) {
+        let has_partial_revision = self.partial.revision != Revision::ZERO;
+        if !is_newer || has_partial_revision || !self.is_active() {
             return false;
         }
-        self.reached(revision);
+
+        self.advance_cursor_past(revision);
         self.buffer.progress(revision);
         true
     }
 
-    /// Returns the number of progress requests sent before the watcher was created, if the store had not reached
-    /// `revision` at that time. A progress notification for `revision` then certainly is newer than the watcher.
+    /// If the watcher was created before the store reached `revision`, returns the number of progress requests that
+    /// were sent before its creation. A notification for `revision` must answer a later request.
     pub(crate) fn requests_if_created_before(&self, revision: Revision) -> Option<u64> {
-        let is_served = matches!(self.phase, Phase::Active(_));
-        self.creation
-            .revision
-            .filter(|at| is_served && *at < revision)
-            .map(|_| self.creation.requests)
+        let created_at = self.creation.revision?;
+        if self.is_active() && created_at < revision {
+            Some(self.creation.requests)
+        } else {
+            None
+        }
     }
 
-    /// Returns whether the newest progress notification is certainly newer than the watcher, and thus covers it.
-    pub(crate) fn is_covered_by(&self, progress: &Progress) -> bool {
+    /// Returns whether the newest progress notification was certainly requested after the watcher's creation, and thus
+    /// applies to the watcher.
+    pub(crate) fn is_covered_by(&self, progress: &ProgressSchedule) -> bool {
         progress.is_notified_after(self.creation.requests)
     }
 
-    fn reached(&mut self, revision: Revision) {
+    fn advance_cursor_past(&mut self, revision: Revision) {
         // Resuming at `revision` itself would deliver its events twice (etcd issue 15248).
-        self.next = Some(revision.next());
-        self.seen = self.seen.max(revision);
+        self.cursor = Some(revision.next());
+        self.seen_revision = self.seen_revision.max(revision);
     }
 
     /// Records that the server has created the watcher. Returns the duration of the interruption before that, if there
@@ -444,50 +499,60 @@ impl Watcher {
         endpoint: &Endpoint,
         now: Instant,
     ) -> Option<Duration> {
-        spans::served(&self.span, id, endpoint, self.next);
-        self.phase = Phase::Active(id);
-        self.refreshed = false;
-        self.outdated = 0;
+        spans::served(&self.span, id, endpoint, self.cursor);
+        self.phase = WatcherPhase::Active(id);
+        self.token_replaced = false;
+        self.outdated_auth_refusals = 0;
         self.buffer.created();
-        self.interrupted
-            .take()
-            .map(|since| now.duration_since(since))
+
+        let since = self.interrupted_since.take()?;
+        Some(now.duration_since(since))
     }
 
     /// Returns the delay before the watcher is created again after a refusal because of outdated credentials.
-    pub(crate) fn outdated(&mut self) -> Duration {
+    pub(crate) fn next_outdated_auth_delay(&mut self) -> Duration {
         const DOUBLINGS: u32 = 6;
-        let pause = OUTDATED_PAUSE * (1 << self.outdated.min(DOUBLINGS));
-        self.outdated += 1;
+        let pause = OUTDATED_AUTH_DELAY * (1 << self.outdated_auth_refusals.min(DOUBLINGS));
+        self.outdated_auth_refusals += 1;
         pause
     }
 
-    /// Removes the watcher from its stream. Partially received revisions are dropped, since the server sends them
-    /// again. Returns true if there was one. `since` is when events stopped arriving.
+    /// Detaches the watcher from its stream, on which events stopped arriving at `since`. Returns true if this dropped
+    /// a partially received revision, which the server will send again.
     pub(crate) fn interrupt(&mut self, why: &Interruption, since: Instant) -> bool {
-        let lost = std::mem::take(&mut self.partial).revision > Revision::ZERO;
-        if self.interrupted.is_none() && matches!(self.phase, Phase::Active(_)) {
-            self.interrupted = Some(since);
+        let dropped = std::mem::take(&mut self.partial);
+        let is_torn = dropped.revision > Revision::ZERO;
+
+        if self.interrupted_since.is_none() && self.is_active() {
+            self.interrupted_since = Some(since);
             spans::interrupted(&self.span, why);
             self.buffer.interrupted(why.clone());
         }
+
         if matches!(why, Interruption::SlowConsumer) {
-            self.phase = Phase::Paused;
-            return lost;
+            self.phase = WatcherPhase::Paused;
+            return is_torn;
         }
+
         // The token may have expired again before the next stream opens.
-        self.refreshed = false;
-        // A paused watcher waits for its program, whatever happens to the stream: it would only overflow again.
-        if self.phase != Phase::Paused {
-            self.phase = Phase::NeedsRead;
+        self.token_replaced = false;
+        // A paused watcher stays paused until its buffer has room, whatever happens to the stream. It would only
+        // overflow again.
+        if self.phase != WatcherPhase::Paused {
+            self.phase = WatcherPhase::NeedsRead;
         }
-        lost
+        is_torn
     }
 
     /// Resumes the watcher after its buffer has been emptied.
     pub(crate) fn unpause(&mut self) {
-        if self.phase == Phase::Paused {
-            self.phase = Phase::NeedsRead;
+        if self.phase == WatcherPhase::Paused {
+            self.phase = WatcherPhase::NeedsRead;
         }
     }
+}
+
+/// Returns the revision of an event, or `None` if the event lacks its pair.
+fn revision_of(event: &mvccpb::Event) -> Option<Revision> {
+    event.kv.as_ref().map(|kv| revision(kv.mod_revision))
 }

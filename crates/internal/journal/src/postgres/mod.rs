@@ -3,9 +3,9 @@
 //! ```no_run
 //! use std::sync::Arc;
 //! use stentor_journal::Database;
-//! use stentor_journal::postgres::{Postgres, Settings};
+//! use stentor_journal::postgres::{Postgres, PostgresSettings};
 //!
-//! let settings = Settings::parse("postgres://stentor@db1,db2/stentor", &|name| std::env::var(name).ok())?;
+//! let settings = PostgresSettings::parse("postgres://stentor@db1,db2/stentor", &|name| std::env::var(name).ok())?;
 //! let database: Arc<dyn Database> = Arc::new(Postgres::new(settings, "default"));
 //! # Ok::<(), stentor_journal::postgres::SettingsError>(())
 //! ```
@@ -25,4 +25,4 @@ mod statements;
 mod tls;
 
 pub use database::{ClusterInfo, Postgres};
-pub use settings::{Settings, SettingsError};
+pub use settings::{PostgresSettings, SettingsError};

@@ -1,8 +1,8 @@
 //! Creates and checks the tables.
 
-use super::connection::{Connection, get};
+use super::connection::{PostgresConnection, get};
 use super::error;
-use crate::{DatabaseError, ErrorKind};
+use crate::{DatabaseError, DatabaseErrorKind};
 
 /// Version of the tables, as in `stentor_version`.
 const VERSION: i32 = 4;
@@ -59,7 +59,7 @@ const TABLES: &str = r#"
 /// Storage parameters:
 ///
 /// - Free space in each page lets the updates of every exchange stay in that page (HOT updates).
-/// - Compressing data that lives for minutes would cost more than all the rest.
+/// - Data is stored uncompressed. It lives for minutes, and compression would dominate the cost of writing it.
 /// - Vacuum must keep up with the deletes. It must not truncate the files, which takes a lock that blocks all members.
 const TUNING: &str = "
     ALTER TABLE stentor_heads SET (fillfactor = 50, vacuum_truncate = false);
@@ -73,7 +73,8 @@ const TUNING: &str = "
     );
 ";
 
-/// Describes the durable tables. A restore adds the primary key of each after its data.
+/// Inspects the durable tables. A restore adds each table's primary key after its data, so five primary keys show that
+/// the tables are complete.
 const CATALOG: &str = "
     SELECT count(*) = 0 AS is_missing, count(indrelid) = 5 AS is_complete,
         count(indrelid) FILTER (WHERE name = 'version') = 1 AS has_version,
@@ -83,79 +84,73 @@ const CATALOG: &str = "
         LEFT JOIN pg_index ON indrelid = pg_class.oid AND indisprimary";
 
 /// Creates all tables in one transaction.
-pub(crate) async fn create(connection: &Connection) -> Result<(), DatabaseError> {
-    unless_duplicate(connection.run_script(&[TABLES, TUNING].concat()).await)
+pub(crate) async fn create(connection: &PostgresConnection) -> Result<(), DatabaseError> {
+    ignore_duplicate(connection.run_script(&[TABLES, TUNING].concat()).await)
 }
 
-/// Creates a database, through a connection to another one.
+/// Creates the database `name`, through a connection to a different database.
 pub(crate) async fn create_database(
-    connection: &Connection,
+    connection: &PostgresConnection,
     name: &str,
 ) -> Result<(), DatabaseError> {
-    unless_duplicate(
-        connection
-            .run_script(&format!(
-                r#"CREATE DATABASE "{}""#,
-                name.replace('"', r#""""#)
-            ))
-            .await,
-    )
+    let escaped = name.replace('"', r#""""#);
+    let sql = format!(r#"CREATE DATABASE "{escaped}""#);
+    ignore_duplicate(connection.run_script(&sql).await)
 }
 
 /// Ignores the error if a concurrent command has created the same object.
-fn unless_duplicate(created: Result<(), DatabaseError>) -> Result<(), DatabaseError> {
-    match created {
-        Err(error)
-            if matches!(
-                error::sqlstate(&error),
-                Some("23505" | "42P04" | "42P07" | "42710")
-            ) =>
-        {
-            Ok(())
-        }
-        created => created,
+fn ignore_duplicate(created: Result<(), DatabaseError>) -> Result<(), DatabaseError> {
+    let Err(error) = created else { return Ok(()) };
+    match error::sqlstate(&error) {
+        // A unique violation in the catalog, or a duplicate database, table or other object.
+        Some("23505" | "42P04" | "42P07" | "42710") => Ok(()),
+        _ => Err(error),
     }
 }
 
 /// Fails unless the tables are complete, survive a crash, and have our version.
-pub(crate) async fn check(connection: &mut Connection) -> Result<(), DatabaseError> {
-    let incomplete = |what| {
-        Err(DatabaseError::new(
-            ErrorKind::Incomplete,
-            format!("{what}, as during a restore"),
-        ))
-    };
+pub(crate) async fn check(connection: &mut PostgresConnection) -> Result<(), DatabaseError> {
     let catalog = connection.query_one(CATALOG, &[]).await?;
     if get(&catalog, "is_missing")? {
         return Err(DatabaseError::new(
-            ErrorKind::Missing,
+            DatabaseErrorKind::Missing,
             "Stentor's tables don't exist",
         ));
     }
-    // The version comes first: another one may have other tables, which would look like an unfinished restore.
+
+    // Check the version first: another version may have other tables, which would look like an unfinished restore.
     if get(&catalog, "has_version")? {
-        match get(
-            &connection
-                .query_one("SELECT max(version) FROM stentor_version", &[])
-                .await?,
-            "max",
-        )? {
-            None => return incomplete("stentor_version is empty"),
-            Some(VERSION) => {}
-            Some(version) => {
-                let advice = format!(
-                    "its tables have version {version}, and this release of Stentor needs {VERSION}"
-                );
-                return Err(DatabaseError::new(ErrorKind::Refused, advice));
-            }
-        }
+        check_version(connection).await?;
     }
     if !get::<bool>(&catalog, "is_complete")? {
-        return incomplete("some tables or their primary keys are missing");
+        return Err(incomplete("some tables or their primary keys are missing"));
     }
+
     if let Some(table) = get::<Option<&str>>(&catalog, "unlogged")? {
         let advice = format!("a table is unlogged: run `ALTER TABLE {table} SET LOGGED`");
-        return Err(DatabaseError::new(ErrorKind::NotDurable, advice));
+        return Err(DatabaseError::new(DatabaseErrorKind::NotDurable, advice));
     }
     Ok(())
+}
+
+async fn check_version(connection: &mut PostgresConnection) -> Result<(), DatabaseError> {
+    let row = connection
+        .query_one("SELECT max(version) FROM stentor_version", &[])
+        .await?;
+
+    match get(&row, "max")? {
+        None => Err(incomplete("stentor_version is empty")),
+        Some(VERSION) => Ok(()),
+        Some(version) => {
+            let advice = format!(
+                "its tables have version {version}, and this release of Stentor needs {VERSION}"
+            );
+            Err(DatabaseError::new(DatabaseErrorKind::Refused, advice))
+        }
+    }
+}
+
+fn incomplete(problem: &str) -> DatabaseError {
+    let message = format!("{problem}, as during a restore");
+    DatabaseError::new(DatabaseErrorKind::Incomplete, message)
 }

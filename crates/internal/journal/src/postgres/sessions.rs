@@ -1,23 +1,26 @@
-//! Ends the sessions that members have abandoned, and finds the one that holds back vacuum.
+//! The periodic *sweep*, which ends the server sessions that members have abandoned, and finds out what holds back
+//! vacuum.
 //!
-//! No timeout of PostgreSQL ends a commit that waits for the standby, even after its client has left. Before version
-//! 17, none ends a statement whose final `Sync` message never arrives either. Both keep their locks.
+//! PostgreSQL has no timeout for a commit that waits for the standby, even after the client has disconnected. Before
+//! version 17, it also has none for a statement whose final `Sync` message never arrives. Both keep their locks.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tokio_postgres::Row;
 use tracing::{info, warn};
 
-use super::connection::{Connection, MARK, Value, get};
-use crate::{DatabaseError, ErrorKind};
+use super::connection::{PostgresConnection, STATEMENT_PREFIX, SqlValue, get};
+use crate::{DatabaseError, DatabaseErrorKind};
 
 /// Time between two sweeps on one connection. A new connection begins with a sweep, so a member whose wait for a lock
 /// has timed out sweeps at once.
-const INTERVAL: Duration = Duration::from_secs(10);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Parameters: the tag of this connection, whether it is direct, [`MARK`], and `next_xid` of the previous sweep.
+/// Parameters: the tag of this connection, whether it is direct, [`STATEMENT_PREFIX`], and `next_xid` of the previous
+/// sweep.
 ///
 /// A session is abandoned if it is a predecessor of this connection, or if it belongs to a member and has waited for
 /// too long: one second for its client after a write, ten seconds within any statement, or a minute between statements.
@@ -52,13 +55,14 @@ const SWEEP: &str = r#"
     ) AS holder
     FROM txid_snapshot_xmax(txid_current_snapshot()) AS next_xid LEFT JOIN abandoned ON true"#;
 
-/// What a member knows about the server's other sessions.
+/// The state that a member keeps between its sweeps of the server's other sessions.
 #[derive(Default)]
 pub(crate) struct Sessions {
+    /// The server's next transaction id at the time of the last sweep.
     next_xid: AtomicI64,
-    /// Names what holds back vacuum. Never held while another lock is taken.
+    /// Names the session, slot or transaction that holds back vacuum. Never held while another lock is taken.
     pub(crate) warning: Mutex<Option<String>>,
-    has_failed: AtomicBool,
+    has_warned_of_failure: AtomicBool,
 }
 
 impl Sessions {
@@ -66,66 +70,88 @@ impl Sessions {
     /// predecessors. Fails only if the connection fails.
     pub(crate) async fn sweep_if_due(
         &self,
-        connection: &mut Connection,
+        connection: &mut PostgresConnection,
         tag: &str,
     ) -> Result<(), DatabaseError> {
-        if connection
-            .swept_at
-            .is_some_and(|at| at.elapsed() < INTERVAL)
+        if let Some(swept_at) = connection.swept_at
+            && swept_at.elapsed() < SWEEP_INTERVAL
         {
             return Ok(());
         }
         connection.swept_at = Some(Instant::now());
-        match self.sweep(connection, tag).await {
-            Err(error) if error.kind == ErrorKind::Unreachable => return Err(error),
-            Err(error) if !self.has_failed.swap(true, Ordering::Relaxed) => {
+
+        if let Err(error) = self.sweep(connection, tag).await {
+            if error.kind == DatabaseErrorKind::Unreachable {
+                return Err(error);
+            }
+            if !self.has_warned_of_failure.swap(true, Ordering::Relaxed) {
                 warn!(error = %error.cause, "can't end abandoned sessions of PostgreSQL, so they may block writes");
             }
-            _ => {}
         }
         Ok(())
     }
 
-    async fn sweep(&self, connection: &mut Connection, tag: &str) -> Result<(), DatabaseError> {
-        let previous = Value::Number(self.next_xid.load(Ordering::Relaxed));
+    async fn sweep(
+        &self,
+        connection: &mut PostgresConnection,
+        tag: &str,
+    ) -> Result<(), DatabaseError> {
+        let previous_next_xid = SqlValue::Number(self.next_xid.load(Ordering::Relaxed));
         let values = [
-            Value::Text(tag),
-            Value::Flag(connection.is_direct()),
-            Value::Text(MARK),
-            previous,
+            SqlValue::Text(tag),
+            SqlValue::Flag(connection.is_direct()),
+            SqlValue::Text(STATEMENT_PREFIX),
+            previous_next_xid,
         ];
+
         for row in connection.query(SWEEP, &values).await? {
             self.next_xid
                 .store(get(&row, "next_xid")?, Ordering::Relaxed);
-            self.report(get(&row, "holder")?);
-            let Some(process) = get::<Option<i32>>(&row, "pid")? else {
-                continue;
-            };
-            // Pgpool-II may take the end of a session for a failure of the server, unless it sees the id as a constant.
-            let end = if connection.is_direct() || get(&row, "awaits_client")? {
-                "terminate"
-            } else {
-                "cancel"
-            };
-            let sql = format!(
-                "SELECT set_config('role', 'none', true), set_config('client_min_messages', 'error', true),
-                    pg_{end}_backend({process})"
-            );
-            connection.run_script(&sql).await?;
-            if !get::<bool>(&row, "is_own")? {
-                let session: &str = get(&row, "name")?;
-                warn!(
-                    session,
-                    "ended a session of PostgreSQL whose member was cut off or has given up"
-                );
+            self.update_vacuum_warning(get(&row, "holder")?);
+
+            // Without abandoned sessions, the result is a single row without a process.
+            if let Some(process) = get(&row, "pid")? {
+                Sessions::end_session(connection, process, &row).await?;
             }
         }
         Ok(())
     }
 
-    fn report(&self, holder: Option<&str>) {
+    /// Ends the abandoned session that a row of [`SWEEP`] describes.
+    async fn end_session(
+        connection: &PostgresConnection,
+        process: i32,
+        row: &Row,
+    ) -> Result<(), DatabaseError> {
+        // Pgpool-II may mistake a terminated session for a server failure, unless the statement has the process id as a
+        // literal. So the id isn't passed as a parameter.
+        let action = if connection.is_direct() || get(row, "awaits_client")? {
+            "terminate"
+        } else {
+            "cancel"
+        };
+        let sql = format!(
+                "SELECT set_config('role', 'none', true), set_config('client_min_messages', 'error', true),
+                pg_{action}_backend({process})"
+            );
+        connection.run_script(&sql).await?;
+
+        if !get::<bool>(row, "is_own")? {
+            let session: &str = get(row, "name")?;
+            warn!(
+                session,
+                "ended a session of PostgreSQL whose member was cut off or has given up"
+            );
+        }
+        Ok(())
+    }
+
+    /// Updates the warning about vacuum, and logs it if it has changed.
+    fn update_vacuum_warning(&self, holder: Option<&str>) {
         let warning = holder.map(|holder| format!("{holder} holds back vacuum in PostgreSQL"));
-        if std::mem::replace(&mut *self.warning.lock(), warning.clone()) != warning {
+        let previous = std::mem::replace(&mut *self.warning.lock(), warning.clone());
+
+        if warning != previous {
             match warning {
                 Some(warning) => warn!("{warning}: writes get slower until it ends"),
                 None => info!("nothing holds back vacuum in PostgreSQL any more"),

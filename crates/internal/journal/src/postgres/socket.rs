@@ -73,9 +73,10 @@ impl TlsConnect<Socket> for NoHandshake {
 
 impl TlsStream for Socket {
     fn channel_binding(&self) -> ChannelBinding {
-        self.certificate_hash
-            .clone()
-            .map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
+        match &self.certificate_hash {
+            Some(hash) => ChannelBinding::tls_server_end_point(hash.clone()),
+            None => ChannelBinding::none(),
+        }
     }
 }
 

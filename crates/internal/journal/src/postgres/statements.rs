@@ -3,12 +3,12 @@
 //! Each transaction is one statement with a small result, so the server holds no lock across a round trip. It commits
 //! only once the last byte of the request has arrived, though: see `sessions.rs`.
 
-/// The start of every statement that writes. Each write joins `settings`, so that it is evaluated. The commit then
-/// waits for the standby, and warns if that wait is cancelled, whatever the defaults of the user, the database or a
-/// pooler's session are.
+/// The prefix of every statement that writes. It makes the commit wait for the standby, and warn if that wait is
+/// cancelled, regardless of the defaults of the user, the database or a pooler's session. Each write must join
+/// `settings`, since PostgreSQL doesn't evaluate an unused `SELECT` in a `WITH` clause.
 ///
-/// A commit keeps its locks while it waits, even after its member has left. Without `lock_timeout`, the retries would
-/// queue behind it until the server has no connections left.
+/// A waiting commit keeps its locks, even after its member has disconnected. Without `lock_timeout`, retries would
+/// queue behind it until the server runs out of connections.
 macro_rules! with_settings {
     () => {
         "WITH settings AS (
@@ -25,7 +25,8 @@ macro_rules! server {
     };
 }
 
-/// Completes a statement whose part `changed` returns the rows that it has changed. The result is their number.
+/// Builds a statement from `WITH` queries, of which the one named `changed` must return the rows that it changed. The
+/// statement returns the number of those rows.
 ///
 /// A transaction that writes nothing doesn't wait for the standby. So if no row has changed, a dummy write confirms
 /// that what the statement read is replicated.
@@ -42,12 +43,14 @@ macro_rules! changing {
     };
 }
 
+/// Reads the properties of the server that are checked after each login.
 pub(crate) const INSPECT: &str = "
     SELECT pg_backend_pid() AS process, pg_is_in_recovery() AS is_standby, current_setting('search_path') AS search_path,
         current_setting('transaction_read_only') = 'on' AS is_read_only,
         current_setting('transaction_isolation') = 'read committed' AS is_read_committed,
         current_setting('fsync', true) IS DISTINCT FROM 'off' AS has_fsync";
 
+/// Checks whether the server has standbys, none of which is synchronous.
 pub(crate) const IS_ASYNCHRONOUS: &str = "
     SELECT current_setting('synchronous_standby_names') = '' AND EXISTS (SELECT FROM pg_stat_replication)
         AS is_asynchronous";
@@ -63,8 +66,8 @@ pub(crate) const SESSION: &str = "
 /// Parameters: member, sequence number, status, whether to append, server, digest, data, whether to list the members,
 /// whether to look for messages.
 ///
-/// The heartbeat is updated only if it hasn't changed since the statement began. So this exchange fails if an earlier
-/// one of the same member commits meanwhile, whose row it couldn't report.
+/// The heartbeat is updated only if it hasn't changed since the statement began. So the exchange fails if an earlier
+/// exchange of the same member commits concurrently, since the result would lack that exchange's row.
 ///
 /// Inserting a heartbeat during a restore would make the restore fail. So the insert requires a head, a version and a
 /// primary key; pg_dump restores the last two after all other data.
@@ -166,7 +169,7 @@ pub(crate) const DELETE: &str = changing!(
     old_chunks AS (DELETE FROM stentor_chunks USING changed WHERE cluster = $1)"
 );
 
-/// Follows [`DELETE`], which can't see what was written while it waited for the head.
+/// Runs after [`DELETE`], which misses anything written while it waited for the lock on the head.
 pub(crate) const DELETE_REST: &str = changing!(
     "gone AS (SELECT FROM settings WHERE NOT EXISTS (SELECT FROM stentor_heads WHERE cluster = $1)),
     changed AS (DELETE FROM stentor_members USING gone WHERE cluster = $1 RETURNING 1),
@@ -255,7 +258,7 @@ pub(crate) const TRIM: &str = concat!(
     SELECT (SELECT count(*) FROM old_rows) = $3 OR (SELECT count(*) FROM old_chunks) = $4 AS has_more"
 );
 
-/// Has no parameters. What is left of a cluster without a head counts as lost.
+/// Has no parameters. A cluster that has data but no head is reported as lost.
 pub(crate) const CLUSTERS: &str = "
     SELECT cluster, coalesce(bool_or(is_lost), true) AS is_lost, sum(count) AS count, sum(bytes) AS bytes,
         coalesce(string_agg(disagreements, ''), '') AS disagreements

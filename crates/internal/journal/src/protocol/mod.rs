@@ -15,10 +15,11 @@ use prost::Message as _;
 use self::outbox::Outbox;
 pub use self::peers::Peer;
 use self::peers::Peers;
-use crate::format::{Claim, Content, MemberStatus};
+use crate::format::{Claim, MemberStatus, RowContent};
 use crate::prefix::follows;
 use crate::{
-    Append, Disagreement, Disagreements, Exchange, Fault, Label, Place, Response, Snapshot, verify,
+    Append, Disagreement, Disagreements, Exchange, JournalFault, JournalPlace, JournalSnapshot,
+    Label, Response, Row, verify,
 };
 
 /// Maximum number of rows that one exchange reads.
@@ -39,25 +40,25 @@ const HEARTBEATS_PER_TIMEOUT: u32 = 4;
 
 /// Settings of a member.
 #[derive(Clone, Copy, Debug)]
-pub struct Options {
+pub struct ProtocolOptions {
     /// Id of the member. It must be random, and new for each [`Protocol`].
     pub member: u64,
     /// Time for which a leader may be silent before another member takes over.
     pub election_timeout: Duration,
     /// Polling interval while peers are appending, in case their hints don't arrive.
     pub heartbeat_interval: Duration,
-    /// Returns true if no client can observe an entry, so that it is no loss if the database drops it.
+    /// Returns true if an entry is *bookkeeping*: no client can observe it, so losing it doesn't count as data loss.
     pub is_bookkeeping: fn(&Bytes) -> bool,
 }
 
 /// The state of a journal after a row. It is the same on all members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cursor {
+pub struct RowCursor {
     /// Place of the row.
-    pub place: Place,
+    pub place: JournalPlace,
     /// Place of the last row that clients could observe, that is, one with more than
-    /// [bookkeeping](Options::is_bookkeeping).
-    pub observable: Place,
+    /// [bookkeeping](ProtocolOptions::is_bookkeeping).
+    pub observable: JournalPlace,
     /// Term of the row's entries.
     pub term: u64,
     /// Leader of that term.
@@ -66,11 +67,11 @@ pub struct Cursor {
     pub bytes: u64,
 }
 
-impl Default for Cursor {
-    fn default() -> Cursor {
-        Cursor {
-            place: Place::default(),
-            observable: Place::default(),
+impl Default for RowCursor {
+    fn default() -> RowCursor {
+        RowCursor {
+            place: JournalPlace::default(),
+            observable: JournalPlace::default(),
             term: 1,
             leader: None,
             bytes: 0,
@@ -80,18 +81,18 @@ impl Default for Cursor {
 
 /// A row that may be applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Committed {
+pub struct CommittedRow {
     /// State after the row. Store it atomically with the effects of the entries.
-    pub cursor: Cursor,
+    pub cursor: RowCursor,
     /// The entries, which may be none.
     pub entries: Vec<Bytes>,
 }
 
-/// What the caller must act on after an exchange.
+/// The results of an exchange, which the caller must act on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ready {
     /// The next rows to apply.
-    pub rows: Vec<Committed>,
+    pub rows: Vec<CommittedRow>,
     /// The counterpart of Raft's read index: no member had applied a later row when the exchange began. It is `None`
     /// while the members verify a new server.
     pub read_position: Option<u64>,
@@ -101,8 +102,8 @@ pub struct Ready {
 
 /// The exchange in flight.
 #[derive(Debug)]
-struct InFlight {
-    began: Duration,
+struct ExchangeInFlight {
+    began_at: Duration,
     reads_rows: bool,
     lists_members: bool,
     batch: Option<OwnBatch>,
@@ -111,19 +112,20 @@ struct InFlight {
 /// A batch that this member has tried to append.
 #[derive(Debug)]
 struct OwnBatch {
-    content: Content,
+    content: RowContent,
     digest: u64,
     bytes: usize,
 }
 
-/// A batch whose exchange has failed, so that it may or may not be in the journal. It is sent again only once it is
-/// certain that the first attempt will never take effect.
+/// A batch whose exchange failed, so it may or may not be in the journal. It is sent again only once the first attempt
+/// is certain never to take effect.
 #[derive(Debug)]
 struct InDoubt {
-    own: OwnBatch,
+    own_batch: OwnBatch,
     resolution: Resolution,
 }
 
+/// Progress in finding out whether a batch [in doubt](InDoubt) was appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Resolution {
     /// The batch may still be appended.
@@ -137,9 +139,9 @@ enum Resolution {
 
 /// The next attempt after failures.
 #[derive(Clone, Copy, Debug)]
-struct Retry {
+struct ScheduledRetry {
     at: Duration,
-    pause: Duration,
+    delay: Duration,
 }
 
 /// The state machine of one member. Times are durations since any fixed moment of a monotonic clock.
@@ -148,36 +150,40 @@ struct Retry {
 /// then [`finish`](Protocol::finish) or [`fail`](Protocol::fail).
 #[derive(Debug)]
 pub struct Protocol {
-    options: Options,
+    options: ProtocolOptions,
     label: Label,
-    cursor: Cursor,
-    /// Position and snapshot of the head in the last response.
-    end: u64,
-    snapshot: Option<Snapshot>,
+    cursor: RowCursor,
+    /// Position of the journal's last row, as of the last response.
+    end_position: u64,
+    /// The journal's snapshot, as of the last response.
+    snapshot: Option<JournalSnapshot>,
     /// The open disagreements when the members were last listed.
     disagreements: Vec<Disagreement>,
-    /// Position in the last hint since the last exchange began.
-    hinted: u64,
-    /// True if the last exchange returned rows of peers. More may follow, and hints may not work.
+    /// Highest position announced by a hint since the last exchange began.
+    hinted_position: u64,
+    /// True if the last exchange returned rows. More are likely to follow, so the member polls in case hints are lost.
     expects_rows: bool,
     is_paused: bool,
     needs_snapshot: bool,
+    /// True if the cursor has reached the end of the journal at least once since startup or the last snapshot load.
     has_caught_up: bool,
-    misses: u32,
+    /// Number of consecutive exchanges that failed to read the next row. See [`MAX_MISSES`].
+    next_row_misses: u32,
     /// True once the journal was found to lack the cursor's place. Further exchanges only determine whether the missing
     /// rows were observable.
     has_diverged: bool,
 
+    /// [`Exchange::sequence`] of the last exchange.
     sequence: u64,
-    in_flight: Option<InFlight>,
+    in_flight: Option<ExchangeInFlight>,
     last_began: Duration,
-    /// Set if the last exchange has failed.
-    retry: Option<Retry>,
+    /// Set if the last exchange failed.
+    retry: Option<ScheduledRetry>,
     /// Set while appends fail. Other exchanges may still work, for example if the database is full.
-    append_retry: Option<Retry>,
-    /// True if the last exchange has shown that the journal has the place of the cursor.
+    append_retry: Option<ScheduledRetry>,
+    /// True if the last exchange showed that the journal contains the cursor's place.
     is_verified: bool,
-    /// Time at which this member has lost contact with the database, unless an exchange fully succeeds before. It is
+    /// Contact with the database counts as lost at this time, unless a fully successful exchange extends the deadline.
     /// `None` while there is no contact.
     contact_deadline: Option<Duration>,
     /// The last status, without its payload.
@@ -187,11 +193,11 @@ pub struct Protocol {
     outbox: Outbox,
     in_doubt: Option<InDoubt>,
     /// Position of this member's last row.
-    appended: u64,
+    appended_position: u64,
     /// The term that this member has claimed in a row which it hasn't read yet, or 0.
-    claimed: u64,
+    claimed_term: u64,
     /// The last term in which this member lost contact with the database while it was the leader.
-    lost_contact_in: u64,
+    lost_contact_term: u64,
     /// The claim with which this leader transfers its leadership.
     transfer: Option<Claim>,
     is_leaving: bool,
@@ -199,20 +205,20 @@ pub struct Protocol {
 
 impl Protocol {
     /// Creates a member that has applied the journal `label` up to `cursor`.
-    pub fn new(options: Options, label: Label, cursor: Cursor) -> Protocol {
+    pub fn new(options: ProtocolOptions, label: Label, cursor: RowCursor) -> Protocol {
         Protocol {
             options,
             label,
             cursor,
-            end: 0,
+            end_position: 0,
             snapshot: None,
             disagreements: Vec::new(),
-            hinted: 0,
+            hinted_position: 0,
             expects_rows: false,
             is_paused: false,
             needs_snapshot: false,
             has_caught_up: false,
-            misses: 0,
+            next_row_misses: 0,
             has_diverged: false,
             sequence: 0,
             in_flight: None,
@@ -225,9 +231,9 @@ impl Protocol {
             peers: Peers::new(options.member, options.election_timeout),
             outbox: Outbox::default(),
             in_doubt: None,
-            appended: 0,
-            claimed: 0,
-            lost_contact_in: 0,
+            appended_position: 0,
+            claimed_term: 0,
+            lost_contact_term: 0,
             transfer: None,
             is_leaving: false,
         }
@@ -238,18 +244,18 @@ impl Protocol {
         self.label
     }
 
-    /// Returns the state after the last row that [`Protocol::finish`] has returned.
-    pub fn cursor(&self) -> Cursor {
+    /// Returns the state after the last row returned by [`Protocol::finish`].
+    pub fn cursor(&self) -> RowCursor {
         self.cursor
     }
 
     /// Returns the number of rows that are known to follow the cursor.
     pub fn rows_behind(&self) -> u64 {
-        self.end.saturating_sub(self.cursor.place.position)
+        self.end_position.saturating_sub(self.cursor.place.position)
     }
 
     /// Returns the newest snapshot that this member knows.
-    pub fn snapshot(&self) -> Option<&Snapshot> {
+    pub fn snapshot(&self) -> Option<&JournalSnapshot> {
         self.snapshot.as_ref()
     }
 
@@ -258,8 +264,8 @@ impl Protocol {
         &self.disagreements
     }
 
-    /// Returns true until an exchange has found this member's rows in the journal. Before that, they may stem from a
-    /// copy of the database, so [`Fault::Lost`] doesn't prove a loss.
+    /// Returns true until an exchange has found this member's rows in the journal. Until then, the rows may have come
+    /// from a copy of the database, so [`JournalFault::Lost`] doesn't prove a loss.
     pub fn is_starting(&self) -> bool {
         self.status.beats == 0
     }
@@ -267,14 +273,17 @@ impl Protocol {
     /// Returns the leader of the cursor's term, if it is known to be active. A leader that has lost contact with the
     /// database needs a new term, since clients couldn't renew their leases meanwhile.
     pub fn leader(&self) -> Option<u64> {
-        let works = |leader: &u64| match *leader == self.options.member {
-            true => self.lost_contact_in != self.cursor.term,
-            false => self.peers.is_active(*leader),
+        if !self.has_caught_up || self.contact_deadline.is_none() {
+            return None;
+        }
+
+        let leader = self.cursor.leader?;
+        let is_active = if leader == self.options.member {
+            self.lost_contact_term != self.cursor.term
+        } else {
+            self.peers.is_active(leader)
         };
-        self.cursor
-            .leader
-            .filter(works)
-            .filter(|_| self.has_caught_up && self.contact_deadline.is_some())
+        is_active.then_some(leader)
     }
 
     /// Returns the other members by id.
@@ -287,7 +296,7 @@ impl Protocol {
         self.may_append() && self.outbox.has_room()
     }
 
-    /// Adds an entry to the next batch. It is appended at most once, and until then it is retried after failures.
+    /// Adds an entry to the next batch. Failed appends are retried, but the entry is never appended twice.
     pub fn propose(&mut self, entry: Bytes) {
         self.outbox.propose(entry);
     }
@@ -322,13 +331,13 @@ impl Protocol {
     pub fn is_idle(&self) -> bool {
         let is_settled = self.in_flight.is_none()
             && self.in_doubt.is_none()
-            && self.appended <= self.cursor.place.position;
+            && self.appended_position <= self.cursor.place.position;
         is_settled && !self.has_batch()
     }
 
     /// Records a [hint](crate::Database::hints).
     pub fn hint(&mut self, position: u64) {
-        self.hinted = self.hinted.max(position);
+        self.hinted_position = self.hinted_position.max(position);
     }
 
     /// Pauses or resumes reading and appending rows, for backpressure. Peers consider a member inactive if it pauses
@@ -348,16 +357,19 @@ impl Protocol {
     }
 
     /// Continues after a snapshot that the caller has loaded. No exchange may be in flight.
-    pub fn skip_to(&mut self, cursor: Cursor) {
+    pub fn skip_to(&mut self, cursor: RowCursor) {
         debug_assert!(
             self.in_flight.is_none(),
             "the response would be compared with the wrong place"
         );
-        // The batch may be among the skipped rows.
+
+        // A batch in doubt may be among the skipped rows, so it must not be sent again.
         self.in_doubt = None;
+
         self.cursor = cursor;
-        self.hinted = u64::MAX;
-        self.misses = 0;
+        // Act as if new rows had been announced, so that the next exchange is due at once.
+        self.hinted_position = u64::MAX;
+        self.next_row_misses = 0;
         self.needs_snapshot = false;
         self.has_caught_up = false;
         self.is_verified = false;
@@ -374,51 +386,59 @@ impl Protocol {
     pub fn tick(&mut self, now: Duration) -> bool {
         let has_lost_contact = self.contact_deadline.take_if(|at| *at <= now).is_some();
         if has_lost_contact && self.cursor.leader == Some(self.options.member) {
-            self.lost_contact_in = self.cursor.term;
+            self.lost_contact_term = self.cursor.term;
         }
         has_lost_contact
     }
 
-    /// Returns when the next exchange should begin. `has_reads` says that linearizable reads wait for a [read
-    /// position](Ready::read_position).
+    /// Returns when the next exchange should begin; `Duration::ZERO` means at once. `has_reads` is true if linearizable
+    /// reads are waiting for a [read position](Ready::read_position).
     pub fn due_at(&self, has_reads: bool) -> Duration {
         if let Some(retry) = self.retry {
             return retry.at;
         }
-        let Some(heartbeat_at) = self.peers.listed_at.map(|at| at + self.interval()) else {
+        let Some(listed_at) = self.peers.listed_at else {
+            // No exchange has succeeded yet.
             return Duration::ZERO;
         };
+        let heartbeat_at = listed_at + self.idle_interval();
+
         let is_trusted = self.peers.trusted_server().is_some();
-        let must_read = self.end.max(self.hinted) > self.cursor.place.position
+        let must_read = self.end_position.max(self.hinted_position) > self.cursor.place.position
             || (has_reads && is_trusted)
             || self.in_doubt.is_some();
+
         if must_read && self.reads_rows() {
             Duration::ZERO
         } else if self.may_append() && self.has_batch() {
-            self.append_retry
-                .map_or(Duration::ZERO, |retry| retry.at.min(heartbeat_at))
+            match self.append_retry {
+                Some(retry) => retry.at.min(heartbeat_at),
+                None => Duration::ZERO,
+            }
         } else if self.expects_rows || !is_trusted {
+            // Poll for further rows, or for the peers' verification of the server.
             heartbeat_at.min(self.last_began + self.options.heartbeat_interval)
         } else {
             heartbeat_at
         }
     }
 
-    /// Returns true if the last exchange has failed, or if the last append has failed and is still to be retried.
+    /// Returns true if the last exchange failed, or if a failed append has yet to be retried.
     pub fn is_failing(&self) -> bool {
         self.retry.is_some() || self.append_retry.is_some()
     }
 
+    /// Returns whether there are entries or a claim to append.
     fn has_batch(&self) -> bool {
-        !self.outbox.is_empty() || self.claim().is_some()
+        !self.outbox.is_empty() || self.next_claim().is_some()
     }
 
-    /// Returns the time between the exchanges of an idle member. It is longer for a member without peers, once its
-    /// status has announced a longer timeout.
-    fn interval(&self) -> Duration {
+    /// Returns the time between the exchanges of an idle member. A member without peers slows down, but only after
+    /// [`Protocol::announce_status`] has told future peers to allow for that.
+    fn idle_interval(&self) -> Duration {
         let timeout = self.options.election_timeout;
-        let is_announced = u128::from(self.status.timeout_ms) > timeout.as_millis();
-        if self.peers.is_empty() && is_announced {
+        let has_announced_longer_timeout = u128::from(self.status.timeout_ms) > timeout.as_millis();
+        if self.peers.is_empty() && has_announced_longer_timeout {
             timeout
         } else {
             timeout / HEARTBEATS_PER_TIMEOUT
@@ -430,115 +450,141 @@ impl Protocol {
     }
 
     fn may_append(&self) -> bool {
-        // A member appends only after rows that it has verified. On a new server, its own check isn't enough: if it
-        // lagged, it would reuse the revisions of lost rows that a peer has already served.
+        // On a new server, this member's verification isn't enough, and its peers must have verified the server too.
+        // Otherwise a lagging member could reuse the revisions of lost rows that a peer has already served.
         self.is_verified
             && self.reads_rows()
             && self.in_doubt.is_none()
             && self.peers.trusted_server().is_some()
     }
 
-    /// Returns the claim for the next batch, if there is one to make.
-    fn claim(&self) -> Option<Claim> {
-        let own = self.options.member;
+    /// Returns the claim to include in the next batch, if this member should start a new term.
+    fn next_claim(&self) -> Option<Claim> {
+        let own_id = self.options.member;
         let term = self.cursor.term + 1;
-        // A member that is behind doesn't know the current term, so its claim might have no effect.
-        if !self.has_caught_up || self.claimed >= term {
+        // A member that is behind doesn't know the current term, so its claim might have no effect. A claim that was
+        // already appended needn't be repeated.
+        if !self.has_caught_up || self.claimed_term >= term {
             return None;
         }
-        let candidate = Some(own).filter(|_| !self.status.declines_leadership);
-        match self.cursor.leader {
-            Some(leader) if leader == own => {
-                let must_end = self.is_leaving || self.lost_contact_in == self.cursor.term;
-                let transfer = self.transfer.filter(|claim| claim.term == term);
-                transfer.or(must_end.then_some(Claim {
-                    term,
-                    leader: candidate,
-                }))
+
+        let needs_new_term = match self.cursor.leader {
+            Some(leader) if leader == own_id => {
+                if let Some(transfer) = self.transfer
+                    && transfer.term == term
+                {
+                    return Some(transfer);
+                }
+                self.is_leaving || self.lost_contact_term == self.cursor.term
             }
-            Some(leader) if self.peers.is_active(leader) => None,
-            _ => candidate.map(|_| Claim {
-                term,
-                leader: candidate,
-            }),
-        }
+            Some(leader) if self.peers.is_active(leader) => false,
+            // There is no active leader.
+            _ => !self.status.declines_leadership,
+        };
+
+        // A leader that declines the leadership resigns by claiming a term without a leader.
+        let leader = if self.status.declines_leadership {
+            None
+        } else {
+            Some(own_id)
+        };
+        needs_new_term.then_some(Claim { term, leader })
     }
 
     /// Begins an exchange. The other members receive `payload` as [`Peer::payload`].
     pub fn begin(&mut self, now: Duration, payload: Bytes) -> Exchange {
         self.tick(now);
-        let Options {
-            member,
-            election_timeout,
-            ..
-        } = self.options;
+
+        // This exchange must succeed within one election timeout, or contact counts as lost.
+        if let Some(deadline) = self.contact_deadline {
+            self.contact_deadline = Some(deadline.min(now + self.options.election_timeout));
+        }
+
         // Even an exchange that only reads writes a new sequence number. Its confirmed commit proves that what it read
         // is durable, and that the server isn't a deposed primary.
         self.sequence += 1;
-        let server = self.peers.trusted_server();
-        let appends = self.may_append() && self.append_retry.is_none_or(|retry| retry.at <= now);
-        let (append, batch) = server
-            .filter(|_| appends)
-            .and_then(|server| self.batch(server))
-            .unzip();
-        let is_heartbeat_due = self
-            .peers
-            .listed_at
-            .is_none_or(|at| now >= at + election_timeout / HEARTBEATS_PER_TIMEOUT);
+        self.last_began = now;
+        self.hinted_position = 0;
+
+        let (append, batch) = self.next_append(now).unzip();
         let reads_rows = self.reads_rows() || self.has_diverged;
+        let lists_members = self.is_listing_due(now);
+        self.in_flight = Some(ExchangeInFlight {
+            began_at: now,
+            reads_rows,
+            lists_members,
+            batch,
+        });
+
+        // After a divergence, `classify_divergence` needs the row that follows the last observable row.
         let after = if self.has_diverged {
             self.cursor.observable
         } else {
             self.cursor.place
         };
-        let lists_members = is_heartbeat_due || server.is_none();
-        self.in_flight = Some(InFlight {
-            began: now,
-            reads_rows,
-            lists_members,
-            batch,
-        });
-        self.last_began = now;
-        self.hinted = 0;
-        self.contact_deadline = self
-            .contact_deadline
-            .map(|at| at.min(now + election_timeout));
-        let timeout = if self.peers.is_empty() {
-            2 * election_timeout
-        } else {
-            election_timeout
-        };
-        self.status.timeout_ms = timeout.as_millis() as u64;
         Exchange {
-            member,
+            member: self.options.member,
             sequence: self.sequence,
-            status: MemberStatus {
-                payload,
-                ..self.status.clone()
-            }
-            .encode_to_vec()
-            .into(),
+            status: self.announce_status(payload),
             append,
             after: after.position,
             max_rows: if reads_rows { MAX_ROWS } else { 0 },
-            // The failure may have been a timeout on a slow network.
-            max_bytes: if self.retry.is_some() {
-                MAX_READ_BYTES / 16
-            } else {
-                MAX_READ_BYTES
-            },
+            max_bytes: self.max_read_bytes(),
             lists_members,
         }
     }
 
-    fn batch(&mut self, server: u64) -> Option<(Append, OwnBatch)> {
-        let claim = self.claim();
+    /// Returns whether the next exchange should read the heartbeats. While peers verify a new server, every exchange
+    /// does.
+    fn is_listing_due(&self, now: Duration) -> bool {
+        let interval = self.options.election_timeout / HEARTBEATS_PER_TIMEOUT;
+        self.peers.trusted_server().is_none()
+            || self.peers.listed_at.is_none_or(|at| now >= at + interval)
+    }
+
+    /// Updates the timeout in this member's status, and encodes the status with a payload.
+    fn announce_status(&mut self, payload: Bytes) -> Bytes {
+        // A member without peers sends heartbeats less often, so a new peer must allow it a longer timeout.
+        let timeout = if self.peers.is_empty() {
+            2 * self.options.election_timeout
+        } else {
+            self.options.election_timeout
+        };
+        self.status.timeout_ms = timeout.as_millis() as u64;
+
+        let status = MemberStatus {
+            payload,
+            ..self.status.clone()
+        };
+        status.encode_to_vec().into()
+    }
+
+    fn max_read_bytes(&self) -> u32 {
+        if self.retry.is_some() {
+            // The last exchange may have timed out because the network is slow.
+            MAX_READ_BYTES / 16
+        } else {
+            MAX_READ_BYTES
+        }
+    }
+
+    /// Builds a row from the claim and the proposed entries. Returns the request and this member's record of it, or
+    /// `None` if there is nothing to append or appending isn't allowed now.
+    fn next_append(&mut self, now: Duration) -> Option<(Append, OwnBatch)> {
+        let server = self.peers.trusted_server()?;
+        let is_backing_off = self.append_retry.is_some_and(|retry| now < retry.at);
+        if !self.may_append() || is_backing_off {
+            return None;
+        }
+
+        let claim = self.next_claim();
         let entries = self.outbox.take();
         if claim.is_none() && entries.is_empty() {
             return None;
         }
+
         let is_bookkeeping = entries.iter().all(self.options.is_bookkeeping);
-        let content = Content {
+        let content = RowContent {
             author: self.options.member,
             sequence: self.sequence,
             claim,
@@ -546,166 +592,218 @@ impl Protocol {
             is_bookkeeping,
         };
         let batch = content.to_batch();
-        let own = OwnBatch {
+        let own_batch = OwnBatch {
             content,
             digest: batch.digest,
             bytes: batch.data.len(),
         };
-        Some((
-            Append {
-                server,
-                batch,
-                notifies_peers: !self.peers.is_empty(),
-            },
-            own,
-        ))
+
+        let append = Append {
+            server,
+            batch,
+            notifies_peers: !self.peers.is_empty(),
+        };
+        Some((append, own_batch))
     }
 
-    /// Ends the exchange after it has failed or timed out.
+    /// Ends an exchange that failed or timed out.
     pub fn fail(&mut self, now: Duration) {
         self.tick(now);
-        if let Some(InFlight {
-            batch: Some(own), ..
-        }) = self.in_flight.take()
+
+        if let Some(in_flight) = self.in_flight.take()
+            && let Some(own_batch) = in_flight.batch
         {
             // The batch may have been appended, or still be on its way. Sending it again now could apply it twice.
             self.in_doubt = Some(InDoubt {
-                own,
+                own_batch,
                 resolution: Resolution::Open,
             });
             self.append_retry = Some(self.back_off(self.append_retry, now));
         }
+
         self.retry = Some(self.back_off(self.retry, now));
         self.is_verified = false;
     }
 
-    fn back_off(&self, last: Option<Retry>, now: Duration) -> Retry {
-        // The first failure is often just a connection that the other side has closed.
-        let pause = last.map_or(Duration::ZERO, |last| {
-            (2 * last.pause).max(self.options.heartbeat_interval)
-        });
-        let pause = pause.min(self.options.election_timeout / 2);
-        Retry {
-            at: now + pause,
-            pause,
+    /// Schedules the next retry with exponential backoff.
+    fn back_off(&self, last: Option<ScheduledRetry>, now: Duration) -> ScheduledRetry {
+        let delay = match last {
+            // Retry at once, since the first failure is often just a connection that the server closed.
+            None => Duration::ZERO,
+            Some(last) => (2 * last.delay).max(self.options.heartbeat_interval),
+        };
+        let delay = delay.min(self.options.election_timeout / 2);
+
+        ScheduledRetry {
+            at: now + delay,
+            delay,
         }
     }
 
     /// Ends the exchange with its response.
     ///
     /// # Errors
-    /// Returns a [`Fault`] if the member must stop.
-    pub fn finish(&mut self, now: Duration, response: Response) -> Result<Ready, Fault> {
+    /// Returns a [`JournalFault`] if the member must stop.
+    pub fn finish(&mut self, now: Duration, response: Response) -> Result<Ready, JournalFault> {
         // Check for lost contact before this response extends the deadline. Otherwise a leader would keep its term
         // after an outage, and expire the leases that clients couldn't renew.
         self.tick(now);
         let Some(in_flight) = self.in_flight.take() else {
             return Ok(Ready::default());
         };
+
         // Verify before using any part of the response: it may come from another journal, or from one that has lost
         // rows.
-        let start = self.cursor.place;
-        let was_verified = match verify(self.label, start, &response) {
-            Err(Fault::Lost { .. }) => return self.diverge(now, &response),
-            _ if self.has_diverged => return self.diverge(now, &response),
+        let initial_place = self.cursor.place;
+        let was_verified = match verify(self.label, initial_place, &response) {
+            Err(JournalFault::Lost { .. }) => return self.classify_divergence(now, &response),
+            _ if self.has_diverged => return self.classify_divergence(now, &response),
             verified => verified?,
         };
-        let Response {
-            server,
-            head,
-            has_appended,
-            rows,
-            heartbeats,
-        } = response;
+
+        let head = response.head;
         self.retry = None;
-        self.end = head.end.position;
-        self.snapshot = head.snapshot;
-        // A database that was restored from a backup may have an older snapshot, and then has the rows after it.
-        self.needs_snapshot &=
-            (start.position == 0 && self.snapshot.is_some()) || self.has_snapshot_ahead();
+        self.end_position = head.end.position;
+        self.record_snapshot(head.snapshot);
+
         // Record the server before the heartbeats and the read position. Otherwise the first response of a new server
         // would release linearizable reads before any peer has verified it.
-        self.peers.record_server(server);
+        self.peers.record_server(response.server);
         if in_flight.lists_members {
-            self.peers.listed(heartbeats, in_flight.began..now);
+            self.peers
+                .record_heartbeats(response.heartbeats, in_flight.began_at..now);
             self.disagreements = Disagreements::from_bytes(&head.disagreements)?.open;
         }
-        let read_position = self.peers.trusted_server().map(|_| self.end);
+        let is_trusted = self.peers.trusted_server().is_some();
         let mut ready = Ready {
-            read_position,
+            rows: Vec::new(),
+            read_position: is_trusted.then_some(self.end_position),
             has_listed: in_flight.lists_members,
-            ..Ready::default()
         };
-        for row in &rows {
-            if follows(self.cursor.place, row) != Some(true) {
-                break;
-            }
-            self.commit(row.place, Content::of(row)?, row.data.len(), &mut ready);
-        }
-        self.expects_rows = !ready.rows.is_empty();
+
+        // Advance the cursor over the rows that were read, and then over this member's new row.
+        self.commit_rows(&response.rows, &mut ready)?;
         match in_flight.batch {
-            Some(own) if has_appended => {
-                self.appended = self.end;
-                self.claimed = own.content.claim.map_or(self.claimed, |claim| claim.term);
-                // If earlier rows are still unread, this member's row is read after them instead.
-                if self.cursor.place.next(own.digest) == head.end {
-                    self.commit(head.end, own.content, own.bytes, &mut ready);
-                }
+            Some(own_batch) if response.has_appended => {
+                self.record_append(own_batch, head.end, &mut ready)
             }
-            Some(own) => self.outbox.put_back(own.content.entries),
+            Some(own_batch) => self.outbox.put_back(own_batch.content.entries),
             None => {}
         }
-        // The database may have lost this member's row before anyone read it.
-        self.appended = self.appended.min(self.end);
-        if self.appended <= self.cursor.place.position {
-            self.claimed = 0;
-        }
-        // This comes after the rows, since one of them may be the batch in doubt.
-        self.resolve_in_doubt();
-        if has_appended || (self.in_doubt.is_none() && !self.has_batch()) {
-            self.append_retry = None;
-        }
-        self.is_verified = was_verified || self.cursor.place != start;
+        self.settle_appends();
+
+        // A row is committed only if its checksum follows from the cursor, so any progress also verifies the cursor.
+        self.is_verified = was_verified || self.cursor.place != initial_place;
         if self.is_verified && !self.needs_snapshot {
-            // Set this only here: peers take it as proof that the server has every row that this member has applied.
-            self.status.beats += 1;
-            self.status.verified_server = Some(server);
-            self.misses = 0;
-            self.has_caught_up |= self.rows_behind() == 0;
-            // Contact counts only if leases can be renewed, which needs both linearizable reads and appends.
-            if read_position.is_some() && self.append_retry.is_none() {
-                ready.has_listed |= self.contact_deadline.is_none();
-                self.contact_deadline = Some(now + self.interval() + self.options.election_timeout);
-            }
+            self.record_verified(response.server, now, &mut ready);
         } else if in_flight.reads_rows {
-            self.missed_row()?;
+            self.record_missed_row()?;
         }
         Ok(ready)
     }
 
-    /// Decides whether a journal that lacks the cursor's place has lost anything that clients could observe. Returns an
-    /// empty result if that takes another exchange, which reads the row after the last observable one.
-    fn diverge(&mut self, now: Duration, response: &Response) -> Result<Ready, Fault> {
-        let Cursor {
-            place, observable, ..
-        } = self.cursor;
-        if verify(self.label, observable, response)? {
-            return Err(Fault::Diverged);
+    /// Records the journal's snapshot. Stops waiting to load a snapshot if this snapshot wouldn't advance the member.
+    fn record_snapshot(&mut self, snapshot: Option<JournalSnapshot>) {
+        self.snapshot = snapshot;
+
+        // A database restored from a backup may have a snapshot behind the cursor. It then also has the rows after that
+        // snapshot, so the member can read those instead.
+        let can_start_from_snapshot = self.cursor.place.position == 0 && self.snapshot.is_some();
+        self.needs_snapshot &= can_start_from_snapshot || self.has_snapshot_ahead();
+    }
+
+    /// Commits the rows of a response, for as long as each one follows the cursor.
+    fn commit_rows(&mut self, rows: &[Row], ready: &mut Ready) -> Result<(), JournalFault> {
+        for row in rows {
+            if follows(self.cursor.place, row) != Some(true) {
+                break;
+            }
+            self.commit_row(row.place, RowContent::from_row(row)?, row.data.len(), ready);
         }
-        self.misses = if self.has_diverged {
-            self.misses + 1
+
+        self.expects_rows = !ready.rows.is_empty();
+        Ok(())
+    }
+
+    /// Records that this member's batch was appended as the row at `place`.
+    fn record_append(&mut self, own_batch: OwnBatch, place: JournalPlace, ready: &mut Ready) {
+        self.append_retry = None;
+        self.appended_position = place.position;
+        if let Some(claim) = own_batch.content.claim {
+            self.claimed_term = claim.term;
+        }
+
+        // Commit the row now if it directly follows the cursor. Otherwise a later exchange reads it, after the rows in
+        // between.
+        if self.cursor.place.next(own_batch.digest) == place {
+            self.commit_row(place, own_batch.content, own_batch.bytes, ready);
+        }
+    }
+
+    /// Stops tracking the appends whose outcome is now known. Call this after committing the rows of a response, since
+    /// one of them may be the batch in doubt.
+    fn settle_appends(&mut self) {
+        // The database may have lost this member's row before anyone read it.
+        self.appended_position = self.appended_position.min(self.end_position);
+        if self.appended_position <= self.cursor.place.position {
+            self.claimed_term = 0;
+        }
+
+        self.resolve_in_doubt();
+        if self.in_doubt.is_none() && !self.has_batch() {
+            self.append_retry = None;
+        }
+    }
+
+    /// Records that an exchange found the cursor's place in the journal on `server`.
+    fn record_verified(&mut self, server: u64, now: Duration, ready: &mut Ready) {
+        // Set these fields only here: peers take them as proof that the server has every row that
+        // this member has applied.
+        self.status.beats += 1;
+        self.status.verified_server = Some(server);
+
+        self.next_row_misses = 0;
+        self.has_caught_up |= self.rows_behind() == 0;
+
+        // Contact counts only if leases can be renewed, which needs both linearizable reads and appends.
+        if ready.read_position.is_some() && self.append_retry.is_none() {
+            // Regaining contact changes which peers count as active.
+            ready.has_listed |= self.contact_deadline.is_none();
+            self.contact_deadline =
+                Some(now + self.idle_interval() + self.options.election_timeout);
+        }
+    }
+
+    /// Handles a journal that lacks the cursor's place, by deciding whether clients could observe the missing rows.
+    ///
+    /// Fails with [`JournalFault::Lost`] if they could, and with [`JournalFault::Diverged`] if not. Returns an empty
+    /// [`Ready`] if the decision needs another exchange, which will read the row after the last observable row.
+    fn classify_divergence(
+        &mut self,
+        now: Duration,
+        response: &Response,
+    ) -> Result<Ready, JournalFault> {
+        if verify(self.label, self.cursor.observable, response)? {
+            return Err(JournalFault::Diverged);
+        }
+
+        // The exchange that discovered the divergence didn't ask for the deciding row, so it doesn't count as a miss.
+        self.next_row_misses = if self.has_diverged {
+            self.next_row_misses + 1
         } else {
             0
         };
-        if self.misses >= MAX_MISSES {
-            // That row is trimmed or damaged, so nothing proves that the journal is complete.
+        if self.next_row_misses >= MAX_MISSES {
+            // The row after the last observable one is trimmed or damaged, so nothing proves that the journal is
+            // complete.
             let label = Label::from_bytes(&response.head.label)?;
-            return Err(Fault::Lost {
+            return Err(JournalFault::Lost {
                 label,
-                known: place.position,
+                known: self.cursor.place.position,
                 end: response.head.end.position,
             });
         }
+
         self.has_diverged = true;
         self.needs_snapshot = false;
         // Treat the exchange as failed, so that the member neither appends nor reports the server as verified.
@@ -713,35 +811,43 @@ impl Protocol {
         Ok(Ready::default())
     }
 
-    /// Moves the cursor past the next row.
-    fn commit(&mut self, place: Place, content: Content, bytes: usize, ready: &mut Ready) {
-        let Content {
-            author,
-            sequence,
-            claim,
-            entries,
-            is_bookkeeping,
-        } = content;
-        let own = self.options.member;
-        self.in_doubt
-            .take_if(|in_doubt| author == own && sequence == in_doubt.own.content.sequence);
-        ready.has_listed |= self.peers.mentioned(author);
-        // The order of the rows decides the election: of several claims for a term, all members accept only the first.
-        if let Some(Claim { term, leader }) =
-            claim.filter(|claim| claim.term == self.cursor.term + 1)
+    /// Advances the cursor past the next row, and adds that row to `ready`.
+    fn commit_row(
+        &mut self,
+        place: JournalPlace,
+        content: RowContent,
+        row_bytes: usize,
+        ready: &mut Ready,
+    ) {
+        // If this row is the batch in doubt, that batch must not be sent again.
+        if let Some(in_doubt) = &self.in_doubt
+            && content.author == self.options.member
+            && content.sequence == in_doubt.own_batch.content.sequence
         {
-            self.cursor.term = term;
-            self.cursor.leader = leader;
-            ready.has_listed |= leader.is_some_and(|leader| self.peers.mentioned(leader));
+            self.in_doubt = None;
         }
-        if !is_bookkeeping {
+        ready.has_listed |= self.peers.assume_running(content.author);
+
+        // The order of the rows decides the election: of several claims for a term, all members accept only the first.
+        if let Some(claim) = content.claim
+            && claim.term == self.cursor.term + 1
+        {
+            self.cursor.term = claim.term;
+            self.cursor.leader = claim.leader;
+            if let Some(leader) = claim.leader {
+                ready.has_listed |= self.peers.assume_running(leader);
+            }
+        }
+
+        self.cursor.place = place;
+        self.cursor.bytes += row_bytes as u64 + ROW_OVERHEAD;
+        if !content.is_bookkeeping {
             self.cursor.observable = place;
         }
-        (self.cursor.place, self.cursor.bytes) =
-            (place, self.cursor.bytes + bytes as u64 + ROW_OVERHEAD);
-        ready.rows.push(Committed {
+
+        ready.rows.push(CommittedRow {
             cursor: self.cursor,
-            entries,
+            entries: content.entries,
         });
     }
 
@@ -750,32 +856,39 @@ impl Protocol {
         let Some(in_doubt) = &mut self.in_doubt else {
             return;
         };
-        // The first response only proves that the batch can't be appended any more. Its head may be older than the
-        // batch, so only the second one says how far to read.
+
+        // The first response after the failure only proves that the batch can't be appended any more. That response may
+        // have read the head before the batch was committed, so only the second response says how far to read.
         in_doubt.resolution = match in_doubt.resolution {
             Resolution::Open => Resolution::Fenced,
-            Resolution::Fenced => Resolution::ReadUpTo(self.end),
+            Resolution::Fenced => Resolution::ReadUpTo(self.end_position),
             // A server that has lost rows may never reach the position.
-            Resolution::ReadUpTo(position) => Resolution::ReadUpTo(position.min(self.end)),
+            Resolution::ReadUpTo(position) => Resolution::ReadUpTo(position.min(self.end_position)),
         };
-        let is_read = |in_doubt: &mut InDoubt| matches!(in_doubt.resolution, Resolution::ReadUpTo(at) if at <= self.cursor.place.position);
-        if let Some(InDoubt { own, .. }) = self.in_doubt.take_if(is_read) {
-            self.outbox.put_back(own.content.entries);
+
+        // `commit_row` would have cleared `in_doubt` if the batch were among the rows up to `position`.
+        if let Resolution::ReadUpTo(position) = in_doubt.resolution
+            && position <= self.cursor.place.position
+            && let Some(InDoubt { own_batch, .. }) = self.in_doubt.take()
+        {
+            self.outbox.put_back(own_batch.content.entries);
         }
     }
 
-    /// Handles a response that lacks the next row, although the head is past it.
-    fn missed_row(&mut self) -> Result<(), Fault> {
-        let position = self.cursor.place.position + 1;
-        self.misses += 1;
-        if self.misses < MAX_MISSES {
+    /// Handles a response that lacks the next row although the journal extends that far. After [`MAX_MISSES`] such
+    /// responses, falls back to a snapshot, or fails if no snapshot covers the row.
+    fn record_missed_row(&mut self) -> Result<(), JournalFault> {
+        self.next_row_misses += 1;
+        if self.next_row_misses < MAX_MISSES {
             return Ok(());
         }
+
         self.needs_snapshot = self.has_snapshot_ahead();
         if self.needs_snapshot {
             Ok(())
         } else {
-            Err(Fault::DamagedRow { position })
+            let position = self.cursor.place.position + 1;
+            Err(JournalFault::DamagedRow { position })
         }
     }
 

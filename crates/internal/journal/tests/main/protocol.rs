@@ -5,7 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use stentor_harness::database::Tables;
 use stentor_journal::{
-    Cursor, Exchange, Fault, Label, Options, Peer, Protocol, Ready, Response, Snapshot,
+    Exchange, JournalFault, JournalSnapshot, Label, Peer, Protocol, ProtocolOptions, Ready,
+    Response, RowCursor,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -21,7 +22,7 @@ struct Member {
     protocol: Protocol,
     /// Entries with their terms.
     applied: Vec<(u64, Bytes)>,
-    fault: Option<Fault>,
+    fault: Option<JournalFault>,
 }
 
 /// Members whose ids are their numbers, on one database that sends no hints.
@@ -54,13 +55,13 @@ impl World {
     fn add(&mut self) -> usize {
         let member = self.members.len() as u64;
         let is_bookkeeping = |entry: &Bytes| entry == "bookkeeping";
-        let options = Options {
+        let options = ProtocolOptions {
             member,
             election_timeout: TIMEOUT,
             heartbeat_interval: 2 * STEP,
             is_bookkeeping,
         };
-        let protocol = Protocol::new(options, LABEL, Cursor::default());
+        let protocol = Protocol::new(options, LABEL, RowCursor::default());
         self.members.push(Member {
             protocol,
             applied: Vec::new(),
@@ -403,7 +404,7 @@ fn members_that_a_restored_backup_does_not_know_are_awaited() {
     world.exchange(newcomer);
     assert_eq!(
         world.members[newcomer].fault,
-        Some(Fault::Lost {
+        Some(JournalFault::Lost {
             label: LABEL,
             known: 2,
             end: 1
@@ -411,7 +412,7 @@ fn members_that_a_restored_backup_does_not_know_are_awaited() {
     );
     world.tables.mark_lost(&LABEL.to_bytes());
     world.exchange(0);
-    assert_eq!(world.members[0].fault, Some(Fault::MarkedLost));
+    assert_eq!(world.members[0].fault, Some(JournalFault::MarkedLost));
 }
 
 #[test]
@@ -425,7 +426,7 @@ fn a_member_neither_applies_nor_appends_after_a_loss() {
         world.write(1, "more");
         assert_eq!(
             world.members[1].fault,
-            Some(Fault::Lost {
+            Some(JournalFault::Lost {
                 label: LABEL,
                 known: 2,
                 end: 1 + rows
@@ -440,36 +441,35 @@ fn a_member_neither_applies_nor_appends_after_a_loss() {
 
 #[test]
 fn missing_bookkeeping_is_no_loss_but_hides_none() {
-    for (missing, rows) in ["bookkeeping", "lost"]
-        .into_iter()
-        .flat_map(|it| (0..4).map(move |rows| (it, rows)))
-    {
-        let mut world = World::new(2);
-        world.write(1, "kept");
-        let backup = world.tables.clone();
-        world.write(1, missing);
-        world.write(1, "bookkeeping");
-        world.tables = backup;
-        (0..rows).for_each(|_| world.write(0, "other"));
-        world.write(1, "more");
-        world.run(&[1], TIMEOUT);
-        let lost = Fault::Lost {
-            label: LABEL,
-            known: 3,
-            end: 2 + rows,
-        };
-        assert_eq!(
-            world.members[1].fault,
-            Some(if missing == "lost" {
-                lost
-            } else {
-                Fault::Diverged
-            })
-        );
-        assert_eq!(
-            (world.applied(1).len(), world.tables.rows.len() as u64),
-            (3, 2 + rows)
-        );
+    for missing in ["bookkeeping", "lost"] {
+        for rows in 0..4 {
+            let mut world = World::new(2);
+            world.write(1, "kept");
+            let backup = world.tables.clone();
+            world.write(1, missing);
+            world.write(1, "bookkeeping");
+
+            world.tables = backup;
+            for _ in 0..rows {
+                world.write(0, "other");
+            }
+            world.write(1, "more");
+            world.run(&[1], TIMEOUT);
+
+            let expected = match missing {
+                "lost" => JournalFault::Lost {
+                    label: LABEL,
+                    known: 3,
+                    end: 2 + rows,
+                },
+                _ => JournalFault::Diverged,
+            };
+            assert_eq!(world.members[1].fault, Some(expected));
+            assert_eq!(
+                (world.applied(1).len(), world.tables.rows.len() as u64),
+                (3, 2 + rows)
+            );
+        }
     }
 }
 
@@ -486,7 +486,7 @@ fn missing_bookkeeping_counts_as_a_loss_if_the_proof_is_trimmed() {
     world.run(&[0], 5 * TIMEOUT);
     assert_eq!(
         world.members[0].fault,
-        Some(Fault::Lost {
+        Some(JournalFault::Lost {
             label: LABEL,
             known: 5,
             end: 4
@@ -505,17 +505,17 @@ fn another_label_stops_a_member() {
         ..LABEL
     };
     for (label, fault) in [
-        (Bytes::from_static(b"\xff"), Fault::DamagedHead),
+        (Bytes::from_static(b"\xff"), JournalFault::DamagedHead),
         (
             earlier.to_bytes(),
-            Fault::Lost {
+            JournalFault::Lost {
                 label: earlier,
                 known: 0,
                 end: 1,
             },
         ),
-        (later.to_bytes(), Fault::Replaced(later)),
-        (foreign.to_bytes(), Fault::Replaced(foreign)),
+        (later.to_bytes(), JournalFault::Replaced(later)),
+        (foreign.to_bytes(), JournalFault::Replaced(foreign)),
     ] {
         let mut world = World::new(1);
         world.tables.head.as_mut().unwrap().label = label;
@@ -538,7 +538,7 @@ fn no_damaged_row_is_applied() {
             world.run(&[reader], STEP);
             assert_eq!(
                 world.members[reader].fault,
-                Some(Fault::DamagedRow { position: 2 })
+                Some(JournalFault::DamagedRow { position: 2 })
             );
             assert!(world.applied(reader).is_empty());
         }
@@ -553,7 +553,7 @@ fn a_member_behind_the_trimmed_rows_continues_after_the_snapshot() {
     let cursor = world.protocol(0).cursor();
     world.write(0, "c");
     world.tables.draft = Some(7);
-    assert!(world.tables.publish_snapshot(Snapshot {
+    assert!(world.tables.publish_snapshot(JournalSnapshot {
         id: 7,
         place: cursor.place,
         chunks: 0,

@@ -5,21 +5,20 @@ use std::sync::Arc;
 use stentor_node::LocalState;
 use stentor_proto::{EtcdError, KeyInterval};
 use stentor_state::Caller;
-use stentor_state::auth::Request;
+use stentor_state::auth::AccessRequest;
 use stentor_watch::engine::Authority;
 
-/// Optional extension of watch requests, to which the service reports its watchers. A call can have any number of them.
+/// Audit log for watchers, as an optional extension of the request. One call can create any number of watchers.
 pub trait WatchAudit: Send + Sync {
-    /// Records that the permission to watch a range was checked: when the watcher was created, or when it has lost
-    /// the permission.
+    /// Records a permission check for a range: when a watcher is created, or when it loses the permission.
     fn checked(&self, range: &KeyInterval, result: &Result<(), EtcdError>);
 }
 
-/// Checks the permissions of a client in the newest state of this member, or at the source if there is one.
+/// Checks the permissions of a client against the newest state of this member, or, in a relay, against its source.
 pub struct ClientAuthority {
     local: Arc<LocalState>,
     caller: Caller,
-    /// Decision of the source, which replaces this member's.
+    /// In a relay: the decision of the source, which replaces this member's.
     source: Option<Arc<dyn Authority>>,
     audit: Option<Arc<dyn WatchAudit>>,
 }
@@ -45,27 +44,31 @@ impl ClientAuthority {
         }
     }
 
-    fn decide(&self, caller: &Caller, range: &KeyInterval) -> Result<(), EtcdError> {
+    fn authorize_watch(&self, caller: &Caller, range: &KeyInterval) -> Result<(), EtcdError> {
         match &self.source {
             Some(source) => source.check(range),
-            None => self.local.view().authorize(caller, &Request::Watch(range)),
+            None => self
+                .local
+                .view()
+                .authorize(caller, &AccessRequest::Watch(range)),
         }
     }
 }
 
 impl Authority for ClientAuthority {
     fn version(&self) -> u64 {
-        self.source.as_ref().map_or_else(
-            || self.local.store.access_revision(&self.caller),
-            |source| source.version(),
-        )
+        match &self.source {
+            Some(source) => source.version(),
+            None => self.local.store.access_revision(&self.caller),
+        }
     }
 
     fn check(&self, range: &KeyInterval) -> Result<(), EtcdError> {
         let result = self
             .local
             .ensure_unexpired(&self.caller)
-            .and_then(|()| self.decide(&self.caller, range));
+            .and_then(|()| self.authorize_watch(&self.caller, range));
+
         if let Some(audit) = &self.audit {
             audit.checked(range, &result);
         }
@@ -74,11 +77,13 @@ impl Authority for ClientAuthority {
 
     fn check_again(&self, range: &KeyInterval) -> Result<(), EtcdError> {
         // As in etcd, watchers outlive their token. Many clients never log in again for a watch.
-        self.decide(&self.caller.admitted(), range)
-            .inspect_err(|refusal| {
-                self.audit
-                    .iter()
-                    .for_each(|log| log.checked(range, &Err(*refusal)))
-            })
+        let result = self.authorize_watch(&self.caller.admitted(), range);
+
+        if result.is_err()
+            && let Some(audit) = &self.audit
+        {
+            audit.checked(range, &result);
+        }
+        result
     }
 }

@@ -7,7 +7,7 @@ use stentor_watch::engine::WatchStream;
 use tokio::time::Instant;
 
 /// Traces how the watchers of a stream catch up.
-pub(super) struct CatchUp {
+pub(super) struct CatchUpTracer {
     trace: Arc<dyn Trace>,
     /// Start of the current period, and the number of events that were sent before it.
     begun: Option<(Instant, u64)>,
@@ -15,11 +15,11 @@ pub(super) struct CatchUp {
     events: u64,
 }
 
-impl CatchUp {
+impl CatchUpTracer {
     /// Returns `None` unless the current call is traced. Boxed, since few streams are.
-    pub(super) fn of_current_call() -> Option<Box<CatchUp>> {
+    pub(super) fn of_current_call() -> Option<Box<CatchUpTracer>> {
         let trace = timeline::trace()?;
-        Some(Box::new(CatchUp {
+        Some(Box::new(CatchUpTracer {
             trace,
             begun: None,
             events: 0,
@@ -29,13 +29,13 @@ impl CatchUp {
     pub(super) fn observe(&mut self, stream: &WatchStream) {
         self.events = stream.sent().events;
         if !stream.has_unsynced() {
-            self.end();
+            self.end_period();
         } else if self.begun.is_none() {
             self.begun = Some((Instant::now(), self.events));
         }
     }
 
-    fn end(&mut self) {
+    fn end_period(&mut self) {
         if let Some((begun, earlier_events)) = self.begun.take() {
             let counts = [("stentor.events", self.events - earlier_events)];
             self.trace
@@ -44,8 +44,8 @@ impl CatchUp {
     }
 }
 
-impl Drop for CatchUp {
+impl Drop for CatchUpTracer {
     fn drop(&mut self) {
-        self.end();
+        self.end_period();
     }
 }

@@ -41,6 +41,7 @@ impl StreamLabel {
             .headers()
             .get(http::header::USER_AGENT)
             .map_or(&[][..], |value| value.as_bytes());
+
         StreamLabel {
             peer,
             user_agent: printable(user_agent),
@@ -63,12 +64,14 @@ impl StreamLabel {
     /// Parses the result of [`StreamLabel::text`]. Invalid parts get their default values.
     pub fn parse(text: &str) -> StreamLabel {
         let mut parts = text.split('\t');
-        let mut next = || parts.next().unwrap_or_default();
+        let [opened_unix_ms, peer, user, user_agent] =
+            std::array::from_fn(|_| parts.next().unwrap_or_default());
+
         StreamLabel {
-            opened_unix_ms: next().parse().unwrap_or_default(),
-            peer: next().parse().ok(),
-            user: next().to_owned(),
-            user_agent: next().to_owned(),
+            opened_unix_ms: opened_unix_ms.parse().unwrap_or_default(),
+            peer: peer.parse().ok(),
+            user: user.to_owned(),
+            user_agent: user_agent.to_owned(),
         }
     }
 

@@ -1,158 +1,202 @@
-//! Measures a stream that doesn't catch up, and reports its backlog.
+//! Measures how far a busy stream lags, and reports that to the backpressure that slows down writes.
 
 use std::mem;
 use std::time::Duration;
 
-use stentor_node::{Backlog, Delivery, FADE, FanOut, Lateness, MAX_BACKLOG_BYTES, TICK};
-use stentor_transport::WorkAccount;
+use stentor_node::{BacklogReport, Delivery, FADE, FanOut, Lateness, MAX_BACKLOG_BYTES, TICK};
+use stentor_transport::CurrentConnection;
 use stentor_watch::engine::WatchStream;
 use tokio::time::Instant;
 
 use super::WatchService;
 
 /// Separates the time that a stream waits for the server from the time that it waits for its client.
-pub(super) struct Lag {
-    /// When the last frame was returned, and in which [round](WorkAccount::round) of the connection.
-    sent: Instant,
+pub(super) struct LagMeter {
+    /// When the last frame was returned, and in which [round](CurrentConnection::round) of the connection.
+    sent_at: Instant,
     round: u64,
     /// True until the connection asks for the next frame.
     is_sending: bool,
     /// Whether the last frame left more to send.
-    rest: Rest,
-    /// Time for which the client took no data, and which isn't part of an interval yet.
+    rest: RemainingOutput,
+    /// Time for which the client took no data, and which was not yet included in a measurement.
     blocked: Duration,
-    busy: Option<Box<Busy>>,
+    busy: Option<Box<BusyPeriod>>,
 }
 
 /// Whether a stream has more to send after a frame.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Rest {
+pub(super) enum RemainingOutput {
     Nothing,
     More,
 }
 
 /// A period in which a stream had events to send at each of its turns.
-struct Busy {
+struct BusyPeriod {
     lateness: Lateness,
     /// Start of the current interval.
-    begun: Instant,
-    /// Number of events that were sent before it.
+    interval_start: Instant,
+    /// Number of events that were sent before the current interval.
     events: u64,
-    /// The watchers of the stream, and when they were counted.
+    /// The number of watchers by key, and when they were counted.
     fan_out: Option<(Instant, Vec<FanOut>)>,
 }
 
-impl Lag {
-    pub(super) fn new() -> Lag {
-        Lag {
-            sent: Instant::now(),
+impl LagMeter {
+    pub(super) fn new() -> LagMeter {
+        LagMeter {
+            sent_at: Instant::now(),
             round: 0,
             is_sending: false,
-            rest: Rest::Nothing,
+            rest: RemainingOutput::Nothing,
             blocked: Duration::ZERO,
             busy: None,
         }
     }
 
     /// Records that the connection asks for the next frame.
-    pub(super) fn polled(&mut self, stream: &WatchStream, service: &WatchService) {
+    pub(super) fn record_poll(&mut self, stream: &WatchStream, service: &WatchService) {
         let was_sending = mem::take(&mut self.is_sending);
-        if WorkAccount::was_blocked_since(self.round) {
-            if was_sending {
-                self.blocked += self.sent.elapsed();
-            } else if self.rest == Rest::Nothing {
-                // The stream has caught up only if it skipped turns. An overloaded one also ends each turn with nothing
-                // left.
-                self.end(stream, service);
-            }
+        if !CurrentConnection::was_blocked_since(self.round) {
+            return;
+        }
+
+        if was_sending {
+            self.blocked += self.sent_at.elapsed();
+        } else if self.rest == RemainingOutput::Nothing {
+            // The stream had nothing to send and then sat out several rounds, so it has caught up. Having nothing left
+            // isn't enough, since an overloaded stream also ends each turn like that.
+            self.end_busy_period(stream, service);
         }
     }
 
     /// Records that the stream waits for events.
-    pub(super) fn idle(&mut self) {
-        self.rest = Rest::Nothing;
+    pub(super) fn record_idle(&mut self) {
+        self.rest = RemainingOutput::Nothing;
     }
 
-    /// Records that the connection gets a frame, and reports the backlog after each interval.
-    pub(super) fn sending(&mut self, rest: Rest, stream: &WatchStream, service: &WatchService) {
+    /// Records that the connection takes a frame. `rest` tells whether more frames follow.
+    pub(super) fn record_frame(
+        &mut self,
+        rest: RemainingOutput,
+        stream: &WatchStream,
+        service: &WatchService,
+    ) {
         let now = Instant::now();
-        let queued = now - mem::replace(&mut self.sent, now);
-        let has_missed_turns =
-            WorkAccount::was_blocked_since(mem::replace(&mut self.round, WorkAccount::round()));
-        self.is_sending = true;
+        let queued = now - self.sent_at;
+        let has_missed_turns = CurrentConnection::was_blocked_since(self.round);
         let is_only_frame =
-            mem::replace(&mut self.rest, rest) == Rest::Nothing && rest == Rest::Nothing;
-        // A stream with a single frame isn't late. Keep measuring it if its turns are far apart, since it soon may be.
-        if is_only_frame && (has_missed_turns || queued < TICK) {
+            self.rest == RemainingOutput::Nothing && rest == RemainingOutput::Nothing;
+
+        self.sent_at = now;
+        self.round = CurrentConnection::round();
+        self.is_sending = true;
+        self.rest = rest;
+
+        if !is_only_frame {
+            self.measure(now, queued, stream, service);
+        } else if has_missed_turns || queued < TICK {
+            // The events fitted into one frame, and the stream didn't wait long for the server. It isn't late.
             self.blocked = Duration::ZERO;
-            return self.end(stream, service);
+            self.end_busy_period(stream, service);
+        } else {
+            // One frame was enough, but the server took long to come back to this stream. Start measuring, since it may
+            // soon be late.
+            self.measure(now, Duration::ZERO, stream, service);
         }
+    }
+
+    /// Begins or continues a [`BusyPeriod`], and reports the backlog about once per [`TICK`]. `queued` is how long the
+    /// current frame waited for its turn.
+    fn measure(
+        &mut self,
+        now: Instant,
+        queued: Duration,
+        stream: &WatchStream,
+        service: &WatchService,
+    ) {
         let tip = service.hub.revisions().revision;
         let events = stream.sent().events;
         let busy = self.busy.get_or_insert_with(|| {
-            Box::new(Busy {
+            Box::new(BusyPeriod {
                 lateness: Lateness::new(tip, mem::take(&mut self.blocked)),
-                begun: now,
+                interval_start: now,
                 events,
                 fan_out: None,
             })
         });
-        // A large response may take many ticks, and gives no measurement until it is complete.
-        if now >= busy.begun + TICK && events > busy.events {
+
+        // Also wait for a new event: a large response may take many ticks, during which the count doesn't change.
+        if now >= busy.interval_start + TICK && events > busy.events {
             let delivery = Delivery {
-                elapsed: now - mem::replace(&mut busy.begun, now),
+                elapsed: now - busy.interval_start,
                 blocked: mem::take(&mut self.blocked),
-                queued: if is_only_frame {
-                    Duration::ZERO
-                } else {
-                    queued
-                },
-                events: events - mem::replace(&mut busy.events, events),
+                queued,
+                events: events - busy.events,
                 cursor: stream.live_cursor(),
                 tip,
             };
-            // The interval adds its own part of the pauses.
-            busy.lateness
-                .excuse(WorkAccount::paused().saturating_sub(delivery.blocked));
-            let price = busy.lateness.observe(delivery);
-            busy.report(price, stream, service);
+            busy.interval_start = now;
+            busy.events = events;
+
+            // Only lag that the server causes may slow down writes, so excuse the time in which the client read
+            // nothing. Leave out `blocked`, which `observe` already counts as the client's.
+            busy.lateness.attribute_to_client(
+                CurrentConnection::recent_read_pauses().saturating_sub(delivery.blocked),
+            );
+            let backlog = busy.lateness.observe(delivery);
+            busy.report(backlog, stream, service);
         }
+
         if busy.lateness.is_late() {
-            WorkAccount::hurry();
+            // Let the connection that polls this stream skip its next yield of the CPU.
+            CurrentConnection::skip_next_yield();
         }
     }
 
-    fn end(&mut self, stream: &WatchStream, service: &WatchService) {
-        if let Some(mut busy) = self.busy.take().filter(|busy| busy.begun.elapsed() < FADE) {
-            let price = busy.lateness.caught_up();
-            busy.report(price, stream, service);
+    /// Ends the busy period. Reports that, unless the last report has expired anyway, which it does after [`FADE`].
+    fn end_busy_period(&mut self, stream: &WatchStream, service: &WatchService) {
+        if let Some(mut busy) = self.busy.take()
+            && busy.interval_start.elapsed() < FADE
+        {
+            let backlog = busy.lateness.caught_up();
+            busy.report(backlog, stream, service);
         }
     }
 }
 
-impl Busy {
-    fn report(&mut self, price: Option<Backlog>, stream: &WatchStream, service: &WatchService) {
-        let Some(price) = price else { return };
-        // Counting visits every watcher, which is too slow for each tick.
+impl BusyPeriod {
+    fn report(
+        &mut self,
+        backlog: Option<BacklogReport>,
+        stream: &WatchStream,
+        service: &WatchService,
+    ) {
+        let Some(backlog) = backlog else { return };
+
+        // Counting visits every watcher, which is too slow for each tick. Reuse the result for a while.
         self.fan_out
-            .take_if(|(counted, _)| counted.elapsed() > FADE);
+            .take_if(|(counted_at, _)| counted_at.elapsed() > FADE);
         let (_, fan_out) = self.fan_out.get_or_insert_with(|| {
-            let parts = stream.fan_out(MAX_BACKLOG_BYTES).into_iter();
-            (
-                Instant::now(),
-                parts
-                    .map(|(from, of)| FanOut {
-                        from,
-                        puts: of.puts,
-                        deletes: of.deletes,
-                    })
-                    .collect(),
-            )
+            let fan_out = fan_out_of(stream);
+            (Instant::now(), fan_out)
         });
-        service.local.backpressure.report(Backlog {
+
+        service.local.backpressure.report(BacklogReport {
             stream: Some(stream.id()),
             fan_out: fan_out.clone(),
-            ..price
+            ..backlog
         });
     }
+}
+
+fn fan_out_of(stream: &WatchStream) -> Vec<FanOut> {
+    let by_key = stream.fan_out(MAX_BACKLOG_BYTES).into_iter();
+    by_key
+        .map(|(from, events)| FanOut {
+            from,
+            puts: events.puts,
+            deletes: events.deletes,
+        })
+        .collect()
 }

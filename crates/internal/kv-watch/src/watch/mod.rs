@@ -26,14 +26,14 @@ use prometheus_client::metrics::counter::Counter;
 use stentor_node::{FairThreads, Integrity, LocalState, Node};
 use stentor_proto::EtcdError;
 use stentor_transport::Idle;
-use stentor_watch::engine::{Hub, Source, StreamOptions, WatchStream};
+use stentor_watch::engine::{Hub, RelaySource, StreamOptions, WatchStream};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 pub use self::authority::{ClientAuthority, WatchAudit};
-use self::call::{Call, ResponseStream};
+use self::call::{ResponseStream, WatchCall};
 pub use self::label::StreamLabel;
-use self::requests::Requests;
+use self::requests::RequestDecoder;
 use crate::interceptor::LeaderTimeout;
 use crate::raw::respond;
 
@@ -88,13 +88,13 @@ impl WatchService {
             fragment_bytes: settings.max_request_bytes + FRAGMENT_OVERHEAD_BYTES,
             ..StreamOptions::default()
         };
+        let cores = available_parallelism().map_or(1, usize::from);
+
         WatchService {
             local: node.local.clone(),
             integrity: node.integrity.clone(),
             hub,
-            readers: FairThreads::new(
-                READERS_PER_CORE * available_parallelism().map_or(1, usize::from),
-            ),
+            readers: FairThreads::new(READERS_PER_CORE * cores),
             history_reads,
             options,
             progress_interval: settings.progress_interval,
@@ -114,10 +114,11 @@ impl WatchService {
     /// Serves a call. The headers are sent immediately, since clients wait for them.
     fn serve(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
         let idle = Idle::default();
-        let mut response = respond(
-            self.open(request)
-                .map(|call| ResponseStream::of(call, idle.clone())),
-        );
+        let body = self
+            .open(request)
+            .map(|call| ResponseStream::of(call, idle.clone()));
+
+        let mut response = respond(body);
         response.extensions_mut().insert(idle);
         response
     }
@@ -128,17 +129,19 @@ impl WatchService {
         let tenth = u64::try_from(self.progress_interval.as_nanos() / 10)
             .unwrap_or(u64::MAX)
             .max(1);
-        self.progress_interval + Duration::from_nanos((self.local.environment.random)() % tenth)
+        let jitter = (self.local.environment.random)() % tenth;
+        self.progress_interval + Duration::from_nanos(jitter)
     }
 
-    fn open(self: Arc<Self>, request: Request<Body>) -> Result<Call, Status> {
+    fn open(self: Arc<Self>, request: Request<Body>) -> Result<WatchCall, Status> {
         if self.stop.is_cancelled() {
             return Err(EtcdError::Stopped.into());
         }
+
         let authority = ClientAuthority::of_call(self.local.clone(), request.extensions());
         let now = (self.local.environment.wall_unix_ms)();
         let label = StreamLabel::of(&request, now).text();
-        let source = request.extensions().get::<Arc<dyn Source>>().cloned();
+        let source = request.extensions().get::<Arc<dyn RelaySource>>().cloned();
         let options = StreamOptions {
             label: Some(label),
             authority: Arc::new(authority),
@@ -146,9 +149,10 @@ impl WatchService {
             ..self.options.clone()
         };
         let stream = WatchStream::open(&self.hub, options);
+
         let leader_timeout =
             LeaderTimeout::of(&self.local, request.uri().path(), request.headers());
-        let requests = Requests::new(request.into_body());
-        Ok(Call::new(self, stream, requests, leader_timeout))
+        let requests = RequestDecoder::new(request.into_body());
+        Ok(WatchCall::new(self, stream, requests, leader_timeout))
     }
 }

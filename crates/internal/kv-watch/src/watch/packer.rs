@@ -12,14 +12,14 @@ pub(super) const FRAME_BYTES: usize = 16 << 10;
 const OVERHANG_BYTES: usize = 4 << 10;
 
 /// Minimum size of a frame's buffer.
-const SMALL_BYTES: usize = 512;
+const MIN_BUFFER_BYTES: usize = 512;
 
 /// Encoded responses with their prefixes, until the connection takes them.
 #[derive(Default)]
 pub(super) struct Packer {
     bytes: BytesMut,
     /// Length of the last frame, which is an estimate for the next one.
-    last: usize,
+    last_frame_len: usize,
 }
 
 impl Packer {
@@ -36,29 +36,34 @@ impl Packer {
         if self.bytes.is_empty() {
             return None;
         }
+
         let frame = if self.is_full() {
             self.bytes.split_to(FRAME_BYTES)
         } else {
             std::mem::take(&mut self.bytes)
         };
         if self.bytes.is_empty() {
+            // Even when empty, the remainder of a split would keep the frame's buffer alive.
             self.bytes = BytesMut::new();
         }
-        self.last = frame.len();
+
+        self.last_frame_len = frame.len();
         Some(frame.freeze())
     }
 
     /// Makes room for the whole frame at once, since growing step by step would copy it again.
     fn reserve(&mut self, len: usize) {
-        if self.bytes.capacity() < self.bytes.len() + len.min(self.room()) {
-            // A frame keeps its whole buffer until it is sent, but the memory budget counts only its length.
-            let alike = (2 * self.last).clamp(SMALL_BYTES, FRAME_BYTES + OVERHANG_BYTES);
-            self.bytes.reserve(
-                alike
-                    .saturating_sub(self.bytes.len())
-                    .max(len.min(self.room())),
-            );
+        let needed = len.min(self.room());
+        if self.bytes.capacity() >= self.bytes.len() + needed {
+            return;
         }
+
+        // The size is estimated from the last frame instead of using the maximum. A frame keeps its whole buffer until it
+        // is sent, but the memory budget counts only its length.
+        let estimated_frame =
+            (2 * self.last_frame_len).clamp(MIN_BUFFER_BYTES, FRAME_BYTES + OVERHANG_BYTES);
+        let estimated_rest = estimated_frame.saturating_sub(self.bytes.len());
+        self.bytes.reserve(estimated_rest.max(needed));
     }
 }
 
@@ -74,8 +79,8 @@ impl Outbox for Packer {
     fn begin(&mut self, len: usize) {
         self.reserve(PREFIX_BYTES + len);
         // A stream cancels a watcher rather than send it a response above 4 GiB.
-        self.bytes
-            .extend_from_slice(&Prefix::encode(u32::try_from(len).unwrap_or(u32::MAX)));
+        let len = u32::try_from(len).unwrap_or(u32::MAX);
+        self.bytes.extend_from_slice(&Prefix::encode(len));
     }
 
     fn put(&mut self, bytes: &[u8]) {
@@ -103,6 +108,7 @@ mod tests {
     fn frames_are_filled_completely() {
         let mut packer = Packer::default();
         assert!(packer.take().is_none());
+
         let mut sent = Vec::new();
         let mut expected = Vec::new();
         for n in 0..200u8 {
@@ -111,11 +117,13 @@ mod tests {
                 assert_eq!(frame.len(), FRAME_BYTES);
                 sent.extend_from_slice(&frame);
             }
+
             let message = vec![n; 40 * usize::from(n)];
             packer.begin(message.len());
             expected.push(0);
             expected.extend_from_slice(&(message.len() as u32).to_be_bytes());
             expected.extend_from_slice(&message);
+
             // Behaves like a stream: data that doesn't fit is written later.
             let mut rest = &message[..];
             while !rest.is_empty() {
@@ -127,6 +135,7 @@ mod tests {
                 rest = later;
             }
         }
+
         while let Some(frame) = packer.take() {
             sent.extend_from_slice(&frame);
         }

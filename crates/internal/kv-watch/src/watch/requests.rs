@@ -6,29 +6,29 @@ use axum::body::{Body, BodyDataStream};
 use bytes::Bytes;
 use futures::stream::{Fuse, StreamExt as _};
 use stentor_proto::etcdserverpb::WatchRequest;
-use stentor_transport::{WakeFilter, interrupted};
+use stentor_transport::{WakeFilter, body_error_status};
 use tonic::Status;
 
 use crate::raw::take_message;
 
 /// Reads requests. Holds no memory between requests, except for the body.
-pub(super) struct Requests {
+pub(super) struct RequestDecoder {
     body: Fuse<BodyDataStream>,
     filter: WakeFilter,
     /// Received messages that have not been decoded.
-    rest: Bytes,
+    undecoded: Bytes,
 }
 
-impl Requests {
-    pub(super) fn new(body: Body) -> Requests {
-        Requests {
+impl RequestDecoder {
+    pub(super) fn new(body: Body) -> RequestDecoder {
+        RequestDecoder {
             body: body.into_data_stream().fuse(),
             filter: WakeFilter::default(),
-            rest: Bytes::new(),
+            undecoded: Bytes::new(),
         }
     }
 
-    /// Returns whether no request has arrived since the last poll has found none.
+    /// Returns true if polling is pointless: the body has ended, or nothing has arrived since the last `Pending`.
     pub(super) fn is_quiet(&self, cx: &Context<'_>) -> bool {
         self.body.is_done() || self.filter.is_quiet(cx)
     }
@@ -38,16 +38,17 @@ impl Requests {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<WatchRequest, Status>>> {
-        if self.rest.is_empty() {
+        if self.undecoded.is_empty() {
             // An empty slice would still keep the received buffer in memory.
-            self.rest = Bytes::new();
+            self.undecoded = Bytes::new();
             let Some(data) = ready!(self.filter.poll(cx, |cx| self.body.poll_next_unpin(cx)))
             else {
                 return Poll::Ready(None);
             };
-            self.rest = data.map_err(|error| interrupted(error.into()))?;
+            self.undecoded = data.map_err(|error| body_error_status(error.into()))?;
         }
-        Poll::Ready(Some(take_message(&mut self.rest)))
+
+        Poll::Ready(Some(take_message(&mut self.undecoded)))
     }
 }
 
@@ -64,7 +65,8 @@ mod tests {
             &[0, 0, 0, 0, 2, 26, 0],
             &[0, 0, 0, 0, 1, 0xff],
         ];
-        let mut requests = Requests::new([empty, progress, invalid].concat().into());
+        let mut requests = RequestDecoder::new([empty, progress, invalid].concat().into());
+
         let read: Vec<_> = stream::poll_fn(|cx| requests.poll_next(cx)).collect().await;
         let [Ok(empty), Ok(progress), Err(invalid)] = &read[..] else {
             panic!("{read:?}")

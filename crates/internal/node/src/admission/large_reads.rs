@@ -21,17 +21,17 @@ pub const MEDIUM_BYTES: u64 = 4 << 20;
 pub struct ReadAdmission {
     workers: Workers,
     budget_bytes: usize,
-    usage: Arc<Usage>,
+    usage: Arc<ReadMemoryUsage>,
     medium: FairThreads,
     large: FairThreads,
 }
 
-/// The sum of all shares.
+/// The sum of all shares. A *share* is the memory that one [`ResponseMemory`] accounts for.
 #[derive(Debug, Default)]
-struct Usage {
+struct ReadMemoryUsage {
     bytes: AtomicUsize,
     /// True if a share has grown since the last call of [`ReadAdmission::take_lacking_bytes`].
-    is_wanted: AtomicBool,
+    has_grown: AtomicBool,
 }
 
 impl ReadAdmission {
@@ -41,6 +41,7 @@ impl ReadAdmission {
         let medium = FairThreads::new(2 * cores);
         // Writes, leases and smaller reads need the processor too.
         let large = FairThreads::new(cores.div_ceil(2));
+
         ReadAdmission {
             workers,
             budget_bytes,
@@ -51,8 +52,8 @@ impl ReadAdmission {
     }
 
     /// Returns an empty share of the memory.
-    pub fn share(&self) -> Share {
-        Share {
+    pub fn share(&self) -> ResponseMemory {
+        ResponseMemory {
             budget_bytes: self.budget_bytes,
             usage: self.usage.clone(),
             bytes: 0,
@@ -64,13 +65,15 @@ impl ReadAdmission {
         self.usage.bytes.load(Relaxed) as u64
     }
 
-    /// Returns how much memory the responses lack that have asked for some since the last call. Memory is short once
-    /// whole responses have used up their part, and half of the part for pieces is gone too.
+    /// Returns how many bytes must be freed, or 0 if no share has grown since the last call.
     pub(super) fn take_lacking_bytes(&self) -> usize {
-        if !self.usage.is_wanted.swap(false, Relaxed) {
+        if !self.usage.has_grown.swap(false, Relaxed) {
             return 0;
         }
+
         let used_bytes = self.usage.bytes.load(Relaxed);
+        // Whole responses may use 12/16 of the budget, and pieces up to 14/16. Memory counts as short halfway
+        // between the two.
         used_bytes.saturating_sub(self.budget_bytes / 16 * 13)
     }
 
@@ -79,7 +82,7 @@ impl ReadAdmission {
         self.medium.running() + self.large.running()
     }
 
-    /// Runs a blocking read of about `bytes` in its turn.
+    /// Runs a blocking read of about `bytes` once a thread for its size is free.
     ///
     /// # Errors
     /// Returns `Stopped` if the member is stopping.
@@ -100,15 +103,16 @@ impl ReadAdmission {
 /// The memory of one response; released when dropped. Growing a share never waits or fails, so the holder must stay
 /// within the sizes that its methods return.
 #[derive(Debug)]
-pub struct Share {
+pub struct ResponseMemory {
     budget_bytes: usize,
-    usage: Arc<Usage>,
+    usage: Arc<ReadMemoryUsage>,
     bytes: usize,
 }
 
-impl Share {
-    /// Returns the size up to which a response may stay in memory as a whole. Such a response holds its memory until
-    /// the client has read it, so it must leave a quarter of the budget for pieces, and some for others like it.
+impl ResponseMemory {
+    /// Returns the size up to which a response may stay in memory as a whole, until the client has read it.
+    /// It leaves a quarter of the budget for responses that are sent in pieces, and a third of the rest for
+    /// other whole responses.
     pub fn whole_bytes(&self) -> usize {
         self.available().saturating_sub(self.budget_bytes / 4) / 3 * 2
     }
@@ -118,7 +122,8 @@ impl Share {
         self.available().saturating_sub(self.budget_bytes / 8) / 16
     }
 
-    /// Returns the memory for the sort order of a range, which is costly to rebuild. Pieces leave an eighth for this.
+    /// Returns the size up to which the sort order of a range may be kept, which is costly to rebuild. Pieces
+    /// leave an eighth of the budget for this.
     pub fn order_bytes(&self) -> usize {
         self.available() / 2
     }
@@ -131,9 +136,10 @@ impl Share {
     /// Changes the number of bytes.
     pub fn set(&mut self, bytes: usize) {
         if bytes > self.bytes {
-            self.usage.is_wanted.store(true, Relaxed);
+            self.usage.has_grown.store(true, Relaxed);
         }
-        // A decrease wraps around, and so does the sum.
+
+        // Adding the wrapped difference handles an increase and a decrease in one atomic operation.
         self.usage
             .bytes
             .fetch_add(bytes.wrapping_sub(self.bytes), Relaxed);
@@ -141,7 +147,7 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for ResponseMemory {
     fn drop(&mut self) {
         self.set(0);
     }

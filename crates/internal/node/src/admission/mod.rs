@@ -20,9 +20,9 @@ mod threads;
 mod turns;
 
 pub use self::backpressure::{
-    Backlog, Backpressure, Delivery, FADE, FanOut, Lateness, MAX_BACKLOG_BYTES, TICK,
+    BacklogReport, Backpressure, Delivery, FADE, FanOut, Lateness, MAX_BACKLOG_BYTES, TICK,
 };
-pub use self::large_reads::{MEDIUM_BYTES, ReadAdmission, SMALL_BYTES, Share};
+pub use self::large_reads::{MEDIUM_BYTES, ReadAdmission, ResponseMemory, SMALL_BYTES};
 pub use self::quota::Growth;
 pub use self::slow_readers::{Holdings, LowDiskSpace, Shortage, SlowReader, SlowReaders};
 pub use self::threads::FairThreads;

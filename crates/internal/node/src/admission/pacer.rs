@@ -25,22 +25,25 @@ impl Pacer {
         }
     }
 
-    /// Waits until the earlier spans are nearly over, and takes the next one. Cancel safe.
+    /// Waits until the spans reserved by earlier calls are nearly over, and then reserves `span`. Cancel
+    /// safe.
     pub(crate) async fn take(&self, span: Duration) {
         let nanos = span.as_nanos();
         let _turn = self.queue.acquire(nanos as usize, nanos as u64).await;
+
         let start = *self.end.lock() - BURST;
         if start > Instant::now() {
             sleep_until(start).await;
         }
+
         // Book the span only after the wait. Otherwise cancelled calls could book any amount of time.
         self.correct(Duration::ZERO, span);
     }
 
     /// Replaces the estimated length of a booked span with its real length.
-    pub(crate) fn correct(&self, taken: Duration, real: Duration) {
+    pub(crate) fn correct(&self, estimated: Duration, actual: Duration) {
         let mut end = self.end.lock();
-        *end = (*end - taken).max(Instant::now()) + real;
+        *end = (*end - estimated).max(Instant::now()) + actual;
     }
 }
 
@@ -48,7 +51,7 @@ impl Pacer {
 mod tests {
     use futures::FutureExt as _;
     use futures::future::join_all;
-    use stentor_transport::{ClientId, WorkAccount};
+    use stentor_transport::{ClientId, CurrentConnection};
 
     use super::*;
 
@@ -58,7 +61,7 @@ mod tests {
     async fn a_flood_is_spread_out_and_other_clients_pass_it() {
         let pacer = Pacer::new();
         let begun = Instant::now();
-        let other = WorkAccount::scope(ClientId::new(([10, 0, 0, 1], 1).into(), 1), async {
+        let other = CurrentConnection::scope(ClientId::new(([10, 0, 0, 1], 1).into(), 1), async {
             sleep_until(begun + 100 * SPAN).await;
             pacer.take(SPAN).await;
             assert!(begun.elapsed() <= 100 * SPAN + 2 * BURST);

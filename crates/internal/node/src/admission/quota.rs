@@ -33,16 +33,19 @@ impl Growth<'_> {
     fn cost(self) -> Option<u64> {
         match self {
             Growth::Put(put) => Some(put_cost(put)),
-            Growth::Txn(txn) => Some(txn_cost(txn)).filter(|cost| *cost > 0),
+            Growth::Txn(txn) => match txn_cost(txn) {
+                0 => None,
+                cost => Some(cost),
+            },
             Growth::Lease => Some(LEASE_BYTES),
         }
     }
 
-    /// Returns whether only puts need space, and all of them satisfy `which`.
-    pub(crate) fn all_puts(self, which: &dyn Fn(&PutRequest) -> bool) -> bool {
+    /// Returns whether all puts of this write satisfy `predicate`. Always false for a lease.
+    pub(crate) fn all_puts(self, predicate: &dyn Fn(&PutRequest) -> bool) -> bool {
         match self {
-            Growth::Put(put) => which(put),
-            Growth::Txn(txn) => !any_put(txn, &|put| !which(put)),
+            Growth::Put(put) => predicate(put),
+            Growth::Txn(txn) => !any_put(txn, &|put| !predicate(put)),
             Growth::Lease => false,
         }
     }
@@ -81,9 +84,12 @@ impl Quota {
         let Some(limit) = self.limit() else {
             return true;
         };
-        growth.all_puts(&is_small_put)
-            && used.saturating_add(growth.cost().unwrap_or(0))
-                < limit.saturating_add(limit / HEAD_ROOM_SHARE)
+        if !growth.all_puts(&is_small_put) {
+            return false;
+        }
+
+        let needed = used.saturating_add(growth.cost().unwrap_or(0));
+        needed < limit.saturating_add(limit / HEAD_ROOM_SHARE)
     }
 
     /// Returns whether so much space is free that an alarm can be disarmed.
@@ -99,15 +105,17 @@ fn put_cost(put: &PutRequest) -> u64 {
 
 /// Returns the cost of the more expensive branch, including nested transactions.
 fn txn_cost(txn: &TxnRequest) -> u64 {
-    let branch = |ops: &[RequestOp]| {
-        let cost = |op: &RequestOp| match &op.request {
+    branch_cost(&txn.success).max(branch_cost(&txn.failure))
+}
+
+fn branch_cost(ops: &[RequestOp]) -> u64 {
+    ops.iter()
+        .map(|op| match &op.request {
             Some(Request::RequestPut(put)) => put_cost(put),
             Some(Request::RequestTxn(nested)) => txn_cost(nested),
             _ => 0,
-        };
-        ops.iter().map(cost).fold(0, u64::saturating_add)
-    };
-    branch(&txn.success).max(branch(&txn.failure))
+        })
+        .fold(0, u64::saturating_add)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Ends large responses and snapshots when others need what they keep; see docs/design/memory.md. Without a shortage,
-//! a client may read as slowly as it likes.
+//! Ends large responses and snapshots when the memory or space that they hold runs short; see docs/design/memory.md.
+//! Without a shortage, a client may read as slowly as it likes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,14 +9,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use stentor_mvcc::internal::Footprint;
+use stentor_state::StateStore;
 use stentor_transport::ClientId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::ReadAdmission;
-use crate::environment::Stopping;
-use crate::local::LocalState;
+use crate::environment::{Stopping, Workers};
+use crate::settings::NodeSettings;
 use crate::wait::{until, until_found};
 
 /// Minimum time between two checks for a shortage.
@@ -54,7 +55,7 @@ impl From<Shortage> for tonic::Status {
 pub struct Holdings {
     /// The old history and key index that the reader pins.
     pub footprint: Footprint,
-    /// The size of its [`Share`](super::Share).
+    /// The size of its [`ResponseMemory`](super::ResponseMemory).
     pub share_bytes: usize,
     /// True if its client has taken nothing for [`STALL_TIME`](stentor_transport::STALL_TIME).
     pub is_stalled: bool,
@@ -63,20 +64,20 @@ pub struct Holdings {
 /// The readers whose pace depends on their clients.
 #[derive(Default)]
 pub struct SlowReaders {
-    registered: AtomicU64,
+    next_id: AtomicU64,
     /// Number of checks that have begun.
     checks: watch::Sender<u64>,
     /// Entries are dropped outside of the lock, since freeing a key index takes a while.
-    entries: Mutex<BTreeMap<u64, Entry>>,
+    entries: Mutex<BTreeMap<u64, ReaderRecord>>,
 }
 
-struct Entry {
+struct ReaderRecord {
     client: ClientId,
     holdings: Holdings,
     eviction: watch::Sender<Option<Shortage>>,
 }
 
-/// The place of a reader among the [`SlowReaders`], until it is dropped.
+/// The registration of a reader with the [`SlowReaders`], which ends when this is dropped.
 pub struct SlowReader {
     readers: Arc<SlowReaders>,
     id: u64,
@@ -85,13 +86,14 @@ pub struct SlowReader {
 }
 
 impl SlowReader {
-    /// Replaces the record of what the reader keeps.
+    /// Updates the record of the resources that the reader holds.
     pub fn report(&self, holdings: Holdings) {
-        let entry = Entry {
+        let entry = ReaderRecord {
             client: self.client,
             holdings,
             eviction: self.eviction.clone(),
         };
+        // Binding the old record makes it drop after the lock is released.
         let _previous = self.readers.entries.lock().insert(self.id, entry);
     }
 
@@ -112,41 +114,51 @@ impl SlowReaders {
     pub fn register(self: &Arc<Self>, client: ClientId) -> SlowReader {
         SlowReader {
             readers: self.clone(),
-            id: self.registered.fetch_add(1, Relaxed),
+            id: self.next_id.fetch_add(1, Relaxed),
             client,
             eviction: watch::Sender::default(),
         }
     }
 
-    /// Waits until the readers that keep too much by now were evicted, and have had a moment to let go. Cancel safe.
+    /// Waits until readers that currently hold too much were evicted, and had a moment to release their
+    /// resources. Cancel safe.
     pub(crate) async fn settled(&self) {
         if self.entries.lock().is_empty() {
             return;
         }
+
+        // The next check and the pause after it are over when the check after that begins.
         let next = *self.checks.borrow() + 1;
         until(self.checks.subscribe(), |begun| *begun > next).await;
     }
 
-    /// Evicts readers whenever something is short, until the runtime stops.
+    /// Evicts readers whenever memory or disk space runs short, until the runtime stops.
     pub(crate) async fn run(
         &self,
-        local: &LocalState,
+        store: &StateStore,
+        settings: &NodeSettings,
+        workers: Workers,
         admission: &ReadAdmission,
         disk: LowDiskSpace,
     ) {
         loop {
             self.checks.send_modify(|checks| *checks += 1);
             let begun = Instant::now();
-            self.free_shares(admission.take_lacking_bytes());
-            if self.free_past(local, disk.clone()).await.is_err() {
+
+            self.free_response_memory(admission.take_lacking_bytes());
+            let freed = self
+                .free_pinned_state(store, settings, workers, disk.clone())
+                .await;
+            if freed.is_err() {
                 return;
             }
+
             sleep(CHECK_INTERVAL.max(begun.elapsed() * PAUSE_FACTOR)).await;
         }
     }
 
-    /// Evicts the stalled readers with the largest shares, until that frees `lacking_bytes`.
-    fn free_shares(&self, mut lacking_bytes: usize) {
+    /// Evicts the stalled readers that hold the most response memory, until that frees `lacking_bytes`.
+    fn free_response_memory(&self, mut lacking_bytes: usize) {
         let mut stalled: Vec<_> = self
             .entries
             .lock()
@@ -165,8 +177,15 @@ impl SlowReaders {
         }
     }
 
-    /// Evicts the oldest readers if compacted history or old key indexes take too much.
-    async fn free_past(&self, local: &LocalState, disk: LowDiskSpace) -> Result<(), Stopping> {
+    /// Evicts the oldest readers if the compacted history that they pin takes too much disk space, or their
+    /// old key indexes too much memory.
+    async fn free_pinned_state(
+        &self,
+        store: &StateStore,
+        settings: &NodeSettings,
+        workers: Workers,
+        disk: LowDiskSpace,
+    ) -> Result<(), Stopping> {
         let footprints: Vec<_> = self
             .entries
             .lock()
@@ -177,23 +196,25 @@ impl SlowReaders {
             return Ok(());
         }
 
-        // The thread gets no view, which would delay compaction, and keep the engine open after a stop.
-        let history = Footprint::history_bytes(&footprints, &local.view());
-        let index = local.view().index().clone();
-        let workers = local.environment.workers;
-        let (indexes, free_bytes) = workers
+        // Pass only the index to the blocking thread. A whole view would delay compaction, and keep the
+        // engine open after a stop.
+        let history_sizes = Footprint::history_bytes(&footprints, &store.view());
+        let index = store.view().index().clone();
+        let (index_sizes, free_bytes) = workers
             .blocking(move || (Footprint::index_bytes(&footprints, &index), disk()))
             .await?;
 
-        for id in beyond_space(&history, local.settings.quota.left(0), free_bytes) {
+        let quota_bytes = settings.quota.left(0);
+        for id in readers_over_disk_limit(&history_sizes, quota_bytes, free_bytes) {
             self.evict(id, Shortage::Space);
         }
 
-        let memory_bytes = local.settings.memory.read_bytes as u64;
-        for id in beyond(&indexes, memory_bytes).filter(|id| self.is_stalled(*id)) {
+        // Stalled readers must fit into the memory budget. Those that still read get a higher limit.
+        let memory_bytes = settings.memory.read_bytes as u64;
+        for id in readers_over_limit(&index_sizes, memory_bytes).filter(|id| self.is_stalled(*id)) {
             self.evict(id, Shortage::Memory);
         }
-        for id in beyond(&indexes, with_largest(&indexes, memory_bytes)) {
+        for id in readers_over_limit(&index_sizes, limit_plus_largest(&index_sizes, memory_bytes)) {
             self.evict(id, Shortage::Memory);
         }
         Ok(())
@@ -210,13 +231,15 @@ impl SlowReaders {
         let Some(entry) = self.entries.lock().remove(&id) else {
             return;
         };
+
         warn!(remote = %entry.client.peer(), reason = %shortage, "ended the response of a slow client");
         entry.eviction.send_replace(Some(shortage));
     }
 }
 
-/// Returns the readers from the one on with which the sum of `sizes` exceeds `limit`.
-fn beyond(sizes: &[(u64, u64)], limit: u64) -> impl Iterator<Item = u64> {
+/// Takes pairs of reader id and size. Returns the reader at which the running total exceeds `limit`, and all
+/// readers after it.
+fn readers_over_limit(sizes: &[(u64, u64)], limit: u64) -> impl Iterator<Item = u64> {
     let mut total = 0;
     sizes.iter().filter_map(move |(id, bytes)| {
         total += bytes;
@@ -225,23 +248,23 @@ fn beyond(sizes: &[(u64, u64)], limit: u64) -> impl Iterator<Item = u64> {
 }
 
 /// Raises a limit by the largest of `sizes`, so that one reader can finish however large the store is.
-fn with_largest(sizes: &[(u64, u64)], limit: u64) -> u64 {
+fn limit_plus_largest(sizes: &[(u64, u64)], limit: u64) -> u64 {
     let largest = sizes.iter().map(|(_, bytes)| *bytes).max();
     limit.saturating_add(largest.unwrap_or(0))
 }
 
-/// Returns the readers whose history has no room. On a nearly full disk, they may keep a quarter of what is free.
-/// The engine needs the rest, since it copies their history along with the store when it rewrites files.
-fn beyond_space(
+/// Returns the readers that pin too much compacted history. On a nearly full disk, readers may pin a quarter
+/// of the free space. The engine needs the rest, since it copies pinned history when it rewrites files.
+fn readers_over_disk_limit(
     history: &[(u64, u64)],
     quota_bytes: u64,
     free_bytes: Option<u64>,
 ) -> impl Iterator<Item = u64> {
-    let limit = with_largest(history, quota_bytes);
-    beyond(
-        history,
-        limit.min(free_bytes.map_or(u64::MAX, |free| free / 4)),
-    )
+    let mut limit = limit_plus_largest(history, quota_bytes);
+    if let Some(free_bytes) = free_bytes {
+        limit = limit.min(free_bytes / 4);
+    }
+    readers_over_limit(history, limit)
 }
 
 #[cfg(test)]
@@ -261,7 +284,7 @@ mod tests {
             (1000, Some(439), &[2, 1]),
             (1000, Some(0), &[3, 2, 1]),
         ] {
-            let found = Vec::from_iter(beyond_space(&history, quota_bytes, free_bytes));
+            let found = Vec::from_iter(readers_over_disk_limit(&history, quota_bytes, free_bytes));
             assert_eq!(found, evicted, "quota {quota_bytes}, free {free_bytes:?}");
         }
     }

@@ -3,7 +3,7 @@
 use futures::future::BoxFuture;
 use stentor_mvcc::internal::work;
 use stentor_proto::EtcdError;
-use stentor_transport::{FairSemaphore, WorkAccount};
+use stentor_transport::{CurrentConnection, FairSemaphore};
 use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -19,7 +19,8 @@ impl FairThreads {
         FairThreads(FairSemaphore::new(threads))
     }
 
-    /// Runs a blocking call in its turn, which lasts until the call ends, even if its caller is dropped.
+    /// Waits for a free slot, and runs a blocking call. The slot stays taken until the call ends, even if
+    /// this future is dropped.
     ///
     /// # Errors
     /// Returns `Stopped` if the member is stopping.
@@ -38,11 +39,11 @@ impl FairThreads {
         cost: u64,
         call: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, EtcdError> {
-        let (result, has_result) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         // The caller may be gone.
-        self.run_boxed(workers, cost, Box::new(move || drop(result.send(call()))))
+        self.run_boxed(workers, cost, Box::new(move || drop(sender.send(call()))))
             .await?;
-        has_result.await.map_err(|_| EtcdError::Stopped)
+        receiver.await.map_err(|_| EtcdError::Stopped)
     }
 
     /// Not generic, so that the code of the task is compiled only once.
@@ -55,12 +56,19 @@ impl FairThreads {
         let semaphore = self.0.clone();
         let run = async move {
             let permit = semaphore.acquire(1, cost).await;
-            let call = move || permit.charge(work::measure(call).1);
-            workers.blocking(call).await.map_err(|_| EtcdError::Stopped)
+            let charged = workers.blocking(move || {
+                let ((), work) = work::measure(call);
+                permit.charge(work);
+            });
+            charged.await.map_err(|_| EtcdError::Stopped)
         };
-        // A stream is polled only while its client reads. Without a task, a client could keep a permit by not reading.
-        let task =
-            AbortOnDropHandle::new(tokio::spawn(WorkAccount::scope(WorkAccount::client(), run)));
+
+        // Spawn a task, because a response stream is polled only while its client reads. A client could
+        // otherwise hold a permit indefinitely by not reading.
+        let task = AbortOnDropHandle::new(tokio::spawn(CurrentConnection::scope(
+            CurrentConnection::client(),
+            run,
+        )));
         Box::pin(async { task.await.unwrap_or(Err(EtcdError::Stopped)) })
     }
 

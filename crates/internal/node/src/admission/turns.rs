@@ -2,7 +2,7 @@
 //!
 //! Cheap requests run at once. All others take turns in a [`FairSemaphore`], where the client that has caused the least
 //! work goes first. If a request ran at once but turned out to be expensive, its work becomes a debt of the connection
-//! ([`WorkAccount`]). The connection's next requests then take turns until the debt is paid.
+//! ([`CurrentConnection`]). The connection's next requests then take turns until the debt is paid.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use stentor_mvcc::internal::{cost, work};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{TxnRequest, request_op::Request};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
-use stentor_state::{Store, View};
-use stentor_transport::timeline::{self, Step};
-use stentor_transport::{FairSemaphore, Permits, WorkAccount};
+use stentor_state::{StateStore, StateView};
+use stentor_transport::timeline::{self, CallStep};
+use stentor_transport::{CurrentConnection, FairSemaphore, Permits};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
@@ -37,8 +37,8 @@ const DEBT_PER_TURN: u64 = 16 << 10;
 /// Maximum work of a light write. All others are heavy.
 const LIGHT_WORK: u64 = 128 << 10;
 
-/// A load: the maximum work that may be queued for the applier. Writes without a turn, light writes and heavy writes
-/// are each limited separately.
+/// One *load*: the maximum work that may be queued for the applier. It applies separately to writes that
+/// bypass the queues, to light writes and to heavy writes.
 const LOAD: u64 = 8 << 20;
 
 /// Maximum number of loads of heavy writes that are being replicated. A larger write is proposed alone.
@@ -48,11 +48,12 @@ const LOADS_IN_FLIGHT: usize = 3;
 const ENTRY_WORK: u64 = 4 << 10;
 
 /// Maximum time for which a heavy write delays the next one after it was applied.
-const MAX_REST: Duration = Duration::from_millis(250);
+const MAX_PAUSE_AFTER_WRITE: Duration = Duration::from_millis(250);
 
-/// Returns whether the current connection is in debt, and pays for one turn if so.
-fn needs_turn() -> bool {
-    WorkAccount::pay(DEBT_PER_TURN)
+/// Reduces the current connection's debt by one turn. Returns true if there was debt, in which case the
+/// request must wait for a turn.
+fn pay_debt_if_any() -> bool {
+    CurrentConnection::pay(DEBT_PER_TURN)
 }
 
 /// Shares the async threads, on which small reads and the checks of requests run.
@@ -61,29 +62,31 @@ pub(crate) struct InlineTurns(FairSemaphore);
 
 impl InlineTurns {
     pub(crate) fn new() -> InlineTurns {
-        InlineTurns(FairSemaphore::new(
-            2 * std::thread::available_parallelism().map_or(1, usize::from),
-        ))
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        InlineTurns(FairSemaphore::new(2 * cores))
     }
 
-    /// See [`Reads::inline`](crate::Reads::inline).
+    /// Runs `call` on this thread, with a limit on its work. A connection in debt waits for a turn first. See
+    /// [`Reads::inline`](crate::Reads::inline).
     pub(crate) async fn run<T>(&self, call: impl FnOnce() -> T) -> T {
-        let turn = if needs_turn() {
+        let turn = if pay_debt_if_any() {
             Some(Box::pin(self.turn()).await)
         } else {
             None
         };
+
         let (result, work) = work::measure(|| work::within(INLINE_WORK, call));
+
         match turn {
             Some(turn) => turn.charge(work),
-            None if work > FREE_WORK => WorkAccount::owe(work - FREE_WORK),
+            None if work > FREE_WORK => CurrentConnection::owe(work - FREE_WORK),
             None => {}
         }
         result
     }
 
     async fn turn(&self) -> Permits {
-        let _step = timeline::enter(Step::Admission);
+        let _step = timeline::enter(CallStep::Admission);
         let turn = self.0.acquire(1, 1).await;
         // All requests of a connection run in one task. Yield, so that other connections run in between.
         yield_now().await;
@@ -92,41 +95,49 @@ impl InlineTurns {
 }
 
 /// Estimates the work of applying an operation. Administrative operations count as cheap.
-pub(crate) fn work_of(view: &View, op: &Op) -> u64 {
+pub(crate) fn work_of(view: &StateView, op: &Op) -> u64 {
     match op {
         Op::Put(put) => cost::of_put(view, put),
         Op::DeleteRange(delete) => cost::of_delete(view, delete),
         // Both branches are replicated.
         Op::Txn(txn) => cost::of_txn(view, txn).max(txn.encoded_len() as u64),
-        Op::LeaseRevoke(revoke) => LeaseId::new(revoke.id).map_or(0, |lease| {
-            view.attachments().count_of(lease) as u64 * work::CHANGE
-        }),
+        Op::LeaseRevoke(revoke) => match LeaseId::new(revoke.id) {
+            Some(lease) => view.attachments().count_of(lease) as u64 * work::CHANGE,
+            None => 0,
+        },
         _ => 0,
     }
 }
 
 /// Returns whether a write is light, and earlier writes can't make it much heavier before it is applied.
 fn is_light(entry: &LogEntry, work: u64) -> bool {
-    fn is_bounded(txn: &TxnRequest) -> bool {
-        txn.compare
-            .iter()
-            .all(|compare| compare.range_end.is_empty())
-            && txn
-                .success
-                .iter()
-                .chain(&txn.failure)
-                .all(|op| match &op.request {
-                    Some(Request::RequestPut(put)) => !put.ignore_value,
-                    Some(Request::RequestTxn(nested)) => is_bounded(nested),
-                    _ => true,
-                })
+    if work > LIGHT_WORK {
+        return false;
     }
-    work <= LIGHT_WORK
-        && match &entry.op {
-            Some(Op::Put(put)) => !put.ignore_value,
-            Some(Op::Txn(txn)) => is_bounded(txn),
-            _ => true,
-        }
+
+    match &entry.op {
+        Some(Op::Put(put)) => !put.ignore_value,
+        Some(Op::Txn(txn)) => is_bounded(txn),
+        _ => true,
+    }
+}
+
+/// Returns whether a transaction neither compares a range nor keeps an old value, either of which may have any size.
+fn is_bounded(txn: &TxnRequest) -> bool {
+    let compares_range = txn
+        .compare
+        .iter()
+        .any(|compare| !compare.range_end.is_empty());
+    if compares_range {
+        return false;
+    }
+
+    let mut ops = txn.success.iter().chain(&txn.failure);
+    ops.all(|op| match &op.request {
+        Some(Request::RequestPut(put)) => !put.ignore_value,
+        Some(Request::RequestTxn(nested)) => is_bounded(nested),
+        _ => true,
+    })
 }
 
 /// Shares the appliers of all members between the clients of this one, by limiting the work that they have proposed.
@@ -156,9 +167,10 @@ impl WriteTurns {
     /// Admits a light write without a turn, unless its connection is in debt or too much such work is in flight.
     pub(crate) fn try_bypass(&self, entry: &LogEntry, work: u64) -> Option<Bypass<'_>> {
         let work = work.max(ENTRY_WORK);
-        if !is_light(entry, work) || needs_turn() {
+        if !is_light(entry, work) || pay_debt_if_any() {
             return None;
         }
+
         let permits = self.without_turn.try_acquire_many(work as u32).ok()?;
         Some(Bypass {
             unpaid_work: Some(work),
@@ -166,31 +178,38 @@ impl WriteTurns {
         })
     }
 
-    /// Takes the permits for a write. For a heavy one, also returns the applier time that it has booked.
+    /// Waits in the queue of light or of heavy writes, and returns the permits. For a heavy write, also
+    /// returns the applier time that was reserved for it.
     async fn acquire(
         &self,
-        store: &Store,
+        store: &StateStore,
         entry: &LogEntry,
         mut work: u64,
     ) -> (Permits, Option<Duration>) {
         loop {
-            let booked = (!is_light(entry, work)).then(|| applier_time(work.min(LOAD)));
-            let permits = match booked {
-                None => self.light.acquire(work as usize, work).await,
-                Some(time) => {
-                    // Admit only one load of bytes at a time: other writes queue behind them on disk and network.
-                    let permits = (entry.encoded_len() * LOADS_IN_FLIGHT).max(work as usize);
-                    let permits = self.heavy.acquire(permits, work).await;
-                    self.applier.take(time).await;
-                    permits
-                }
+            let (permits, reserved_time) = if is_light(entry, work) {
+                (self.light.acquire(work as usize, work).await, None)
+            } else {
+                // Weight the entry's size so that at most one `LOAD` of bytes is in flight: other writes
+                // queue behind those bytes on disk and network.
+                let needed = (entry.encoded_len() * LOADS_IN_FLIGHT).max(work as usize);
+                let permits = self.heavy.acquire(needed, work).await;
+
+                let reserved_time = applier_time(work.min(LOAD));
+                self.applier.take(reserved_time).await;
+                (permits, Some(reserved_time))
             };
-            // Estimate again, because keys may have been added during the wait.
-            let estimate = |op| work::within(INLINE_WORK, || work_of(&store.view(), op));
-            match entry.op.as_ref().map(estimate) {
-                Some(grown) if grown / 2 > work => work = grown,
-                _ => return (permits, booked),
+
+            // Keys may have been added during the wait. If the work has more than doubled, release the
+            // permits and queue again.
+            let estimate = match &entry.op {
+                Some(op) => work::within(INLINE_WORK, || work_of(&store.view(), op)),
+                None => 0,
+            };
+            if estimate / 2 <= work {
+                return (permits, reserved_time);
             }
+            work = estimate;
         }
     }
 
@@ -201,28 +220,35 @@ impl WriteTurns {
     /// keeps moving doesn't time out.
     pub(crate) async fn wait(
         self: &Arc<Self>,
-        store: &Store,
+        store: &StateStore,
         limit: Duration,
         entry: &LogEntry,
         work: u64,
     ) -> Result<Turn, EtcdError> {
         let arrived = Instant::now();
-        let deadline = || arrived.max(*self.applied_at.lock()) + limit;
         let mut acquiring = pin!(self.acquire(store, entry, work.max(ENTRY_WORK)));
+
         loop {
-            let acquired = timeout_at(deadline(), &mut acquiring).await;
-            if deadline() <= Instant::now() {
+            // The deadline may move during the wait, so it is read again afterwards.
+            let acquired = timeout_at(self.deadline(arrived, limit), &mut acquiring).await;
+            if self.deadline(arrived, limit) <= Instant::now() {
                 return Err(EtcdError::Timeout);
             }
-            if let Ok((permits, booked)) = acquired {
+
+            if let Ok((permits, reserved_time)) = acquired {
                 return Ok(Turn {
                     turns: self.clone(),
                     permits,
-                    booked,
-                    deadline: deadline(),
+                    reserved_time,
+                    deadline: self.deadline(arrived, limit),
                 });
             }
         }
+    }
+
+    /// Returns the time at which a write times out, unless another write with a turn is applied before then.
+    fn deadline(&self, arrived: Instant, limit: Duration) -> Instant {
+        arrived.max(*self.applied_at.lock()) + limit
     }
 }
 
@@ -245,7 +271,7 @@ impl Bypass<'_> {
 impl Drop for Bypass<'_> {
     fn drop(&mut self) {
         if let Some(work) = self.unpaid_work {
-            WorkAccount::owe(work);
+            CurrentConnection::owe(work);
         }
     }
 }
@@ -254,8 +280,8 @@ impl Drop for Bypass<'_> {
 pub(crate) struct Turn {
     turns: Arc<WriteTurns>,
     permits: Permits,
-    /// Applier time booked for a heavy write.
-    booked: Option<Duration>,
+    /// Applier time reserved for a heavy write.
+    reserved_time: Option<Duration>,
     /// Time at which the write times out.
     pub(crate) deadline: Instant,
 }
@@ -263,19 +289,23 @@ pub(crate) struct Turn {
 impl Turn {
     /// Ends the turn, and charges the client for the `work` that its write really caused.
     pub(crate) fn end(self, work: u64, error: Option<&ProposeError>) {
+        // Any result but a timeout shows that the queue is moving, which extends the deadlines of waiting
+        // writes.
         if !matches!(error, Some(ProposeError::Etcd(EtcdError::Timeout))) {
             *self.turns.applied_at.lock() = Instant::now();
         }
+
         self.permits.charge(work);
-        if let Some(booked) = self.booked {
+        if let Some(reserved_time) = self.reserved_time {
             self.turns
                 .applier
-                .correct(booked, applier_time(work).min(MAX_REST));
+                .correct(reserved_time, applier_time(work).min(MAX_PAUSE_AFTER_WRITE));
         }
     }
 }
 
-/// Returns the time that applying `work` takes, doubled so that light writes get as much.
+/// Returns the applier time to reserve for `work`: a nanosecond per unit, doubled so that half of the time
+/// remains for light writes.
 fn applier_time(work: u64) -> Duration {
     2 * Duration::from_nanos(work)
 }
@@ -298,11 +328,11 @@ mod tests {
             work::add(INLINE_WORK);
             done.set(done.get() + 1);
         };
-        WorkAccount::scope(ClientId::default(), async {
+        CurrentConnection::scope(ClientId::default(), async {
             let mut reads = Box::pin(join_all((0..20).map(|_| inline.run(expensive))));
             assert!(reads.as_mut().now_or_never().is_none());
             assert_eq!(done.get(), 1, "the others wait for their turns");
-            let of_another = WorkAccount::scope(ClientId::default(), inline.run(|| ()));
+            let of_another = CurrentConnection::scope(ClientId::default(), inline.run(|| ()));
             assert!(of_another.now_or_never().is_some());
             reads.await;
             join_all((0..20).map(|_| inline.run(|| ()))).await;

@@ -3,15 +3,17 @@
 pub(crate) mod flush;
 
 use std::collections::VecDeque;
+use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use stentor_conventions::bug;
 use stentor_mvcc::LogPosition;
-use stentor_proto::bug;
 use stentor_proto::log_entry::{self, LogEntryError, ProposalId};
 use stentor_proto::storagepb::LogEntry;
-use stentor_raft::{Change, Committed, Payload};
-use stentor_state::{Input, Outcome};
+use stentor_raft::{CommittedEntry, MembershipChange, Payload};
+use stentor_state::{ApplyInput, ApplyOutcome};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -21,10 +23,10 @@ use crate::effects::{Effect, Subscriber};
 use crate::environment::{BlockingMonitor, yield_to_ready_tasks};
 use crate::error::Halt;
 use crate::failpoints;
-use crate::integrity::{Integrity, Mark};
-use crate::local::{LocalState, Part, Retry};
+use crate::integrity::{ChecksumMark, Integrity};
+use crate::local_state::{LocalState, WriteRetry, WriteTarget};
 use crate::metrics::RequestKind;
-use crate::propose::{Applied, Pending};
+use crate::propose::{AppliedProposal, Pending, ProposalResult};
 use crate::storage::{Received, ReceivedStore};
 
 /// Bytes of entries after which a group is closed, so that a burst of large writes doesn't hold up small
@@ -32,9 +34,9 @@ use crate::storage::{Received, ReceivedStore};
 const MAX_GROUP_BYTES: usize = 1 << 20;
 
 /// Commands for the applier, executed in order.
-pub(crate) enum Work {
+pub(crate) enum ApplierCommand {
     /// Applies committed entries.
-    Apply(Vec<Committed>),
+    Apply(Vec<CommittedEntry>),
     /// Replaces the current store by a received one, to which the log was reset.
     Install(ReceivedStore, LogPosition),
 }
@@ -43,62 +45,62 @@ pub(crate) enum Work {
 pub(crate) struct Applier {
     pub(crate) local: Arc<LocalState>,
     pub(crate) integrity: Arc<Integrity>,
-    pub(crate) work: mpsc::UnboundedReceiver<Work>,
+    pub(crate) work: mpsc::UnboundedReceiver<ApplierCommand>,
     /// Membership changes that were applied, each with the index of its entry.
-    pub(crate) changed: mpsc::UnboundedSender<(u64, Change)>,
+    pub(crate) changed: mpsc::UnboundedSender<(u64, MembershipChange)>,
     pub(crate) received: Arc<dyn Received>,
     pub(crate) subscribers: Vec<Arc<dyn Subscriber>>,
     /// Membership changes before this index have no effect.
     pub(crate) members_from: u64,
-    /// True if the entries of one [`Work::Apply`] must be applied atomically.
+    /// True if the entries of one [`ApplierCommand::Apply`] must be applied atomically.
     pub(crate) keeps_work_whole: bool,
     pub(crate) pending: Arc<Pending>,
     pub(crate) blocking_monitor: BlockingMonitor,
     /// Work taken from the queue that could not be done yet, for lack of disk space or file descriptors.
-    pub(crate) backlog: VecDeque<Work>,
+    pub(crate) backlog: VecDeque<ApplierCommand>,
     /// Index of the next committed entry.
     pub(crate) next_index: u64,
     /// Group to be retried before the backlog.
-    pub(crate) prepared: Option<Prepared>,
+    pub(crate) prepared: Option<PreparedGroup>,
 }
 
 /// Committed entries that are applied together.
 #[derive(Default)]
-struct Group {
-    entries: Vec<Encoded>,
+struct EntryGroup {
+    entries: Vec<EncodedEntry>,
     last: LogPosition,
     bytes: usize,
     /// Membership change, which is always the last entry of its group.
-    change: Option<Change>,
+    change: Option<MembershipChange>,
 }
 
 /// A committed entry as it is in the log.
-struct Encoded {
+struct EncodedEntry {
     id: ProposalId,
     position: LogPosition,
     body: Bytes,
 }
 
-/// A [`Group`] with decoded entries.
-pub(crate) struct Prepared {
-    entries: Vec<Decoded>,
+/// An [`EntryGroup`] with decoded entries.
+pub(crate) struct PreparedGroup {
+    entries: Vec<DecodedEntry>,
     last: LogPosition,
-    change: Option<Change>,
+    change: Option<MembershipChange>,
 }
 
 /// A committed entry in the form that the store expects.
-struct Decoded {
+struct DecodedEntry {
     entry: Box<LogEntry>,
     /// Index of the entry. The checksum is set when it is applied.
-    mark: Mark,
+    mark: ChecksumMark,
     /// Set while a caller on this member waits for the response.
-    proposer: Option<oneshot::Sender<Applied>>,
+    proposer: Option<oneshot::Sender<ProposalResult>>,
     /// Set when the entry is applied.
     work: u64,
 }
 
-impl Decoded {
-    fn respond(&mut self, applied: Applied) {
+impl DecodedEntry {
+    fn respond(&mut self, applied: ProposalResult) {
         if let Some(proposer) = self.proposer.take() {
             // The proposer may be gone.
             let _ = proposer.send(applied);
@@ -106,7 +108,7 @@ impl Decoded {
     }
 }
 
-impl Input for &mut Decoded {
+impl ApplyInput for &mut DecodedEntry {
     fn entry(&self) -> &LogEntry {
         &self.entry
     }
@@ -125,46 +127,59 @@ impl Input for &mut Decoded {
 }
 
 impl Applier {
-    /// Applies entries until the driver has ended and everything it committed is applied, or until the applier can't
-    /// continue. After `stop` it no longer waits for disk space: the remaining entries stay in the log, and are applied
-    /// after the next start.
+    /// Applies entries until the driver has ended and everything it committed is applied, or until a
+    /// permanent failure. Once `stop` is cancelled, a write that lacks disk space is no longer retried: the
+    /// remaining entries stay in the log, and are applied after the next start.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let blocking_monitor = self.blocking_monitor.clone();
-        let mut retry = None;
         while let Some(work) = self.work.recv().await {
-            let mut result = blocking_monitor.run(|| self.apply_next(work));
-            while let Err(halt) = result {
-                if !halt.is_transient() {
-                    halt_member(
-                        &self.local,
-                        &self.integrity,
-                        &self.pending,
-                        Part::Store,
-                        &halt,
-                    );
-                    return;
-                }
-                let next = Retry::schedule(retry.take(), Part::Store, &halt, &self.local.health);
-                if stop
-                    .run_until_cancelled(sleep_until(next.at))
-                    .await
-                    .is_none()
-                {
-                    self.pending.stop();
-                    return;
-                }
-                retry = Some(next);
-                result = blocking_monitor.run(|| self.apply_backlog());
+            if let Err(halt) = blocking_monitor.run(|| self.apply_next(work))
+                && self.recover(halt, &stop).await.is_break()
+            {
+                return;
             }
-            if let Some(retry) = retry.take() {
-                retry.succeeded(&self.local.health);
-            }
+
             if !self.work.is_empty() {
-                // Tokio runs the most recently woken task on this thread only, so let it run before the next group.
+                // The task that was woken last sits in this thread's LIFO slot, where other threads can't
+                // steal it. Let it run before the next group.
                 yield_to_ready_tasks().await;
             }
         }
+
         self.pending.stop();
+    }
+
+    /// Retries the backlog after a failure, until it is applied. If a failure is permanent or the member stops, this
+    /// ends the waiting proposals and returns `Break`.
+    async fn recover(&mut self, mut halt: Halt, stop: &CancellationToken) -> ControlFlow<()> {
+        let blocking_monitor = self.blocking_monitor.clone();
+        let mut last_retry = None;
+
+        while halt.is_transient() {
+            let retry =
+                WriteRetry::schedule(last_retry, WriteTarget::Store, &halt, &self.local.health);
+            let slept = stop.run_until_cancelled(sleep_until(retry.at)).await;
+            if slept.is_none() {
+                self.pending.stop();
+                return ControlFlow::Break(());
+            }
+
+            let Err(failure) = blocking_monitor.run(|| self.apply_backlog()) else {
+                retry.succeeded(&self.local.health);
+                return ControlFlow::Continue(());
+            };
+            halt = failure;
+            last_retry = Some(retry);
+        }
+
+        halt_member(
+            &self.local,
+            &self.integrity,
+            &self.pending,
+            WriteTarget::Store,
+            &halt,
+        );
+        ControlFlow::Break(())
     }
 
     /// Applies `work` and everything that was committed in the meantime, up to the size of a group.
@@ -172,63 +187,93 @@ impl Applier {
     /// # Errors
     /// Returns the failure. After a [transient](Halt::is_transient) one, [`Applier::apply_backlog`] does the remaining
     /// work.
-    pub(crate) fn apply_next(&mut self, work: Work) -> Result<(), Halt> {
+    pub(crate) fn apply_next(&mut self, work: ApplierCommand) -> Result<(), Halt> {
         self.backlog.push_back(work);
         self.apply_backlog()
     }
 
+    /// Applies the whole backlog in groups, each of which is one write to the store.
+    ///
+    /// Newly queued commands are taken too, but only until the first group is complete, so that this returns
+    /// even under constant load.
     fn apply_backlog(&mut self) -> Result<(), Halt> {
         if let Some(prepared) = self.prepared.take() {
             self.apply(prepared)?;
         }
-        let mut group = Group::default();
+
+        let mut group = EntryGroup::default();
         let mut has_closed_group = false;
-        while let Some(work) = self.next_work(has_closed_group) {
+        loop {
+            let work = match self.backlog.pop_front() {
+                None if !has_closed_group => self.work.try_recv().ok(),
+                from_backlog => from_backlog,
+            };
+
             match work {
-                Work::Apply(committed) => {
-                    let mut committed = committed.into_iter();
-                    while let Some(mut entry) = committed.next() {
-                        self.expect_next(entry.position.index)?;
-                        self.local.progress.remove_waiting(entry.payload.len());
-                        if matches!(entry.payload, Payload::Change(..))
-                            && entry.position.index < self.members_from
-                        {
-                            entry.payload = Payload::NoOp;
-                        }
-                        group.add(entry)?;
-                        // A membership change ends its group, because the group's last outcome decides whether the
-                        // replica applies the change too.
-                        let may_split =
-                            || !self.keeps_work_whole || committed.as_slice().is_empty();
-                        if (group.bytes >= MAX_GROUP_BYTES && may_split()) || group.change.is_some()
-                        {
-                            let prepared = self.prepare(std::mem::take(&mut group))?;
-                            if let Err(halt) = self.apply(prepared) {
-                                self.backlog.push_front(Work::Apply(committed.collect()));
-                                return Err(halt);
-                            }
-                            has_closed_group = true;
-                        }
-                    }
+                None => break,
+                Some(ApplierCommand::Apply(committed)) => {
+                    has_closed_group |= self.add_entries(&mut group, committed)?;
                 }
-                Work::Install(arrived, position) => {
+                Some(ApplierCommand::Install(received_store, position)) => {
                     // The received store is newer than all entries delivered before.
-                    group = Group::default();
-                    if let Err(halt) = self.install(&arrived, position) {
-                        self.backlog.push_front(Work::Install(arrived, position));
-                        return Err(halt);
-                    }
-                    self.next_index = position.index + 1;
-                    // Allow the next store to arrive only now, because `adopt` acts on the one received last.
-                    arrived.settle();
+                    group = EntryGroup::default();
+                    self.install(received_store, position)?;
                 }
             }
         }
+
+        // Apply the last, incomplete group, unless it is empty.
         if group.last == LogPosition::default() {
             return Ok(());
         }
         let prepared = self.prepare(group)?;
         self.apply(prepared)
+    }
+
+    /// Adds entries to `group`. Whenever the group is *closed*, because it is full or ends with a membership
+    /// change, applies it and starts a new one. Returns whether that happened.
+    ///
+    /// If applying fails, the remaining entries return to the backlog.
+    fn add_entries(
+        &mut self,
+        group: &mut EntryGroup,
+        committed: Vec<CommittedEntry>,
+    ) -> Result<bool, Halt> {
+        let mut has_closed_group = false;
+        let mut remaining = committed.into_iter();
+
+        while let Some(entry) = remaining.next() {
+            self.add_entry(group, entry)?;
+
+            // A membership change ends its group, because the group's last outcome decides whether the replica
+            // applies the change too.
+            let may_split = !self.keeps_work_whole || remaining.as_slice().is_empty();
+            let is_closed = group.change.is_some() || (group.bytes >= MAX_GROUP_BYTES && may_split);
+            if !is_closed {
+                continue;
+            }
+
+            let prepared = self.prepare(std::mem::take(group))?;
+            if let Err(halt) = self.apply(prepared) {
+                self.backlog
+                    .push_front(ApplierCommand::Apply(remaining.collect()));
+                return Err(halt);
+            }
+            has_closed_group = true;
+        }
+        Ok(has_closed_group)
+    }
+
+    fn add_entry(&mut self, group: &mut EntryGroup, mut entry: CommittedEntry) -> Result<(), Halt> {
+        self.expect_next(entry.position.index)?;
+        self.local.progress.remove_waiting(entry.payload.len());
+
+        let is_change = matches!(entry.payload, Payload::Change(..));
+        if is_change && entry.position.index < self.members_from {
+            entry.payload = Payload::NoOp;
+        }
+
+        Ok(group.add(entry)?)
     }
 
     /// Checks that the committed entries arrive without gaps and repetitions.
@@ -242,36 +287,53 @@ impl Applier {
                 "committed entries are missing or out of order",
             ));
         }
+
         self.next_index += 1;
         Ok(())
     }
 
-    fn next_work(&mut self, has_closed_group: bool) -> Option<Work> {
-        let next = self.backlog.pop_front();
-        if next.is_some() || has_closed_group {
-            next
-        } else {
-            self.work.try_recv().ok()
+    /// Continues with a received store. If that fails, the store returns to the backlog.
+    fn install(
+        &mut self,
+        received_store: ReceivedStore,
+        position: LogPosition,
+    ) -> Result<(), Halt> {
+        if let Err(halt) = self.replace_store(&received_store, position) {
+            self.backlog
+                .push_front(ApplierCommand::Install(received_store, position));
+            return Err(halt);
         }
+        self.next_index = position.index + 1;
+
+        // Allow the next store to arrive only now, because `adopt` acts on the store that was received last.
+        received_store.settle();
+        Ok(())
     }
 
-    fn install(&self, arrived: &ReceivedStore, position: LogPosition) -> Result<(), Halt> {
+    fn replace_store(
+        &self,
+        received_store: &ReceivedStore,
+        position: LogPosition,
+    ) -> Result<(), Halt> {
         failpoints::BEFORE_OPEN_SNAPSHOT.hit();
+
         // Adopt the store before applying anything to it. A restart recognizes an unadopted store only while its
         // position equals the start of the log.
         self.received.adopt().map_err(stentor_mvcc::Error::from)?;
-        self.local.store.replace(arrived.engine.clone())?;
+        self.local.store.replace(received_store.engine.clone())?;
+
         let view = self.local.view();
         info!(
             index = position.index,
             revision = view.revision().get(),
             "switched to the received store"
         );
-        self.integrity.checksums.restart_at(Mark {
+        self.integrity.checksums.restart_at(ChecksumMark {
             index: position.index,
             checksum: view.checksum(),
         });
         self.notify(Effect::StoreReplaced);
+
         self.local
             .metrics
             .server
@@ -288,72 +350,58 @@ impl Applier {
     }
 
     /// Decodes the entries of a group, and finds the proposers that wait for responses.
-    fn prepare(
-        &self,
-        Group {
-            entries: encoded,
-            last,
-            change,
-            ..
-        }: Group,
-    ) -> Result<Prepared, Halt> {
-        let mut entries = Vec::with_capacity(encoded.len());
-        for (
-            Encoded {
-                position: LogPosition { term, index },
-                body,
-                ..
-            },
-            waiting,
-        ) in self.pending.take(encoded, |encoded| encoded.id)
-        {
+    fn prepare(&self, group: EntryGroup) -> Result<PreparedGroup, Halt> {
+        let mut entries = Vec::with_capacity(group.entries.len());
+        for (encoded, waiting) in self.pending.take(group.entries, |encoded| encoded.id) {
             // Entries proposed by this member are still in memory; others are decoded.
             let (mut entry, proposer) = match waiting {
                 Some(waiting) => (waiting.entry, Some(waiting.response)),
-                None => (Box::new(log_entry::decode(body)?), None),
+                None => (Box::new(log_entry::decode(encoded.body)?), None),
             };
+
+            let LogPosition { term, index } = encoded.position;
             if entry.only_in_term != 0 && entry.only_in_term != term {
                 // The proposer lost leadership before the entry was committed.
                 entry.op = None;
             }
-            entries.push(Decoded {
+
+            entries.push(DecodedEntry {
                 entry,
-                mark: Mark { index, checksum: 0 },
+                mark: ChecksumMark { index, checksum: 0 },
                 proposer,
                 work: 0,
             });
         }
-        if change.is_some() {
+
+        if group.change.is_some() {
             failpoints::BEFORE_CONF_CHANGE.hit();
         }
-        Ok(Prepared {
+        Ok(PreparedGroup {
             entries,
-            last,
-            change,
+            last: group.last,
+            change: group.change,
         })
     }
 
     /// Applies a group and responds to its proposers. After a transient failure, the group is kept for a retry.
-    fn apply(&mut self, mut group: Prepared) -> Result<(), Halt> {
+    fn apply(&mut self, mut group: PreparedGroup) -> Result<(), Halt> {
         let start = Instant::now();
-        let applied =
-            self.local
-                .store
-                .apply_and_respond(&mut group.entries, group.last, |outcomes| {
-                    outcomes
-                        .map(|outcomes| self.announce(start, group.last, group.change, outcomes))
-                });
+        let store = &self.local.store;
+        let applied = store.apply_and_respond(&mut group.entries, group.last, |outcomes| {
+            self.announce(start, group.last, group.change, outcomes?);
+            Ok(())
+        });
         let Err(halt) = applied.map_err(Halt::Store) else {
             return Ok(());
         };
+
         if halt.is_transient() {
             self.prepared = Some(group);
         } else {
             // These entries may or may not survive a restart.
-            group
-                .entries
-                .iter_mut()
-                .for_each(|decoded| decoded.respond(Err(halt.clone())));
+            for decoded in &mut group.entries {
+                decoded.respond(Err(halt.clone()));
+            }
         }
         Err(halt)
     }
@@ -363,53 +411,91 @@ impl Applier {
         &self,
         start: Instant,
         last: LogPosition,
-        change: Option<Change>,
-        outcomes: Vec<(&mut Decoded, Outcome)>,
+        change: Option<MembershipChange>,
+        outcomes: Vec<(&mut DecodedEntry, ApplyOutcome)>,
     ) {
-        let LocalState {
-            store,
-            metrics,
-            settings,
-            progress,
-            ..
-        } = &*self.local;
-        let checksums = &self.integrity.checksums;
         debug_assert_eq!(
-            store.view().applied(),
+            self.local.view().applied(),
             last,
             "the store is at a different position than the group"
         );
-        for (decoded, outcome) in &outcomes {
+
+        self.publish_effects(&outcomes, last);
+        let took = start.elapsed();
+        self.report_duration(&outcomes, last, took);
+
+        // The subscribers were notified first, so a client can renew its new lease or use its new token at once.
+        let has_last_succeeded = matches!(outcomes.last(), Some((_, Ok(_))));
+        for (decoded, outcome) in outcomes {
+            decoded.respond(Ok(AppliedProposal {
+                outcome,
+                work: decoded.work,
+                at: start + took,
+            }));
+        }
+
+        // A membership change that the store refused must have no effect on the replica either.
+        if let Some(change) = change
+            && has_last_succeeded
+        {
+            // Sending fails only if the driver has ended, and then the member is stopping.
+            let _ = self.changed.send((last.index, change));
+        }
+
+        // Publish the applied index last. It releases linearizable reads, and tells the driver that all
+        // membership changes up to this index were sent to it.
+        self.local.progress.set_applied(last.index);
+    }
+
+    /// Records the checksum after each entry of a group, counts its operations, and notifies the subscribers.
+    fn publish_effects(&self, outcomes: &[(&mut DecodedEntry, ApplyOutcome)], last: LogPosition) {
+        let local = &self.local;
+        let checksums = &self.integrity.checksums;
+
+        for (decoded, outcome) in outcomes {
             checksums.add(decoded.mark);
-            if let Ok(response) = outcome {
-                metrics.count_applied(response);
-                if let Some(effect) = decoded.entry.op.as_ref().and_then(Effect::of) {
-                    if matches!(effect, Effect::Compacted) {
-                        progress.set_compacted_unix_ms(decoded.entry.time_unix_ms);
-                    }
-                    self.notify(effect);
+            let Ok(response) = outcome else { continue };
+
+            local.metrics.count_applied(response);
+            if let Some(effect) = decoded.entry.op.as_ref().and_then(Effect::of) {
+                if matches!(effect, Effect::Compacted) {
+                    local
+                        .progress
+                        .set_compacted_unix_ms(decoded.entry.time_unix_ms);
                 }
+                self.notify(effect);
             }
         }
+
         if checksums.applied() < last.index {
             // The group ends with no-op entries, which never reach the store.
-            checksums.add(Mark {
+            checksums.add(ChecksumMark {
                 index: last.index,
-                checksum: store.view().checksum(),
+                checksum: local.view().checksum(),
             });
         }
-        let took = start.elapsed();
+    }
+
+    /// Updates the metrics for a group that `took` this long to apply, and warns if that was too long.
+    fn report_duration(
+        &self,
+        outcomes: &[(&mut DecodedEntry, ApplyOutcome)],
+        last: LogPosition,
+        took: Duration,
+    ) {
+        let metrics = &self.local.metrics;
         metrics
             .disk
             .backend_commit_duration
             .observe(took.as_secs_f64());
-        for (decoded, outcome) in &outcomes {
+        for (decoded, outcome) in outcomes {
             if let Some(kind) = decoded.entry.op.as_ref().and_then(RequestKind::of) {
                 metrics.requests.applied(kind, outcome.is_ok(), took);
             }
         }
         metrics.server.proposals_applied.set(last.index as i64);
-        if took > settings.warning_apply_duration {
+
+        if took > self.local.settings.warning_apply_duration {
             metrics.server.slow_apply.inc();
             warn!(
                 took_ms = took.as_millis() as u64,
@@ -417,24 +503,11 @@ impl Applier {
                 "apply request took too long"
             );
         }
-        // A membership change that the store refused must have no effect on the replica either.
-        let change = change.filter(|_| outcomes.last().is_some_and(|(_, outcome)| outcome.is_ok()));
-        // The subscribers were notified first, so a client can renew its new lease or use its new token at once.
-        for (decoded, outcome) in outcomes {
-            decoded.respond(Ok((outcome, decoded.work, start + took)));
-        }
-        if let Some(change) = change {
-            // Sending fails only if the driver has ended, and then the member is stopping.
-            let _ = self.changed.send((last.index, change));
-        }
-        // This comes last: it lets reads pass the barrier, and tells the driver that it has all membership changes up
-        // to here.
-        progress.set_applied(last.index);
     }
 }
 
-impl Group {
-    fn add(&mut self, committed: Committed) -> Result<(), LogEntryError> {
+impl EntryGroup {
+    fn add(&mut self, committed: CommittedEntry) -> Result<(), LogEntryError> {
         self.last = committed.position;
         let data = match committed.payload {
             Payload::NoOp => return Ok(()),
@@ -444,9 +517,10 @@ impl Group {
                 data
             }
         };
+
         self.bytes += data.len();
         let (id, body) = log_entry::split(data)?;
-        self.entries.push(Encoded {
+        self.entries.push(EncodedEntry {
             id,
             position: committed.position,
             body,
@@ -455,19 +529,20 @@ impl Group {
     }
 }
 
-/// Halts the member after `part` has failed permanently, and fails the waiting proposals.
+/// Halts the member after writing to `target` has failed permanently, and fails the waiting proposals.
 pub(crate) fn halt_member(
     local: &LocalState,
     integrity: &Integrity,
     pending: &Pending,
-    part: Part,
+    target: WriteTarget,
     halt: &Halt,
 ) {
     if let Some(damage) = halt.damage() {
         integrity.report(damage);
     }
-    // A proposer registers first and then checks the health, so this must go the other way round. Otherwise the
-    // proposer could miss both, and wait in vain.
-    local.health.fail(part, halt);
+
+    // Mark the member as failed before failing the pending proposals. A proposer registers first and checks
+    // the health second, so with this order it sees at least one of the two.
+    local.health.fail(target, halt);
     pending.fail(halt);
 }

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use stentor_proto::storagepb::{AuthChange, Login, auth_change::Change, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
-use stentor_state::{ApplyResponse, Auth, Caller};
+use stentor_state::auth::UserIdentity;
+use stentor_state::{ApplyResponse, Auth, Caller, StateView};
 use tokio::sync::watch;
 
 use super::{LoginClient, Passwords, TokenError, Tokens, simple};
 use crate::effects::{Effect, Signal};
 use crate::error::ProposeError;
-use crate::local::LocalState;
+use crate::local_state::LocalState;
 use crate::reads::{Consistency, Reads};
 use crate::writes::Writes;
 
@@ -51,16 +52,10 @@ impl Accounts {
         change: Change,
     ) -> BoxFuture<'a, Result<Revision, ProposeError>> {
         Box::pin(async move {
-            match self
-                .writes
-                .write(
-                    caller,
-                    Op::Auth(AuthChange {
-                        change: Some(change),
-                    }),
-                )
-                .await?
-            {
+            let op = Op::Auth(AuthChange {
+                change: Some(change),
+            });
+            match self.writes.write(caller, op).await? {
                 ApplyResponse::Auth(revision) => Ok(revision),
                 response => Err(ProposeError::unexpected(&response)),
             }
@@ -79,15 +74,19 @@ impl Accounts {
     ) -> BoxFuture<'a, Result<String, ProposeError>> {
         Box::pin(async move {
             loop {
+                // A login may wait a long time. Keep only the accounts, since holding the view would delay
+                // compaction.
                 let view = self.reads.read(Consistency::Linearizable).await?;
                 let auth = view.auth().clone();
                 drop(view);
                 if !auth.is_enabled() {
                     return Err(EtcdError::AuthNotEnabled.into());
                 }
+
                 self.passwords.verify(&auth, client, user, password).await?;
+
                 match self.issue(&auth, user).await {
-                    // The password was changed while it was verified.
+                    // The password was changed during the verification, so verify it again.
                     Err(ProposeError::Etcd(EtcdError::AuthOldRevision)) => {}
                     issued => return issued,
                 }
@@ -99,6 +98,7 @@ impl Accounts {
     async fn issue(&self, auth: &Auth, user: &str) -> Result<String, ProposeError> {
         match &*self.tokens {
             Tokens::Simple(tokens) => {
+                // Concurrent logins of a user share one log entry and one token.
                 let login = tokens.login(user, auth.revision());
                 // Boxed, since thousands of clients may wait for the same login.
                 login
@@ -109,10 +109,10 @@ impl Accounts {
             #[cfg(feature = "jwt")]
             Tokens::Jwt(jwt) => {
                 let now_ms = self.local.clock.system_unix_ms();
-                Ok(jwt.issue(user, auth.revision(), now_ms).map_err(|error| {
+                jwt.issue(user, auth.revision(), now_ms).map_err(|error| {
                     tracing::warn!(%error, "can't issue a token");
-                    EtcdError::InvalidAuthMgmt
-                })?)
+                    EtcdError::InvalidAuthMgmt.into()
+                })
             }
         }
     }
@@ -129,10 +129,9 @@ impl Accounts {
             change: Some(Change::Login(login)),
         };
         self.writes.write(&Caller::Member, Op::Auth(change)).await?;
-        Ok(simple::with_index(
-            &token,
-            self.local.view().applied().index,
-        ))
+
+        let applied = self.local.view().applied().index;
+        Ok(simple::with_index(&token, applied))
     }
 
     /// Returns the user that a token identifies, or `None` if authentication is disabled and tokens are ignored.
@@ -145,34 +144,50 @@ impl Accounts {
         if !auth.is_enabled() {
             return Ok(None);
         }
-        let identity = match &*self.tokens {
-            Tokens::Simple(tokens) => match tokens.get(token) {
-                None if simple::index_of(token)
-                    .is_some_and(|index| index > view.applied().index) =>
-                {
-                    return Err(TokenError::NotAppliedYet);
+
+        let identity = self.read_token(token, &view)?;
+        if auth.identify(&identity).is_err() {
+            return Err(TokenError::Invalid);
+        }
+        Ok(Some(Caller::User(identity)))
+    }
+
+    /// Returns the identity for which a token was issued. The user may have been changed or deleted since.
+    fn read_token(&self, token: &str, view: &StateView) -> Result<UserIdentity, TokenError> {
+        match &*self.tokens {
+            Tokens::Simple(tokens) => {
+                if let Some(identity) = tokens.get(token) {
+                    return Ok(identity);
                 }
-                found => found,
-            },
+
+                // A token names a log index at or after its login. If that entry isn't applied here, the
+                // token may still turn out to be valid.
+                match simple::index_of(token) {
+                    Some(index) if index > view.applied().index => Err(TokenError::NotAppliedYet),
+                    _ => Err(TokenError::Invalid),
+                }
+            }
             #[cfg(feature = "jwt")]
-            Tokens::Jwt(jwt) => match jwt.identify(token, self.local.clock.system_unix_ms()) {
-                // A revision that doesn't exist would outlast changes of the password.
-                Some(claims) if claims.identity.issued_at > Some(auth.revision()) => {
+            Tokens::Jwt(jwt) => {
+                let now_ms = self.local.clock.system_unix_ms();
+                let claims = jwt.identify(token, now_ms).ok_or(TokenError::Invalid)?;
+
+                // Don't accept a token from a future auth revision: later password changes wouldn't
+                // invalidate it.
+                if claims.identity.issued_at > Some(view.auth().revision()) {
                     return Err(TokenError::NotAppliedYet);
                 }
-                found => found.map(|claims| claims.identity),
-            },
-        };
-        let identity = identity.filter(|identity| auth.identify(identity).is_ok());
-        identity
-            .map(|identity| Some(Caller::User(identity)))
-            .ok_or(TokenError::Invalid)
+                Ok(claims.identity)
+            }
+        }
     }
 
     /// Returns the user that the common name of a verified client certificate identifies.
     pub fn identify_certificate(&self, name: &Arc<str>) -> Option<Caller> {
-        (self.local.settings.certificates_name_users && !name.is_empty())
-            .then(|| Caller::named(name.clone()))
+        if !self.local.settings.certificates_name_users || name.is_empty() {
+            return None;
+        }
+        Some(Caller::named(name.clone()))
     }
 
     /// Returns the hash of a new password for the log, which must not contain the password itself. If `password` is

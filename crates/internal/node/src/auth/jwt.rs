@@ -13,43 +13,12 @@ use quick_cache::sync::Cache;
 use serde_json::{Value, json};
 use stentor_state::auth::UserIdentity;
 
-use super::signatures::Keys;
+use super::signatures::SigningKeys;
+use crate::error::JwtError;
 use crate::settings::JwtSettings;
 
 /// Number of verified tokens that are remembered, so that not every request verifies a signature.
-const REMEMBERED: usize = 10_000;
-
-/// Reason why keys can't be used, or why no token can be issued.
-#[derive(Debug, thiserror::Error)]
-pub enum JwtError {
-    /// The algorithm is unknown.
-    #[error(
-        "sign-method={0} is not supported: use one of HS, RS, PS, ES with 256, 384 or 512, or EdDSA"
-    )]
-    SignMethod(String),
-    /// A key is missing.
-    #[error("{0} needs {1}")]
-    MissingKey(String, &'static str),
-    /// A key can't be read.
-    #[error("{option} must be {needed}, as PEM without a passphrase: {reason}")]
-    Key {
-        /// The option that names the file.
-        option: &'static str,
-        /// The kind of key that the algorithm needs.
-        needed: &'static str,
-        /// Reason why the file is unusable.
-        reason: String,
-    },
-    /// The two keys don't belong together.
-    #[error("pub-key is not the public key of priv-key")]
-    Mismatch,
-    /// This member has no private key.
-    #[error("tokens can be verified, but not issued: --auth-token has no priv-key")]
-    OnlyVerifies,
-    /// The token can't be signed.
-    #[error("a token can't be signed")]
-    Sign,
-}
+const VERIFIED_CACHE_SIZE: usize = 10_000;
 
 /// Content of a token with a valid signature.
 #[derive(Clone, Debug)]
@@ -62,7 +31,7 @@ pub(crate) struct Claims {
 /// Issues and verifies signed tokens.
 pub struct Jwt {
     algorithm: String,
-    keys: Keys,
+    keys: SigningKeys,
     ttl: Duration,
     audience: Option<String>,
     verified: Cache<String, Claims>,
@@ -87,13 +56,14 @@ impl Jwt {
         } else {
             settings.sign_method.as_str()
         };
-        let keys = Keys::new(algorithm, settings)?;
+        let keys = SigningKeys::new(algorithm, settings)?;
+
         Ok(Jwt {
             algorithm: algorithm.to_owned(),
             keys,
             ttl: settings.ttl,
             audience: settings.audience.clone(),
-            verified: Cache::new(REMEMBERED),
+            verified: Cache::new(VERIFIED_CACHE_SIZE),
         })
     }
 
@@ -110,28 +80,30 @@ impl Jwt {
         if let Some(audience) = &self.audience {
             claims["aud"] = json!(audience);
         }
+
         self.sign(&json!({"alg": self.algorithm, "typ": "JWT"}), &claims)
     }
 
     fn sign(&self, header: &Value, claims: &Value) -> Result<String, JwtError> {
-        let message = format!(
-            "{}.{}",
-            BASE64.encode(header.to_string()),
-            BASE64.encode(claims.to_string())
-        );
-        Ok(format!(
-            "{message}.{}",
-            BASE64.encode(self.keys.sign(message.as_bytes())?)
-        ))
+        let header = BASE64.encode(header.to_string());
+        let claims = BASE64.encode(claims.to_string());
+        let message = format!("{header}.{claims}");
+
+        let signature = BASE64.encode(self.keys.sign(message.as_bytes())?);
+        Ok(format!("{message}.{signature}"))
     }
 
     /// Returns the content of a token that is signed correctly and is valid at this time.
     pub(crate) fn identify(&self, token: &str, now_unix_ms: u64) -> Option<Claims> {
-        let claims = self.verified.get(token).or_else(|| {
-            let claims = self.verify(token)?;
-            self.verified.insert(token.to_owned(), claims.clone());
-            Some(claims)
-        })?;
+        let claims = match self.verified.get(token) {
+            Some(claims) => claims,
+            None => {
+                let claims = self.verify(token)?;
+                self.verified.insert(token.to_owned(), claims.clone());
+                claims
+            }
+        };
+
         let has_expired = claims
             .identity
             .expires_unix_ms
@@ -139,47 +111,71 @@ impl Jwt {
         (now_unix_ms >= claims.valid_from_unix_ms && !has_expired).then_some(claims)
     }
 
+    /// Checks the signature, the algorithm and the audience of a token, but not its times.
     fn verify(&self, token: &str) -> Option<Claims> {
         let (message, signature) = token.rsplit_once('.')?;
-        if !self
-            .keys
-            .verify(message.as_bytes(), &BASE64.decode(signature).ok()?)
-        {
+        let signature = BASE64.decode(signature).ok()?;
+        if !self.keys.verify(message.as_bytes(), &signature) {
             return None;
         }
-        let decode = |part: &str| serde_json::from_slice::<Value>(&BASE64.decode(part).ok()?).ok();
+
         let (header, claims) = message.split_once('.')?;
-        let header = decode(header)?;
-        let claims = decode(claims)?;
+        let header = decode_part(header)?;
+        let claims = decode_part(claims)?;
+
         if header.get("alg")?.as_str()? != self.algorithm {
             return None;
         }
-        if let Some(audience) = &self.audience {
-            // The claim is either one name or a list of names (RFC 7519, section 4.1.3).
-            let named = claims.get("aud")?;
-            let names = named
-                .as_array()
-                .map_or(std::slice::from_ref(named), Vec::as_slice);
-            if !names.iter().any(|name| name == audience) {
-                return None;
-            }
+        if let Some(audience) = &self.audience
+            && !names_audience(&claims, audience)
+        {
+            return None;
         }
-        // Numbers may have a fraction or an exponent. Times may be missing, but not of another type.
-        let number = |claim: &Value| claim.as_f64().map(|number| number as u64);
-        let time_ms = |name: &str| match claims.get(name) {
-            Some(seconds) => number(seconds).map(|seconds| Some(seconds.saturating_mul(1000))),
-            None => Some(None),
-        };
-        let identity = UserIdentity {
-            name: claims.get("username")?.as_str()?.into(),
-            issued_at: Some(number(claims.get("revision")?)?),
-            expires_unix_ms: time_ms("exp")?,
-        };
-        Some(Claims {
-            identity,
-            valid_from_unix_ms: time_ms("nbf")?.unwrap_or(0),
-        })
+
+        read_claims(&claims)
     }
+}
+
+/// Decodes the header or the claims of a token.
+fn decode_part(part: &str) -> Option<Value> {
+    let json = BASE64.decode(part).ok()?;
+    serde_json::from_slice(&json).ok()
+}
+
+/// Returns whether the claim `aud` contains `audience`. It is one name or a list of names (RFC 7519, section 4.1.3).
+fn names_audience(claims: &Value, audience: &str) -> bool {
+    match claims.get("aud") {
+        Some(Value::Array(names)) => names.iter().any(|name| name == audience),
+        Some(name) => name == audience,
+        None => false,
+    }
+}
+
+/// Reads the claims that etcd knows. The times may be missing, but must not have another type.
+fn read_claims(claims: &Value) -> Option<Claims> {
+    let expires_unix_ms = match claims.get("exp") {
+        Some(seconds) => Some(whole_number(seconds)?.saturating_mul(1000)),
+        None => None,
+    };
+    let valid_from_unix_ms = match claims.get("nbf") {
+        Some(seconds) => whole_number(seconds)?.saturating_mul(1000),
+        None => 0,
+    };
+
+    let identity = UserIdentity {
+        name: claims.get("username")?.as_str()?.into(),
+        issued_at: Some(whole_number(claims.get("revision")?)?),
+        expires_unix_ms,
+    };
+    Some(Claims {
+        identity,
+        valid_from_unix_ms,
+    })
+}
+
+/// Reads a number, which may have a fraction or an exponent, and rounds it down.
+fn whole_number(claim: &Value) -> Option<u64> {
+    claim.as_f64().map(|number| number as u64)
 }
 
 #[cfg(test)]
@@ -195,7 +191,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::settings::Key;
+    use crate::settings::JwtKey;
 
     const NOW_MS: u64 = 1_700_000_000_000;
 
@@ -205,7 +201,7 @@ mod tests {
         -----END PRIVATE KEY-----\n";
 
     fn settings(sign_method: &str, private: Option<String>, public: Option<String>) -> JwtSettings {
-        let key = |pem: String| Key(pem.into_bytes());
+        let key = |pem: String| JwtKey(pem.into_bytes());
         JwtSettings {
             sign_method: sign_method.to_owned(),
             public_key: public.map(key),
@@ -238,6 +234,7 @@ mod tests {
             issued_at: Some(7),
             expires_unix_ms: Some(NOW_MS + 300_000),
         };
+
         for (method, pair) in [
             ("RS256", &rsa),
             ("RS384", &rsa),
@@ -266,6 +263,7 @@ mod tests {
                 .unwrap()
                 .pem();
             let certified = Jwt::new(&settings(method, None, Some(certificate))).unwrap();
+
             for issuer in [&both, &signer] {
                 let token = issuer.issue("alice", 7, NOW_MS).unwrap();
                 for member in [&both, &verifier, &signer, &certified] {
@@ -281,6 +279,7 @@ mod tests {
                 Err(JwtError::OnlyVerifies)
             ));
         }
+
         for method in ["HS256", "HS384", "HS512"] {
             let jwt = with_secret(method, "a secret");
             let token = jwt.issue("alice", 7, NOW_MS).unwrap();
@@ -317,6 +316,7 @@ mod tests {
         let private = pem("RSA PRIVATE KEY", &pkcs8[26..]);
         let public = pem("RSA PUBLIC KEY", pair.public_key_raw());
         let jwt = Jwt::new(&settings("PS256", Some(private), Some(public))).unwrap();
+
         let token = jwt.issue("alice", 7, NOW_MS).unwrap();
         let message = token.rsplit_once('.').unwrap().0;
         let mut signature = [0; 256];
@@ -328,6 +328,7 @@ mod tests {
             &mut signature,
         )
         .unwrap();
+
         assert!(
             jwt.identify(&format!("{message}.{}", BASE64.encode(signature)), NOW_MS)
                 .is_some()
@@ -347,6 +348,7 @@ mod tests {
             jwt.identify(&jwt.sign(&header, &claims).unwrap(), NOW_MS)
                 .is_some()
         };
+
         for more in [
             json!({}),
             json!({"aud": ["other"], "iss": 1, "sub": null, "iat": now + 1000}),
@@ -360,6 +362,7 @@ mod tests {
                 "{more}"
             );
         }
+
         for more in [
             json!({"exp": now}),
             json!({"exp": -1}),
@@ -372,9 +375,11 @@ mod tests {
         ] {
             assert!(!is_valid(json!({"alg": "HS256"}), &more), "{more}");
         }
+
         for header in [json!({"alg": "none"}), json!({"alg": "HS384"}), json!({})] {
             assert!(!is_valid(header, &json!({})));
         }
+
         let token = jwt.issue("alice", 7, NOW_MS).unwrap();
         let unsigned = token.rsplit_once('.').unwrap().0;
         for token in [
@@ -402,6 +407,7 @@ mod tests {
         assert!(!is_valid(
             Jwt::new(&shared).unwrap().issue("alice", 7, NOW_MS)
         ));
+
         for (audience, expected) in [
             (json!(["other", "ours"]), true),
             (json!("other"), false),
@@ -423,6 +429,7 @@ mod tests {
         let other = KeyPair::generate_for(&PKCS_ED25519).unwrap();
         let error =
             |method, private, public| Jwt::new(&settings(method, private, public)).unwrap_err();
+
         assert!(matches!(error("none", None, None), JwtError::SignMethod(_)));
         assert!(matches!(
             error("RS256", None, None),
@@ -432,6 +439,7 @@ mod tests {
             error("HS256", None, Some("a secret".to_owned())),
             JwtError::MissingKey(..)
         ));
+
         assert!(matches!(
             error("RS256", Some("no PEM".to_owned()), None),
             JwtError::Key {
@@ -446,10 +454,12 @@ mod tests {
                 ..
             }
         ));
+
         assert!(matches!(
             error("HS256", Some(String::new()), None),
             JwtError::MissingKey(..)
         ));
+
         assert!(matches!(
             error("ES256", None, Some(one.public_key_pem())),
             JwtError::Key {
@@ -457,6 +467,7 @@ mod tests {
                 ..
             }
         ));
+
         let mismatch = error(
             "EdDSA",
             Some(one.serialize_pem()),

@@ -19,23 +19,17 @@ mod simple;
 mod throttle;
 
 use stentor_proto::EtcdError;
-use stentor_state::Store;
+use stentor_state::StateStore;
 
 pub use self::accounts::Accounts;
 #[cfg(feature = "jwt")]
-pub use self::jwt::{Jwt, JwtError};
+pub use self::jwt::Jwt;
 pub(crate) use self::passwords::Passwords;
 pub(crate) use self::simple::SimpleTokens;
-pub use self::throttle::{Attempt, LoginClient, LoginThrottle, Outcome};
+pub use self::throttle::{LoginAttempt, LoginClient, LoginOutcome, LoginThrottle};
 use crate::effects::{Effect, Subscriber};
+use crate::error::KeyError;
 use crate::settings::TokenKind;
-
-/// Without signed tokens, there are no keys that can be wrong.
-#[cfg(not(feature = "jwt"))]
-pub type KeyError = std::convert::Infallible;
-/// Reason why the keys for signed tokens can't be used.
-#[cfg(feature = "jwt")]
-pub type KeyError = JwtError;
 
 /// Issues and verifies tokens.
 pub(crate) enum Tokens {
@@ -57,7 +51,7 @@ impl Tokens {
 }
 
 impl Subscriber for Tokens {
-    fn notify(&self, effect: Effect<'_>, _: &Store) {
+    fn notify(&self, effect: Effect<'_>, _: &StateStore) {
         if let (Tokens::Simple(tokens), Effect::LoggedIn(login)) = (self, effect) {
             tokens.insert(login);
         }

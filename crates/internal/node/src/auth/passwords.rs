@@ -1,4 +1,4 @@
-//! Verifies and hashes passwords. bcrypt is slow on purpose, so this runs beside the threads that serve requests.
+//! Verifies and hashes passwords. bcrypt is slow on purpose, so it runs on blocking threads.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 use stentor_proto::EtcdError;
 use stentor_state::{Auth, auth::User};
 
-use super::throttle::{LoginClient, LoginThrottle, Outcome, REMEMBERED};
+use super::throttle::{LoginClient, LoginOutcome, LoginThrottle, PASSWORD_CACHE_SIZE};
 use crate::admission::FairThreads;
 use crate::environment::{Environment, Workers};
 use crate::metrics::LoginMetrics;
@@ -39,7 +39,7 @@ pub(crate) struct Passwords {
     verified: Arc<Cache<[u8; 32], ()>>,
     /// Hash that no password matches. It is verified for unknown users, so that the duration of a login doesn't
     /// reveal whether a user exists.
-    unmatched: String,
+    dummy_hash: String,
 }
 
 impl Passwords {
@@ -54,8 +54,8 @@ impl Passwords {
             throttle: LoginThrottle::for_member(threads, metrics),
             threads: FairThreads::new(threads),
             key: random_bytes(&*environment.random),
-            verified: Arc::new(Cache::new(REMEMBERED)),
-            unmatched: format!("$2b${cost:02}${}", ".".repeat(53)),
+            verified: Arc::new(Cache::new(PASSWORD_CACHE_SIZE)),
+            dummy_hash: format!("$2b${cost:02}${}", ".".repeat(53)),
         }
     }
 
@@ -72,43 +72,53 @@ impl Passwords {
     ) -> Result<(), EtcdError> {
         let user = auth.user(name);
         let revision = user.map_or(0, User::credentials_revision);
-        // A quick response would reveal that the password is right, so cached passwords wait for their turn too. Once
-        // an attempt has started, a new guess costs a whole check, even if its client doesn't wait for the result.
+
+        // Throttle even passwords that are in the cache, since a quick response would reveal that a guess is
+        // right.
         let mut attempt = self
             .throttle
             .start(client, name, password, revision)
             .await?;
+
         let digest = self.digest(name, password, revision);
         if self.verified.get(&digest).is_some() {
-            attempt.set_outcome(Outcome::Succeeded);
+            attempt.set_outcome(LoginOutcome::Succeeded);
             return Ok(());
         }
-        attempt.set_outcome(Outcome::Failed);
+
+        // The attempt counts as failed until bcrypt succeeds. A password that was already rejected needs no
+        // second check.
+        attempt.set_outcome(LoginOutcome::Failed);
         if attempt.is_repeated() {
             return Err(EtcdError::AuthFailed);
         }
-        let hash = user
-            .and_then(User::password_hash)
-            .and_then(|hash| std::str::from_utf8(hash).ok());
-        let hash = hash
-            .filter(|hash| cost_of(hash).is_some())
-            .unwrap_or(&self.unmatched)
-            .to_owned();
+
+        let hash = self.hash_to_verify(user).to_owned();
         let password = password.to_owned();
         let verified = self.verified.clone();
-        let check = move || {
+        // The blocking call owns the attempt, so a guess costs a whole check even if its client disconnects.
+        let checked = self.workers.blocking(move || {
             if !bcrypt::verify(password, &hash).unwrap_or(false) {
                 attempt.reject();
                 return Err(EtcdError::AuthFailed);
             }
             verified.insert(digest, ());
-            attempt.set_outcome(Outcome::Succeeded);
+            attempt.set_outcome(LoginOutcome::Succeeded);
             Ok(())
-        };
-        self.workers
-            .blocking(check)
-            .await
-            .map_err(|_| EtcdError::Stopped)?
+        });
+
+        checked.await.map_err(|_| EtcdError::Stopped)?
+    }
+
+    /// Returns the bcrypt hash of a user's password. Without a valid one, returns a hash that no password matches.
+    fn hash_to_verify<'a>(&'a self, user: Option<&'a User>) -> &'a str {
+        if let Some(hash) = user.and_then(User::password_hash)
+            && let Ok(hash) = std::str::from_utf8(hash)
+            && cost_of(hash).is_some()
+        {
+            return hash;
+        }
+        &self.dummy_hash
     }
 
     /// Returns the hash to store for a new password, which is given as plain text or as a bcrypt hash in base64.
@@ -118,34 +128,38 @@ impl Passwords {
     /// Returns `InvalidAuthMgmt` if the password is too long for bcrypt or the hash can't be used, and the errors of a
     /// waiting call.
     pub(crate) async fn hash(&self, password: String, hashed: &str) -> Result<String, EtcdError> {
-        let refuse = |reason: &str| {
-            tracing::info!(reason, "refused a new password");
-            EtcdError::InvalidAuthMgmt
-        };
+        if !password.is_empty() {
+            self.compute_hash(password).await
+        } else if !hashed.is_empty() {
+            self.check_given_hash(hashed)
+        } else {
+            Ok(String::new())
+        }
+    }
+
+    async fn compute_hash(&self, password: String) -> Result<String, EtcdError> {
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(refuse("it is longer than 72 bytes"));
         }
-        if !password.is_empty() {
-            let cost = self.cost;
-            let salt = random_bytes(&*self.random);
-            let hash = self
-                .threads
-                .run(self.workers, move || {
-                    bcrypt::hash_with_salt(password, cost, salt)
-                })
-                .await?;
-            return hash
-                .map(|hash| hash.to_string())
-                .map_err(|error| refuse(&error.to_string()));
+
+        let cost = self.cost;
+        let salt = random_bytes(&*self.random);
+        let hashing = self.threads.run(self.workers, move || {
+            bcrypt::hash_with_salt(password, cost, salt)
+        });
+
+        match hashing.await? {
+            Ok(hash) => Ok(hash.to_string()),
+            Err(error) => Err(refuse(&error.to_string())),
         }
-        if hashed.is_empty() {
-            return Ok(String::new());
-        }
-        let hash = BASE64_STANDARD
-            .decode(hashed)
-            .ok()
-            .and_then(|hash| String::from_utf8(hash).ok());
-        let hash = hash.unwrap_or_default();
+    }
+
+    /// Decodes a hash that a client has computed, and checks its cost.
+    fn check_given_hash(&self, base64: &str) -> Result<String, EtcdError> {
+        // Input that can't be decoded becomes the empty string, which is refused below.
+        let bytes = BASE64_STANDARD.decode(base64).unwrap_or_default();
+        let hash = String::from_utf8(bytes).unwrap_or_default();
+
         match cost_of(&hash) {
             Some(cost) if cost <= MAX_GIVEN_COST.max(self.cost) => Ok(hash),
             Some(_) => Err(refuse("the cost of hashedPassword is too high")),
@@ -165,16 +179,23 @@ impl Passwords {
     }
 }
 
+/// Logs why a new password is refused, since the error for the client names no reason.
+fn refuse(reason: &str) -> EtcdError {
+    tracing::info!(reason, "refused a new password");
+    EtcdError::InvalidAuthMgmt
+}
+
 /// Returns the cost of a bcrypt hash, or `None` if it isn't one.
 fn cost_of(hash: &str) -> Option<u32> {
-    Some(hash.parse::<HashParts>().ok()?.get_cost()).filter(|cost| *cost >= MIN_COST)
+    let cost = hash.parse::<HashParts>().ok()?.get_cost();
+    (cost >= MIN_COST).then_some(cost)
 }
 
 fn random_bytes<const N: usize>(random: &dyn Fn() -> u64) -> [u8; N] {
     let mut bytes = [0; N];
-    bytes
-        .chunks_mut(8)
-        .for_each(|chunk| chunk.copy_from_slice(&random().to_ne_bytes()[..chunk.len()]));
+    for chunk in bytes.chunks_mut(8) {
+        chunk.copy_from_slice(&random().to_ne_bytes()[..chunk.len()]);
+    }
     bytes
 }
 
@@ -192,7 +213,7 @@ mod tests {
     #[tokio::test]
     async fn passwords_of_unknown_users_are_hashed_too() {
         let passwords = passwords(LoginMetrics::default());
-        assert!(!bcrypt::verify("secret", &passwords.unmatched).unwrap());
+        assert!(!bcrypt::verify("secret", &passwords.dummy_hash).unwrap());
         let verified = passwords
             .verify(&Auth::default(), LoginClient::default(), "nobody", "secret")
             .await;

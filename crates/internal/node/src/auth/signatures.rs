@@ -9,8 +9,8 @@ use aws_lc_rs::signature::{
 use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
 
-use super::jwt::JwtError;
-use crate::settings::JwtSettings;
+use crate::error::JwtError;
+use crate::settings::{JwtKey, JwtSettings};
 
 // The standard asks for a salt as long as the digest. Some issuers use the longest that fits, and etcd accepts that.
 static PS256_LONG: RsaParameters =
@@ -22,71 +22,80 @@ static PS512_LONG: RsaParameters =
 
 /// An algorithm for signing.
 #[derive(Clone, Copy)]
-enum Method {
+enum SigningMethod {
     Hmac(hmac::Algorithm),
     Rsa(&'static dyn RsaEncoding),
     Ecdsa(&'static EcdsaSigningAlgorithm),
     Ed25519,
 }
 
-impl Method {
+impl SigningMethod {
     /// Returns the method with a name, and the algorithms that verify its signatures with a public key.
-    fn named(name: &str) -> Option<(Method, Vec<&'static dyn VerificationAlgorithm>)> {
+    fn named(name: &str) -> Option<(SigningMethod, Vec<&'static dyn VerificationAlgorithm>)> {
         use signature as s;
         Some(match name {
-            "HS256" => (Method::Hmac(hmac::HMAC_SHA256), vec![]),
-            "HS384" => (Method::Hmac(hmac::HMAC_SHA384), vec![]),
-            "HS512" => (Method::Hmac(hmac::HMAC_SHA512), vec![]),
+            "HS256" => (SigningMethod::Hmac(hmac::HMAC_SHA256), vec![]),
+            "HS384" => (SigningMethod::Hmac(hmac::HMAC_SHA384), vec![]),
+            "HS512" => (SigningMethod::Hmac(hmac::HMAC_SHA512), vec![]),
             "RS256" => (
-                Method::Rsa(&s::RSA_PKCS1_SHA256),
+                SigningMethod::Rsa(&s::RSA_PKCS1_SHA256),
                 vec![&s::RSA_PKCS1_2048_8192_SHA256],
             ),
             "RS384" => (
-                Method::Rsa(&s::RSA_PKCS1_SHA384),
+                SigningMethod::Rsa(&s::RSA_PKCS1_SHA384),
                 vec![&s::RSA_PKCS1_2048_8192_SHA384],
             ),
             "RS512" => (
-                Method::Rsa(&s::RSA_PKCS1_SHA512),
+                SigningMethod::Rsa(&s::RSA_PKCS1_SHA512),
                 vec![&s::RSA_PKCS1_2048_8192_SHA512],
             ),
             "PS256" => (
-                Method::Rsa(&s::RSA_PSS_SHA256),
+                SigningMethod::Rsa(&s::RSA_PSS_SHA256),
                 vec![&s::RSA_PSS_2048_8192_SHA256, &PS256_LONG],
             ),
             "PS384" => (
-                Method::Rsa(&s::RSA_PSS_SHA384),
+                SigningMethod::Rsa(&s::RSA_PSS_SHA384),
                 vec![&s::RSA_PSS_2048_8192_SHA384, &PS384_LONG],
             ),
             "PS512" => (
-                Method::Rsa(&s::RSA_PSS_SHA512),
+                SigningMethod::Rsa(&s::RSA_PSS_SHA512),
                 vec![&s::RSA_PSS_2048_8192_SHA512, &PS512_LONG],
             ),
             "ES256" => (
-                Method::Ecdsa(&s::ECDSA_P256_SHA256_FIXED_SIGNING),
+                SigningMethod::Ecdsa(&s::ECDSA_P256_SHA256_FIXED_SIGNING),
                 vec![&s::ECDSA_P256_SHA256_FIXED],
             ),
             "ES384" => (
-                Method::Ecdsa(&s::ECDSA_P384_SHA384_FIXED_SIGNING),
+                SigningMethod::Ecdsa(&s::ECDSA_P384_SHA384_FIXED_SIGNING),
                 vec![&s::ECDSA_P384_SHA384_FIXED],
             ),
             "ES512" => (
-                Method::Ecdsa(&s::ECDSA_P521_SHA512_FIXED_SIGNING),
+                SigningMethod::Ecdsa(&s::ECDSA_P521_SHA512_FIXED_SIGNING),
                 vec![&s::ECDSA_P521_SHA512_FIXED],
             ),
-            "EdDSA" => (Method::Ed25519, vec![&s::ED25519]),
+            "EdDSA" => (SigningMethod::Ed25519, vec![&s::ED25519]),
             _ => return None,
         })
     }
 
     /// Describes the keys that the method needs.
-    fn keys(self) -> &'static str {
+    fn key_description(self) -> &'static str {
         match self {
-            Method::Hmac(_) => "a secret",
-            Method::Rsa(_) => "an RSA key of 2048 to 8192 bits",
-            Method::Ecdsa(_) => {
+            SigningMethod::Hmac(_) => "a secret",
+            SigningMethod::Rsa(_) => "an RSA key of 2048 to 8192 bits",
+            SigningMethod::Ecdsa(_) => {
                 "an EC key with the curve of the sign-method (P-256, P-384 or P-521)"
             }
-            Method::Ed25519 => "an Ed25519 key",
+            SigningMethod::Ed25519 => "an Ed25519 key",
+        }
+    }
+
+    /// Returns the error for the key file of `option`, which this method can't use.
+    fn unusable_key(self, option: &'static str, reason: String) -> JwtError {
+        JwtError::Key {
+            option,
+            needed: self.key_description(),
+            reason,
         }
     }
 }
@@ -100,21 +109,24 @@ enum PrivateKey {
 
 impl PrivateKey {
     /// Reads a secret, or a key as PKCS #1, PKCS #8 or SEC 1.
-    fn read(method: Method, file: &[u8]) -> Result<PrivateKey, String> {
-        let der = || block(file, |label| label.ends_with("PRIVATE KEY")).map(|pem| pem.contents);
+    fn read(method: SigningMethod, file: &[u8]) -> Result<PrivateKey, String> {
         let key = match method {
-            Method::Hmac(algorithm) => {
+            SigningMethod::Hmac(algorithm) => {
                 Ok(PrivateKey::Hmac(Box::new(hmac::Key::new(algorithm, file))))
             }
-            Method::Rsa(padding) => {
-                let der = der()?;
+            SigningMethod::Rsa(padding) => {
+                let der = private_key_der(file)?;
                 let pair = RsaKeyPair::from_der(&der).or_else(|_| RsaKeyPair::from_pkcs8(&der));
                 pair.map(|pair| PrivateKey::Rsa(pair, padding))
             }
-            Method::Ecdsa(algorithm) => {
-                EcdsaKeyPair::from_private_key_der(algorithm, &der()?).map(PrivateKey::Ecdsa)
+            SigningMethod::Ecdsa(algorithm) => {
+                let der = private_key_der(file)?;
+                EcdsaKeyPair::from_private_key_der(algorithm, &der).map(PrivateKey::Ecdsa)
             }
-            Method::Ed25519 => Ed25519KeyPair::from_pkcs8(&der()?).map(PrivateKey::Ed25519),
+            SigningMethod::Ed25519 => {
+                let der = private_key_der(file)?;
+                Ed25519KeyPair::from_pkcs8(&der).map(PrivateKey::Ed25519)
+            }
         };
         key.map_err(|error| error.to_string())
     }
@@ -130,36 +142,29 @@ impl PrivateKey {
 }
 
 /// The keys of a member, for one algorithm.
-pub(super) struct Keys {
+pub(super) struct SigningKeys {
     private: Option<PrivateKey>,
     /// The public key, once for each algorithm that verifies with it.
     public: Vec<ParsedPublicKey>,
 }
 
-impl Keys {
+impl SigningKeys {
     /// Reads the keys for the algorithm `name`.
     ///
     /// # Errors
     /// Returns a [`JwtError`] if the algorithm is unknown, or if a key is missing, malformed or doesn't match.
-    pub(super) fn new(name: &str, settings: &JwtSettings) -> Result<Keys, JwtError> {
+    pub(super) fn new(name: &str, settings: &JwtSettings) -> Result<SigningKeys, JwtError> {
         let (method, verifiers) =
-            Method::named(name).ok_or_else(|| JwtError::SignMethod(name.to_owned()))?;
-        let unusable = |option, reason| JwtError::Key {
-            option,
-            needed: method.keys(),
-            reason,
-        };
-        let [private, public] = [&settings.private_key, &settings.public_key].map(|key| {
-            key.as_ref()
-                .map(|key| &key.0[..])
-                .filter(|key| !key.is_empty())
-        });
-        let private = private.map(|file| PrivateKey::read(method, file));
-        let private = private
+            SigningMethod::named(name).ok_or_else(|| JwtError::SignMethod(name.to_owned()))?;
+
+        let private = content_of(settings.private_key.as_ref())
+            .map(|file| PrivateKey::read(method, file))
             .transpose()
-            .map_err(|reason| unusable("priv-key", reason))?;
-        let public = match (method, public, &private) {
-            (Method::Hmac(_), _, None) => {
+            .map_err(|reason| method.unusable_key("priv-key", reason))?;
+
+        let public_file = content_of(settings.public_key.as_ref());
+        let public_key = match (method, public_file, &private) {
+            (SigningMethod::Hmac(_), _, None) => {
                 return Err(JwtError::MissingKey(name.to_owned(), "priv-key"));
             }
             (_, None, None) => {
@@ -168,18 +173,20 @@ impl Keys {
                     "pub-key, priv-key or both",
                 ));
             }
-            (Method::Hmac(_), _, Some(key)) | (_, None, Some(key)) => key.public_key().to_vec(),
-            (_, Some(file), _) => {
-                read_public_key(method, file).map_err(|reason| unusable("pub-key", reason))?
+            (SigningMethod::Hmac(_), _, Some(key)) | (_, None, Some(key)) => {
+                key.public_key().to_vec()
             }
+            (_, Some(file), _) => read_public_key(method, file)
+                .map_err(|reason| method.unusable_key("pub-key", reason))?,
         };
         let public = verifiers
             .into_iter()
-            .map(|algorithm| ParsedPublicKey::new(algorithm, &public));
-        let public = public
+            .map(|algorithm| ParsedPublicKey::new(algorithm, &public_key))
             .collect::<Result<_, _>>()
-            .map_err(|error| unusable("pub-key", error.to_string()))?;
-        let keys = Keys { private, public };
+            .map_err(|error| method.unusable_key("pub-key", error.to_string()))?;
+
+        // Check that the keys are a pair, by signing and verifying an empty message.
+        let keys = SigningKeys { private, public };
         if keys.private.is_some() && !keys.verify(b"", &keys.sign(b"")?) {
             return Err(JwtError::Mismatch);
         }
@@ -217,23 +224,37 @@ impl Keys {
     }
 }
 
+/// Returns the content of a key file. An empty file counts as missing.
+fn content_of(key: Option<&JwtKey>) -> Option<&[u8]> {
+    match key {
+        Some(JwtKey(content)) if !content.is_empty() => Some(content),
+        _ => None,
+    }
+}
+
+/// Returns the private key in a PEM file, as DER.
+fn private_key_der(file: &[u8]) -> Result<Vec<u8>, String> {
+    let pem = find_pem_block(file, |label| label.ends_with("PRIVATE KEY"))?;
+    Ok(pem.contents)
+}
+
 /// Reads a public key, by itself or in a certificate, and returns it without the name of its algorithm.
-fn read_public_key(method: Method, file: &[u8]) -> Result<Vec<u8>, String> {
-    let pem = block(file, |label| {
+fn read_public_key(method: SigningMethod, file: &[u8]) -> Result<Vec<u8>, String> {
+    let pem = find_pem_block(file, |label| {
         label.ends_with("PUBLIC KEY") || label.ends_with("CERTIFICATE")
     })?;
-    let bare = |info: &SubjectPublicKeyInfo<'_>| info.subject_public_key.data.to_vec();
-    let key = match (
-        pem.parse_x509(),
-        SubjectPublicKeyInfo::from_der(&pem.contents),
-    ) {
-        (Ok(certificate), _) => bare(certificate.public_key()),
-        (_, Ok((_, info))) => bare(&info),
-        _ => pem.contents.clone(),
+
+    let key = if let Ok(certificate) = pem.parse_x509() {
+        certificate.public_key().subject_public_key.data.to_vec()
+    } else if let Ok((_, info)) = SubjectPublicKeyInfo::from_der(&pem.contents) {
+        info.subject_public_key.data.to_vec()
+    } else {
+        pem.contents.clone()
     };
-    // Otherwise the member would start, and refuse every token.
+
+    // With an RSA key of an unsupported size, the member would start, and then refuse every token.
     match (method, RsaParameters::public_modulus_len(&key)) {
-        (Method::Rsa(_), Ok(bits)) if !(2048..=8192).contains(&bits) => {
+        (SigningMethod::Rsa(_), Ok(bits)) if !(2048..=8192).contains(&bits) => {
             Err(format!("it has {bits} bits"))
         }
         _ => Ok(key),
@@ -241,10 +262,12 @@ fn read_public_key(method: Method, file: &[u8]) -> Result<Vec<u8>, String> {
 }
 
 /// Returns the first PEM block with a wanted label. `openssl ecparam` writes another block before the key.
-fn block(file: &[u8], is_wanted: fn(&str) -> bool) -> Result<Pem, String> {
-    let found = Pem::iter_from_buffer(file)
-        .find(|pem| pem.as_ref().map_or(true, |pem| is_wanted(&pem.label)));
-    found
-        .ok_or("the file has no such key")?
-        .map_err(|error| error.to_string())
+fn find_pem_block(file: &[u8], is_wanted: fn(&str) -> bool) -> Result<Pem, String> {
+    for pem in Pem::iter_from_buffer(file) {
+        let pem = pem.map_err(|error| error.to_string())?;
+        if is_wanted(&pem.label) {
+            return Ok(pem);
+        }
+    }
+    Err("the file has no such key".to_owned())
 }

@@ -36,7 +36,7 @@ const MAX_SHARED: usize = 1_000;
 pub(crate) struct SimpleTokens {
     ttl: Duration,
     start: Instant,
-    tokens: RwLock<Table>,
+    tokens: RwLock<TokenTable>,
     /// The last login of each user on this member, with the revision of its password check.
     logins: Cache<String, (u64, SharedLogin)>,
 }
@@ -45,7 +45,7 @@ pub(crate) struct SimpleTokens {
 pub(crate) type SharedLogin = Arc<OnceCell<Result<String, ProposeError>>>;
 
 #[derive(Debug, Default)]
-struct Table {
+struct TokenTable {
     by_letters: HashMap<String, Token>,
     /// Number of tokens at which expired ones are removed.
     sweep_at: usize,
@@ -55,7 +55,7 @@ struct Table {
 struct Token {
     identity: UserIdentity,
     /// Time of the last use, in milliseconds since the table was created.
-    used_ms: AtomicU64,
+    last_used_ms: AtomicU64,
 }
 
 impl SimpleTokens {
@@ -77,6 +77,7 @@ impl SimpleTokens {
         {
             return login;
         }
+
         let login = SharedLogin::default();
         self.logins
             .insert(user.to_owned(), (auth_revision, login.clone()));
@@ -88,22 +89,22 @@ impl SimpleTokens {
     }
 
     fn is_live(&self, token: &Token, now_ms: u64) -> bool {
-        u128::from(now_ms.saturating_sub(token.used_ms.load(Ordering::Relaxed)))
-            < self.ttl.as_millis()
+        let unused_ms = now_ms.saturating_sub(token.last_used_ms.load(Ordering::Relaxed));
+        u128::from(unused_ms) < self.ttl.as_millis()
     }
 
     /// Adds the token of a login.
     pub(crate) fn insert(&self, login: &Login) {
         let now_ms = self.now_ms();
-        let identity = login.into();
+        let token = Token {
+            identity: login.into(),
+            last_used_ms: AtomicU64::new(now_ms),
+        };
+
         let mut tokens = self.tokens.write();
-        tokens.by_letters.insert(
-            login.token.clone(),
-            Token {
-                identity,
-                used_ms: AtomicU64::new(now_ms),
-            },
-        );
+        tokens.by_letters.insert(login.token.clone(), token);
+
+        // Sweeping only when the table has doubled keeps the cost per login constant.
         if tokens.by_letters.len() > tokens.sweep_at {
             tokens
                 .by_letters
@@ -116,12 +117,14 @@ impl SimpleTokens {
     pub(crate) fn get(&self, token: &str) -> Option<UserIdentity> {
         let (letters, _) = token.split_once('.')?;
         let now_ms = self.now_ms();
+
         let tokens = self.tokens.read();
-        let token = tokens
-            .by_letters
-            .get(letters)
-            .filter(|token| self.is_live(token, now_ms))?;
-        token.used_ms.fetch_max(now_ms, Ordering::Relaxed);
+        let token = tokens.by_letters.get(letters)?;
+        if !self.is_live(token, now_ms) {
+            return None;
+        }
+
+        token.last_used_ms.fetch_max(now_ms, Ordering::Relaxed);
         Some(token.identity.clone())
     }
 }

@@ -1,8 +1,9 @@
 //! Keeps the runtime responsive while a task blocks on a disk.
 //!
-//! The thread that polls the network continues with the work it finds. If that blocks on a disk, no thread polls the
-//! network. Waking another thread for each write would cost more than most writes take. Instead, a separate thread
-//! checks periodically whether a task has been blocked for long, and only then wakes another worker.
+//! In tokio, the worker that polls the network goes on to run the tasks that it wakes. If such a task blocks
+//! on a disk, no worker polls the network. Waking another worker for each write would cost more than most
+//! writes take. Instead, a separate thread checks periodically whether a task has been blocked for long, and
+//! only then wakes another worker.
 
 use std::future::poll_fn;
 use std::io;
@@ -24,19 +25,20 @@ pub(crate) struct BlockingMonitor(Option<Arc<MonitorThread>>);
 
 #[derive(Debug)]
 struct MonitorThread {
-    activity: Arc<Activity>,
+    activity: Arc<BlockingActivity>,
     thread: Thread,
     handle: Option<JoinHandle<()>>,
 }
 
 #[derive(Debug, Default)]
-struct Activity {
+struct BlockingActivity {
+    /// Numbers of blocking calls that have begun and ended.
     begun: AtomicU64,
     ended: AtomicU64,
     /// True while the thread waits to be woken.
-    sleeps: AtomicBool,
+    is_parked: AtomicBool,
     /// Tells the thread to stop.
-    stops: AtomicBool,
+    should_stop: AtomicBool,
 }
 
 impl BlockingMonitor {
@@ -49,11 +51,13 @@ impl BlockingMonitor {
         if runtime.runtime_flavor() == RuntimeFlavor::CurrentThread {
             return Ok(BlockingMonitor::default());
         }
-        let activity = Arc::<Activity>::default();
+
+        let activity = Arc::<BlockingActivity>::default();
         let watching = activity.clone();
         let thread = thread::Builder::new()
             .name("block-monitor".into())
             .spawn(move || watching.watch(&runtime))?;
+
         Ok(BlockingMonitor(Some(Arc::new(MonitorThread {
             activity,
             thread: thread.thread().clone(),
@@ -66,18 +70,22 @@ impl BlockingMonitor {
         let Some(monitor) = &self.0 else {
             return work();
         };
+
         monitor.activity.begun.fetch_add(1, Ordering::SeqCst);
-        if monitor.activity.sleeps.load(Ordering::SeqCst) {
+        if monitor.activity.is_parked.load(Ordering::SeqCst) {
             monitor.thread.unpark();
         }
+
         // The end counts even after a panic.
         defer! { monitor.activity.ended.fetch_add(1, Ordering::SeqCst); }
         work()
     }
 
-    /// Makes another worker poll the network at once, instead of after the next check. Call it
-    /// right before spawning a task that will block for long. That task takes this thread, and the
-    /// runtime wakes a worker for the empty task that it has displaced.
+    /// Makes another worker poll the network at once, instead of after the next check. Call it right before
+    /// spawning a task that will block for long.
+    ///
+    /// This spawns an empty task. The next spawn pushes it out of this thread's LIFO slot, which makes the
+    /// runtime wake another worker for it.
     pub(crate) fn hand_over_polling(&self) {
         if self.0.is_some() {
             tokio::spawn(async {});
@@ -92,6 +100,7 @@ pub(crate) async fn yield_to_ready_tasks() {
         if std::mem::replace(&mut has_waited, true) {
             return Poll::Ready(());
         }
+        // Waking itself puts this task at the back of the run queue.
         cx.waker().wake_by_ref();
         Poll::Pending
     })
@@ -100,35 +109,49 @@ pub(crate) async fn yield_to_ready_tasks() {
 
 impl Drop for MonitorThread {
     fn drop(&mut self) {
-        self.activity.stops.store(true, Ordering::SeqCst);
+        self.activity.should_stop.store(true, Ordering::SeqCst);
         self.thread.unpark();
-        // This takes at most one interval.
-        self.handle.take().map(JoinHandle::join);
+
+        if let Some(handle) = self.handle.take() {
+            // This takes at most one interval.
+            let _ = handle.join();
+        }
     }
 }
 
-impl Activity {
+impl BlockingActivity {
+    /// Runs on the monitoring thread until it is told to stop.
     fn watch(&self, runtime: &Handle) {
-        let mut seen = 0;
-        while !self.stops.load(Ordering::SeqCst) {
+        let mut last_begun = 0;
+        while !self.should_stop.load(Ordering::SeqCst) {
             let begun = self.begun.load(Ordering::SeqCst);
             let is_blocked = self.ended.load(Ordering::SeqCst) != begun;
-            if begun != seen {
-                seen = begun;
+
+            if begun != last_begun {
+                last_begun = begun;
             } else if is_blocked {
-                // This task has been blocked since the last check. A worker that receives a new task polls the network
-                // afterwards.
+                // A task has been blocked since the last check. Spawning an empty task wakes another worker,
+                // which polls the network afterwards.
                 runtime.spawn(async {});
             } else {
-                self.sleeps.store(true, Ordering::SeqCst);
-                if self.begun.load(Ordering::SeqCst) == seen && !self.stops.load(Ordering::SeqCst) {
-                    thread::park();
-                }
-                self.sleeps.store(false, Ordering::SeqCst);
+                self.park_while_idle(last_begun);
                 continue;
             }
+
             thread::sleep(CHECK_INTERVAL);
         }
+    }
+
+    /// Parks the monitoring thread, unless more than `last_begun` pieces of work have begun.
+    fn park_while_idle(&self, last_begun: u64) {
+        // Set the flag before checking again. Work that begins after the check then sees it, and unparks the thread.
+        self.is_parked.store(true, Ordering::SeqCst);
+        if self.begun.load(Ordering::SeqCst) == last_begun
+            && !self.should_stop.load(Ordering::SeqCst)
+        {
+            thread::park();
+        }
+        self.is_parked.store(false, Ordering::SeqCst);
     }
 }
 
@@ -154,12 +177,14 @@ mod tests {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             let (mut server, _) = listener.accept().await.unwrap();
+
             let echo = tokio::spawn(async move {
                 let mut byte = [0];
                 while server.read_exact(&mut byte).await.is_ok() {
                     server.write_all(&byte).await.unwrap();
                 }
             });
+
             for round in 0..50 {
                 let (asked, ask) = mpsc::channel();
                 let (reply_sender, reply) = mpsc::channel();
@@ -171,6 +196,7 @@ mod tests {
                     io::Read::read_exact(&mut socket, &mut byte).unwrap();
                     reply_sender.send(byte[0]).unwrap();
                 });
+
                 let monitor = monitor.clone();
                 let blocked = tokio::spawn(async move {
                     monitor.run(|| {
@@ -178,9 +204,11 @@ mod tests {
                         reply.recv_timeout(Duration::from_secs(30))
                     })
                 });
+
                 assert_eq!(blocked.await.unwrap(), Ok(round));
                 asking.join().unwrap();
             }
+
             drop(client);
             echo.await.unwrap();
         });

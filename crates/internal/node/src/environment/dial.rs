@@ -1,5 +1,6 @@
 //! Connections to other members, over the real network or a simulated one.
 
+use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use tokio::time::sleep;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::settings::Settings;
+use crate::settings::NodeSettings;
 
 /// Time after which the next address of a host is tried, if the previous attempt is still pending.
 const HEAD_START: Duration = Duration::from_millis(250);
@@ -104,7 +105,7 @@ impl Dialer {
     ///
     /// # Errors
     /// Returns an error if the URL is invalid.
-    pub(crate) fn channel(&self, url: &str, settings: &Settings) -> Result<Channel, Status> {
+    pub(crate) fn channel(&self, url: &str, settings: &NodeSettings) -> Result<Channel, Status> {
         self.channel_with_keepalive(url, settings, settings.time_limit())
     }
 
@@ -112,53 +113,58 @@ impl Dialer {
     ///
     /// # Errors
     /// Returns an error if the URL is invalid.
-    pub(crate) fn bulk_channel(&self, url: &str, settings: &Settings) -> Result<Channel, Status> {
+    pub(crate) fn bulk_channel(
+        &self,
+        url: &str,
+        settings: &NodeSettings,
+    ) -> Result<Channel, Status> {
         self.channel_with_keepalive(url, settings, settings.time_limit().max(BULK_KEEPALIVE))
     }
 
     /// Returns whether `url` is the peer URL of an etcd member. There is no time limit.
     pub(crate) async fn is_etcd(&self, url: &Url) -> bool {
-        let ask = async {
-            let mut stream = (self.0)(Target::of(url)).await?;
-            stream
-                .write_all(b"GET /raft/probing HTTP/1.0\r\n\r\n")
-                .await?;
-            stream.flush().await?;
-            let mut stream = stream.take(1024);
-            let mut response = Vec::new();
-            // etcd may take seconds to close the connection.
-            while stream.read_buf(&mut response).await? > 0 {
-                if String::from_utf8_lossy(&response).contains(r#"{"OK":true,"Now":"#) {
-                    return Ok(true);
-                }
+        self.probe_for_etcd(url).await.unwrap_or(false)
+    }
+
+    /// Requests the path on which etcd's members probe each other, and returns whether the response is etcd's.
+    async fn probe_for_etcd(&self, url: &Url) -> io::Result<bool> {
+        let mut stream = (self.0)(Target::of(url)).await?;
+        stream
+            .write_all(b"GET /raft/probing HTTP/1.0\r\n\r\n")
+            .await?;
+        stream.flush().await?;
+
+        // Check after each read, since etcd may take seconds to close the connection.
+        let mut stream = stream.take(1024);
+        let mut response = Vec::new();
+        while stream.read_buf(&mut response).await? > 0 {
+            if String::from_utf8_lossy(&response).contains(r#"{"OK":true,"Now":"#) {
+                return Ok(true);
             }
-            Ok::<_, io::Error>(false)
-        };
-        ask.await.unwrap_or(false)
+        }
+        Ok(false)
     }
 
     fn channel_with_keepalive(
         &self,
         url: &str,
-        settings: &Settings,
+        settings: &NodeSettings,
         keepalive: Duration,
     ) -> Result<Channel, Status> {
-        let bad = |why: String| Status::invalid_argument(format!("the peer URL {url} {why}"));
-        let url = Url::parse(url).map_err(|error| bad(error.to_string()))?;
-        let target = Target::of(&url);
-        // The dialer adds TLS if the URL requires it.
-        let authority = format!(
-            "http://{}",
-            url.as_str()
-                .split_once("://")
-                .map_or("", |(_, authority)| authority)
-        );
-        let endpoint = Endpoint::from_shared(authority).map_err(|error| bad(error.to_string()))?;
+        let parsed = Url::parse(url).map_err(|error| invalid_peer_url(url, &error))?;
+
+        // The endpoint always has the scheme `http`, since the dialer adds TLS if the URL requires it.
+        let (_, authority) = parsed.as_str().split_once("://").unwrap_or_default();
+        let endpoint = Endpoint::from_shared(format!("http://{authority}"))
+            .map_err(|error| invalid_peer_url(url, &error))?;
+
+        let target = Target::of(&parsed);
         let dial = self.0.clone();
         let connect = tower::service_fn(move |_| {
             let connection = dial(target.clone());
             async move { connection.await.map(TokioIo::new) }
         });
+
         Ok(endpoint
             .connect_timeout(settings.connect_time())
             .http2_keep_alive_interval(KEEPALIVE)
@@ -168,11 +174,16 @@ impl Dialer {
     }
 }
 
+fn invalid_peer_url(url: &str, reason: &dyn Display) -> Status {
+    Status::invalid_argument(format!("the peer URL {url} {reason}"))
+}
+
 async fn connect(target: &Target) -> io::Result<TcpStream> {
     let addresses = lookup_host((target.host.as_str(), target.port))
         .await?
         .collect();
     let stream = happy_eyeballs(addresses, TcpStream::connect).await?;
+
     // Messages are written as a whole, so waiting for more data would only delay them.
     stream.set_nodelay(true)?;
     Ok(stream)
@@ -187,18 +198,22 @@ async fn happy_eyeballs<T, F>(
 where
     F: Future<Output = io::Result<T>>,
 {
-    let mut waiting = addresses.into_iter();
+    let mut untried = addresses.into_iter();
     let mut attempts = FuturesUnordered::new();
-    let mut error = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
+
     loop {
-        attempts.extend(waiting.next().map(&connect));
+        if let Some(address) = untried.next() {
+            attempts.push(connect(address));
+        }
+
         tokio::select! {
             ended = attempts.next() => match ended {
                 Some(Ok(stream)) => return Ok(stream),
-                Some(Err(failed)) => error = failed,
-                None => return Err(error),
+                Some(Err(failed)) => last_error = failed,
+                None => return Err(last_error),
             },
-            () = sleep(HEAD_START), if waiting.len() > 0 => {}
+            () = sleep(HEAD_START), if untried.len() > 0 => {}
         }
     }
 }
@@ -224,6 +239,7 @@ mod tests {
                 .map(|&port| SocketAddr::from(([10, 0, 0, 1], port)))
                 .collect()
         };
+
         let begun = tokio::time::Instant::now();
         assert_eq!(
             happy_eyeballs(addresses(&[SILENT, REFUSING, 3]), connect)
@@ -232,6 +248,7 @@ mod tests {
             3
         );
         assert_eq!(begun.elapsed(), HEAD_START);
+
         let refused = happy_eyeballs(addresses(&[REFUSING, REFUSING]), connect)
             .await
             .unwrap_err();

@@ -37,13 +37,8 @@ pub struct Environment {
 impl Environment {
     /// Returns the environment of a real server: the system's clock and randomness, threads, and TCP without TLS.
     pub fn system() -> Environment {
-        let wall = || {
-            SystemTime::now()
-                .duration_since(UNIX_EPOCH)
-                .map_or(0, |d| d.as_millis() as u64)
-        };
         Environment {
-            wall_unix_ms: Arc::new(wall),
+            wall_unix_ms: Arc::new(system_unix_ms),
             random: Arc::new(rand::random),
             workers: Workers::Threads,
             dialer: Dialer::system(),
@@ -51,6 +46,12 @@ impl Environment {
             stop_opening: CancellationToken::new(),
         }
     }
+}
+
+/// Returns the time of this machine in milliseconds since 1970, or 0 if it is earlier.
+fn system_unix_ms() -> u64 {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+    since_epoch.unwrap_or_default().as_millis() as u64
 }
 
 /// Executor of work that would block the async threads.
@@ -76,13 +77,14 @@ impl Workers {
     fn spawn_boxed(self, name: &str, work: BoxFuture<'static, ()>) -> std::io::Result<Worker> {
         let (ended, has_ended) = oneshot::channel();
         let panicked = CancellationToken::new();
-        let unless_complete = panicked.clone().drop_guard();
+        let panic_guard = panicked.clone().drop_guard();
         let work = async move {
             work.await;
-            unless_complete.disarm();
+            panic_guard.disarm();
             // The receiver may be gone.
             let _ = ended.send(());
         };
+
         let thread = match self {
             Workers::Tasks => {
                 tokio::spawn(work);
@@ -92,13 +94,11 @@ impl Workers {
                 let runtime = tokio::runtime::Builder::new_current_thread()
                     .enable_time()
                     .build()?;
-                Some(
-                    std::thread::Builder::new()
-                        .name(name.to_owned())
-                        .spawn(move || runtime.block_on(work))?,
-                )
+                let thread = std::thread::Builder::new().name(name.to_owned());
+                Some(thread.spawn(move || runtime.block_on(work))?)
             }
         };
+
         Ok(Worker {
             has_ended,
             panicked,
@@ -122,10 +122,10 @@ impl Workers {
         match self {
             Workers::Tasks => Ok(call()),
             Workers::Threads => {
-                let (result, has_result) = oneshot::channel();
+                let (sender, receiver) = oneshot::channel();
                 // The caller may be gone.
-                spawn_blocking(Box::new(move || drop(result.send(call()))));
-                has_result.await.map_err(|_| Stopping)
+                spawn_blocking(Box::new(move || drop(sender.send(call()))));
+                receiver.await.map_err(|_| Stopping)
             }
         }
     }
@@ -150,8 +150,11 @@ impl Worker {
     pub async fn ended(self) {
         // An error means that the work ended without sending this message, for example in a panic.
         let _ = self.has_ended.await;
-        // The thread has nothing left to do, so this blocks only for a moment.
-        self.thread.map(JoinHandle::join);
+
+        if let Some(thread) = self.thread {
+            // The thread has nothing left to do, so this blocks only for a moment.
+            let _ = thread.join();
+        }
     }
 }
 

@@ -17,13 +17,13 @@ pub enum Damage {
     /// The log can't be read, or contradicts itself.
     #[error(transparent)]
     Log(Arc<dyn std::error::Error + Send + Sync>),
-    /// The program that provides the [`Storage`](crate::Storage) has found damaged files.
+    /// The provider of the [`Storage`](crate::Storage) found damaged files.
     #[error(transparent)]
     Files(Arc<dyn std::error::Error + Send + Sync>),
     /// There is a log, but the store is missing or empty.
     #[error("the store is missing or empty, although this member has a log")]
     StoreMissing,
-    /// The store was damaged, and no member has sent another in [time](crate::Settings::repair_timeout).
+    /// The store was damaged, and no member has sent another in [time](crate::NodeSettings::repair_timeout).
     #[error("no other member can replace the damaged store, so it is checked again")]
     StoreNotReplaced,
     /// The store had a log, which is missing now.

@@ -1,6 +1,6 @@
 //! Failures of a journal in a database.
 
-use stentor_journal::{DatabaseError, Disagreement, Fault};
+use stentor_journal::{DatabaseError, Disagreement, JournalFault};
 
 /// Reason why a member can't use its journal.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -15,7 +15,7 @@ pub enum JournalError {
          them, create a new cluster from the most recent cache with `stentor journal restore`. Don't use the cache of a \
          member that has run on a copy of the database: its changes were never made here"
     )]
-    Lost(#[source] Fault),
+    Lost(#[source] JournalFault),
     /// This member was starting with a cache that the journal doesn't continue. Running members aren't stopped.
     #[error("this member doesn't start, because {0}. {advice}", advice = how_to_decide(.0))]
     Disagrees(Disagreement),
@@ -42,7 +42,7 @@ pub enum JournalError {
     /// The journal no longer continues the cache of a running member, but no loss was found. A new start decides what
     /// becomes of the cache.
     #[error("{0}: this member must start again")]
-    Replaced(#[source] Fault),
+    Replaced(#[source] JournalFault),
     /// The store is that of a member with Raft, or a restored one.
     #[error("the data directory has a store that is no cache of a journal: use another directory")]
     NotACache,
@@ -62,7 +62,7 @@ pub enum JournalError {
         "{0}. Use the newest version of Stentor that has run on this journal. If this is that version, save a snapshot \
          from a member that still runs, or take its cache, and restore that as a new cluster"
     )]
-    Unreadable(#[source] Fault),
+    Unreadable(#[source] JournalFault),
     /// A snapshot wasn't published.
     #[error("the snapshot wasn't published: {0}")]
     Snapshot(&'static str),
@@ -81,14 +81,14 @@ fn how_to_decide(disagreement: &Disagreement) -> String {
     )
 }
 
-impl From<Fault> for JournalError {
-    fn from(fault: Fault) -> JournalError {
+impl From<JournalFault> for JournalError {
+    fn from(fault: JournalFault) -> JournalError {
         match fault {
-            Fault::Replaced(_) | Fault::Diverged => JournalError::Replaced(fault),
-            Fault::Lost { .. } | Fault::MarkedLost => JournalError::Lost(fault),
-            Fault::DamagedHead | Fault::DamagedRow { .. } | Fault::TooNew { .. } => {
-                JournalError::Unreadable(fault)
-            }
+            JournalFault::Replaced(_) | JournalFault::Diverged => JournalError::Replaced(fault),
+            JournalFault::Lost { .. } | JournalFault::MarkedLost => JournalError::Lost(fault),
+            JournalFault::DamagedHead
+            | JournalFault::DamagedRow { .. }
+            | JournalFault::TooNew { .. } => JournalError::Unreadable(fault),
         }
     }
 }

@@ -1,14 +1,17 @@
-//! Reasons why a write fails or a member halts.
+//! Reasons why a member can't start, why it halts, and why a write fails.
 
 mod damage;
 mod journal;
+#[cfg(feature = "jwt")]
+mod jwt;
+mod start;
 
 use std::sync::Arc;
 
+use stentor_conventions::bug;
 use stentor_mvcc::Error;
 use stentor_mvcc::engine::EngineError;
 use stentor_proto::EtcdError;
-use stentor_proto::bug;
 use stentor_proto::log_entry::LogEntryError;
 use stentor_raft::ReplicaError;
 use stentor_raft::log::{LogError, ReadError};
@@ -16,6 +19,16 @@ use stentor_state::ApplyResponse;
 
 pub use self::damage::Damage;
 pub use self::journal::JournalError;
+#[cfg(feature = "jwt")]
+pub use self::jwt::JwtError;
+pub use self::start::StartError;
+
+/// Without signed tokens, there are no keys that can be wrong.
+#[cfg(not(feature = "jwt"))]
+pub type KeyError = std::convert::Infallible;
+/// Reason why the keys for signed tokens can't be used.
+#[cfg(feature = "jwt")]
+pub type KeyError = JwtError;
 
 /// Reason why a member can't write or apply entries. Unless it is [transient](Halt::is_transient), the member must be
 /// restarted. Writes that were in progress may be applied after the restart.
@@ -69,7 +82,7 @@ impl Halt {
     /// Returns the damage that has caused this failure, if any.
     pub fn damage(&self) -> Option<Damage> {
         match self {
-            Halt::Store(error) => error.is_damage().then(|| Damage::Store(error.clone())),
+            Halt::Store(error) if error.is_damage() => Some(Damage::Store(error.clone())),
             Halt::Log(error) => match **error {
                 ReplicaError::Read(ReadError::Corrupt { .. })
                 | ReplicaError::Log(LogError::Corrupt { .. })
@@ -78,7 +91,7 @@ impl Halt {
                 _ => None,
             },
             Halt::Damaged(damage) => Some(damage.clone()),
-            Halt::Journal(_) | Halt::Entry(_) | Halt::Internal(_) => None,
+            Halt::Store(_) | Halt::Journal(_) | Halt::Entry(_) | Halt::Internal(_) => None,
         }
     }
 }

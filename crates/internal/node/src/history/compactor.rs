@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use stentor_conventions::bug;
 use stentor_mvcc::CompactionStep;
 use stentor_mvcc::internal::{CompactionLead, ProgressLog};
-use stentor_proto::bug;
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::storagepb::log_entry::Op;
@@ -19,13 +19,12 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use crate::admission::Backlog;
-use crate::admission::TICK;
-use crate::backend::Backend;
+use crate::admission::{BacklogReport, TICK};
 use crate::effects::{Effect, Signal};
 use crate::error::{Halt, ProposeError};
 use crate::leases::Lessor;
-use crate::local::LocalState;
+use crate::local_state::LocalState;
+use crate::log_backend::Backend;
 use crate::reads::Reads;
 use crate::settings::AutoCompaction;
 use crate::writes::Writes;
@@ -104,68 +103,82 @@ impl Compactor {
         request: CompactionRequest,
     ) -> BoxFuture<'a, Result<Revision, ProposeError>> {
         Box::pin(async move {
-            let mut reclaimed = self.reclaimed.subscribe();
             let revision = request.revision;
             let physical = request.physical;
+
             let current = match self.writes.write(caller, Op::Compact(request)).await? {
                 ApplyResponse::Compact(current) => current,
                 other => return Err(ProposeError::unexpected(&other)),
             };
+
             if physical {
                 let Some(revision) = Revision::new(revision) else {
                     bug!("history was compacted at revision {revision}");
                     return Err(ProposeError::Internal);
                 };
-                let ended = reclaimed
-                    .wait_for(|work| work.finished >= revision || work.blocker.is_some())
-                    .await;
-                // The sender lives as long as `self`.
-                let ended = ended.map_err(|_| EtcdError::Stopped)?;
-                if let Some(blocker) = ended.blocker.as_ref().filter(|_| ended.finished < revision)
-                {
-                    return Err(blocker.clone());
-                }
+                self.until_reclaimed(revision).await?;
             }
             Ok(current)
         })
     }
 
+    /// Waits until the space of the history before `revision` is reclaimed, or until an error blocks that.
+    async fn until_reclaimed(&self, revision: Revision) -> Result<(), ProposeError> {
+        let mut reclaimed = self.reclaimed.subscribe();
+        let ended = reclaimed
+            .wait_for(|progress| progress.finished >= revision || progress.blocker.is_some())
+            .await;
+        // The sender lives as long as `self`.
+        let ended = ended.map_err(|_| EtcdError::Stopped)?;
+
+        match &ended.blocker {
+            Some(blocker) if ended.finished < revision => Err(blocker.clone()),
+            _ => Ok(()),
+        }
+    }
+
     /// Disarms this member's NOSPACE alarm once compactions or revoked leases have freed enough space.
     pub(crate) async fn lift_space_alarm(self: Arc<Self>, lessor: Arc<Lessor>) {
-        let own = self.local.space_alarm();
+        let own_alarm = self.local.space_alarm();
         let mut compactions = self.reclaimed.subscribe();
         let mut leases = lessor.ended();
+
         loop {
             let freed = tokio::select! {
                 biased;
                 freed = compactions.changed() => freed,
                 freed = leases.changed() => freed,
             };
-            let view = self.local.view();
-            let is_free = self.local.settings.quota.is_well_above(view.used_bytes())
-                && view.all_alarms().any(|a| a == own);
-            drop(view);
-            if freed.is_ok() && is_free {
+
+            if freed.is_ok() && self.is_space_alarm_obsolete() {
                 info!("space is available again: disarming the alarm");
                 self.writes
                     .proposer
-                    .change_alarm(AlarmAction::Deactivate, own)
+                    .change_alarm(AlarmAction::Deactivate, own_alarm)
                     .await;
             }
         }
     }
 
+    /// Returns whether this member's NOSPACE alarm is active although there is plenty of space.
+    fn is_space_alarm_obsolete(&self) -> bool {
+        let view = self.local.view();
+        let own_alarm = self.local.space_alarm();
+        self.local.settings.quota.is_well_above(view.used_bytes())
+            && view.all_alarms().any(|alarm| alarm == own_alarm)
+    }
+
     /// Records the error that keeps compactions from reclaiming space.
     fn compaction_stopped(&self, blocker: ProposeError) {
         self.reclaimed
-            .send_modify(|work| work.blocker = Some(blocker));
+            .send_modify(|progress| progress.blocker = Some(blocker));
     }
 
     /// Records that the space of all compactions up to `revision` is reclaimed.
     fn compaction_finished(&self, revision: Revision) {
-        self.reclaimed.send_modify(|work| {
-            work.finished = revision.max(work.finished);
-            work.blocker = None;
+        self.reclaimed.send_modify(|progress| {
+            progress.finished = revision.max(progress.finished);
+            progress.blocker = None;
         });
     }
 
@@ -174,65 +187,62 @@ impl Compactor {
     fn slow_writes(&self, rate: f64) {
         let members = self.local.other_members().len() + 1;
         let nanos_per_event = (1e9 * members as f64 / rate) as u64;
-        self.local.backpressure.report(Backlog {
+        self.local.backpressure.report(BacklogReport {
             nanos_per_event,
+            // The maximum keeps this backlog from being evicted in favour of watch streams.
             late_millis: u64::MAX,
-            ..Backlog::default()
+            ..BacklogReport::default()
         });
     }
 
     /// Reclaims the space of accepted compactions until stopped.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let store = &self.local.store;
+        let settings = &self.local.settings;
+        let metrics = &self.local.metrics.mvcc;
         let mut compactions = self.compacted.subscribe();
-        // Reports compactions that were completed before a restart.
-        self.compaction_finished(self.local.store.compaction_finished());
+        // Report the compactions that were completed before a restart.
+        self.compaction_finished(store.compaction_finished());
+
         let mut progress = None;
-        let mut speed = Speed::default();
+        let mut speed = ReclaimSpeed::default();
         while !stop.is_cancelled() {
             let begun = Instant::now();
-            let pause = match self
-                .local
-                .store
-                .compact_step(self.local.settings.compaction_batch_limit)
-            {
+            let step = store.compact_step(settings.compaction_batch_limit);
+
+            let pause = match step {
                 Ok(CompactionStep::Worked {
                     scanned,
                     deleted,
                     lead,
                 }) => {
-                    let begin =
-                        || ProgressLog::new("freeing the space of compacted history", "changes", 0);
-                    progress.get_or_insert_with(begin).add(scanned as u64);
-                    self.local
-                        .metrics
-                        .mvcc
-                        .db_compaction_keys
-                        .inc_by(deleted as u64);
+                    let log = progress.get_or_insert_with(|| {
+                        ProgressLog::new("freeing the space of compacted history", "changes", 0)
+                    });
+                    log.add(scanned as u64);
+                    metrics.db_compaction_keys.inc_by(deleted as u64);
+
+                    // If reclaiming is a whole compaction behind, limit writes to less than its speed.
                     if let CompactionLead::Overtaken { revisions } = lead
                         && let Some(rate) = speed.add(revisions, begun.elapsed())
                     {
                         self.slow_writes(rate * WRITES_PER_RECLAIMED);
                     }
+
+                    // Reclaiming pauses only while it is ahead of the writes.
                     if lead != CompactionLead::Ahead {
                         yield_now().await;
                         continue;
                     }
+
                     // Only deleting delays writes, so the pause is proportional to what was deleted.
-                    let share = deleted.min(scanned) as f64 / scanned.max(1) as f64;
-                    self.local.settings.compaction_sleep_interval.mul_f64(share)
+                    let deleted_fraction = deleted.min(scanned) as f64 / scanned.max(1) as f64;
+                    settings.compaction_sleep_interval.mul_f64(deleted_fraction)
                 }
                 Ok(CompactionStep::Waiting) => WAIT_FOR_READERS,
                 Ok(CompactionStep::Finished(revision)) => {
                     progress = None;
-                    info!(revision = revision.get(), "finished scheduled compaction");
-                    let now = self.local.clock.unix_ms() / 1000;
-                    self.local
-                        .metrics
-                        .mvcc
-                        .db_compaction_last
-                        .set(i64::try_from(now).unwrap_or(i64::MAX));
-                    self.compaction_finished(revision);
-                    self.deleted.notify_one();
+                    self.announce_finished(revision);
                     Duration::ZERO
                 }
                 Ok(CompactionStep::Idle) => {
@@ -249,7 +259,21 @@ impl Compactor {
             };
             stop.run_until_cancelled(sleep(pause)).await;
         }
+
         self.compaction_stopped(EtcdError::Stopped.into());
+    }
+
+    /// Reports that a compaction has deleted its records, and wakes the tasks that wait for that.
+    fn announce_finished(&self, revision: Revision) {
+        let metrics = &self.local.metrics.mvcc;
+        info!(revision = revision.get(), "finished scheduled compaction");
+        let now_unix_seconds = self.local.clock.unix_ms() / 1000;
+        metrics
+            .db_compaction_last
+            .set(i64::try_from(now_unix_seconds).unwrap_or(i64::MAX));
+
+        self.compaction_finished(revision);
+        self.deleted.notify_one();
     }
 
     /// Lets the log and the store's files shrink after each compaction, until stopped. Rewriting files can take minutes,
@@ -260,26 +284,19 @@ impl Compactor {
         reads: Arc<Reads>,
         stop: CancellationToken,
     ) {
-        while stop
-            .run_until_cancelled(self.deleted.notified())
-            .await
-            .is_some()
-        {
+        while let Some(()) = stop.run_until_cancelled(self.deleted.notified()).await {
             backend.purge_log();
 
-            // A rewrite copies the history that slow readers keep, which could fill the disk.
+            // Rewriting files copies the history that slow readers pin, which could fill the disk. Wait until
+            // those that pin too much are evicted.
             let settled = reads.slow_readers().settled();
             if stop.run_until_cancelled(settled).await.is_none() {
                 return;
             }
 
             let store = self.local.store.clone();
-            let shrunk = self
-                .local
-                .environment
-                .workers
-                .blocking(move || store.shrink_files())
-                .await;
+            let workers = self.local.environment.workers;
+            let shrunk = workers.blocking(move || store.shrink_files()).await;
             // A shutdown interrupts the engine.
             if let Ok(Err(error)) = shrunk
                 && !stop.is_cancelled()
@@ -293,34 +310,40 @@ impl Compactor {
     pub(crate) async fn run_automatic(self: Arc<Self>) {
         let mut policy = match self.local.settings.auto_compaction {
             AutoCompaction::Off => return,
-            AutoCompaction::Periodic(retention) => Policy::periodic(retention),
-            AutoCompaction::Revisions(keep) => Policy::Revisions { keep },
+            AutoCompaction::Periodic(retention) => CompactionPolicy::periodic(retention),
+            AutoCompaction::Revisions(keep) => CompactionPolicy::Revisions { keep },
         };
-        let mut ticks = interval(policy.look_every());
+        let mut ticks = interval(policy.check_interval());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
         loop {
             ticks.tick().await;
             let view = self.local.view();
-            let Some(revision) = policy.look(view.revision(), Instant::now()) else {
+            let Some(revision) = policy.due_revision(view.revision(), Instant::now()) else {
                 continue;
             };
+
             if !self.local.is_leader() {
-                // Only the leader compacts. If it fails, this member should take over soon.
+                // Only the leader compacts. A follower tracks the leader's compactions, so that it catches up
+                // on a missed one soon after it becomes the leader.
                 policy.leader_compacted(view.compacted().unwrap_or_default(), Instant::now());
                 continue;
             }
+
             let request = CompactionRequest {
                 revision: revision.get(),
                 physical: false,
             };
             let compacted = self.compact(&Caller::Member, request).await;
+
             // The revision may already have been compacted by another caller.
             if matches!(
                 compacted,
                 Ok(_) | Err(ProposeError::Etcd(EtcdError::Compacted))
             ) {
-                policy.done(Instant::now());
+                policy.record_compaction(Instant::now());
             }
+
             match compacted {
                 Ok(_) => info!(revision = revision.get(), "automatic compaction started"),
                 Err(error) => {
@@ -333,107 +356,122 @@ impl Compactor {
 
 /// Measures the speed of reclaiming. Only the steps count, so waiting for a backup never slows a write.
 #[derive(Default)]
-struct Speed {
+struct ReclaimSpeed {
     revisions: u64,
     time: Duration,
 }
 
-impl Speed {
+impl ReclaimSpeed {
     /// Adds a step. Returns the revisions per second whenever a [`TICK`] is complete.
     fn add(&mut self, revisions: u64, time: Duration) -> Option<f64> {
         self.revisions += revisions;
         self.time += time;
-        let Speed { revisions, time } = (self.time >= TICK).then(|| std::mem::take(self))?;
+        if self.time < TICK {
+            return None;
+        }
+
+        let ReclaimSpeed { revisions, time } = std::mem::take(self);
         Some(revisions as f64 / time.as_secs_f64())
     }
 }
 
 /// Decides when to compact, and at which revision.
 #[derive(Debug)]
-enum Policy {
+enum CompactionPolicy {
     /// Keeps the history of the last `retention`. The policy samples the current revision regularly, and compacts at
     /// the newest sample that is older than that.
     Periodic {
         retention: Duration,
+        /// Minimum time between two compactions.
         period: Duration,
-        seen: VecDeque<(Instant, Revision)>,
-        /// Newest sample that is older than `retention`; `before` is its value at the previous check.
-        old: Option<Revision>,
-        before: Option<Revision>,
-        last: Option<Instant>,
+        /// The samples that are younger than `retention`, oldest first.
+        samples: VecDeque<(Instant, Revision)>,
+        /// Newest sample that is older than `retention`.
+        expired: Option<Revision>,
+        /// The value of `expired` at the previous check; see [`CompactionPolicy::leader_compacted`].
+        previously_expired: Option<Revision>,
+        compacted_at: Option<Instant>,
     },
     /// Keeps the last `keep` revisions.
     Revisions { keep: u64 },
 }
 
-impl Policy {
-    fn periodic(retention: Duration) -> Policy {
+impl CompactionPolicy {
+    fn periodic(retention: Duration) -> CompactionPolicy {
         let period = retention.min(Duration::from_secs(3600));
-        Policy::Periodic {
+        CompactionPolicy::Periodic {
             retention,
             period,
-            seen: VecDeque::new(),
-            old: None,
-            before: None,
-            last: None,
+            samples: VecDeque::new(),
+            expired: None,
+            previously_expired: None,
+            compacted_at: None,
         }
     }
 
-    fn look_every(&self) -> Duration {
+    fn check_interval(&self) -> Duration {
         match self {
             // Ten samples per period ensure that history is kept too long by at most a tenth of the period.
-            Policy::Periodic { period, .. } => (*period / 10).max(Duration::from_millis(1)),
-            Policy::Revisions { .. } => REVISION_PERIOD,
+            CompactionPolicy::Periodic { period, .. } => {
+                (*period / 10).max(Duration::from_millis(1))
+            }
+            CompactionPolicy::Revisions { .. } => REVISION_PERIOD,
         }
     }
 
-    /// Returns the revision to compact at, if any, until [`done`](Self::done) is called.
-    fn look(&mut self, current: Revision, now: Instant) -> Option<Revision> {
+    /// Samples the `current` revision, and returns the revision to compact at if a compaction is due.
+    ///
+    /// A periodic compaction stays due until [`Self::record_compaction`] is called, so a failed one is
+    /// retried.
+    fn due_revision(&mut self, current: Revision, now: Instant) -> Option<Revision> {
         match self {
-            Policy::Revisions { keep } => {
+            CompactionPolicy::Revisions { keep } => {
                 let keep = i64::try_from(*keep).unwrap_or(i64::MAX);
-                Revision::new(current.get() - keep).filter(|r| *r > Revision::ZERO)
+                Revision::new(current.get() - keep).filter(|revision| *revision > Revision::ZERO)
             }
-            Policy::Periodic {
+            CompactionPolicy::Periodic {
                 retention,
                 period,
-                seen,
-                old,
-                before,
-                last,
+                samples,
+                expired,
+                previously_expired,
+                compacted_at,
             } => {
-                seen.push_back((now, current));
-                *before = *old;
-                while let Some(&(at, revision)) = seen.front() {
-                    if now.duration_since(at) < *retention {
-                        break;
-                    }
-                    *old = Some(revision);
-                    seen.pop_front();
+                samples.push_back((now, current));
+
+                // Find the newest sample that is older than the retention. Followers compare the leader's
+                // compactions with the previous result.
+                *previously_expired = *expired;
+                while let Some(&(at, revision)) = samples.front()
+                    && now.duration_since(at) >= *retention
+                {
+                    *expired = Some(revision);
+                    samples.pop_front();
                 }
-                let due = last.is_none_or(|last| now.duration_since(last) >= *period);
-                old.filter(|_| due)
+
+                let is_due = compacted_at.is_none_or(|at| now.duration_since(at) >= *period);
+                if is_due { *expired } else { None }
             }
         }
     }
 
     /// Records that the due compaction was made.
-    fn done(&mut self, now: Instant) {
-        if let Policy::Periodic { last, .. } = self {
-            *last = Some(now);
+    fn record_compaction(&mut self, now: Instant) {
+        if let CompactionPolicy::Periodic { compacted_at, .. } = self {
+            *compacted_at = Some(now);
         }
     }
 
     /// Records that the leader has compacted history up to `compacted`. Members take their samples at different times,
     /// so it is enough if the leader has reached the revision that was due at the previous check.
     fn leader_compacted(&mut self, compacted: Revision, now: Instant) {
-        if let Policy::Periodic {
-            before: Some(before),
+        if let CompactionPolicy::Periodic {
+            previously_expired: Some(due),
             ..
         } = self
-            && compacted >= *before
+            && compacted >= *due
         {
-            self.done(now);
+            self.record_compaction(now);
         }
     }
 }
@@ -445,14 +483,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn periodic_compaction_keeps_recent_history() {
         let start = Instant::now();
-        let mut policy = Policy::periodic(Duration::from_secs(3 * 3600));
+        let mut policy = CompactionPolicy::periodic(Duration::from_secs(3 * 3600));
         let mut compactions = Vec::new();
-        for look in 0..200i64 {
+        for check in 0..200i64 {
             // The policy is checked every six minutes, with ten revisions in between.
-            let now = start + Duration::from_secs(360) * look as u32;
-            if let Some(revision) = policy.look(Revision::new(1 + 10 * look).unwrap(), now) {
-                compactions.push((look, revision.get()));
-                policy.done(now);
+            let now = start + Duration::from_secs(360) * check as u32;
+            if let Some(revision) = policy.due_revision(Revision::new(1 + 10 * check).unwrap(), now)
+            {
+                compactions.push((check, revision.get()));
+                policy.record_compaction(now);
             }
         }
         // First after three hours, then every hour, at the revision of three hours before.
@@ -464,26 +503,29 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_new_leader_continues_the_compaction_schedule() {
         let start = Instant::now();
-        let [mut first, mut second] = [(); 2].map(|()| Policy::periodic(Duration::from_secs(600)));
+        let [mut first, mut second] =
+            [(); 2].map(|()| CompactionPolicy::periodic(Duration::from_secs(600)));
         let mut compacted = Revision::ZERO;
         let mut compactions = Vec::new();
-        for look in 0..60i64 {
-            let now = start + Duration::from_secs(60) * look as u32;
-            let leads = look < 30;
+
+        for check in 0..60i64 {
+            let now = start + Duration::from_secs(60) * check as u32;
+            let leads = check < 30;
             for (policy, leads, later) in [(&mut first, leads, 0), (&mut second, !leads, 30)] {
                 let now = now + Duration::from_secs(later);
-                let current = Revision::new(1 + 60 * look + later as i64).unwrap();
-                match policy.look(current, now) {
+                let current = Revision::new(1 + 60 * check + later as i64).unwrap();
+                match policy.due_revision(current, now) {
                     Some(revision) if leads => {
                         compacted = revision;
-                        compactions.push((look, revision.get()));
-                        policy.done(now);
+                        compactions.push((check, revision.get()));
+                        policy.record_compaction(now);
                     }
                     Some(_) => policy.leader_compacted(compacted, now),
                     None => {}
                 }
             }
         }
+
         assert_eq!(
             compactions,
             [(10, 1), (20, 601), (30, 1231), (40, 1831), (50, 2431)]
@@ -492,13 +534,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn revision_based_compaction_keeps_the_configured_number() {
-        let mut policy = Policy::Revisions { keep: 100 };
+        let mut policy = CompactionPolicy::Revisions { keep: 100 };
         assert_eq!(
-            policy.look(Revision::new(100).unwrap(), Instant::now()),
+            policy.due_revision(Revision::new(100).unwrap(), Instant::now()),
             None
         );
         assert_eq!(
-            policy.look(Revision::new(150).unwrap(), Instant::now()),
+            policy.due_revision(Revision::new(150).unwrap(), Instant::now()),
             Revision::new(50)
         );
     }

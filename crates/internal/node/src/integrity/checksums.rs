@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering::{Acquire, Release};
 use tokio::sync::Notify;
 
 /// Number of entries whose checksums are kept: more than are applied while a message is under way.
-const KEPT: u64 = 1 << 15;
+const RING_SIZE: u64 = 1 << 15;
 
 /// The checksum of a store that has applied the entry at an index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct ChecksumMark {
     pub(crate) index: u64,
     pub(crate) checksum: u64,
 }
@@ -29,8 +29,8 @@ pub(crate) struct Checksums {
 }
 
 impl Checksums {
-    pub(super) fn new(first: Mark) -> Checksums {
-        let slots = (0..KEPT).map(|_| AtomicU64::new(0)).collect();
+    pub(super) fn new(first: ChecksumMark) -> Checksums {
+        let slots = (0..RING_SIZE).map(|_| AtomicU64::new(0)).collect();
         let checksums = Checksums {
             slots,
             oldest: 0.into(),
@@ -43,42 +43,49 @@ impl Checksums {
     }
 
     fn slot(&self, index: u64) -> &AtomicU64 {
-        &self.slots[(index % KEPT) as usize]
+        &self.slots[(index % RING_SIZE) as usize]
     }
 
-    fn set(&self, Mark { index, checksum }: Mark, oldest: u64) {
+    fn set(&self, ChecksumMark { index, checksum }: ChecksumMark, oldest: u64) {
         self.oldest.store(oldest, Release);
         self.slot(index).store(checksum, Release);
         self.newest.store(index, Release);
     }
 
     /// Forgets all earlier entries, because the store was replaced.
-    pub(crate) fn restart_at(&self, mark: Mark) {
+    pub(crate) fn restart_at(&self, mark: ChecksumMark) {
         self.set(mark, mark.index);
     }
 
-    /// Adds the entries up to that of `mark`. Those before it keep the previous checksum, since they changed nothing.
-    pub(crate) fn add(&self, mark: Mark) {
+    /// Records the checksum after the entry of `mark`. Entries skipped since the last call changed nothing,
+    /// so they get the previous checksum.
+    pub(crate) fn add(&self, mark: ChecksumMark) {
         let newest = self.newest.load(Acquire);
-        let before = self.slot(newest).load(Acquire);
+        let previous_checksum = self.slot(newest).load(Acquire);
+
         for index in newest + 1..=mark.index {
             let checksum = if index == mark.index {
                 mark.checksum
             } else {
-                before
+                previous_checksum
             };
+            let oldest = self.oldest.load(Acquire);
+            let oldest_that_fits = index.saturating_sub(RING_SIZE - 1);
             self.set(
-                Mark { index, checksum },
-                self.oldest
-                    .load(Acquire)
-                    .max(index.saturating_sub(KEPT - 1)),
+                ChecksumMark { index, checksum },
+                oldest.max(oldest_that_fits),
             );
         }
     }
 
     /// Returns the checksum after an entry, unless that is too old or not applied yet.
     pub(crate) fn at(&self, index: u64) -> Option<u64> {
-        let checksum = (index <= self.applied()).then(|| self.slot(index).load(Acquire))?;
+        if index > self.applied() {
+            return None;
+        }
+
+        // Read the slot before `oldest`, which shows whether the applier had overwritten it by then.
+        let checksum = self.slot(index).load(Acquire);
         (index >= self.oldest.load(Acquire)).then_some(checksum)
     }
 
@@ -93,29 +100,37 @@ impl Checksums {
     }
 
     /// Returns the newest checksum, or `None` if the member has no data yet.
-    pub(crate) fn newest(&self) -> Option<Mark> {
-        let index = Some(self.applied()).filter(|index| *index > 0)?;
-        Some(Mark {
-            index,
-            checksum: self.at(index)?,
-        })
+    pub(crate) fn newest(&self) -> Option<ChecksumMark> {
+        let index = self.applied();
+        if index == 0 {
+            return None;
+        }
+
+        let checksum = self.at(index)?;
+        Some(ChecksumMark { index, checksum })
     }
 
-    /// Compares the checksum that another member has sent. If that member is ahead, `waiting` keeps one of its marks
-    /// until this member has applied that entry, so the two are compared however large the lag is.
-    pub(crate) fn compare(&self, mark: Mark, waiting: &mut Option<Mark>) {
+    /// Compares another member's checksum with this member's at the same index, and notifies `mismatch` if
+    /// they differ.
+    ///
+    /// If the other member is ahead, its checksum is kept in `waiting` until this member has applied that
+    /// entry. So the two are compared however large the lag is.
+    pub(crate) fn compare(&self, mark: ChecksumMark, waiting: &mut Option<ChecksumMark>) {
         let applied = self.applied();
         let reached = waiting.take_if(|waiting| waiting.index <= applied);
         if mark.index > applied {
             waiting.get_or_insert(mark);
             self.applied_elsewhere.fetch_max(mark.index, Release);
         }
-        let differs = |mark: Mark| {
-            mark.index > 0 && self.at(mark.index).is_some_and(|own| own != mark.checksum)
-        };
-        if differs(mark) || reached.is_some_and(differs) {
+
+        if self.differs_from(mark) || reached.is_some_and(|reached| self.differs_from(reached)) {
             self.mismatch.notify_one();
         }
+    }
+
+    /// Returns whether this member is known to have another checksum after the entry of `mark`.
+    fn differs_from(&self, mark: ChecksumMark) -> bool {
+        mark.index > 0 && self.at(mark.index).is_some_and(|own| own != mark.checksum)
     }
 }
 
@@ -125,8 +140,8 @@ mod tests {
 
     use super::*;
 
-    fn mark(index: u64, checksum: u64) -> Mark {
-        Mark { index, checksum }
+    fn mark(index: u64, checksum: u64) -> ChecksumMark {
+        ChecksumMark { index, checksum }
     }
 
     #[test]
@@ -137,15 +152,15 @@ mod tests {
             [4, 5, 6, 7, 8].map(|index| checksums.at(index)),
             [None, Some(50), Some(50), Some(70), None]
         );
-        checksums.add(mark(KEPT + 6, 1));
+        checksums.add(mark(RING_SIZE + 6, 1));
         assert_eq!(
-            [6, 7, KEPT + 6].map(|index| checksums.at(index)),
+            [6, 7, RING_SIZE + 6].map(|index| checksums.at(index)),
             [None, Some(70), Some(1)]
         );
-        checksums.restart_at(mark(KEPT + 8, 2));
+        checksums.restart_at(mark(RING_SIZE + 8, 2));
         assert_eq!(
-            (checksums.at(KEPT + 7), checksums.newest()),
-            (None, Some(mark(KEPT + 8, 2)))
+            (checksums.at(RING_SIZE + 7), checksums.newest()),
+            (None, Some(mark(RING_SIZE + 8, 2)))
         );
     }
 

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tracing::info;
 
-use super::{Checker, Evidence, Poll, ids};
+use super::{Checker, Evidence, HashVotes, ids};
 
 /// Time that another member gets for its hash, on top of [`MAX_SLOWDOWN`] times what this member takes. Slower members
 /// are not compared.
@@ -22,108 +22,101 @@ pub(super) const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Factor by which another member may take longer for its hash than this one.
 const MAX_SLOWDOWN: u32 = 10;
 
-/// Asks the other members for their hashes at the given or latest revision, and reports damage if this one is outvoted.
-/// Returns the revision and the poll, which lacks the members that are behind or have another compacted revision.
+/// Asks the other members for their hashes at the given or latest revision, and reports damage if a majority
+/// agrees on a different hash. Returns the revision and the collected hashes. Members that are behind or have
+/// another compacted revision are left out.
 ///
 /// # Errors
 /// Returns the errors of `Maintenance::hash_report`, and `Compacted` if the revision was compacted meanwhile.
 pub(super) async fn compare_hashes(
     checker: &Checker,
     at: Option<Revision>,
-) -> Result<(Revision, Poll), Error> {
-    let (at, applied) = {
-        let view = checker.local.view();
-        (at.unwrap_or(view.revision()), view.applied().index)
-    };
+) -> Result<(Revision, HashVotes), Error> {
+    let view = checker.local.view();
+    let at = at.unwrap_or(view.revision());
+    let applied = view.applied().index;
+    drop(view);
+
     // All members hash at the same time: if the others were asked afterwards, they might have compacted more.
-    let (own, responses) = gather(
-        checker.maintenance.hash_report(at.get()).boxed(),
-        checker
-            .local
-            .other_members()
-            .into_iter()
-            .map(|id| {
-                (
-                    id,
-                    checker
-                        .replication
-                        .backend
-                        .hash_report(id, at.get(), applied)
-                        .boxed(),
-                )
-            })
-            .collect(),
-    )
-    .await?;
-    let hash = own.hash.ok_or(EtcdError::Compacted)?;
     let revision = at.get();
-    let mut poll = Poll::new(
+    let backend = &checker.replication.backend;
+    let own_report = checker.maintenance.hash_report(revision).boxed();
+    let peer_calls = checker
+        .local
+        .other_members()
+        .into_iter()
+        .map(|id| (id, backend.hash_report(id, revision, applied).boxed()))
+        .collect();
+    let (own_report, responses) = await_hashes(own_report, peer_calls).await?;
+
+    let hash = own_report.hash.ok_or(EtcdError::Compacted)?;
+    let mut votes = HashVotes::new(
         checker.local.view().members(),
         checker.local.id(),
         hash.into(),
     );
     for (id, response) in responses {
-        let why = match &response {
-            Some(Ok(HashKvResponse {
-                hash: Some(hash),
-                compact_revision,
-            })) if *compact_revision == own.compact_revision => {
-                poll.add(id, (*hash).into());
-                continue;
-            }
-            Some(Ok(_)) => "it is behind, or has compacted more history",
-            Some(Err(status)) => status.message(),
-            None => "no response in time",
-        };
-        info!(
-            member = ids(&[id]),
-            revision, why, "can't compare the hash of a member"
-        );
+        match comparable_hash(response.as_ref(), &own_report) {
+            Ok(hash) => votes.add(id, hash.into()),
+            Err(why) => info!(
+                member = ids(&[id]),
+                revision, why, "can't compare the hash of a member"
+            ),
+        }
     }
+
     checker
         .integrity
-        .observe(Evidence::Hashes(revision, poll.tally()));
-    Ok((at, poll))
+        .observe(Evidence::Hashes(revision, votes.tally()));
+    Ok((at, votes))
 }
 
 /// The response of another member.
 type PeerHash = Result<HashKvResponse, Status>;
 
+/// Returns the hash in a response, or the reason why it can't be compared with this member's `own_report`.
+fn comparable_hash<'a>(
+    response: Option<&'a PeerHash>,
+    own_report: &HashKvResponse,
+) -> Result<u32, &'a str> {
+    match response {
+        Some(Ok(theirs)) => match theirs.hash {
+            Some(hash) if theirs.compact_revision == own_report.compact_revision => Ok(hash),
+            _ => Err("it is behind, or has compacted more history"),
+        },
+        Some(Err(status)) => Err(status.message()),
+        None => Err("no response in time"),
+    }
+}
+
 /// Waits for the hash of this member, and for those of the others unless they take much longer.
-async fn gather(
-    own: BoxFuture<'_, Result<HashKvResponse, Error>>,
-    others: Vec<(u64, BoxFuture<'_, PeerHash>)>,
+async fn await_hashes(
+    own_report: BoxFuture<'_, Result<HashKvResponse, Error>>,
+    peer_calls: Vec<(u64, BoxFuture<'_, PeerHash>)>,
 ) -> Result<(HashKvResponse, Vec<(u64, Option<PeerHash>)>), Error> {
     let begun = Instant::now();
-    let too_late = &CancellationToken::new();
-    let (ids, responses): (Vec<_>, Vec<_>) = others.into_iter().unzip();
-    let responses = join_all(
-        responses
-            .into_iter()
-            .map(|response| too_late.run_until_cancelled(response))
-            .collect::<Vec<_>>(),
-    );
-    let mut responses = pin!(maybe_done(responses));
-    let own = match select(own, &mut responses).await {
-        Either::Left((own, _)) => own?,
-        Either::Right(((), own)) => own.await?,
+    let give_up = &CancellationToken::new();
+    let (ids, calls): (Vec<_>, Vec<_>) = peer_calls
+        .into_iter()
+        .map(|(id, call)| (id, give_up.run_until_cancelled(call)))
+        .unzip();
+    let mut responses = pin!(maybe_done(join_all(calls)));
+
+    // The calls must be polled while this member hashes, or they wouldn't start.
+    let own_report = match select(own_report, &mut responses).await {
+        Either::Left((own_report, _)) => own_report?,
+        Either::Right(((), own_report)) => own_report.await?,
     };
-    if timeout(
-        HASH_TIMEOUT + begun.elapsed() * (MAX_SLOWDOWN - 1),
-        &mut responses,
-    )
-    .await
-    .is_err()
-    {
-        too_late.cancel();
+
+    let remaining = HASH_TIMEOUT + begun.elapsed() * (MAX_SLOWDOWN - 1);
+    if timeout(remaining, &mut responses).await.is_err() {
+        // This ends the remaining calls, and keeps the responses that have arrived.
+        give_up.cancel();
         (&mut responses).await;
     }
-    Ok((
-        own,
-        ids.into_iter()
-            .zip(responses.take_output().unwrap_or_default())
-            .collect(),
-    ))
+
+    let responses = responses.take_output().unwrap_or_default();
+    Ok((own_report, ids.into_iter().zip(responses).collect()))
 }
 
 #[cfg(test)]
@@ -138,9 +131,10 @@ mod tests {
         };
         let minutes = |minutes: u64| tokio::time::sleep(Duration::from_secs(60 * minutes));
         let others = [1, 30, 60].map(|id| (id, minutes(id).map(move |()| Ok(report)).boxed()));
-        let (_, responses) = gather(minutes(5).map(move |()| Ok(report)).boxed(), others.into())
-            .await
-            .unwrap();
+        let (_, responses) =
+            await_hashes(minutes(5).map(move |()| Ok(report)).boxed(), others.into())
+                .await
+                .unwrap();
         let responded: Vec<_> = responses
             .iter()
             .map(|(id, response)| (*id, response.is_some()))

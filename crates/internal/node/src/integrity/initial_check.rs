@@ -36,8 +36,9 @@ impl Checker {
         if self.local.other_members().is_empty() || self.local.view().applied().index == 0 {
             return Ok(());
         }
+
         info!("starting initial corruption check");
-        let (at, poll) = match compare_hashes(self, None).await {
+        let (at, votes) = match compare_hashes(self, None).await {
             Err(stentor_mvcc::Error::Refused(EtcdError::Compacted)) => {
                 info!(
                     "skipped the initial corruption check, because this member has compacted the revision meanwhile"
@@ -46,17 +47,19 @@ impl Checker {
             }
             compared => compared?,
         };
-        match poll.tally() {
+
+        match votes.tally() {
             Tally::Disputed(members) => {
                 return Err(InitialCheckError::Differs {
                     at,
                     members: ids(&members),
                 });
             }
+            // `compare_hashes` has reported this as damage.
             Tally::Outvoted(_) => {}
             Tally::Confirmed | Tally::Open => {
                 info!(
-                    compared = poll.len() - 1,
+                    compared = votes.len() - 1,
                     revision = at.get(),
                     "initial corruption checking passed; no corruption"
                 );

@@ -14,8 +14,8 @@ mod detector;
 mod hashes;
 mod initial_check;
 mod periodic_check;
-mod poll;
 pub(crate) mod scrub;
+mod votes;
 
 use std::mem::discriminant;
 use std::sync::Arc;
@@ -25,15 +25,15 @@ use tokio::sync::{Notify, watch};
 use tonic::Code;
 use tracing::{error, info};
 
+pub(crate) use self::checksums::ChecksumMark;
 use self::checksums::Checksums;
-pub(crate) use self::checksums::Mark;
-use self::detector::{Decision, Loss};
 pub(crate) use self::detector::{Evidence, FaultDetector, PeerReport, Promises, ReplicaState};
+use self::detector::{IntegrityDecision, Loss};
 pub use self::initial_check::InitialCheckError;
-pub(crate) use self::poll::{Poll, Tally, ids};
-use crate::backend::Handle;
+pub(crate) use self::votes::{HashVotes, Tally, ids};
 use crate::error::{Damage, Halt};
-use crate::local::LocalState;
+use crate::local_state::LocalState;
+use crate::log_backend::Handle;
 use crate::maintenance::Maintenance;
 use crate::metrics::CorruptionMetrics;
 use crate::wait::{until, until_found};
@@ -74,11 +74,12 @@ impl Integrity {
 
     pub(crate) fn new(
         detector: FaultDetector,
-        applied: Mark,
+        applied: ChecksumMark,
         metrics: &CorruptionMetrics,
     ) -> Integrity {
         metrics.damaged.set(0);
         metrics.disputed.set(0);
+
         Integrity {
             checksums: Box::new(Checksums::new(applied)),
             suspected: Notify::new(),
@@ -99,12 +100,17 @@ impl Integrity {
             let before = discriminant(&detector.decision());
             detector.observe(evidence);
             let decision = detector.decision();
-            self.is_damaged
-                .set(matches!(decision, Decision::Damaged(_) | Decision::Outdated(_)).into());
+
+            let is_damaged = matches!(
+                decision,
+                IntegrityDecision::Damaged(_) | IntegrityDecision::Outdated(_)
+            );
+            self.is_damaged.set(is_damaged.into());
             self.is_disputed.set(detector.is_disputed().into());
+
             let is_new = discriminant(&decision) != before;
             if is_new {
-                log(decision);
+                log_decision(decision);
             }
             is_new
         });
@@ -134,8 +140,10 @@ impl Integrity {
     /// # Errors
     /// Returns [`Halt::Damaged`] if damage was reported.
     pub fn check(&self) -> Result<(), Halt> {
-        self.damage()
-            .map_or(Ok(()), |damage| Err(Halt::Damaged(damage)))
+        match self.damage() {
+            Some(damage) => Err(Halt::Damaged(damage)),
+            None => Ok(()),
+        }
     }
 
     /// Returns the damage, if any was reported.
@@ -151,18 +159,18 @@ impl Integrity {
     }
 }
 
-fn log(decision: Decision) {
+fn log_decision(decision: IntegrityDecision) {
     match decision {
-        Decision::Healthy => {
+        IntegrityDecision::Healthy => {
             info!("the data of this member is no longer in question: it takes part again")
         }
-        Decision::Disputed(members) => error!(
+        IntegrityDecision::Disputed(members) => error!(
             members = ids(&members),
             "this member has different data than others, and no majority shows which is right: it serves no keys until \
              one does. Start the members that are down. If all are running, see \"When a member's data differs\" in \
              docs/guides/recovery.md"
         ),
-        Decision::Outdated(Loss { peer, index }) => error!(
+        IntegrityDecision::Outdated(Loss { peer, index }) => error!(
             reported_by = ids(&[peer]),
             lost_entry = index,
             help = "start the members that are down, even with empty disks, and read their logs. If that doesn't help, \
@@ -170,7 +178,7 @@ fn log(decision: Decision) {
             "this member has an older copy of its data: it catches up once the others have a leader, or all voters \
              respond"
         ),
-        Decision::Damaged(damage) => {
+        IntegrityDecision::Damaged(damage) => {
             error!(error = %damage, "the data of this member is damaged: it stops serving")
         }
     }

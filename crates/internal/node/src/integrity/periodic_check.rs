@@ -10,7 +10,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 use tracing::{error, warn};
 
 use super::hashes::{HASH_TIMEOUT, compare_hashes};
-use super::{Checker, Tally, ids};
+use super::{Checker, HashVotes, Tally, ids};
 
 /// Member id in an alarm that concerns no specific member.
 const NO_MEMBER: u64 = 0;
@@ -20,19 +20,20 @@ impl Checker {
     /// asks for it, until stopped.
     pub(crate) async fn run_periodic_checks(self: Arc<Self>) {
         let checks = self.local.settings.corruption_checks;
-        let mut newest = checks.newest.map(ticks);
-        let mut compacted = checks.compacted.map(ticks);
+        let mut newest_ticks = checks.newest.map(ticks);
+        let mut compacted_ticks = checks.compacted.map(ticks);
         // The last compacted revision at which all members were equal.
-        let mut compared = Some(Revision::ZERO);
+        let mut last_verified = Some(Revision::ZERO);
+
         loop {
             tokio::select! {
-                () = next(&mut newest) => {
-                    check(&self, None).await;
+                () = next_tick(&mut newest_ticks) => {
+                    compare_if_leader(&self, None).await;
                 }
-                () = next(&mut compacted) => {
+                () = next_tick(&mut compacted_ticks) => {
                     let revision = self.local.view().compacted();
-                    if revision > compared && check(&self, revision).await {
-                        compared = revision;
+                    if revision > last_verified && compare_if_leader(&self, revision).await {
+                        last_verified = revision;
                     }
                 }
                 () = self.integrity.suspected.notified() => {
@@ -51,22 +52,26 @@ fn ticks(period: Duration) -> Interval {
     ticks
 }
 
-async fn next(ticks: &mut Option<Interval>) {
+/// Waits for the next tick, or forever if the check is disabled.
+async fn next_tick(ticks: &mut Option<Interval>) {
     match ticks {
-        Some(ticks) => drop(ticks.tick().await),
+        Some(ticks) => {
+            ticks.tick().await;
+        }
         None => std::future::pending().await,
     }
 }
 
 /// On the leader, compares the members at the given or latest revision. Returns true if all were compared and are
 /// equal.
-async fn check(checker: &Checker, at: Option<Revision>) -> bool {
-    let others = checker.local.other_members().len();
-    if others == 0 || !checker.local.is_leader() {
+async fn compare_if_leader(checker: &Checker, at: Option<Revision>) -> bool {
+    let other_members = checker.local.other_members().len();
+    if other_members == 0 || !checker.local.is_leader() {
         return false;
     }
+
     let metrics = &checker.local.metrics.corruption;
-    let (revision, poll) = match compare_hashes(checker, at).await {
+    let (revision, votes) = match compare_hashes(checker, at).await {
         Ok(compared) => compared,
         Err(error) => {
             metrics.failed.inc();
@@ -74,41 +79,44 @@ async fn check(checker: &Checker, at: Option<Revision>) -> bool {
             return false;
         }
     };
-    let differing = poll.differing();
+
+    let differing = votes.differing();
     if differing.is_empty() {
-        let is_complete = poll.len() > others;
-        let result = if is_complete {
-            &metrics.equal
+        let is_complete = votes.len() > other_members;
+        if is_complete {
+            metrics.equal.inc();
         } else {
-            &metrics.incomplete
-        };
-        result.inc();
+            metrics.incomplete.inc();
+        }
         return is_complete;
     }
+
     metrics.different.inc();
     error!(
         members = ids(&differing),
         revision = revision.get(),
         "found hash mismatch"
     );
-    match poll.tally() {
+    handle_mismatch(checker, &votes).await;
+    false
+}
+
+/// Asks the members that differ from the majority to check themselves, or raises an alarm if there is no majority.
+async fn handle_mismatch(checker: &Checker, votes: &HashVotes) {
+    match votes.tally() {
         Tally::Confirmed => {
-            for member in differing {
+            for member in votes.differing() {
                 // If this fails, the next check finds the member again.
                 let _ = timeout(HASH_TIMEOUT, checker.replication.backend.suspect(member)).await;
             }
         }
         Tally::Disputed(_) => {
-            checker
-                .replication
-                .proposer
-                .raise_alarm(Alarm {
-                    member_id: NO_MEMBER,
-                    kind: AlarmKind::Corrupt,
-                })
-                .await
+            let alarm = Alarm {
+                member_id: NO_MEMBER,
+                kind: AlarmKind::Corrupt,
+            };
+            checker.replication.proposer.raise_alarm(alarm).await;
         }
         Tally::Outvoted(_) | Tally::Open => {}
     }
-    false
 }

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stentor_mvcc::{Error, Scrub};
+use stentor_mvcc::Scrub;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::local::LocalState;
+use crate::local_state::LocalState;
 
 /// Bytes that a step reads. With the pause, a pass reads at most 10 MiB per second.
 const STEP_BYTES: usize = 1 << 20;
@@ -27,28 +27,34 @@ const RETRY_PAUSE: Duration = Duration::from_secs(60);
 pub(crate) async fn run(local: Arc<LocalState>, stop: CancellationToken) {
     let mut scrub = Scrub::default();
     let mut pause = STEP_PAUSE;
-    let mut begun = Instant::now();
+    let mut pass_started = Instant::now();
+
     while stop.run_until_cancelled(sleep(pause)).await.is_some() {
         let engine = local.store.engine();
-        let step =
-            move || -> (Result<bool, Error>, Scrub) { (scrub.step(&*engine, STEP_BYTES), scrub) };
-        let Ok((has_more, rest)) = local.environment.workers.blocking(step).await else {
+        let step = local.environment.workers.blocking(move || {
+            let has_more = scrub.step(&*engine, STEP_BYTES);
+            (has_more, scrub)
+        });
+        let Ok((has_more, advanced)) = step.await else {
             return;
         };
-        (scrub, pause) = match has_more {
-            Ok(true) => (rest, STEP_PAUSE),
+        scrub = advanced;
+
+        pause = match has_more {
+            Ok(true) => STEP_PAUSE,
             Ok(false) => {
                 info!(
-                    took_s = begun.elapsed().as_secs(),
+                    took_s = pass_started.elapsed().as_secs(),
                     "scrubbed the store and found no damage"
                 );
-                begun = Instant::now() + PASS_PAUSE;
-                (Scrub::default(), PASS_PAUSE)
+                pass_started = Instant::now() + PASS_PAUSE;
+                scrub = Scrub::default();
+                PASS_PAUSE
             }
             Err(error) if error.is_damage() => return,
             Err(error) => {
                 warn!(%error, "can't scrub the store: retrying");
-                (rest, RETRY_PAUSE)
+                RETRY_PAUSE
             }
         };
     }

@@ -17,72 +17,87 @@ impl Leadership {
     /// Reacts to leader changes until stopped.
     pub(crate) async fn watch_changes(self: Arc<Self>, lessor: Arc<Lessor>) {
         let mut raft_status = self.local.raft_status.clone();
-        let mut last = RaftStatus {
+        let mut previous = RaftStatus {
             leader: None,
             role: Role::Follower,
             ..*raft_status.borrow()
         };
         let mut cluster_stall = self.local.is_cluster_stalled.subscribe();
-        let mut since = Instant::now();
-        let mut stall_changed = since;
+        let mut leader_lost_at = Instant::now();
+        let mut stall_changed_at = leader_lost_at;
+
         loop {
-            let now = *raft_status.borrow_and_update();
-            let leader = last.leader;
-            self.log_change(last, now);
-            let metrics = &self.local.metrics.server;
-            metrics.has_leader.set(now.leader.is_some().into());
-            metrics.is_leader.set((now.role == Role::Leader).into());
-            if now.leader.is_some() && now.leader != leader {
-                metrics.leader_changes_seen.inc();
-            }
-            if now.leader.is_some() {
+            let current = *raft_status.borrow_and_update();
+            self.log_change(previous, current);
+            self.update_leader_metrics(previous, current);
+            if current.leader.is_some() {
                 self.leaderless.send_replace(false);
-            } else if leader.is_some() {
-                since = Instant::now();
+            } else if previous.leader.is_some() {
+                leader_lost_at = Instant::now();
             }
-            last = now;
-            if now.role != Role::Leader {
+            previous = current;
+
+            if current.role != Role::Leader {
                 lessor.demote();
             }
-            let needs_promotion = now.role == Role::Leader && lessor.term() != Some(now.term);
+            let needs_promotion =
+                current.role == Role::Leader && lessor.term() != Some(current.term);
 
-            // Votes need the disks, so the time for an election begins only when a stall has ended.
-            let election_time = self.local.settings.election_timeout * LEADERLESS_AFTER;
-            let mut leaderless_at = since + election_time.max(FAILOVER_TIME);
-            if !*cluster_stall.borrow() {
-                leaderless_at = leaderless_at.min(since.max(stall_changed) + election_time);
-            }
-            let awaits_election = now.leader.is_none() && !*self.leaderless.borrow();
+            let leaderless_at = self.leaderless_at(leader_lost_at, stall_changed_at);
+            let awaits_election = current.leader.is_none() && !*self.leaderless.borrow();
             tokio::select! {
                 biased;
                 changed = raft_status.changed() => if changed.is_err() {
                     // The driver has ended. If it has failed, this member will never have a leader again.
-                    self.leaderless.send_if_modified(|lost| !std::mem::replace(lost, now.leader.is_none()));
+                    self.leaderless.send_if_modified(|lost| !std::mem::replace(lost, current.leader.is_none()));
                     return;
                 },
-                // The store must first contain all lease operations of earlier leaders.
+                // Before this leader expires leases, its store must contain all lease operations of earlier
+                // leaders.
                 passed = self.barrier.pass(), if needs_promotion => match passed {
-                    Ok(()) => lessor.promote(now.term, || self.local.view(), self.local.settings.election_timeout),
+                    Ok(()) => lessor.promote(current.term, || self.local.view(), self.local.settings.election_timeout),
                     Err(_) => sleep(self.local.settings.election_timeout / 10).await,
                 },
-                Ok(()) = cluster_stall.changed(), if awaits_election => stall_changed = Instant::now(),
+                Ok(()) = cluster_stall.changed(), if awaits_election => stall_changed_at = Instant::now(),
                 () = sleep_until(leaderless_at), if awaits_election => {
-                    warn!("no leader: {}, writes wait", self.backend.outage().unwrap_or_else(|| self.describe_voters()));
+                    let reason = self.backend.outage().unwrap_or_else(|| self.describe_voters());
+                    warn!("no leader: {reason}, writes wait");
                     self.leaderless.send_replace(true);
                 }
             }
         }
     }
 
+    /// Returns the time at which streams that require a leader end, unless one is elected before.
+    fn leaderless_at(&self, leader_lost_at: Instant, stall_changed_at: Instant) -> Instant {
+        let election_time = self.local.settings.election_timeout * LEADERLESS_AFTER;
+        let failover_deadline = leader_lost_at + election_time.max(FAILOVER_TIME);
+        if *self.local.is_cluster_stalled.borrow() {
+            return failover_deadline;
+        }
+
+        // Votes need the disks, so the time for an election begins only when a stall has ended.
+        failover_deadline.min(leader_lost_at.max(stall_changed_at) + election_time)
+    }
+
+    fn update_leader_metrics(&self, previous: RaftStatus, current: RaftStatus) {
+        let metrics = &self.local.metrics.server;
+        metrics.has_leader.set(current.leader.is_some().into());
+        metrics.is_leader.set((current.role == Role::Leader).into());
+        if current.leader.is_some() && current.leader != previous.leader {
+            metrics.leader_changes_seen.inc();
+        }
+    }
+
     fn describe_voters(&self) -> String {
-        let (reachable, all) = self.reachable_voters();
-        format!("{reachable} of {all} members reachable")
+        let (reachable, voters) = self.reachable_voters();
+        format!("{reachable} of {voters} members reachable")
     }
 
     /// Logs a change of the leader.
-    fn log_change(&self, last: RaftStatus, now: RaftStatus) {
-        let term = now.term;
-        match LeaderChange::between(last, now) {
+    fn log_change(&self, previous: RaftStatus, current: RaftStatus) {
+        let term = current.term;
+        match LeaderChange::between(previous, current) {
             Some(LeaderChange::Leads) => info!("became leader at term {term}"),
             Some(LeaderChange::Follows(leader)) => {
                 info!("following {} at term {term}", self.local.name_of(leader))
@@ -90,12 +105,11 @@ impl Leadership {
             // The write failure that caused this was already logged.
             Some(LeaderChange::LostMajority) if self.local.health.failure().is_some() => {}
             Some(LeaderChange::LostMajority) => {
-                let no_majority =
-                    || format!("no response from a majority, {}", self.describe_voters());
-                warn!(
-                    "stopped leading at term {term}: {}",
-                    self.backend.outage().unwrap_or_else(no_majority)
-                );
+                let reason = match self.backend.outage() {
+                    Some(outage) => outage,
+                    None => format!("no response from a majority, {}", self.describe_voters()),
+                };
+                warn!("stopped leading at term {term}: {reason}");
             }
             Some(LeaderChange::Replaced) => {
                 info!("stopped leading: another member stands for election at term {term}")
@@ -124,17 +138,17 @@ enum LeaderChange {
 }
 
 impl LeaderChange {
-    fn between(last: RaftStatus, now: RaftStatus) -> Option<LeaderChange> {
-        let is_new = (last.leader, last.term) != (now.leader, now.term);
-        match now.leader {
+    fn between(previous: RaftStatus, current: RaftStatus) -> Option<LeaderChange> {
+        let is_new = (previous.leader, previous.term) != (current.leader, current.term);
+        match current.leader {
             Some(_) if !is_new => None,
-            Some(_) if now.role == Role::Leader => Some(LeaderChange::Leads),
+            Some(_) if current.role == Role::Leader => Some(LeaderChange::Leads),
             Some(leader) => Some(LeaderChange::Follows(leader)),
-            None if last.role == Role::Leader && now.term == last.term => {
+            None if previous.role == Role::Leader && current.term == previous.term => {
                 Some(LeaderChange::LostMajority)
             }
-            None if last.role == Role::Leader => Some(LeaderChange::Replaced),
-            None if now.role == Role::Candidate && last.role != Role::Candidate => {
+            None if previous.role == Role::Leader => Some(LeaderChange::Replaced),
+            None if current.role == Role::Candidate && previous.role != Role::Candidate => {
                 Some(LeaderChange::StandsForElection)
             }
             None => None,
@@ -152,6 +166,7 @@ mod tests {
         let follower = |term, leader| status(term, leader, Role::Follower);
         let leader = status(5, Some(1), Role::Leader);
         let candidate = status(6, None, Role::Candidate);
+
         for (last, now, expected) in [
             (follower(4, None), leader, Some(LeaderChange::Leads)),
             (leader, leader, None),

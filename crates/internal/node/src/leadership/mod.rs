@@ -13,14 +13,15 @@ use stentor_journal::{DatabaseError, Disagreement};
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::ProgressResponse;
 use stentor_raft::RaftStatus;
+use stentor_state::StateView;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::backend::{Backend, Handle};
 use crate::error::Halt;
 use crate::integrity::Checker;
-use crate::local::{LineageStatus, LocalState};
+use crate::local_state::{LineageStatus, LocalState};
+use crate::log_backend::{Backend, Handle};
 use crate::read_barrier::Barrier;
 use crate::wait::until;
 
@@ -81,15 +82,16 @@ impl LeaderWatch {
     pub async fn lost_for(self, time: Duration) {
         tokio::select! {
             biased;
-            () = lasts(self.raft_status, |status| status.leader.is_none(), time) => {}
-            () = lasts(self.is_hung, |is_hung| *is_hung, time) => {}
+            () = until_holds_for(self.raft_status, |status| status.leader.is_none(), time) => {}
+            () = until_holds_for(self.is_hung, |is_hung| *is_hung, time) => {}
         }
     }
 
     /// Returns once this member no longer takes part in its cluster because its disk has failed, so that callers don't
     /// wait for updates that never come. Cancel safe.
     pub async fn halted(mut self) {
-        // A driver that stops normally, or that has no other members, leaves the last leader in place.
+        // The condition never holds, so this waits until the driver drops the sender. A driver that stops
+        // normally, or that has no other members, leaves the last leader in place.
         let driver_ended = self.raft_status.wait_for(|_| false).await.is_err();
         if !driver_ended || self.has_leader() {
             std::future::pending::<()>().await;
@@ -98,7 +100,11 @@ impl LeaderWatch {
 }
 
 /// Returns once a condition has held for `time`, or holds when the sender is dropped. Cancel safe.
-async fn lasts<T>(mut state: watch::Receiver<T>, condition: fn(&T) -> bool, time: Duration) {
+async fn until_holds_for<T>(
+    mut state: watch::Receiver<T>,
+    condition: fn(&T) -> bool,
+    time: Duration,
+) {
     while state.wait_for(condition).await.is_ok() {
         let ended = timeout(time, state.wait_for(|state| !condition(state))).await;
         if !matches!(ended, Ok(Ok(_))) {
@@ -200,45 +206,65 @@ impl Leadership {
     /// Returns the failure if this member can't continue.
     pub fn caught_up(&self) -> BoxFuture<'_, Result<(), Halt>> {
         Box::pin(async move {
-            let mut passed = pin!(async {
-                self.barrier.pass_eventually().await?;
-                until(self.local.lineage_status.subscribe(), |status| {
-                    status.has_begun && status.may_serve()
-                })
-                .await;
-                Ok::<_, EtcdError>(())
-            });
-            loop {
-                match timeout(CATCH_UP_LOG_INTERVAL, &mut passed).await {
-                    Ok(Ok(())) => break,
-                    Ok(Err(_)) => match self.local.health.failure() {
-                        Some(halt) => return Err(halt),
-                        // The member is stopping, which its callers learn in other ways.
-                        None => std::future::pending::<()>().await,
-                    },
-                    // Without a leader, a separate log line reports that.
-                    Err(_) if self.leader().is_some() => {
-                        let progress = &self.local.progress;
-                        let applied = progress.applied();
-                        let committed = progress.committed();
-                        info!(
-                            "catching up before serving clients: applied {applied} of {committed} log entries"
-                        );
-                    }
-                    Err(_) => {}
-                }
-            }
-            // A journal's own checks have shown that it continues this member's cache, and its leader may be gone.
-            let needs_confirmation = !self.local.is_on_journal();
-            while !self.checker.compare_checksums().await && needs_confirmation {
-                self.checker.integrity.check()?;
-                info!(
-                    "can't compare the data with the leader's yet: retrying before serving clients"
-                );
-                sleep(self.local.settings.election_timeout).await;
-            }
-            self.checker.integrity.check()
+            self.wait_and_log_progress().await?;
+            self.until_checksum_confirmed().await
         })
+    }
+
+    /// Like [`Leadership::until_current`], but logs periodically how far this member has come.
+    async fn wait_and_log_progress(&self) -> Result<(), Halt> {
+        let mut current = pin!(self.until_current());
+        let result = loop {
+            match timeout(CATCH_UP_LOG_INTERVAL, &mut current).await {
+                Ok(result) => break result,
+                Err(_) => self.log_progress(),
+            }
+        };
+        if result.is_ok() {
+            return Ok(());
+        }
+
+        match self.local.health.failure() {
+            Some(halt) => Err(halt),
+            // The member is stopping, which its callers learn in other ways.
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Waits until this member has applied all acknowledged writes, and has a lineage that clients may see.
+    async fn until_current(&self) -> Result<(), EtcdError> {
+        self.barrier.pass_eventually().await?;
+
+        let lineage = self.local.lineage_status.subscribe();
+        until(lineage, |status| status.has_begun && status.may_serve()).await;
+        Ok(())
+    }
+
+    fn log_progress(&self) {
+        // A missing leader has a log line of its own.
+        if self.leader().is_none() {
+            return;
+        }
+
+        let applied = self.local.progress.applied();
+        let committed = self.local.progress.committed();
+        info!("catching up before serving clients: applied {applied} of {committed} log entries");
+    }
+
+    /// Compares the running checksum with those of the other voters until the result is conclusive.
+    async fn until_checksum_confirmed(&self) -> Result<(), Halt> {
+        loop {
+            let is_conclusive = self.checker.compare_checksums().await;
+            self.checker.integrity.check()?;
+
+            // A journal's own checks have shown that it continues this member's cache, and its leader may be gone.
+            if is_conclusive || self.local.is_on_journal() {
+                return Ok(());
+            }
+
+            info!("can't compare the data with the leader's yet: retrying before serving clients");
+            sleep(self.local.settings.election_timeout).await;
+        }
     }
 
     /// Returns once there is a leader. Cancel safe.
@@ -264,22 +290,18 @@ impl Leadership {
             if !self.local.is_leader() {
                 return Err(EtcdError::NotLeader);
             }
-            if !self
-                .local
-                .view()
-                .members()
-                .voters()
-                .any(|voter| voter == to)
-            {
+            if !is_voter(&self.local.view(), to) {
                 return Err(EtcdError::BadLeaderTransferee);
             }
             if to == self.local.id() {
                 return Ok(());
             }
+
             self.backend.transfer_leadership(to).await?;
+
             let mut raft_status = self.local.raft_status.clone();
-            let taken = raft_status.wait_for(|status| status.leader == Some(to));
-            match timeout(self.local.settings.election_timeout, taken).await {
+            let taken_over = raft_status.wait_for(|status| status.leader == Some(to));
+            match timeout(self.local.settings.election_timeout, taken_over).await {
                 Ok(Ok(_)) => Ok(()),
                 Ok(Err(_)) => Err(EtcdError::Stopped),
                 Err(_) => Err(EtcdError::TimeoutDueToLeaderFail),
@@ -301,16 +323,22 @@ impl Leadership {
     /// Transfers leadership to another member if this one is the leader.
     fn transfer(&self, within: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if !self.local.is_leader() || self.reachable_voters().1 == 1 {
+            if !self.local.is_leader() {
                 return;
             }
+            let (_, voters) = self.reachable_voters();
+            if voters == 1 {
+                return;
+            }
+
             let Ok(Some(leader)) = timeout(within, self.ask_successors()).await else {
                 warn!("leadership transfer failed: writes wait for an election");
                 return;
             };
             info!("transferred leadership to {}", self.local.name_of(leader));
-            // Writes that were forwarded to the new leader reach it before this read does. By the time the read
-            // returns, the other members know the new leader.
+
+            // A linearizable read reaches the new leader after the writes that were forwarded to it. Once it
+            // returns, those writes have arrived, and the other members know the new leader.
             let _ = timeout(within, self.barrier.pass()).await;
         })
     }
@@ -318,25 +346,29 @@ impl Leadership {
     /// Asks one member after the other to take over, and returns the new leader.
     async fn ask_successors(&self) -> Option<u64> {
         let take_over_time = TAKE_OVER_TIME.max(self.local.settings.election_timeout / 10);
-        let own = self.local.id();
-        let mut raft_status = self.local.raft_status.clone();
+
         let mut successors = self.successors().await.into_iter().peekable();
         while let Some(next) = successors.next() {
             self.backend.transfer_leadership(next).await.ok()?;
-            let taken = async {
-                let taken = raft_status
-                    .wait_for(|status| status.leader.is_some_and(|leader| leader != own))
-                    .await;
-                taken.ok().and_then(|status| status.leader)
-            };
+
+            // The last candidate gets all the time that the caller has left.
             if successors.peek().is_none() {
-                return taken.await;
+                return self.other_leader().await;
             }
-            if let Ok(leader) = timeout(take_over_time, taken).await {
+            if let Ok(leader) = timeout(take_over_time, self.other_leader()).await {
                 return leader;
             }
         }
         None
+    }
+
+    /// Waits until another member leads, and returns its id. Returns `None` if the driver has ended.
+    async fn other_leader(&self) -> Option<u64> {
+        let own_id = self.local.id();
+        let mut raft_status = self.local.raft_status.clone();
+        let taken_over =
+            raft_status.wait_for(|status| status.leader.is_some_and(|id| id != own_id));
+        taken_over.await.ok()?.leader
     }
 
     /// Returns the voters that can take over, the most suitable one first.
@@ -344,11 +376,17 @@ impl Leadership {
         let Ok(ProgressResponse { mut followers, .. }) = self.backend.followers().await else {
             return Vec::new();
         };
+
         let view = self.local.view();
-        let votes = |id| view.members().voters().any(|voter| voter == id);
-        followers.retain(|follower| votes(follower.id) && self.backend.is_active(follower.id));
+        followers
+            .retain(|follower| is_voter(&view, follower.id) && self.backend.is_active(follower.id));
+
         // Sort by `recent` instead of filtering: it is reset periodically, and then false for all until a heartbeat.
         followers.sort_by_key(|follower| std::cmp::Reverse((follower.recent, follower.matched)));
         followers.into_iter().map(|follower| follower.id).collect()
     }
+}
+
+fn is_voter(view: &StateView, id: u64) -> bool {
+    view.members().voters().any(|voter| voter == id)
 }

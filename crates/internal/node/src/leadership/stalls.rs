@@ -15,20 +15,21 @@ const STALLED_AFTER: u32 = 10;
 impl Leadership {
     /// Monitors the store until stopped.
     pub(crate) async fn watch_stalls(self: Arc<Self>) {
-        let mut last = Progress::default();
+        let election_timeout = self.local.settings.election_timeout;
+        let pause = election_timeout * STALLED_AFTER;
+        let mut last = ProgressSample::default();
+
         loop {
-            let pause = self.local.settings.election_timeout * STALLED_AFTER;
-            if timeout(pause, self.local.health.wait_for_exhausted_store())
-                .await
-                .is_ok()
-            {
-                self.transfer(self.local.settings.election_timeout).await;
-                // Retried if no other member took over.
+            let exhausted = timeout(pause, self.local.health.wait_for_exhausted_store()).await;
+            if exhausted.is_ok() {
+                self.transfer(election_timeout).await;
+                // If no other member has taken over, the transfer is repeated after this pause.
                 sleep(pause).await;
                 continue;
             }
+
             let progress = &self.local.progress;
-            let now = Progress {
+            let now = ProgressSample {
                 applied: progress.applied(),
                 committed: progress.committed(),
             };
@@ -39,7 +40,7 @@ impl Leadership {
                     "the store has not applied any entry for {} election timeouts: transferring leadership",
                     STALLED_AFTER
                 );
-                self.transfer(self.local.settings.election_timeout).await;
+                self.transfer(election_timeout).await;
             }
             last = now;
         }
@@ -48,14 +49,14 @@ impl Leadership {
 
 /// Progress of the store and the log.
 #[derive(Clone, Copy, Debug, Default)]
-struct Progress {
+struct ProgressSample {
     applied: u64,
     committed: u64,
 }
 
-impl Progress {
+impl ProgressSample {
     /// Returns whether no entry was applied since `earlier`, although entries were waiting.
-    fn has_stalled_since(self, earlier: Progress) -> bool {
+    fn has_stalled_since(self, earlier: ProgressSample) -> bool {
         earlier.committed > earlier.applied && self.applied == earlier.applied
     }
 }
@@ -66,7 +67,7 @@ mod tests {
 
     #[test]
     fn only_continuous_waiting_counts_as_a_stall() {
-        let progress = |applied, committed| Progress { applied, committed };
+        let progress = |applied, committed| ProgressSample { applied, committed };
         assert!(progress(5, 9).has_stalled_since(progress(5, 6)));
         assert!(
             !progress(5, 9).has_stalled_since(progress(5, 5)),

@@ -21,7 +21,7 @@ const CHECKS_PER_ELECTION: u32 = 2;
 
 /// Number of checks in a row at which a member must have been left behind to count as hung. Being
 /// leaderless has the same limit of three election timeouts.
-const EXPIRY: u32 = 3 * CHECKS_PER_ELECTION;
+const CHECKS_UNTIL_HUNG: u32 = 3 * CHECKS_PER_ELECTION;
 
 impl Leadership {
     /// Checks the member until stopped.
@@ -29,8 +29,10 @@ impl Leadership {
         let local = &self.local;
         let interval = local.settings.election_timeout / CHECKS_PER_ELECTION;
         let mut watchdog = Watchdog::new(interval);
+
         loop {
-            // Counting checks instead of time keeps a pause of the whole process from looking like a hang.
+            // A working log increments its pulse counter regularly. The watchdog counts checks instead of
+            // measuring time, so that a pause of the whole process doesn't look like a hang.
             let pulses = local.progress.log_pulses();
             sleep(interval).await;
             let is_log_stalled = self.monitors_log() && local.progress.log_pulses() == pulses;
@@ -49,9 +51,11 @@ impl Leadership {
                 &local.is_cluster_stalled,
                 liveness == Liveness::ClusterStalled,
             );
-            if !publish(&local.is_hung, liveness == Liveness::Hung) {
+            let has_changed = publish(&local.is_hung, liveness == Liveness::Hung);
+            if !has_changed {
                 continue;
             }
+
             if liveness == Liveness::Hung {
                 warn!(
                     "this member makes no progress, so it refuses calls that require a leader: check its disk, and those of the others"
@@ -137,12 +141,13 @@ struct Watchdog {
     interval: Duration,
     /// Applied index at the last check.
     applied: u64,
-    /// Commit index when the applier was first seen at its current position. Its current group ends there at the latest.
-    awaited: Option<u64>,
+    /// Commit index when the applier was first seen at its current position with work to do. The group that
+    /// it is applying ends at or before this index.
+    awaited_index: Option<u64>,
     /// Time for which the member has had work, and made no progress.
     stuck_for: Duration,
     /// Number of checks in a row at which the member was left behind.
-    left_behind: u32,
+    checks_left_behind: u32,
     is_hung: bool,
 }
 
@@ -154,27 +159,30 @@ impl Watchdog {
         }
     }
 
-    fn check(&mut self, now: Sample) -> Liveness {
-        if self.is_stuck(now) {
+    /// Records a sample. A member that is stuck counts as hung after a few checks if the cluster goes on
+    /// without it, and otherwise after [`Watchdog::stall_limit`]. Any progress resets the watchdog.
+    fn check(&mut self, sample: Sample) -> Liveness {
+        if self.is_stuck(sample) {
             self.stuck_for += self.interval;
-            self.left_behind = if self.is_left_behind(now) {
-                self.left_behind.saturating_add(1)
+            self.checks_left_behind = if self.is_left_behind(sample) {
+                self.checks_left_behind.saturating_add(1)
             } else {
                 0
             };
-            self.is_hung |= self.left_behind >= EXPIRY || self.stuck_for >= self.stall_limit();
+            self.is_hung |= self.checks_left_behind >= CHECKS_UNTIL_HUNG
+                || self.stuck_for >= self.stall_limit();
         } else {
             *self = Watchdog::new(self.interval);
         }
 
-        self.applied = now.applied;
-        if self.awaited.is_none() && now.committed > now.applied {
-            self.awaited = Some(now.committed);
+        self.applied = sample.applied;
+        if self.awaited_index.is_none() && sample.committed > sample.applied {
+            self.awaited_index = Some(sample.committed);
         }
 
         if self.is_hung {
             Liveness::Hung
-        } else if now.quorum == Quorum::Stalled {
+        } else if sample.quorum == Quorum::Stalled {
             Liveness::ClusterStalled
         } else {
             Liveness::Serving
@@ -182,28 +190,30 @@ impl Watchdog {
     }
 
     /// Returns whether the member has been kept from applying anything since the last check.
-    fn is_stuck(&self, now: Sample) -> bool {
-        if now.applied != self.applied || now.quorum == Quorum::Alone {
+    fn is_stuck(&self, sample: Sample) -> bool {
+        if sample.applied != self.applied || sample.quorum == Quorum::Alone {
             return false;
         }
-        now.is_log_stalled || self.awaited.is_some() || now.quorum == Quorum::Stalled
+        sample.is_log_stalled || self.awaited_index.is_some() || sample.quorum == Quorum::Stalled
     }
 
-    fn is_left_behind(&self, now: Sample) -> bool {
-        match now.quorum {
+    /// Returns whether the cluster has, or may have, advanced past the entries that this member is stuck at.
+    fn is_left_behind(&self, sample: Sample) -> bool {
+        match sample.quorum {
             // Another member may be a few entries ahead, but it gets no further either.
             Quorum::Alone | Quorum::Stalled => false,
-            // With a working log, the member would campaign and so have no leader.
-            Quorum::Unreachable if now.is_log_stalled => true,
+            // Cut off with a stalled log, the member can't campaign, so it would never notice that it has no
+            // leader.
+            Quorum::Unreachable if sample.is_log_stalled => true,
             Quorum::Unreachable | Quorum::Reachable => {
-                now.applied_elsewhere >= self.awaited.unwrap_or(now.applied + 1)
+                sample.applied_elsewhere >= self.awaited_index.unwrap_or(sample.applied + 1)
             }
         }
     }
 
     /// Returns how long a stall may last although the member isn't known to be left behind.
     fn stall_limit(&self) -> Duration {
-        FAILOVER_TIME.max(self.interval * EXPIRY)
+        FAILOVER_TIME.max(self.interval * CHECKS_UNTIL_HUNG)
     }
 }
 

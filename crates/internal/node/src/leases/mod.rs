@@ -11,21 +11,21 @@ use stentor_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::{EtcdError, Revision};
 use stentor_raft::Role;
-use stentor_state::{ApplyResponse, Caller, View};
+use stentor_state::{ApplyResponse, Caller, StateView};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 
 pub(crate) use self::lessor::Lessor;
 use self::lessor::MAX_TTL_SECONDS;
 use crate::admission::Growth;
-use crate::backend::{Backend, Handle};
 use crate::error::ProposeError;
-use crate::local::LocalState;
-use crate::read_barrier::{Barrier, Scope};
+use crate::local_state::LocalState;
+use crate::log_backend::{Backend, Handle};
+use crate::read_barrier::{Barrier, BarrierScope};
 use crate::writes::Writes;
 
 /// Delay between two attempts to reach the leader.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A lease that was granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ fn min_ttl_seconds(election_timeout: Duration) -> i64 {
 }
 
 /// Returns whether a lease exists. Clients can see a revocation in the store just before the lessor learns of it.
-fn exists(view: &View, id: i64) -> bool {
+fn exists(view: &StateView, id: i64) -> bool {
     LeaseId::new(id).is_some_and(|id| view.leases().get(id).is_some())
 }
 
@@ -100,22 +100,18 @@ impl Leases {
         Box::pin(async move {
             self.writes.check_space(Growth::Lease).await?;
             let id = LeaseId::new(id).unwrap_or_else(|| self.free_lease_id());
+
             if ttl_seconds > MAX_TTL_SECONDS {
                 return Err(EtcdError::LeaseTTLTooLarge.into());
             }
             let ttl_seconds =
                 ttl_seconds.max(min_ttl_seconds(self.local.settings.election_timeout));
-            match self
-                .writes
-                .write(
-                    caller,
-                    Op::LeaseGrant(LeaseGrantRequest {
-                        id: id.get(),
-                        ttl: ttl_seconds,
-                    }),
-                )
-                .await?
-            {
+
+            let grant = LeaseGrantRequest {
+                id: id.get(),
+                ttl: ttl_seconds,
+            };
+            match self.writes.write(caller, Op::LeaseGrant(grant)).await? {
                 ApplyResponse::LeaseGrant(revision) => Ok(Granted {
                     id,
                     ttl_seconds,
@@ -144,11 +140,8 @@ impl Leases {
         id: i64,
     ) -> BoxFuture<'a, Result<Revision, ProposeError>> {
         Box::pin(async move {
-            match self
-                .writes
-                .write(caller, Op::LeaseRevoke(LeaseRevokeRequest { id }))
-                .await?
-            {
+            let op = Op::LeaseRevoke(LeaseRevokeRequest { id });
+            match self.writes.write(caller, op).await? {
                 ApplyResponse::LeaseRevoke { revision, .. } => Ok(revision),
                 other => Err(ProposeError::unexpected(&other)),
             }
@@ -165,14 +158,14 @@ impl Leases {
             loop {
                 let cluster_stall = self.local.is_cluster_stalled.subscribe();
                 let renewed = self
-                    .by_leader(
+                    .call_on_leader(
                         move || self.renew_here(ids),
                         move |leader| self.backend.renew_leases(leader, ids),
                     )
                     .await;
 
-                // A timeout ends the client's stream. That gains it nothing if the whole cluster
-                // has stalled at some point of this attempt.
+                // A timeout would end the client's stream and send it to another member. That doesn't help if
+                // the whole cluster was stalled during this attempt, so retry instead.
                 let has_timed_out = matches!(renewed, Err(ProposeError::Etcd(EtcdError::Timeout)));
                 let stall = cluster_stall.borrow();
                 let has_stalled = *stall || stall.has_changed();
@@ -188,7 +181,7 @@ impl Leases {
     /// # Errors
     /// Returns the errors of [`Leases::renew`].
     pub fn time_left(&self, id: i64) -> BoxFuture<'_, Result<Option<Duration>, ProposeError>> {
-        Box::pin(self.by_leader(
+        Box::pin(self.call_on_leader(
             move || self.time_left_here(id),
             move |leader| self.backend.lease_time_left(leader, id),
         ))
@@ -199,25 +192,29 @@ impl Leases {
     /// # Errors
     /// Returns the errors of [`Leases::renew`], and `NotLeader` if this member is not the leader.
     pub(crate) async fn renew_here(&self, ids: &[i64]) -> Result<Vec<i64>, ProposeError> {
-        // The barrier may wait for this member's disk. A renewal that has arrived on time must not
-        // become late there, and extending a lease without promising it is always safe.
+        // If committed entries aren't applied yet, confirming the leadership may wait for this member's disk. Extend
+        // the leases first, so that they don't expire meanwhile. That is safe, since the client isn't told yet.
         if self.local.progress.committed() > self.local.progress.applied() {
             self.lessor.renew_now(ids);
         }
 
-        self.confirm_leadership(Scope::RevocationsOf(ids.to_vec()))
+        self.confirm_leadership(BarrierScope::RevocationsOf(ids.to_vec()))
             .await?;
         if !self.lessor.knows_all(ids) {
-            // A member with a faster disk may have acknowledged the grant.
-            self.confirm_leadership(Scope::All).await?;
+            // An unknown lease may be granted already, on a member with a faster disk. Wait until all
+            // committed entries are applied here.
+            self.confirm_leadership(BarrierScope::All).await?;
         }
 
         let ttls = self.lessor.renew(ids).await?;
-        // Reset the checkpoints after the renewal, or a new one could record the old deadline. Reset them before
-        // responding, or the next leader could end the lease earlier than the client was promised.
+
+        // A checkpoint stores a lease's remaining time for the next leader. Reset them after the renewal, or a new one
+        // could record the old deadline. Reset them before responding, or the next leader could end the lease earlier
+        // than the client was promised.
         self.lessor
             .reset_checkpoints(ids, &self.writes.proposer)
             .await?;
+
         let view = self.local.view();
         Ok(ids
             .iter()
@@ -242,11 +239,12 @@ impl Leases {
     /// # Errors
     /// Returns the errors of [`Leases::time_left`], and `NotLeader` if this member is not the leader.
     pub(crate) async fn time_left_here(&self, id: i64) -> Result<Option<Duration>, ProposeError> {
-        self.confirm_leadership(Scope::All).await?;
-        Ok(self
-            .lessor
-            .remaining(id)?
-            .filter(|_| exists(&self.local.view(), id)))
+        self.confirm_leadership(BarrierScope::All).await?;
+
+        match self.lessor.remaining(id)? {
+            Some(left) if exists(&self.local.view(), id) => Ok(Some(left)),
+            _ => Ok(None),
+        }
     }
 
     /// Returns the remaining time of each lease, which is zero if it has ended. Cancel safe.
@@ -258,7 +256,7 @@ impl Leases {
         ids: &'a [i64],
     ) -> BoxFuture<'a, Result<Vec<Duration>, ProposeError>> {
         Box::pin(async move {
-            self.confirm_leadership(Scope::All).await?;
+            self.confirm_leadership(BarrierScope::All).await?;
             ids.iter()
                 .map(|id| Ok(self.lessor.remaining(*id)?.unwrap_or_default()))
                 .collect()
@@ -267,10 +265,10 @@ impl Leases {
 
     /// Fails unless a majority confirms that this member still leads. A deposed leader would promise time that its
     /// successor doesn't know of.
-    async fn confirm_leadership(&self, scope: Scope) -> Result<(), EtcdError> {
+    async fn confirm_leadership(&self, scope: BarrierScope) -> Result<(), EtcdError> {
         self.ensure_leads()?;
         self.barrier.pass_for(scope).await?;
-        // Followers pass the barrier too.
+        // The barrier also succeeds on a follower, so check that this member wasn't deposed meanwhile.
         self.ensure_leads()
     }
 
@@ -287,23 +285,24 @@ impl Leases {
         }
     }
 
-    /// Calls `here` if this member is the leader, and `there` with the leader's id otherwise. Tries again until the
+    /// Calls `call_locally` if this member is the leader, and `call_remotely` with the leader's id otherwise. Tries again until the
     /// leader has responded or the time limit is over.
-    async fn by_leader<T, H, R>(
+    async fn call_on_leader<T, H, R>(
         &self,
-        here: impl Fn() -> H,
-        there: impl Fn(u64) -> R,
+        call_locally: impl Fn() -> H,
+        call_remotely: impl Fn(u64) -> R,
     ) -> Result<T, ProposeError>
     where
         H: Future<Output = Result<T, ProposeError>>,
         R: Future<Output = Result<T, Status>>,
     {
-        let until = Instant::now() + self.local.settings.time_limit();
+        let deadline = Instant::now() + self.local.settings.time_limit();
+
         loop {
             let leader = self.local.raft_status.borrow().leader;
             match leader {
                 // The call may wait until an expired lease is revoked, however long that takes.
-                Some(leader) if leader == self.local.id() => match here().await {
+                Some(leader) if leader == self.local.id() => match call_locally().await {
                     // This member has just lost leadership.
                     Err(ProposeError::Etcd(EtcdError::NotLeader)) => {}
                     done => return done,
@@ -311,7 +310,7 @@ impl Leases {
                 Some(leader) => {
                     let mut raft_status = self.local.raft_status.clone();
                     tokio::select! {
-                        response = timeout_at(until, there(leader)) => if let Ok(Ok(done)) = response {
+                        response = timeout_at(deadline, call_remotely(leader)) => if let Ok(Ok(done)) = response {
                             return Ok(done);
                         },
                         // A leader with a stalled disk accepts the request but may not respond before leases expire.
@@ -320,7 +319,8 @@ impl Leases {
                 }
                 None => {}
             }
-            if timeout_at(until, sleep(RETRY)).await.is_err() {
+
+            if timeout_at(deadline, sleep(RETRY_DELAY)).await.is_err() {
                 return Err(EtcdError::Timeout.into());
             }
         }

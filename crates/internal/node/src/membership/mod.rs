@@ -1,18 +1,20 @@
 //! Membership of a running cluster: adds and removes members, announces this one, and monitors the others.
 //!
-//! [`cluster`] has the safety rules for changes, and what a member does before it has started.
+//! [`bootstrap`] has what a member does before it has started.
 
 mod peer_metrics;
 mod progress;
 mod queries;
+mod safety;
 mod timekeeping;
+mod version_notice;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use stentor_conventions::bug;
 use stentor_proto::EtcdError;
-use stentor_proto::bug;
 use stentor_proto::peerpb::ProgressResponse;
 use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{MemberChange, MemberRecord, log_entry::Op};
@@ -23,23 +25,25 @@ use tracing::{info, warn};
 
 pub use self::progress::MemberProgress;
 pub use self::queries::{MAX_ASK_BYTES, QueryHandler};
-use crate::backend::{Backend, Handle};
-use crate::cluster::{self, may_add, may_promote, may_remove};
+use self::safety::{check_learner, may_add, may_promote, may_remove};
+pub(crate) use self::version_notice::VersionNotice;
+use crate::bootstrap;
 use crate::error::{Halt, ProposeError};
 use crate::leadership::Leadership;
-use crate::local::LocalState;
+use crate::local_state::LocalState;
+use crate::log_backend::{Backend, Handle};
 use crate::read_barrier::Barrier;
 use crate::reads::{Consistency, Reads};
 use crate::writes::Writes;
 
 /// Delay between two attempts to announce this member.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Interval at which a member publishes its applied index, if keys have changed.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Election timeouts for which a removed member waits until the other members know of the removal.
-const REMOVAL_TIMEOUT: u32 = 10;
+const REMOVAL_ELECTION_TIMEOUTS: u32 = 10;
 
 /// Adds, removes and changes members.
 pub struct Membership {
@@ -89,17 +93,18 @@ impl Membership {
                     warn!(%error, "can't publish this member's name and client URLs to the cluster yet: retrying");
                 }
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
-        let mut published = self.local.view().revision();
+
+        let mut published_revision = self.local.view().revision();
         loop {
             sleep(PUBLISH_INTERVAL).await;
             let revision = self.local.view().revision();
-            if revision != published
+            if revision != published_revision
                 && !self.local.other_members().is_empty()
                 && self.publish_now(0).await.is_ok()
             {
-                published = revision;
+                published_revision = revision;
             }
         }
     }
@@ -107,50 +112,55 @@ impl Membership {
     /// Begins the lineage if there is none, and announces the name, the client URLs and the version of this member.
     /// Returns false if that is not possible yet.
     async fn try_publish(&self) -> Result<bool, ProposeError> {
-        let LocalState {
-            store,
-            identity,
-            environment,
-            ..
-        } = &*self.local;
+        let store = &self.local.store;
+        let environment = &self.local.environment;
         if self.barrier.pass().await.is_err() {
             return Ok(false);
         }
         self.begin_awaited_lineage().await?;
+
         let members = store.view().members().clone();
         let lineage = store.view().lineage();
-        // The store doesn't contain this member yet, or no longer does.
-        let Some(known) = members.get(identity.member_id) else {
+        let Some(stored_record) = members.get(self.local.id()) else {
+            // The store doesn't contain this member yet, or no longer does.
             return Ok(false);
         };
-        let is_known = MemberRecord {
-            durable_index: known.durable_index,
-            ..self.own_record(known)
-        } == *known;
-        let has_returned = cluster::has_started(known) && members.iter().count() > 1;
-        if is_known
-            && !has_returned
-            && lineage.id != 0
-            && members.common_version() <= store.version()
-        {
+
+        // A changed durable index alone is no reason to publish, so the comparison ignores it.
+        let current_record = MemberRecord {
+            durable_index: stored_record.durable_index,
+            ..self.own_record(stored_record)
+        };
+        let has_restarted = bootstrap::has_started(stored_record) && members.iter().count() > 1;
+        let may_raise_version = members.common_version() > store.version();
+        let needs_publishing = current_record != *stored_record
+            || has_restarted
+            || lineage.id == 0
+            || may_raise_version;
+        if !needs_publishing {
             return Ok(true);
         }
-        if lineage.restore_id != 0 && !cluster::has_started(known) {
-            // Flush the lineage first. If it were lost after the announcement, peers would assume a second restore.
+
+        if lineage.restore_id != 0 && !bootstrap::has_started(stored_record) {
+            // Flush the lineage before a restored member announces itself. If a crash lost it afterwards,
+            // peers would conclude that this member was restored a second time, and refuse it.
             let store = store.clone();
             let flushed = environment.workers.blocking(move || store.flush()).await;
             flushed
                 .map_err(|_| EtcdError::Stopped)?
                 .map_err(Halt::Store)?;
         }
+
+        // A new cluster gets its lineage with the first announcement. 0 proposes none.
         let lineage_id = if lineage.id == 0 {
-            cluster::new_lineage_id(environment)
+            bootstrap::new_lineage_id(environment)
         } else {
             0
         };
         self.publish_now(lineage_id).await?;
-        if has_returned {
-            // Publish the index of the entry above, which no copy of the data from before this start contains.
+        if has_restarted {
+            // Publish again, with a durable index that covers the previous entry. No copy of the data from
+            // before this start has that entry, so the others will notice if such a copy is put back.
             self.publish_now(0).await?;
         }
         Ok(true)
@@ -162,13 +172,15 @@ impl Membership {
             // The first revision is derived from the time, so it must not depend on this member's clock alone.
             self.local.clock.until_set().await;
         }
-        let awaited = cluster::awaited_lineage(&self.local.view(), &self.local.environment);
+
+        let awaited = bootstrap::awaited_lineage(&self.local.view(), &self.local.environment);
         if let Some(op) = awaited {
             self.writes.write(&Caller::Member, op).await?;
         }
         Ok(())
     }
 
+    /// Writes this member's record to the log. Unless `lineage_id` is 0, it also proposes that id for the lineage.
     async fn publish_now(&self, lineage_id: u64) -> Result<(), ProposeError> {
         let record = self.own_record(&MemberRecord {
             id: self.local.id(),
@@ -183,7 +195,7 @@ impl Membership {
     }
 
     /// Returns the record of this member with everything that it publishes.
-    fn own_record(&self, known: &MemberRecord) -> MemberRecord {
+    fn own_record(&self, base: &MemberRecord) -> MemberRecord {
         let settings = &self.local.settings;
         MemberRecord {
             name: settings.name.clone(),
@@ -193,9 +205,9 @@ impl Membership {
                 .map(ToString::to_string)
                 .collect(),
             version: settings.supported_version,
-            // Entries are applied only once they are committed, and in the log of this member.
+            // An applied entry is both committed and durable in this member's log.
             durable_index: self.local.view().applied().index,
-            ..known.clone()
+            ..base.clone()
         }
     }
 
@@ -211,43 +223,56 @@ impl Membership {
         is_learner: bool,
     ) -> BoxFuture<'a, Result<(MemberRecord, Vec<MemberRecord>), ProposeError>> {
         Box::pin(async move {
-            let find_safe = |members: &Members| {
-                let now = self.local.clock.unix_ms() / 1000;
-                let is_taken = |id| members.get(id).is_some() || members.is_removed(id);
-                let id = cluster::new_member_id(
-                    &peer_urls,
-                    &self.local.settings.initial_cluster_token,
-                    now,
-                    is_taken,
-                );
-                let member = MemberRecord {
-                    id,
-                    peer_urls: peer_urls.clone(),
-                    is_learner,
-                    ..MemberRecord::default()
-                };
-                let change = MemberChange {
-                    change: Some(Change::Add(member)),
-                    max_learners: self.local.settings.max_learners,
-                    ..Default::default()
-                };
-                members.check(&change)?;
-                if self.local.settings.strict_reconfig_check && !is_learner {
-                    may_add(members, |id| self.backend.is_active(id))?;
-                }
-                Ok(change)
+            let wanted = MemberRecord {
+                peer_urls,
+                is_learner,
+                ..MemberRecord::default()
             };
-            let (change, members) = self.change_voters(caller, &find_safe).await?;
+            let (change, members) = self
+                .change_voters(caller, &|members| self.plan_addition(members, &wanted))
+                .await?;
             let Some(Change::Add(member)) = change else {
                 bug!("a member was added by another change: {change:?}");
                 return Err(ProposeError::Internal);
             };
+
             info!(
                 member = format!("{:x}", member.id),
                 is_learner, "a member was added"
             );
             Ok((member, members))
         })
+    }
+
+    /// Chooses an id for the `wanted` member, and returns the change that adds it, if that is safe.
+    fn plan_addition(
+        &self,
+        members: &Members,
+        wanted: &MemberRecord,
+    ) -> Result<MemberChange, EtcdError> {
+        let settings = &self.local.settings;
+        let now_unix_seconds = self.local.clock.unix_ms() / 1000;
+        let id = bootstrap::new_member_id(
+            &wanted.peer_urls,
+            &settings.initial_cluster_token,
+            now_unix_seconds,
+            |id| members.get(id).is_some() || members.is_removed(id),
+        );
+
+        let change = MemberChange {
+            change: Some(Change::Add(MemberRecord {
+                id,
+                ..wanted.clone()
+            })),
+            max_learners: settings.max_learners,
+            ..MemberChange::default()
+        };
+
+        members.check(&change)?;
+        if settings.strict_reconfig_check && !wanted.is_learner {
+            may_add(members, |id| self.backend.is_active(id))?;
+        }
+        Ok(change)
     }
 
     /// Removes a member and returns the remaining ones.
@@ -260,21 +285,27 @@ impl Membership {
         id: u64,
     ) -> BoxFuture<'a, Result<Vec<MemberRecord>, ProposeError>> {
         Box::pin(async move {
-            let find_safe = |members: &Members| {
-                let change = MemberChange {
-                    change: Some(Change::Remove(id)),
-                    ..MemberChange::default()
-                };
-                members.check(&change)?;
-                if self.local.settings.strict_reconfig_check {
-                    may_remove(members, id, |id| self.backend.is_active(id))?;
-                }
-                Ok(change)
-            };
-            let (_, members) = self.change_voters(caller, &find_safe).await?;
+            let (_, members) = self
+                .change_voters(caller, &|members| self.plan_removal(members, id))
+                .await?;
+
             info!(member = format!("{id:x}"), "a member was removed");
             Ok(members)
         })
+    }
+
+    /// Returns the change that removes a member, if that is safe.
+    fn plan_removal(&self, members: &Members, id: u64) -> Result<MemberChange, EtcdError> {
+        let change = MemberChange {
+            change: Some(Change::Remove(id)),
+            ..MemberChange::default()
+        };
+
+        members.check(&change)?;
+        if self.local.settings.strict_reconfig_check {
+            may_remove(members, id, |id| self.backend.is_active(id))?;
+        }
+        Ok(change)
     }
 
     /// Makes a learner a voter, and returns all members.
@@ -289,44 +320,50 @@ impl Membership {
     ) -> BoxFuture<'a, Result<Vec<MemberRecord>, ProposeError>> {
         Box::pin(async move {
             self.backend.check_reconfiguration()?;
-            let ProgressResponse {
-                committed,
-                followers,
-            } = self.progress_of_all().await?;
-            let find_safe = |members: &Members| {
-                let may = may_promote(
-                    members,
-                    id,
-                    committed,
-                    &followers,
-                    self.local.settings.strict_reconfig_check,
-                );
-                if may == Err(EtcdError::LearnerNotReady) {
-                    let learner = followers.iter().find(|follower| follower.id == id);
-                    let (matched, recent) =
-                        learner.map_or((0, false), |learner| (learner.matched, learner.recent));
-                    let member = format!("{id:x}");
-                    info!(
-                        member,
-                        matched,
-                        committed,
-                        recent,
-                        "learner can't be promoted before it has caught up"
-                    );
-                }
-                may?;
-                Ok(MemberChange {
-                    change: Some(Change::Promote(id)),
-                    ..MemberChange::default()
+
+            let progress = self.progress_of_all().await?;
+            let (_, members) = self
+                .change_voters(caller, &|members| {
+                    self.plan_promotion(members, id, &progress)
                 })
-            };
-            let (_, members) = self.change_voters(caller, &find_safe).await?;
+                .await?;
+
             self.local.metrics.server.learner_promote_successes.inc();
             info!(
                 member = format!("{id:x}"),
                 "learner was promoted to a voter"
             );
             Ok(members)
+        })
+    }
+
+    /// Returns the change that promotes a learner, if that is safe.
+    fn plan_promotion(
+        &self,
+        members: &Members,
+        id: u64,
+        progress: &ProgressResponse,
+    ) -> Result<MemberChange, EtcdError> {
+        let readiness = check_learner(members, id, progress.committed, &progress.followers);
+        if readiness == Err(EtcdError::LearnerNotReady) {
+            let learner = progress.followers.iter().find(|follower| follower.id == id);
+            info!(
+                member = format!("{id:x}"),
+                matched = learner.map_or(0, |learner| learner.matched),
+                committed = progress.committed,
+                recent = learner.is_some_and(|learner| learner.recent),
+                "learner can't be promoted before it has caught up"
+            );
+        }
+        readiness?;
+
+        if self.local.settings.strict_reconfig_check {
+            may_promote(members)?;
+        }
+
+        Ok(MemberChange {
+            change: Some(Change::Promote(id)),
+            ..MemberChange::default()
         })
     }
 
@@ -342,6 +379,7 @@ impl Membership {
     ) -> BoxFuture<'a, Result<Vec<MemberRecord>, ProposeError>> {
         Box::pin(async move {
             self.backend.check_reconfiguration()?;
+
             let member = MemberRecord {
                 id,
                 peer_urls,
@@ -361,38 +399,40 @@ impl Membership {
         if leader == self.local.id() {
             return self.backend.followers().await;
         }
-        let asked = timeout(
-            self.local.settings.time_limit(),
-            self.backend.progress(leader),
-        )
-        .await;
-        asked
-            .unwrap_or_else(|_| Err(EtcdError::Timeout.into()))
-            .map_err(|error| {
-                warn!(
-                    error = error.message(),
-                    "learner can't be promoted: its progress is unknown"
-                );
-                EtcdError::LearnerNotReady
-            })
+
+        let time_limit = self.local.settings.time_limit();
+        let error = match timeout(time_limit, self.backend.progress(leader)).await {
+            Ok(Ok(progress)) => return Ok(progress),
+            Ok(Err(status)) => status,
+            Err(_) => EtcdError::Timeout.into(),
+        };
+
+        warn!(
+            error = error.message(),
+            "learner can't be promoted: its progress is unknown"
+        );
+        Err(EtcdError::LearnerNotReady)
     }
 
-    /// Makes a change that affects voting. `find_safe` checks the change against the current members. A request to
-    /// another member may change the voters before this change is applied, in which case it is checked again.
+    /// Makes a change that affects voting. `plan` returns the change if it is safe for the current members. A request
+    /// to another member may change the voters before this change is applied, in which case it is checked again.
     async fn change_voters(
         &self,
         caller: &Caller,
-        find_safe: &(dyn Fn(&Members) -> Result<MemberChange, EtcdError> + Sync),
+        plan: &(dyn Fn(&Members) -> Result<MemberChange, EtcdError> + Sync),
     ) -> Result<(Option<Change>, Vec<MemberRecord>), ProposeError> {
         self.backend.check_reconfiguration()?;
         let _one_at_a_time = self.reconfiguring.lock().await;
+
         loop {
             let view = self.reads.read(Consistency::Linearizable).await?;
-            let mut change = find_safe(view.members())?;
+            let mut change = plan(view.members())?;
             change.checked_with = view.members().voters().collect();
+
             match self.change_members(caller, change.clone()).await {
+                // The voters are no longer those that the change was checked with.
                 Err(ProposeError::Etcd(EtcdError::Unhealthy)) => {}
-                made => return Ok((change.change, made?)),
+                result => return Ok((change.change, result?)),
             }
         }
     }
@@ -418,42 +458,43 @@ impl Membership {
                 "the member has been permanently removed from the cluster: to bring it back, add it as a new member \
                  with an empty data directory"
             );
-            let known = async {
+
+            let election_timeout = self.local.settings.election_timeout;
+            let until_known = async {
                 while !self.is_removal_known().await {
-                    sleep(self.local.settings.election_timeout / 10).await;
+                    sleep(election_timeout / 10).await;
                 }
             };
             // The wait is limited, since the other members may be gone permanently.
-            let _ = timeout(
-                self.local.settings.election_timeout * REMOVAL_TIMEOUT,
-                known,
-            )
-            .await;
+            let _ = timeout(election_timeout * REMOVAL_ELECTION_TIMEOUTS, until_known).await;
         })
     }
 
+    /// Returns whether a majority of the other voters reports this member as removed.
     async fn is_removal_known(&self) -> bool {
-        let own = self.local.id();
-        let others: Vec<u64> = self
+        let own_id = self.local.id();
+        let other_voters: Vec<u64> = self
             .local
             .view()
             .members()
             .voters()
-            .filter(|id| *id != own)
+            .filter(|id| *id != own_id)
             .collect();
-        let asked = others.iter().map(|id| {
+
+        let calls = other_voters.iter().map(|id| {
             timeout(
                 self.local.settings.election_timeout,
                 self.backend.members(*id),
             )
         });
-        let responses = futures::future::join_all(asked).await;
-        let known = responses
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter(|response| response.removed.contains(&own))
+        let responses = futures::future::join_all(calls).await;
+
+        let confirmations = responses
+            .iter()
+            .filter(
+                |response| matches!(response, Ok(Ok(members)) if members.removed.contains(&own_id)),
+            )
             .count();
-        known > others.len() / 2
+        confirmations > other_voters.len() / 2
     }
 }

@@ -26,30 +26,32 @@ impl Membership {
 
     async fn measure(&self, comparisons: &mut Comparisons) {
         let others = self.local.other_members();
-        let leads = self.local.is_leader() && !others.is_empty();
-        let ProgressResponse {
-            committed,
-            followers,
-        } = if leads {
+
+        // Only the leader reports the progress of followers. The others publish none, which removes these metrics.
+        let progress = if self.local.is_leader() && !others.is_empty() {
             self.backend.followers().await.unwrap_or_default()
         } else {
-            Default::default()
+            ProgressResponse::default()
         };
-        self.local.metrics.followers.set(committed, &followers);
-        let readings = join_all(others.into_iter().map(|other| self.probe(other))).await;
-        self.compare_clocks(
-            &readings.into_iter().flatten().collect::<Vec<_>>(),
-            comparisons,
-        )
-        .await;
+        self.local
+            .metrics
+            .followers
+            .set(progress.committed, &progress.followers);
+
+        let probes = others.into_iter().map(|other| self.probe(other));
+        let readings: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
+        self.compare_clocks(&readings, comparisons).await;
     }
 
     /// Reads the clocks of another member.
     pub(super) async fn probe(&self, member: u64) -> Option<Reading> {
-        let (clocks, read) = timeout(PERIOD, self.backend.clocks(member)).await.ok()??;
-        let origin = |unix_ms| self.local.clock.origin_within(unix_ms, &read);
-        let system = origin(clocks.system_unix_ms);
-        let cluster = clocks.cluster_unix_ms.map(origin);
+        let (clocks, read_within) = timeout(PERIOD, self.backend.clocks(member)).await.ok()??;
+
+        let clock = &self.local.clock;
+        let system = clock.origin_within(clocks.system_unix_ms, &read_within);
+        let cluster = clocks
+            .cluster_unix_ms
+            .map(|unix_ms| clock.origin_within(unix_ms, &read_within));
         Some(Reading {
             member,
             system,

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join, join_all};
 use stentor_proto::peerpb::ProgressResponse;
-use stentor_proto::storagepb::MemberRecord;
 use tokio::time::timeout;
 
 use super::Membership;
@@ -36,47 +35,53 @@ impl Membership {
         Box::pin(async move {
             let members: Vec<_> = self.local.view().members().iter().cloned().collect();
             let leader = self.leadership.leader();
+
             let reachable = join_all(members.iter().map(|member| self.is_reachable(member.id)));
             let (reachable, progress) = join(reachable, self.progress_at(leader)).await;
-            let lag = |id| {
-                let ProgressResponse {
-                    committed,
-                    followers,
-                } = progress.as_ref()?;
-                let follower = followers.iter().find(|follower| follower.id == id);
-                Some(follower.map_or(0, |follower| committed.saturating_sub(follower.matched)))
-            };
-            let state = |(member, is_reachable): (MemberRecord, bool)| MemberProgress {
-                id: member.id,
-                is_leader: leader == Some(member.id),
-                is_learner: member.is_learner,
-                is_reachable,
-                lag_entries: lag(member.id),
-                name: member.name,
-            };
-            members.into_iter().zip(reachable).map(state).collect()
+
+            members
+                .into_iter()
+                .zip(reachable)
+                .map(|(member, is_reachable)| MemberProgress {
+                    id: member.id,
+                    is_leader: leader == Some(member.id),
+                    is_learner: member.is_learner,
+                    is_reachable,
+                    lag_entries: progress
+                        .as_ref()
+                        .map(|progress| lag_of(member.id, progress)),
+                    name: member.name,
+                })
+                .collect()
         })
     }
 
     async fn is_reachable(&self, id: u64) -> bool {
-        id == self.local.id()
-            || matches!(
-                timeout(RESPONSE_TIMEOUT, self.backend.members(id)).await,
-                Ok(Ok(_))
-            )
+        if id == self.local.id() {
+            return true;
+        }
+
+        let response = timeout(RESPONSE_TIMEOUT, self.backend.members(id)).await;
+        matches!(response, Ok(Ok(_)))
     }
 
     /// Returns the leader's commit index and the progress of its followers.
     async fn progress_at(&self, leader: Option<u64>) -> Option<ProgressResponse> {
-        match leader? {
-            own if own == self.local.id() => timeout(RESPONSE_TIMEOUT, self.backend.followers())
-                .await
-                .ok()?
-                .ok(),
-            other => timeout(RESPONSE_TIMEOUT, self.backend.progress(other))
-                .await
-                .ok()?
-                .ok(),
+        let leader = leader?;
+        if leader == self.local.id() {
+            let response = timeout(RESPONSE_TIMEOUT, self.backend.followers()).await;
+            response.ok()?.ok()
+        } else {
+            let response = timeout(RESPONSE_TIMEOUT, self.backend.progress(leader)).await;
+            response.ok()?.ok()
         }
+    }
+}
+
+/// Returns the number of committed entries that a member lacks. The leader is no follower, and lacks none.
+fn lag_of(id: u64, progress: &ProgressResponse) -> u64 {
+    match progress.followers.iter().find(|follower| follower.id == id) {
+        Some(follower) => progress.committed.saturating_sub(follower.matched),
+        None => 0,
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use stentor_proto::bug;
+use stentor_conventions::bug;
 use tonic::Status;
 
 use super::Membership;

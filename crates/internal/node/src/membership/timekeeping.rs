@@ -1,5 +1,7 @@
-//! Keeps this member's [`Clock`](crate::local::Clock) at the cluster time. The leader follows the median of the voters'
-//! system clocks, and the other members follow the leader.
+//! Keeps this member's [`Clock`](crate::local_state::Clock) at the cluster time. The leader follows the
+//! median of the voters' system clocks, and the other members follow the leader.
+//!
+//! Clocks are compared by their *origin*: the time that they would have shown when this member started.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::Membership;
-use crate::local::{Bounds, Trust};
+use crate::local_state::{Bounds, Trust};
 
 /// Time for which the median must differ before the cluster time jumps to it. Shorter errors have no effect.
 const JUMP_DELAY: Duration = Duration::from_secs(60);
@@ -38,22 +40,32 @@ pub(super) struct Comparisons {
     warned_at: Option<Instant>,
 }
 
+impl Comparisons {
+    /// Returns whether the cluster time should jump now. The first call schedules the jump after `delay`.
+    fn is_jump_due(&mut self, delay: Duration) -> bool {
+        let jumps_at = *self.jumps_at.get_or_insert(Instant::now() + delay);
+        jumps_at <= Instant::now()
+    }
+}
+
 impl Membership {
     /// Sets the clock for the first time. Writes of keys wait until it is set, just as they wait for a leader.
     pub(super) async fn set_clock(&self) {
         let mut may_guess_at = None;
         loop {
             self.leadership.wait_for_leader().await;
+
             if self.local.is_leader() {
                 // Members that start together need a moment to reach each other.
                 let at = may_guess_at
                     .get_or_insert(Instant::now() + self.local.settings.election_timeout);
-                self.choose_time(Instant::now() >= *at).await;
+                self.choose_time(*at).await;
             } else if let Some(leader) = self.leadership.leader()
                 && let Some(reading) = self.probe(leader).await
             {
                 self.follow(&reading);
             }
+
             if self.local.clock.origin().is_some() {
                 return;
             }
@@ -61,134 +73,142 @@ impl Membership {
         }
     }
 
-    /// Sets the clock of a leader that doesn't know the cluster time, if enough members respond.
-    async fn choose_time(&self, may_guess: bool) {
-        let clock = &self.local.clock;
+    /// Sets the clock of a leader that doesn't know the cluster time yet.
+    ///
+    /// Takes the time from any member that knows it, and otherwise from the median of the system clocks.
+    /// Before `may_guess_at`, that median must be known precisely. Leaves the clock unset if too few members
+    /// respond.
+    async fn choose_time(&self, may_guess_at: Instant) {
+        let may_guess = Instant::now() >= may_guess_at;
+
         // On a journal, a running member counts for the median before it is listed. After a restore, nobody is listed until
         // the clock is set, so asking only the listed members would wait forever.
-        let mut others = BTreeSet::from_iter(
-            self.local
-                .other_members()
-                .into_iter()
-                .chain(self.backend.timekeepers()),
-        );
+        let mut others = BTreeSet::from_iter(self.local.other_members());
+        others.extend(self.backend.timekeepers());
         others.remove(&self.local.id());
+
         let mut probes: FuturesUnordered<_> = others.into_iter().map(|id| self.probe(id)).collect();
         let mut readings = Vec::new();
         while !self.median(&readings).is_some_and(Bounds::is_narrow)
             && let Some(reading) = probes.next().await
         {
-            if reading.as_ref().is_some_and(|reading| self.follow(reading)) {
+            let Some(reading) = reading else { continue };
+            if self.follow(&reading) {
                 return;
             }
-            readings.extend(reading);
+            readings.push(reading);
         }
-        let Some(median) = self
-            .median(&readings)
-            .filter(|median| median.is_narrow() || may_guess)
-        else {
-            return;
+
+        let median = match self.median(&readings) {
+            Some(median) if median.is_narrow() || may_guess => median,
+            _ => return,
         };
+
         // If the clocks disagree, take the earliest. A time before the newest change can't be right, though.
         let origin = median.low.max(self.origin_of_newest_change());
-        clock.set(
-            origin,
-            Trust::doubtful_if(!median.is_narrow() || origin - median.high > CLOCK_TOLERANCE_MS),
-        );
+        let is_doubtful = !median.is_narrow() || origin - median.high > CLOCK_TOLERANCE_MS;
+        self.local
+            .clock
+            .set(origin, Trust::doubtful_if(is_doubtful));
     }
 
     /// Takes the cluster time from another member. Returns false if that member doesn't know it either.
     fn follow(&self, reading: &Reading) -> bool {
-        let Some(theirs) = reading.cluster else {
+        let Some(their_origin) = reading.cluster else {
             return false;
         };
-        let own = self
-            .local
-            .clock
-            .origin()
-            .filter(|own| theirs.nearest(*own) == *own);
-        // Being behind does less harm than being ahead, since the times of changes never decrease.
-        self.local.clock.set(
-            own.unwrap_or(theirs.low),
-            Trust::doubtful_if(reading.is_doubtful),
-        );
+
+        let clock = &self.local.clock;
+        let origin = match clock.origin() {
+            // This member's clock is within the bounds of the reading already.
+            Some(own_origin) if their_origin.nearest(own_origin) == own_origin => own_origin,
+            // Being behind does less harm than being ahead, since the times of changes never decrease.
+            _ => their_origin.low,
+        };
+        clock.set(origin, Trust::doubtful_if(reading.is_doubtful));
         true
     }
 
     /// Adjusts the clock to the readings of the other members, and reports drift.
     pub(super) async fn compare_clocks(&self, readings: &[Reading], comparisons: &mut Comparisons) {
-        match self.median(readings).filter(|_| self.local.is_leader()) {
-            Some(median) => self.follow_median(median, comparisons).await,
-            None => {
-                comparisons.jumps_at = None;
-                if let Some(leader) = readings
-                    .iter()
-                    .find(|reading| Some(reading.member) == self.leadership.leader())
-                {
-                    self.follow(leader);
-                }
+        if let Some(median) = self.median(readings)
+            && self.local.is_leader()
+        {
+            self.follow_median(median, comparisons).await;
+        } else {
+            comparisons.jumps_at = None;
+            let of_leader = readings
+                .iter()
+                .find(|reading| Some(reading.member) == self.leadership.leader());
+            if let Some(reading) = of_leader {
+                self.follow(reading);
             }
         }
+
         self.report_drift(readings, comparisons);
     }
 
+    /// Moves the leader's clock to the median of the system clocks. A small difference is corrected at once.
+    /// A large one must usually persist for [`JUMP_DELAY`], and is then recorded in the log as a *jump*.
     async fn follow_median(&self, median: Bounds, comparisons: &mut Comparisons) {
         let clock = &self.local.clock;
-        let Some(own) = clock.origin() else { return };
+        let Some(own_origin) = clock.origin() else {
+            return;
+        };
         let newest_change = self.origin_of_newest_change();
-        let from = own.max(newest_change);
-        let to = median.nearest(own);
-        if (to - from).abs() <= CLOCK_TOLERANCE_MS {
+        let old_origin = own_origin.max(newest_change);
+        let new_origin = median.nearest(own_origin);
+
+        if (new_origin - old_origin).abs() <= CLOCK_TOLERANCE_MS {
             comparisons.jumps_at = None;
-            return clock.set(
-                to,
-                Trust::doubtful_if(clock.is_doubtful() && !median.is_narrow()),
-            );
+            let is_doubtful = clock.is_doubtful() && !median.is_narrow();
+            clock.set(new_origin, Trust::doubtful_if(is_doubtful));
+            return;
         }
-        // A change from the future keeps the times of all later ones from advancing.
-        let is_stuck = newest_change - own > CLOCK_TOLERANCE_MS;
-        // A guess is the earliest of the clocks, so it can only be behind.
-        let was_guessed = clock.is_doubtful() && to > from;
+
+        // Jump at once if the newest change is dated in the future, which freezes the times of later changes.
+        let is_stuck = newest_change - own_origin > CLOCK_TOLERANCE_MS;
+        // Also jump at once to correct an initial guess. That took the earliest clock, so it can only be
+        // behind.
+        let was_guessed = clock.is_doubtful() && new_origin > old_origin;
         let delay = if was_guessed {
             Duration::ZERO
         } else {
             JUMP_DELAY
         };
-        if !is_stuck && *comparisons.jumps_at.get_or_insert(Instant::now() + delay) > Instant::now()
-        {
-            return clock.set(own, Trust::Doubtful);
+        if !is_stuck && !comparisons.is_jump_due(delay) {
+            clock.set(own_origin, Trust::Doubtful);
+            return;
         }
+
         // The clock is set first, so that no change with the old time follows the jump in the log.
-        clock.set(to, Trust::Doubtful);
-        let [from_unix_ms, to_unix_ms] =
-            [from, to].map(|origin| clock.time_of(origin, Instant::now()));
-        let jump = ClockJump {
-            from_unix_ms,
-            to_unix_ms,
+        clock.set(new_origin, Trust::Doubtful);
+        let jump = Op::ClockJump(ClockJump {
+            from_unix_ms: clock.time_of(old_origin, Instant::now()),
+            to_unix_ms: clock.time_of(new_origin, Instant::now()),
             ..ClockJump::default()
-        };
-        if self
-            .writes
-            .write(&Caller::Member, Op::ClockJump(jump))
-            .await
-            .is_err()
-        {
+        });
+        if self.writes.write(&Caller::Member, jump).await.is_err() {
             // The next comparison tries again.
-            return clock.set(own, Trust::Doubtful);
+            clock.set(own_origin, Trust::Doubtful);
+            return;
         }
+
         warn!(
-            by_ms = to - from,
+            by_ms = new_origin - old_origin,
             "the cluster time has jumped: earlier revisions can't be found reliably by time"
         );
         comparisons.jumps_at = None;
-        clock.set(to, Trust::doubtful_if(!median.is_narrow()));
+        clock.set(new_origin, Trust::doubtful_if(!median.is_narrow()));
     }
 
+    /// Publishes how far this machine's clock is from the cluster time, and warns of clocks that differ too much.
     fn report_drift(&self, readings: &[Reading], comparisons: &mut Comparisons) {
-        let (system, Some(cluster)) = (self.local.clock.system_origin(), self.local.clock.origin())
-        else {
+        let system = self.local.clock.system_origin();
+        let Some(cluster) = self.local.clock.origin() else {
             return;
         };
+
         let ahead_ms = system.ahead_of(Bounds {
             low: cluster,
             high: cluster,
@@ -197,12 +217,14 @@ impl Membership {
             .metrics
             .clock_offset_seconds
             .set(ahead_ms as f64 / 1_000.0);
+
         if comparisons
             .warned_at
             .is_some_and(|at| at.elapsed() < WARNING_PERIOD)
         {
             return;
         }
+
         if ahead_ms.abs() > CLOCK_TOLERANCE_MS {
             comparisons.warned_at = Some(Instant::now());
             warn!(
@@ -210,6 +232,7 @@ impl Membership {
                 "high clock drift: this machine's clock differs from the cluster time; check NTP"
             );
         }
+
         for reading in readings {
             let ahead_ms = reading.system.ahead_of(system);
             if ahead_ms.abs() > CLOCK_TOLERANCE_MS {
@@ -227,17 +250,17 @@ impl Membership {
     /// Returns the median of the voters' system clocks, if most of them are known.
     fn median(&self, readings: &[Reading]) -> Option<Bounds> {
         let voters = self.backend.timekeepers();
-        let clock_of = |voter: &u64| match *voter == self.local.id() {
-            true => Some(self.local.clock.system_origin()),
-            false => readings
-                .iter()
-                .find(|reading| reading.member == *voter)
-                .map(|reading| reading.system),
-        };
-        Bounds::median(
-            &voters.iter().filter_map(clock_of).collect::<Vec<_>>(),
-            voters.len(),
-        )
+
+        let mut known = Vec::new();
+        for &voter in &voters {
+            if voter == self.local.id() {
+                known.push(self.local.clock.system_origin());
+            } else if let Some(reading) = readings.iter().find(|reading| reading.member == voter) {
+                known.push(reading.system);
+            }
+        }
+
+        Bounds::median(&known, voters.len())
     }
 
     /// Returns the origin of a clock that now shows the time of the newest change.

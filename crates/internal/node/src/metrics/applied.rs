@@ -4,9 +4,9 @@ use stentor_proto::etcdserverpb::response_op::Response;
 use stentor_proto::etcdserverpb::{ResponseOp, TxnResponse};
 use stentor_state::ApplyResponse;
 
-use super::Handles;
+use super::MetricsBySubsystem;
 
-impl Handles {
+impl MetricsBySubsystem {
     /// Counts the operations of an applied write.
     pub fn count_applied(&self, response: &ApplyResponse) {
         match response {
@@ -38,16 +38,20 @@ impl Handles {
 
     /// Counts each executed operation by its kind, and returns their number.
     fn count_ops(&self, txn: &TxnResponse) -> usize {
-        let count = |op: &ResponseOp| {
-            match &op.response {
-                Some(Response::ResponseRange(_)) => self.mvcc.range.inc(),
-                Some(Response::ResponsePut(_)) => self.mvcc.put.inc(),
-                Some(Response::ResponseDeleteRange(_)) => self.mvcc.delete.inc(),
-                Some(Response::ResponseTxn(nested)) => return self.count_ops(nested),
-                None => return 0,
-            };
-            1
+        txn.responses.iter().map(|op| self.count_op(op)).sum()
+    }
+
+    /// Counts one operation, or those of a nested transaction, and returns their number.
+    fn count_op(&self, op: &ResponseOp) -> usize {
+        let counter = match &op.response {
+            Some(Response::ResponseRange(_)) => &self.mvcc.range,
+            Some(Response::ResponsePut(_)) => &self.mvcc.put,
+            Some(Response::ResponseDeleteRange(_)) => &self.mvcc.delete,
+            Some(Response::ResponseTxn(nested)) => return self.count_ops(nested),
+            None => return 0,
         };
-        txn.responses.iter().map(count).sum()
+
+        counter.inc();
+        1
     }
 }

@@ -50,12 +50,12 @@ impl CorruptionMetrics {
             "stentor_corruption_checks",
             "Number of periodic corruption checks as the leader, by result, plus mismatches of running checksums",
         );
-        let result = |name| checks.get_or_create_owned(&[("result", name)]);
+
         CorruptionMetrics {
-            equal: result("equal"),
-            incomplete: result("incomplete"),
-            different: result("different"),
-            failed: result("failed"),
+            equal: checks.get_or_create_owned(&[("result", "equal")]),
+            incomplete: checks.get_or_create_owned(&[("result", "incomplete")]),
+            different: checks.get_or_create_owned(&[("result", "different")]),
+            failed: checks.get_or_create_owned(&[("result", "failed")]),
             damaged,
             disputed,
             last_repair,

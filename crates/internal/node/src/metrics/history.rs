@@ -20,17 +20,17 @@ impl HistoryMetrics {
     pub(super) fn new(registry: &mut Registry) -> HistoryMetrics {
         HistoryMetrics {
             bytes: registry
-                .add("stentor_history_bytes", "Size of the compacted history that is kept, before compression"),
+                .add("stentor_history_bytes", "Size of the archive of compacted history, before compression"),
             oldest_seconds: registry.add(
                 "stentor_history_oldest_timestamp_seconds",
-                "Time at which the kept history starts, in Unix seconds; 0 if it is complete or not kept",
+                "Time at which the archived history starts, in Unix seconds; 0 if it is complete or there is no archive",
             ),
             discards: registry.add(
                 "stentor_history_discards",
-                "Number of times that the kept history was set aside or removed; the log says why",
+                "Number of times that the archive of compacted history was moved aside or removed; the log says why",
             ),
             failures: registry
-                .add("stentor_history_failures", "Number of failed attempts to open or extend the kept history"),
+                .add("stentor_history_failures", "Number of failed attempts to open or extend the archive of compacted history"),
         }
     }
 

@@ -30,7 +30,7 @@ impl JournalMetrics {
         JournalMetrics {
             failing: registry.add(
                 "stentor_journal_failing",
-                "Whether exchanges with the database, or appends to it, are failing: 1 or 0",
+                "Whether polls of the journal's database, or appends to it, are failing: 1 or 0",
             ),
             lost: registry.add(
                 "stentor_journal_lost",
@@ -38,7 +38,7 @@ impl JournalMetrics {
             ),
             disagreements: registry.add(
                 "stentor_journal_disagreements",
-                "Number of caches with changes that the journal lacks, until an operator decides",
+                "Number of members' local stores (caches) that have changes which the journal lacks, and await an operator's decision",
             ),
             position: registry.add(
                 "stentor_journal_position",
@@ -54,7 +54,7 @@ impl JournalMetrics {
             ),
             failed_exchanges: registry.add(
                 "stentor_journal_failed_exchanges",
-                "Number of exchanges that have failed or timed out",
+                "Number of polls or appends (exchanges) that failed or timed out",
             ),
             appended_rows: registry.add(
                 "stentor_journal_appended_rows",
@@ -85,7 +85,7 @@ impl JournalMetrics {
     }
 }
 
-impl super::Handles {
+impl super::MetricsBySubsystem {
     /// Returns the latencies of appends to a journal.
     pub fn journal_append_duration(&self) -> &Durations {
         &self.journal.append_duration

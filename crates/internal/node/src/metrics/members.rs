@@ -36,13 +36,17 @@ impl NetworkMetrics {
     }
 
     /// Publishes whether each of these members can be reached, and removes the metrics of all others.
-    pub(crate) fn set_members(&self, own: u64, members: impl Iterator<Item = (u64, bool)>) {
+    pub(crate) fn set_members(&self, own_id: u64, members: impl Iterator<Item = (u64, bool)>) {
         self.known_peers.clear();
         self.active_peers.clear();
+
         for (id, is_active) in members {
-            let labels = [("Local", format!("{own:x}")), ("Remote", format!("{id:x}"))];
+            let labels = [
+                ("Local", format!("{own_id:x}")),
+                ("Remote", format!("{id:x}")),
+            ];
             self.known_peers.get_or_create(&labels).set(1);
-            if id != own {
+            if id != own_id {
                 self.active_peers
                     .get_or_create(&labels)
                     .set(is_active.into());
@@ -70,7 +74,7 @@ impl NetworkMetrics {
 pub struct FollowerMetrics {
     matched: Family<PeerLabel, Gauge>,
     missing: Family<PeerLabel, Gauge>,
-    shown: Mutex<Vec<u64>>,
+    published_ids: Mutex<Vec<u64>>,
 }
 
 impl FollowerMetrics {
@@ -84,32 +88,35 @@ impl FollowerMetrics {
                 "stentor_follower_missing_entries",
                 "Number of committed log entries that each follower has not acknowledged yet (leader only)",
             ),
-            shown: Mutex::default(),
+            published_ids: Mutex::default(),
         }
     }
 
     /// Publishes the progress of these followers, and removes the metrics of all others.
     pub(crate) fn set(&self, committed: u64, followers: &[FollowerProgress]) {
-        let label = |id: u64| [("member", format!("{id:x}"))];
-        let mut shown = self.shown.lock();
-        for gone in shown
-            .iter()
-            .filter(|id| !followers.iter().any(|follower| follower.id == **id))
-        {
-            self.matched.remove(&label(*gone));
-            self.missing.remove(&label(*gone));
+        let mut published_ids = self.published_ids.lock();
+        for &id in published_ids.iter() {
+            if !followers.iter().any(|follower| follower.id == id) {
+                let label = member_label(id);
+                self.matched.remove(&label);
+                self.missing.remove(&label);
+            }
         }
+
         for follower in followers {
-            self.matched
-                .get_or_create(&label(follower.id))
-                .set(follower.matched as i64);
+            let label = member_label(follower.id);
             let missing = committed.saturating_sub(follower.matched);
-            self.missing
-                .get_or_create(&label(follower.id))
-                .set(missing as i64);
+            self.matched
+                .get_or_create(&label)
+                .set(follower.matched as i64);
+            self.missing.get_or_create(&label).set(missing as i64);
         }
-        *shown = followers.iter().map(|follower| follower.id).collect();
+        *published_ids = followers.iter().map(|follower| follower.id).collect();
     }
+}
+
+fn member_label(id: u64) -> PeerLabel {
+    [("member", format!("{id:x}"))]
 }
 
 #[cfg(test)]

@@ -30,19 +30,19 @@ pub use requests::{RequestKind, RequestMetrics};
 
 /// Metrics of a member. Clones share them. Access a metric by dereferencing: `metrics.mvcc.put.inc()`.
 #[derive(Clone, Debug)]
-pub struct Metrics(Arc<Handles>);
+pub struct NodeMetrics(Arc<MetricsBySubsystem>);
 
-impl Deref for Metrics {
-    type Target = Handles;
+impl Deref for NodeMetrics {
+    type Target = MetricsBySubsystem;
 
-    fn deref(&self) -> &Handles {
+    fn deref(&self) -> &MetricsBySubsystem {
         &self.0
     }
 }
 
-/// The handles by subsystem.
+/// The metrics of a member, grouped by subsystem.
 #[derive(Debug)]
-pub struct Handles {
+pub struct MetricsBySubsystem {
     /// Metrics with the prefix `etcd_server_`.
     pub server: ServerMetrics,
     /// Metrics with the prefix `etcd_disk_`.
@@ -68,10 +68,10 @@ pub struct Handles {
     pub(crate) clock_offset_seconds: Gauge<f64, AtomicU64>,
 }
 
-impl Metrics {
+impl NodeMetrics {
     /// Registers the metrics, all at zero.
-    pub fn new(registry: &mut Registry) -> Metrics {
-        Metrics(Arc::new(Handles {
+    pub fn new(registry: &mut Registry) -> NodeMetrics {
+        NodeMetrics(Arc::new(MetricsBySubsystem {
             server: server(registry),
             disk: disk(registry),
             mvcc: mvcc(registry),
@@ -96,26 +96,25 @@ impl Metrics {
     #[doc(hidden)]
     pub fn add_examples(&self) {
         self.server.set_id(1);
-        self.corruption.set_alarms(
-            [Alarm {
-                member_id: 1,
-                kind: AlarmKind::Corrupt,
-            }]
-            .into_iter(),
-        );
+        let alarm = Alarm {
+            member_id: 1,
+            kind: AlarmKind::Corrupt,
+        };
+        self.corruption.set_alarms([alarm].into_iter());
+
         self.network.outgoing(2);
         self.network.incoming(2);
         self.network.set_members(1, [(2, true)].into_iter());
         self.network.round_trip(2, Duration::ZERO);
         self.network.rejected("example");
-        self.followers.set(
-            0,
-            &[FollowerProgress {
-                id: 2,
-                matched: 0,
-                recent: true,
-            }],
-        );
+
+        let follower = FollowerProgress {
+            id: 2,
+            matched: 0,
+            recent: true,
+        };
+        self.followers.set(0, &[follower]);
+
         self.requests
             .completed(RequestKind::Put, true, Duration::ZERO);
         self.requests
@@ -299,8 +298,9 @@ fn server(registry: &mut Registry) -> ServerMetrics {
     }
 }
 
-/// Returns a histogram whose bounds double from the `first`. All have the buckets of their namesakes in etcd.
-fn doubling(first: f64, buckets: u16) -> Histogram {
+/// Returns a histogram whose bucket bounds start at `first` and double. Callers use the same buckets as
+/// etcd's metric of the same name.
+fn doubling_histogram(first: f64, buckets: u16) -> Histogram {
     Histogram::new(exponential_buckets(first, 2.0, buckets))
 }
 
@@ -323,33 +323,33 @@ fn disk(registry: &mut Registry) -> DiskMetrics {
         wal_write_bytes: registry
             .add("etcd_disk_wal_write_bytes_total", "Number of bytes written to the write-ahead log"),
         backend_commit_duration: registry.add_with(
-            doubling(0.001, 14),
+            doubling_histogram(0.001, 14),
             "etcd_disk_backend_commit_duration_seconds",
             "Latency of writing a batch of changes to the store",
         ),
         backend_snapshot_duration: registry.add_with(
-            doubling(0.01, 17),
+            doubling_histogram(0.01, 17),
             "etcd_disk_backend_snapshot_duration_seconds",
             "Duration of sending a snapshot to a client",
         ),
         backend_defrag_duration: registry.add_with(
-            doubling(0.1, 13),
+            doubling_histogram(0.1, 13),
             "etcd_disk_backend_defrag_duration_seconds",
             "Duration of a defragmentation",
         ),
         defrag_inflight: registry.add("etcd_disk_defrag_inflight", "Whether a defragmentation is in progress: 1 or 0"),
         snap_fsync_duration: registry.add_with(
-            doubling(0.001, 14),
+            doubling_histogram(0.001, 14),
             "etcd_snap_fsync_duration_seconds",
             "Duration of the store's flushes after writes or to shorten the log. Others aren't counted",
         ),
         snap_db_fsync_duration: registry.add_with(
-            doubling(0.001, 14),
+            doubling_histogram(0.001, 14),
             "etcd_snap_db_fsync_duration_seconds",
             "Duration of syncing a store received from another member",
         ),
         snap_db_save_duration: registry.add_with(
-            doubling(0.1, 10),
+            doubling_histogram(0.1, 10),
             "etcd_snap_db_save_total_duration_seconds",
             "Duration of receiving a store from another member",
         ),
@@ -373,12 +373,12 @@ fn mvcc(registry: &mut Registry) -> MvccMetrics {
         db_open_read_transactions: registry
             .add("etcd_mvcc_db_open_read_transactions", "Number of large reads in progress"),
         hash_duration: registry.add_with(
-            doubling(0.01, 15),
+            doubling_histogram(0.01, 15),
             "etcd_mvcc_hash_duration_seconds",
             "Duration of hashing the whole store",
         ),
         hash_rev_duration: registry.add_with(
-            doubling(0.01, 15),
+            doubling_histogram(0.01, 15),
             "etcd_mvcc_hash_rev_duration_seconds",
             "Duration of hashing the store at a revision",
         ),
@@ -411,7 +411,7 @@ fn lease(registry: &mut Registry) -> LeaseMetrics {
             "Number of lease renewals while this member was the leader",
         ),
         ttl: registry.add_with(
-            doubling(1.0, 24),
+            doubling_histogram(1.0, 24),
             "etcd_debugging_lease_ttl_total",
             "TTLs of granted leases in seconds",
         ),
@@ -447,7 +447,7 @@ fn network(registry: &mut Registry) -> NetworkMetrics {
             "Number of Raft messages to each member that were dropped before sending",
         ),
         peer_round_trip_time: registry.add_with(
-            Family::new_with_constructor((|| doubling(0.0001, 16)) as fn() -> _),
+            Family::new_with_constructor((|| doubling_histogram(0.0001, 16)) as fn() -> _),
             "etcd_network_peer_round_trip_time_seconds",
             "Round-trip time to each member (Raft only)",
         ),
@@ -482,9 +482,9 @@ pub(crate) mod tests {
     use super::*;
 
     /// Metrics, and the registry that renders them.
-    pub(crate) fn metrics() -> (Registry, Metrics) {
+    pub(crate) fn metrics() -> (Registry, NodeMetrics) {
         let mut registry = Registry::default();
-        let metrics = Metrics::new(&mut registry);
+        let metrics = NodeMetrics::new(&mut registry);
         (registry, metrics)
     }
 

@@ -89,6 +89,7 @@ impl RequestMetrics {
             "etcd_server_range_duration_seconds",
             "Duration of reading from the store for a Range call",
         );
+
         RequestMetrics {
             completed: ByKind::new(completed, |kind, success| {
                 [("type", kind), ("success", success)]
@@ -144,11 +145,12 @@ impl<const N: usize> ByKind<N> {
     }
 
     fn observe(&self, kind: RequestKind, is_ok: bool, took: Duration) {
-        let labels = || (self.labels)(KINDS[kind as usize], if is_ok { "true" } else { "false" });
-        let series = &self.series[kind as usize][usize::from(is_ok)];
-        series
-            .get_or_init(|| self.family.get_or_create_owned(&labels()))
-            .observe(took);
+        let series = self.series[kind as usize][usize::from(is_ok)].get_or_init(|| {
+            let success = if is_ok { "true" } else { "false" };
+            let labels = (self.labels)(KINDS[kind as usize], success);
+            self.family.get_or_create_owned(&labels)
+        });
+        series.observe(took);
     }
 }
 
@@ -161,6 +163,7 @@ mod tests {
     fn request_durations_match_etcds_labels_and_buckets() {
         let (registry, metrics) = metrics();
         assert!(!text(&registry).contains("etcd_server_apply_duration_seconds_count"));
+
         metrics
             .requests
             .completed(RequestKind::Range, true, Duration::from_millis(3));
@@ -168,6 +171,7 @@ mod tests {
             .requests
             .applied(RequestKind::LeaseGrant, false, Duration::from_micros(150));
         metrics.requests.range_read(true, Duration::from_secs(60));
+
         let text = text(&registry);
         for line in [
             r#"etcd_server_request_duration_seconds_bucket{le="0.002",type="Range",success="true"} 0"#,

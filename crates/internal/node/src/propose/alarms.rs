@@ -16,6 +16,7 @@ impl Proposer {
             if self.local.view().all_alarms().any(|active| active == alarm) {
                 return;
             }
+
             let member = format!("{:x}", alarm.member_id);
             warn!(
                 member,

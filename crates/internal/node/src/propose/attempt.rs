@@ -4,17 +4,17 @@ use prometheus_client::metrics::counter::Counter;
 use stentor_proto::EtcdError;
 
 use crate::error::ProposeError;
-use crate::metrics::Metrics;
+use crate::metrics::NodeMetrics;
 
-/// A write that waits for its result. If it is dropped before [`Attempt::end`], it counts as failed, as in etcd: during
-/// an outage, most clients give up before the server does.
-pub(crate) struct Attempt<'a> {
+/// A write that waits for its result. If it is dropped before [`WriteAttempt::end`], it counts as failed, as in etcd:
+/// during an outage, most clients give up before the server does.
+pub(crate) struct WriteAttempt<'a> {
     failures: Option<&'a Counter>,
 }
 
-impl Attempt<'_> {
-    pub(crate) fn begin(metrics: &Metrics) -> Attempt<'_> {
-        Attempt {
+impl WriteAttempt<'_> {
+    pub(crate) fn begin(metrics: &NodeMetrics) -> WriteAttempt<'_> {
+        WriteAttempt {
             failures: Some(&metrics.server.proposals_failed),
         }
     }
@@ -31,7 +31,7 @@ impl Attempt<'_> {
     }
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for WriteAttempt<'_> {
     fn drop(&mut self) {
         if let Some(failures) = self.failures {
             failures.inc();

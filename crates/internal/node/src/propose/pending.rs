@@ -6,32 +6,41 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use stentor_conventions::bug;
 use stentor_proto::EtcdError;
-use stentor_proto::bug;
 use stentor_proto::log_entry::{self, ProposalId};
 use stentor_proto::storagepb::LogEntry;
-use stentor_state::Outcome;
+use stentor_state::ApplyOutcome;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::stamps::{Stage, Stamps};
+use super::stamps::{ProposalStage, Stamps};
 use crate::error::Halt;
 
-/// Result for a proposer: the store's response, the [work](stentor_mvcc::internal::work) that it took and when it
-/// was ready, or the reason why the member has halted.
-pub(crate) type Applied = Result<(Outcome, u64, Instant), Halt>;
+/// Result for a proposer. The error is the reason why the member has halted.
+pub(crate) type ProposalResult = Result<AppliedProposal, Halt>;
+
+/// The store's response to a proposal.
+#[derive(Debug)]
+pub(crate) struct AppliedProposal {
+    pub(crate) outcome: ApplyOutcome,
+    /// The [work](stentor_mvcc::internal::work) that applying the entry took.
+    pub(crate) work: u64,
+    /// Time at which the response was ready.
+    pub(crate) at: Instant,
+}
 
 /// The proposals of this member that have not been applied.
 #[derive(Debug)]
 pub(crate) struct Pending {
     member_id: u64,
     next: AtomicU64,
-    waiting: Mutex<HashMap<u64, Slot>>,
+    waiting: Mutex<HashMap<u64, ProposalState>>,
 }
 
 /// The state of a proposal while its [`Ticket`] exists.
 #[derive(Debug)]
-struct Slot {
+struct ProposalState {
     /// `None` once the proposal is being applied, or has failed.
     waiting: Option<Waiting>,
     stamps: Stamps,
@@ -42,10 +51,11 @@ struct Slot {
 pub(crate) struct Waiting {
     /// Original entry, which saves decoding it on the member that proposed it.
     pub(crate) entry: Box<LogEntry>,
-    pub(crate) response: oneshot::Sender<Applied>,
+    pub(crate) response: oneshot::Sender<ProposalResult>,
 }
 
-/// Registration of a waiting proposal, which ends when this is dropped. That also adds its steps to the current call.
+/// Registration of a waiting proposal. Dropping it unregisters the proposal, and adds its timings to the
+/// current call's timeline.
 pub(crate) struct Ticket {
     pending: Arc<Pending>,
     pub(crate) id: ProposalId,
@@ -84,16 +94,17 @@ impl Pending {
         self: &Arc<Self>,
         id: ProposalId,
         entry: Box<LogEntry>,
-        response: oneshot::Sender<Applied>,
+        response: oneshot::Sender<ProposalResult>,
     ) -> Ticket {
-        let slot = Slot {
+        let slot = ProposalState {
             waiting: Some(Waiting { entry, response }),
             stamps: Stamps::default(),
         };
         if self.waiting.lock().insert(id.number, slot).is_some() {
-            // The earlier caller is told that the member is stopping.
+            // The replaced sender is dropped, so the earlier caller gets `Stopped`.
             bug!("two proposals have the number {}", id.number);
         }
+
         Ticket {
             pending: self.clone(),
             id,
@@ -115,7 +126,7 @@ impl Pending {
     }
 
     /// Notes that these proposals of this member have now reached a stage.
-    pub(crate) fn stamp(&self, stage: Stage, ids: impl IntoIterator<Item = ProposalId>) {
+    pub(crate) fn stamp(&self, stage: ProposalStage, ids: impl IntoIterator<Item = ProposalId>) {
         let mut slots = self.waiting.lock();
         if slots.is_empty() {
             return;
@@ -141,21 +152,21 @@ impl Pending {
         entries: Vec<E>,
         id_of: impl Fn(&E) -> ProposalId,
     ) -> Vec<(E, Option<Waiting>)> {
-        let mut waiting = self.waiting.lock();
-        let with_proposal = |entry| {
+        let mut paired = Vec::with_capacity(entries.len());
+        let mut slots = self.waiting.lock();
+
+        for entry in entries {
             let id = id_of(&entry);
-            (
-                entry,
-                if id.member_id == self.member_id {
-                    waiting
-                        .get_mut(&id.number)
-                        .and_then(|slot| slot.waiting.take())
-                } else {
-                    None
-                },
-            )
-        };
-        entries.into_iter().map(with_proposal).collect()
+            let waiting = if id.member_id == self.member_id
+                && let Some(slot) = slots.get_mut(&id.number)
+            {
+                slot.waiting.take()
+            } else {
+                None
+            };
+            paired.push((entry, waiting));
+        }
+        paired
     }
 
     /// Fails a proposal that will not be committed.
@@ -163,8 +174,13 @@ impl Pending {
         if let Some(slot) = self.waiting.lock().get_mut(&id.number)
             && let Some(waiting) = slot.waiting.take()
         {
+            let refusal = AppliedProposal {
+                outcome: Err(error),
+                work: 0,
+                at: Instant::now(),
+            };
             // The proposer may be gone.
-            let _ = waiting.response.send(Ok((Err(error), 0, Instant::now())));
+            let _ = waiting.response.send(Ok(refusal));
         }
     }
 
@@ -178,16 +194,19 @@ impl Pending {
 
     /// Ends all waiting proposals, because the member is stopping.
     pub(crate) fn stop(&self) {
+        // Dropping the senders makes the callers fail with `Stopped`.
         self.take_all();
     }
 
     /// Removes all proposals. They are sorted, so that callers are woken in the order of their proposals.
     fn take_all(&self) -> BTreeMap<u64, Waiting> {
-        self.waiting
-            .lock()
-            .iter_mut()
-            .filter_map(|(number, slot)| Some((*number, slot.waiting.take()?)))
-            .collect()
+        let mut taken = BTreeMap::new();
+        for (number, slot) in self.waiting.lock().iter_mut() {
+            if let Some(waiting) = slot.waiting.take() {
+                taken.insert(*number, waiting);
+            }
+        }
+        taken
     }
 }
 
@@ -198,15 +217,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_wait_until_served_or_cancelled() {
+    fn proposals_wait_until_they_fail_or_are_cancelled() {
         let pending = Arc::new(Pending::new(7, u64::MAX));
         let first = pending.next_id();
         let second = pending.next_id();
         assert_eq!((first.number, second.number), (u64::MAX, 0));
+
         let (response, mut given_up) = oneshot::channel();
         let first = pending.wait(first, Box::default(), response);
         let (response, mut failed) = oneshot::channel();
         let second = pending.wait(second, Box::default(), response);
+
         let of_another = ProposalId {
             member_id: 8,
             number: second.id.number,
@@ -215,11 +236,13 @@ mod tests {
             pending.take(vec![of_another], |id| *id)[..],
             [(_, None)]
         ));
+
         let id = first.id;
         assert!(pending.has(id));
         drop(first);
         assert!(!pending.has(id));
         assert!(given_up.try_recv().is_err() && pending.waiting.lock().len() == 1);
+
         pending.fail(&Halt::Entry(LogEntryError::TooNew(9)));
         assert!(failed.try_recv().unwrap().is_err());
         assert!(matches!(

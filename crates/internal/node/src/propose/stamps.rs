@@ -3,12 +3,12 @@
 //! The driver only notes them. The proposer turns them into steps of its call when it stops waiting, so
 //! a call that times out still shows where its entry was stuck.
 
-use stentor_transport::timeline::{self, Step};
+use stentor_transport::timeline::{self, CallStep};
 use tokio::time::Instant;
 
-/// A point on the way of a proposal. A journal and a member without others note only the commit.
+/// A stage that a proposal passes. On a journal and in a cluster of one, only the commit is recorded.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Stage {
+pub(crate) enum ProposalStage {
     /// Raft has taken the proposal. A follower now sends it to the leader.
     Proposed,
     /// The entry is in this member's log, but not on its disk.
@@ -17,26 +17,26 @@ pub(crate) enum Stage {
     Committed,
 }
 
-/// The time of each [`Stage`] that a proposal has reached.
+/// The time of each [`ProposalStage`] that a proposal has reached.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Stamps([Option<Instant>; 4]);
 
 impl Stamps {
-    pub(super) fn set(&mut self, stage: Stage, at: Instant) {
+    pub(super) fn set(&mut self, stage: ProposalStage, at: Instant) {
         // Nobody waits for a sync that ends after the commit.
-        if self.0[Stage::Committed as usize].is_none() {
+        if self.0[ProposalStage::Committed as usize].is_none() {
             self.0[stage as usize] = Some(at);
         }
     }
 
-    /// Adds the step that follows each stage to the current call. Replication runs during the sync too,
-    /// but only the time beyond it is the other members' fault.
+    /// Adds the step that follows each stage to the current call's timeline. Replication overlaps the local
+    /// sync, so only the time outside of the sync counts as replication.
     pub(super) fn record(self) {
         let steps = [
-            Step::Replication,
-            Step::Sync,
-            Step::Replication,
-            Step::Apply,
+            CallStep::Replication,
+            CallStep::Sync,
+            CallStep::Replication,
+            CallStep::Apply,
         ];
         for (step, at) in steps.into_iter().zip(self.0) {
             if let Some(at) = at {

@@ -5,8 +5,9 @@
 //! which know neither the store nor what entries mean. The drivers need both: they install snapshots of the store, trim
 //! the log once the store has flushed, and propose entries of their own. That is why they are here.
 //!
-//! Only `start.rs` uses this module. It passes [`Parts`] to the `join` function of one log, and gets a [`Replication`].
-//! The rest of the member uses its [`Handle`], and doesn't know which log is behind it. Both logs share:
+//! Only `start.rs` uses this module. It passes [`DriverDependencies`] to the `join` function of one log, and gets a
+//! [`Replication`]. The rest of the member uses its [`Handle`], and doesn't know which log is behind it. Both logs
+//! share:
 //!
 //! - [`Feed`]: a driver's channels to the proposer, the read barrier and the applier.
 //! - `calls.rs`: serves the calls of other members.
@@ -35,23 +36,23 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use stentor_raft::{Change, Payload, RaftStatus, Role};
+use stentor_raft::{MembershipChange, Payload, RaftStatus, Role};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::apply::{Applier, Work};
-use crate::backend::{Backend, Handle};
+use crate::apply::{Applier, ApplierCommand};
 use crate::effects::Subscriber;
 use crate::environment::BlockingMonitor;
 use crate::integrity::Integrity;
-use crate::local::LocalState;
+use crate::local_state::LocalState;
+use crate::log_backend::{Backend, Handle};
 use crate::node::Node;
-use crate::propose::{MAX_PENDING, Pending, Proposal, Proposer, Stage};
-use crate::read_barrier::{self, Reads};
+use crate::propose::{MAX_PENDING, Pending, ProposalStage, Proposer, QueuedProposal};
+use crate::read_barrier::{self, WaitingReads};
 use crate::storage::Received;
 
 /// Dependencies of replication.
-pub(crate) struct Parts {
+pub(crate) struct DriverDependencies {
     pub(crate) local: Arc<LocalState>,
     pub(crate) integrity: Arc<Integrity>,
     /// The sender of [`LocalState::raft_status`].
@@ -69,27 +70,27 @@ pub(crate) struct Replication {
     pub(crate) driver: BoxFuture<'static, ()>,
     pub(crate) applier: Applier,
     /// Returns the tasks that only this backend needs.
-    pub(crate) tasks: Box<dyn FnOnce(Arc<Node>) -> Vec<Task>>,
+    pub(crate) tasks: Box<dyn FnOnce(Arc<Node>) -> Vec<NamedTask>>,
 }
 
 /// A background task with its name. It has nothing to finish, and is dropped when the member stops.
-pub(crate) type Task = (&'static str, BoxFuture<'static, ()>);
+pub(crate) type NamedTask = (&'static str, BoxFuture<'static, ()>);
 
 /// A driver's ends of the channels to the rest of the member.
 struct Feed {
     local: Arc<LocalState>,
-    proposals: mpsc::Receiver<Proposal>,
-    reads: Reads,
-    work: mpsc::UnboundedSender<Work>,
+    proposals: mpsc::Receiver<QueuedProposal>,
+    reads: WaitingReads,
+    work: mpsc::UnboundedSender<ApplierCommand>,
     /// Membership changes that were applied, each with the index of its entry.
-    changes: mpsc::UnboundedReceiver<(u64, Change)>,
+    changes: mpsc::UnboundedReceiver<(u64, MembershipChange)>,
     raft_status: watch::Sender<RaftStatus>,
     pending: Arc<Pending>,
 }
 
 /// Connects the proposer, the barrier and the applier to a driver.
-fn connect(parts: Parts, backend: Arc<dyn Backend>) -> (Handle, Feed, Applier) {
-    let Parts {
+fn connect(dependencies: DriverDependencies, backend: Arc<dyn Backend>) -> (Handle, Feed, Applier) {
+    let DriverDependencies {
         local,
         integrity,
         raft_status,
@@ -97,8 +98,9 @@ fn connect(parts: Parts, backend: Arc<dyn Backend>) -> (Handle, Feed, Applier) {
         mut subscribers,
         blocking_monitor,
         ..
-    } = parts;
+    } = dependencies;
     subscribers.push(backend.clone());
+
     // Proposal numbers start at random, so that an entry of an earlier run isn't mistaken for a proposal of this one.
     let pending = Arc::new(Pending::new(local.id(), (local.environment.random)()));
     let (queue, proposals) = mpsc::channel(MAX_PENDING);
@@ -106,7 +108,12 @@ fn connect(parts: Parts, backend: Arc<dyn Backend>) -> (Handle, Feed, Applier) {
     let (changed, changes) = mpsc::unbounded_channel();
     let (reads, barrier) =
         read_barrier::channel(local.settings.time_limit(), local.metrics.clone());
-    let proposer = Proposer::new(local.clone(), queue, pending.clone(), reads.alone.clone());
+
+    let handle = Handle {
+        proposer: Proposer::new(local.clone(), queue, pending.clone(), reads.alone.clone()),
+        barrier,
+        backend,
+    };
     let applier = Applier {
         local: local.clone(),
         integrity,
@@ -131,32 +138,24 @@ fn connect(parts: Parts, backend: Arc<dyn Backend>) -> (Handle, Feed, Applier) {
         raft_status,
         pending,
     };
-    (
-        Handle {
-            proposer,
-            barrier,
-            backend,
-        },
-        feed,
-        applier,
-    )
+    (handle, feed, applier)
 }
 
 impl Feed {
     /// Passes work to the applier.
-    fn send(&self, work: Work) {
-        if let Work::Apply(entries) = &work {
+    fn send(&self, work: ApplierCommand) {
+        if let ApplierCommand::Apply(entries) = &work {
             // Count the bytes first. Otherwise the applier could subtract them before they are added.
-            self.local
-                .progress
-                .add_waiting(entries.iter().map(|entry| entry.payload.len()).sum());
+            let bytes = entries.iter().map(|entry| entry.payload.len()).sum();
+            self.local.progress.add_waiting(bytes);
 
-            let own = entries.iter().filter_map(|entry| match &entry.payload {
+            let own_proposals = entries.iter().filter_map(|entry| match &entry.payload {
                 Payload::Entry(data) | Payload::Change(_, data) => self.pending.own_id(data),
                 Payload::NoOp => None,
             });
-            self.pending.stamp(Stage::Committed, own);
+            self.pending.stamp(ProposalStage::Committed, own_proposals);
         }
+
         // An error means that the applier has ended. Then the member stops.
         let _ = self.work.send(work);
     }
@@ -173,7 +172,9 @@ impl Feed {
 
     /// Publishes that this member is not the leader and knows none.
     fn publish_no_leader(&self) {
-        self.raft_status
-            .send_modify(|status| (status.leader, status.role) = (None, Role::Follower));
+        self.raft_status.send_modify(|status| {
+            status.leader = None;
+            status.role = Role::Follower;
+        });
     }
 }

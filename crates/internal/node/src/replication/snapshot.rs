@@ -26,7 +26,7 @@ const DISK_FULL: &str = "there is no room for the received store";
 
 type Chunks<'a> = BoxStream<'a, Result<Bytes, Status>>;
 
-async fn next(chunks: &mut Chunks<'_>) -> Result<Option<Bytes>, Status> {
+async fn next_chunk(chunks: &mut Chunks<'_>) -> Result<Option<Bytes>, Status> {
     let next = timeout(CHUNK_TIMEOUT, chunks.try_next()).await;
     next.unwrap_or_else(|_| {
         Err(Status::deadline_exceeded(
@@ -44,49 +44,55 @@ pub(crate) async fn receive(
 ) -> Result<Restored, Status> {
     if workers == Workers::Tasks {
         // The blocking reader can't wait for the network on a single thread, so the whole store is received first.
-        let mut all = Vec::new();
-        while let Some(chunk) = next(&mut chunks).await? {
-            all.extend_from_slice(&chunk);
+        let mut whole_store = Vec::new();
+        while let Some(chunk) = next_chunk(&mut chunks).await? {
+            whole_store.extend_from_slice(&chunk);
         }
-        return restore(&mut &all[..], &*engine, &options).map_err(refused);
+        return restore(&mut &whole_store[..], &*engine, &options).map_err(restore_error_status);
     }
+
     let (sender, receiver) = mpsc::channel(MAX_WAITING_CHUNKS);
-    let restoring = tokio::task::spawn_blocking(move || {
-        restore(
-            &mut ChunkReader {
-                receiver,
-                chunk: Bytes::new(),
-            },
-            &*engine,
-            &options,
-        )
-    });
-    let feeding = async {
-        while let Some(chunk) = next(&mut chunks).await? {
-            // The restore has failed, and its result says why.
-            if sender.send(Ok(chunk)).await.is_err() {
-                break;
-            }
-        }
-        Ok::<_, Status>(())
+    let mut reader = ChunkReader {
+        receiver,
+        chunk: Bytes::new(),
     };
-    let fed = feeding.await;
-    if fed.is_err() {
-        // Without this error, an incomplete store could pass for a complete one.
-        let _ = sender
-            .send(Err(io::ErrorKind::ConnectionAborted.into()))
-            .await;
-    }
-    drop(sender);
+    let restoring = tokio::task::spawn_blocking(move || restore(&mut reader, &*engine, &options));
+    let transferred = feed(&mut chunks, sender).await;
+
+    // Wait for the thread even if the transfer has failed, since it still uses the engine.
     let restored = restoring
         .await
         .map_err(|_| Status::unavailable("the member is stopping"))?;
-    fed?;
-    restored.map_err(refused)
+    transferred?;
+    restored.map_err(restore_error_status)
+}
+
+/// Passes chunks to a [`ChunkReader`] until they end, or until the reader is gone.
+async fn feed(
+    chunks: &mut Chunks<'_>,
+    reader: mpsc::Sender<io::Result<Bytes>>,
+) -> Result<(), Status> {
+    loop {
+        let chunk = match next_chunk(chunks).await {
+            Ok(Some(chunk)) => chunk,
+            Ok(None) => return Ok(()),
+            Err(status) => {
+                // Without this error, an incomplete store could pass for a complete one.
+                let aborted = io::ErrorKind::ConnectionAborted.into();
+                let _ = reader.send(Err(aborted)).await;
+                return Err(status);
+            }
+        };
+
+        if reader.send(Ok(chunk)).await.is_err() {
+            // The restore has failed, and its result says why.
+            return Ok(());
+        }
+    }
 }
 
 /// Returns the status for a store that can't be used.
-pub(crate) fn refused(error: impl Into<RestoreError>) -> Status {
+pub(crate) fn restore_error_status(error: impl Into<RestoreError>) -> Status {
     match error.into() {
         error @ RestoreError::Engine(EngineError::Full(_)) => {
             Status::resource_exhausted(format!("{DISK_FULL}: {error}"))
@@ -95,7 +101,7 @@ pub(crate) fn refused(error: impl Into<RestoreError>) -> Status {
     }
 }
 
-/// Returns whether a store was [`refused`] because the disk is full. The status code isn't enough, since a connection
+/// Returns whether a store was refused because the disk is full. The status code isn't enough, since a connection
 /// can exhaust other resources.
 pub(crate) fn is_disk_full(status: &Status) -> bool {
     status.message().starts_with(DISK_FULL)

@@ -1,5 +1,9 @@
 //! Storage of a member: its store, its log, and stores received from other members.
+//!
+//! [`Storage`] says where they are kept, and `open.rs` opens them at a start.
 
+mod fork;
+mod open;
 mod received_store;
 
 use std::path::PathBuf;
@@ -12,8 +16,10 @@ use stentor_mvcc::history::{ArchiveDisk, MemoryDisk};
 use stentor_raft::log;
 use stentor_raft::log::memory::Clear;
 
+pub use self::open::diagnose;
+pub(crate) use self::open::{OpenedStorage, open, open_store};
 pub(crate) use self::received_store::ReceivedStore;
-use crate::cluster::{self, KeptLog, Remembered};
+use crate::bootstrap::{self, KeptLog, Remembered};
 
 /// The parts of a member's data. They belong together: never open one of them without the others, and never combine
 /// parts of different members.
@@ -22,7 +28,7 @@ pub struct Storage {
     /// Engine of the store. It may lose recent writes in a crash, which are then replayed from the log.
     pub engine: Arc<dyn Engine>,
     /// The log.
-    pub log: Arc<dyn log::Disk>,
+    pub log: Arc<dyn log::LogDisk>,
     /// Storage for received stores, next to the current one.
     pub received: Arc<dyn Received>,
     /// Storage for compacted history.
@@ -91,7 +97,10 @@ struct Engines {
 
 impl Default for Disks {
     fn default() -> Disks {
-        Disks::of(memory::Disk::new(), Arc::new(log::memory::Disk::new()))
+        Disks::of(
+            memory::Disk::new(),
+            Arc::new(log::memory::MemoryLogDisk::new()),
+        )
     }
 }
 
@@ -143,20 +152,22 @@ impl Disks {
     pub fn remembered(&self) -> Option<Remembered> {
         let engine = MemoryEngine::open(&self.engine()).ok()?;
         let identity = stentor_state::identity(&engine).ok()??;
+
         let members = stentor_state::members(&engine).unwrap_or_default();
         let others = members
             .iter()
             .filter(|member| member.id != identity.member_id);
         let lineage_id = stentor_state::lineage(&engine).map_or(0, |lineage| lineage.id);
+
         Some(Remembered {
             cluster_id: Some(identity.cluster_id),
-            lineage_id: Some(lineage_id).filter(|id| *id != 0),
+            lineage_id: (lineage_id != 0).then_some(lineage_id),
             member_id: Some(identity.member_id),
             peer_urls: others.flat_map(|member| member.peer_urls.clone()).collect(),
             log: identity.log_id.map(|id| KeptLog {
                 id,
                 lineage_id,
-                floor: cluster::floor(&identity),
+                min_vote_position: bootstrap::min_vote_position(&identity),
             }),
         })
     }
@@ -184,10 +195,10 @@ impl Received for Disks {
     }
 
     fn find(&self) -> Result<Option<Arc<dyn Engine>>, EngineError> {
-        Ok(match self.received() {
-            Some(disk) => Some(Arc::new(MemoryEngine::open(&disk)?)),
-            None => None,
-        })
+        let Some(disk) = self.received() else {
+            return Ok(None);
+        };
+        Ok(Some(Arc::new(MemoryEngine::open(&disk)?)))
     }
 
     fn adopt(&self) -> Result<(), EngineError> {

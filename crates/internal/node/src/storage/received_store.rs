@@ -10,8 +10,8 @@ use super::Received;
 /// A store received from another member.
 pub(crate) struct ReceivedStore {
     pub(crate) engine: Arc<dyn Engine>,
-    /// Permit that prevents the receipt of another store until this one is in use or rejected, even if its receiver is
-    /// gone.
+    /// Permit that prevents another store from being received until this one is in use or rejected, even if
+    /// the receiving call was cancelled.
     permit: Option<OwnedSemaphorePermit>,
     /// Storage that contains the store.
     received: Arc<dyn Received>,
@@ -63,7 +63,10 @@ impl ReceivedStore {
 
 impl Drop for ReceivedStore {
     fn drop(&mut self) {
-        if let Some(permit) = self.permit.take().filter(|_| self.is_offered) {
+        if let Some(permit) = self.permit.take()
+            && self.is_offered
+        {
+            // Leak the permit. The next start may need this store, so no other one may replace it.
             permit.forget();
         }
     }
@@ -91,9 +94,11 @@ mod tests {
     fn a_received_store_is_kept_until_it_is_adopted_or_rejected() {
         let permits = Arc::new(Semaphore::new(1));
         drop(arrived(&permits));
+
         let (settled, mut is_done) = arrived(&permits);
         settled.offered().settle();
         assert_eq!(is_done.try_recv(), Ok(()));
+
         let (lost, mut is_done) = arrived(&permits);
         drop(lost.offered());
         assert_eq!(

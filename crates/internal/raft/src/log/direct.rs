@@ -66,42 +66,50 @@ impl DirectFile {
         None
     }
 
-    /// Writes bytes at an offset and waits until they are durable. Everything up to the end of the last block becomes
-    /// zero. Returns false without writing anything if direct writes are not possible. `cached` is the same file,
-    /// opened for reading through the page cache.
+    /// Writes bytes at an offset and waits until they are durable. The rest of the last block is zeroed.
+    /// Returns false without writing anything if direct writes are not possible.
+    ///
+    /// `cached` is the same file, opened for reading through the page cache.
     pub(super) fn write(&self, cached: &File, bytes: &[u8], offset: u64) -> io::Result<bool> {
         let state = &mut *self.state.lock();
         if state.is_refused || bytes.len() > MAX_BYTES {
             return Ok(false);
         }
-        let before = (offset % BLOCK as u64) as usize;
-        let start = offset - before as u64;
+
+        // A direct write must start at a block boundary, so it rewrites the bytes between that boundary and
+        // `offset`. They are still in `last_block` if the previous write ended at `offset`.
+        let prefix_length = (offset % BLOCK as u64) as usize;
+        let block_start = offset - prefix_length as u64;
         if state.end.take() != Some(offset) {
-            state.last_block.resize(before, 0);
-            cached.read_exact_at(&mut state.last_block, start)?;
+            state.last_block.resize(prefix_length, 0);
+            cached.read_exact_at(&mut state.last_block, block_start)?;
         }
-        let length = before + bytes.len();
+
+        let length = prefix_length + bytes.len();
         let blocks = aligned(&mut state.buffer, length.next_multiple_of(BLOCK));
-        blocks[..before].copy_from_slice(&state.last_block);
-        blocks[before..length].copy_from_slice(bytes);
+        blocks[..prefix_length].copy_from_slice(&state.last_block);
+        blocks[prefix_length..length].copy_from_slice(bytes);
         blocks[length..].fill(0);
-        match self.file.write_all_at(blocks, start) {
+
+        match self.file.write_all_at(blocks, block_start) {
+            // A file system reports `EINVAL` if it doesn't support this kind of direct write.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 state.is_refused = true;
                 return Ok(false);
             }
             written => written?,
         }
+
+        // Keep the incomplete block, so that the next append needn't read it back.
+        let incomplete = &blocks[length - length % BLOCK..length];
         state.last_block.clear();
-        state
-            .last_block
-            .extend_from_slice(&blocks[length - length % BLOCK..length]);
+        state.last_block.extend_from_slice(incomplete);
         state.end = Some(offset + bytes.len() as u64);
         Ok(true)
     }
 
-    /// Keeps direct writes out until the result is dropped. A read through the page cache during one
-    /// could leave a stale page there: see "O_DIRECT" in open(2).
+    /// Blocks direct writes until the result is dropped. A read through the page cache during a
+    /// direct write could leave a stale page there: see "O_DIRECT" in open(2).
     pub(super) fn exclude_writes(&self) -> impl Sized {
         self.state.lock()
     }
@@ -109,9 +117,10 @@ impl DirectFile {
     /// Drops the copy of the last block if this range overlaps it. Call this before each write through the page cache.
     pub(super) fn invalidate(&self, bytes: usize, offset: u64) {
         let state = &mut *self.state.lock();
-        let last_block = state.end.map(|end| end - end % BLOCK as u64..end);
-        if last_block.is_some_and(|block| offset < block.end && offset + bytes as u64 > block.start)
-        {
+        let Some(end) = state.end else { return };
+
+        let block_start = end - end % BLOCK as u64;
+        if offset < end && offset + bytes as u64 > block_start {
             state.end = None;
         }
     }
@@ -122,6 +131,7 @@ fn aligned(buffer: &mut Vec<u8>, length: usize) -> &mut [u8] {
     if buffer.len() < length + BLOCK {
         buffer.resize(length + BLOCK, 0);
     }
+
     let from = buffer.as_ptr().align_offset(BLOCK);
     &mut buffer[from..from + length]
 }
@@ -150,6 +160,7 @@ mod tests {
             stentor_harness::skip("this file system doesn't support direct writes");
             return;
         };
+
         let mut rng = StdRng::seed_from_u64(22);
         let mut end = 0;
         let mut appended = 0;
@@ -167,6 +178,7 @@ mod tests {
                 }
                 _ => appended += 1,
             }
+
             if end + bytes.len() > expected.len() {
                 end = 0;
             }
@@ -174,13 +186,16 @@ mod tests {
                 stentor_harness::skip("this file system refuses direct writes");
                 return;
             }
+
             expected[end..end + bytes.len()].copy_from_slice(&bytes);
             end += bytes.len();
             expected[end..end.next_multiple_of(BLOCK)].fill(0);
+
             let mut found = vec![0; expected.len()];
             file.read_exact_at(&mut found, 0).unwrap();
             assert!(found == expected, "round {round}");
         }
+
         assert!(
             appended > 300 && cached > 30,
             "{appended} appended, {cached} cached"

@@ -5,7 +5,7 @@ use std::fs;
 use std::io;
 #[cfg(unix)]
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::END_MARKER;
@@ -14,8 +14,8 @@ use super::direct::DirectFile;
 use super::windows::FileExt;
 
 /// A flat directory of files, and the [log's end marker](END_MARKER), which is outside of it. Changes survive a power
-/// failure only after syncing: changes of names with [`Disk::sync`], of contents with [`File::sync`].
-pub trait Disk: fmt::Debug + Send + Sync {
+/// failure only after syncing: changes of names with [`LogDisk::sync`], of contents with [`LogDiskFile::sync`].
+pub trait LogDisk: fmt::Debug + Send + Sync {
     /// Lists all files, in any order.
     ///
     /// # Errors
@@ -26,13 +26,13 @@ pub trait Disk: fmt::Debug + Send + Sync {
     ///
     /// # Errors
     /// The file doesn't exist or can't be opened.
-    fn open(&self, name: &str) -> io::Result<Arc<dyn File>>;
+    fn open(&self, name: &str) -> io::Result<Arc<dyn LogDiskFile>>;
 
     /// Creates an empty file.
     ///
     /// # Errors
     /// The file exists or can't be created.
-    fn create(&self, name: &str) -> io::Result<Arc<dyn File>>;
+    fn create(&self, name: &str) -> io::Result<Arc<dyn LogDiskFile>>;
 
     /// Renames a file. The new name must not exist. Open handles remain valid.
     ///
@@ -56,17 +56,17 @@ pub trait Disk: fmt::Debug + Send + Sync {
     ///
     /// # Errors
     /// [`io::ErrorKind::NotFound`] if it doesn't exist; it can't be opened.
-    fn open_end_marker(&self) -> io::Result<Arc<dyn File>>;
+    fn open_end_marker(&self) -> io::Result<Arc<dyn LogDiskFile>>;
 
     /// Creates an empty end marker, and makes its name durable.
     ///
     /// # Errors
     /// It exists or can't be created.
-    fn create_end_marker(&self) -> io::Result<Arc<dyn File>>;
+    fn create_end_marker(&self) -> io::Result<Arc<dyn LogDiskFile>>;
 }
 
 /// A file with reads and writes at byte offsets.
-pub trait File: fmt::Debug + Send + Sync {
+pub trait LogDiskFile: fmt::Debug + Send + Sync {
     /// Length in bytes.
     ///
     /// # Errors
@@ -87,7 +87,7 @@ pub trait File: fmt::Debug + Send + Sync {
 
     /// Writes all bytes at an offset and makes them durable, in one operation. Earlier writes may remain unsynced.
     /// Bytes after the written ones may become zero. Returns false without writing anything if this is not possible or
-    /// has no advantage; then use [`write`](File::write) and [`sync`](File::sync).
+    /// has no advantage; then use [`write`](LogDiskFile::write) and [`sync`](LogDiskFile::sync).
     ///
     /// # Errors
     /// The write failed. Any part may have been written.
@@ -112,19 +112,40 @@ pub struct SystemDisk {
     /// Directory of the end marker.
     marker_directory: PathBuf,
     /// `None` if opened read-only.
-    owned: Option<Arc<Owned>>,
+    locked: Option<Arc<LockedDirectory>>,
 }
 
 /// Open files that the writer of a directory keeps.
 #[derive(Debug)]
-struct Owned {
+struct LockedDirectory {
     /// Locked until this is dropped.
     lock: fs::File,
     /// Kept open, so that syncing it needs no new file descriptor.
     directory: fs::File,
 }
 
-impl Drop for Owned {
+impl LockedDirectory {
+    /// Opens and locks an existing directory.
+    fn acquire(path: &Path) -> io::Result<LockedDirectory> {
+        let directory = fs::File::open(path)?;
+        let lock = fs::File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(path.join(LOCK))?;
+
+        match lock.try_lock() {
+            Ok(()) => Ok(LockedDirectory { lock, directory }),
+            Err(fs::TryLockError::WouldBlock) => Err(io::Error::new(
+                io::ErrorKind::ResourceBusy,
+                "another process has opened this log",
+            )),
+            Err(fs::TryLockError::Error(error)) => Err(error),
+        }
+    }
+}
+
+impl Drop for LockedDirectory {
     fn drop(&mut self) {
         // Closing the file is not enough: a child process that is being spawned holds a copy of it until it executes
         // its program.
@@ -145,31 +166,19 @@ impl SystemDisk {
         let path = path.into();
         if !path.is_dir() {
             fs::create_dir_all(&path)?;
-            if let Some(parent) = path
-                .parent()
-                .filter(|parent| !parent.as_os_str().is_empty())
+            // The name of the new directory is durable only once its parent is synced.
+            if let Some(parent) = path.parent()
+                && !parent.as_os_str().is_empty()
             {
                 fs::File::open(parent)?.sync_all()?;
             }
         }
-        let directory = fs::File::open(&path)?;
-        let lock = fs::File::options()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(path.join(LOCK))?;
-        lock.try_lock().map_err(|error| match error {
-            fs::TryLockError::WouldBlock => io::Error::new(
-                io::ErrorKind::ResourceBusy,
-                "another process has opened this log",
-            ),
-            fs::TryLockError::Error(error) => error,
-        })?;
-        let owned = Owned { lock, directory };
+
+        let locked = LockedDirectory::acquire(&path)?;
         Ok(SystemDisk {
             path,
             marker_directory: marker_directory.into(),
-            owned: Some(Arc::new(owned)),
+            locked: Some(Arc::new(locked)),
         })
     }
 
@@ -178,37 +187,49 @@ impl SystemDisk {
         SystemDisk {
             path: path.into(),
             marker_directory: marker_directory.into(),
-            owned: None,
+            locked: None,
         }
     }
 
-    fn opened(&self, name: &str, options: &mut fs::OpenOptions) -> io::Result<Arc<dyn File>> {
+    fn open_with(
+        &self,
+        name: &str,
+        options: &mut fs::OpenOptions,
+    ) -> io::Result<Arc<dyn LogDiskFile>> {
         let path = self.path.join(name);
-        let file = options.read(true).write(self.owned.is_some()).open(&path)?;
-        let direct = self.owned.as_ref().and_then(|_| DirectFile::open(&path));
+        let is_writable = self.locked.is_some();
+
+        let file = options.read(true).write(is_writable).open(&path)?;
+        let direct = if is_writable {
+            DirectFile::open(&path)
+        } else {
+            None
+        };
         Ok(Arc::new(SystemFile { file, direct }))
     }
 }
 
-impl Disk for SystemDisk {
+impl LogDisk for SystemDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for file in fs::read_dir(&self.path)? {
             // The log's file names are valid UTF-8, so skip others.
-            names.extend(file?.file_name().into_string().ok());
+            if let Ok(name) = file?.file_name().into_string() {
+                names.push(name);
+            }
         }
         Ok(names)
     }
 
-    fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        self.opened(name, &mut fs::OpenOptions::new())
+    fn open(&self, name: &str) -> io::Result<Arc<dyn LogDiskFile>> {
+        self.open_with(name, &mut fs::OpenOptions::new())
     }
 
-    fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
+    fn create(&self, name: &str) -> io::Result<Arc<dyn LogDiskFile>> {
         let mut options = fs::OpenOptions::new();
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-        self.opened(name, options.create_new(true))
+        self.open_with(name, options.create_new(true))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -220,21 +241,21 @@ impl Disk for SystemDisk {
     }
 
     fn sync(&self) -> io::Result<()> {
-        match &self.owned {
-            Some(owned) => owned.directory.sync_all(),
+        match &self.locked {
+            Some(locked) => locked.directory.sync_all(),
             None => fs::File::open(&self.path)?.sync_all(),
         }
     }
 
-    fn open_end_marker(&self) -> io::Result<Arc<dyn File>> {
+    fn open_end_marker(&self) -> io::Result<Arc<dyn LogDiskFile>> {
         let file = fs::File::options()
             .read(true)
-            .write(self.owned.is_some())
+            .write(self.locked.is_some())
             .open(self.marker_directory.join(END_MARKER))?;
         Ok(Arc::new(SystemFile { file, direct: None }))
     }
 
-    fn create_end_marker(&self) -> io::Result<Arc<dyn File>> {
+    fn create_end_marker(&self) -> io::Result<Arc<dyn LogDiskFile>> {
         let file = fs::File::create_new(self.marker_directory.join(END_MARKER))?;
         fs::File::open(&self.marker_directory)?.sync_all()?;
         Ok(Arc::new(SystemFile { file, direct: None }))
@@ -248,7 +269,7 @@ struct SystemFile {
     direct: Option<DirectFile>,
 }
 
-impl File for SystemFile {
+impl LogDiskFile for SystemFile {
     fn bytes(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
@@ -272,9 +293,10 @@ impl File for SystemFile {
     }
 
     fn write_through(&self, bytes: &[u8], offset: u64) -> io::Result<bool> {
-        self.direct
-            .as_ref()
-            .map_or(Ok(false), |direct| direct.write(&self.file, bytes, offset))
+        match &self.direct {
+            Some(direct) => direct.write(&self.file, bytes, offset),
+            None => Ok(false),
+        }
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -17,7 +17,7 @@ pub enum EntryKind {
 
 /// An entry. Its content is opaque to the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Entry {
+pub struct RaftLogEntry {
     /// Position in the log.
     pub position: LogPosition,
     /// Type of the entry.
@@ -28,7 +28,7 @@ pub struct Entry {
     pub data: Bytes,
 }
 
-impl Entry {
+impl RaftLogEntry {
     /// Returns the size of its context and data.
     pub(crate) fn bytes(&self) -> u64 {
         (self.context.len() + self.data.len()) as u64
@@ -58,7 +58,7 @@ pub enum Durability {
 
 /// Settings for the use of memory and disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct LogOptions {
     /// Size of a segment in bytes, the unit in which disk space is freed. A larger append gets a segment of its own
     /// size. At least 4 KiB. Default: 64 MiB.
     pub segment_bytes: u64,
@@ -72,9 +72,9 @@ pub struct Options {
     pub keeps_purged: bool,
 }
 
-impl Default for Options {
-    fn default() -> Options {
-        Options {
+impl Default for LogOptions {
+    fn default() -> LogOptions {
+        LogOptions {
             segment_bytes: 64 << 20,
             cached_bytes: 16 << 20,
             preallocation_bytes: 256 << 10,

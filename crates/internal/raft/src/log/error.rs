@@ -38,7 +38,7 @@ pub enum LogError {
     },
     /// The system has no disk space, quota or file descriptor left. Nothing was changed and the log stays
     /// usable: try again later. [`purge`](super::Log::purge) may free some space.
-    #[error("the log has run out of disk space or file descriptors ({0}{help})", help = help(.0))]
+    #[error("the log has run out of disk space or file descriptors ({0}{help})", help = file_limit_advice(.0))]
     Exhausted(#[source] io::Error),
     /// Reading, writing or syncing failed. It is unknown whether the data is on disk, so the log refuses all further
     /// changes ([`LogError::Failed`]). Fix the cause and reopen the log.
@@ -125,9 +125,10 @@ impl LogError {
 
     /// Creates the error for a failed read.
     pub(super) fn read(file: &str, source: io::Error) -> LogError {
-        match is_bad_sector(&source) {
-            true => LogError::corrupt(file, 0, "the disk can't read all of this file"),
-            false => LogError::io("read", file, source),
+        if is_bad_sector(&source) {
+            LogError::corrupt(file, 0, "the disk can't read all of this file")
+        } else {
+            LogError::io("read", file, source)
         }
     }
 
@@ -154,6 +155,7 @@ pub(super) fn is_exhausted(error: &io::Error) -> bool {
     ) {
         return true;
     }
+
     matches!(
         error.kind(),
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
@@ -169,7 +171,7 @@ pub(super) fn is_bad_sector(error: &io::Error) -> bool {
 }
 
 /// Explains how to raise the limit of file descriptors, if that is the cause.
-fn help(error: &io::Error) -> String {
+fn file_limit_advice(error: &io::Error) -> String {
     match Errno::from_io_error(error) {
         #[cfg(unix)]
         Some(Errno::MFILE) => {

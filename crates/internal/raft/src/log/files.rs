@@ -5,24 +5,24 @@ use std::io;
 use std::sync::Arc;
 
 use super::LogError;
-use super::disk::{Disk, File};
+use super::disk::{LogDisk, LogDiskFile};
 use super::error::{failed_to, is_exhausted};
-use super::format::{Mark, SegmentHeader};
+use super::format::{SegmentHeader, SegmentMark};
 
 /// Maximum number of spare files.
-const SPARES: usize = 2;
+const MAX_SPARES: usize = 2;
 /// Number of zero bytes written at a time.
-const PIECE: usize = 256 << 10;
-static ZEROS: [u8; PIECE] = [0; PIECE];
+const ZERO_FILL_BYTES: usize = 256 << 10;
+static ZEROS: [u8; ZERO_FILL_BYTES] = [0; ZERO_FILL_BYTES];
 
 /// A segment file.
 #[derive(Clone, Debug)]
 pub(super) struct Segment {
     pub number: u64,
-    pub file: Arc<dyn File>,
+    pub file: Arc<dyn LogDiskFile>,
     /// Length of the file. All blocks up to here are allocated.
     pub bytes: u64,
-    pub mark: Mark,
+    pub mark: SegmentMark,
 }
 
 impl Segment {
@@ -32,7 +32,7 @@ impl Segment {
 
     /// Extends the file with zeros to the given length. If the disk is full, extends it as far as possible.
     pub(super) fn extend(&mut self, bytes: u64) -> io::Result<()> {
-        let result = extend(&*self.file, self.bytes, bytes);
+        let result = fill_with_zeros(&*self.file, self.bytes, bytes);
         self.bytes = match &result {
             Ok(()) => self.bytes.max(bytes),
             Err(_) => self.file.bytes()?.max(self.bytes),
@@ -41,18 +41,18 @@ impl Segment {
     }
 }
 
-/// A file for reuse.
+/// A preallocated or recycled file that will become a segment.
 #[derive(Debug)]
 struct Spare {
     name: String,
-    file: Arc<dyn File>,
+    file: Arc<dyn LogDiskFile>,
     bytes: u64,
 }
 
 /// Files of a log, except for the segment being written.
 #[derive(Debug)]
 pub(super) struct Files {
-    pub disk: Arc<dyn Disk>,
+    pub disk: Arc<dyn LogDisk>,
     /// Earlier segments, oldest first.
     pub older: VecDeque<Segment>,
     spares: Vec<Spare>,
@@ -79,12 +79,14 @@ impl Name {
 }
 
 /// Lists the files that belong to the log.
-pub(super) fn list(disk: &dyn Disk) -> Result<Vec<(String, Name)>, LogError> {
-    let names = disk.list().map_err(failed_to("list", ""))?;
-    Ok(names
-        .into_iter()
-        .filter_map(|name| Name::of(&name).map(|kind| (name, kind)))
-        .collect())
+pub(super) fn list(disk: &dyn LogDisk) -> Result<Vec<(String, Name)>, LogError> {
+    let mut files = Vec::new();
+    for name in disk.list().map_err(failed_to("list", ""))? {
+        if let Some(kind) = Name::of(&name) {
+            files.push((name, kind));
+        }
+    }
+    Ok(files)
 }
 
 pub(super) fn segment_name(number: u64) -> String {
@@ -95,15 +97,15 @@ fn spare_name(number: u64) -> String {
     format!("{number:016x}.spare")
 }
 
-fn extend(file: &dyn File, from: u64, to: u64) -> io::Result<()> {
-    for at in (from..to).step_by(PIECE) {
-        file.write(&ZEROS[..(to - at).min(PIECE as u64) as usize], at)?;
+fn fill_with_zeros(file: &dyn LogDiskFile, from: u64, to: u64) -> io::Result<()> {
+    for at in (from..to).step_by(ZERO_FILL_BYTES) {
+        file.write(&ZEROS[..(to - at).min(ZERO_FILL_BYTES as u64) as usize], at)?;
     }
     Ok(())
 }
 
 impl Files {
-    pub(super) fn new(disk: Arc<dyn Disk>, older: VecDeque<Segment>) -> Files {
+    pub(super) fn new(disk: Arc<dyn LogDisk>, older: VecDeque<Segment>) -> Files {
         Files {
             disk,
             older,
@@ -111,18 +113,28 @@ impl Files {
         }
     }
 
-    /// Registers the spare files that already exist.
-    pub(super) fn find_spares(&mut self) -> Result<(), LogError> {
-        for (name, _) in list(&*self.disk)?
-            .into_iter()
-            .filter(|(_, kind)| *kind == Name::Spare)
-        {
-            if self.spares.len() == SPARES {
+    /// Removes the files that recovery didn't need, registers the spare files, and syncs the directory.
+    pub(super) fn clean_up(&mut self, leftovers: &[String]) -> Result<(), LogError> {
+        for name in leftovers {
+            self.disk.remove(name).map_err(failed_to("remove", name))?;
+        }
+        self.find_spares()?;
+        self.disk.sync().map_err(failed_to("sync", ""))
+    }
+
+    /// Registers the spare files that already exist, and removes any beyond the limit.
+    fn find_spares(&mut self) -> Result<(), LogError> {
+        for (name, kind) in list(&*self.disk)? {
+            if kind != Name::Spare {
+                continue;
+            }
+            if self.spares.len() == MAX_SPARES {
                 self.disk
                     .remove(&name)
                     .map_err(failed_to("remove", &name))?;
                 continue;
             }
+
             let file = self.disk.open(&name).map_err(failed_to("open", &name))?;
             let bytes = file.bytes().map_err(failed_to("open", &name))?;
             self.spares.push(Spare { name, file, bytes });
@@ -132,8 +144,9 @@ impl Files {
 
     /// Total size of these files in bytes.
     pub(super) fn bytes(&self) -> u64 {
-        self.older.iter().map(|segment| segment.bytes).sum::<u64>()
-            + self.spares.iter().map(|s| s.bytes).sum::<u64>()
+        let segments: u64 = self.older.iter().map(|segment| segment.bytes).sum();
+        let spares: u64 = self.spares.iter().map(|spare| spare.bytes).sum();
+        segments + spares
     }
 
     /// Creates a segment of at least `bytes` bytes from a spare or a new file, and writes its header. Its name is
@@ -142,64 +155,83 @@ impl Files {
     /// A header ends the previous segment, so a header that reappeared after a crash would hide later appends to that
     /// segment. The rename is therefore synced before the header is written. Otherwise a crash could leave the header
     /// in a spare file, where recovery doesn't look.
-    pub(super) fn take(&mut self, header: &SegmentHeader, bytes: u64) -> io::Result<Segment> {
-        let number = header.number;
-        let name = segment_name(number);
-        self.spares.sort_by_key(|spare| spare.bytes);
-        if let Some(spare) = self.spares.last() {
-            self.disk.rename(&spare.name, &name)?;
-        }
-        let (file, length) = match self.spares.pop() {
-            Some(spare) => (spare.file, spare.bytes),
-            None => (self.disk.create(&name)?, 0),
-        };
+    pub(super) fn create_segment(
+        &mut self,
+        header: &SegmentHeader,
+        bytes: u64,
+    ) -> io::Result<Segment> {
+        let name = segment_name(header.number);
+        let (file, length) = self.reuse_or_create(&name)?;
         let mut segment = Segment {
-            number,
+            number: header.number,
             file,
             bytes: length,
             mark: header.mark(),
         };
-        let discard = || self.disk.remove(&name).and_then(|()| self.disk.sync());
+
         if let Err(error) = segment.extend(bytes).and_then(|()| self.disk.sync()) {
-            if let Err(error) = discard() {
+            if let Err(error) = self.remove_durably(&name) {
                 tracing::warn!(%name, %error, "can't remove an unused log file");
             }
             return Err(error);
         }
+
         if let Err(error) = segment.file.write(&header.encode(), 0) {
             // The header may have been written nevertheless, so the log must stop if the file can't be removed.
             // Wrapping the error keeps the caller from treating it as a full disk, which it would retry.
-            discard().map_err(io::Error::other)?;
+            self.remove_durably(&name).map_err(io::Error::other)?;
             return Err(error);
         }
         Ok(segment)
     }
 
+    /// Renames the largest spare file, or else creates an empty file. Returns the file and its length.
+    fn reuse_or_create(&mut self, name: &str) -> io::Result<(Arc<dyn LogDiskFile>, u64)> {
+        // The spare file stays registered if it can't be renamed.
+        self.spares.sort_by_key(|spare| spare.bytes);
+        if let Some(spare) = self.spares.last() {
+            self.disk.rename(&spare.name, name)?;
+        }
+
+        match self.spares.pop() {
+            Some(spare) => Ok((spare.file, spare.bytes)),
+            None => Ok((self.disk.create(name)?, 0)),
+        }
+    }
+
+    fn remove_durably(&self, name: &str) -> io::Result<()> {
+        self.disk.remove(name)?;
+        self.disk.sync()
+    }
+
     /// Recycles or removes the segments before `number`.
     pub(super) fn retire_before(&mut self, number: u64, segment_bytes: u64) {
-        let retired = self
+        let retired_count = self
             .older
             .partition_point(|segment| segment.number < number);
-        for segment in self.older.drain(..retired) {
-            let from = segment.name();
-            let to = spare_name(segment.number);
-            let keep = self.spares.len() < SPARES
-                && segment.bytes / 2 <= segment_bytes
-                && self.spares.iter().all(|spare| spare.name != to);
-            let result = if keep {
-                self.disk.rename(&from, &to)
+
+        for segment in self.older.drain(..retired_count) {
+            let old_name = segment.name();
+            let new_name = spare_name(segment.number);
+            let is_oversized = segment.bytes / 2 > segment_bytes;
+            let is_name_taken = self.spares.iter().any(|spare| spare.name == new_name);
+            let is_recycled = self.spares.len() < MAX_SPARES && !is_oversized && !is_name_taken;
+
+            let result = if is_recycled {
+                self.disk.rename(&old_name, &new_name)
             } else {
-                self.disk.remove(&from)
+                self.disk.remove(&old_name)
             };
+
             match result {
-                Ok(()) if keep => self.spares.push(Spare {
-                    name: to,
+                Ok(()) if is_recycled => self.spares.push(Spare {
+                    name: new_name,
                     file: segment.file,
                     bytes: segment.bytes,
                 }),
                 Ok(()) => {}
                 Err(error) => {
-                    tracing::warn!(name = %from, %error, "can't remove or reuse an old log file")
+                    tracing::warn!(name = %old_name, %error, "can't remove or reuse an old log file")
                 }
             }
         }
@@ -210,11 +242,12 @@ impl Files {
         self.spares.iter().any(|spare| spare.bytes >= segment_bytes)
     }
 
-    /// Extends the next spare file by a piece, or creates one. Returns false if there is nothing to do.
+    /// Extends the largest spare file by `step_bytes`, up to `segment_bytes`. If there is no spare file,
+    /// creates one that is named after `number`. Returns false if there is nothing to do.
     pub(super) fn prepare_spare(
         &mut self,
         number: u64,
-        piece: u64,
+        step_bytes: u64,
         segment_bytes: u64,
     ) -> Result<bool, LogError> {
         if self.spares.is_empty() {
@@ -229,14 +262,16 @@ impl Files {
                 bytes: 0,
             });
         }
+
         let Some(spare) = self.spares.iter_mut().max_by_key(|spare| spare.bytes) else {
             return Ok(false);
         };
         if spare.bytes >= segment_bytes {
             return Ok(false);
         }
-        let bytes = (spare.bytes + piece).min(segment_bytes);
-        extend(&*spare.file, spare.bytes, bytes)
+
+        let bytes = (spare.bytes + step_bytes).min(segment_bytes);
+        fill_with_zeros(&*spare.file, spare.bytes, bytes)
             .map_err(|e| exhausted_or_io("write", &spare.name, e))?;
         spare.bytes = bytes;
         spare.file.sync().map_err(failed_to("sync", &spare.name))?;

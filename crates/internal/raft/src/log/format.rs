@@ -38,7 +38,7 @@
 //! | stamp, from bit | bits | field |
 //! |---|---|---|
 //! | 0 | 1 | set in the last stamp of a frame |
-//! | 1 | 15 | number of failed writes so far, since the next frame takes the place of one that has failed |
+//! | 1 | 15 | number of failed writes so far, to tell a failed write from the next one at the same offset |
 //! | 16 | 48 | derived from the mark, the sequence number and the epoch |
 //!
 //! | kind | payload |
@@ -52,7 +52,7 @@ use std::ops::Range;
 
 use bytes::{Buf as _, BufMut, Bytes};
 
-use super::{Entry, EntryKind, HardState, LogPosition};
+use super::{EntryKind, HardState, LogPosition, RaftLogEntry};
 
 /// Offset of the first frame in a segment, in bytes.
 pub(super) const FIRST_FRAME: usize = 512;
@@ -74,10 +74,13 @@ const FRAME_MAGIC: [u8; 4] = *b"STFR";
 /// Offsets of the checksums.
 const SEGMENT_CRC: usize = 12;
 pub(super) const FRAME_CRC: usize = 4;
-/// Size of a stamp, and of the part of a sector before it, in bytes.
+/// Size of a [`SectorStamp`] in bytes.
 pub(super) const STAMP: usize = 8;
+/// Number of bytes of a sector that precede its stamp.
 pub(super) const PIECE: usize = SECTOR - STAMP;
 const WITH_HARD_STATE: u32 = 1;
+/// Maximum size of a payload's fields before its first entry, in bytes.
+const ENTRIES_PREFIX: u64 = 40;
 /// Size of an entry's fields before context and data, in bytes.
 const ENTRY_HEADER: usize = 20;
 
@@ -116,6 +119,7 @@ impl SegmentHeader {
         put_position(&mut fields, self.start);
         put_position(&mut fields, self.last);
         put_hard_state(&mut fields, self.hard_state);
+
         set_header_crc(&mut header);
         header
     }
@@ -123,49 +127,53 @@ impl SegmentHeader {
     /// Decodes the header at the start of a file.
     pub(super) fn decode(file: &[u8]) -> Result<SegmentHeader, NoHeader> {
         let header = file.get(..FIRST_FRAME).ok_or(NoHeader::Bad)?;
-        let mut fields = Fields(header);
+        let mut fields = FieldReader(header);
         let magic = fields.bytes(SEGMENT_MAGIC.len());
         let version = fields.u32().ok_or(NoHeader::Bad)?;
         let crc = fields.u32();
+
         if magic != Some(&SEGMENT_MAGIC[..]) || crc != Some(header_crc(header)) || version == 0 {
             return Err(NoHeader::Bad);
         }
         if version > VERSION {
             return Err(NoHeader::Newer(version));
         }
-        let mut decoded = || {
-            Some(SegmentHeader {
-                salt: fields.u64()?,
-                number: fields.u64()?,
-                first_sequence: fields.u64()?,
-                epoch: fields.u64()?,
-                start: fields.position()?,
-                last: fields.position()?,
-                hard_state: fields.hard_state()?,
-            })
-        };
-        decoded()
-            .filter(SegmentHeader::is_possible)
-            .ok_or(NoHeader::Bad)
+
+        match SegmentHeader::read_fields(fields) {
+            Some(header) if header.is_possible() => Ok(header),
+            _ => Err(NoHeader::Bad),
+        }
+    }
+
+    /// Reads the fields that follow the checksum.
+    fn read_fields(mut fields: FieldReader<'_>) -> Option<SegmentHeader> {
+        Some(SegmentHeader {
+            salt: fields.u64()?,
+            number: fields.u64()?,
+            first_sequence: fields.u64()?,
+            epoch: fields.u64()?,
+            start: fields.position()?,
+            last: fields.position()?,
+            hard_state: fields.hard_state()?,
+        })
     }
 
     fn is_possible(&self) -> bool {
-        [
+        let counters = [
             self.number,
             self.first_sequence,
             self.last.index,
             self.epoch,
-        ]
-        .iter()
-        .all(|number| *number < NUMBER_END)
+        ];
+        counters.iter().all(|counter| *counter < NUMBER_END)
             && self.number > 0
             && self.first_sequence > 0
             && self.start.index <= self.last.index
     }
 
     /// Returns the mark of the segment's frames.
-    pub(super) fn mark(&self) -> Mark {
-        Mark::new(self.salt, self.number)
+    pub(super) fn mark(&self) -> SegmentMark {
+        SegmentMark::new(self.salt, self.number)
     }
 }
 
@@ -184,38 +192,51 @@ pub(super) fn set_header_crc(header: &mut [u8; FIRST_FRAME]) {
 /// Distinguishes the frames of a segment from other data in the same file: frames from an earlier use of the file, and
 /// client data that imitates frames. It depends on a random salt, so clients can't guess it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Mark(u64);
+pub(super) struct SegmentMark(u64);
 
-impl Mark {
-    pub(super) fn new(salt: u64, segment: u64) -> Mark {
-        Mark(mixed(mixed(salt).wrapping_add(segment)))
+impl SegmentMark {
+    pub(super) fn new(salt: u64, segment: u64) -> SegmentMark {
+        SegmentMark(mix_bits(mix_bits(salt).wrapping_add(segment)))
     }
 }
 
 /// A value at the end of each sector, which shows that the sector was written as part of a particular frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stamp(u64);
+pub(super) struct SectorStamp(u64);
 
-impl Stamp {
+impl SectorStamp {
+    /// The flag of a frame's last stamp.
     const LAST: u64 = 1;
-    /// The bits that a reader knows in advance.
+    /// The bits that identify the frame. A reader can compute them in advance, unlike the flag and the number
+    /// of failed writes.
     const KEY: u64 = !0xffff;
 
-    pub(super) fn new(mark: Mark, sequence: u64, epoch: u64) -> Stamp {
-        Stamp(mixed(mixed(mark.0.wrapping_add(epoch)).wrapping_add(sequence)) & Stamp::KEY)
+    pub(super) fn new(mark: SegmentMark, sequence: u64, epoch: u64) -> SectorStamp {
+        SectorStamp(
+            mix_bits(mix_bits(mark.0.wrapping_add(epoch)).wrapping_add(sequence))
+                & SectorStamp::KEY,
+        )
     }
 
-    /// Returns whether every sector of this frame was written. `bytes` starts at the frame's offset `at`.
+    /// Returns whether every sector of this frame was written: each sector ends with this stamp, until a
+    /// stamp is flagged as the last. `bytes` starts at the frame's file offset `at`.
     pub(super) fn is_in_all_sectors(self, bytes: &[u8], at: usize) -> bool {
-        let mut first = None;
+        let mut first_stamp = None;
+        // The frame's length field may be damaged, so any word may turn out to be the last stamp.
         for (nth, word) in bytes.as_chunks::<STAMP>().0.iter().enumerate() {
             let word = u64::from_le_bytes(*word);
+
+            // Stamps must also agree on the number of failed writes. Otherwise they come from
+            // different attempts to write at this offset.
+            let stamp = word & !SectorStamp::LAST;
             let is_stamp =
-                word & Stamp::KEY == self.0 && *first.get_or_insert(word >> 1) == word >> 1;
-            if is_stamp && word & Stamp::LAST != 0 {
+                word & SectorStamp::KEY == self.0 && *first_stamp.get_or_insert(stamp) == stamp;
+            if is_stamp && word & SectorStamp::LAST != 0 {
                 return true;
             }
-            if !is_stamp && (at + nth * STAMP) % SECTOR == PIECE {
+
+            let ends_sector = (at + nth * STAMP) % SECTOR == PIECE;
+            if ends_sector && !is_stamp {
                 break;
             }
         }
@@ -224,7 +245,7 @@ impl Stamp {
 }
 
 /// Mixes the bits of a number, so that every output bit depends on every input bit.
-fn mixed(number: u64) -> u64 {
+fn mix_bits(number: u64) -> u64 {
     let number = (number ^ (number >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let number = (number ^ (number >> 29)).wrapping_mul(0xd6e8_feb8_6659_fd93);
     number ^ (number >> 32)
@@ -232,26 +253,32 @@ fn mixed(number: u64) -> u64 {
 
 /// Type of a frame, with its code on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FrameKind {
     Opening = 1,
     Entries = 2,
     Purge = 3,
     Reset = 4,
 }
 
-impl Kind {
-    fn of(code: u32) -> Option<Kind> {
-        [Kind::Opening, Kind::Entries, Kind::Purge, Kind::Reset]
-            .into_iter()
-            .find(|kind| *kind as u32 == code)
+impl FrameKind {
+    fn of(code: u32) -> Option<FrameKind> {
+        [
+            FrameKind::Opening,
+            FrameKind::Entries,
+            FrameKind::Purge,
+            FrameKind::Reset,
+        ]
+        .into_iter()
+        .find(|kind| *kind as u32 == code)
     }
 }
 
 /// Position of a frame in the sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Order {
+pub(super) struct FrameOrder {
     pub sequence: u64,
     pub epoch: u64,
+    /// Sequence number up to which all frames were on disk when this frame was written.
     pub synced: u64,
     /// Length of the segment's file that was on disk.
     pub synced_bytes: u64,
@@ -260,23 +287,23 @@ pub(super) struct Order {
 /// A frame with a valid checksum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Frame {
-    pub kind: Kind,
-    pub order: Order,
+    pub kind: FrameKind,
+    pub order: FrameOrder,
     pub crc: u32,
     pub payload: Bytes,
     /// Number of bytes to the start of the next frame.
     pub bytes: usize,
 }
 
-/// Divides `length` bytes of a frame at offset `at` into the pieces between its stamps. Returns the range of each
-/// piece, and the number of bytes by which the stamps before it move it.
+/// Splits the first `length` bytes of a frame at file offset `at` into the pieces between its stamps. Yields
+/// each piece's range in the unstamped frame, and its shift: the total size of the stamps before it.
 fn pieces(
     length: usize,
     at: usize,
 ) -> impl DoubleEndedIterator<Item = (Range<usize>, usize)> + ExactSizeIterator {
-    let first = PIECE - at % SECTOR;
+    let first_piece_bytes = PIECE - at % SECTOR;
     (0..(at % SECTOR + length).div_ceil(PIECE)).map(move |nth| {
-        let end = first + nth * PIECE;
+        let end = first_piece_bytes + nth * PIECE;
         (end.saturating_sub(PIECE)..end.min(length), nth * STAMP)
     })
 }
@@ -293,16 +320,17 @@ pub(super) fn max_stored_bytes(length: usize) -> usize {
 }
 
 /// Fills `out` with the start of the frame at offset `at`, without stamps.
-fn gather(bytes: &[u8], at: usize, out: &mut [u8]) -> Option<()> {
-    for (piece, moved) in pieces(out.len(), at) {
-        let stored = bytes.get(piece.start + moved..piece.end + moved)?;
+fn copy_without_stamps(bytes: &[u8], at: usize, out: &mut [u8]) -> Option<()> {
+    for (piece, shift) in pieces(out.len(), at) {
+        let stored = bytes.get(piece.start + shift..piece.end + shift)?;
         out[piece].copy_from_slice(stored);
     }
     Some(())
 }
 
-/// Completes a frame, and returns its checksum. The caller has left space for the header in front of the payload.
-pub(super) fn seal(frame: &mut [u8], kind: Kind, order: Order, mark: Mark) -> u32 {
+/// Fills in the header and the checksum of a frame, and returns the checksum. `frame` consists of space for
+/// the header, followed by the payload.
+pub(super) fn seal(frame: &mut [u8], kind: FrameKind, order: FrameOrder, mark: SegmentMark) -> u32 {
     let length = frame.len().saturating_sub(FRAME_HEADER) as u32;
     let mut header = &mut frame[..FRAME_HEADER];
     header.put_slice(&FRAME_MAGIC);
@@ -319,80 +347,88 @@ pub(super) fn seal(frame: &mut [u8], kind: Kind, order: Order, mark: Mark) -> u3
             order.synced_bytes,
         ],
     );
+
     let crc = crc32c::crc32c(&frame[8..]);
     frame[FRAME_CRC..FRAME_CRC + 4].copy_from_slice(&crc.to_le_bytes());
     crc
 }
 
 /// Pads a sealed frame, and inserts the stamps that it needs at offset `at`.
-pub(super) fn stamp(frame: &mut Vec<u8>, at: usize, stamp: Stamp, failed_writes: u16) {
+pub(super) fn stamp(frame: &mut Vec<u8>, at: usize, stamp: SectorStamp, failed_writes: u16) {
     let padded = frame.len().next_multiple_of(ALIGNMENT);
     frame.resize(stored_bytes(padded, at), 0);
-    let mut word = stamp.0 | u64::from(failed_writes << 1) | Stamp::LAST;
-    for (piece, moved) in pieces(padded, at).rev() {
-        let start = piece.start + moved;
-        let end = piece.end + moved;
+
+    // Move the last piece first, so that no piece is overwritten before it has moved.
+    let mut word = stamp.0 | u64::from(failed_writes << 1) | SectorStamp::LAST;
+    for (piece, shift) in pieces(padded, at).rev() {
+        let start = piece.start + shift;
+        let end = piece.end + shift;
         frame.copy_within(piece, start);
         frame[end..end + STAMP].copy_from_slice(&word.to_le_bytes());
-        word &= !Stamp::LAST;
+        word &= !SectorStamp::LAST;
     }
 }
 
 /// Returns the offsets from `from` on at which a frame of any segment may start, each with the rest of the file.
-pub(super) fn candidates(file: &[u8], from: usize) -> impl Iterator<Item = (usize, &[u8])> {
-    let offsets = (from..file.len()).step_by(ALIGNMENT);
-    offsets.filter_map(|at| {
-        Some((
-            at,
-            file.get(at..)
-                .filter(|rest| rest.starts_with(&FRAME_MAGIC))?,
-        ))
-    })
+pub(super) fn frame_candidates(file: &[u8], from: usize) -> impl Iterator<Item = (usize, &[u8])> {
+    (from..file.len())
+        .step_by(ALIGNMENT)
+        .map(|at| (at, &file[at..]))
+        .filter(|(_, rest)| rest.starts_with(&FRAME_MAGIC))
 }
 
 /// Returns the header of the frame at the start of `bytes` if it belongs to this segment, without verifying the rest.
-fn frame_header(bytes: &[u8], at: usize, mark: Mark) -> Option<[u8; FRAME_HEADER]> {
+fn frame_header(bytes: &[u8], at: usize, mark: SegmentMark) -> Option<[u8; FRAME_HEADER]> {
     let mut header = [0; FRAME_HEADER];
-    gather(bytes, at, &mut header)?;
-    (header.starts_with(&FRAME_MAGIC) && header[16..24] == mark.0.to_le_bytes()).then_some(header)
+    copy_without_stamps(bytes, at, &mut header)?;
+
+    let belongs_to_segment =
+        header.starts_with(&FRAME_MAGIC) && header[16..24] == mark.0.to_le_bytes();
+    belongs_to_segment.then_some(header)
 }
 
 /// Returns whether `bytes`, which are at offset `at`, start like a frame of this segment.
-pub(super) fn begins(bytes: &[u8], at: usize, mark: Mark) -> bool {
+pub(super) fn starts_like_frame(bytes: &[u8], at: usize, mark: SegmentMark) -> bool {
     frame_header(bytes, at, mark).is_some()
 }
 
 /// Returns the header and the payload of the frame at the start of `bytes`, without verifying them.
-pub(super) fn unstamped(bytes: &[u8], at: usize, mark: Mark) -> Option<Vec<u8>> {
-    let length = usize::try_from(Fields(&frame_header(bytes, at, mark)?[8..]).u32()?).ok()?;
+pub(super) fn unstamped(bytes: &[u8], at: usize, mark: SegmentMark) -> Option<Vec<u8>> {
+    let header = frame_header(bytes, at, mark)?;
+    let length = FieldReader(&header[8..]).length()?;
     if length > PAYLOAD_MAX || stored_bytes(FRAME_HEADER + length, at) > bytes.len() {
         return None;
     }
+
     let mut frame = vec![0; FRAME_HEADER + length];
-    gather(bytes, at, &mut frame)?;
+    copy_without_stamps(bytes, at, &mut frame)?;
     Some(frame)
 }
 
-/// Decodes the frame at the start of `bytes`, which are at offset `at`.
-pub(super) fn frame(bytes: &[u8], at: usize, mark: Mark) -> Option<Frame> {
+/// Decodes the frame at the start of `bytes`. Returns `None` if it is incomplete, is damaged, or belongs to
+/// another segment. The frame's file offset `at` determines where its stamps are.
+pub(super) fn decode_frame(bytes: &[u8], at: usize, mark: SegmentMark) -> Option<Frame> {
     let frame = unstamped(bytes, at, mark)?;
-    let mut fields = Fields(frame.get(FRAME_CRC..)?);
+
+    let mut fields = FieldReader(frame.get(FRAME_CRC..)?);
     let crc = fields.u32()?;
     let _length = fields.u32()?;
-    let kind = Kind::of(fields.u32()?)?;
+    let kind = FrameKind::of(fields.u32()?)?;
     let _mark = fields.u64()?;
-    let order = Order {
+    let order = FrameOrder {
         sequence: fields.u64()?,
         epoch: fields.u64()?,
         synced: fields.u64()?,
         synced_bytes: fields.u64()?,
     };
+
     let is_possible = [order.sequence, order.epoch, order.synced]
         .iter()
         .all(|number| *number < NUMBER_END);
     if !is_possible || crc32c::crc32c(frame.get(8..)?) != crc {
         return None;
     }
+
     let bytes = stored_bytes(frame.len(), at);
     Some(Frame {
         kind,
@@ -403,87 +439,99 @@ pub(super) fn frame(bytes: &[u8], at: usize, mark: Mark) -> Option<Frame> {
     })
 }
 
-/// Decodes a frame like [`frame`], and returns its entries. Returns `None` if it is invalid or of another kind.
-pub(super) fn entries_of(bytes: &[u8], at: usize, mark: Mark) -> Option<Vec<Entry>> {
-    let frame = frame(bytes, at, mark)?;
-    match payload(frame.kind, &frame.payload)? {
-        Payload::Entries(_, entries) => Some(entries),
+/// Decodes a frame like [`decode_frame`], and returns its entries. Returns `None` if it is invalid or of another kind.
+pub(super) fn entries_of(bytes: &[u8], at: usize, mark: SegmentMark) -> Option<Vec<RaftLogEntry>> {
+    let frame = decode_frame(bytes, at, mark)?;
+    match decode_payload(frame.kind, &frame.payload)? {
+        FramePayload::Entries(_, entries) => Some(entries),
         _ => None,
     }
 }
 
 /// Content of a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Payload {
+pub(super) enum FramePayload {
     Opening,
-    Entries(Option<HardState>, Vec<Entry>),
+    Entries(Option<HardState>, Vec<RaftLogEntry>),
     Purge(LogPosition),
     Reset(LogPosition, HardState),
 }
 
 /// Decodes a payload. Returns `None` if it is invalid or has extra data.
-pub(super) fn payload(kind: Kind, bytes: &Bytes) -> Option<Payload> {
-    let mut fields = Fields(bytes);
+pub(super) fn decode_payload(kind: FrameKind, bytes: &Bytes) -> Option<FramePayload> {
+    let mut fields = FieldReader(bytes);
     let decoded = match kind {
-        Kind::Opening => Payload::Opening,
-        Kind::Entries => return entries(bytes),
-        Kind::Purge => Payload::Purge(fields.position()?),
-        Kind::Reset => Payload::Reset(
-            fields.position().filter(is_countable)?,
+        FrameKind::Opening => FramePayload::Opening,
+        FrameKind::Entries => return decode_entries(bytes),
+        FrameKind::Purge => FramePayload::Purge(fields.position()?),
+        FrameKind::Reset => FramePayload::Reset(
+            fields.position().filter(has_valid_index)?,
             fields.hard_state()?,
         ),
     };
     fields.0.is_empty().then_some(decoded)
 }
 
-/// Returns whether further entries can follow this position.
-pub(super) fn is_countable(position: &LogPosition) -> bool {
+/// Returns whether the index is below [`NUMBER_END`], so that the indexes of further entries can't overflow.
+pub(super) fn has_valid_index(position: &LogPosition) -> bool {
     position.index < NUMBER_END
 }
 
-fn entries(bytes: &Bytes) -> Option<Payload> {
-    let mut fields = Fields(bytes);
+/// Decodes the payload of a [`FrameKind::Entries`] frame.
+fn decode_entries(bytes: &Bytes) -> Option<FramePayload> {
+    let mut fields = FieldReader(bytes);
     let flags = fields.u32()?;
-    let count = fields.u32()?;
+    let count = fields.length()?;
     let hard_state = if flags & WITH_HARD_STATE == 0 {
         None
     } else {
         Some(fields.hard_state()?)
     };
-    let first = fields.u64()?;
+    let first_index = fields.u64()?;
+
     // Don't allocate more than the payload can contain.
-    let most = fields.0.len() / ENTRY_HEADER;
-    let mut entries = Vec::with_capacity(most.min(usize::try_from(count).ok()?));
-    for nth in 0..u64::from(count) {
-        let position = LogPosition {
-            term: fields.u64()?,
-            index: first.checked_add(nth)?,
-        };
-        is_countable(&position).then_some(())?;
-        let kind = match fields.u32()? {
-            0 => EntryKind::Normal,
-            1 => EntryKind::Change,
-            2 => EntryKind::ChangeV2,
-            _ => return None,
-        };
-        let context = fields.u32()?;
-        let data = fields.u32()?;
-        let mut part = |length| Some(bytes.slice_ref(fields.bytes(usize::try_from(length).ok()?)?));
-        entries.push(Entry {
-            position,
-            kind,
-            context: part(context)?,
-            data: part(data)?,
-        });
+    let max_count = fields.0.len() / ENTRY_HEADER;
+    let mut entries = Vec::with_capacity(count.min(max_count));
+    for nth in 0..count as u64 {
+        let index = first_index.checked_add(nth)?;
+        entries.push(read_entry(&mut fields, index, bytes)?);
     }
-    let whole = fields.0.is_empty() && flags & !WITH_HARD_STATE == 0 && first > 0;
-    whole.then_some(Payload::Entries(hard_state, entries))
+
+    let is_valid = fields.0.is_empty() && flags & !WITH_HARD_STATE == 0 && first_index > 0;
+    is_valid.then_some(FramePayload::Entries(hard_state, entries))
+}
+
+/// Reads the next entry. It shares the memory of `decode_payload`, which `fields` must point into.
+fn read_entry(fields: &mut FieldReader<'_>, index: u64, payload: &Bytes) -> Option<RaftLogEntry> {
+    let term = fields.u64()?;
+    let position = LogPosition { term, index };
+    if !has_valid_index(&position) {
+        return None;
+    }
+
+    let kind = match fields.u32()? {
+        0 => EntryKind::Normal,
+        1 => EntryKind::Change,
+        2 => EntryKind::ChangeV2,
+        _ => return None,
+    };
+
+    let context_length = fields.length()?;
+    let data_length = fields.length()?;
+    Some(RaftLogEntry {
+        position,
+        kind,
+        context: payload.slice_ref(fields.bytes(context_length)?),
+        data: payload.slice_ref(fields.bytes(data_length)?),
+    })
 }
 
 /// Returns the size of a payload with these entries in bytes.
-pub(super) fn entries_bytes(entries: &[Entry]) -> u64 {
-    let bytes = |entry: &Entry| (ENTRY_HEADER + entry.context.len() + entry.data.len()) as u64;
-    40 + entries.iter().map(bytes).sum::<u64>()
+pub(super) fn entries_bytes(entries: &[RaftLogEntry]) -> u64 {
+    let sizes = entries
+        .iter()
+        .map(|entry| ENTRY_HEADER as u64 + entry.bytes());
+    ENTRIES_PREFIX + sizes.sum::<u64>()
 }
 
 /// Encodes a hard state and consecutive entries. `next` is the index of the first entry, or of the next one if there
@@ -492,7 +540,7 @@ pub(super) fn put_entries(
     out: &mut Vec<u8>,
     hard_state: Option<HardState>,
     next: u64,
-    entries: &[Entry],
+    entries: &[RaftLogEntry],
 ) {
     let flags = if hard_state.is_some() {
         WITH_HARD_STATE
@@ -504,6 +552,7 @@ pub(super) fn put_entries(
     if let Some(hard_state) = hard_state {
         put_hard_state(out, hard_state);
     }
+
     out.put_u64_le(next);
     for entry in entries {
         out.put_u64_le(entry.position.term);
@@ -530,9 +579,9 @@ pub(super) fn put_numbers<const N: usize>(out: &mut impl BufMut, numbers: [u64; 
 }
 
 /// Reads fields one after the other.
-pub(super) struct Fields<'a>(pub &'a [u8]);
+pub(super) struct FieldReader<'a>(pub &'a [u8]);
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     fn bytes(&mut self, count: usize) -> Option<&'a [u8]> {
         self.0.split_off(..count)
     }
@@ -543,6 +592,11 @@ impl<'a> Fields<'a> {
 
     pub(super) fn u64(&mut self) -> Option<u64> {
         self.0.try_get_u64_le().ok()
+    }
+
+    /// Reads a length or a count, which takes four bytes.
+    fn length(&mut self) -> Option<usize> {
+        usize::try_from(self.u32()?).ok()
     }
 
     fn position(&mut self) -> Option<LogPosition> {

@@ -16,16 +16,16 @@ pub(super) struct FrameLocation {
     pub bytes: usize,
 }
 
-/// Entries of one append, up to the start of the next group.
+/// The entries that one frame holds: from index `first` up to the `first` of the next frame.
 #[derive(Clone, Copy, Debug)]
-struct Group {
+struct FrameEntries {
     first: u64,
     location: FrameLocation,
 }
 
-/// Consecutive entries of the same term, up to the start of the next run.
+/// Consecutive entries of the same term: from index `first` up to the `first` of the next run.
 #[derive(Clone, Copy, Debug)]
-struct Run {
+struct TermRun {
     first: u64,
     term: u64,
 }
@@ -34,17 +34,17 @@ struct Run {
 pub(super) struct Index {
     start: LogPosition,
     last: LogPosition,
-    groups: VecDeque<Group>,
-    runs: VecDeque<Run>,
-    /// The entries after the start and up to this index are announced by a segment's header, but were not found in any
-    /// frame.
-    absent: u64,
+    frames: VecDeque<FrameEntries>,
+    runs: VecDeque<TermRun>,
+    /// Entries up to this index exist according to the oldest segment's header, but are in no frame that was
+    /// read. That is harmless once they are purged.
+    missing_through: u64,
 }
 
 impl Index {
     /// Creates the index of a log before any frame was read.
     pub(super) fn new(start: LogPosition, last: LogPosition) -> Index {
-        let absent = if last.index > start.index {
+        let missing_through = if last.index > start.index {
             last.index
         } else {
             0
@@ -52,9 +52,9 @@ impl Index {
         Index {
             start,
             last,
-            groups: VecDeque::new(),
+            frames: VecDeque::new(),
             runs: VecDeque::new(),
-            absent,
+            missing_through,
         }
     }
 
@@ -68,12 +68,12 @@ impl Index {
 
     /// Returns whether every entry was found in a frame.
     pub(super) fn is_complete(&self) -> bool {
-        self.absent <= self.start.index
+        self.missing_through <= self.start.index
     }
 
     /// The first entry that is in a frame; one after the last if there is none.
     pub(super) fn first_present(&self) -> u64 {
-        self.start.index.max(self.absent).saturating_add(1)
+        self.start.index.max(self.missing_through).saturating_add(1)
     }
 
     /// Returns whether an entry with this index can be appended.
@@ -83,21 +83,24 @@ impl Index {
 
     /// Returns the segment with the first entry.
     pub(super) fn first_segment(&self) -> Option<u64> {
-        self.groups.front().map(|group| group.location.segment)
+        self.frames.front().map(|frame| frame.location.segment)
     }
 
-    /// Returns the index of the last entry in a segment before this one, or the start if there is none.
+    /// Returns the index of the last entry in the segments before `segment`, or the log's start if there is
+    /// none.
     pub(super) fn last_before(&self, segment: u64) -> u64 {
         let earlier = self
-            .groups
-            .partition_point(|group| group.location.segment < segment);
-        self.groups
-            .get(earlier)
-            .map_or(self.last.index, |group| group.first - 1)
-            .max(self.start.index)
+            .frames
+            .partition_point(|frame| frame.location.segment < segment);
+        let last = match self.frames.get(earlier) {
+            Some(frame) => frame.first - 1,
+            None => self.last.index,
+        };
+        last.max(self.start.index)
     }
 
-    /// Adds consecutive entries of one frame, replacing all from the first index on. The first index must be accepted.
+    /// Adds the consecutive entries of one frame, replacing existing entries at or after the first new index.
+    /// That index must pass [`Index::accepts`].
     pub(super) fn append(
         &mut self,
         positions: impl Iterator<Item = LogPosition>,
@@ -106,13 +109,14 @@ impl Index {
         for (nth, position) in positions.enumerate() {
             if nth == 0 {
                 self.truncate(position.index);
-                self.groups.push_back(Group {
+                self.frames.push_back(FrameEntries {
                     first: position.index,
                     location,
                 });
             }
+
             if self.runs.back().is_none_or(|run| run.term != position.term) {
-                self.runs.push_back(Run {
+                self.runs.push_back(TermRun {
                     first: position.index,
                     term: position.term,
                 });
@@ -122,27 +126,29 @@ impl Index {
     }
 
     fn truncate(&mut self, from: u64) {
-        while self.groups.back().is_some_and(|group| group.first >= from) {
-            self.groups.pop_back();
+        while self.frames.back().is_some_and(|frame| frame.first >= from) {
+            self.frames.pop_back();
         }
         while self.runs.back().is_some_and(|run| run.first >= from) {
             self.runs.pop_back();
         }
-        self.absent = self.absent.min(from.saturating_sub(1));
+        self.missing_through = self.missing_through.min(from.saturating_sub(1));
     }
 
-    /// Removes the entries up to this one, which must exist.
+    /// Removes the entries up to and including `to`, which must exist.
     pub(super) fn purge(&mut self, to: LogPosition) {
         self.start = to;
         if self.last.index <= to.index {
             return self.reset(to);
         }
+
+        // A frame or run ends where the next one starts. Drop those that end at or before `to`.
         while self
-            .groups
+            .frames
             .get(1)
-            .is_some_and(|group| group.first - 1 <= to.index)
+            .is_some_and(|frame| frame.first - 1 <= to.index)
         {
-            self.groups.pop_front();
+            self.frames.pop_front();
         }
         while self
             .runs
@@ -162,34 +168,37 @@ impl Index {
         if index == self.start.index {
             return Ok(self.start.term);
         }
-        self.check(index)?;
-        let runs = self.runs.partition_point(|run| run.first <= index);
-        let run = runs.checked_sub(1).and_then(|at| self.runs.get(at));
-        run.map(|run| run.term).ok_or(Unavailable::Purged)
+        self.check_contains(index)?;
+
+        let after = self.runs.partition_point(|run| run.first <= index);
+        let at = after.checked_sub(1).ok_or(Unavailable::Purged)?;
+        Ok(self.runs[at].term)
     }
 
     /// Checks that an entry exists.
-    pub(super) fn check(&self, index: u64) -> Result<(), Unavailable> {
-        match index {
-            _ if index <= self.start.index => Err(Unavailable::Purged),
-            _ if index > self.last.index => Err(Unavailable::Beyond),
-            _ => Ok(()),
+    pub(super) fn check_contains(&self, index: u64) -> Result<(), Unavailable> {
+        if index <= self.start.index {
+            Err(Unavailable::Purged)
+        } else if index > self.last.index {
+            Err(Unavailable::Beyond)
+        } else {
+            Ok(())
         }
     }
 
     /// Returns the frame that contains an entry, and the range of indexes in that frame that are still valid.
     pub(super) fn find(&self, index: u64) -> Result<(FrameLocation, Range<u64>), Unavailable> {
-        self.check(index)?;
-        let after = self.groups.partition_point(|group| group.first <= index);
-        let group = after
-            .checked_sub(1)
-            .and_then(|at| self.groups.get(at))
-            .ok_or(Unavailable::Purged)?;
-        let end = self
-            .groups
-            .get(after)
-            .map_or(self.last.index.saturating_add(1), |next| next.first);
-        Ok((group.location, group.first..end))
+        self.check_contains(index)?;
+
+        let after = self.frames.partition_point(|frame| frame.first <= index);
+        let at = after.checked_sub(1).ok_or(Unavailable::Purged)?;
+        let frame = self.frames[at];
+
+        let end = match self.frames.get(after) {
+            Some(next) => next.first,
+            None => self.last.index.saturating_add(1),
+        };
+        Ok((frame.location, frame.first..end))
     }
 }
 

@@ -27,15 +27,15 @@
 //!
 //! ```
 //! use std::sync::Arc;
-//! use stentor_raft::log::{Durability, Entry, Log, Options, LogPosition, memory};
+//! use stentor_raft::log::{Durability, Log, LogOptions, LogPosition, RaftLogEntry, memory};
 //!
-//! let disk = Arc::new(memory::Disk::new());
-//! let mut log = Log::create(disk.clone(), LogPosition::default(), Options::default())?;
+//! let disk = Arc::new(memory::MemoryLogDisk::new());
+//! let mut log = Log::create(disk.clone(), LogPosition::default(), LogOptions::default())?;
 //! let position = LogPosition { term: 1, index: 1 };
-//! let entry = Entry { position, data: "put".into(), ..Entry::default() };
+//! let entry = RaftLogEntry { position, data: "put".into(), ..RaftLogEntry::default() };
 //! log.append(None, &[entry.clone()], Durability::Synced)?;
 //! drop(log);
-//! let log = Log::open(disk, Options::default())?.expect("it was created");
+//! let log = Log::open(disk, LogOptions::default())?.expect("it was created");
 //! assert_eq!(log.entries(1, 2, u64::MAX)?, [entry]);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
@@ -67,9 +67,9 @@ use std::hash::{BuildHasher, RandomState};
 use std::ops::Deref;
 use std::sync::Arc;
 
-pub use disk::{Disk, File, SystemDisk};
+pub use disk::{LogDisk, LogDiskFile, SystemDisk};
 pub use end_marker::END_MARKER;
-pub use entry::{Durability, Entry, EntryKind, HardState, Options};
+pub use entry::{Durability, EntryKind, HardState, LogOptions, RaftLogEntry};
 pub use error::{LogError, ReadError, Unavailable};
 pub(crate) use read::LimitedEntries;
 pub use read::LogReader;
@@ -77,13 +77,13 @@ pub use read_only::{ReadOnlyLog, Span};
 pub use salvage::SalvagedLog;
 pub use stentor_proto::LogPosition;
 
-use cache::Cache;
-use end_marker::{End, EndMarker, StoredMarker};
+use cache::EntryCache;
+use end_marker::{EndMarker, SyncedEnd};
 use error::failed_to;
 use files::{Files, Segment, segment_name};
-use format::{FIRST_FRAME, Kind, SegmentHeader};
+use format::{FIRST_FRAME, FrameKind, SegmentHeader};
 use read::Contents;
-use recovery::{Replay, Scope};
+use recovery::{RecoveryScope, Replay, UnsyncedTail};
 
 /// Minimum size of a segment in bytes.
 const SEGMENT_MIN: u64 = 4 << 10;
@@ -98,26 +98,28 @@ pub struct Log {
     current: Segment,
     /// End of the last frame in the current segment, in bytes.
     end: u64,
-    options: Options,
+    options: LogOptions,
+    /// A random number that identifies the log.
     salt: u64,
+    /// Increases whenever the log is opened; see the [module documentation](self).
     epoch: u64,
     /// Sequence number of the next frame.
-    next: u64,
+    next_sequence: u64,
     /// Sequence number up to which all frames were synced.
-    synced: u64,
+    synced_sequence: u64,
     /// Length of the current segment that was synced.
     synced_bytes: u64,
     /// Number of writes that have failed, modulo 2^16.
     failed_writes: u16,
     /// `None` while the log is being created or opened.
     end_marker: Option<EndMarker>,
-    /// The last frame, until it is synced and the end marker names it.
-    unmarked: Option<End>,
+    /// The value for the end marker once the last frame is synced. `None` if the marker needs no update.
+    pending_marker: Option<SyncedEnd>,
     contents: LogReader,
     /// Buffer of the last frame, for reuse.
-    frame: Vec<u8>,
+    frame_buffer: Vec<u8>,
     /// The failure that prevents further changes.
-    failed: Option<String>,
+    failure: Option<String>,
 }
 
 impl Log {
@@ -128,25 +130,28 @@ impl Log {
     /// [`LogError::Corrupt`] and [`LogError::Version`] if the existing log can't be opened. [`LogError::Misplaced`] for
     /// an index of 2^62 or more. Errors of the file system.
     pub fn create(
-        disk: Arc<dyn Disk>,
+        disk: Arc<dyn LogDisk>,
         start: LogPosition,
-        options: Options,
+        options: LogOptions,
     ) -> Result<Log, LogError> {
-        let options = checked(options);
-        if !format::is_countable(&start) {
+        let options = clamp_options(options);
+        if !format::has_valid_index(&start) {
             return Err(LogError::Misplaced {
                 index: start.index,
                 first: 0,
                 last: 0,
             });
         }
-        if recovery::find(&*disk, Scope::Log)?.is_some() {
+
+        // Without a valid log, any existing files are left over from an interrupted creation.
+        if recovery::find(&*disk, RecoveryScope::Log)?.is_some() {
             return Err(LogError::Exists);
         }
         for (name, _) in files::list(&*disk)? {
             disk.remove(&name).map_err(failed_to("remove", &name))?;
         }
-        // The standard library's hashers have random keys.
+
+        // The standard library's hashers have random keys, so they can serve as a source of randomness.
         let salt = RandomState::new().hash_one(0_u8) ^ RandomState::new().hash_one(1_u8);
         let header = SegmentHeader {
             salt,
@@ -157,16 +162,14 @@ impl Log {
             last: start,
             hard_state: HardState::default(),
         };
+
         let mut files = Files::new(disk, Default::default());
         let current = files
-            .take(&header, options.preallocation_bytes)
+            .create_segment(&header, options.preallocation_bytes)
             .map_err(|e| files::exhausted_or_io("create", &segment_name(1), e))?;
-        let mut log = Log::of(
-            files,
-            current,
-            Replay::new(&header, Scope::Log, None),
-            options,
-        );
+        let state = Replay::new(&header, RecoveryScope::Log, None);
+        let mut log = Log::from_replay(files, current, state, options);
+
         // Sync the header, the first frame and the end marker in this order. Recovery treats a later one without the
         // earlier ones as damage, and would refuse to start after an interrupted creation.
         log.sync_file()?;
@@ -184,97 +187,84 @@ impl Log {
     /// [`LogError::Corrupt`] if the log is damaged or incomplete, and [`LogError::Version`] if it was written by a
     /// newer version; in both cases no file is changed. [`LogError::Exhausted`] if there is no space for a few bytes.
     /// Errors of the file system.
-    pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Option<Log>, LogError> {
-        let options = checked(options);
-        let Some(found) = recovery::find(&*disk, Scope::Log)? else {
+    pub fn open(disk: Arc<dyn LogDisk>, options: LogOptions) -> Result<Option<Log>, LogError> {
+        let options = clamp_options(options);
+        let Some(recovered) = recovery::find(&*disk, RecoveryScope::Log)? else {
             return Ok(None);
         };
-        if let Some((name, offset)) = &found.state.torn {
+
+        if let Some((name, offset)) = &recovered.state.torn {
             tracing::warn!(%name, offset, "truncated an incomplete append at the end of the log");
         }
-        let is_marker_foreign = found
-            .marker
-            .end()
-            .is_some_and(|end| end.salt != found.state.salt);
-        let problem = match found.marker {
-            StoredMarker::Missing => Some("is missing"),
-            StoredMarker::Unreadable => Some("is unreadable"),
-            StoredMarker::End(_) => is_marker_foreign.then_some("belongs to another log"),
-        };
-        if let Some(problem) = problem {
-            tracing::warn!(
-                name = END_MARKER,
-                "the log's end marker {problem}: can't check that the log is the newest one"
-            );
-        }
-        let mut leftovers = Vec::from_iter(found.unfinished);
+        recovered.marker.warn_if_unusable(recovered.state.salt);
+
+        let mut leftovers = Vec::from_iter(recovered.unfinished);
         if !options.keeps_purged {
-            leftovers.extend(found.purged);
+            leftovers.extend(recovered.purged);
         }
-        let (offset, possibly_unsynced) = found.possibly_unsynced;
-        let newest_epoch = found.state.newest_epoch;
-        let mut log = Log::of(
-            Files::new(disk, found.older),
-            found.current,
-            found.state,
-            options,
-        );
-        for name in &leftovers {
-            log.files
-                .disk
-                .remove(name)
-                .map_err(failed_to("remove", name))?;
-        }
-        log.files.find_spares()?;
-        log.files.disk.sync().map_err(failed_to("sync", ""))?;
-        if !possibly_unsynced.is_empty() {
-            // Do this before writing the frame of the new epoch, which must not survive if an earlier one is lost.
-            let file = &log.current.file;
-            let name = log.current.name();
-            file.write(&possibly_unsynced, offset)
-                .map_err(failed_to("write", &name))?;
-            file.sync().map_err(failed_to("sync", &name))?;
-            log.synced_bytes = log.current.bytes;
-        }
-        drop(possibly_unsynced);
-        log.synced = log.next.saturating_sub(1);
-        // The new epoch must exceed those of discarded frames too. They are still in the file, and one with the right
-        // sequence number could otherwise continue the new frames.
-        log.begin_epoch(newest_epoch.saturating_add(1))?;
-        if is_marker_foreign {
-            // The marker may be right and the log misplaced, so keep the marker until the caller changes the log.
-            log.unmarked = None;
+        let mut files = Files::new(disk, recovered.older);
+        files.clean_up(&leftovers)?;
+
+        // The new epoch must also exceed the epochs of discarded frames. Those frames are still in the file,
+        // and one with a matching sequence number could otherwise pass as the successor of a new frame.
+        let epoch = recovered.state.newest_epoch.saturating_add(1);
+        let mut log = Log::from_replay(files, recovered.current, recovered.state, options);
+        log.make_tail_durable(recovered.possibly_unsynced)?;
+        log.begin_epoch(epoch)?;
+
+        if recovered.marker.is_of_another_log(log.salt) {
+            // The wrong log may have been put here, and the marker may still be needed for the right one.
+            // Don't overwrite the marker until the caller changes the log.
+            log.pending_marker = None;
         }
         log.open_end_marker()?;
-        // Only now is the last purge known to be durable.
-        log.retire();
+
+        // Purged segments can be freed only now that the last purge is known to be durable.
+        log.free_purged_segments();
         Ok(Some(log))
     }
 
+    /// Rewrites and syncs the recovered frames that may not be on disk. Call this before starting the new
+    /// epoch, whose opening frame must not survive a crash that loses an earlier frame.
+    fn make_tail_durable(&mut self, tail: UnsyncedTail) -> Result<(), LogError> {
+        if !tail.bytes.is_empty() {
+            let file = &self.current.file;
+            let name = self.current.name();
+            file.write(&tail.bytes, tail.offset)
+                .map_err(failed_to("write", &name))?;
+            file.sync().map_err(failed_to("sync", &name))?;
+            self.synced_bytes = self.current.bytes;
+        }
+
+        self.synced_sequence = self.next_sequence.saturating_sub(1);
+        Ok(())
+    }
+
     /// Creates the log from the recovered state, without changing any file.
-    fn of(files: Files, current: Segment, state: Replay, options: Options) -> Log {
+    fn from_replay(files: Files, current: Segment, state: Replay, options: LogOptions) -> Log {
         let log = Log {
             files,
             current,
             end: state.end as u64,
             salt: state.salt,
             epoch: state.epoch,
-            next: state.next,
-            synced: state.synced,
+            next_sequence: state.next_sequence,
+            synced_sequence: state.synced_sequence,
             contents: LogReader::new(Contents {
                 index: state.index,
-                cache: Cache::new(options.cached_bytes),
+                cache: EntryCache::new(options.cached_bytes),
                 hard_state: state.hard_state,
                 segments: Vec::new(),
             }),
-            frame: Vec::new(),
+            frame_buffer: Vec::new(),
             synced_bytes: 0,
             failed_writes: 0,
             end_marker: None,
-            unmarked: None,
-            failed: None,
+            pending_marker: None,
+            failure: None,
             options,
         };
+
         log.publish_segments();
         log
     }
@@ -310,7 +300,7 @@ impl Log {
         SegmentHeader {
             salt: self.salt,
             number,
-            first_sequence: self.next,
+            first_sequence: self.next_sequence,
             epoch: self.epoch,
             start: self.start(),
             last: self.last(),
@@ -321,8 +311,8 @@ impl Log {
     /// Starts a new epoch, so that frames discarded by an earlier one never reappear.
     fn begin_epoch(&mut self, epoch: u64) -> Result<(), LogError> {
         self.epoch = epoch;
-        self.write(Kind::Opening, Durability::Synced, |_| {})
-            .map(drop)
+        self.write(FrameKind::Opening, Durability::Synced, |_| {})?;
+        Ok(())
     }
 }
 
@@ -340,12 +330,12 @@ pub fn is_log_file(name: &str) -> bool {
 }
 
 /// Ensures that a segment has room for its header.
-fn checked(options: Options) -> Options {
+fn clamp_options(options: LogOptions) -> LogOptions {
     let segment_bytes = options.segment_bytes.max(SEGMENT_MIN);
     let preallocation_bytes = options
         .preallocation_bytes
         .clamp(FIRST_FRAME as u64, segment_bytes);
-    Options {
+    LogOptions {
         segment_bytes,
         preallocation_bytes,
         ..options

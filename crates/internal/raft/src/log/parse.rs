@@ -11,17 +11,19 @@ pub fn name_of(segment: &[u8]) -> String {
 /// Returns the segment with corrected checksums of header and frames.
 pub fn with_right_checksums(segment: &[u8]) -> Vec<u8> {
     let mut segment = segment.to_vec();
-    segment
-        .first_chunk_mut()
-        .into_iter()
-        .for_each(format::set_header_crc);
+    if let Some(header) = segment.first_chunk_mut() {
+        format::set_header_crc(header);
+    }
     let Ok(header) = SegmentHeader::decode(&segment) else {
         return segment;
     };
+
     let mut at = FIRST_FRAME;
     while let Some(frame) = format::unstamped(&segment[at..], at, header.mark()) {
-        let field = at + FRAME_CRC + if at % SECTOR == PIECE { STAMP } else { 0 };
-        segment[field..][..4].copy_from_slice(&crc32c::crc32c(&frame[8..]).to_le_bytes());
+        // A frame that starts in the last word of a sector begins with that sector's stamp.
+        let start = if at % SECTOR == PIECE { at + STAMP } else { at };
+        let crc = crc32c::crc32c(&frame[8..]);
+        segment[start + FRAME_CRC..][..4].copy_from_slice(&crc.to_le_bytes());
         at += format::stored_bytes(frame.len(), at);
     }
     segment

@@ -5,27 +5,28 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::cache::Cache;
+use super::cache::EntryCache;
+use super::error::is_bad_sector;
 use super::files::{Segment, segment_name};
 use super::format;
 use super::index::{FrameLocation, Index};
-use super::{Entry, HardState, LogPosition, ReadError, Unavailable};
+use super::{HardState, LogPosition, RaftLogEntry, ReadError, Unavailable};
 
 /// Maximum number of bytes of consecutive frames that are read at a time.
-const READ_AT_ONCE: usize = 128 << 10;
+const READ_AHEAD_BYTES: usize = 128 << 10;
 
-/// Read access to a [`Log`](super::Log). It shows each change once that is written, and never waits
-/// for a write.
+/// Read access to a [`Log`](super::Log). A change becomes visible once it is written. Readers never wait for
+/// a write.
 #[derive(Clone, Debug)]
 pub struct LogReader(Arc<Mutex<Contents>>);
 
-/// What a log contains, and where. Its lock is never held during I/O.
+/// The state that readers share with the writer. Its lock is never held during I/O.
 #[derive(Debug)]
 pub(super) struct Contents {
     pub index: Index,
-    pub cache: Cache,
+    pub cache: EntryCache,
     pub hard_state: HardState,
-    /// All segments, oldest first. The last one may have grown since.
+    /// All segments, oldest first. The recorded length of the last one may be outdated.
     pub segments: Vec<Segment>,
 }
 
@@ -62,8 +63,8 @@ impl LogReader {
         self.lock().index.term(index)
     }
 
-    /// Returns the index up to which to [purge](super::Log::purge) in order to keep at least `bytes` bytes, plus at most two
-    /// segments. Returns the log's start if it is that small already.
+    /// Returns the index up to which to [purge](super::Log::purge) in order to keep at least `bytes` bytes, plus at
+    /// most two segments. Returns the log's start if it is that small already.
     pub fn excess(&self, bytes: u64) -> u64 {
         let Contents {
             index, segments, ..
@@ -86,13 +87,18 @@ impl LogReader {
     }
 
     /// Like [`LogReader::entries`], but returns `None` instead of reading the disk.
-    pub(crate) fn cached_entries(&self, from: u64, to: u64, max_bytes: u64) -> Option<Vec<Entry>> {
+    pub(crate) fn cached_entries(
+        &self,
+        from: u64,
+        to: u64,
+        max_bytes: u64,
+    ) -> Option<Vec<RaftLogEntry>> {
         let cache = &self.lock().cache;
         cache.get(from)?;
 
-        let mut taken = LimitedEntries::new(max_bytes);
-        taken.extend(cache.range(from, to));
-        Some(taken.entries)
+        let mut collected = LimitedEntries::new(max_bytes);
+        collected.extend(cache.range(from, to));
+        Some(collected.entries)
     }
 
     /// Returns the entries from `from` (inclusive) to `to` (exclusive), up to `max_bytes` of context and data, but at
@@ -103,64 +109,73 @@ impl LogReader {
     /// [`ReadError::Unavailable`] if the log doesn't contain all of them, regardless of `max_bytes`;
     /// [`ReadError::Corrupt`] if the data on disk is corrupt; errors of the file system. Entries that are
     /// purged during the call may seem corrupt too, since their file is reused.
-    pub fn entries(&self, from: u64, to: u64, max_bytes: u64) -> Result<Vec<Entry>, ReadError> {
+    pub fn entries(
+        &self,
+        from: u64,
+        to: u64,
+        max_bytes: u64,
+    ) -> Result<Vec<RaftLogEntry>, ReadError> {
         self.entries_of(None, from, to, max_bytes)
     }
 
-    /// [`LogReader::entries`], optionally with another index of the same files.
+    /// Like [`LogReader::entries`], but locates the entries with `index` if one is given. A
+    /// [`ReadOnlyLog`](super::ReadOnlyLog) uses that to read purged entries.
     pub(super) fn entries_of(
         &self,
         index: Option<&Index>,
         from: u64,
         to: u64,
         max_bytes: u64,
-    ) -> Result<Vec<Entry>, ReadError> {
-        let mut taken = LimitedEntries::new(max_bytes);
-        let mut part = Part::default();
+    ) -> Result<Vec<RaftLogEntry>, ReadError> {
+        let mut collected = LimitedEntries::new(max_bytes);
+        let mut buffer = SegmentReadBuffer::default();
         let mut next = from;
-        while next < to && !taken.is_full() {
+        while next < to && !collected.is_full() {
             let contents = self.lock();
             let index = index.unwrap_or(&contents.index);
-            index.check(next)?;
-            index.check(to - 1)?;
+            index.check_contains(next)?;
+            index.check_contains(to - 1)?;
 
-            let cached = contents.cache.first().unwrap_or(to);
-            if next >= cached {
-                taken.extend(contents.cache.range(next, to));
+            // The cache extends to the end of the log, so it serves the whole rest of the range.
+            let first_cached = contents.cache.first().unwrap_or(to);
+            if next >= first_cached {
+                collected.extend(contents.cache.range(next, to));
                 break;
             }
 
+            // Locate the next frame under the lock, but read it without the lock.
             let (location, indexes) = index.find(next)?;
-            let (last, _) = index.find(to.min(cached) - 1)?;
+            let (last_frame, _) = index.find(to.min(first_cached) - 1)?;
             let segment = contents.segment(location)?;
             drop(contents);
 
             let wanted = next..indexes.end.min(to);
-            let entries = part.read(&segment, location, indexes.start, last)?;
-            taken.extend(
+            let entries = buffer.read(&segment, location, indexes.start, last_frame)?;
+            collected.extend(
                 entries
                     .into_iter()
                     .filter(|entry| wanted.contains(&entry.position.index)),
             );
             next = wanted.end;
         }
-        Ok(taken.entries)
+        Ok(collected.entries)
     }
 }
 
 impl Contents {
-    fn segment(&self, of: FrameLocation) -> Result<Segment, ReadError> {
+    fn segment(&self, location: FrameLocation) -> Result<Segment, ReadError> {
         match self
             .segments
-            .binary_search_by_key(&of.segment, |segment| segment.number)
+            .binary_search_by_key(&location.segment, |segment| segment.number)
         {
             Ok(at) => Ok(self.segments[at].clone()),
-            Err(_) => Err(corrupt(of)),
+            Err(_) => Err(corrupt(location)),
         }
     }
 }
 
-fn corrupt(location: FrameLocation) -> ReadError {
+/// Creates the error for a damaged frame.
+pub(super) fn corrupt(location: FrameLocation) -> ReadError {
     ReadError::Corrupt {
         file: segment_name(location.segment),
         offset: location.offset,
@@ -169,8 +184,9 @@ fn corrupt(location: FrameLocation) -> ReadError {
 
 /// Collects entries up to a size, but at least one.
 pub(crate) struct LimitedEntries {
-    pub(crate) entries: Vec<Entry>,
-    /// Includes the first entry that didn't fit, so that no later one does.
+    pub(crate) entries: Vec<RaftLogEntry>,
+    /// Total size of the entries offered so far. Includes the first rejected entry, so that all later ones
+    /// are rejected too.
     bytes: u64,
     max_bytes: u64,
 }
@@ -184,7 +200,7 @@ impl LimitedEntries {
         }
     }
 
-    pub(crate) fn extend(&mut self, entries: impl IntoIterator<Item = Entry>) {
+    pub(crate) fn extend(&mut self, entries: impl IntoIterator<Item = RaftLogEntry>) {
         for entry in entries {
             self.bytes += entry.bytes();
             if self.is_full() && !self.entries.is_empty() {
@@ -201,62 +217,77 @@ impl LimitedEntries {
 
 /// A part of a segment that was read.
 #[derive(Default)]
-struct Part {
+struct SegmentReadBuffer {
     segment: u64,
     offset: u64,
     bytes: Vec<u8>,
 }
 
-impl Part {
-    /// Returns all entries of a frame, starting with index `first`. Reads adjacent frames up to `last` into the same
-    /// buffer, if they are not too large.
+impl SegmentReadBuffer {
+    /// Returns all entries of the frame at `location`, and checks that they start at `first_index`. If the
+    /// frame isn't buffered, reads it from disk, and reads ahead towards `last_frame`.
     fn read(
         &mut self,
         segment: &Segment,
         location: FrameLocation,
-        first: u64,
-        last: FrameLocation,
-    ) -> Result<Vec<Entry>, ReadError> {
+        first_index: u64,
+        last_frame: FrameLocation,
+    ) -> Result<Vec<RaftLogEntry>, ReadError> {
         if self.get(location).is_none() {
-            let end = if last.segment == location.segment {
-                last.offset + last.bytes as u64
-            } else {
-                segment.bytes
-            };
-            let following =
-                usize::try_from(end.saturating_sub(location.offset)).unwrap_or(READ_AT_ONCE);
-            let mut bytes = vec![0; following.min(READ_AT_ONCE).max(location.bytes)];
-            segment
-                .file
-                .read(&mut bytes, location.offset)
-                .map_err(|source| match source.kind() {
-                    io::ErrorKind::UnexpectedEof => corrupt(location),
-                    _ if super::error::is_bad_sector(&source) => corrupt(location),
-                    _ => ReadError::Io {
-                        file: segment.name(),
-                        source,
-                    },
-                })?;
-            *self = Part {
+            *self = SegmentReadBuffer::load(segment, location, last_frame)?;
+        }
+
+        if let Some(frame) = self.get(location)
+            && let Some(entries) = format::entries_of(frame, location.offset as usize, segment.mark)
+            && entries
+                .first()
+                .is_some_and(|entry| entry.position.index == first_index)
+        {
+            Ok(entries)
+        } else {
+            Err(corrupt(location))
+        }
+    }
+
+    /// Reads the frame at `location` from the disk, and reads ahead towards the end of `last_frame`.
+    fn load(
+        segment: &Segment,
+        location: FrameLocation,
+        last_frame: FrameLocation,
+    ) -> Result<SegmentReadBuffer, ReadError> {
+        let end = if last_frame.segment == location.segment {
+            last_frame.offset + last_frame.bytes as u64
+        } else {
+            segment.bytes
+        };
+        let wanted_bytes =
+            usize::try_from(end.saturating_sub(location.offset)).unwrap_or(READ_AHEAD_BYTES);
+        let mut bytes = vec![0; wanted_bytes.min(READ_AHEAD_BYTES).max(location.bytes)];
+
+        match segment.file.read(&mut bytes, location.offset) {
+            Ok(()) => Ok(SegmentReadBuffer {
                 segment: location.segment,
                 offset: location.offset,
                 bytes,
-            };
+            }),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof || is_bad_sector(&error) => {
+                Err(corrupt(location))
+            }
+            Err(source) => Err(ReadError::Io {
+                file: segment.name(),
+                source,
+            }),
         }
-
-        let bytes = self.get(location).ok_or_else(|| corrupt(location))?;
-        let entries = format::entries_of(bytes, location.offset as usize, segment.mark);
-        entries
-            .filter(|entries| entries.first().is_some_and(|e| e.position.index == first))
-            .ok_or_else(|| corrupt(location))
     }
 
     /// Returns a frame if it is in the buffer.
     fn get(&self, location: FrameLocation) -> Option<&[u8]> {
+        if location.segment != self.segment {
+            return None;
+        }
+
         let from = usize::try_from(location.offset.checked_sub(self.offset)?).ok()?;
         let end = from.checked_add(location.bytes)?;
-        self.bytes
-            .get(from..end)
-            .filter(|_| location.segment == self.segment)
+        self.bytes.get(from..end)
     }
 }

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use super::disk::Disk;
+use super::disk::LogDisk;
 use super::files::Files;
 use super::index::Index;
-use super::recovery::{History, Scope};
-use super::{Entry, Log, LogError, Options, ReadError, recovery};
+use super::recovery::{EntriesInFiles, RecoveryScope};
+use super::{Log, LogError, LogOptions, RaftLogEntry, ReadError, recovery};
 
 /// A read-only view of a log. It never writes, repairs or removes files, and needs only read permission.
 ///
 /// It contains every entry that is still in the files, including purged ones and those from before a snapshot was
-/// installed. [`Options::keeps_purged`] preserves all of them.
+/// installed. [`LogOptions::keeps_purged`] preserves all of them.
 ///
 /// The caller must ensure that no process has the log open.
 #[derive(Debug)]
@@ -62,22 +62,22 @@ impl ReadOnlyLog {
     /// Finds and verifies the log. Returns `None` if there is none.
     ///
     /// # Errors
-    /// [`LogError::Corrupt`] if synced data is corrupt, [`LogError::Version`] if a newer version has written it; errors
+    /// [`LogError::Corrupt`] if synced data is corrupt, [`LogError::Version`] if a newer version wrote it; errors
     /// of the file system.
-    pub fn open(disk: Arc<dyn Disk>) -> Result<Option<ReadOnlyLog>, LogError> {
-        let Some(mut found) = recovery::find(&*disk, Scope::Files)? else {
+    pub fn open(disk: Arc<dyn LogDisk>) -> Result<Option<ReadOnlyLog>, LogError> {
+        let Some(mut found) = recovery::find(&*disk, RecoveryScope::Files)? else {
             return Ok(None);
         };
         let torn = found.state.torn.take();
         let history = found.state.history.take();
-        let log = Log::of(
-            Files::new(disk, found.older),
-            found.current,
-            found.state,
-            Options::default(),
-        );
-        let spans =
-            history.map_or_else(Vec::new, |history| spans(history, log.hard_state().commit));
+
+        let files = Files::new(disk, found.older);
+        let log = Log::from_replay(files, found.current, found.state, LogOptions::default());
+
+        let spans = match history {
+            Some(history) => spans(history, log.hard_state().commit),
+            None => Vec::new(),
+        };
         Ok(Some(ReadOnlyLog { log, spans, torn }))
     }
 
@@ -106,7 +106,12 @@ impl ReadOnlyLog {
     ///
     /// # Errors
     /// [`ReadError`].
-    pub fn entries(&self, span: &Span, from: u64, max_bytes: u64) -> Result<Vec<Entry>, ReadError> {
+    pub fn entries(
+        &self,
+        span: &Span,
+        from: u64,
+        max_bytes: u64,
+    ) -> Result<Vec<RaftLogEntry>, ReadError> {
         self.log.entries_of(
             Some(&span.index),
             from,
@@ -116,14 +121,15 @@ impl ReadOnlyLog {
     }
 }
 
-fn spans(history: History, commit: u64) -> Vec<Span> {
-    let before = history.before_resets.into_iter().filter_map(|before| {
+fn spans(history: EntriesInFiles, commit: u64) -> Vec<Span> {
+    let mut spans = Vec::new();
+    for before in history.before_resets {
         // The last entries before a reset may have been uncommitted, and replaced by the snapshot.
         let last = before.index.last().index.min(before.reset_to);
-        Span::new(before.index, last, before.commit)
-    });
+        spans.extend(Span::new(before.index, last, before.commit));
+    }
+
     let last = history.since.last().index;
-    before
-        .chain(Span::new(history.since, last, commit))
-        .collect()
+    spans.extend(Span::new(history.since, last, commit));
+    spans
 }

@@ -1,16 +1,18 @@
 //! Recovers a log: finds its segments, replays their frames, and determines the end.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::io;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use super::disk::{Disk, File};
-use super::end_marker::{End, StoredMarker};
+use super::disk::{LogDisk, LogDiskFile};
+use super::end_marker::{StoredMarker, SyncedEnd};
 use super::error::failed_to;
 use super::files::{Name, Segment, list, segment_name};
 use super::format::{
-    self, FIRST_FRAME, Frame, Kind, Mark, NoHeader, Payload, SegmentHeader, Stamp,
+    self, FIRST_FRAME, Frame, FrameKind, FramePayload, NoHeader, SectorStamp, SegmentHeader,
+    SegmentMark,
 };
 use super::index::{FrameLocation, Index};
 use super::{HardState, LogError};
@@ -23,8 +25,7 @@ pub(super) struct RecoveredLog {
     /// The last segment.
     pub current: Segment,
     pub state: Replay,
-    /// A part of the last segment that was readable but may not be on disk, with its offset.
-    pub possibly_unsynced: (u64, Bytes),
+    pub possibly_unsynced: UnsyncedTail,
     /// A segment after the last one, which was never used.
     pub unfinished: Option<String>,
     /// Segments of this log that a crash has brought back after they were purged.
@@ -32,10 +33,17 @@ pub(super) struct RecoveredLog {
     pub marker: StoredMarker,
 }
 
+/// A part of the last segment that was readable, but may not be on disk.
+#[derive(Debug)]
+pub(super) struct UnsyncedTail {
+    pub offset: u64,
+    pub bytes: Bytes,
+}
+
 /// A file with the name of a segment.
-struct Candidate {
+struct SegmentCandidate {
     name: String,
-    file: Arc<dyn File>,
+    file: Arc<dyn LogDiskFile>,
     /// The header, if it is valid. While a file is being recycled, its number differs from the name's.
     header: Option<SegmentHeader>,
 }
@@ -44,105 +52,120 @@ struct Candidate {
 struct OpenSegment {
     header: SegmentHeader,
     name: String,
-    file: Arc<dyn File>,
+    file: Arc<dyn LogDiskFile>,
 }
 
 /// Which entries to find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Scope {
+pub(super) enum RecoveryScope {
     /// Entries that belong to the log.
     Log,
     /// Entries in any file, including purged entries, and entries from before a reset.
     Files,
 }
 
-/// Finds and reads the whole log. Changes nothing.
-pub(super) fn find(disk: &dyn Disk, scope: Scope) -> Result<Option<RecoveredLog>, LogError> {
+/// Finds, verifies and replays the whole log, without changing any file. Returns `None` if there has never
+/// been a log.
+pub(super) fn find(
+    disk: &dyn LogDisk,
+    scope: RecoveryScope,
+) -> Result<Option<RecoveredLog>, LogError> {
     let marker = StoredMarker::read(disk)?;
     let mut candidates = BTreeMap::new();
     let mut has_spare = false;
     for (name, kind) in list(disk)? {
         match kind {
-            Name::Segment(number) => drop(candidates.insert(number, Candidate::open(disk, name)?)),
+            Name::Segment(number) => {
+                candidates.insert(number, SegmentCandidate::open(disk, name)?);
+            }
             Name::Spare => has_spare = true,
         }
     }
+
     // An end marker or a spare file proves that there was a log. A member that mistook a lost log for a new one would
     // forget its vote and the entries that it has acknowledged.
     if marker == StoredMarker::Missing && !has_spare && was_never_created(&candidates)? {
         return Ok(None);
     }
     check_salts(&candidates, marker)?;
+
     let unfinished = take_unfinished(&mut candidates)?;
-    // Go backwards from the newest segment. Purged ones are retired without a sync, so a crash can bring back any of
-    // them. Whether a gap matters shows only after the purges were replayed.
+    let chain = take_newest_chain(&mut candidates);
+    let Some(first) = chain.front().map(|first| first.header) else {
+        return Err(no_segment(&candidates, marker));
+    };
+
+    let own_marker = marker.end().filter(|end| end.salt == first.salt);
+    let mut state = Replay::new(&first, scope, own_marker);
+    let replayed = replay(chain, &mut state)?;
+    // If unpurged entries are in none of these segments, the segment before them is needed too.
+    if !state.index.is_complete() {
+        let needed = first.number - 1;
+        return Err(match candidates.get(&needed) {
+            Some(candidate) => no_header(&candidate.name),
+            None => LogError::corrupt(&segment_name(needed), 0, "this segment is missing"),
+        });
+    }
+
+    Ok(Some(RecoveredLog {
+        older: replayed.older,
+        current: replayed.current,
+        state,
+        possibly_unsynced: replayed.possibly_unsynced,
+        unfinished,
+        purged: purged_segments(candidates),
+        marker,
+    }))
+}
+
+/// Takes the newest segment and all that precede it without a gap. Returns them oldest first.
+///
+/// Purged segments are removed without a sync, so a crash can bring back any of them and leave gaps in the
+/// numbering. Only replaying the purges shows whether the log needs a segment before a gap.
+fn take_newest_chain(candidates: &mut BTreeMap<u64, SegmentCandidate>) -> VecDeque<OpenSegment> {
     let mut chain = VecDeque::new();
     let mut number = candidates.last_key_value().map_or(0, |(number, _)| *number);
-    while let Some(segment) = candidates
-        .get(&number)
-        .and_then(|candidate| candidate.as_segment(number))
+    while let Some(candidate) = candidates.get(&number)
+        && let Some(segment) = candidate.as_segment(number)
     {
         candidates.remove(&number);
         chain.push_front(segment);
         number -= 1;
     }
-    let Some(first) = chain.front().map(|first| first.header) else {
-        return Err(match candidates.last_key_value() {
-            Some((_, last)) => no_header(&last.name),
-            None => LogError::corrupt(
-                &segment_name(marker.end().map_or(1, |end| end.segment)),
-                0,
-                "this segment is missing, and so are all others",
-            ),
-        });
-    };
-    let mut state = Replay::new(
-        &first,
-        scope,
-        marker.end().filter(|end| end.salt == first.salt),
-    );
-    let (older, current, possibly_unsynced) = replay(chain, &mut state)?;
-    if !state.index.is_complete() {
-        return Err(match candidates.get(&number) {
-            Some(before) => no_header(&before.name),
-            None => LogError::corrupt(&segment_name(number), 0, "this segment is missing"),
-        });
-    }
-    let mut purged = Vec::new();
-    for Candidate { name, header, .. } in candidates.into_values() {
-        match header {
-            Some(_) => purged.push(name),
-            None => {
-                tracing::warn!(%name, "the log doesn't need this unreadable file: it can be removed")
-            }
-        }
-    }
-    Ok(Some(RecoveredLog {
-        older,
-        current,
-        state,
-        possibly_unsynced,
-        unfinished,
-        purged,
-        marker,
-    }))
+    chain
 }
 
-impl Candidate {
-    fn open(disk: &dyn Disk, name: String) -> Result<Candidate, LogError> {
+/// Returns the names of the segments among the files that the log doesn't need, and warns of the others.
+fn purged_segments(unneeded: BTreeMap<u64, SegmentCandidate>) -> Vec<String> {
+    let mut purged = Vec::new();
+    for SegmentCandidate { name, header, .. } in unneeded.into_values() {
+        if header.is_some() {
+            purged.push(name);
+        } else {
+            tracing::warn!(%name, "the log doesn't need this unreadable file: it can be removed");
+        }
+    }
+    purged
+}
+
+impl SegmentCandidate {
+    fn open(disk: &dyn LogDisk, name: String) -> Result<SegmentCandidate, LogError> {
         let file = disk.open(&name).map_err(failed_to("open", &name))?;
-        let mut first = [0; FIRST_FRAME];
-        if file.bytes().map_err(|e| LogError::read(&name, e))? >= FIRST_FRAME as u64 {
-            file.read(&mut first, 0)
+        let length = file.bytes().map_err(|e| LogError::read(&name, e))?;
+
+        let mut encoded = [0; FIRST_FRAME];
+        if length >= FIRST_FRAME as u64 {
+            file.read(&mut encoded, 0)
                 .map_err(|e| LogError::read(&name, e))?;
         }
-        match SegmentHeader::decode(&first) {
+
+        match SegmentHeader::decode(&encoded) {
             Err(NoHeader::Newer(found)) => Err(LogError::Version {
                 file: name,
                 found,
                 supported: format::VERSION,
             }),
-            header => Ok(Candidate {
+            header => Ok(SegmentCandidate {
                 name,
                 file,
                 header: header.ok(),
@@ -163,72 +186,108 @@ impl Candidate {
 
 /// Returns whether these files are only what an interrupted creation leaves behind. A log exists once its first frame
 /// is written.
-fn was_never_created(candidates: &BTreeMap<u64, Candidate>) -> Result<bool, LogError> {
-    let (1, Some(first)) = (candidates.len(), candidates.get(&1)) else {
-        return Ok(candidates.is_empty());
+fn was_never_created(candidates: &BTreeMap<u64, SegmentCandidate>) -> Result<bool, LogError> {
+    let first = match candidates.get(&1) {
+        Some(first) if candidates.len() == 1 => first,
+        _ => return Ok(candidates.is_empty()),
     };
-    let bytes = contents(&first.name, &*first.file)?;
-    let rest = |at: usize| bytes.get(at..).unwrap_or_default();
-    let unused = match first.header {
-        None => FIRST_FRAME,
-        Some(header)
-            if header.number == 1
-                && format::frame(rest(FIRST_FRAME), FIRST_FRAME, header.mark()).is_none() =>
-        {
-            FIRST_FRAME + format::max_stored_bytes(format::FRAME_HEADER)
+    let bytes = read_segment(&first.name, &*first.file)?;
+
+    // An interrupted creation wrote at most the header and a part of the first frame. The rest of the file
+    // must still be zero.
+    let mut max_written_bytes = FIRST_FRAME;
+    if let Some(header) = first.header {
+        if header.number != 1 || frame_at(&bytes, FIRST_FRAME, header.mark()).is_some() {
+            return Ok(false);
         }
-        Some(_) => return Ok(false),
-    };
-    Ok(rest(unused).iter().all(|byte| *byte == 0))
+        max_written_bytes += format::max_stored_bytes(format::FRAME_HEADER);
+    }
+
+    let rest = bytes.get(max_written_bytes..).unwrap_or_default();
+    Ok(rest.iter().all(|byte| *byte == 0))
+}
+
+/// Decodes the frame at an offset of a segment.
+fn frame_at(segment: &[u8], at: usize, mark: SegmentMark) -> Option<Frame> {
+    format::decode_frame(segment.get(at..)?, at, mark)
 }
 
 /// Checks that all segments belong to one log.
 fn check_salts(
-    candidates: &BTreeMap<u64, Candidate>,
+    candidates: &BTreeMap<u64, SegmentCandidate>,
     marker: StoredMarker,
 ) -> Result<(), LogError> {
-    let mut salts = candidates
-        .values()
-        .filter_map(|candidate| Some((&candidate.name, candidate.header?.salt)));
-    let marker = marker
-        .end()
-        .map(|end| end.salt)
-        .filter(|marker| salts.clone().any(|(_, salt)| salt == *marker));
-    let own = marker.or_else(|| salts.clone().next().map(|(_, salt)| salt));
-    match salts.find(|(_, salt)| Some(*salt) != own) {
-        Some((name, _)) => Err(LogError::corrupt(
-            name,
-            0,
-            "this segment belongs to another log",
-        )),
-        None => Ok(()),
+    let expected = expected_salt(candidates, marker);
+    for SegmentCandidate { name, header, .. } in candidates.values() {
+        if let Some(header) = header
+            && Some(header.salt) != expected
+        {
+            return Err(LogError::corrupt(
+                name,
+                0,
+                "this segment belongs to another log",
+            ));
+        }
     }
+    Ok(())
 }
 
-/// Removes the last candidate if a crash came before its header was written, and returns its name.
-fn take_unfinished(candidates: &mut BTreeMap<u64, Candidate>) -> Result<Option<String>, LogError> {
-    let last = candidates
-        .last_key_value()
-        .filter(|(number, last)| last.as_segment(**number).is_none());
-    let Some((&number, last)) = last else {
+/// Returns the salt of the end marker if any segment shares it, and otherwise that of the oldest segment.
+fn expected_salt(
+    candidates: &BTreeMap<u64, SegmentCandidate>,
+    marker: StoredMarker,
+) -> Option<u64> {
+    let mut headers = candidates.values().filter_map(|candidate| candidate.header);
+    if let Some(end) = marker.end()
+        && headers.clone().any(|header| header.salt == end.salt)
+    {
+        return Some(end.salt);
+    }
+    headers.next().map(|oldest| oldest.salt)
+}
+
+/// Takes the newest file out of `candidates` and returns its name, if a crash interrupted its creation before
+/// the header was written. Fails if the file had a header and lost it.
+fn take_unfinished(
+    candidates: &mut BTreeMap<u64, SegmentCandidate>,
+) -> Result<Option<String>, LogError> {
+    let Some((&number, last)) = candidates.last_key_value() else {
         return Ok(None);
     };
-    // A header is synced before the first frame and before the next segment are written.
-    let before = number
+    if last.as_segment(number).is_some() {
+        return Ok(None);
+    }
+
+    // A header is synced before the next segment is started, so the previous segment must have one.
+    let previous = number
         .checked_sub(1)
-        .and_then(|before| candidates.get(&before)?.as_segment(before));
-    let mark = Mark::new(
-        before.ok_or_else(|| no_header(&last.name))?.header.salt,
-        number,
-    );
-    let bytes = contents(&last.name, &*last.file)?;
-    let is_of_later_use = last.header.is_some_and(|header| header.number > number);
-    if is_of_later_use
-        || format::candidates(&bytes, 0).any(|(at, rest)| format::begins(rest, at, mark))
-    {
+        .and_then(|previous| candidates.get(&previous)?.as_segment(previous));
+    let Some(previous) = previous else {
+        return Err(no_header(&last.name));
+    };
+
+    // A header is also synced before the first frame, so any frame proves that the header was lost.
+    let mark = SegmentMark::new(previous.header.salt, number);
+    let bytes = read_segment(&last.name, &*last.file)?;
+    let has_frame = format::frame_candidates(&bytes, 0)
+        .any(|(at, rest)| format::starts_like_frame(rest, at, mark));
+    // A recycled file may still have the header of an earlier segment, but never that of a later one.
+    let has_later_header = last.header.is_some_and(|header| header.number > number);
+    if has_frame || has_later_header {
         return Err(no_header(&last.name));
     }
+
     Ok(candidates.remove(&number).map(|last| last.name))
+}
+
+/// Creates the error for a log that has existed, but has no segment to replay.
+fn no_segment(candidates: &BTreeMap<u64, SegmentCandidate>, marker: StoredMarker) -> LogError {
+    if let Some((_, last)) = candidates.last_key_value() {
+        return no_header(&last.name);
+    }
+
+    let name = segment_name(marker.end().map_or(1, |end| end.segment));
+    LogError::corrupt(&name, 0, "this segment is missing, and so are all others")
 }
 
 fn no_header(name: &str) -> LogError {
@@ -239,48 +298,54 @@ fn no_header(name: &str) -> LogError {
     )
 }
 
-fn contents(name: &str, file: &dyn File) -> Result<Bytes, LogError> {
-    contents_in(BytesMut::new(), name, file)
+fn read_segment(name: &str, file: &dyn LogDiskFile) -> Result<Bytes, LogError> {
+    read_whole(file, BytesMut::new()).map_err(|error| LogError::read(name, error))
 }
 
 /// Reads a file into the buffer, replacing its content.
-fn contents_in(mut buffer: BytesMut, name: &str, file: &dyn File) -> Result<Bytes, LogError> {
-    let error = |e| LogError::read(name, e);
-    let length = usize::try_from(file.bytes().map_err(error)?)
-        .map_err(|e| error(std::io::Error::other(e)))?;
+fn read_whole(file: &dyn LogDiskFile, mut buffer: BytesMut) -> io::Result<Bytes> {
+    let length = usize::try_from(file.bytes()?).map_err(io::Error::other)?;
     buffer.resize(length, 0);
-    file.read(&mut buffer, 0).map_err(error)?;
+    file.read(&mut buffer, 0)?;
     Ok(buffer.freeze())
 }
 
-/// The fields `older`, `current` and `possibly_unsynced` of a [`RecoveredLog`].
-type Replayed = (VecDeque<Segment>, Segment, (u64, Bytes));
+/// The segments of a [`RecoveredLog`].
+struct Replayed {
+    older: VecDeque<Segment>,
+    current: Segment,
+    possibly_unsynced: UnsyncedTail,
+}
 
-/// Reads consecutive segments, at least one.
+/// Replays the frames of consecutive segments into `state`. `chain` must not be empty.
 fn replay(mut chain: VecDeque<OpenSegment>, state: &mut Replay) -> Result<Replayed, LogError> {
     let mut older = VecDeque::new();
     // Reuse the buffer: mapping new pages takes as long as reading.
     let mut buffer = BytesMut::new();
+
     while let Some(OpenSegment { header, name, file }) = chain.pop_front() {
-        state.begin(&header, &name)?;
-        let bytes = contents_in(buffer, &name, &*file)?;
-        let next = chain.front().map(|next| next.header.first_sequence);
-        let end = state.replay_segment(&name, &bytes, &header, next)?;
+        state.begin_segment(&header, &name)?;
+        let bytes = read_whole(&*file, buffer).map_err(|error| LogError::read(&name, error))?;
+        let end_sequence = chain
+            .front()
+            .map(|end_sequence| end_sequence.header.first_sequence);
+        let end = state.replay_segment(&name, &bytes, &header, end_sequence)?;
+
         let segment = Segment {
             number: header.number,
             file,
             bytes: bytes.len() as u64,
             mark: header.mark(),
         };
-        if next.is_none() {
-            let from = if end == FIRST_FRAME {
-                0
-            } else {
-                state.unsynced.front().map_or(end, |(_, offset)| *offset)
-            };
+        if end_sequence.is_none() {
             state.end = end;
-            return Ok((older, segment, (from as u64, bytes.slice(from..end))));
+            return Ok(Replayed {
+                older,
+                current: segment,
+                possibly_unsynced: state.unsynced_tail(&bytes),
+            });
         }
+
         older.push_back(segment);
         buffer = bytes.try_into_mut().unwrap_or_default();
     }
@@ -299,24 +364,24 @@ pub(super) struct Replay {
     /// Newest epoch of all frames, including discarded ones.
     pub newest_epoch: u64,
     /// Sequence number of the next frame.
-    pub next: u64,
+    pub next_sequence: u64,
     /// Sequence number up to which all frames are known to be on disk.
-    pub synced: u64,
+    pub synced_sequence: u64,
     /// Length that this segment is known to have had on disk.
     synced_bytes: u64,
     /// The frame that the end marker names, if the marker belongs to this log.
-    marker: Option<End>,
+    marker: Option<SyncedEnd>,
     /// Frames of this segment that may not be on disk: sequence number and offset.
     unsynced: VecDeque<(u64, usize)>,
     /// File and offset of an incomplete append.
     pub torn: Option<(String, u64)>,
-    /// The entries of [`Scope::Files`]; `None` for [`Scope::Log`].
-    pub history: Option<History>,
+    /// The entries of [`RecoveryScope::Files`]; `None` for [`RecoveryScope::Log`].
+    pub history: Option<EntriesInFiles>,
 }
 
 /// Index of all entries in the files, whether they still belong to the log or not.
 #[derive(Debug)]
-pub(super) struct History {
+pub(super) struct EntriesInFiles {
     /// Entries before each reset, oldest first.
     pub before_resets: Vec<BeforeReset>,
     /// Entries appended after the last reset.
@@ -334,7 +399,11 @@ pub(super) struct BeforeReset {
 }
 
 impl Replay {
-    pub(super) fn new(first: &SegmentHeader, scope: Scope, marker: Option<End>) -> Replay {
+    pub(super) fn new(
+        first: &SegmentHeader,
+        scope: RecoveryScope,
+        marker: Option<SyncedEnd>,
+    ) -> Replay {
         Replay {
             salt: first.salt,
             end: FIRST_FRAME,
@@ -342,13 +411,13 @@ impl Replay {
             hard_state: first.hard_state,
             epoch: first.epoch,
             newest_epoch: first.epoch,
-            next: first.first_sequence,
-            synced: first.first_sequence.saturating_sub(1),
+            next_sequence: first.first_sequence,
+            synced_sequence: first.first_sequence.saturating_sub(1),
             synced_bytes: 0,
             marker,
             unsynced: VecDeque::new(),
             torn: None,
-            history: (scope == Scope::Files).then(|| History {
+            history: (scope == RecoveryScope::Files).then(|| EntriesInFiles {
                 before_resets: Vec::new(),
                 since: Index::new(first.start, first.last),
             }),
@@ -356,99 +425,125 @@ impl Replay {
     }
 
     /// Checks that a segment continues the previous one, possibly in a new epoch.
-    fn begin(&mut self, header: &SegmentHeader, name: &str) -> Result<(), LogError> {
-        let same = header.first_sequence == self.next
+    fn begin_segment(&mut self, header: &SegmentHeader, name: &str) -> Result<(), LogError> {
+        let continues = header.first_sequence == self.next_sequence
             && header.epoch >= self.epoch
             && header.start == self.index.start()
             && header.last == self.index.last()
             && header.hard_state == self.hard_state;
-        if !same {
+        if !continues {
             return Err(LogError::corrupt(
                 name,
                 0,
                 "the segment doesn't continue the previous one",
             ));
         }
+
         self.epoch = header.epoch;
         self.newest_epoch = self.newest_epoch.max(header.epoch);
         Ok(())
     }
 
-    /// Reads the frames of a segment, up to the frame before `until`. Returns the end of the last one.
+    /// Replays the frames of a segment, and returns the offset after the last one.
+    ///
+    /// `end_sequence` is the first sequence number of the next segment: all frames before it must be here.
+    /// For the last segment it is `None`, and replay stops at the first invalid frame.
     fn replay_segment(
         &mut self,
         name: &str,
         bytes: &Bytes,
         header: &SegmentHeader,
-        until: Option<u64>,
+        end_sequence: Option<u64>,
     ) -> Result<usize, LogError> {
         let mark = header.mark();
         let mut at = FIRST_FRAME;
-        self.synced = self.next.saturating_sub(1);
+        self.synced_sequence = self.next_sequence.saturating_sub(1);
         self.synced_bytes = 0;
         self.unsynced.clear();
-        while until.is_none_or(|until| self.next < until) {
-            let found = bytes
-                .get(at..)
-                .and_then(|rest| format::frame(rest, at, mark));
-            let Some(frame) = found.filter(|frame| self.is_next(frame)) else {
-                if until.is_some() {
-                    return Err(LogError::corrupt(
-                        name,
-                        at,
-                        "this frame is unreadable, although a later segment exists",
-                    ));
+
+        while end_sequence.is_none_or(|end_sequence| self.next_sequence < end_sequence) {
+            match frame_at(bytes, at, mark) {
+                Some(frame) if self.is_next(&frame) => {
+                    self.replay_frame(&frame, header.number, at)
+                        .map_err(|detail| LogError::corrupt(name, at, detail))?;
+                    at += frame.bytes;
                 }
-                self.check_end(name, bytes, at, header)?;
-                break;
-            };
-            if self
-                .marker
-                .is_some_and(|marker| marker.sequence == self.next && marker.crc != frame.crc)
-            {
-                return Err(LogError::corrupt(
-                    name,
-                    at,
-                    "another frame was synced here: this is a diverged copy",
-                ));
+                _ if end_sequence.is_some() => {
+                    let detail = "this frame is unreadable, although a later segment exists";
+                    return Err(LogError::corrupt(name, at, detail));
+                }
+                _ => {
+                    self.check_end(name, bytes, at, header)?;
+                    break;
+                }
             }
-            let location = FrameLocation {
-                segment: header.number,
-                offset: at as u64,
-                bytes: frame.bytes,
-            };
-            format::payload(frame.kind, &frame.payload)
-                .and_then(|content| self.apply(content, location))
-                .ok_or_else(|| {
-                    LogError::corrupt(name, at, "this frame contradicts earlier ones")
-                })?;
-            self.advance_past(&frame, at);
-            at += frame.bytes;
         }
         Ok(at)
     }
 
-    fn is_next(&self, frame: &Frame) -> bool {
-        let order = frame.order;
-        let in_epoch =
-            order.epoch == self.epoch || (order.epoch > self.epoch && frame.kind == Kind::Opening);
-        order.sequence == self.next && in_epoch && order.synced < order.sequence
+    /// Applies the next frame, which is at offset `at` of a segment. An error describes the damage.
+    fn replay_frame(&mut self, frame: &Frame, segment: u64, at: usize) -> Result<(), &'static str> {
+        if let Some(marker) = self.marker
+            && marker.sequence == self.next_sequence
+            && marker.crc != frame.crc
+        {
+            return Err("another frame was synced here: this is a diverged copy");
+        }
+
+        let location = FrameLocation {
+            segment,
+            offset: at as u64,
+            bytes: frame.bytes,
+        };
+        format::decode_payload(frame.kind, &frame.payload)
+            .and_then(|payload| self.apply(payload, location))
+            .ok_or("this frame contradicts earlier ones")?;
+
+        self.advance_past(frame, at);
+        Ok(())
     }
 
+    /// Returns the part of the last segment that no frame proves to be on disk.
+    fn unsynced_tail(&self, segment: &Bytes) -> UnsyncedTail {
+        let from = if self.end == FIRST_FRAME {
+            // Without a frame, even the header may not have been synced.
+            0
+        } else {
+            self.unsynced
+                .front()
+                .map_or(self.end, |(_, offset)| *offset)
+        };
+        UnsyncedTail {
+            offset: from as u64,
+            bytes: segment.slice(from..self.end),
+        }
+    }
+
+    /// Returns whether a frame continues the log. Only an opening frame can start a new epoch.
+    fn is_next(&self, frame: &Frame) -> bool {
+        let order = frame.order;
+        let in_epoch = order.epoch == self.epoch
+            || (order.epoch > self.epoch && frame.kind == FrameKind::Opening);
+        order.sequence == self.next_sequence && in_epoch && order.synced < order.sequence
+    }
+
+    /// Moves on to the next sequence number, and records which earlier frames this frame proves to be synced.
     fn advance_past(&mut self, frame: &Frame, at: usize) {
         self.epoch = frame.order.epoch;
         self.newest_epoch = self.newest_epoch.max(self.epoch);
-        self.synced = self.synced.max(frame.order.synced);
+        self.synced_sequence = self.synced_sequence.max(frame.order.synced);
         self.synced_bytes = self.synced_bytes.max(frame.order.synced_bytes);
+
         self.unsynced.push_back((frame.order.sequence, at));
         while self
             .unsynced
             .front()
-            .is_some_and(|(sequence, _)| *sequence <= self.synced)
+            .is_some_and(|(sequence, _)| *sequence <= self.synced_sequence)
         {
             self.unsynced.pop_front();
         }
-        self.next = self.next.saturating_add(1);
+
+        self.next_sequence = self.next_sequence.saturating_add(1);
     }
 
     /// Called if the last segment has no valid frame at `at`. Distinguishes the end of the log from damage.
@@ -463,83 +558,108 @@ impl Replay {
         at: usize,
         header: &SegmentHeader,
     ) -> Result<(), LogError> {
+        if (bytes.len() as u64) < self.synced_bytes {
+            let detail = "the file was cut off here";
+            return Err(LogError::corrupt(name, bytes.len(), detail));
+        }
+
         let mark = header.mark();
         let rest = bytes.get(at..).unwrap_or_default();
-        let corrupt = |detail| Err(LogError::corrupt(name, at, detail));
-        if (bytes.len() as u64) < self.synced_bytes {
-            return Err(LogError::corrupt(
-                name,
-                bytes.len(),
-                "the file was cut off here",
-            ));
+        // Each sector of a frame ends with a stamp. If none is missing, the write wasn't torn.
+        if SectorStamp::new(mark, self.next_sequence, self.epoch).is_in_all_sectors(rest, at) {
+            let detail = "this frame is unreadable, although it was written completely";
+            return Err(LogError::corrupt(name, at, detail));
         }
-        if Stamp::new(mark, self.next, self.epoch).is_in_all_sectors(rest, at) {
-            return corrupt("this frame is unreadable, although it was written completely");
-        }
-        let mut torn = format::begins(rest, at, mark);
-        for later in
-            format::candidates(bytes, at).filter_map(|(at, rest)| format::frame(rest, at, mark))
-        {
-            self.newest_epoch = self.newest_epoch.max(later.order.epoch);
-            // Frames of an earlier epoch were discarded before.
-            if later.order.sequence > self.next && later.order.epoch >= self.epoch {
-                // A later frame alone proves nothing, since a disk reorders unsynced writes.
-                if later.order.synced >= self.next {
-                    return corrupt("this frame is unreadable, although it was synced");
-                }
-                torn = true;
-            }
-        }
-        if let Some(marker) = self.marker.filter(|marker| marker.sequence >= self.next) {
-            return Err(if marker.segment > header.number {
-                LogError::corrupt(
-                    &segment_name(marker.segment),
-                    0,
-                    "this segment is missing or empty",
-                )
-            } else {
-                LogError::corrupt(
-                    name,
-                    at,
-                    "the log ends here, although more was synced: it may be an older copy",
-                )
-            });
-        }
+
+        let has_later_frames = self.scan_later_frames(name, bytes, at, mark)?;
+        self.check_end_marker(name, header.number, at)?;
+
         // The creation of a log is complete only with its first frame.
-        if self.next == 1 {
-            return corrupt("the first frame is unreadable");
+        if self.next_sequence == 1 {
+            return Err(LogError::corrupt(name, at, "the first frame is unreadable"));
         }
-        if torn {
+
+        if has_later_frames || format::starts_like_frame(rest, at, mark) {
             self.torn = Some((name.to_owned(), at as u64));
         }
         Ok(())
     }
 
-    /// Returns `None` if the payload is inconsistent.
-    fn apply(&mut self, payload: Payload, location: FrameLocation) -> Option<()> {
+    /// Returns whether any frame was written after the unreadable one at `at`. Fails if such a frame
+    /// shows that the unreadable one was synced. Records the newest epoch of all frames.
+    fn scan_later_frames(
+        &mut self,
+        name: &str,
+        bytes: &[u8],
+        at: usize,
+        mark: SegmentMark,
+    ) -> Result<bool, LogError> {
+        let mut has_later_frames = false;
+        for (offset, rest) in format::frame_candidates(bytes, at) {
+            let Some(Frame { order, .. }) = format::decode_frame(rest, offset, mark) else {
+                continue;
+            };
+            self.newest_epoch = self.newest_epoch.max(order.epoch);
+
+            // Skip frames that were discarded by an earlier recovery.
+            if order.sequence <= self.next_sequence || order.epoch < self.epoch {
+                continue;
+            }
+
+            // A later frame alone proves nothing, since a disk reorders unsynced writes.
+            if order.synced >= self.next_sequence {
+                let detail = "this frame is unreadable, although it was synced";
+                return Err(LogError::corrupt(name, at, detail));
+            }
+            has_later_frames = true;
+        }
+        Ok(has_later_frames)
+    }
+
+    /// Fails if the end marker names a frame that wasn't found before offset `at` of the last segment.
+    fn check_end_marker(&self, name: &str, segment: u64, at: usize) -> Result<(), LogError> {
+        let Some(marker) = self.marker else {
+            return Ok(());
+        };
+
+        if marker.sequence < self.next_sequence {
+            Ok(())
+        } else if marker.segment > segment {
+            let detail = "this segment is missing or empty";
+            Err(LogError::corrupt(&segment_name(marker.segment), 0, detail))
+        } else {
+            let detail = "the log ends here, although more was synced: it may be an older copy";
+            Err(LogError::corrupt(name, at, detail))
+        }
+    }
+
+    /// Applies a frame's payload to the index and the hard state. Returns `None` if it contradicts earlier
+    /// frames.
+    fn apply(&mut self, payload: FramePayload, location: FrameLocation) -> Option<()> {
         match payload {
-            Payload::Opening => {}
-            Payload::Entries(hard_state, entries) => {
+            FramePayload::Opening => {}
+            FramePayload::Entries(hard_state, entries) => {
                 if let Some(first) = entries.first() {
-                    self.index.accepts(first.position.index).then_some(())?;
-                    self.index
-                        .append(entries.iter().map(|entry| entry.position), location);
+                    if !self.index.accepts(first.position.index) {
+                        return None;
+                    }
+
+                    let positions = entries.iter().map(|entry| entry.position);
+                    self.index.append(positions.clone(), location);
                     if let Some(history) = &mut self.history {
-                        history
-                            .since
-                            .append(entries.iter().map(|entry| entry.position), location);
+                        history.since.append(positions, location);
                     }
                 }
                 self.hard_state = hard_state.unwrap_or(self.hard_state);
             }
-            Payload::Purge(to) => {
-                self.index.check(to.index).ok()?;
+            FramePayload::Purge(to) => {
+                self.index.check_contains(to.index).ok()?;
                 if self.index.term(to.index).is_ok_and(|term| term != to.term) {
                     return None;
                 }
                 self.index.purge(to);
             }
-            Payload::Reset(start, hard_state) => {
+            FramePayload::Reset(start, hard_state) => {
                 if let Some(history) = &mut self.history {
                     let index = std::mem::replace(&mut history.since, Index::new(start, start));
                     let commit = self.hard_state.commit;
@@ -549,6 +669,7 @@ impl Replay {
                         reset_to: start.index,
                     });
                 }
+
                 self.index.reset(start);
                 self.hard_state = hard_state;
             }

@@ -3,13 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::disk::{Disk, File};
+use super::disk::{LogDisk, LogDiskFile};
 use super::end_marker::StoredMarker;
 use super::error::failed_to;
 use super::files::{Name, list, segment_name};
-use super::format::{self, FIRST_FRAME, Mark, Order, Payload, SECTOR, SegmentHeader};
+use super::format::{
+    self, FIRST_FRAME, FrameOrder, FramePayload, SECTOR, SegmentHeader, SegmentMark,
+};
 use super::index::{FrameLocation, Index};
-use super::{Entry, LogError, LogPosition, ReadError};
+use super::read::corrupt;
+use super::{LogError, LogPosition, RaftLogEntry, ReadError};
 
 /// The entries that follow a given position without a gap, in a log that may be damaged. Damage before that position
 /// doesn't matter. Changes no file.
@@ -18,13 +21,13 @@ use super::{Entry, LogError, LogPosition, ReadError};
 /// lineage.
 #[derive(Debug)]
 pub struct SalvagedLog {
-    segments: BTreeMap<u64, (Arc<dyn File>, Mark)>,
+    segments: BTreeMap<u64, (Arc<dyn LogDiskFile>, SegmentMark)>,
     after: LogPosition,
     /// May start before `after`.
     index: Index,
     /// The last frame that was read.
-    order: Option<Order>,
-    /// True if frames are missing since the last entry, which may have replaced it.
+    last_frame: Option<FrameOrder>,
+    /// True if frames were unreadable after the last indexed entry. They may have overwritten that entry.
     has_gap: bool,
     /// Index of the last entry that was seen, even after a gap.
     end: u64,
@@ -37,7 +40,7 @@ impl SalvagedLog {
     /// # Errors
     /// [`LogError::Io`] if the files can't be listed or opened.
     pub fn find(
-        disk: &dyn Disk,
+        disk: &dyn LogDisk,
         id: Option<u64>,
         after: LogPosition,
     ) -> Result<SalvagedLog, LogError> {
@@ -47,92 +50,117 @@ impl SalvagedLog {
                 files.insert(number, disk.open(&name).map_err(failed_to("open", &name))?);
             }
         }
-        let mut salt = id.or(StoredMarker::read(disk)?.end().map(|end| end.salt));
-        let index = Index::new(after, after);
+
+        // The log's id is the salt that its frames are marked with. Frames of other logs fail to decode.
+        let marker = StoredMarker::read(disk)?;
+        let mut salt = id.or(marker.end().map(|end| end.salt));
         let mut salvaged = SalvagedLog {
             segments: BTreeMap::new(),
             after,
-            index,
-            order: None,
+            index: Index::new(after, after),
+            last_frame: None,
             has_gap: false,
             end: 0,
         };
+
         for (number, file) in files {
-            let bytes = readable(&*file).map_err(failed_to("read", &segment_name(number)))?;
-            salt = salt.or_else(|| Some(SegmentHeader::decode(&bytes).ok()?.salt));
+            let bytes = read_skipping_bad_sectors(&*file)
+                .map_err(failed_to("read", &segment_name(number)))?;
+            if salt.is_none()
+                && let Ok(header) = SegmentHeader::decode(&bytes)
+            {
+                salt = Some(header.salt);
+            }
             if let Some(salt) = salt {
-                salvaged.scan(number, &bytes, Mark::new(salt, number));
-                salvaged
-                    .segments
-                    .insert(number, (file, Mark::new(salt, number)));
+                let mark = SegmentMark::new(salt, number);
+                salvaged.scan_segment(number, &bytes, mark);
+                salvaged.segments.insert(number, (file, mark));
             }
         }
-        // These entries may be stale: a later leader may have overwritten them before the position was reached.
-        let term = |index| salvaged.index.term(index).ok();
-        let is_other =
-            after.index > salvaged.index.start().index && term(after.index) != Some(after.term);
-        if is_other || term(after.index + 1).is_none_or(|next| next < after.term) {
+
+        if !salvaged.continues_position() {
             salvaged.index.reset(after);
         }
         Ok(salvaged)
     }
 
-    fn scan(&mut self, segment: u64, bytes: &[u8], mark: Mark) {
-        for (at, rest) in format::candidates(bytes, FIRST_FRAME) {
-            let Some(frame) = format::frame(rest, at, mark) else {
+    /// Returns whether the entries that were found can follow `after`. They may be stale: a later
+    /// leader may have overwritten them before that position was reached.
+    fn continues_position(&self) -> bool {
+        let LogPosition { term, index } = self.after;
+        if index > self.index.start().index && self.index.term(index) != Ok(term) {
+            return false;
+        }
+        self.index.term(index + 1).is_ok_and(|next| next >= term)
+    }
+
+    /// Adds the readable frames of a segment.
+    fn scan_segment(&mut self, segment: u64, bytes: &[u8], mark: SegmentMark) {
+        for (at, rest) in format::frame_candidates(bytes, FIRST_FRAME) {
+            let Some(frame) = format::decode_frame(rest, at, mark) else {
                 continue;
             };
+
             let order = frame.order;
-            // A frame that is out of order was discarded after an earlier crash.
-            if self
-                .order
-                .is_some_and(|last| order.sequence <= last.sequence || order.epoch < last.epoch)
-            {
-                continue;
+            if let Some(last) = self.last_frame {
+                // A frame that is out of order was discarded after an earlier crash.
+                if order.sequence <= last.sequence || order.epoch < last.epoch {
+                    continue;
+                }
+                self.has_gap |= order.sequence != last.sequence + 1;
             }
-            self.has_gap |= self
-                .order
-                .is_some_and(|last| order.sequence != last.sequence + 1);
-            self.order = Some(order);
+            self.last_frame = Some(order);
+
             let location = FrameLocation {
                 segment,
                 offset: at as u64,
                 bytes: frame.bytes,
             };
-            match format::payload(frame.kind, &frame.payload) {
-                Some(Payload::Entries(_, entries)) => self.add(&entries, location),
-                Some(Payload::Opening | Payload::Purge(_)) => {}
-                Some(Payload::Reset(start, _)) if start.index <= self.after.index => {
+            match format::decode_payload(frame.kind, &frame.payload) {
+                Some(FramePayload::Entries(_, entries)) => self.add_entries(&entries, location),
+                Some(FramePayload::Opening | FramePayload::Purge(_)) => {}
+                // A snapshot up to `after` only discards older entries. A later snapshot skips entries that
+                // are needed.
+                Some(FramePayload::Reset(start, _)) if start.index <= self.after.index => {
                     self.index.reset(self.after)
                 }
-                Some(Payload::Reset(..)) | None => self.has_gap = true,
+                Some(FramePayload::Reset(..)) | None => self.has_gap = true,
             }
         }
     }
 
-    fn add(&mut self, entries: &[Entry], location: FrameLocation) {
+    /// Indexes the entries of a frame, unless a gap separates them from the entries found so far.
+    fn add_entries(&mut self, entries: &[RaftLogEntry], location: FrameLocation) {
         let Some(first) = entries.first().map(|entry| entry.position) else {
             return;
         };
-        let before = first.index - 1;
-        self.end = before.saturating_add(entries.len() as u64);
-        if before <= self.after.index {
+        let previous_index = first.index - 1;
+        self.end = previous_index.saturating_add(entries.len() as u64);
+
+        if previous_index <= self.after.index {
+            // These entries overwrite everything found so far. The term of the entry before them is unknown,
+            // so 0 is a placeholder.
             self.index.reset(LogPosition {
                 term: 0,
-                index: before,
+                index: previous_index,
             });
-        } else if !self
-            .index
-            .term(before)
-            .is_ok_and(|term| !self.has_gap || term == first.term)
-        {
-            // Across a gap, only entries of the same leader certainly belong together.
+        } else if !self.can_append(first) {
             self.has_gap = true;
             return;
         }
+
         self.has_gap = false;
         self.index
             .append(entries.iter().map(|entry| entry.position), location);
+    }
+
+    /// Returns whether an entry certainly follows one that was found before.
+    fn can_append(&self, position: LogPosition) -> bool {
+        let Ok(previous_term) = self.index.term(position.index - 1) else {
+            return false;
+        };
+        // Across a gap, only entries of the same leader certainly belong together.
+        !self.has_gap || previous_term == position.term
     }
 
     /// Returns the position of the last entry, or the given position if no entry follows it.
@@ -147,36 +175,36 @@ impl SalvagedLog {
 
     /// Returns whether anything of the log was found, even if it doesn't follow the position.
     pub fn is_found(&self) -> bool {
-        self.order.is_some()
+        self.last_frame.is_some()
     }
 
     /// Returns the entry with index `from`, and the following ones that were appended with it.
     ///
     /// # Errors
     /// [`ReadError`].
-    pub fn entries(&self, from: u64) -> Result<Vec<Entry>, ReadError> {
+    pub fn entries(&self, from: u64) -> Result<Vec<RaftLogEntry>, ReadError> {
         let (location, indexes) = self.index.find(from)?;
-        let name = || segment_name(location.segment);
-        let corrupt = || ReadError::Corrupt {
-            file: name(),
-            offset: location.offset,
+        let Some((file, mark)) = self.segments.get(&location.segment) else {
+            return Err(corrupt(location));
         };
-        let (file, mark) = self.segments.get(&location.segment).ok_or_else(corrupt)?;
+
         let mut bytes = vec![0; location.bytes];
         file.read(&mut bytes, location.offset)
             .map_err(|source| ReadError::Io {
-                file: name(),
+                file: segment_name(location.segment),
                 source,
             })?;
-        let mut entries =
-            format::entries_of(&bytes, location.offset as usize, *mark).ok_or_else(corrupt)?;
+
+        let Some(mut entries) = format::entries_of(&bytes, location.offset as usize, *mark) else {
+            return Err(corrupt(location));
+        };
         entries.retain(|entry| (from..indexes.end).contains(&entry.position.index));
         Ok(entries)
     }
 }
 
 /// Reads a file, with zeros in place of the sectors that the disk can't read.
-fn readable(file: &dyn File) -> std::io::Result<Vec<u8>> {
+fn read_skipping_bad_sectors(file: &dyn LogDiskFile) -> std::io::Result<Vec<u8>> {
     let mut bytes = vec![0; usize::try_from(file.bytes()?).map_err(std::io::Error::other)?];
     if file.read(&mut bytes, 0).is_err() {
         for (nth, sector) in bytes.chunks_mut(SECTOR).enumerate() {

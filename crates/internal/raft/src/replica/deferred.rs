@@ -16,53 +16,53 @@ const MAX_BYTES: usize = 64 << 20;
 /// Deferred proposals in the order of their arrival.
 #[derive(Debug, Default)]
 pub(super) struct DeferredProposals {
-    entries: VecDeque<Proposal>,
+    entries: VecDeque<DeferredProposal>,
     bytes: usize,
     ticks: u64,
 }
 
 /// A deferred proposal, and the first tick at which it may be retried.
 #[derive(Debug)]
-pub(super) struct Proposal {
+pub(super) struct DeferredProposal {
     due_at: u64,
     pub(super) entry: Entry,
 }
 
 impl DeferredProposals {
-    /// Adds a proposal, if there is room.
+    /// Adds a proposal. Returns false if the queue is full.
     #[must_use]
     pub(super) fn add(&mut self, entry: Entry) -> bool {
-        self.add_until(self.ticks, entry)
+        self.add_due_at(self.ticks, entry)
     }
 
     /// Like [`DeferredProposals::add`], but keeps the proposal at least until the next tick.
     #[must_use]
     pub(super) fn add_for_later(&mut self, entry: Entry) -> bool {
-        self.add_until(self.ticks + 1, entry)
+        self.add_due_at(self.ticks + 1, entry)
     }
 
-    fn add_until(&mut self, due_at: u64, entry: Entry) -> bool {
+    fn add_due_at(&mut self, due_at: u64, entry: Entry) -> bool {
         let has_room =
             self.entries.len() < MAX_ENTRIES && self.bytes + entry.data.len() <= MAX_BYTES;
         if has_room {
-            self.put_back(Proposal { due_at, entry });
+            self.put_back(DeferredProposal { due_at, entry });
         }
         has_room
     }
 
     /// Returns whether a proposal may be retried now.
-    pub(super) fn is_due(&self, proposal: &Proposal) -> bool {
+    pub(super) fn is_due(&self, proposal: &DeferredProposal) -> bool {
         proposal.due_at <= self.ticks
     }
 
     /// Queues a proposal again after a failed retry.
-    pub(super) fn put_back(&mut self, proposal: Proposal) {
+    pub(super) fn put_back(&mut self, proposal: DeferredProposal) {
         self.bytes += proposal.entry.data.len();
         self.entries.push_back(proposal);
     }
 
     /// Removes and returns all proposals.
-    pub(super) fn take(&mut self) -> VecDeque<Proposal> {
+    pub(super) fn take(&mut self) -> VecDeque<DeferredProposal> {
         self.bytes = 0;
         std::mem::take(&mut self.entries)
     }
@@ -75,13 +75,12 @@ impl DeferredProposals {
     /// not see them applied much later.
     pub(super) fn tick(&mut self, max_age: u64) {
         self.ticks += 1;
-        while self
-            .entries
-            .front()
-            .is_some_and(|first| first.due_at + max_age < self.ticks)
+
+        while let Some(oldest) = self.entries.front()
+            && oldest.due_at + max_age < self.ticks
         {
-            let old = self.entries.pop_front();
-            self.bytes -= old.map_or(0, |old| old.entry.data.len());
+            self.bytes -= oldest.entry.data.len();
+            self.entries.pop_front();
         }
     }
 }
@@ -128,10 +127,9 @@ mod tests {
         let mut deferred = DeferredProposals::default();
         assert!(deferred.add(entry(MAX_BYTES)));
         deferred.tick(2);
-        deferred
-            .take()
-            .into_iter()
-            .for_each(|proposal| deferred.put_back(proposal));
+        for proposal in deferred.take() {
+            deferred.put_back(proposal);
+        }
         deferred.tick(2);
         assert!(!deferred.is_empty());
         deferred.tick(2);

@@ -17,7 +17,7 @@ pub(super) fn count_tick(raft: &mut Raft<Storage>) {
     raft.election_elapsed += 1;
 }
 
-/// Sets the leader that a follower knows, or makes it know none.
+/// Sets a follower's leader, or clears it with `INVALID_ID`.
 ///
 /// That only decides where proposals and reads are forwarded, and whether candidates are ignored.
 /// Any message of the real leader overwrites it.

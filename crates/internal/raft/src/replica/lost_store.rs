@@ -6,7 +6,7 @@
 
 use raft::{Config, RawNode};
 
-use super::{Replica, ReplicaError, internals, library};
+use super::{Replica, ReplicaError, internals, library_error};
 use crate::log::{HardState, LogPosition};
 use crate::logger::logger;
 use crate::membership::Membership;
@@ -20,9 +20,11 @@ impl Replica {
         self.awaiting_store.is_some()
     }
 
-    /// Continues with a store that has this position and membership, if this member [lacks one](Replica::lacks_store).
-    /// Returns false if that store doesn't fit the log. Otherwise the next committed entry is the one after it. Call
-    /// this right after [`Replica::advance`], when all writes are finished. May block on the disk.
+    /// Replaces the [lost store](Replica::lacks_store) by one with this position and membership. Committed
+    /// entries are then emitted starting after `applied`. Returns false if no store is needed, or if
+    /// this store doesn't fit the log.
+    ///
+    /// Call this right after [`Replica::advance`], when all writes are finished. May block on the disk.
     ///
     /// # Errors
     /// The log can't be written. After [`ReplicaError::Stalled`], nothing has changed.
@@ -34,25 +36,30 @@ impl Replica {
         let Some(config) = self.awaiting_store.clone() else {
             return Ok(false);
         };
-        let state = self.hard_state();
+        let hard_state = self.hard_state();
         let is_saving = self.is_saving();
-        let (Some(log), false) = (&mut self.writes.log, is_saving) else {
-            panic!("a store was adopted during a write");
+        let log = match &mut self.writes.log {
+            Some(log) if !is_saving => log,
+            _ => panic!("a store was adopted during a write"),
         };
 
         if log.term(applied.index) != Ok(applied.term) {
-            if applied.index <= state.commit
+            // The log lacks the store's last entry. Reject the store if the entries after it were purged or
+            // conflict with it, or if its index is impossible or its term is still unknown here.
+            if applied.index <= hard_state.commit
                 || applied.index > MAX_NUMBER
-                || applied.term > state.term
+                || applied.term > hard_state.term
             {
                 return Ok(false);
             }
-            // As for a snapshot: the store has all committed entries of this log, since it has one that the log lacks.
+
+            // The store is ahead of all committed entries of this log, so install it like a snapshot.
+            let commit = applied.index;
             log.reset(
                 applied,
                 HardState {
-                    commit: applied.index,
-                    ..state
+                    commit,
+                    ..hard_state
                 },
             )?;
         }
@@ -61,17 +68,14 @@ impl Replica {
         // Restart the library, since it never emits a committed entry twice.
         let storage = Storage::new(log.reader(), applied, membership);
         let leader = self.node.raft.leader_id;
-        self.node = RawNode::new(
-            &Config {
-                applied: applied.index,
-                ..config
-            },
-            storage,
-            &logger(),
-        )
-        .map_err(library)?;
+        let config = Config {
+            applied: applied.index,
+            ..config
+        };
+        self.node = RawNode::new(&config, storage, &logger()).map_err(library_error)?;
         internals::set_leader(&mut self.node.raft, leader);
-        self.node.raft.raft_log.commit_to(state.commit);
+        self.node.raft.raft_log.commit_to(hard_state.commit);
+
         self.awaiting_store = None;
         Ok(true)
     }

@@ -20,19 +20,19 @@ use raft::eraftpb::{Entry, MessageType};
 use raft::{Config, RawNode, ReadState, StateRole};
 
 use self::deferred::DeferredProposals;
-pub use self::options::Options;
-pub use self::outputs::{Committed, Follower, Outputs, RaftStatus, Role};
-use self::proposals::join_proposals;
+pub use self::options::ReplicaOptions;
+pub use self::outputs::{CommittedEntry, FollowerStatus, Outputs, RaftStatus, Role};
+use self::proposals::{LeavingCheck, join_proposals};
 use self::read_rounds::ReadRounds;
 use self::ready::WriteQueue;
 use self::replication::Windows;
-pub use self::replication::{Fetched, LogRead};
-pub use self::write::{LogWrite, Written};
-use crate::error::{Refused, ReplicaError};
+pub use self::replication::{FinishedRead, LogRead};
+pub use self::write::{FinishedWrite, LogWrite};
+use crate::error::{ProposalRefusal, ReplicaError};
 use crate::log::{Durability, HardState, Log, LogPosition, LogReader};
 use crate::logger::logger;
-use crate::membership::{Change, Membership};
-use crate::message::Message;
+use crate::membership::{Membership, MembershipChange};
+use crate::message::ReplicaMessage;
 use crate::payload::Payload;
 use crate::storage::{self, Storage};
 use crate::validation::{self, InvalidMessage, MAX_NUMBER};
@@ -40,8 +40,8 @@ use crate::validation::{self, InvalidMessage, MAX_NUMBER};
 /// Number of election timeouts after which a deferred proposal is dropped.
 const DEFERRED_PROPOSAL_TIMEOUTS: u64 = 5;
 
-/// Number of election timeouts for which a member goes on responding during a single write. If it
-/// never fell silent, it could keep a leader in office that can't commit anything.
+/// Number of election timeouts that a single write may take before the member stops responding. Otherwise its
+/// heartbeat responses could keep a leader in office that can't commit anything.
 const HUNG_WRITE_TIMEOUTS: usize = 10;
 
 /// The Raft state machine of one member.
@@ -55,89 +55,74 @@ pub struct Replica {
     /// members and of earlier processes, whose responses may be outdated.
     read_prefix: Vec<u8>,
     /// Read requests of all members while this one is the leader.
-    rounds: ReadRounds,
+    read_rounds: ReadRounds,
     /// Proposals that can't be processed yet.
     deferred: DeferredProposals,
     random: Box<dyn FnMut() -> u64 + Send>,
     /// The last random election timeout, in ticks.
     election_timeout: usize,
-    /// Cached result of `is_leaving`, with the term and the index of the pending change for which it was computed.
-    leaving: Option<((u64, u64), bool)>,
+    /// Cached result of `is_leaving`.
+    leaving: Option<LeavingCheck>,
     /// The leader's request to start an election, received while a membership change had to be applied first.
-    postponed_campaign: Option<Message>,
+    postponed_campaign: Option<ReplicaMessage>,
     writes: WriteQueue,
     windows: Windows,
     /// Reads for followers that haven't been handed out yet.
     reads: VecDeque<LogRead>,
-    /// On a leader, an entry that a majority has on disk while it hasn't, and for how many ticks.
-    overtaken: Option<(u64, usize)>,
+    /// Set while this member leads, and its disk is behind those of a majority.
+    disk_lag: Option<DiskLag>,
     /// The settings for restarting the library, while this member [lacks a store](Replica::lacks_store).
     awaiting_store: Option<Config>,
-    /// See [`Options::floor`].
-    floor: LogPosition,
+    /// See [`ReplicaOptions::min_vote_position`].
+    min_vote_position: LogPosition,
     /// See [`Replica::set_required_log`].
-    required: LogPosition,
-    /// The last floor that this member has proposed for each other one.
-    floors: BTreeMap<u64, LogPosition>,
+    required_log: LogPosition,
+    /// The last minimum vote position that this member has proposed for each other one.
+    proposed_min_vote_positions: BTreeMap<u64, LogPosition>,
+}
+
+/// An entry that is on a majority's disks, but not on the leader's.
+#[derive(Clone, Copy)]
+struct DiskLag {
+    index: u64,
+    /// Number of ticks since the leader noticed this.
+    ticks: usize,
 }
 
 impl Replica {
     /// Creates a replica that continues from `log`. Uses `random` for election timeouts.
     ///
     /// # Errors
-    /// Log and store don't fit together, the options are invalid, or the term of the floor can't be written.
+    /// Log and store don't fit together, the options are invalid, or the term of the minimum vote position can't be
+    /// written.
     pub fn new(
         mut log: Log,
-        options: Options,
+        options: ReplicaOptions,
         mut random: Box<dyn FnMut() -> u64 + Send>,
     ) -> Result<Replica, ReplicaError> {
         let start = log.start();
-        let last = log.last();
+        // An empty store can't be rebuilt from a log whose beginning was purged; see `lost_store`.
         let lacks_store = options.applied.index == 0 && start.index > 0;
         let applied = if lacks_store { start } else { options.applied };
-        if applied.index < start.index || applied.index > last.index {
-            return Err(ReplicaError::StoreOutsideLog {
-                applied,
-                first: start.index + 1,
-                last: last.index,
-            });
-        }
+        check_initial_state(&log, applied)?;
+
         let hard_state = log.hard_state();
-        if hard_state.term.max(last.term) > MAX_NUMBER || hard_state.commit > last.index {
-            return Err(ReplicaError::InvalidHardState {
-                term: hard_state.term.max(last.term),
-                commit: hard_state.commit,
-                last: last.index,
-            });
+        if hard_state.term < options.min_vote_position.term {
+            // This member lost its data, and may have voted in any term before that of its minimum vote
+            // position. Skip those terms, so that it can't vote twice.
+            let raised = HardState {
+                term: options.min_vote_position.term,
+                vote: 0,
+                ..hard_state
+            };
+            log.append(Some(raised), &[], options.durability)?;
         }
-        if hard_state.term < options.floor.term {
-            // This member may have voted in any earlier term.
-            log.append(
-                Some(HardState {
-                    term: options.floor.term,
-                    vote: 0,
-                    ..hard_state
-                }),
-                &[],
-                options.durability,
-            )?;
-        }
-        let config = Config {
-            id: options.id,
-            election_tick: options.election_ticks,
-            heartbeat_tick: options.heartbeat_ticks,
-            applied: applied.index,
-            max_size_per_msg: options.max_message_bytes,
-            max_inflight_msgs: options.max_inflight_messages,
-            check_quorum: true,
-            pre_vote: true,
-            max_uncommitted_size: options.max_uncommitted_bytes,
-            max_committed_size_per_ready: options.max_committed_bytes,
-            ..Config::default()
-        };
+
+        let config = options.to_raft(applied.index);
         let windows = Windows::new(&options);
         let storage = Storage::new(log.reader(), applied, options.membership);
-        let node = RawNode::new(&config, storage, &logger()).map_err(library)?;
+        let node = RawNode::new(&config, storage, &logger()).map_err(library_error)?;
+
         let read_prefix = [options.id, random()].map(u64::to_be_bytes).concat();
         let status = RaftStatus {
             term: node.raft.term,
@@ -151,7 +136,7 @@ impl Replica {
             election_ticks: options.election_ticks,
             status,
             read_prefix,
-            rounds: ReadRounds::default(),
+            read_rounds: ReadRounds::default(),
             deferred: DeferredProposals::default(),
             random,
             election_timeout: options.election_ticks,
@@ -160,12 +145,13 @@ impl Replica {
             writes: WriteQueue::new(log),
             windows,
             reads: VecDeque::new(),
-            overtaken: None,
+            disk_lag: None,
             awaiting_store: lacks_store.then_some(config),
-            floor: options.floor,
-            required: LogPosition::default(),
-            floors: BTreeMap::new(),
+            min_vote_position: options.min_vote_position,
+            required_log: LogPosition::default(),
+            proposed_min_vote_positions: BTreeMap::new(),
         };
+
         replica.draw_election_timeout();
         Ok(replica)
     }
@@ -179,38 +165,45 @@ impl Replica {
         }
         self.writes.tick();
 
-        self.keep_election_timeout();
+        self.restore_election_timeout();
         if self.is_leader() {
             self.tick_windows();
             self.node.tick();
-            self.resign_if_overtaken();
+            self.resign_if_disk_lags();
         } else if self.is_saving_vote() {
-            // The time for an election begins when the vote is sent. Otherwise none could end on
-            // disks that take half an election timeout.
+            // Don't tick until the vote is saved and sent. Otherwise no election could finish on disks that
+            // take half an election timeout for a write.
         } else if self.can_campaign() && !self.is_saving() {
             self.node.tick();
         } else {
+            // Time passes, but this member must not start an election now.
             internals::count_tick(&mut self.node.raft);
         }
     }
 
-    /// Hands the leadership over once a majority has had an entry on disk for an election timeout,
-    /// and this member still hasn't. Its heartbeats need no disk, so the others would never replace
-    /// it. Entries that stall on all disks aren't committed, so they don't count.
-    fn resign_if_overtaken(&mut self) {
+    /// Resigns if a committed entry is still not on this leader's disk after an election timeout.
+    ///
+    /// Heartbeats need no disk, so the followers would never replace such a leader. If all disks are slow,
+    /// nothing is committed, and the leader stays.
+    fn resign_if_disk_lags(&mut self) {
         let log = &self.node.raft.raft_log;
-        self.overtaken = match self.overtaken {
-            Some((index, ticks)) if index > log.persisted => Some((index, ticks + 1)),
-            _ if log.committed > log.persisted => Some((log.committed, 0)),
+        self.disk_lag = match self.disk_lag {
+            Some(lag) if lag.index > log.persisted => Some(DiskLag {
+                ticks: lag.ticks + 1,
+                ..lag
+            }),
+            _ if log.committed > log.persisted => Some(DiskLag {
+                index: log.committed,
+                ticks: 0,
+            }),
             _ => None,
         };
 
-        if self
-            .overtaken
-            .is_some_and(|(_, ticks)| ticks >= self.election_timeout)
+        if let Some(lag) = self.disk_lag
+            && lag.ticks >= self.election_timeout
         {
             tracing::warn!("this member's disk is far behind the others: transferring leadership");
-            self.hand_over();
+            self.resign_if_possible();
         }
     }
 
@@ -220,7 +213,7 @@ impl Replica {
     /// An error in the Raft library.
     pub fn campaign(&mut self) -> Result<(), ReplicaError> {
         if self.can_campaign() && !self.is_saving() {
-            self.node.campaign().map_err(library)
+            self.node.campaign().map_err(library_error)
         } else {
             Ok(())
         }
@@ -233,9 +226,10 @@ impl Replica {
         if self.is_stalled() {
             return;
         }
+
         let context = [&self.read_prefix[..], &round.to_be_bytes()].concat();
         if self.is_leader() {
-            self.rounds.add(self.id, context.into());
+            self.read_rounds.add(self.id, context.into());
         } else {
             self.node.read_index(context);
         }
@@ -245,7 +239,7 @@ impl Replica {
     ///
     /// # Errors
     /// [`InvalidMessage`] if no correct member sends this message. It then has no effect.
-    pub fn step(&mut self, message: Message, unix_ms: u64) -> Result<(), InvalidMessage> {
+    pub fn step(&mut self, message: ReplicaMessage, unix_ms: u64) -> Result<(), InvalidMessage> {
         self.validate(&message, unix_ms)?;
         self.step_valid(message);
         Ok(())
@@ -255,7 +249,7 @@ impl Replica {
     ///
     /// # Errors
     /// As [`Replica::step`].
-    pub fn validate(&self, message: &Message, unix_ms: u64) -> Result<(), InvalidMessage> {
+    pub fn validate(&self, message: &ReplicaMessage, unix_ms: u64) -> Result<(), InvalidMessage> {
         let raft = &self.node.raft;
         let state = validation::Receiver {
             id: self.id,
@@ -265,69 +259,89 @@ impl Replica {
             role: raft.state,
             leader: raft.leader_id,
             last: raft.raft_log.last_index(),
-            floor: self.floor.index,
+            min_vote_index: self.min_vote_position.index,
             committed: self.committed_position(),
         };
         validation::validate(&message.0, &state)
     }
 
-    /// Processes a valid message. While the log is hung, stalled or being reset, ignores everything except proposals, because the sender
-    /// repeats other messages.
-    fn step_valid(&mut self, mut message: Message) {
+    /// Processes a valid message.
+    fn step_valid(&mut self, mut message: ReplicaMessage) {
         if message.is_proposal() {
-            let from = message.from();
-            message
-                .0
-                .take_entries()
-                .into_iter()
-                .for_each(|entry| self.propose_for_another(from, entry));
+            for entry in message.0.take_entries().into_iter() {
+                self.propose_for_another(message.from(), entry);
+            }
             return;
         }
-        let is_hung = self.writes.ticks >= HUNG_WRITE_TIMEOUTS * self.election_ticks;
-        if is_hung || self.is_stalled() || self.is_installing() || self.abstains_from(&message.0) {
+
+        // Unlike a proposal, any other message can be dropped: Raft recovers from its loss.
+        if self.is_log_unavailable() || self.abstains_from(&message.0) {
             return;
         }
+
         self.undo_stale_acknowledgement(&message.0);
         self.finish_probing(&message.0);
-        if message.0.msg_type == MessageType::MsgHeartbeat {
-            // Below the floor, a heartbeat may commit entries that this member has lost. Its log may have older entries
-            // at those indexes, which must not be committed instead.
-            let log = &self.node.raft.raft_log;
-            let known = if self.last() < self.floor {
-                log.committed
-            } else {
-                log.last_index()
-            };
-            message.0.commit = message.0.commit.min(known);
+
+        match message.0.msg_type {
+            MessageType::MsgHeartbeat => self.step_heartbeat(message),
+            MessageType::MsgTimeoutNow => self.step_timeout_now(message),
+            MessageType::MsgReadIndex => self.step_read_request(message),
+            _ => self.step_library(message),
         }
+    }
+
+    /// Returns whether the log is hung, stalled or being reset.
+    fn is_log_unavailable(&self) -> bool {
+        let is_hung = self.writes.ticks >= HUNG_WRITE_TIMEOUTS * self.election_ticks;
+        is_hung || self.is_stalled() || self.is_installing()
+    }
+
+    fn step_heartbeat(&mut self, mut heartbeat: ReplicaMessage) {
+        // Below the minimum vote position, a heartbeat may commit entries that this member has lost. Its log
+        // may have older entries at those indexes, which must not be committed instead.
+        let log = &self.node.raft.raft_log;
+        let max_commit = if self.last() < self.min_vote_position {
+            log.committed
+        } else {
+            log.last_index()
+        };
+        heartbeat.0.commit = heartbeat.0.commit.min(max_commit);
+
+        self.step_library(heartbeat);
+    }
+
+    /// Processes the leader's request to start an election.
+    fn step_timeout_now(&mut self, request: ReplicaMessage) {
         // A sole voter becomes the leader as soon as it starts an election, and the library panics if its log is not
         // saved by then. Ignore the request, because the election timeout starts an election soon.
         let raft = &self.node.raft;
         let is_saved = raft.raft_log.persisted == raft.raft_log.last_index();
-        if message.is_timeout_now() && raft.prs().is_singleton() && !is_saved {
+        if raft.prs().is_singleton() && !is_saved {
             return;
         }
-        if message.0.msg_type == MessageType::MsgReadIndex {
-            // The library would start a round for each request, or forward it if another member leads. The sender
-            // repeats it if needed.
-            if self.is_leader()
-                && let Some(request) = message.0.take_entries().into_iter().next()
-            {
-                self.rounds.add(message.from(), request.data);
-            }
-            return;
+
+        self.step_library(request.clone());
+
+        // The library ignores this request until all changes are applied, and the sender doesn't repeat it.
+        let raft = &self.node.raft;
+        if raft.state == StateRole::Follower && raft.raft_log.applied < raft.raft_log.committed {
+            self.postponed_campaign = Some(request);
         }
-        let request = message.is_timeout_now().then(|| message.clone());
+    }
+
+    /// Adds a request to the next read round. The library would start a round for each request, or
+    /// forward it if another member leads. The sender repeats it if needed.
+    fn step_read_request(&mut self, mut message: ReplicaMessage) {
+        if self.is_leader()
+            && let Some(request) = message.0.take_entries().into_iter().next()
+        {
+            self.read_rounds.add(message.from(), request.data);
+        }
+    }
+
+    fn step_library(&mut self, message: ReplicaMessage) {
         if let Err(error) = self.node.step(message.0) {
             tracing::debug!(%error, "ignored a message");
-        }
-        let raft = &self.node.raft;
-        if request.is_some()
-            && raft.state == StateRole::Follower
-            && raft.raft_log.applied < raft.raft_log.committed
-        {
-            // The library ignores this request until all changes are applied, and the sender doesn't repeat it.
-            self.postponed_campaign = request;
         }
     }
 
@@ -337,31 +351,32 @@ impl Replica {
         if position.index > self.node.raft.raft_log.applied {
             self.node.advance_apply_to(position.index);
         }
+
         // Applied entries stay in memory only while a follower lacks them.
-        let replicated = self
-            .node
-            .raft
-            .prs()
-            .iter()
-            .filter(|_| self.is_leader())
-            .map(|(_, member)| member.matched);
-        let evictable = replicated.fold(position.index, u64::min);
+        let mut evictable = position.index;
+        if self.is_leader() {
+            for (_, progress) in self.node.raft.prs().iter() {
+                evictable = evictable.min(progress.matched);
+            }
+        }
         let storage = self.node.mut_store();
         storage.log.evict(evictable);
         storage.applied = storage.applied.max(position);
+
         if let Some(request) = self.postponed_campaign.take() {
             self.step_valid(request);
         }
     }
 
-    /// Applies a committed membership change. Must be called for each one, before [`Replica::applied`]. A leader
-    /// without a vote steps down.
+    /// Applies a committed membership change. Must be called for each one, before [`Replica::applied`]. A
+    /// leader that is no longer a voter steps down.
     ///
     /// # Errors
     /// The change is not possible, such as removing the last voter.
-    pub fn apply_change(&mut self, change: Change) -> Result<Membership, ReplicaError> {
+    pub fn apply_change(&mut self, change: MembershipChange) -> Result<Membership, ReplicaError> {
         if self.node.snap().is_some() || self.is_installing() {
-            // The library already has the snapshot's members, which include this change, but the store doesn't.
+            // A snapshot is being installed. The library already has its membership, which includes this
+            // change, so only update the membership that is recorded for the old store.
             let membership = self
                 .membership()
                 .changed(change)
@@ -369,62 +384,62 @@ impl Replica {
             self.node.mut_store().membership = membership.clone();
             return Ok(membership);
         }
+
         let state = self
             .node
             .apply_conf_change(&change.to_raft())
-            .map_err(library)?;
+            .map_err(library_error)?;
         let membership = Membership::from_raft(&state);
         self.node.mut_store().membership = membership.clone();
+
         let leader = self.node.raft.leader_id;
         if self.is_leader() && !membership.voters.contains(&self.id) {
             self.resign();
         } else if change.id() == leader && !membership.voters.contains(&leader) {
-            // The leader has lost its vote, so it has stepped down and can't pass proposals on. Defer proposals until
-            // one is known.
+            // The leader is no longer a voter, so it steps down and can't forward proposals. Forget it, which
+            // defers proposals until the next leader is known.
             internals::set_leader(&mut self.node.raft, raft::INVALID_ID);
         }
         Ok(membership)
     }
 
-    /// Gives up leadership. The library doesn't support a leader that is no longer a voter. Asks the
-    /// most up-to-date voter to start an election. Forwards proposals to it until a leader is known, since a removed
-    /// member isn't notified of the new leader.
+    /// Steps down, and asks the most up-to-date voter to start an election. The library doesn't do that by
+    /// itself for a leader that is no longer a voter.
+    ///
+    /// The successor is assumed to be the leader from now on, so that proposals are forwarded to it: a
+    /// removed member never hears who won.
     fn resign(&mut self) {
-        let next = self.successor();
-        if let Some(id) = next {
+        let successor = self.successor();
+        if let Some(id) = successor {
             self.node.raft.send_timeout_now(id);
         }
+
         let term = self.term();
         self.node
             .raft
-            .become_follower(term, next.unwrap_or(raft::INVALID_ID));
+            .become_follower(term, successor.unwrap_or(raft::INVALID_ID));
     }
 
     /// Returns the voter with the longest log, other than this member. Prefers recently active voters if several logs
     /// are equally long.
     fn successor(&self) -> Option<u64> {
         let voters = &self.membership().voters;
-        let progress = self
-            .node
-            .raft
-            .prs()
-            .iter()
-            .filter(|(id, _)| **id != self.id && voters.contains(id));
-        progress
-            .map(|(id, progress)| (progress.matched, progress.recent_active, *id))
-            .max()
-            .map(|(.., id)| id)
+        let members = self.node.raft.prs().iter();
+        let (id, _) = members
+            .filter(|(id, _)| **id != self.id && voters.contains(id))
+            .max_by_key(|(id, progress)| (progress.matched, progress.recent_active, **id))?;
+        Some(*id)
     }
 
-    /// Produces outputs until there are no more, and queues work for the disk. Take that with
-    /// [`Replica::next_write`] and [`Replica::next_read`].
+    /// Emits all pending outputs, and queues work for the disk. Fetch that work with [`Replica::next_write`]
+    /// and [`Replica::next_read`].
     ///
     /// # Errors
     /// The log can't be read. The member must stop then.
     pub fn advance(&mut self, outputs: &mut impl Outputs) -> Result<(), ReplicaError> {
         loop {
             self.propose_deferred();
-            self.begin_round();
+            self.begin_read_round();
             self.replicate();
             if !self.node.has_ready() {
                 return self.check_log();
@@ -450,9 +465,9 @@ impl Replica {
         }
     }
 
-    /// Resigns if this member leads and another one could. The entries that this member can't write
-    /// were already sent to the others.
-    fn hand_over(&mut self) {
+    /// Resigns if this member is the leader and there is another voter. No entries are lost by that: those
+    /// that this member can't write were already sent to the followers.
+    fn resign_if_possible(&mut self) {
         if self.is_leader() && self.is_term_saved() && self.successor().is_some() {
             self.resign();
         }
@@ -460,36 +475,41 @@ impl Replica {
 
     /// Returns the message that makes another voter start an election at once, for a leader that has failed
     /// permanently.
-    pub fn timeout_now_message(&self) -> Option<Message> {
-        let to = self.successor().filter(|_| self.is_leader())?;
-        Some(Message(self.message(MessageType::MsgTimeoutNow, to)))
+    pub fn timeout_now_message(&self) -> Option<ReplicaMessage> {
+        if !self.is_leader() {
+            return None;
+        }
+
+        let to = self.successor()?;
+        Some(ReplicaMessage(self.message(MessageType::MsgTimeoutNow, to)))
     }
 
     /// Returns an error if the library has failed to read an entry, because its state is unreliable afterwards.
     fn check_log(&self) -> Result<(), ReplicaError> {
-        self.node
-            .store()
-            .failure
-            .borrow_mut()
-            .take()
-            .map_or(Ok(()), |error| Err(ReplicaError::Read(error)))
+        match self.node.store().failure.take() {
+            Some(error) => Err(ReplicaError::Read(error)),
+            None => Ok(()),
+        }
     }
 
     /// Starts the next read round if possible. Before a leader has committed an entry of its own term it doesn't know
     /// the commit index, and the library would drop the round.
-    fn begin_round(&mut self) {
-        if self.rounds.is_due() && self.is_leader() && self.has_committed_in_term() {
-            self.node.read_index(self.rounds.begin());
+    fn begin_read_round(&mut self) {
+        if self.read_rounds.is_due() && self.is_leader() && self.has_committed_in_term() {
+            self.node.read_index(self.read_rounds.begin());
         }
     }
 
     /// Emits the result of a read round to all members that wait for it, including this one.
     fn finish_read_round(&mut self, state: &ReadState, outputs: &mut impl Outputs) {
-        let mut responses = Vec::new();
-        if let Some(round) = self.own_round(&state.request_ctx) {
+        // On a follower, the state is the leader's response to this member's own request.
+        if let Some(round) = self.own_read_round(&state.request_ctx) {
             outputs.may_read(round, state.index);
         }
-        for (member, context) in self.rounds.finish(&state.request_ctx) {
+
+        // On the leader, the state completes a round that several members may have joined.
+        let mut responses = Vec::new();
+        for (member, context) in self.read_rounds.finish(&state.request_ctx) {
             if member != self.id {
                 let mut response = self.message(MessageType::MsgReadIndexResp, member);
                 response.index = state.index;
@@ -498,7 +518,7 @@ impl Replica {
                     ..Entry::default()
                 });
                 responses.push(response);
-            } else if let Some(round) = self.own_round(&context) {
+            } else if let Some(round) = self.own_read_round(&context) {
                 outputs.may_read(round, state.index);
             }
         }
@@ -525,7 +545,8 @@ impl Replica {
     }
 
     fn is_saving_vote(&self) -> bool {
-        self.is_saving() && !(self.is_term_saved() && self.writes.saved.vote == self.node.raft.vote)
+        let is_vote_saved = self.is_term_saved() && self.writes.saved.vote == self.node.raft.vote;
+        self.is_saving() && !is_vote_saved
     }
 
     fn hard_state(&self) -> HardState {
@@ -537,6 +558,7 @@ impl Replica {
         }
     }
 
+    /// Reports a change of the term, the leader or the role, and resets the state that depends on them.
     fn update_status(&mut self, outputs: &mut impl Outputs) {
         let raft = &self.node.raft;
         let role = match raft.state {
@@ -550,15 +572,16 @@ impl Replica {
             leader,
             role,
         };
+
         if status != self.status {
             self.status = status;
-            self.rounds.cancel();
+            self.read_rounds.cancel();
             self.windows.clear();
-            self.overtaken = None;
+            self.disk_lag = None;
             self.draw_election_timeout();
             outputs.status_changed(status);
         }
-        self.keep_election_timeout();
+        self.restore_election_timeout();
     }
 
     /// Draws an election timeout from our own source, so that runs are reproducible. The library uses the system's
@@ -566,17 +589,19 @@ impl Replica {
     fn draw_election_timeout(&mut self) {
         let spread = (self.random)() % self.election_ticks.max(1) as u64;
         self.election_timeout = self.election_ticks + spread as usize;
-        self.keep_election_timeout();
+        self.restore_election_timeout();
     }
 
     /// Restores our election timeout. The library draws a new one whenever the role changes, even briefly.
-    fn keep_election_timeout(&mut self) {
+    fn restore_election_timeout(&mut self) {
         self.node
             .raft
             .set_randomized_election_timeout(self.election_timeout);
     }
 
-    fn own_round(&self, context: &[u8]) -> Option<u64> {
+    /// Extracts the round number from the context of a read request. Returns `None` unless this process sent
+    /// the request.
+    fn own_read_round(&self, context: &[u8]) -> Option<u64> {
         let round = context.strip_prefix(&self.read_prefix[..])?;
         Some(round.first_chunk().copied().map_or(0, u64::from_be_bytes))
     }
@@ -682,18 +707,15 @@ impl Replica {
     }
 
     /// Progress of the other members; empty if this member is not the leader.
-    pub fn followers(&self) -> Vec<Follower> {
+    pub fn followers(&self) -> Vec<FollowerStatus> {
         if !self.is_leader() {
             return Vec::new();
         }
-        let others = self
-            .node
-            .raft
-            .prs()
-            .iter()
-            .filter(|(id, _)| **id != self.id);
-        let mut others: Vec<_> = others
-            .map(|(id, progress)| Follower {
+
+        let members = self.node.raft.prs().iter();
+        let mut others: Vec<_> = members
+            .filter(|(id, _)| **id != self.id)
+            .map(|(id, progress)| FollowerStatus {
                 id: *id,
                 matched: progress.matched,
                 recent: progress.recent_active,
@@ -705,21 +727,50 @@ impl Replica {
     }
 }
 
+/// Checks that the library can start from this log, and from a store at position `applied`.
+fn check_initial_state(log: &Log, applied: LogPosition) -> Result<(), ReplicaError> {
+    let start = log.start();
+    let last = log.last();
+    if applied.index < start.index || applied.index > last.index {
+        return Err(ReplicaError::StoreOutsideLog {
+            applied,
+            first: start.index + 1,
+            last: last.index,
+        });
+    }
+
+    let hard_state = log.hard_state();
+    let term = hard_state.term.max(last.term);
+    if term > MAX_NUMBER || hard_state.commit > last.index {
+        return Err(ReplicaError::InvalidHardState {
+            term,
+            commit: hard_state.commit,
+            last: last.index,
+        });
+    }
+    Ok(())
+}
+
 fn send(outputs: &mut impl Outputs, messages: Vec<raft::eraftpb::Message>) {
     if !messages.is_empty() {
-        outputs.send(join_proposals(messages).into_iter().map(Message).collect());
+        outputs.send(
+            join_proposals(messages)
+                .into_iter()
+                .map(ReplicaMessage)
+                .collect(),
+        );
     }
 }
 
-fn committed(entry: Entry) -> Result<Committed, ReplicaError> {
+fn decode_committed(entry: Entry) -> Result<CommittedEntry, ReplicaError> {
     let entry = storage::from_raft(&entry);
-    Ok(Committed {
+    Ok(CommittedEntry {
         position: entry.position,
         context: entry.context.clone(),
         payload: Payload::of(entry)?,
     })
 }
 
-fn library(error: raft::Error) -> ReplicaError {
+fn library_error(error: raft::Error) -> ReplicaError {
     ReplicaError::Library(error.to_string())
 }

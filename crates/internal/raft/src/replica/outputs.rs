@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::log::LogPosition;
 use crate::membership::Membership;
-use crate::message::Message;
+use crate::message::ReplicaMessage;
 use crate::payload::Payload;
 
 /// Role of a member.
@@ -31,7 +31,7 @@ pub struct RaftStatus {
 
 /// A committed entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Committed {
+pub struct CommittedEntry {
     /// Position in the log.
     pub position: LogPosition,
     /// Data that identifies the proposal to its proposer.
@@ -42,7 +42,7 @@ pub struct Committed {
 
 /// Progress of another member, as known by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Follower {
+pub struct FollowerStatus {
     /// Id of the member.
     pub id: u64,
     /// Index of the last entry known to be replicated to it.
@@ -56,14 +56,14 @@ pub struct Follower {
 /// Receives the outputs of a replica.
 pub trait Outputs {
     /// Sends messages to other members. Each may be lost.
-    fn send(&mut self, messages: Vec<Message>);
+    fn send(&mut self, messages: Vec<ReplicaMessage>);
     /// Reports the index and data of an ordinary entry that this member has appended as the leader,
     /// before any other member learns of it.
     fn appended(&mut self, _index: u64, _data: &Bytes) {}
     /// Reports the data of an entry that the next write to the log contains, in any role.
     fn will_write(&mut self, _data: &Bytes) {}
     /// Applies entries in order. Confirm them with [`Replica::applied`](crate::Replica::applied).
-    fn commit(&mut self, entries: Vec<Committed>);
+    fn commit(&mut self, entries: Vec<CommittedEntry>);
     /// Reports that reads of this round are linearizable once the entry with this index was applied.
     fn may_read(&mut self, round: u64, index: u64);
     /// Reports a change of the term, the leader or the role.

@@ -4,19 +4,28 @@ use bytes::Bytes;
 use raft::GetEntriesContext;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
-use super::{Refused, Replica, committed, internals};
-use crate::membership::Change;
+use super::{ProposalRefusal, Replica, decode_committed, internals};
+use crate::membership::MembershipChange;
 use crate::payload::Payload;
 
 /// Maximum size in bytes of several proposals that are forwarded in one message.
-const JOINED_BYTES: usize = 1 << 20;
+const MAX_JOINED_BYTES: usize = 1 << 20;
+
+/// Caches whether a pending membership change removes this leader from the voters. Valid as long as the term
+/// and the index of the last pending change stay the same.
+#[derive(Clone, Copy)]
+pub(super) struct LeavingCheck {
+    term: u64,
+    pending_index: u64,
+    is_leaving: bool,
+}
 
 impl Replica {
     /// Proposes an entry, directly or through the leader. `Ok` doesn't mean that it will be committed.
     ///
     /// # Errors
-    /// [`Refused`]: the entry will not be committed. Without an error it may still be lost.
-    pub fn propose(&mut self, context: Bytes, data: Bytes) -> Result<(), Refused> {
+    /// [`ProposalRefusal`]: the entry will not be committed. Without an error it may still be lost.
+    pub fn propose(&mut self, context: Bytes, data: Bytes) -> Result<(), ProposalRefusal> {
         self.propose_entry(Entry {
             data,
             context,
@@ -31,45 +40,51 @@ impl Replica {
     pub fn propose_change(
         &mut self,
         context: Bytes,
-        change: Change,
+        change: MembershipChange,
         data: Bytes,
-    ) -> Result<(), Refused> {
-        let data = change.encode(data).map_err(|_| Refused::Overloaded)?;
+    ) -> Result<(), ProposalRefusal> {
+        let data = change
+            .encode(data)
+            .map_err(|_| ProposalRefusal::Overloaded)?;
         let entry = Entry {
             entry_type: EntryType::EntryConfChange,
             data,
             context,
             ..Entry::default()
         };
+
         if self.follows_pending_change(&entry) && !self.is_leaving() {
             return if self.deferred.add(entry) {
                 Ok(())
             } else {
-                Err(Refused::Overloaded)
+                Err(ProposalRefusal::Overloaded)
             };
         }
         self.propose_entry(entry)
     }
 
-    fn propose_entry(&mut self, entry: Entry) -> Result<(), Refused> {
+    fn propose_entry(&mut self, entry: Entry) -> Result<(), ProposalRefusal> {
+        if self.is_stalled() || self.is_leaving() {
+            return Err(ProposalRefusal::NoLeader);
+        }
+
         let message = Message {
             msg_type: MessageType::MsgPropose,
             from: self.id,
             entries: vec![entry].into(),
             ..Message::default()
         };
-        if self.is_stalled() || self.is_leaving() {
-            return Err(Refused::NoLeader);
-        }
+
+        // The library has one error for all refusals, so the reason is derived from this member's state.
         let is_leader = self.is_leader();
         let is_transferring = self.is_transferring_leadership();
         match self.node.raft.step(message) {
             Ok(()) => Ok(()),
             Err(_) if is_leader && !is_transferring => {
                 internals::clear_refused_change(&mut self.node.raft);
-                Err(Refused::Overloaded)
+                Err(ProposalRefusal::Overloaded)
             }
-            Err(_) => Err(Refused::NoLeader),
+            Err(_) => Err(ProposalRefusal::NoLeader),
         }
     }
 
@@ -87,6 +102,7 @@ impl Replica {
         } else {
             return;
         };
+
         if !is_deferred {
             tracing::debug!("dropped a proposal of another member: too many are waiting");
         }
@@ -108,9 +124,11 @@ impl Replica {
         {
             return;
         }
+
         let mut is_refused = false;
         for proposal in self.deferred.take() {
-            // If an entry is refused, keep the remaining ones too: there may be thousands, and this is repeated soon.
+            // After the first refusal, put the remaining proposals back untried. There may be thousands, and
+            // this function runs again soon.
             if is_refused
                 || !self.deferred.is_due(&proposal)
                 || self.follows_pending_change(&proposal.entry)
@@ -130,30 +148,45 @@ impl Replica {
         if !self.is_leader() || !raft.has_pending_conf() {
             return false;
         }
-        let key = (raft.term, raft.pending_conf_index);
-        if let Some((_, is_leaving)) = self.leaving.filter(|(known, _)| *known == key) {
-            return is_leaving;
+
+        let term = raft.term;
+        let pending_index = raft.pending_conf_index;
+        if let Some(cached) = self.leaving
+            && cached.term == term
+            && cached.pending_index == pending_index
+        {
+            return cached.is_leaving;
         }
-        let from = raft.raft_log.applied + 1;
-        let last = raft.pending_conf_index.min(raft.raft_log.last_index());
-        let pending = match from <= last {
-            true => raft
-                .raft_log
-                .slice(from, last + 1, None, GetEntriesContext::empty(false))
-                .unwrap_or_default(),
-            false => Vec::new(),
-        };
-        let is_leaving = pending
-            .into_iter()
-            .filter_map(|entry| committed(entry).ok())
-            .any(|entry| {
-                let Payload::Change(change, _) = entry.payload else {
-                    return false;
-                };
-                change.id() == self.id && !matches!(change, Change::AddVoter(_))
-            });
-        self.leaving = Some((key, is_leaving));
+
+        let is_leaving = self.loses_vote_by(pending_index);
+        self.leaving = Some(LeavingCheck {
+            term,
+            pending_index,
+            is_leaving,
+        });
         is_leaving
+    }
+
+    /// Returns whether an unapplied entry up to this index removes this member or makes it a learner.
+    fn loses_vote_by(&self, index: u64) -> bool {
+        let log = &self.node.raft.raft_log;
+        let first = log.applied + 1;
+        let last = index.min(log.last_index());
+        if first > last {
+            return false;
+        }
+
+        let pending = log.slice(first, last + 1, None, GetEntriesContext::empty(false));
+        for entry in pending.unwrap_or_default() {
+            if let Ok(entry) = decode_committed(entry)
+                && let Payload::Change(change, _) = entry.payload
+                && let MembershipChange::Remove(id) | MembershipChange::AddLearner(id) = change
+                && id == self.id
+            {
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns the index of the membership change that must be applied before deferred proposals can continue, if any.
@@ -164,34 +197,30 @@ impl Replica {
     }
 }
 
-/// Combines proposals to the same member. Thousands may have waited for a leader, and a link accepts a limited number
-/// of messages.
+/// Merges adjacent proposal messages for the same member. Thousands may have waited for a leader, and the
+/// connection to a member queues only a limited number of messages.
 pub(super) fn join_proposals(messages: Vec<Message>) -> Vec<Message> {
-    if messages
-        .iter()
-        .filter(|message| is_proposal(message))
-        .count()
-        < 2
-    {
+    let proposals = messages.iter().filter(|message| is_proposal(message));
+    if proposals.count() < 2 {
         return messages;
     }
-    let bytes = |entries: &[Entry]| entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+
     let mut joined: Vec<Message> = Vec::with_capacity(messages.len());
-    let mut room = 0;
+    let mut free_bytes = 0;
     for mut message in messages {
-        let needed = bytes(message.get_entries());
+        let message_bytes: usize = message.entries.iter().map(|entry| entry.data.len()).sum();
         match joined.last_mut() {
             Some(last)
                 if is_proposal(last)
                     && is_proposal(&message)
                     && last.to == message.to
-                    && needed <= room =>
+                    && message_bytes <= free_bytes =>
             {
-                room -= needed;
+                free_bytes -= message_bytes;
                 last.mut_entries().extend(message.take_entries());
             }
             _ => {
-                room = JOINED_BYTES.saturating_sub(needed);
+                free_bytes = MAX_JOINED_BYTES.saturating_sub(message_bytes);
                 joined.push(message);
             }
         }

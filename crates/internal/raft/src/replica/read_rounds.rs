@@ -22,6 +22,7 @@ pub(super) struct ReadRounds {
     waiting: ReadRequests,
     /// Requests of the current round.
     current: Option<ReadRequests>,
+    /// Number of the last round that was started.
     last: u64,
 }
 
@@ -45,9 +46,10 @@ impl ReadRounds {
 
     /// Finishes a round and returns its requests; none if the round was cancelled.
     pub(super) fn finish(&mut self, round: &[u8]) -> ReadRequests {
-        self.current
-            .take_if(|_| round == self.last.to_be_bytes())
-            .unwrap_or_default()
+        if round != self.last.to_be_bytes() {
+            return ReadRequests::new();
+        }
+        self.current.take().unwrap_or_default()
     }
 
     /// Cancels all requests, because leadership or term have changed and the library has dropped the round. The members

@@ -1,15 +1,16 @@
 //! Handles the Raft library's `Ready` without waiting for the disk.
 //!
-//! One write is under way at a time, and the changes of all `Ready`s meanwhile share the next one.
-//! An output that depends on a change is held until its write is done. All others leave at once.
+//! A `Ready` is a batch of changes to save, messages to send and entries to apply. One write is in progress
+//! at a time, and the changes of all `Ready`s that arrive meanwhile share the next one. An output that
+//! depends on a change is *held* until that change is written. Other outputs are emitted at once.
 
 use std::mem;
 
 use raft::Ready;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
-use super::write::{Changes, LogWrite, Written};
-use super::{Outputs, Replica, ReplicaError, committed, send};
+use super::write::{FinishedWrite, LogChanges, LogWrite};
+use super::{Outputs, Replica, ReplicaError, decode_committed, send};
 use crate::log::{HardState, Log, LogError, LogPosition};
 use crate::membership::Membership;
 use crate::{failpoints, storage};
@@ -20,27 +21,28 @@ pub(super) struct WriteQueue {
     pub log: Option<Box<Log>>,
     /// The hard state of the last write that was finished.
     pub saved: HardState,
-    /// Waits for the write that is under way or has stalled, unless that one only purges or prepares.
-    current: Option<Held>,
-    /// The rest of a write that has found the disk full.
-    retry: Option<Changes>,
-    /// True from such a write until a retry has succeeded.
+    /// The outputs that wait for the write that is under way or has stalled. `None` if there is no
+    /// such write, or if it only purges or prepares.
+    current: Option<HeldOutputs>,
+    /// The changes that remain of a write that failed on a full disk.
+    retry: Option<LogChanges>,
+    /// True from a failed write until a retry succeeds.
     is_stalled: bool,
-    /// True if the last write was a preparation. The next one waits for a tick or another write,
-    /// since on a full disk they would never end.
+    /// True if the last write was a preparation. The next preparation waits for a tick or another
+    /// write, since on a full disk preparations would otherwise repeat without end.
     has_prepared: bool,
     /// Number of ticks for which the write has been under way.
     pub ticks: usize,
     /// The changes for the next write.
-    changes: Changes,
-    /// Waits for `changes`.
-    next: Held,
+    changes: LogChanges,
+    /// The outputs that wait for `changes`.
+    next: HeldOutputs,
 }
 
 /// Outputs that wait for a write.
 #[derive(Default)]
-struct Held {
-    /// Number of the last `Ready` that is on disk after it.
+struct HeldOutputs {
+    /// Number of the last `Ready` that is on disk after the write.
     ready: Option<u64>,
     messages: Vec<Message>,
     committed: Vec<Entry>,
@@ -57,8 +59,8 @@ impl WriteQueue {
             is_stalled: false,
             has_prepared: false,
             ticks: 0,
-            changes: Changes::default(),
-            next: Held::default(),
+            changes: LogChanges::default(),
+            next: HeldOutputs::default(),
         }
     }
 
@@ -69,8 +71,9 @@ impl WriteQueue {
         }
     }
 
-    /// Returns what waits for all changes so far, or `None` if they are on disk.
-    fn last_held(&mut self) -> Option<&mut Held> {
+    /// Returns the outputs that wait for the newest change, or `None` if all changes are on disk.
+    fn last_held(&mut self) -> Option<&mut HeldOutputs> {
+        // Every queued change but a purge comes with a hard state.
         match self.changes.hard_state {
             Some(_) => Some(&mut self.next),
             None => self.current.as_mut(),
@@ -87,8 +90,9 @@ impl WriteQueue {
     }
 }
 
-impl Held {
-    /// Adds a message. The leader keeps asking while a disk hangs, so repetitions are merged.
+impl HeldOutputs {
+    /// Holds a message, replacing the previous one if that becomes redundant. The leader keeps sending
+    /// appends while this member's disk hangs, so the responses would otherwise pile up.
     fn push(&mut self, message: Message) {
         match self.messages.last_mut() {
             Some(last) if *last == message || acknowledges_all_of(&message, last) => {
@@ -100,11 +104,13 @@ impl Held {
 }
 
 impl Replica {
-    /// Takes the next `Ready` from the library.
+    /// Processes the library's next `Ready`: queues its changes for the disk, and emits its messages, read
+    /// indexes and committed entries, or holds them until the changes are written.
     pub(super) fn handle_ready(&mut self, outputs: &mut impl Outputs) -> Result<(), ReplicaError> {
         let mut ready = self.node.ready();
         self.check_log()?;
         self.update_status(outputs);
+
         self.queue_changes(&ready);
         for entry in ready.entries() {
             outputs.will_write(&entry.data);
@@ -113,7 +119,8 @@ impl Replica {
             report_appended(ready.entries(), outputs);
         }
 
-        // The library sorts messages by this member's role, and would hold all of a follower's.
+        // The library would make all messages of a follower wait for the disk. Merge its two lists, and
+        // decide for each message instead.
         let mut messages = ready.take_messages();
         messages.append(&mut ready.take_persisted_messages());
         self.send_or_hold(messages, outputs);
@@ -125,6 +132,7 @@ impl Replica {
         failpoints::BEFORE_ADVANCE.hit();
         let number = ready.number();
         self.node.advance_append_async(ready);
+        // The `Ready` counts as persisted once all changes queued so far are written.
         match self.writes.last_held() {
             Some(held) => held.ready = Some(number),
             None => self.node.on_persist_ready(number),
@@ -142,12 +150,14 @@ impl Replica {
         let storage = self.node.mut_store();
 
         let snapshot = ready.snapshot().get_metadata();
+        // A `Ready` without a snapshot has an empty one, with index 0.
         if snapshot.index > 0 {
             let position = LogPosition {
                 term: snapshot.term,
                 index: snapshot.index,
             };
             let membership = Membership::from_raft(snapshot.get_conf_state());
+
             storage.reset(position);
             self.writes.supersede_current();
             self.writes.changes.reset = Some(position);
@@ -164,6 +174,7 @@ impl Replica {
         }
     }
 
+    /// Sends messages, except those that must wait until the queued changes are on disk.
     fn send_or_hold(&mut self, mut messages: Vec<Message>, outputs: &mut impl Outputs) {
         self.track_appends(&mut messages);
 
@@ -172,12 +183,14 @@ impl Replica {
         // lost its term, it could lead again in the same one, with different entries.
         let is_term_saved = self.is_term_saved();
         if let Some(held) = self.writes.last_held() {
-            for message in messages.extract_if(.., |message| {
-                (message.term != 0 && !is_term_saved) || is_promise(message)
-            }) {
+            let waiting = messages.extract_if(.., |message| {
+                (message.term != 0 && !is_term_saved) || vouches_for_saved_state(message)
+            });
+            for message in waiting {
                 held.push(message);
             }
         }
+
         self.send_now(messages, outputs);
     }
 
@@ -190,7 +203,8 @@ impl Replica {
         send(outputs, messages);
     }
 
-    /// Passes committed entries on, which the library emits only once they are on disk.
+    /// Emits committed entries, or holds them until a write finishes. The entries themselves are on disk
+    /// already.
     ///
     /// A membership change waits until its commit index is on disk too. A removed member may stop
     /// as soon as the others have applied its removal. If this member forgot the commit in a crash,
@@ -232,14 +246,14 @@ impl Replica {
         outputs: &mut impl Outputs,
     ) -> Result<(), ReplicaError> {
         if !entries.is_empty() && !self.lacks_store() {
-            let entries = entries.into_iter().map(committed);
+            let entries = entries.into_iter().map(decode_committed);
             outputs.commit(entries.collect::<Result<_, _>>()?);
         }
         Ok(())
     }
 
-    /// Removes log entries up to this one with the next write. They must be durable in the store, and no other member
-    /// should need them. The files stay as they are if the disk is completely full.
+    /// Makes the next write remove the log entries up to index `through`. They must be durable in the store,
+    /// and no other member should need them. The purge is skipped if the disk is completely full.
     pub fn purge(&mut self, through: u64) {
         self.node.mut_store().purge(through);
         self.writes.changes.purge = self.writes.changes.purge.max(Some(through));
@@ -256,11 +270,13 @@ impl Replica {
         writes.has_prepared = false;
 
         let changes = match writes.retry.take() {
-            Some(rest) => Changes {
+            // A retry takes no new changes except a purge, which may free the space that it needs.
+            Some(rest) => LogChanges {
                 purge: writes.changes.purge.take(),
                 ..rest
             },
             None => {
+                // Outputs wait for this write unless it only purges.
                 if writes.changes.hard_state.is_some() {
                     writes.current = Some(mem::take(&mut writes.next));
                 }
@@ -276,13 +292,10 @@ impl Replica {
 
     /// Returns whether the log is idle, and [`Replica::next_preparation`] has work for it.
     pub fn needs_preparation(&self) -> bool {
-        !self.is_saving()
-            && !self.writes.has_prepared
-            && self
-                .writes
-                .log
-                .as_ref()
-                .is_some_and(|log| !log.is_prepared())
+        let Some(log) = &self.writes.log else {
+            return false;
+        };
+        !self.is_saving() && !self.writes.has_prepared && !log.is_prepared()
     }
 
     /// Returns a write that prepares the log's files for later entries. It delays other writes by a
@@ -291,38 +304,42 @@ impl Replica {
         if !self.needs_preparation() {
             return None;
         }
+
         self.writes.has_prepared = true;
         Some(LogWrite {
             log: self.writes.log.take()?,
-            changes: Changes::default(),
+            changes: LogChanges::default(),
             durability: self.durability,
         })
     }
 
-    /// Produces the outputs that have waited for a write. Call [`Replica::advance`] afterwards.
+    /// Takes the log back from a finished write, and emits the outputs that waited for it. Call
+    /// [`Replica::advance`] afterwards.
     ///
     /// # Errors
-    /// [`ReplicaError::Stalled`] without disk space or file descriptors: the next write is a retry. Until one succeeds, the
-    /// member is inactive, and a leader has told another voter to take over. After any other error the member must
+    /// [`ReplicaError::Stalled`] without disk space or file descriptors: the next write is a retry. Until one succeeds,
+    /// the member is inactive, and a leader has told another voter to take over. After any other error the member must
     /// stop.
     pub fn finish_write(
         &mut self,
-        written: Written,
+        written: FinishedWrite,
         outputs: &mut impl Outputs,
     ) -> Result<(), ReplicaError> {
-        let Written { write, result } = written;
+        let FinishedWrite { write, result } = written;
         self.writes.log = Some(write.log);
         self.writes.ticks = 0;
         self.writes.is_stalled = result.is_err();
+
         if let Err(error) = result {
             self.writes.retry = Some(write.changes);
             if matches!(error, LogError::Exhausted(_)) {
-                self.hand_over();
+                self.resign_if_possible();
                 self.advance(outputs)?;
             }
             return Err(error.into());
         }
 
+        // No outputs wait for a write that only purged or prepared files.
         let Some(held) = self.writes.current.take() else {
             return Ok(());
         };
@@ -382,7 +399,7 @@ fn report_appended(entries: &[Entry], outputs: &mut impl Outputs) {
 /// Returns whether a message vouches for this member's vote or log. A member that forgot those in a
 /// crash could vote twice in a term, or lack an entry that was committed with its help (Raft paper,
 /// figure 2). Pre-votes count too, so that a member whose disk hangs encourages no election.
-fn is_promise(message: &Message) -> bool {
+fn vouches_for_saved_state(message: &Message) -> bool {
     matches!(
         message.msg_type,
         MessageType::MsgAppendResponse
@@ -395,10 +412,13 @@ fn is_promise(message: &Message) -> bool {
 
 /// Returns whether both messages are acknowledgements, and `later` makes `earlier` superfluous.
 fn acknowledges_all_of(later: &Message, earlier: &Message) -> bool {
-    let both_acknowledge = [later, earlier]
-        .iter()
-        .all(|message| message.msg_type == MessageType::MsgAppendResponse && !message.reject);
-    both_acknowledge
-        && (later.to, later.term) == (earlier.to, earlier.term)
+    is_acknowledgement(later)
+        && is_acknowledgement(earlier)
+        && later.to == earlier.to
+        && later.term == earlier.term
         && later.index >= earlier.index
+}
+
+fn is_acknowledgement(message: &Message) -> bool {
+    message.msg_type == MessageType::MsgAppendResponse && !message.reject
 }

@@ -1,12 +1,13 @@
 //! Sends a leader's entries to followers that lag, within a window that is counted in bytes.
 //!
-//! The library counts only messages, and would read hundreds from the disk at once. So it sends only
-//! new entries by itself, to followers that have been sent all others. For older ones the storage
-//! gives it nothing, except what this module has chosen. It then sends an empty append, which
-//! carries the commit index and finds out whether messages were lost.
+//! The library limits only the number of messages, and would read hundreds from the disk at once. So it is
+//! allowed to send only new entries by itself, to followers that are up to date. When it asks the storage for
+//! older entries, it gets only those that this module has put into `Storage::outgoing`. Without any, it sends
+//! an empty append, which carries the commit index and detects lost messages.
 //!
-//! Probes are empty too. The library repeats them after each heartbeat, and heartbeats overtake
-//! entries, so copies of the same entries would pile up on a slow link.
+//! Probes, the appends that search for the end of a follower's log, are empty too. The library repeats them
+//! after each heartbeat, and heartbeats overtake entries, so copies of the same entries would pile up on a
+//! slow link.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -14,10 +15,10 @@ use std::ops::Range;
 use raft::eraftpb::{Message, MessageType};
 use raft::{Progress, ProgressState};
 
-use super::{Options, Replica, ReplicaError};
-use crate::log::{Entry, LogReader, ReadError};
+use super::{Replica, ReplicaError, ReplicaOptions};
+use crate::log::{LogReader, RaftLogEntry, ReadError};
 
-/// What a leader has sent to its followers.
+/// A leader's unacknowledged appends to each follower, and their limits.
 pub(super) struct Windows {
     by_follower: BTreeMap<u64, Window>,
     max_bytes: u64,
@@ -47,22 +48,22 @@ pub struct LogRead {
 
 /// The result of a [`LogRead`], for [`Replica::finish_read`].
 #[must_use = "the follower gets no entries until the replica has the result"]
-pub struct Fetched {
+pub struct FinishedRead {
     read: LogRead,
-    result: Result<Vec<Entry>, ReadError>,
+    result: Result<Vec<RaftLogEntry>, ReadError>,
 }
 
 impl LogRead {
     /// Reads the entries. Blocks.
-    pub fn run(self) -> Fetched {
+    pub fn run(self) -> FinishedRead {
         let Range { start, end } = self.indexes;
         let result = self.log.entries(start, end, self.max_bytes);
-        Fetched { read: self, result }
+        FinishedRead { read: self, result }
     }
 }
 
 impl Windows {
-    pub(super) fn new(options: &Options) -> Windows {
+    pub(super) fn new(options: &ReplicaOptions) -> Windows {
         Windows {
             by_follower: BTreeMap::new(),
             max_bytes: options.max_inflight_bytes,
@@ -104,11 +105,13 @@ impl Window {
 }
 
 impl Replica {
-    /// Sends one append to each follower that lags and has room, or asks for a read of its entries.
+    /// Sends one append to each lagging follower whose window isn't full. Queues a read instead if the
+    /// entries aren't in memory.
     pub(super) fn replicate(&mut self) {
         if !self.is_leader() {
             return;
         }
+
         for (follower, from) in self.update_windows() {
             let storage = self.node.store();
             let max_bytes = self.windows.max_message_bytes;
@@ -128,8 +131,8 @@ impl Replica {
         }
     }
 
-    /// Pauses the followers whose window is full, and resumes the others. Returns those that can be
-    /// sent entries of the storage, each with the first index that it needs.
+    /// Pauses the followers whose window of unacknowledged appends is full, and resumes the others. Returns
+    /// the id and the next index of each follower that can be sent stored entries now.
     fn update_windows(&mut self) -> Vec<(u64, u64)> {
         let storage = self.node.store();
         let stored = storage.start().index + 1..=storage.last().index;
@@ -140,12 +143,13 @@ impl Replica {
             if id == self.id {
                 continue;
             }
+
             let window = windows.by_follower.entry(id).or_default();
             window.update(progress);
             let is_full = window.bytes >= windows.max_bytes;
-            progress
-                .ins
-                .set_cap(if is_full { 0 } else { windows.max_messages });
+            // The library pauses a follower whose queue of in-flight messages (`ins`) has no capacity.
+            let capacity = if is_full { 0 } else { windows.max_messages };
+            progress.ins.set_cap(capacity);
 
             if window.is_open(progress) && stored.contains(&progress.next_idx) {
                 lagging.push((id, progress.next_idx));
@@ -155,21 +159,22 @@ impl Replica {
     }
 
     /// Sends entries that start at the follower's next index.
-    fn send_entries(&mut self, follower: u64, entries: Vec<Entry>) {
+    fn send_entries(&mut self, follower: u64, entries: Vec<RaftLogEntry>) {
+        // `send_append` asks the storage for entries, which returns `outgoing`.
         self.node.store().outgoing.replace(entries);
         self.node.raft.send_append(follower);
-        // The library doesn't take them if the follower is paused.
+        // Discard the entries if the library didn't take them, because the follower is paused.
         self.node.store().outgoing.take();
     }
 
-    /// Adds outgoing appends to their windows. Drops each empty append that precedes
-    /// another one for the same follower, since the library sends one for every proposal.
+    /// Adds outgoing appends to their windows, and drops redundant ones.
     pub(super) fn track_appends(&mut self, messages: &mut Vec<Message>) {
         for append in messages.iter().filter(|message| is_append(message)) {
             self.pause_probing(append.to);
             let Some(last) = append.entries.last() else {
                 continue;
             };
+
             let bytes = append
                 .entries
                 .iter()
@@ -180,19 +185,7 @@ impl Replica {
             window.bytes += bytes;
         }
 
-        let mut receivers = Vec::new();
-        messages.reverse();
-        messages.retain(|message| {
-            if !is_append(message) {
-                return true;
-            }
-            let is_last = !receivers.contains(&message.to);
-            if is_last {
-                receivers.push(message.to);
-            }
-            is_last || !message.entries.is_empty()
-        });
-        messages.reverse();
+        drop_redundant_appends(messages);
     }
 
     /// Sends no further probe until the follower has responded. The library pauses only after entries.
@@ -204,8 +197,8 @@ impl Replica {
         }
     }
 
-    /// Ends the probing of a follower if `response` confirms where its log ends. The library does so
-    /// only if the follower has more than it knew, which an empty probe can't bring about.
+    /// Switches a follower from probing to replicating if `response` confirms where its log ends. The library
+    /// does so only when the acknowledged index advances, which may never happen with empty probes.
     pub(super) fn finish_probing(&mut self, response: &Message) {
         let is_acknowledgement = response.msg_type == MessageType::MsgAppendResponse
             && !response.reject
@@ -253,14 +246,16 @@ impl Replica {
     ///
     /// # Errors
     /// [`ReplicaError::Read`] if the entries were unreadable. The member must stop then.
-    pub fn finish_read(&mut self, fetched: Fetched) -> Result<(), ReplicaError> {
-        let Fetched { read, result } = fetched;
+    pub fn finish_read(&mut self, finished: FinishedRead) -> Result<(), ReplicaError> {
+        let FinishedRead { read, result } = finished;
         // A member replaces no entries while it leads, so within the term only a purge can have
         // changed the files under the read.
         if !self.is_leader() || self.term() != read.term {
             return Ok(());
         }
+
         self.window(read.follower).is_reading = false;
+        // If the entries were purged meanwhile, their file may have been reused: ignore even an error.
         if read.indexes.start <= self.node.store().start().index {
             return Ok(());
         }
@@ -276,6 +271,26 @@ impl Replica {
     fn window(&mut self, follower: u64) -> &mut Window {
         self.windows.by_follower.entry(follower).or_default()
     }
+}
+
+/// Drops each empty append that precedes another append for the same follower. The library sends
+/// one for every proposal.
+fn drop_redundant_appends(messages: &mut Vec<Message>) {
+    let mut receivers = Vec::new();
+
+    // In reverse order, the last append for each follower is seen first.
+    messages.reverse();
+    messages.retain(|message| {
+        if !is_append(message) {
+            return true;
+        }
+        let is_last = !receivers.contains(&message.to);
+        if is_last {
+            receivers.push(message.to);
+        }
+        is_last || !message.entries.is_empty()
+    });
+    messages.reverse();
 }
 
 fn is_append(message: &Message) -> bool {

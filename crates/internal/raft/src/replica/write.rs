@@ -3,30 +3,30 @@
 use std::io;
 
 use crate::failpoints;
-use crate::log::{Durability, Entry, HardState, Log, LogError, LogPosition};
+use crate::log::{Durability, HardState, Log, LogError, LogPosition, RaftLogEntry};
 
 /// Size in bytes at which a frame takes no further entries. Reading an entry reads its whole frame.
 const FRAME_BYTES: u64 = 1 << 20;
 
 /// Changes of the log that share a sync, in the order in which they are made.
 #[derive(Default)]
-pub(super) struct Changes {
+pub(super) struct LogChanges {
     /// Comes first, since it may free the space that the others need.
     pub purge: Option<u64>,
     pub reset: Option<LogPosition>,
     /// Consecutive entries.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<RaftLogEntry>,
     /// Present whenever there is a reset or an entry.
     pub hard_state: Option<HardState>,
 }
 
-impl Changes {
+impl LogChanges {
     pub(super) fn is_empty(&self) -> bool {
         self.purge.is_none() && self.hard_state.is_none()
     }
 
-    /// Adds an entry, in place of all from its index on.
-    pub(super) fn append(&mut self, entry: Entry) {
+    /// Adds an entry, replacing any entries at or after its index.
+    pub(super) fn append(&mut self, entry: RaftLogEntry) {
         if let Some(first) = self.entries.first() {
             let kept = entry.position.index.saturating_sub(first.position.index);
             self.entries.truncate(kept as usize);
@@ -40,14 +40,14 @@ impl Changes {
 #[must_use = "the replica can't write again until it gets the result"]
 pub struct LogWrite {
     pub(super) log: Box<Log>,
-    /// What is left to do. A write without any changes prepares files for later ones.
-    pub(super) changes: Changes,
+    /// The changes that are still to be made. A write without any prepares files for later writes.
+    pub(super) changes: LogChanges,
     pub(super) durability: Durability,
 }
 
 /// The result of a [`LogWrite`], for [`Replica::finish_write`](super::Replica::finish_write).
 #[must_use = "the replica can't write again until it gets the result"]
-pub struct Written {
+pub struct FinishedWrite {
     pub(super) write: LogWrite,
     pub(super) result: Result<(), LogError>,
 }
@@ -59,21 +59,23 @@ impl LogWrite {
     }
 
     /// Writes and syncs the log. Blocks.
-    pub fn run(mut self) -> Written {
+    pub fn run(mut self) -> FinishedWrite {
         let result = self.write();
-        Written {
+        FinishedWrite {
             write: self,
             result,
         }
     }
 
-    /// Removes each change once it is made, so that a retry on a full disk continues from there.
+    /// Makes the changes in order: purge, reset, append. Each finished change is removed from `self.changes`,
+    /// so that a retry after a full disk doesn't repeat it.
     fn write(&mut self) -> Result<(), LogError> {
         if self.changes.is_empty() {
-            return unless_exhausted(self.log.prepare().map(drop));
+            return ignore_exhausted(self.log.prepare().map(drop));
         }
+
         if let Some(through) = self.changes.purge.take() {
-            unless_exhausted(self.log.purge(through))?;
+            ignore_exhausted(self.log.purge(through))?;
         }
         let Some(hard_state) = self.changes.hard_state else {
             return Ok(());
@@ -102,18 +104,19 @@ impl LogWrite {
     /// Appends the entries in frames of limited size, and syncs after the last one.
     fn append(&mut self, hard_state: HardState) -> Result<(), LogError> {
         let entries = &mut self.changes.entries;
-        while let Some(count) = full_frame(entries) {
-            let so_far = committed_up_to(entries[count - 1].position, hard_state);
+        while let Some(count) = entries_in_full_frame(entries) {
+            let frame_state = committed_up_to(entries[count - 1].position, hard_state);
             self.log
-                .append(Some(so_far), &entries[..count], Durability::Buffered)?;
+                .append(Some(frame_state), &entries[..count], Durability::Buffered)?;
             entries.drain(..count);
         }
+
         self.log.append(Some(hard_state), entries, self.durability)
     }
 }
 
-/// Returns the number of entries that fill a frame, if more follow.
-fn full_frame(entries: &[Entry]) -> Option<usize> {
+/// Returns how many of the first entries fill a frame, or `None` if all entries fit into one.
+fn entries_in_full_frame(entries: &[RaftLogEntry]) -> Option<usize> {
     let mut bytes = 0;
     for (count, entry) in entries.iter().enumerate() {
         if bytes >= FRAME_BYTES {
@@ -134,7 +137,7 @@ fn committed_up_to(last: LogPosition, hard_state: HardState) -> HardState {
 }
 
 /// Ignores a lack of space or descriptors, for work that can be left undone.
-fn unless_exhausted(result: Result<(), LogError>) -> Result<(), LogError> {
+fn ignore_exhausted(result: Result<(), LogError>) -> Result<(), LogError> {
     match result {
         Err(LogError::Exhausted(_)) => Ok(()),
         result => result,

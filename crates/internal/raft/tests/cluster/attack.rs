@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use stentor_raft::{Change, InvalidMessage, Membership, Message, Payload};
+use stentor_raft::{InvalidMessage, Membership, MembershipChange, Payload, ReplicaMessage};
 
 use crate::forge::forge;
 use crate::member::{Effect, Limits, Member, Outcome, Store};
@@ -27,6 +27,7 @@ pub(crate) fn run(seed: u64, attacks: &mut Attacks) {
         max_uncommitted_bytes: 1 << 20,
         max_committed_bytes: 1 << 20,
     };
+
     let membership = Membership {
         voters: (1..MEMBERS).collect(),
         learners: [MEMBERS].into(),
@@ -39,6 +40,7 @@ pub(crate) fn run(seed: u64, attacks: &mut Attacks) {
     let members = (1..=MEMBERS)
         .map(|id| Member::new(id, store.clone(), limits, &mut random))
         .collect();
+
     let mut cluster = Cluster {
         random,
         members,
@@ -53,7 +55,7 @@ pub(crate) fn run(seed: u64, attacks: &mut Attacks) {
 struct Cluster {
     random: SmallRng,
     members: Vec<Member>,
-    messages: VecDeque<Message>,
+    messages: VecDeque<ReplicaMessage>,
     now: u64,
 }
 
@@ -68,6 +70,7 @@ impl Cluster {
                 continue;
             };
             replica.tick();
+
             // Ignore errors, since the operations may fail.
             match random.random_range(0..12) {
                 0..4 => {
@@ -77,8 +80,10 @@ impl Cluster {
                 4 => replica.read_index(self.now),
                 5 => replica.transfer_leader(random.random_range(1..MEMBERS)),
                 6 => {
-                    let change = [Change::AddVoter(MEMBERS), Change::AddLearner(MEMBERS)]
-                        [random.random_range(0..2)];
+                    let change = [
+                        MembershipChange::AddVoter(MEMBERS),
+                        MembershipChange::AddLearner(MEMBERS),
+                    ][random.random_range(0..2)];
                     let _ = replica.propose_change(Bytes::new(), change, Bytes::new());
                 }
                 7 if member.persisted.applied.index > replica.log().start().index => {
@@ -86,12 +91,14 @@ impl Cluster {
                 }
                 _ => {}
             }
+
             self.advance(at);
             if self.random.random_ratio(1, 80) {
                 let is_power_lost = self.random.random_bool(0.5);
                 self.members[at].crash(is_power_lost.then_some(&mut self.random));
             }
         }
+
         // The responses arrive in the next tick.
         for message in std::mem::take(&mut self.messages) {
             self.deliver(message, attacks);
@@ -107,7 +114,7 @@ impl Cluster {
         }
     }
 
-    fn deliver(&mut self, message: Message, attacks: &mut Attacks) {
+    fn deliver(&mut self, message: ReplicaMessage, attacks: &mut Attacks) {
         if self.random.random_ratio(1, 4)
             && let Some(forged) = forge(&message, &mut self.random)
         {
@@ -123,7 +130,7 @@ impl Cluster {
         self.step(message.to() as usize - 1, message);
     }
 
-    fn step(&mut self, at: usize, message: Message) -> Option<Result<(), InvalidMessage>> {
+    fn step(&mut self, at: usize, message: ReplicaMessage) -> Option<Result<(), InvalidMessage>> {
         let store = message.snapshot().map(|(applied, membership)| Store {
             applied,
             membership,
@@ -149,7 +156,7 @@ impl Cluster {
             if let Outcome::Failed(error) = outcome {
                 panic!("a message has stopped a member: {error}");
             }
-            let mut has_applied = false;
+
             for effect in effects {
                 match effect {
                     Effect::Send(messages) => self.messages.extend(messages),
@@ -169,9 +176,11 @@ impl Cluster {
             if !member.is_saving() {
                 member.received.clear();
             }
+
             let Some(replica) = &mut member.replica else {
                 return;
             };
+            let has_applied = !member.queue.is_empty();
             while let Some(entry) = member.queue.pop_front() {
                 if let Payload::Change(change, _) = entry.payload
                     && let Ok(membership) = replica.apply_change(change)
@@ -180,8 +189,8 @@ impl Cluster {
                 }
                 member.store.applied = entry.position;
                 replica.applied(entry.position);
-                has_applied = true;
             }
+
             if self.random.random_ratio(1, 10) {
                 member.persisted = member.store.clone();
             }

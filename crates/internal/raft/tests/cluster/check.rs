@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stentor_raft::log::{HardState, LogPosition};
-use stentor_raft::{Committed, Membership, Payload};
+use stentor_raft::{CommittedEntry, Membership, Payload};
 
 /// Description of a violation.
 pub(crate) type Violation = String;
@@ -18,7 +18,7 @@ pub(crate) fn digest(seed: u64, bytes: &[u8]) -> u64 {
 }
 
 /// Hashes the effect of an entry.
-pub(crate) fn digest_of(entry: &Committed) -> u64 {
+pub(crate) fn digest_of(entry: &CommittedEntry) -> u64 {
     let hash = digest(1, &entry.context);
     match &entry.payload {
         Payload::NoOp => hash,
@@ -159,7 +159,7 @@ impl Checker {
         id: u64,
         member_term: u64,
         after: u64,
-        entry: &Committed,
+        entry: &CommittedEntry,
         chain: u64,
     ) -> Result<(), Violation> {
         let LogPosition { term, index } = entry.position;
@@ -336,7 +336,7 @@ impl Checker {
 }
 
 /// Returns the number of the proposal that created an entry.
-pub(crate) fn proposal_of(entry: &Committed) -> Option<u64> {
+pub(crate) fn proposal_of(entry: &CommittedEntry) -> Option<u64> {
     entry
         .context
         .first_chunk::<8>()

@@ -18,23 +18,27 @@ const PROPOSAL_INTERVAL: u64 = 25;
 /// were served.
 pub(crate) fn converge(world: &mut World) -> Result<(), Violation> {
     heal(world);
+
     let until = world.now + CONVERGENCE_TICKS + TICKS_PER_ENTRY * max_lag(world);
     let mut proposals = Vec::new();
     loop {
         if world.now >= until {
             return Err(format!("the members don't converge: {}", describe(world)));
         }
+
         world.tick()?;
         let membership = membership(world);
         for id in membership.voters.iter().chain(&membership.learners) {
             world.join(*id);
         }
+
         let is_applied = proposals
             .iter()
             .any(|proposal| world.check.is_applied(*proposal));
         if is_applied && !world.reads.has_pending() && have_converged(world, &membership) {
             break;
         }
+
         if !is_applied
             && world.now.is_multiple_of(PROPOSAL_INTERVAL)
             && let Some(id) = world
@@ -44,21 +48,23 @@ pub(crate) fn converge(world: &mut World) -> Result<(), Violation> {
         {
             proposals.push(world.propose(id, None)?);
         }
+
         let members = &world.members;
-        let is_there = |id: u64, incarnation: u64| {
-            membership.contains(id)
-                && members
-                    .get(&id)
-                    .is_some_and(|m| m.incarnation == incarnation)
-        };
-        world.reads.drop_crashed(is_there);
+        world.reads.drop_crashed(|id, incarnation| {
+            let is_same_run = members
+                .get(&id)
+                .is_some_and(|member| member.incarnation == incarnation);
+            membership.contains(id) && is_same_run
+        });
     }
+
     for id in membership(world).voters {
         let store = &world.members[&id].store;
         world
             .check
             .check_final_state(id, store.applied, store.chain)?;
     }
+
     let lost = world.lost_proposals();
     world.reached.count_if("proposal lost", lost > 0);
     Ok(())

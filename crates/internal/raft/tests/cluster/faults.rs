@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 
 use rand::Rng;
-use stentor_raft::{Change, Role};
+use stentor_raft::{MembershipChange, Role};
 
 use crate::check::Violation;
 use crate::losses::{self, Losses};
@@ -81,6 +81,7 @@ fn inject_member_fault(world: &mut World, rates: &Rates, id: u64) -> Result<(), 
     } else {
         id
     };
+
     if world.chance(rates.pause) {
         let until = world.now + world.random.random_range(5..40);
         world.member(id).paused_until = until;
@@ -91,6 +92,7 @@ fn inject_member_fault(world: &mut World, rates: &Rates, id: u64) -> Result<(), 
     } else if world.members[&id].io.speed == 0 && world.chance(100) {
         world.member(id).io.speed = 60;
     }
+
     if world.chance(rates.crash) {
         let power = world.chance(600);
         world.crash(id, power);
@@ -99,21 +101,30 @@ fn inject_member_fault(world: &mut World, rates: &Rates, id: u64) -> Result<(), 
         let after = world.random.random_range(0..14);
         world.member(id).crash_after = Some(after);
     }
+
     if world.chance(rates.disk) {
-        let after = world.random.random_range(0..4);
-        let attempts = world.random.random_range(0..20);
-        let disk = &world.members[&id].disk;
-        match world.random.random_range(0..3) {
-            0 => disk.fail_write(after, ErrorKind::Other),
-            1 => {
-                disk.fail_write(after, ErrorKind::StorageFull);
-                (0..attempts).for_each(|_| disk.fail_write(0, ErrorKind::StorageFull));
-            }
-            _ => disk.fail_sync(after, ErrorKind::Other),
-        }
+        inject_disk_fault(world, id);
     }
     losses::inject(world, id);
     world.advance(id)
+}
+
+/// Makes one of the member's next writes or syncs fail. A full disk stays full for some attempts.
+fn inject_disk_fault(world: &mut World, id: u64) {
+    let after = world.random.random_range(0..4);
+    let attempts = world.random.random_range(0..20);
+
+    let disk = &world.members[&id].disk;
+    match world.random.random_range(0..3) {
+        0 => disk.fail_write(after, ErrorKind::Other),
+        1 => {
+            disk.fail_write(after, ErrorKind::StorageFull);
+            for _ in 0..attempts {
+                disk.fail_write(0, ErrorKind::StorageFull);
+            }
+        }
+        _ => disk.fail_sync(after, ErrorKind::Other),
+    }
 }
 
 pub(crate) fn leaders(world: &World) -> Vec<u64> {
@@ -140,35 +151,40 @@ fn change(world: &mut World, id: u64) -> Result<(), Violation> {
     let voters: Vec<u64> = membership.voters.iter().copied().collect();
     let new = world.next_id;
     let room = all.len() < MAX_MEMBERS;
+
     let leaders = leaders(world);
-    let (learner, anyone, leader) = (
-        world.pick(&learners),
-        world.pick(&all),
-        world.pick(&leaders),
-    );
+    let learner = world.pick(&learners);
+    let anyone = world.pick(&all);
+    let leader = world.pick(&leaders);
+
     let change = match (world.random.random_range(0..10), learner, anyone) {
         // Removing the last voter must have no effect.
-        (2 | 9, _, _) if voters.len() == 1 => Change::Remove(voters[0]),
-        (0..3, _, _) if room => Change::AddLearner(new),
-        (3, _, _) if room && (voters.len() > 1 || world.chance(200)) => Change::AddVoter(new),
-        (3..7, Some(learner), _) => Change::AddVoter(learner),
-        (7, _, _) if leader.is_some_and(|leader| voters.contains(&leader)) && voters.len() > 1 => {
-            Change::Remove(leader.unwrap_or(id))
+        (2 | 9, _, _) if voters.len() == 1 => MembershipChange::Remove(voters[0]),
+        (0..3, _, _) if room => MembershipChange::AddLearner(new),
+        (3, _, _) if room && (voters.len() > 1 || world.chance(200)) => {
+            MembershipChange::AddVoter(new)
         }
-        (8, _, Some(one)) if voters.len() > 2 || world.chance(200) => Change::Remove(one),
+        (3..7, Some(learner), _) => MembershipChange::AddVoter(learner),
+        (7, _, _) if leader.is_some_and(|leader| voters.contains(&leader)) && voters.len() > 1 => {
+            MembershipChange::Remove(leader.unwrap_or(id))
+        }
+        (8, _, Some(one)) if voters.len() > 2 || world.chance(200) => MembershipChange::Remove(one),
         _ => return Ok(()),
     };
-    if matches!(change, Change::Remove(_)) && !may_remove(world) {
+
+    if matches!(change, MembershipChange::Remove(_)) && !may_remove(world) {
         return Ok(());
     }
+
     if change.id() == new {
         world.next_id += 1;
         world.join(new);
     }
     world.propose(id, Some(change))?;
+
     if world.chance(200) && voters.len() > 2 && may_remove(world) {
         world.reached.count("two changes proposed at once");
-        world.propose(id, Some(Change::Remove(voters[0])))?;
+        world.propose(id, Some(MembershipChange::Remove(voters[0])))?;
     }
     Ok(())
 }

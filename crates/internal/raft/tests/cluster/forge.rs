@@ -5,22 +5,25 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use stentor_proto::peerpb::{RaftEntry, RaftMessage, RaftSnapshot};
-use stentor_raft::Message;
+use stentor_raft::ReplicaMessage;
 
 /// Number of message types in the Raft library. Members use only some of them.
 const KINDS: u32 = 19;
 
 /// Changes one to three fields of a message. Returns `None` if the result can't be parsed as a message.
-pub(crate) fn forge(message: &Message, random: &mut SmallRng) -> Option<Message> {
+pub(crate) fn forge(message: &ReplicaMessage, random: &mut SmallRng) -> Option<ReplicaMessage> {
     let mut wire = message.to_wire().ok()?;
     for _ in 0..random.random_range(1..=3) {
         change(&mut wire, random);
     }
-    Message::from_wire(wire).ok()
+    ReplicaMessage::from_wire(wire).ok()
 }
 
 /// Creates a message without payload that claims a higher term, as if there had been other elections.
-pub(crate) fn of_later_term(message: &Message, random: &mut SmallRng) -> Option<Message> {
+pub(crate) fn of_later_term(
+    message: &ReplicaMessage,
+    random: &mut SmallRng,
+) -> Option<ReplicaMessage> {
     const HEARTBEAT: u32 = 8;
     const TIMEOUT_NOW: u32 = 14;
     let term =
@@ -33,7 +36,7 @@ pub(crate) fn of_later_term(message: &Message, random: &mut SmallRng) -> Option<
         term,
         ..RaftMessage::default()
     };
-    Message::from_wire(wire).ok()
+    ReplicaMessage::from_wire(wire).ok()
 }
 
 fn change(wire: &mut RaftMessage, random: &mut SmallRng) {

@@ -2,14 +2,16 @@
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use stentor_raft::{Fetched, LogRead, LogWrite, Outputs, Replica, ReplicaError, Written};
+use stentor_raft::{
+    FinishedRead, FinishedWrite, LogRead, LogWrite, Outputs, Replica, ReplicaError,
+};
 
 /// Work for the disk. It first takes effect, and the replica learns of that in a later step.
 pub(crate) enum Job {
     Write(LogWrite),
-    Written(Written),
+    Written(FinishedWrite),
     Read(LogRead),
-    Fetched(Fetched),
+    Fetched(FinishedRead),
 }
 
 pub(crate) struct Io {

@@ -15,20 +15,20 @@ pub(crate) struct Losses {
     /// Number of removals that may still be proposed.
     removals: u32,
     /// If false, members return at once and empty, which is not safe.
-    pub uses_floors: bool,
-    /// Number of members that were given a floor.
+    pub uses_min_vote_positions: bool,
+    /// Number of members that were given a minimum vote position.
     pub rejoined: u64,
 }
 
-/// A member that has stopped, and waits for its floor.
+/// A member that has stopped, and waits for its minimum vote position.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Loss {
-    /// The leader that was asked, and the floor that it has proposed.
+    /// The leader that was asked, and the minimum vote position that it has proposed.
     asked: Option<(u64, LogPosition)>,
 }
 
 impl Losses {
-    pub(crate) fn draw(world: &mut World, uses_floors: bool) -> Losses {
+    pub(crate) fn draw(world: &mut World, uses_min_vote_positions: bool) -> Losses {
         let (at_once, removals) = match world.members.len() {
             5 if world.chance(500) => (2, 0),
             5 => (1, 1),
@@ -37,7 +37,7 @@ impl Losses {
         Losses {
             at_once,
             removals,
-            uses_floors,
+            uses_min_vote_positions,
             rejoined: 0,
         }
     }
@@ -55,7 +55,7 @@ impl Losses {
 pub(crate) fn inject(world: &mut World, id: u64) {
     let Some(Losses {
         at_once,
-        uses_floors,
+        uses_min_vote_positions,
         ..
     }) = world.losses
     else {
@@ -71,12 +71,12 @@ pub(crate) fn inject(world: &mut World, id: u64) {
     }
     world.crash(id, true);
     world.member(id).loss = Some(Loss::default());
-    if !uses_floors {
+    if !uses_min_vote_positions {
         empty(world, id, LogPosition::default());
     }
 }
 
-/// Lets the members without a disk ask for their floors. Requests and responses may be lost.
+/// Lets the members without a disk ask for their minimum vote positions. Requests and responses may be lost.
 pub(crate) fn repair(world: &mut World) {
     let lost: Vec<_> = world
         .members
@@ -84,14 +84,14 @@ pub(crate) fn repair(world: &mut World) {
         .filter_map(|member| Some((member.id, member.loss?)))
         .collect();
     for (id, Loss { asked }) in lost {
-        if let Some((leader, floor)) = asked {
+        if let Some((leader, position)) = asked {
             if world
                 .member(leader)
                 .replica
                 .as_ref()
-                .is_some_and(|replica| has_committed(replica, floor))
+                .is_some_and(|replica| has_committed(replica, position))
             {
-                empty(world, id, floor);
+                empty(world, id, position);
                 continue;
             }
             if !world.chance(100) {
@@ -102,20 +102,27 @@ pub(crate) fn repair(world: &mut World) {
         let asked = world.pick(&leaders).and_then(|leader| {
             let member = world.member(leader);
             member.dirty = true;
-            Some((leader, member.replica.as_mut()?.propose_floor(id).ok()?))
+            Some((
+                leader,
+                member
+                    .replica
+                    .as_mut()?
+                    .propose_min_vote_position(id)
+                    .ok()?,
+            ))
         });
         world.member(id).loss = Some(Loss { asked });
     }
 }
 
 /// A member that has restarted meanwhile has forgotten the request.
-fn has_committed(replica: &stentor_raft::Replica, floor: LogPosition) -> bool {
-    replica.status().leader == Some(replica.id()) && replica.has_committed(floor)
+fn has_committed(replica: &stentor_raft::Replica, position: LogPosition) -> bool {
+    replica.status().leader == Some(replica.id()) && replica.has_committed(position)
 }
 
-fn empty(world: &mut World, id: u64, floor: LogPosition) {
+fn empty(world: &mut World, id: u64, position: LogPosition) {
     let mut member = Member::new(id, Store::default(), world.limits, &mut world.random);
-    (member.floor, member.is_below_floor) = (floor, true);
+    (member.min_vote_position, member.is_below_min_vote_position) = (position, true);
     member.incarnation = world.member(id).incarnation;
     member.down_until = world.now + world.random.random_range(0..5);
     world.members.insert(id, member);

@@ -66,9 +66,9 @@ fn clusters_keep_their_invariants() {
     );
 }
 
-fn with_losses(seed: u64, uses_floors: bool) -> World {
+fn with_losses(seed: u64, uses_min_vote_positions: bool) -> World {
     let mut world = World::new(seed);
-    world.losses = Some(Losses::draw(&mut world, uses_floors));
+    world.losses = Some(Losses::draw(&mut world, uses_min_vote_positions));
     world
 }
 
@@ -92,7 +92,7 @@ fn members_that_lose_their_disks_rejoin_safely() {
 }
 
 #[test]
-fn without_floors_a_lost_disk_loses_committed_entries() {
+fn without_min_vote_positions_a_lost_disk_loses_committed_entries() {
     let mut violations =
         (1..=MIN_SEEDS).filter_map(|seed| simulate(&mut with_losses(seed, false)).err());
     assert!(violations.any(|violation| violation.contains("without the committed entry")));

@@ -12,7 +12,8 @@ use rand::{Rng, SeedableRng};
 use stentor_harness::disk::FaultyDisk;
 use stentor_raft::log::{self, HardState, Log, LogPosition};
 use stentor_raft::{
-    Committed, Membership, Message, Options, Outputs, RaftStatus, Replica, ReplicaError,
+    CommittedEntry, Membership, Outputs, RaftStatus, Replica, ReplicaError, ReplicaMessage,
+    ReplicaOptions,
 };
 
 use crate::io::Io;
@@ -31,8 +32,8 @@ pub(crate) struct Store {
 /// An output of a replica.
 #[derive(Debug)]
 pub(crate) enum Effect {
-    Send(Vec<Message>),
-    Commit(Vec<Committed>),
+    Send(Vec<ReplicaMessage>),
+    Commit(Vec<CommittedEntry>),
     MayRead(u64, u64),
     RoleChanged(RaftStatus),
     Install(LogPosition, Membership),
@@ -74,7 +75,7 @@ pub(crate) enum Outcome {
 pub(crate) struct Member {
     pub id: u64,
     pub disk: FaultyDisk,
-    log_options: log::Options,
+    log_options: log::LogOptions,
     limits: Limits,
     pub store: Store,
     pub persisted: Store,
@@ -83,7 +84,7 @@ pub(crate) struct Member {
     pub replica: Option<Replica>,
     pub io: Io,
     /// Committed entries that were not applied yet.
-    pub queue: VecDeque<Committed>,
+    pub queue: VecDeque<CommittedEntry>,
     /// Number of times that the member was started.
     pub incarnation: u64,
     pub down_until: u64,
@@ -103,11 +104,11 @@ pub(crate) struct Member {
     pub retired: bool,
     /// Last log position before a failed write that stopped the member.
     pub failed: Option<LogPosition>,
-    /// Set while the member waits for a floor.
+    /// Set while the member waits for a minimum vote position.
     pub loss: Option<Loss>,
-    pub floor: LogPosition,
-    /// True if the log had not reached the floor when it was last checked.
-    pub is_below_floor: bool,
+    pub min_vote_position: LogPosition,
+    /// True if the log had not reached the minimum vote position when it was last checked.
+    pub is_below_min_vote_position: bool,
 }
 
 /// Random limits for all members of a run.
@@ -132,13 +133,14 @@ pub(crate) struct Started {
 impl Member {
     pub(crate) fn new(id: u64, store: Store, limits: Limits, random: &mut SmallRng) -> Member {
         let disk = FaultyDisk::new();
-        let log_options = log::Options {
+        let log_options = log::LogOptions {
             segment_bytes: [4 << 10, 8 << 10, 64 << 10][random.random_range(0..3)],
             cached_bytes: [0, 600, 1 << 20][random.random_range(0..3)],
             preallocation_bytes: [512, 4 << 10][random.random_range(0..2)],
             keeps_purged: false,
         };
         Log::create(Arc::new(disk.clone()), store.applied, log_options).unwrap();
+
         Member {
             id,
             disk,
@@ -161,14 +163,14 @@ impl Member {
             retired: false,
             failed: None,
             loss: None,
-            floor: LogPosition::default(),
-            is_below_floor: false,
+            min_vote_position: LogPosition::default(),
+            is_below_min_vote_position: false,
         }
     }
 
     /// Returns false from the loss of its disk until the member is repaired.
     pub(crate) fn is_intact(&self) -> bool {
-        self.loss.is_none() && !self.is_below_floor
+        self.loss.is_none() && !self.is_below_min_vote_position
     }
 
     pub(crate) fn is_saving(&self) -> bool {
@@ -178,26 +180,8 @@ impl Member {
     /// Starts the member from its persisted state.
     pub(crate) fn start(&mut self, random: &mut SmallRng) -> Result<Started, ReplicaError> {
         let mut started = Started::default();
-        self.disk.clear_faults();
-        let mut log = None;
-        if random.random_ratio(1, 8) {
-            self.disk
-                .fail_sync(random.random_range(0..3), std::io::ErrorKind::Other);
-            log = Log::open(Arc::new(self.disk.clone()), self.log_options)
-                .ok()
-                .flatten();
-            self.disk.clear_faults();
-            if log.is_none() {
-                started.failed_opening = true;
-                self.disk.crash(&mut || random.random());
-            }
-        }
-        let log = match log {
-            Some(log) => log,
-            None => {
-                Log::open(Arc::new(self.disk.clone()), self.log_options)?.expect("the log is gone")
-            }
-        };
+        let log = self.open_log(random, &mut started)?;
+
         for received in std::mem::take(&mut self.received) {
             if received.applied == log.start()
                 && self.persisted.applied.index < received.applied.index
@@ -209,22 +193,44 @@ impl Member {
             }
         }
         self.store = self.persisted.clone();
+
         let limits = self.limits;
-        let options = Options {
+        let options = ReplicaOptions {
             heartbeat_ticks: limits.heartbeat_ticks,
             max_message_bytes: limits.max_message_bytes,
             max_inflight_messages: limits.max_inflight_messages,
             max_inflight_bytes: limits.max_inflight_bytes,
             max_uncommitted_bytes: limits.max_uncommitted_bytes,
             max_committed_bytes: limits.max_committed_bytes,
-            floor: self.floor,
-            ..Options::new(self.id, self.store.applied, self.store.membership.clone())
+            min_vote_position: self.min_vote_position,
+            ..ReplicaOptions::new(self.id, self.store.applied, self.store.membership.clone())
         };
+
         let mut own = SmallRng::seed_from_u64(random.random());
         self.replica = Some(Replica::new(log, options, Box::new(move || own.random()))?);
         self.incarnation += 1;
         self.dirty = true;
         Ok(started)
+    }
+
+    /// Opens the log. Sometimes a sync fails during a first attempt, and the power fails after it.
+    fn open_log(&self, random: &mut SmallRng, started: &mut Started) -> Result<Log, ReplicaError> {
+        self.disk.clear_faults();
+        if random.random_ratio(1, 8) {
+            self.disk
+                .fail_sync(random.random_range(0..3), std::io::ErrorKind::Other);
+            let opened = Log::open(Arc::new(self.disk.clone()), self.log_options);
+            self.disk.clear_faults();
+            if let Ok(Some(log)) = opened {
+                return Ok(log);
+            }
+
+            started.failed_opening = true;
+            self.disk.crash(&mut || random.random());
+        }
+
+        let log = Log::open(Arc::new(self.disk.clone()), self.log_options)?;
+        Ok(log.expect("the log is gone"))
     }
 
     /// Crashes the process, or the machine if `power` is given.
@@ -298,10 +304,10 @@ impl Collected {
 }
 
 impl Outputs for Collected {
-    fn send(&mut self, messages: Vec<Message>) {
+    fn send(&mut self, messages: Vec<ReplicaMessage>) {
         self.take("crash before a message", Effect::Send(messages));
     }
-    fn commit(&mut self, entries: Vec<Committed>) {
+    fn commit(&mut self, entries: Vec<CommittedEntry>) {
         self.take("crash before entries", Effect::Commit(entries));
     }
     fn may_read(&mut self, round: u64, index: u64) {

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::Rng;
 use rand::rngs::SmallRng;
-use stentor_raft::Message;
+use stentor_raft::ReplicaMessage;
 
 use crate::member::Store;
 
 /// A message with its snapshot. `sender_incarnation` identifies the run of the sender that sent it.
 #[derive(Clone, Debug)]
 pub(crate) struct Envelope {
-    pub message: Message,
+    pub message: ReplicaMessage,
     pub store: Option<Store>,
     pub sender_incarnation: u64,
 }
@@ -75,7 +75,7 @@ impl Network {
         (first.key().0 <= now).then(|| first.remove())
     }
 
-    pub(crate) fn is_blocked(&self, message: &Message) -> bool {
+    pub(crate) fn is_blocked(&self, message: &ReplicaMessage) -> bool {
         self.blocked.contains(&(message.from(), message.to()))
     }
 

@@ -2,15 +2,15 @@
 
 use bytes::Bytes;
 use stentor_raft::log::{HardState, LogPosition};
-use stentor_raft::{Committed, Membership, Payload};
+use stentor_raft::{CommittedEntry, Membership, Payload};
 
 use crate::check::{Checker, Violation, chained, digest_of};
 
 const START: LogPosition = LogPosition { term: 1, index: 1 };
 
-fn entry(term: u64, index: u64, proposal: u64, data: &'static str) -> Committed {
+fn entry(term: u64, index: u64, proposal: u64, data: &'static str) -> CommittedEntry {
     let context = Bytes::copy_from_slice(&proposal.to_be_bytes());
-    Committed {
+    CommittedEntry {
         position: LogPosition { term, index },
         context,
         payload: Payload::Entry(data.into()),
@@ -25,7 +25,7 @@ impl Applier {
         Applier(id, START.index, 0)
     }
 
-    fn apply(&mut self, check: &mut Checker, entry: &Committed) -> Result<(), Violation> {
+    fn apply(&mut self, check: &mut Checker, entry: &CommittedEntry) -> Result<(), Violation> {
         let chain = chained(self.2, entry.position, digest_of(entry));
         check.applied(self.0, entry.position.term, self.1, entry, chain)?;
         (self.1, self.2) = (entry.position.index, chain);
@@ -180,43 +180,20 @@ fn forgotten_terms_and_votes_are_detected() {
         vote: 2,
         commit: 3,
     };
-    check
-        .restarted(
-            1,
-            kept,
-            HardState {
-                term: 5,
-                vote: 0,
-                commit: 3,
-            },
-        )
-        .unwrap();
+    let later = HardState {
+        term: 5,
+        vote: 0,
+        ..kept
+    };
+    check.restarted(1, kept, later).unwrap();
+
     check.votes(1, 4, 2, kept).unwrap();
     check.votes(1, 3, 1, kept).unwrap();
     assert_violation(check.votes(1, 4, 1, kept), "votes for 1 in term 4");
     assert_violation(check.votes(1, 5, 2, kept), "votes for 2 in term 5");
-    assert_violation(
-        check.restarted(
-            1,
-            kept,
-            HardState {
-                term: 3,
-                vote: 2,
-                commit: 3,
-            },
-        ),
-        "has forgotten",
-    );
-    assert_violation(
-        check.restarted(
-            1,
-            kept,
-            HardState {
-                term: 4,
-                vote: 0,
-                commit: 3,
-            },
-        ),
-        "has forgotten",
-    );
+
+    let without_term = HardState { term: 3, ..kept };
+    let without_vote = HardState { vote: 0, ..kept };
+    assert_violation(check.restarted(1, kept, without_term), "has forgotten");
+    assert_violation(check.restarted(1, kept, without_vote), "has forgotten");
 }

@@ -10,8 +10,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use stentor_raft::log::{LogPosition, Unavailable};
 use stentor_raft::{
-    Change, Committed, InvalidMessage, Membership, Message, Payload, RaftStatus, Refused, Replica,
-    ReplicaError, Role,
+    CommittedEntry, InvalidMessage, Membership, MembershipChange, Payload, ProposalRefusal,
+    RaftStatus, Replica, ReplicaError, ReplicaMessage, Role,
 };
 
 use crate::check::{self, Checker, Violation};
@@ -72,13 +72,14 @@ impl World {
             max_uncommitted_bytes,
             max_committed_bytes: [0, 100, 1 << 20][random.random_range(0..3)],
         };
+
         let conditions = Conditions {
             lost: [0, 20, 100][random.random_range(0..3)],
             repeated: [0, 20, 100][random.random_range(0..3)],
             delay: random.random_range(0..=4),
         };
         let work_percent = [100, 100, 70, 40][random.random_range(0..4)];
-        let membership = Membership::of_voters(1..=voters);
+
         let mut world = World {
             random,
             now: 0,
@@ -99,15 +100,14 @@ impl World {
             last_leader: None,
             trace: 0,
         };
+
         for id in 1..=voters {
-            world.add_member(
-                id,
-                Store {
-                    applied: START,
-                    membership: membership.clone(),
-                    ..Store::default()
-                },
-            );
+            let store = Store {
+                applied: START,
+                membership: Membership::of_voters(1..=voters),
+                ..Store::default()
+            };
+            world.add_member(id, store);
         }
         world
     }
@@ -198,6 +198,7 @@ impl World {
         {
             return Ok(());
         }
+
         // A sole voter elects itself in a single step, so crash it there.
         if *has_faults && member.persisted.membership.is_only_voter(id) && random.random_ratio(1, 3)
         {
@@ -206,18 +207,16 @@ impl World {
         let started = member
             .start(random)
             .map_err(|error| format!("{id} fails to start: {error}"))?;
-        for (what, is_so) in [
-            ("failed opening", started.failed_opening),
-            ("received store adopted at a restart", started.switched),
-            ("received store dropped at a restart", started.dropped),
-        ] {
-            reached.count_if(what, is_so);
-        }
+        reached.count_if("failed opening", started.failed_opening);
+        reached.count_if("received store adopted at a restart", started.switched);
+        reached.count_if("received store dropped at a restart", started.dropped);
+
         let Some(replica) = &member.replica else {
             return Ok(());
         };
         check.restarted(id, member.kept, replica.log().hard_state())?;
         member.kept = replica.log().hard_state();
+
         if let Some(last) = member.failed.take() {
             let kept = replica.log().last() != last;
             reached.count(if kept {
@@ -229,6 +228,7 @@ impl World {
         if replica.log().last().index > member.store.applied.index && member.incarnation > 1 {
             reached.count("restart replays entries");
         }
+
         self.check_log(id)?;
         self.advance(id)
     }
@@ -265,19 +265,18 @@ impl World {
     }
 
     pub(crate) fn advance_now(&mut self, id: u64) -> Result<(), Violation> {
-        let Some(member) = self
-            .members
-            .get_mut(&id)
-            .filter(|member| member.dirty && member.replica.is_some())
-        else {
-            return Ok(());
+        let member = match self.members.get_mut(&id) {
+            Some(member) if member.dirty && member.replica.is_some() => member,
+            _ => return Ok(()),
         };
+
         let before = member.replica.as_ref().map(|replica| replica.log().last());
         let was_stalled = member.replica.as_ref().is_some_and(Replica::is_stalled);
         let (effects, outcome) = member.advance();
         for effect in effects {
             self.take(id, effect)?;
         }
+
         let power = self.random.random_bool(0.6);
         match outcome {
             Outcome::Well if self.members[&id].is_saving() => self.check_log(id)?,
@@ -332,7 +331,7 @@ impl World {
     }
 
     /// Checks that terms, votes and acknowledged entries were persisted before they are announced.
-    fn check_persisted(&mut self, id: u64, message: &Message) -> Result<(), Violation> {
+    fn check_persisted(&mut self, id: u64, message: &ReplicaMessage) -> Result<(), Violation> {
         let Some(replica) = self
             .members
             .get(&id)
@@ -340,6 +339,7 @@ impl World {
         else {
             return Ok(());
         };
+
         let wire = message.to_wire().expect("the replica has made it");
         let kind = MessageType::from_i32(wire.kind as i32).expect("the replica has made it");
         let saved = replica.log().hard_state();
@@ -375,21 +375,23 @@ impl World {
             }
             _ => return Ok(()),
         };
-        let standing = self
-            .members
-            .get(&candidate)
-            .and_then(|member| member.replica.as_ref());
-        let standing = standing.filter(|other| {
-            other.term() == message.term() && other.log().hard_state().vote == candidate
-        });
-        if standing.is_some_and(|other| other.log().last() < self.members[&id].floor) {
-            return Err(format!("{id} votes for a log below its floor"));
+
+        if let Some(member) = self.members.get(&candidate)
+            && let Some(standing) = &member.replica
+            && standing.term() == message.term()
+            && standing.log().hard_state().vote == candidate
+            && standing.log().last() < self.members[&id].min_vote_position
+        {
+            return Err(format!(
+                "{id} votes for a log below its minimum vote position"
+            ));
         }
+
         self.check
             .votes(id, message.term(), candidate, replica.log().hard_state())
     }
 
-    fn send(&mut self, id: u64, mut message: Message) {
+    fn send(&mut self, id: u64, mut message: ReplicaMessage) {
         let member = self.member(id);
         let mut store = None;
         if message.is_snapshot() {
@@ -432,15 +434,14 @@ impl World {
     fn deliver(&mut self, envelope: Envelope) -> Result<(), Violation> {
         let from = envelope.message.from();
         let to = envelope.message.to();
-        if let Some(paused) = self
-            .members
-            .get(&to)
-            .map(|member| member.paused_until)
-            .filter(|until| *until > self.now)
+        if let Some(receiver) = self.members.get(&to)
+            && receiver.paused_until > self.now
         {
-            self.network.put(paused, envelope, &mut self.random);
+            self.network
+                .put(receiver.paused_until, envelope, &mut self.random);
             return Ok(());
         }
+
         let is_up = self
             .members
             .get(&to)
@@ -458,6 +459,7 @@ impl World {
             }
             return Ok(());
         }
+
         if is_sender_running
             && is_snapshot
             && let Some(sender) = self
@@ -470,12 +472,20 @@ impl World {
         if is_snapshot && self.has_faults {
             self.inject_install_fault(to);
         }
+
+        self.receive(envelope)
+    }
+
+    /// Passes a message to its receiver, and checks that the receiver considers it valid.
+    fn receive(&mut self, envelope: Envelope) -> Result<(), Violation> {
+        let to = envelope.message.to();
         let now = self.now;
         let is_misled = self.attacks.accepted > 0;
-        let lacks_floors = self
+        let lacks_min_vote_positions = self
             .losses
             .as_ref()
-            .is_some_and(|losses| !losses.uses_floors);
+            .is_some_and(|losses| !losses.uses_min_vote_positions);
+
         let member = self.member(to);
         member.received.extend(envelope.store);
         member.dirty = true;
@@ -484,13 +494,14 @@ impl World {
             && let Err(invalid) = replica.step(envelope.message, wall_ms(now))
             // A forged vote may have made the member a second leader of its term.
             && !(is_misled && invalid == InvalidMessage::NotLeader)
-            && !(lacks_floors && invalid == InvalidMessage::Commit)
+            && !(lacks_min_vote_positions && invalid == InvalidMessage::Commit)
             && !(invalid == InvalidMessage::Snapshot && is_for_removed(&message))
         {
             return Err(format!(
                 "{to} rejects a valid message, {invalid}: {message:?}"
             ));
         }
+
         if self.is_attacked && self.chance(100) {
             self.attack(to, &message);
         }
@@ -498,7 +509,7 @@ impl World {
     }
 
     /// Sends two forged messages to a member: one that it must reject, and one with a later term that looks valid.
-    fn attack(&mut self, to: u64, real: &Message) {
+    fn attack(&mut self, to: u64, real: &ReplicaMessage) {
         let World {
             members,
             random,
@@ -591,16 +602,16 @@ impl World {
                 member.store.applied
             ));
         }
+
         member.store = received.clone();
         member.persisted = received;
         member.queue.clear();
         let chain = member.store.chain;
+
         self.reached.count("snapshot installed");
         self.check.installed(id, position, chain)?;
-        if self
-            .check
-            .membership_at(position.index)
-            .is_some_and(|known| known != membership)
+        if let Some(known) = self.check.membership_at(position.index)
+            && known != membership
         {
             return Err(format!("{id} installs {membership:?} at {position:?}"));
         }
@@ -627,6 +638,7 @@ impl World {
             "commit ahead of the leader's disk",
             replica.status().role == Role::Leader && replica.committed() > log.last().index,
         );
+
         if !replica.is_saving()
             && log.hard_state().term.max(log.last().term) != replica.status().term
         {
@@ -643,10 +655,13 @@ impl World {
                 member.store.membership
             ));
         }
+
         let start = log.start().index;
         let last = log.last().index;
         member.kept = log.hard_state();
-        member.is_below_floor = log.last() < member.floor;
+        member.is_below_min_vote_position = log.last() < member.min_vote_position;
+
+        // Only the entries after the last unchanged one need to be checked again.
         let mut same = last;
         while same > start && checked_terms.get(&same).copied() != log.term(same).ok() {
             same -= 1;
@@ -656,6 +671,7 @@ impl World {
             reached.count("conflicting entries truncated");
             check.truncated(id, same, member.store.applied.index)?;
         }
+
         let entries = log
             .entries(same + 1, last + 1, u64::MAX)
             .map_err(|error| format!("{id} reads: {error}"))?;
@@ -704,7 +720,7 @@ impl World {
         Ok(())
     }
 
-    fn apply_one(&mut self, id: u64, entry: &Committed) -> Result<(), Violation> {
+    fn apply_one(&mut self, id: u64, entry: &CommittedEntry) -> Result<(), Violation> {
         let World {
             members,
             check,
@@ -719,12 +735,16 @@ impl World {
         let Some(replica) = &mut member.replica else {
             return Ok(());
         };
+
         let store = &mut member.store;
         let chain = check::chained(store.chain, entry.position, check::digest_of(entry));
         check.applied(id, replica.status().term, store.applied.index, entry, chain)?;
         reached.count("entry applied");
+
         if let Payload::Change(change, _) = &entry.payload {
-            if !matches!(change, Change::Remove(_)) && store.removed.contains(&change.id()) {
+            if !matches!(change, MembershipChange::Remove(_))
+                && store.removed.contains(&change.id())
+            {
                 // The store refuses the change, so don't apply it to the replica.
                 reached.count("change without effect");
             } else {
@@ -737,19 +757,23 @@ impl World {
                     Err(_) => reached.count("change without effect"),
                 }
             }
-            if let Change::Remove(gone) = change
+
+            if let MembershipChange::Remove(gone) = change
                 && !store.membership.contains(*gone)
             {
                 store.removed.insert(*gone);
             }
             check.check_membership(id, entry.position.index, &store.membership)?;
-            if *change == Change::Remove(id) && !store.membership.contains(id) {
+            if *change == MembershipChange::Remove(id) && !store.membership.contains(id) {
                 member.removed_at.get_or_insert(*now);
             }
         }
-        (store.applied, store.chain) = (entry.position, chain);
+
+        store.applied = entry.position;
+        store.chain = chain;
         replica.applied(entry.position);
         member.dirty = true;
+
         if let Some(proposal) = check::proposal_of(entry)
             && waiting.get(&proposal) == Some(&(id, member.incarnation))
         {
@@ -807,11 +831,16 @@ impl World {
     }
 
     /// Proposes an entry and returns its number.
-    pub(crate) fn propose(&mut self, id: u64, change: Option<Change>) -> Result<u64, Violation> {
+    pub(crate) fn propose(
+        &mut self,
+        id: u64,
+        change: Option<MembershipChange>,
+    ) -> Result<u64, Violation> {
         let proposal = self.next_proposal;
         self.next_proposal += 1;
         let context = Bytes::copy_from_slice(&proposal.to_be_bytes());
         let data = vec![proposal as u8; self.random.random_range(1..60)].into();
+
         let member = self.member(id);
         let incarnation = member.incarnation;
         let Some(replica) = &mut member.replica else {
@@ -823,6 +852,7 @@ impl World {
             Some(change) => replica.propose_change(context, change, data),
         };
         member.dirty = true;
+
         match result {
             Ok(()) => {
                 self.reached.count(if leads {
@@ -834,13 +864,14 @@ impl World {
             }
             Err(refused) => {
                 let what = match refused {
-                    Refused::NoLeader => "refused: no leader",
-                    Refused::Overloaded => "refused: too many entries",
+                    ProposalRefusal::NoLeader => "refused: no leader",
+                    ProposalRefusal::Overloaded => "refused: too many entries",
                 };
                 self.reached.count(what);
                 self.check.refused(proposal)?;
             }
         }
+
         self.advance(id)?;
         Ok(proposal)
     }
@@ -889,19 +920,24 @@ impl World {
     }
 }
 
-fn count_change(reached: &mut Reached, change: Change, before: &Membership, status: RaftStatus) {
+fn count_change(
+    reached: &mut Reached,
+    change: MembershipChange,
+    before: &Membership,
+    status: RaftStatus,
+) {
     reached.count(match change {
-        Change::AddLearner(_) => "learner added",
-        Change::AddVoter(id) if before.learners.contains(&id) => "learner promoted",
-        Change::AddVoter(_) => "voter added",
-        Change::Remove(id) if before.voters.contains(&id) => "voter removed",
-        Change::Remove(_) => "learner removed",
+        MembershipChange::AddLearner(_) => "learner added",
+        MembershipChange::AddVoter(id) if before.learners.contains(&id) => "learner promoted",
+        MembershipChange::AddVoter(_) => "voter added",
+        MembershipChange::Remove(id) if before.voters.contains(&id) => "voter removed",
+        MembershipChange::Remove(_) => "learner removed",
     });
     reached.count_if(
         "leader removed",
-        change == Change::Remove(status.leader.unwrap_or(0)),
+        change == MembershipChange::Remove(status.leader.unwrap_or(0)),
     );
-    let adds = matches!(change, Change::AddVoter(_));
+    let adds = matches!(change, MembershipChange::AddVoter(_));
     reached.count_if(
         "voter added to a sole one",
         adds && before.voters.len() == 1,
@@ -910,7 +946,7 @@ fn count_change(reached: &mut Reached, change: Change, before: &Membership, stat
 
 /// Returns whether a snapshot's membership lacks its receiver, which was removed after the leader had decided to send
 /// it.
-fn is_for_removed(message: &Message) -> bool {
+fn is_for_removed(message: &ReplicaMessage) -> bool {
     message
         .snapshot()
         .is_some_and(|(_, membership)| !membership.contains(message.to()))

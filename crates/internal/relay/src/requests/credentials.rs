@@ -7,7 +7,7 @@ use tokio::sync::OnceCell;
 use tonic::metadata::MetadataMap;
 
 /// Metadata keys of tokens. The first one has priority.
-const TOKENS: [HeaderName; 2] = [HeaderName::from_static("token"), AUTHORIZATION];
+const TOKEN_HEADERS: [HeaderName; 2] = [HeaderName::from_static("token"), AUTHORIZATION];
 
 /// Metadata key that tells a server not to identify the caller by the certificate of the connection, which is the
 /// relay's. etcd introduced it for its JSON gateway.
@@ -20,11 +20,12 @@ pub(super) struct Credentials(Option<(HeaderName, HeaderValue)>);
 impl Credentials {
     /// Returns the credentials in the metadata of a call.
     pub(super) fn of(headers: &HeaderMap) -> Credentials {
-        Credentials(
-            TOKENS
-                .into_iter()
-                .find_map(|name| Some((name.clone(), headers.get(&name)?.clone()))),
-        )
+        for name in TOKEN_HEADERS {
+            if let Some(token) = headers.get(&name) {
+                return Credentials(Some((name, token.clone())));
+            }
+        }
+        Credentials(None)
     }
 
     pub(super) fn is_anonymous(&self) -> bool {
@@ -33,11 +34,13 @@ impl Credentials {
 
     /// Returns the token without its scheme, if there is one and it is text.
     pub(super) fn token(&self) -> Option<&str> {
-        let token = self.0.as_ref()?.1.to_str().ok()?;
+        let (_, value) = self.0.as_ref()?;
+        let token = value.to_str().ok()?;
         Some(token.strip_prefix("Bearer ").unwrap_or(token))
     }
 
-    /// Adds the credentials to the metadata of a call to the source, which must not take the caller for the relay.
+    /// Adds the credentials to the metadata of a call to the source, and tells the source to ignore the relay's
+    /// certificate.
     pub(super) fn add_to(&self, headers: &mut HeaderMap) {
         headers.insert(IGNORE_CERTIFICATE, HeaderValue::from_static("*/*"));
         if let Some((name, token)) = &self.0 {
@@ -77,22 +80,26 @@ impl WatchCaller {
 mod tests {
     use super::*;
 
+    /// Returns the metadata that the source gets for a call with this metadata.
+    fn forwarded(received: &[(&'static str, &'static str)]) -> Vec<String> {
+        let received = received.iter().map(|(name, value)| {
+            (
+                HeaderName::from_static(name),
+                HeaderValue::from_static(value),
+            )
+        });
+
+        let mut headers = HeaderMap::new();
+        Credentials::of(&HeaderMap::from_iter(received)).add_to(&mut headers);
+
+        headers
+            .iter()
+            .map(|(name, value)| format!("{name}: {}", value.to_str().unwrap()))
+            .collect()
+    }
+
     #[test]
     fn callers_are_not_taken_for_the_relay() {
-        let forwarded = |received: &[(&'static str, &'static str)]| {
-            let received = received.iter().map(|(name, value)| {
-                (
-                    HeaderName::from_static(name),
-                    HeaderValue::from_static(value),
-                )
-            });
-            let mut headers = HeaderMap::new();
-            Credentials::of(&HeaderMap::from_iter(received)).add_to(&mut headers);
-            headers
-                .iter()
-                .map(|(name, value)| format!("{name}: {}", value.to_str().unwrap()))
-                .collect::<Vec<_>>()
-        };
         let ignore = "grpcgateway-accept: */*";
         assert_eq!(forwarded(&[("client-api-version", "3.6")]), [ignore]);
         assert_eq!(

@@ -11,7 +11,7 @@ use prost::Message;
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::grpc::framing::{self, PREFIX_BYTES};
-use tonic::Status;
+use tonic::{Code, Status};
 
 /// Tag of field 1, the header of every response.
 const HEADER_TAG: u8 = 1 << 3 | 2;
@@ -24,9 +24,9 @@ pub(super) fn decode<M: Message + Default>(framed: &Bytes) -> Option<M> {
     M::decode(framing::unframe(framed.clone())).ok()
 }
 
-/// Returns a framed message without unknown fields, which could make it as large as any request. `None` if it is
-/// invalid.
-pub(super) fn plain<M: Message + Default>(framed: &Bytes) -> Option<Bytes> {
+/// Decodes a framed message and encodes it again. That drops unknown fields, which could make it arbitrarily large.
+/// `None` if it is invalid.
+pub(super) fn reencode<M: Message + Default>(framed: &Bytes) -> Option<Bytes> {
     encode(&decode::<M>(framed)?)
 }
 
@@ -39,10 +39,8 @@ fn encode(message: &impl Message) -> Option<Bytes> {
 
 /// Returns a successful response with one small message.
 pub(super) fn respond(message: &impl Message) -> Response<Body> {
-    let frames = encode(message)
-        .map(Frame::data)
-        .into_iter()
-        .chain([trailers(&Status::ok(""))]);
+    let data = encode(message).map(Frame::data);
+    let frames = data.into_iter().chain([trailers(&Status::ok(""))]);
     response(stream::iter(frames.map(Ok)))
 }
 
@@ -58,7 +56,8 @@ pub(super) fn response(frames: impl Stream<Item = Received> + Send + 'static) ->
 /// Returns the revision in the header of a response. `response` needn't be complete after the header.
 pub(super) fn header_revision(response: &[u8]) -> Option<Revision> {
     let rest = response.get(PREFIX_BYTES..)?.strip_prefix(&[HEADER_TAG])?;
-    Revision::new(ResponseHeader::decode_length_delimited(rest).ok()?.revision)
+    let header = ResponseHeader::decode_length_delimited(rest).ok()?;
+    Revision::new(header.revision)
 }
 
 pub(super) fn body(frames: impl Stream<Item = Received> + Send + 'static) -> Body {
@@ -68,12 +67,13 @@ pub(super) fn body(frames: impl Stream<Item = Received> + Send + 'static) -> Bod
 /// Returns the frame that ends a call with `status`.
 pub(super) fn trailers(status: &Status) -> Frame<Bytes> {
     let mut trailers = HeaderMap::new();
-    // Only the message can fail to be encoded, and the code comes before it.
+    // Only the text of the status can fail to encode, and its code is written first.
     let _ = status.add_header(&mut trailers);
     Frame::trailers(trailers)
 }
 
-/// Looks at the first frame of a response, unless its headers have already ended the call.
+/// Passes the first frame of a response to `look`, and puts it back. Returns `None` if the headers have already ended
+/// the call.
 pub(super) async fn peek<T>(
     response: &mut Response<Body>,
     look: fn(&Frame<Bytes>) -> Option<T>,
@@ -81,32 +81,42 @@ pub(super) async fn peek<T>(
     if Status::from_header_map(response.headers()).is_some() {
         return None;
     }
+
     let mut rest = std::mem::take(response.body_mut());
     let first = rest.frame().await;
-    let seen = first.iter().flatten().find_map(look);
+    let seen = match &first {
+        Some(Ok(frame)) => look(frame),
+        _ => None,
+    };
+
     *response.body_mut() = body(stream::iter(first).chain(BodyStream::new(rest)));
     seen
 }
 
-/// Returns the status of a response without messages. With TLS, etcd sends it after the headers instead of in them.
-pub(super) async fn status(response: &mut Response<Body>) -> Option<Status> {
+/// Returns the status code of a response, which is `Ok` if it has a message. With TLS, etcd sends an error after the
+/// headers instead of in them.
+pub(super) async fn code(response: &mut Response<Body>) -> Code {
     let in_trailers = peek(response, |frame| {
         Status::from_header_map(frame.trailers_ref()?)
     })
     .await;
-    in_trailers.or(Status::from_header_map(response.headers()))
+    let status = in_trailers.or(Status::from_header_map(response.headers()));
+    status.map_or(Code::Ok, |status| status.code())
 }
 
-/// Shows the data of a response to `look` while it passes.
+/// Calls `look` with each data frame of a response as it passes through.
 pub(super) fn inspect(
     response: Response<Body>,
     look: impl Fn(&Bytes) + Send + 'static,
 ) -> Response<Body> {
-    let inspected = move |frame: Frame<Bytes>| {
-        frame.data_ref().into_iter().for_each(&look);
-        frame
-    };
-    response.map(|body| Body::new(body.map_frame(inspected)))
+    response.map(|body| {
+        Body::new(body.map_frame(move |frame| {
+            if let Some(data) = frame.data_ref() {
+                look(data);
+            }
+            frame
+        }))
+    })
 }
 
 #[cfg(test)]

@@ -35,14 +35,14 @@ use axum::extract::State;
 use axum::middleware::{self, Next};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::{HeaderMap, Request, Response};
+use http::{Extensions, HeaderMap, Request, Response};
 use http_body_util::BodyExt as _;
 use stentor_client::raw::Purpose;
 use stentor_node::LoginThrottle;
 use stentor_proto::EtcdError;
 use stentor_proto::grpc::{Handling, methods};
 use stentor_proto::relaypb::relay_server::RelayServer;
-use stentor_transport::timeline;
+use stentor_transport::{ClientId, timeline};
 use stentor_watch::engine::Hub;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
@@ -63,24 +63,24 @@ const MAX_METADATA_BYTES: usize = 16 << 10;
 type CallResult = Result<Response<Body>, Status>;
 
 /// A call with one request, which can be repeated at the source or at the local services.
-struct Call {
+struct UnaryCall {
     received: Request<Bytes>,
     next: Next,
 }
 
-impl Call {
+impl UnaryCall {
     fn request(&self) -> Request<Body> {
         self.received.clone().map(Body::from)
     }
 
-    async fn locally(&self) -> Response<Body> {
+    async fn serve_locally(&self) -> Response<Body> {
         self.next.clone().run(self.request()).await
     }
 }
 
-/// The calls of a relay's clients.
+/// The middleware that serves each call of a relay's clients locally, or forwards it.
 #[derive(Clone)]
-pub struct Requests {
+pub struct RelayLayer {
     relay: Arc<Relay>,
     permissions: Arc<Permissions>,
     users: Arc<Users>,
@@ -98,14 +98,14 @@ pub struct Requests {
     _monitor: Arc<AbortOnDropHandle<()>>,
 }
 
-impl Requests {
+impl RelayLayer {
     /// Creates the layer for the clients of `relay`. Call this within a runtime.
-    pub fn new(relay: Arc<Relay>) -> Requests {
+    pub fn new(relay: Arc<Relay>) -> RelayLayer {
         let permissions = Permissions::new(&relay);
-        Requests {
-            _monitor: Arc::new(AbortOnDropHandle::new(tokio::spawn(
-                permissions.clone().run(),
-            ))),
+        let monitor = tokio::spawn(permissions.clone().run());
+
+        RelayLayer {
+            _monitor: Arc::new(AbortOnDropHandle::new(monitor)),
             logins: LoginThrottle::for_relay(&relay.node().local),
             relay,
             permissions,
@@ -123,7 +123,7 @@ impl Requests {
     pub fn ready(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.relay.ready().await;
-            self.permissions.learned().await;
+            self.permissions.wait_for_auth_state().await;
         })
     }
 
@@ -132,10 +132,11 @@ impl Requests {
         &self.relay
     }
 
-    /// Wraps the services of the local member, so that they serve only what [`Handling`] leaves to them.
-    /// `hub` has the watchers of these services.
+    /// Wraps the services of the local member, so that each call is routed according to its [`Handling`]. `hub` has the
+    /// watchers of these services.
     pub fn wrap(&self, routes: Routes, hub: &Arc<Hub>) -> Routes {
         self.relay.hub.get_or_init(|| Arc::downgrade(hub));
+
         let layer = middleware::from_fn_with_state(self.clone(), route);
         let routes = routes.add_service(RelayServer::new(RelayService {
             relay: self.relay.clone(),
@@ -158,17 +159,17 @@ impl Requests {
             .await
             .map_err(|error| Status::from_error(error.into()))?
             .to_bytes();
-        let call = &Call {
+        let call = &UnaryCall {
             received: Request::from_parts(parts, message),
             next,
         };
-        let forward = |purpose| self.forward(call.request(), purpose);
+
         match handling {
             Handling::Administration => {
                 self.permissions
-                    .administration(call.received.headers())
+                    .check_administrator(call.received.headers())
                     .await?;
-                Ok(call.locally().await)
+                Ok(call.serve_locally().await)
             }
             Handling::Range => self.range(call).await,
             Handling::Transaction => self.transaction(call).await,
@@ -178,47 +179,57 @@ impl Requests {
             Handling::Forward if call.received.uri().path() == logins::AUTHENTICATE => {
                 self.log_in(call).await
             }
-            Handling::Forward => Ok(forward(Purpose::Call).await),
-            Handling::AccountChange => {
-                let mut response = forward(Purpose::Call).await;
-                // After an unknown outcome, which any client can cause, the periodic check notices the change.
-                if messages::status(&mut response)
-                    .await
-                    .is_none_or(|status| status.code() == Code::Ok)
-                {
-                    self.permissions.accounts_changed().await;
-                }
-                Ok(response)
-            }
-            Handling::Refused => Err(self.refusal()),
+            Handling::Forward => Ok(self.forward(call.request(), Purpose::Call).await),
+            Handling::AccountChange => Ok(self.change_account(call).await),
+            Handling::Refused => Err(self.administration_refusal()),
             Handling::Alarm => self.alarm(call).await,
             Handling::MemberList => Ok(self.member_list()),
             Handling::Hash => self.hash(call.request()).await,
             Handling::ForwardLarge if call.received.uri().path() == forward::SNAPSHOT => {
-                Ok(forward(Purpose::Bulk).await)
+                Ok(self.forward(call.request(), Purpose::Bulk).await)
             }
-            Handling::ForwardLarge => Ok(forward(Purpose::Relayed).await),
-            Handling::ForwardStream => Ok(forward(Purpose::Waiting).await),
+            Handling::ForwardLarge => Ok(self.forward(call.request(), Purpose::Relayed).await),
+            Handling::ForwardStream => Ok(self.forward(call.request(), Purpose::Waiting).await),
             Handling::Local | Handling::Watch | Handling::ForwardRenewals => {
                 unreachable!("`route` has served {handling:?}")
             }
         }
     }
 
-    /// Returns the hash of the source, but only if the copy equals it. A hash of the copy would be comparable with no
-    /// other.
-    async fn hash(&self, request: Request<Body>) -> CallResult {
-        self.permissions.administration(request.headers()).await?;
-        if !self.relay.verification.repeat().await {
-            return Err(match self.relay.is_copy_given_up() {
-                true => {
-                    Status::data_loss("stentor: the copy of this relay differs from its source")
-                }
-                false => EtcdError::NoLeader.into(),
-            });
+    /// Forwards a change of users or roles, and lets it take effect here before the client gets the response.
+    async fn change_account(&self, call: &UnaryCall) -> Response<Body> {
+        let mut response = self.forward(call.request(), Purpose::Call).await;
+
+        // React only to success, since any client can provoke an unknown outcome. If such a change did take effect, the
+        // periodic check notices it.
+        if messages::code(&mut response).await == Code::Ok {
+            self.permissions.accounts_changed().await;
         }
-        Ok(self.forward(request, Purpose::Call).await)
+        response
     }
+
+    /// Verifies that the copy equals the source, and then returns the source's hash. A hash of the copy itself couldn't
+    /// be compared with that of any member.
+    async fn hash(&self, request: Request<Body>) -> CallResult {
+        self.permissions
+            .check_administrator(request.headers())
+            .await?;
+
+        if self.relay.verification.compare_again().await {
+            Ok(self.forward(request, Purpose::Call).await)
+        } else if self.relay.is_copy_given_up() {
+            Err(Status::data_loss(
+                "stentor: the copy of this relay differs from its source",
+            ))
+        } else {
+            Err(EtcdError::NoLeader.into())
+        }
+    }
+}
+
+/// Returns the connection on which a call has arrived.
+fn client_of(extensions: &Extensions) -> ClientId {
+    extensions.get().copied().unwrap_or_default()
 }
 
 /// Returns the size of a call's head. HTTP/2 counts 32 bytes for each field, in addition to its name and value.
@@ -230,25 +241,27 @@ fn metadata_bytes(uri: &http::Uri, headers: &HeaderMap) -> usize {
 }
 
 async fn route(
-    State(requests): State<Requests>,
+    State(layer): State<RelayLayer>,
     request: Request<Body>,
     next: Next,
 ) -> Response<Body> {
-    if let Some(user) = requests.users.known(request.headers()) {
+    if let Some(user) = layer.users.known(request.headers()) {
         timeline::set_user(user);
     }
 
     // The local services refuse methods that they don't know.
-    match methods::find(request.uri().path()).map_or(Handling::Local, |method| method.relay) {
+    let handling =
+        methods::find(request.uri().path()).map_or(Handling::Local, |method| method.relay_handling);
+    match handling {
         Handling::Local => next.run(request).await,
         _ if metadata_bytes(request.uri(), request.headers()) > MAX_METADATA_BYTES => {
             let text =
                 format!("stentor: a relay accepts at most {MAX_METADATA_BYTES} bytes of metadata");
             Status::invalid_argument(text).into_http()
         }
-        Handling::Watch => requests.watch(request, next).await,
-        Handling::ForwardRenewals => requests.renewals(request),
-        handling => requests
+        Handling::Watch => layer.watch(request, next).await,
+        Handling::ForwardRenewals => layer.renewals(request),
+        handling => layer
             .serve_unary(handling, request, next)
             .await
             .unwrap_or_else(Status::into_http),

@@ -4,14 +4,14 @@
 //! executed. Servers check the permissions for both branches, but read nothing. Since the ranges are linearizable, the
 //! revision in the response includes every write that was acknowledged before the call.
 //!
-//! While the source requires no authentication, all reads that wait share one call.
+//! While the source requires no authentication (it is *open*), all reads that wait at the same time share one call.
 //!
 //! Every read and every new watcher is checked by a call that begins after its arrival. Earlier results are reused in
 //! two cases only: for running watches, and for callers without a token while a source without authentication doesn't
-//! respond. In both cases, they cover only the changes that were copied within [`MAX_AGE`] of the last check.
+//! respond. In both cases, they cover only the changes that were copied within [`MAX_CHECK_AGE`] of the last check.
 //!
 //! A running watcher may outlive its token. So the relay learns the token's account when the watcher begins, and later
-//! asks about that with its own credentials. etcd has no such call.
+//! asks about that account with its own credentials. etcd has no such call.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -46,8 +46,8 @@ use crate::relay::Relay;
 /// Time between two checks whether authentication was enabled, or permissions were changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum time from the start of a check to the arrival of a change for which it still holds.
-const MAX_AGE: Duration = Duration::from_secs(3);
+/// A permission check covers the changes that are copied up to this long after it began.
+const MAX_CHECK_AGE: Duration = Duration::from_secs(3);
 
 /// Maximum time for which a caller without a token waits for a source that has required no authentication so far.
 const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,13 +59,13 @@ const STATUS_RETRY_DELAY: Duration = Duration::from_secs(60);
 pub(super) const MAX_RANGES: usize = 64;
 
 /// Maximum number of attempts to ask, each on a connection to a healthy endpoint.
-const ATTEMPTS: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 
 /// Delay before the source is asked again after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Metadata key of a response from a relay that has not verified its copy. Relays below it have copied its keys, so
-/// they can't rely on theirs either.
+/// Metadata key of a response from a relay that has not verified its copy. Downstream relays have copied the same keys,
+/// so they can't rely on their copies either.
 pub(super) const UNVERIFIED: &str = "stentor-unverified";
 
 /// The newest revision of the source.
@@ -79,61 +79,85 @@ pub(super) struct Newest {
 /// A range of keys as in requests: `key` and `range_end`.
 pub(super) type WireRange = (Bytes, Bytes);
 
+pub(super) fn interval_of((key, range_end): &WireRange) -> KeyInterval {
+    KeyInterval::from_wire(key.clone(), range_end.clone())
+}
+
 /// Checks permissions at the source.
 pub(super) struct Permissions {
     relay: Arc<Relay>,
     /// Number of shared calls that have begun.
     started_calls: AtomicU64,
     /// Requests another shared call.
-    wanted: Notify,
-    /// The last response to a shared call, with the number of that call.
-    latest: watch::Sender<(u64, Result<Newest, Status>)>,
+    shared_call_wanted: Notify,
+    /// The last shared call that has ended.
+    latest_call: watch::Sender<SharedCall>,
     /// No other lock is taken while this is borrowed.
-    known: watch::Sender<Known>,
+    auth_state: watch::Sender<KnownAuthState>,
     /// Number of times that permissions were found to have changed.
     changes: AtomicU64,
     /// Number of commits that arrived too long after the last check to be covered by it.
     unchecked_commits: AtomicU64,
 }
 
-/// Results of earlier calls to the source.
-struct Known {
-    /// True if the source requires authentication. `None` before its first response, and if that may have changed.
-    is_required: Option<bool>,
-    /// True if the source has kept a caller waiting, and has not responded since.
-    is_silent: bool,
-    /// Start of the last check that has noticed all changes of permissions before it.
-    checked_at: Option<Instant>,
-    /// Newest revision of the copy, and the time of its arrival.
-    copied: (Revision, Instant),
+/// A call without credentials, which serves all callers that have arrived before it began.
+struct SharedCall {
+    number: u64,
+    result: Result<Newest, Status>,
 }
 
-impl Known {
-    /// Returns whether the last check holds for everything in the copy.
-    fn is_current(&self) -> bool {
+/// What the periodic check has learned from the auth status of the source.
+#[derive(Default)]
+struct AuthStatusPolls {
+    /// Revision of the users and roles in the last status.
+    revision: Option<u64>,
+    /// When the source last refused to report its status.
+    refused_at: Option<Instant>,
+}
+
+/// Results of earlier calls to the source.
+struct KnownAuthState {
+    /// True if the source requires authentication. `None` before its first response, and if that may have changed.
+    requires_auth: Option<bool>,
+    /// True if the last call to the source failed or timed out.
+    is_silent: bool,
+    /// Start of the last successful check. All changes of permissions before this time have been noticed.
+    checked_at: Option<Instant>,
+    /// Newest revision of the copy, and the time of its arrival.
+    copied_revision: Revision,
+    copied_at: Instant,
+}
+
+impl KnownAuthState {
+    /// Returns whether the last check covers every change in the copy; see [`MAX_CHECK_AGE`].
+    fn covers_copy(&self) -> bool {
         self.checked_at
-            .is_some_and(|at| self.copied.1 < at + MAX_AGE)
+            .is_some_and(|checked_at| self.copied_at < checked_at + MAX_CHECK_AGE)
     }
 }
 
 impl Permissions {
     /// Creates the checks for the clients of `relay`. They need [`Permissions::run`].
     pub(super) fn new(relay: &Arc<Relay>) -> Arc<Permissions> {
-        let copied = (relay.revision(), Instant::now());
         let permissions = Arc::new(Permissions {
             relay: relay.clone(),
             started_calls: AtomicU64::new(0),
-            wanted: Notify::new(),
-            latest: watch::Sender::new((0, Err(EtcdError::NoLeader.into()))),
-            known: watch::Sender::new(Known {
-                is_required: None,
+            shared_call_wanted: Notify::new(),
+            latest_call: watch::Sender::new(SharedCall {
+                number: 0,
+                result: Err(EtcdError::NoLeader.into()),
+            }),
+            auth_state: watch::Sender::new(KnownAuthState {
+                requires_auth: None,
                 is_silent: false,
                 checked_at: None,
-                copied,
+                copied_revision: relay.revision(),
+                copied_at: Instant::now(),
             }),
             changes: AtomicU64::new(0),
             unchecked_commits: AtomicU64::new(0),
         });
+
         relay.node().store().mvcc().observe(&permissions);
         permissions
     }
@@ -144,12 +168,12 @@ impl Permissions {
     }
 
     /// Waits until it is known whether the source requires authentication. Cancel safe.
-    pub(super) async fn learned(&self) {
+    pub(super) async fn wait_for_auth_state(&self) {
         // The sender lives as long as `self`.
         let _ = self
-            .known
+            .auth_state
             .subscribe()
-            .wait_for(|known| known.is_required.is_some())
+            .wait_for(|auth_state| auth_state.requires_auth.is_some())
             .await;
     }
 
@@ -158,46 +182,46 @@ impl Permissions {
     ///
     /// # Errors
     /// Returns the refusal of the source, or `NoLeader` if it can't be reached.
-    pub(super) async fn confirm(
+    pub(super) async fn confirm_read(
         &self,
         caller: &Credentials,
         ranges: &[WireRange],
     ) -> Result<Newest, Status> {
         if caller.is_anonymous() || self.is_open() {
             match self.newest_revision().await {
-                // Authentication was enabled since the last call.
-                Err(refusal) if !caller.is_anonymous() && is_user_missing(&refusal) => {}
+                // Authentication was enabled since the last call, so ask again with the caller's token.
+                Err(refusal) if !caller.is_anonymous() && is_auth_required_error(&refusal) => {}
                 result => return result,
             }
         }
-        self.ask(caller, ranges).await
+
+        self.ask_source(caller, ranges).await
     }
 
-    /// Checks that the caller may read these ranges. Unlike [`Permissions::confirm`], this can succeed without the
+    /// Checks that the caller may read these ranges. Unlike [`Permissions::confirm_read`], this can succeed without the
     /// source. Cancel safe.
     ///
     /// # Errors
     /// Returns the refusal of the source, or `NoLeader` if it can't be reached and its permissions are needed.
-    pub(super) async fn permit(
+    pub(super) async fn check_read(
         &self,
         caller: &Credentials,
         ranges: &[WireRange],
     ) -> Result<(), Status> {
-        self.permit_if_unreachable(
-            caller,
-            Box::pin(async { self.confirm(caller, ranges).await.map(drop) }),
-        )
-        .await
+        let check = Box::pin(async { self.confirm_read(caller, ranges).await.map(drop) });
+        self.permit_if_unreachable(caller, check).await
     }
 
     /// Checks that the caller is an administrator of the source. Cancel safe.
     ///
     /// # Errors
     /// Returns the refusal of the source, or `NoLeader` if it can't be reached and its permissions are needed.
-    pub(super) async fn administration(&self, headers: &HeaderMap) -> Result<(), Status> {
+    pub(super) async fn check_administrator(&self, headers: &HeaderMap) -> Result<(), Status> {
         let check = async {
             match self.newest_revision().await {
-                Err(refusal) if is_user_missing(&refusal) => self.ask_administration(headers).await,
+                Err(refusal) if is_auth_required_error(&refusal) => {
+                    self.ask_administration(headers).await
+                }
                 result => result.map(drop),
             }
         };
@@ -205,60 +229,76 @@ impl Permissions {
             .await
     }
 
-    /// Returns the result of `check`. If the source doesn't respond, permits a caller without a token, provided that
-    /// everything in the copy was open to all.
+    /// Returns the result of `check`. If the source doesn't respond in time, permits a caller that [may go
+    /// unchecked](Self::may_go_unchecked).
     async fn permit_if_unreachable(
         &self,
         caller: &Credentials,
         mut check: BoxFuture<'_, Result<(), Status>>,
     ) -> Result<(), Status> {
-        let was_open =
-            || caller.is_anonymous() && self.is_open() && self.known.borrow().is_current();
-        if !was_open() {
+        if !self.may_go_unchecked(caller) {
             return check.await;
         }
-        if self.known.borrow().is_silent {
+        if self.auth_state.borrow().is_silent {
             return Ok(());
         }
+
+        // Authentication may be enabled while the check runs, so the condition is tested again afterwards.
         match timeout(ANONYMOUS_TIMEOUT, &mut check).await {
-            Ok(Err(failure)) if failure.code() == Code::Unavailable && was_open() => Ok(()),
+            Ok(Err(failure))
+                if failure.code() == Code::Unavailable && self.may_go_unchecked(caller) =>
+            {
+                Ok(())
+            }
             Ok(result) => result,
-            Err(_) if was_open() => {
-                self.known.send_modify(|known| known.is_silent = true);
+            Err(_) if self.may_go_unchecked(caller) => {
+                self.auth_state
+                    .send_modify(|auth_state| auth_state.is_silent = true);
                 Ok(())
             }
             Err(_) => check.await,
         }
     }
 
-    /// Returns whether the source is known to require no authentication, as of its last response.
-    pub(super) fn is_open(&self) -> bool {
-        self.known.borrow().is_required == Some(false)
+    /// Returns whether the caller has no token, and the source required no authentication for anything that is in the
+    /// copy.
+    fn may_go_unchecked(&self, caller: &Credentials) -> bool {
+        caller.is_anonymous() && self.is_open() && self.auth_state.borrow().covers_copy()
     }
 
-    /// Like [`Permissions::administration`], but never succeeds without the source.
+    /// Returns whether the source is known to require no authentication, as of its last response.
+    pub(super) fn is_open(&self) -> bool {
+        self.auth_state.borrow().requires_auth == Some(false)
+    }
+
+    /// Like [`Permissions::check_administrator`], but never succeeds without the source.
     async fn ask_administration(&self, headers: &HeaderMap) -> Result<(), Status> {
         let caller = Credentials::of(headers);
         // Only administrators may list the users.
-        let call = |channel| {
+        self.call_with_retries(|channel| {
             let request = caller.request(AuthUserListRequest {});
             async { AuthClient::new(channel).user_list(request).await.map(drop) }
-        };
-        self.call(call).await
+        })
+        .await
     }
 
-    /// Applies a change of users or roles that has gone through this relay. Call this before responding to it.
+    /// Makes a change of users or roles that went through this relay take effect here. Call this before responding to
+    /// it.
     pub(super) async fn accounts_changed(&self) {
         let Err(failure) = self.newest_revision().await else {
             return;
         };
-        if !is_user_missing(&failure) {
-            // The change may have enabled authentication.
-            self.known.send_modify(|known| {
-                known.is_required = known.is_required.filter(|is_required| *is_required)
+
+        if !is_auth_required_error(&failure) {
+            // The source can't be reached, and the change may have enabled authentication. Stop assuming that it is
+            // disabled.
+            self.auth_state.send_modify(|auth_state| {
+                if auth_state.requires_auth == Some(false) {
+                    auth_state.requires_auth = None;
+                }
             });
         }
-        self.changed();
+        self.record_change();
     }
 
     /// Returns a number that grows whenever permissions are found to have changed.
@@ -267,76 +307,93 @@ impl Permissions {
     }
 
     /// Returns a number that grows with [`Permissions::changes`], and whenever streams must wait for
-    /// [`Permissions::checked`].
+    /// [`Permissions::wait_for_current_check`].
     pub(super) fn version(&self) -> u64 {
         self.changes() + self.unchecked_commits.load(Ordering::SeqCst)
     }
 
-    /// Waits until the last check holds for everything in the copy. Cancel safe.
-    pub(super) async fn checked(&self) {
+    /// Waits until the last check covers every change in the copy. Cancel safe.
+    pub(super) async fn wait_for_current_check(&self) {
         // The sender lives as long as `self`.
-        let _ = self.known.subscribe().wait_for(Known::is_current).await;
+        let _ = self
+            .auth_state
+            .subscribe()
+            .wait_for(KnownAuthState::covers_copy)
+            .await;
     }
 
-    fn changed(&self) {
+    fn record_change(&self) {
         self.changes.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Periodically checks whether authentication was enabled, or permissions were changed. Never returns.
     async fn monitor(&self) {
-        let mut auth_revision = None;
-        let mut refused_at = None::<Instant>;
-        // The first check makes all streams ask again, so it runs at once, before there are any.
+        let mut polls = AuthStatusPolls::default();
+        // The first tick fires at once. That check makes all streams recheck their permissions, so it should run before
+        // there are any.
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             ticks.tick().await;
-            if !self
+
+            // An anonymous call shows whether authentication is enabled. If it isn't, there is nothing more to check.
+            let requires_authentication = self
                 .newest_revision()
                 .await
-                .is_err_and(|refusal| is_user_missing(&refusal))
-            {
+                .is_err_and(|refusal| is_auth_required_error(&refusal));
+            if !requires_authentication {
                 continue;
             }
+
             let asked_at = Instant::now();
-            if refused_at.is_none_or(|at| at.elapsed() >= STATUS_RETRY_DELAY) {
-                let Ok(status) =
-                    timeout(CONNECT_TIMEOUT, self.relay.source().client().auth_status()).await
-                else {
-                    continue;
-                };
-                match status {
-                    Ok(status)
-                        if auth_revision.replace(status.revision) == Some(status.revision) => {}
-                    // etcd 3.4 lacks the method, and some later versions allow it only to administrators.
-                    Err(error)
-                        if matches!(
-                            error.kind(),
-                            ErrorKind::PermissionDenied | ErrorKind::Unsupported
-                        ) =>
-                    {
-                        if refused_at.replace(asked_at).is_none() {
-                            info!(
-                                error = format_args!("{error:#}"),
-                                "can't notice changed permissions: as in etcd, they don't affect running watches"
-                            );
-                        }
-                    }
-                    Err(error)
-                        if matches!(
-                            error.kind(),
-                            ErrorKind::Unavailable | ErrorKind::DeadlineExceeded
-                        ) =>
-                    {
-                        continue;
-                    }
-                    // If the relay itself can't log in, each stream has to ask with its own token.
-                    Ok(_) | Err(_) => self.changed(),
-                }
+            if self.check_auth_status(&mut polls, asked_at).await {
+                self.auth_state.send_modify(|auth_state| {
+                    auth_state.checked_at = auth_state.checked_at.max(Some(asked_at))
+                });
             }
-            self.known
-                .send_modify(|known| known.checked_at = known.checked_at.max(Some(asked_at)));
         }
+    }
+
+    /// Asks the source whether its users or roles have changed, and records it if so. Returns false if the source didn't
+    /// respond, so that the check doesn't count.
+    async fn check_auth_status(&self, polls: &mut AuthStatusPolls, asked_at: Instant) -> bool {
+        if polls
+            .refused_at
+            .is_some_and(|at| at.elapsed() < STATUS_RETRY_DELAY)
+        {
+            return true;
+        }
+
+        let client = self.relay.source().client();
+        let Ok(result) = timeout(CONNECT_TIMEOUT, client.auth_status()).await else {
+            return false;
+        };
+
+        match result {
+            Ok(status) if polls.revision == Some(status.revision) => {}
+            Ok(status) => {
+                polls.revision = Some(status.revision);
+                self.record_change();
+            }
+            Err(error) => match error.kind() {
+                ErrorKind::Unavailable | ErrorKind::DeadlineExceeded => return false,
+                // etcd 3.4 lacks the method, and some later versions allow it only to administrators.
+                ErrorKind::PermissionDenied | ErrorKind::Unsupported => {
+                    if polls.refused_at.is_none() {
+                        info!(
+                            error = format_args!("{error:#}"),
+                            "can't notice changed permissions: as in etcd, they don't affect running watches"
+                        );
+                    }
+                    polls.refused_at = Some(asked_at);
+                }
+                // The relay itself may be unable to log in. Assume a change, so that each stream asks with its own
+                // token.
+                _ => self.record_change(),
+            },
+        }
+        true
     }
 
     /// Learns the account of a caller while its token is valid, unless that was done before. Cancel safe.
@@ -353,10 +410,11 @@ impl Permissions {
     }
 
     async fn ask_account(&self, caller: &Credentials) -> Result<Option<Account>, Status> {
-        let response = self.call(|channel| {
+        let response = self.call_with_retries(|channel| {
             let request = caller.request(ReadAccessRequest::default());
             async { IntrospectionClient::new(channel).read_access(request).await }
         });
+
         match response.await {
             Ok(response) => Ok(response.into_inner().caller),
             Err(refusal) if refusal.code() == Code::Unimplemented => Ok(None),
@@ -366,7 +424,7 @@ impl Permissions {
 
     /// Returns the ranges that the caller may no longer watch, with the reasons, or `None` if it needs a new token.
     /// Waits while the source can't be reached. Cancel safe.
-    pub(super) async fn refused(
+    pub(super) async fn refused_ranges(
         &self,
         caller: &WatchCaller,
         ranges: &[KeyInterval],
@@ -378,25 +436,22 @@ impl Permissions {
         let mut batches: Vec<_> = ranges.chunks(MAX_RANGES).collect();
         let mut refused = Vec::new();
         while let Some(batch) = batches.pop() {
-            let Err(refusal) = self.confirm(&caller.credentials, batch).await else {
+            let Err(refusal) = self.confirm_read(&caller.credentials, batch).await else {
                 continue;
             };
+            if refusal.code() == Code::Unavailable {
+                batches.push(batch);
+                sleep(RETRY_DELAY).await;
+                continue;
+            }
+
             match EtcdError::from_text(refusal.message()) {
-                _ if refusal.code() == Code::Unavailable => {
-                    batches.push(batch);
-                    sleep(RETRY_DELAY).await;
-                }
-                // The refusal doesn't name the range.
+                // The refusal doesn't name the range, so the batch is halved until the range is found.
                 Some(EtcdError::PermissionDenied) if batch.len() > 1 => {
                     batches.extend(batch.chunks(batch.len() / 2))
                 }
                 Some(reason @ (EtcdError::PermissionDenied | EtcdError::UserEmpty)) => {
-                    refused.extend(
-                        batch
-                            .iter()
-                            .cloned()
-                            .map(|(key, end)| (KeyInterval::from_wire(key, end), reason)),
-                    );
+                    refused.extend(batch.iter().map(|range| (interval_of(range), reason)));
                 }
                 Some(EtcdError::InvalidAuthToken) => {
                     let account = caller.account.get()?.as_ref()?;
@@ -408,7 +463,7 @@ impl Permissions {
         Some(refused)
     }
 
-    /// Like [`Permissions::refused`], for a caller whose token is no longer valid.
+    /// Like [`Permissions::refused_ranges`], for a caller whose token is no longer valid.
     async fn refused_to_account(
         &self,
         account: &Account,
@@ -417,17 +472,15 @@ impl Permissions {
         let mut refused = Vec::new();
         for batch in ranges.chunks(MAX_RANGES) {
             let permitted = self.ask_read_access(account, batch).await?;
-            for (index, (key, end)) in batch.iter().cloned().enumerate() {
+            for (index, range) in batch.iter().enumerate() {
                 if !*permitted.get(index)? {
-                    refused.push((
-                        KeyInterval::from_wire(key, end),
-                        EtcdError::PermissionDenied,
-                    ));
+                    refused.push((interval_of(range), EtcdError::PermissionDenied));
                 }
             }
         }
 
-        // If nothing is left, the user may have been deleted and created again. Its client can then log in and resume.
+        // If all ranges are refused, the user may have been deleted and created again. Return `None`, so that the
+        // client logs in and resumes.
         (refused.len() < ranges.len()).then_some(refused)
     }
 
@@ -444,7 +497,8 @@ impl Permissions {
         };
 
         loop {
-            // A stream isn't polled while its client doesn't read, which must not hold up the relay's other calls.
+            // Spawn the call. This future isn't polled while its client doesn't read, and a suspended call could hold
+            // up the relay's other calls.
             let client = self.relay.source().client().clone();
             let request = request.clone();
             let call = tokio::spawn(async move { client.raw_read(request).await });
@@ -470,106 +524,108 @@ impl Permissions {
         }
     }
 
-    /// Returns the newest revision of a source without authentication, from a call that begins after this one. Cancel
-    /// safe.
+    /// Returns the source's newest revision, from a [`SharedCall`] that begins after this function was called. Fails if
+    /// the source requires authentication. Cancel safe.
     async fn newest_revision(&self) -> Result<Newest, Status> {
-        let begun = self.started_calls.load(Ordering::SeqCst);
-        let mut latest = self.latest.subscribe();
-        self.wanted.notify_one();
+        let calls_before = self.started_calls.load(Ordering::SeqCst);
+        let mut latest_call = self.latest_call.subscribe();
+        self.shared_call_wanted.notify_one();
+
         // The sender lives as long as `self`.
-        let _ = latest.wait_for(|(number, _)| *number > begun).await;
-        latest.borrow().1.clone()
+        let _ = latest_call
+            .wait_for(|call| call.number > calls_before)
+            .await;
+        latest_call.borrow().result.clone()
     }
 
-    /// Makes the calls without credentials, one at a time. Each serves all callers that arrived before it. Callers
-    /// don't make them by themselves, since a stream isn't polled while its client doesn't read. Never returns.
+    /// Makes the [`SharedCall`]s, one at a time. Never returns.
+    ///
+    /// Callers don't make these calls themselves, since a stream isn't polled while its client doesn't read, and would
+    /// block the other callers.
     async fn make_shared_calls(&self) {
         loop {
-            self.wanted.notified().await;
+            self.shared_call_wanted.notified().await;
+
             let number = self.started_calls.fetch_add(1, Ordering::SeqCst) + 1;
             let asked_at = Instant::now();
             let any_key = (self.relay.source().first_key(), Bytes::new());
-            let newest = self.ask(&Credentials::default(), &[any_key]).await;
-            self.known.send_modify(|known| match &newest {
-                Ok(_) => {
-                    *known = Known {
-                        is_required: Some(false),
-                        is_silent: false,
-                        checked_at: Some(asked_at),
-                        ..*known
-                    }
-                }
-                Err(refusal) if is_user_missing(refusal) => {
-                    known.is_silent = false;
-                    if known.is_required.replace(true) != Some(true) {
-                        self.changed();
-                    }
-                }
-                Err(_) => known.is_silent = true,
-            });
-            self.latest.send_modify(|latest| *latest = (number, newest));
+            let result = self.ask_source(&Credentials::default(), &[any_key]).await;
+
+            self.learn_from_shared_call(&result, asked_at);
+            self.latest_call
+                .send_modify(|latest_call| *latest_call = SharedCall { number, result });
         }
     }
 
-    /// Asks whether the caller may read these ranges, and for the newest revision. The request is linearizable, since
-    /// a member that is behind may have older permissions than the copy has keys.
-    async fn ask(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<Newest, Status> {
-        let range = |(key, range_end): &WireRange| RequestOp {
-            request: Some(Request::RequestRange(RangeRequest {
-                key: key.clone(),
-                range_end: range_end.clone(),
-                ..RangeRequest::default()
-            })),
-        };
+    /// Records whether the source responds, and whether it requires authentication.
+    fn learn_from_shared_call(&self, result: &Result<Newest, Status>, asked_at: Instant) {
+        self.auth_state.send_modify(|auth_state| match result {
+            Ok(_) => {
+                auth_state.is_silent = false;
+                auth_state.requires_auth = Some(false);
+                auth_state.checked_at = Some(asked_at);
+            }
+            Err(refusal) if is_auth_required_error(refusal) => {
+                auth_state.is_silent = false;
+                if auth_state.requires_auth != Some(true) {
+                    auth_state.requires_auth = Some(true);
+                    self.record_change();
+                }
+            }
+            Err(_) => auth_state.is_silent = true,
+        });
+    }
+
+    /// Asks whether the caller may read these ranges, and for the newest revision; the [module documentation](self)
+    /// explains how. The request is linearizable, since a lagging member's permissions may be older than the copy's
+    /// keys.
+    async fn ask_source(
+        &self,
+        caller: &Credentials,
+        ranges: &[WireRange],
+    ) -> Result<Newest, Status> {
         let txn = TxnRequest {
-            failure: ranges.iter().map(range).collect(),
+            failure: ranges.iter().map(range_op).collect(),
             ..TxnRequest::default()
         };
-        let call = |channel| {
+
+        self.call_with_retries(|channel| {
             let request = caller.request(txn.clone());
             async {
                 let response = KvClient::new(channel).txn(request).await?;
                 let header = response.get_ref().header;
-                self.relay.saw_term(header.unwrap_or_default().raft_term);
+                self.relay
+                    .record_source_term(header.unwrap_or_default().raft_term);
                 Ok(Newest {
                     revision: revision(header)?,
                     is_verified: !response.metadata().contains_key(UNVERIFIED),
                 })
             }
-        };
-        self.call(call).await
+        })
+        .await
     }
 
-    /// Calls the source until it responds. `call` must not change anything.
+    /// Calls the source, with up to [`MAX_ATTEMPTS`] attempts. `call` must be safe to repeat.
     ///
     /// The call has no time limit, since a slow source isn't a lost one. The connection's pings tell them apart.
-    async fn call<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Status>
+    async fn call_with_retries<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             let Ok(connection) =
                 timeout(CONNECT_TIMEOUT, self.relay.connection(Purpose::Call)).await
             else {
                 break;
             };
+
             match call(connection.channel.clone()).await {
                 Ok(response) => {
                     connection.succeeded();
                     return Ok(response);
                 }
                 Err(status) => {
-                    // Refusals are for the caller. After other failures, another member may succeed.
-                    let is_refusal = matches!(
-                        connection.failed(&status),
-                        Fault::Etcd(_) | Fault::Server { .. } | Fault::TooLarge(_)
-                    );
-                    if is_refusal
-                        && !matches!(
-                            status.code(),
-                            Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded
-                        )
-                    {
+                    if is_refusal(&connection.failed(&status), &status) {
                         return Err(status);
                     }
                 }
@@ -581,16 +637,43 @@ impl Permissions {
 
 impl Observer for Permissions {
     fn committed(&self, commit: &Commit) {
-        // A commit can't satisfy any waiting task, so none is woken.
-        self.known.send_if_modified(|known| {
-            if commit.revision > known.copied.0 {
-                known.copied = (commit.revision, Instant::now());
-                self.unchecked_commits
-                    .fetch_add(u64::from(!known.is_current()), Ordering::SeqCst);
+        // Return false to wake nobody: a commit can't satisfy any waiting task.
+        self.auth_state.send_if_modified(|auth_state| {
+            if commit.revision > auth_state.copied_revision {
+                auth_state.copied_revision = commit.revision;
+                auth_state.copied_at = Instant::now();
+                if !auth_state.covers_copy() {
+                    self.unchecked_commits.fetch_add(1, Ordering::SeqCst);
+                }
             }
             false
         });
     }
+}
+
+/// Returns an operation of a transaction that reads a range.
+fn range_op((key, range_end): &WireRange) -> RequestOp {
+    let range = RangeRequest {
+        key: key.clone(),
+        range_end: range_end.clone(),
+        ..RangeRequest::default()
+    };
+    RequestOp {
+        request: Some(Request::RequestRange(range)),
+    }
+}
+
+/// Returns whether a failure is the source's definite answer. After any other failure, another member may succeed.
+fn is_refusal(fault: &Fault, status: &Status) -> bool {
+    let is_about_request = matches!(
+        fault,
+        Fault::Etcd(_) | Fault::Server { .. } | Fault::TooLarge(_)
+    );
+    let is_transient = matches!(
+        status.code(),
+        Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded
+    );
+    is_about_request && !is_transient
 }
 
 fn revision(header: Option<ResponseHeader>) -> Result<Revision, Status> {
@@ -599,6 +682,6 @@ fn revision(header: Option<ResponseHeader>) -> Result<Revision, Status> {
 }
 
 /// Returns whether a call without credentials was refused because the source requires authentication.
-fn is_user_missing(refusal: &Status) -> bool {
+fn is_auth_required_error(refusal: &Status) -> bool {
     refusal.message() == EtcdError::UserEmpty.text()
 }

@@ -6,83 +6,102 @@
 
 use std::time::Duration;
 
-use http::HeaderValue;
+use axum::body::Body;
+use http::{HeaderValue, Response};
 use stentor_client::raw::Purpose;
 use stentor_mvcc::internal::txn;
 use stentor_node::Consistency;
 use stentor_proto::etcdserverpb::request_op;
 use stentor_proto::etcdserverpb::{RangeRequest, TxnRequest};
-use stentor_proto::{EtcdError, KeyInterval, Revision};
-use stentor_transport::timeline::{self, Step};
+use stentor_proto::{EtcdError, Revision};
+use stentor_transport::timeline::{self, CallStep};
 use tokio::time::timeout;
 use tonic::Status;
 
 use super::credentials::Credentials;
-use super::permissions::{MAX_RANGES, UNVERIFIED, WireRange};
-use super::{Call, CallResult, Requests, messages};
+use super::permissions::{MAX_RANGES, UNVERIFIED, WireRange, interval_of};
+use super::{CallResult, RelayLayer, UnaryCall, messages};
 
 /// Maximum time for the local store to reach the revision of a linearizable read, which is then forwarded.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Ranges and consistency of a read, which determine the checks before it.
-struct Read {
+struct ReadSummary {
     ranges: Vec<WireRange>,
     consistency: Consistency,
-    /// The lowest and the highest revision that it names explicitly.
+    /// The lowest and the highest revision that the read names explicitly; empty if it names none.
     revisions: Vec<Revision>,
 }
 
-impl Requests {
-    /// Serves a call of `Range` or `RangeStream`.
-    pub(super) async fn range(&self, call: &Call) -> CallResult {
-        let range = messages::decode::<RangeRequest>(call.received.body());
-        let read = range
-            .filter(|range| !range.key.is_empty())
-            .map(|range| Read {
+/// What the message of a call asks for.
+enum CallIntent {
+    Read(ReadSummary),
+    Write,
+    /// The local service reports what is wrong with the message.
+    Invalid,
+}
+
+impl CallIntent {
+    fn of_range(call: &UnaryCall) -> CallIntent {
+        match messages::decode::<RangeRequest>(call.received.body()) {
+            Some(range) if !range.key.is_empty() => CallIntent::Read(ReadSummary {
                 revisions: named_revision(&range).into_iter().collect(),
                 ranges: vec![(range.key, range.range_end)],
                 consistency: Consistency::from_serializable(range.serializable),
-            });
-        self.read(call, read).await
+            }),
+            _ => CallIntent::Invalid,
+        }
+    }
+
+    /// Classifies a transaction. Only a summary is kept while the call waits, since a decoded transaction can be a
+    /// hundred times larger than its message.
+    fn of_transaction(call: &UnaryCall) -> CallIntent {
+        match messages::decode::<TxnRequest>(call.received.body()) {
+            Some(request) if txn::is_read_only(&request) => CallIntent::Read(ReadSummary {
+                consistency: Consistency::from_serializable(txn::is_serializable(&request)),
+                revisions: named_revisions(&request),
+                ranges: distinct_ranges(request),
+            }),
+            Some(_) => CallIntent::Write,
+            None => CallIntent::Invalid,
+        }
+    }
+}
+
+impl RelayLayer {
+    /// Serves a call of `Range` or `RangeStream`.
+    pub(super) async fn range(&self, call: &UnaryCall) -> CallResult {
+        self.serve_intent(call, CallIntent::of_range(call)).await
     }
 
     /// Serves a transaction that only reads, and forwards any other.
-    pub(super) async fn transaction(&self, call: &Call) -> CallResult {
-        // A decoded transaction can be a hundred times larger than its message, so it isn't kept while the call waits.
-        let read = messages::decode::<TxnRequest>(call.received.body()).map(|request| {
-            txn::is_read_only(&request).then(|| Read {
-                consistency: Consistency::from_serializable(txn::is_serializable(&request)),
-                revisions: revisions(&request),
-                ranges: ranges(request),
-            })
-        });
-        match read {
-            Some(None) => self.write(call, Purpose::Call).await,
-            read => self.read(call, read.flatten()).await,
+    pub(super) async fn transaction(&self, call: &UnaryCall) -> CallResult {
+        self.serve_intent(call, CallIntent::of_transaction(call))
+            .await
+    }
+
+    async fn serve_intent(&self, call: &UnaryCall, intent: CallIntent) -> CallResult {
+        match &intent {
+            CallIntent::Read(read) => self.read(call, read).await,
+            CallIntent::Write => self.write(call, Purpose::Call).await,
+            CallIntent::Invalid => Ok(call.serve_locally().await),
         }
     }
 
-    /// Serves a read. `None` means that it is invalid, which the local service reports.
-    async fn read(&self, call: &Call, read: Option<Read>) -> CallResult {
-        let Some(read) = read else {
-            return Ok(call.locally().await);
-        };
-        let is_linearizable = read.consistency == Consistency::Linearizable;
-        let is_usable = self.relay.status().borrow().is_ready && !self.relay.is_copy_given_up();
-        if is_usable
-            && self.is_in_copy(&read)
-            && (!is_linearizable || self.relay.verification.is_verified())
+    /// Serves a read from the copy if it can, and otherwise from the source.
+    async fn read(&self, call: &UnaryCall, read: &ReadSummary) -> CallResult {
+        if self.may_serve_locally(read)
             && self
-                .prepare(&Credentials::of(call.received.headers()), &read)
+                .prepare_local_read(&Credentials::of(call.received.headers()), read)
                 .await?
         {
-            let response = call.locally().await;
+            let response = call.serve_locally().await;
             // The source may have history that was compacted here.
-            let refusal = Status::from_header_map(response.headers());
-            if refusal.is_none_or(|refusal| refusal.message() != EtcdError::Compacted.text()) {
+            if !is_compacted(&response) {
                 return Ok(response);
             }
         }
+
         let mut response = self.forward(call.request(), Purpose::Relayed).await;
         if !self.relay.verification.is_verified() {
             response
@@ -92,49 +111,58 @@ impl Requests {
         Ok(response)
     }
 
-    /// Returns whether the copy has the keys and the history for a read, and one check covers its permissions.
-    fn is_in_copy(&self, read: &Read) -> bool {
-        let is_copied = |(key, end): &WireRange| {
-            self.relay
-                .source()
-                .is_copied(&KeyInterval::from_wire(key.clone(), end.clone()))
-        };
-        read.ranges.len() <= MAX_RANGES
-            && read.ranges.iter().all(is_copied)
-            && read
-                .revisions
-                .iter()
-                .all(|revision| *revision >= self.relay.floor())
+    /// Returns whether the copy has what a read needs, and can be relied on for it.
+    fn may_serve_locally(&self, read: &ReadSummary) -> bool {
+        let is_usable = self.relay.status().borrow().is_ready && !self.relay.is_copy_given_up();
+        if !is_usable || !self.is_in_copy(read) {
+            return false;
+        }
+        read.consistency != Consistency::Linearizable || self.relay.verification.is_verified()
+    }
+
+    /// Returns whether the copy has the keys and the history for a read. Also requires few enough ranges for one
+    /// permission check.
+    fn is_in_copy(&self, read: &ReadSummary) -> bool {
+        if read.ranges.len() > MAX_RANGES {
+            return false;
+        }
+
+        let source = self.relay.source();
+        let mut ranges = read.ranges.iter().map(interval_of);
+        let mut revisions = read.revisions.iter();
+        ranges.all(|range| source.is_copied(&range))
+            && revisions.all(|revision| *revision >= self.relay.oldest_readable_revision())
     }
 
     /// Checks the permissions for a read, and waits until the local store can serve it. Returns false if the source has
     /// to serve it instead.
-    async fn prepare(&self, caller: &Credentials, read: &Read) -> Result<bool, Status> {
-        let _step = timeline::enter(Step::Source);
+    async fn prepare_local_read(
+        &self,
+        caller: &Credentials,
+        read: &ReadSummary,
+    ) -> Result<bool, Status> {
+        let _step = timeline::enter(CallStep::Source);
         if read.consistency == Consistency::Serializable {
-            self.permissions.permit(caller, &read.ranges).await?;
-            return Ok(read
-                .revisions
-                .iter()
-                .all(|revision| *revision <= self.relay.revision()));
+            self.permissions.check_read(caller, &read.ranges).await?;
+            let mut revisions = read.revisions.iter();
+            return Ok(revisions.all(|revision| *revision <= self.relay.revision()));
         }
-        // The copy learns of compactions only after some seconds.
-        let is_kept = async {
-            let Some(oldest) = read.revisions.iter().min() else {
-                return Ok(true);
-            };
-            Ok(matches!(
-                timeout(
-                    CATCH_UP_TIMEOUT,
-                    Box::pin(self.relay.source().has_revision(*oldest))
-                )
-                .await,
-                Ok(Ok(true))
-            ))
-        };
+
         let (has_caught_up, is_kept) =
-            tokio::try_join!(self.catch_up(caller, &read.ranges), is_kept)?;
+            tokio::try_join!(self.catch_up(caller, &read.ranges), async {
+                Ok(self.is_kept_at_source(read).await)
+            })?;
         Ok(has_caught_up && is_kept && self.relay.verification.is_verified())
+    }
+
+    /// Returns whether the source confirms in time that it has the revisions which a read names. The copy can't tell,
+    /// since it learns of compactions only after some seconds.
+    async fn is_kept_at_source(&self, read: &ReadSummary) -> bool {
+        let Some(oldest) = read.revisions.iter().min() else {
+            return true;
+        };
+        let has_revision = self.relay.source().has_revision(*oldest);
+        matches!(timeout(CATCH_UP_TIMEOUT, has_revision).await, Ok(Ok(true)))
     }
 
     /// Checks the permissions for some ranges, and waits until the local store has every write that was acknowledged
@@ -144,18 +172,24 @@ impl Requests {
         caller: &Credentials,
         ranges: &[WireRange],
     ) -> Result<bool, Status> {
-        // Read this before asking, since the copy may overtake the response.
-        let copied = self.relay.revision();
-        let newest = self.permissions.confirm(caller, ranges).await?;
-        // A lower revision means that the source was restored, which the copy has not noticed yet.
-        let is_continued = newest.is_verified && newest.revision >= copied;
+        // Read the copy's revision before asking. Afterwards, it may legitimately be newer than the response.
+        let copied_revision = self.relay.revision();
+        let newest = self.permissions.confirm_read(caller, ranges).await?;
+        // If the source is behind the copy, it was restored from a backup, and the relay hasn't noticed yet.
+        let is_same_history = newest.is_verified && newest.revision >= copied_revision;
 
-        let _step = timeline::enter(Step::Copy);
-        Ok(is_continued
-            && timeout(CATCH_UP_TIMEOUT, self.relay.reached(newest.revision))
-                .await
-                .is_ok())
+        let _step = timeline::enter(CallStep::Copy);
+        if !is_same_history {
+            return Ok(false);
+        }
+        let reached = timeout(CATCH_UP_TIMEOUT, self.relay.reached(newest.revision)).await;
+        Ok(reached.is_ok())
     }
+}
+
+fn is_compacted(response: &Response<Body>) -> bool {
+    let status = Status::from_header_map(response.headers());
+    status.is_some_and(|status| status.message() == EtcdError::Compacted.text())
 }
 
 fn named_revision(range: &RangeRequest) -> Option<Revision> {
@@ -163,7 +197,7 @@ fn named_revision(range: &RangeRequest) -> Option<Revision> {
 }
 
 /// Returns the lowest and the highest revision that the ranges of a transaction name, in any branch.
-fn revisions(request: &TxnRequest) -> Vec<Revision> {
+fn named_revisions(request: &TxnRequest) -> Vec<Revision> {
     let named = request
         .success
         .iter()
@@ -172,11 +206,15 @@ fn revisions(request: &TxnRequest) -> Vec<Revision> {
             Some(request_op::Request::RequestRange(range)) => named_revision(range),
             _ => None,
         });
-    named.clone().min().into_iter().chain(named.max()).collect()
+
+    let lowest = named.clone().min();
+    let highest = named.max();
+    lowest.into_iter().chain(highest).collect()
 }
 
-/// Returns the ranges that a transaction reads or compares, in any branch, but at most one more than [`MAX_RANGES`].
-fn ranges(request: TxnRequest) -> Vec<WireRange> {
+/// Returns the distinct ranges that a transaction reads or compares, in any branch. Truncates them to one more than
+/// [`MAX_RANGES`], which is enough to show that there are too many.
+fn distinct_ranges(request: TxnRequest) -> Vec<WireRange> {
     let compared = request
         .compare
         .into_iter()
@@ -189,6 +227,7 @@ fn ranges(request: TxnRequest) -> Vec<WireRange> {
             Some(request_op::Request::RequestRange(range)) => Some((range.key, range.range_end)),
             _ => None,
         });
+
     let mut ranges: Vec<WireRange> = compared.chain(read).collect();
     ranges.sort_unstable();
     ranges.dedup();

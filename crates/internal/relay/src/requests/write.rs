@@ -8,10 +8,10 @@ use http::Response;
 use stentor_client::raw::Purpose;
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::{EtcdError, Revision};
-use stentor_transport::timeline::{self, Step};
+use stentor_transport::timeline::{self, CallStep};
 
 use super::messages::{self, header_revision};
-use super::{Call, CallResult, Requests};
+use super::{CallResult, RelayLayer, UnaryCall};
 
 /// Maximum time for which a response is delayed. The call then fails with an unknown outcome, as on a member that can't
 /// apply a committed write in time.
@@ -21,9 +21,9 @@ const MAX_DELAY: Duration = Duration::from_secs(7);
 /// don't queue behind it. This is one HTTP/2 frame.
 const SMALL_WRITE_BYTES: usize = 16 << 10;
 
-impl Requests {
+impl RelayLayer {
     /// Forwards a write.
-    pub(super) async fn write(&self, call: &Call, purpose: Purpose) -> CallResult {
+    pub(super) async fn write(&self, call: &UnaryCall, purpose: Purpose) -> CallResult {
         let purpose = match purpose {
             Purpose::Call if call.received.body().len() > SMALL_WRITE_BYTES => Purpose::Upload,
             purpose => purpose,
@@ -35,9 +35,11 @@ impl Requests {
     }
 
     /// Forwards a compaction. If it succeeds, reads of the removed history fail here as they do at the source.
-    pub(super) async fn compact(&self, call: &Call) -> CallResult {
+    pub(super) async fn compact(&self, call: &UnaryCall) -> CallResult {
         let mut response = self.forward(call.request(), Purpose::Call).await;
-        if self.wait_for_revision(&mut response).await?
+        let has_succeeded = self.wait_for_revision(&mut response).await?;
+
+        if has_succeeded
             && let Some(CompactionRequest { revision, .. }) = messages::decode(call.received.body())
             && let Some(revision) = Revision::new(revision)
         {
@@ -55,7 +57,7 @@ impl Requests {
             return Ok(false);
         };
 
-        let _step = timeline::enter(Step::Copy);
+        let _step = timeline::enter(CallStep::Copy);
         tokio::time::timeout(MAX_DELAY, self.relay.reached(revision))
             .await
             .map_err(|_| EtcdError::Timeout)?;

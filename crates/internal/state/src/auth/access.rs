@@ -13,11 +13,11 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::{EtcdError, KeyInterval, RangeEnd};
 
-use super::permissions::{End, Permissions};
+use super::permissions::{Permissions, RangeEndRef};
 
 /// Kind of access to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
+pub enum KeyAccess {
     /// The request shows the key, or depends on it.
     Read,
     /// The request changes or deletes the key.
@@ -26,7 +26,7 @@ pub enum Access {
 
 /// A request that needs permissions.
 #[derive(Clone, Copy, Debug)]
-pub enum Request<'a> {
+pub enum AccessRequest<'a> {
     /// Needs an authenticated user, but no permissions.
     Any,
     /// Needs the role `root`.
@@ -51,15 +51,15 @@ pub enum Request<'a> {
     ChangeLease(i64),
 }
 
-impl<'a> Request<'a> {
+impl<'a> AccessRequest<'a> {
     /// Returns the request of a log entry, as far as permissions are concerned.
-    pub fn of_op(op: &'a Op) -> Request<'a> {
+    pub fn of_op(op: &'a Op) -> AccessRequest<'a> {
         match op {
-            Op::Put(put) => Request::Put(put),
-            Op::DeleteRange(delete) => Request::DeleteRange(delete),
-            Op::Txn(txn) => Request::Txn(txn),
-            Op::LeaseGrant(_) => Request::Any,
-            Op::LeaseRevoke(revoke) => Request::ChangeLease(revoke.id),
+            Op::Put(put) => AccessRequest::Put(put),
+            Op::DeleteRange(delete) => AccessRequest::DeleteRange(delete),
+            Op::Txn(txn) => AccessRequest::Txn(txn),
+            Op::LeaseGrant(_) => AccessRequest::Any,
+            Op::LeaseRevoke(revoke) => AccessRequest::ChangeLease(revoke.id),
             Op::Compact(_)
             | Op::Alarm(_)
             | Op::Member(_)
@@ -68,78 +68,90 @@ impl<'a> Request<'a> {
             | Op::Relayed(_)
             | Op::BeginLineage(_)
             | Op::ClockJump(_)
-            | Op::JournalCursor(_) => Request::Administration,
+            | Op::JournalCursor(_) => AccessRequest::Administration,
         }
     }
 }
 
 /// Checks the accesses of one request.
-pub(super) struct Check<'a> {
+pub(super) struct AccessCheck<'a> {
     permissions: &'a Permissions,
     attachments: &'a Attachments,
-    /// Leases whose keys span several permissions and have been checked. A transaction can use a lease many times.
-    scattered: BTreeSet<LeaseId>,
+    /// Leases that needed more than one lookup, and aren't checked again. A transaction can use a lease many times.
+    checked_leases: BTreeSet<LeaseId>,
 }
 
-impl<'a> Check<'a> {
-    pub(super) fn new(permissions: &'a Permissions, attachments: &'a Attachments) -> Check<'a> {
-        Check {
+impl<'a> AccessCheck<'a> {
+    pub(super) fn new(
+        permissions: &'a Permissions,
+        attachments: &'a Attachments,
+    ) -> AccessCheck<'a> {
+        AccessCheck {
             permissions,
             attachments,
-            scattered: BTreeSet::new(),
+            checked_leases: BTreeSet::new(),
         }
     }
 
     /// Checks every range that the request accesses: in a transaction, those of all branches and compares.
-    pub(super) fn request(mut self, request: &Request<'_>) -> Result<(), EtcdError> {
+    pub(super) fn request(mut self, request: &AccessRequest<'_>) -> Result<(), EtcdError> {
         match *request {
             // These access no keys.
-            Request::Any
-            | Request::Administration
-            | Request::ShowUser(_)
-            | Request::ShowRole(_) => Ok(()),
-            Request::Range(range) => {
-                self.keys(Access::Read, &range.key, End::from_wire(&range.range_end))
-            }
-            Request::Put(put) => self.put(put),
-            Request::DeleteRange(delete) => self.delete(delete),
-            Request::Txn(txn) => self.txn(txn),
-            Request::Watch(range) => {
+            AccessRequest::Any
+            | AccessRequest::Administration
+            | AccessRequest::ShowUser(_)
+            | AccessRequest::ShowRole(_) => Ok(()),
+            AccessRequest::Range(range) => self.read(&range.key, &range.range_end),
+            AccessRequest::Put(put) => self.put(put),
+            AccessRequest::DeleteRange(delete) => self.delete(delete),
+            AccessRequest::Txn(txn) => self.txn(txn),
+            AccessRequest::Watch(range) => {
                 let end = match range.end() {
-                    RangeEnd::Single => End::Single,
-                    RangeEnd::Before(end) => End::Before(end),
-                    RangeEnd::Unbounded => End::Unbounded,
+                    RangeEnd::Single => RangeEndRef::Single,
+                    RangeEnd::Before(end) => RangeEndRef::Before(end),
+                    RangeEnd::Unbounded => RangeEndRef::Unbounded,
                 };
-                self.keys(Access::Read, range.start(), end)
+                self.check_keys(KeyAccess::Read, range.start(), end)
             }
-            Request::ShowLease(lease) => self.lease(Access::Read, lease),
-            Request::ChangeLease(lease) => self.lease(Access::Write, lease),
+            AccessRequest::ShowLease(lease) => self.lease(KeyAccess::Read, lease),
+            AccessRequest::ChangeLease(lease) => self.lease(KeyAccess::Write, lease),
         }
     }
 
-    fn keys(&self, access: Access, start: &[u8], end: End<'_>) -> Result<(), EtcdError> {
+    fn check_keys(
+        &self,
+        access: KeyAccess,
+        start: &[u8],
+        end: RangeEndRef<'_>,
+    ) -> Result<(), EtcdError> {
         work::add(work::KEY);
-        if self.permissions.allow(access, (start, end)) {
+        if self.permissions.allow(access, start, end) {
             Ok(())
         } else {
             Err(EtcdError::PermissionDenied)
         }
     }
 
+    /// Checks a read of a range, given as in a request.
+    fn read(&self, key: &[u8], range_end: &[u8]) -> Result<(), EtcdError> {
+        self.check_keys(KeyAccess::Read, key, RangeEndRef::from_wire(range_end))
+    }
+
     fn put(&mut self, put: &PutRequest) -> Result<(), EtcdError> {
-        self.keys(Access::Write, &put.key, End::Single)?;
+        self.check_keys(KeyAccess::Write, &put.key, RangeEndRef::Single)?;
         if put.prev_kv {
-            self.keys(Access::Read, &put.key, End::Single)?;
+            self.check_keys(KeyAccess::Read, &put.key, RangeEndRef::Single)?;
         }
-        // Otherwise, a client could take over a lease and let the keys of other clients expire.
-        self.lease(Access::Write, put.lease)
+
+        // Without this check, a client could take over a lease and let the keys of other clients expire.
+        self.lease(KeyAccess::Write, put.lease)
     }
 
     fn delete(&self, delete: &DeleteRangeRequest) -> Result<(), EtcdError> {
-        let end = End::from_wire(&delete.range_end);
-        self.keys(Access::Write, &delete.key, end)?;
+        let end = RangeEndRef::from_wire(&delete.range_end);
+        self.check_keys(KeyAccess::Write, &delete.key, end)?;
         if delete.prev_kv {
-            self.keys(Access::Read, &delete.key, end)
+            self.check_keys(KeyAccess::Read, &delete.key, end)
         } else {
             Ok(())
         }
@@ -147,17 +159,12 @@ impl<'a> Check<'a> {
 
     fn txn(&mut self, txn: &TxnRequest) -> Result<(), EtcdError> {
         for compare in &txn.compare {
-            self.keys(
-                Access::Read,
-                &compare.key,
-                End::from_wire(&compare.range_end),
-            )?;
+            self.read(&compare.key, &compare.range_end)?;
         }
+
         for RequestOp { request } in txn.success.iter().chain(&txn.failure) {
             match request {
-                Some(RequestRange(range)) => {
-                    self.keys(Access::Read, &range.key, End::from_wire(&range.range_end))?;
-                }
+                Some(RequestRange(range)) => self.read(&range.key, &range.range_end)?,
                 Some(RequestPut(put)) => self.put(put)?,
                 Some(RequestDeleteRange(delete)) => self.delete(delete)?,
                 Some(RequestTxn(nested)) => self.txn(nested)?,
@@ -168,23 +175,27 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// Checks the keys of a lease. There may be very many, so after each key it skips the others that the same
-    /// permission covers.
-    fn lease(&mut self, access: Access, lease: i64) -> Result<(), EtcdError> {
-        let Some(lease) = LeaseId::new(lease).filter(|lease| !self.scattered.contains(lease))
-        else {
+    /// Checks the access to all keys of a lease. A lease may have very many keys, so after each key this skips all
+    /// further keys that the same permission covers.
+    fn lease(&mut self, access: KeyAccess, lease: i64) -> Result<(), EtcdError> {
+        let Some(lease) = LeaseId::new(lease) else {
             return Ok(());
         };
+        if self.checked_leases.contains(&lease) {
+            return Ok(());
+        }
+
         let mut next = self.attachments.keys_of(lease).next();
         while let Some(key) = next {
             work::add(work::LOOKUP);
-            self.keys(access, key, End::Single)?;
+            self.check_keys(access, key, RangeEndRef::Single)?;
+
             next = self
                 .permissions
                 .allowed_until(access, key)
                 .and_then(|end| self.attachments.first_key_from(lease, end));
             if next.is_some() {
-                self.scattered.insert(lease);
+                self.checked_leases.insert(lease);
             }
         }
         Ok(())

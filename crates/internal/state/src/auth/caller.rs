@@ -15,12 +15,12 @@ pub enum Caller {
     Unidentified(EtcdError),
     /// A client that has identified itself as a user.
     User(UserIdentity),
-    /// A client whose token was accepted when its watcher or waiting call began. It has the current permissions of its
-    /// user until that is deleted, whatever becomes of the token.
+    /// A client whose token was accepted when its watcher or waiting call began. It has its user's current permissions
+    /// until the user is deleted, even if the token expires or becomes invalid.
     Admitted {
         /// Name of the user.
         name: Arc<str>,
-        /// An auth revision at which the user existed. One that was created later only has the same name.
+        /// An auth revision at which the user existed. A user of this name that was created later is a different user.
         auth_revision: u64,
     },
 }
@@ -56,7 +56,7 @@ impl Caller {
         })
     }
 
-    /// Returns the caller for the rest of something that `self` was authorized to begin.
+    /// Returns the caller to use for a watcher or waiting call once it has been authorized; see [`Caller::Admitted`].
     #[must_use]
     pub fn admitted(&self) -> Caller {
         match self {
@@ -74,10 +74,12 @@ impl Caller {
 
     /// Returns the caller of a log entry.
     pub(crate) fn of_entry(entry: &LogEntry) -> Caller {
-        match &*entry.user {
-            _ if entry.by_member => Caller::Member,
-            "" => Caller::Anonymous,
-            user => Caller::named(user),
+        if entry.by_member {
+            Caller::Member
+        } else if entry.user.is_empty() {
+            Caller::Anonymous
+        } else {
+            Caller::named(&*entry.user)
         }
     }
 

@@ -17,14 +17,14 @@ use super::{
     PasswordHash, ROOT, Role, STATE_KEY, User, range_of, role_key, role_record, user_key,
     user_record,
 };
-use crate::tables::Group;
+use crate::tables::ApplyGroup;
 use crate::{ApplyResponse, Auth};
 
 /// The records to write after a change.
-enum Changed {
+enum AuthUpdate {
     /// Nothing was changed.
     Nothing,
-    /// Only whether authentication is enabled.
+    /// Only the record that says whether authentication is enabled.
     State,
     /// These users and roles. Raises the auth revision.
     Records {
@@ -33,16 +33,16 @@ enum Changed {
     },
 }
 
-impl Changed {
-    fn user(name: &str) -> Changed {
-        Changed::Records {
+impl AuthUpdate {
+    fn user(name: &str) -> AuthUpdate {
+        AuthUpdate::Records {
             users: vec![name.to_owned()],
             roles: Vec::new(),
         }
     }
 
-    fn role(name: &str) -> Changed {
-        Changed::Records {
+    fn role(name: &str) -> AuthUpdate {
+        AuthUpdate::Records {
             users: Vec::new(),
             roles: vec![name.to_owned()],
         }
@@ -50,91 +50,102 @@ impl Changed {
 }
 
 /// Applies a change.
-pub(crate) fn change(group: &mut Group<'_>, request: &AuthChange) -> Result<ApplyResponse, Error> {
-    // A change of a newer version was refused when the entry was decoded.
+pub(crate) fn change(
+    group: &mut ApplyGroup<'_>,
+    request: &AuthChange,
+) -> Result<ApplyResponse, Error> {
+    // Decoding an entry rejects the unknown changes of newer versions, so no real change is skipped here.
     let Some(change) = &request.change else {
         return Ok(ApplyResponse::NoOp);
     };
-    let auth = Arc::make_mut(&mut group.extension.auth);
-    let (users, roles) = match auth.change(change)? {
-        Changed::Nothing => return Ok(ApplyResponse::Auth(group.revision())),
-        Changed::State => (Vec::new(), Vec::new()),
-        Changed::Records { users, roles } => (users, roles),
-    };
-    let auth = auth.clone();
-    for name in users {
-        match auth.users.get(&name) {
-            Some(user) => group.put_record(user_key(&name), user_record(&name, user)),
-            None => group.delete_record(user_key(&name)),
-        }
+
+    let changed = Arc::make_mut(&mut group.extension.auth).change(change)?;
+    match changed {
+        AuthUpdate::Nothing => {}
+        AuthUpdate::State => write_records(group, &[], &[]),
+        AuthUpdate::Records { users, roles } => write_records(group, &users, &roles),
     }
-    for name in roles {
-        match auth.roles.get(&name) {
-            Some(role) => group.put_record(role_key(&name), role_record(&name, role)),
-            None => group.delete_record(role_key(&name)),
-        }
-    }
-    group.put_record(STATE_KEY, auth.state_record());
     Ok(ApplyResponse::Auth(group.revision()))
+}
+
+/// Updates or deletes the records of these users and roles, and updates the state of authentication.
+fn write_records(group: &mut ApplyGroup<'_>, users: &[String], roles: &[String]) {
+    let auth = Arc::clone(&group.extension.auth);
+
+    for name in users {
+        match auth.users.get(name) {
+            Some(user) => group.put_record(user_key(name), user_record(name, user)),
+            None => group.delete_record(user_key(name)),
+        }
+    }
+
+    for name in roles {
+        match auth.roles.get(name) {
+            Some(role) => group.put_record(role_key(name), role_record(name, role)),
+            None => group.delete_record(role_key(name)),
+        }
+    }
+
+    group.put_record(STATE_KEY, auth.state_record());
 }
 
 impl Auth {
     /// Changes the tables. A refused change has no effect.
-    fn change(&mut self, change: &Change) -> Result<Changed, EtcdError> {
+    fn change(&mut self, change: &Change) -> Result<AuthUpdate, EtcdError> {
         // The next revision, which is stored in the changed users.
         let revision = self.revision + 1;
+
         let changed = match change {
-            Change::Enable(_) => return self.enable(),
-            Change::Login(login) => return self.check_login(login).map(|()| Changed::Nothing),
-            Change::Disable(_) if !self.is_enabled => return Ok(Changed::Nothing),
-            Change::Disable(_) => {
-                self.is_enabled = false;
-                Changed::Records {
-                    users: Vec::new(),
-                    roles: Vec::new(),
-                }
+            Change::Enable(_) => self.enable()?,
+            Change::Disable(_) => self.disable(),
+            Change::Login(login) => {
+                self.check_login(login)?;
+                AuthUpdate::Nothing
             }
             Change::UserAdd(request) => self.add_user(request, revision)?,
-            Change::UserDelete(request) => {
-                self.keep_root(request.name == ROOT)?;
-                if !self.users.remove_mut(&request.name) {
-                    return Err(EtcdError::UserNotFound);
-                }
-                Changed::user(&request.name)
-            }
+            Change::UserDelete(request) => self.delete_user(&request.name)?,
             Change::UserChangePassword(request) => self.change_password(request, revision)?,
-            Change::UserGrantRole(request) => return self.grant_role(request, revision),
+            Change::UserGrantRole(request) => self.grant_role(request, revision)?,
             Change::UserRevokeRole(request) => self.revoke_role(request, revision)?,
-            Change::RoleAdd(request) => {
-                if request.name.is_empty() {
-                    return Err(EtcdError::RoleEmpty);
-                }
-                if self.roles.contains_key(&request.name) {
-                    return Err(EtcdError::RoleAlreadyExist);
-                }
-                self.roles.insert_mut(request.name.clone(), Arc::default());
-                Changed::role(&request.name)
-            }
+            Change::RoleAdd(request) => self.add_role(&request.name)?,
             Change::RoleDelete(request) => self.delete_role(&request.role, revision)?,
             Change::RoleGrantPermission(request) => self.grant_permission(request, revision)?,
             Change::RoleRevokePermission(request) => self.revoke_permission(request, revision)?,
         };
-        self.revision = revision;
+
+        if matches!(changed, AuthUpdate::Records { .. }) {
+            self.revision = revision;
+        }
         Ok(changed)
     }
 
-    fn enable(&mut self) -> Result<Changed, EtcdError> {
+    fn enable(&mut self) -> Result<AuthUpdate, EtcdError> {
         if self.is_enabled {
-            return Ok(Changed::Nothing);
+            return Ok(AuthUpdate::Nothing);
         }
+
         let root = self.user(ROOT).ok_or(EtcdError::RootUserNotExist)?;
         if !root.has_role(ROOT) {
             return Err(EtcdError::RootRoleNotExist);
         }
+
         self.is_enabled = true;
-        // Like in etcd, this doesn't raise the revision. Disabling does, so tokens from before have a lower one.
+        // As in etcd, enabling doesn't raise the auth revision. Disabling does, so tokens from an earlier enabled
+        // period are below `enabled_at`.
         self.enabled_at = self.revision;
-        Ok(Changed::State)
+        Ok(AuthUpdate::State)
+    }
+
+    fn disable(&mut self) -> AuthUpdate {
+        if !self.is_enabled {
+            return AuthUpdate::Nothing;
+        }
+
+        self.is_enabled = false;
+        AuthUpdate::Records {
+            users: Vec::new(),
+            roles: Vec::new(),
+        }
     }
 
     /// Refuses a login if the password was changed since it was verified.
@@ -142,14 +153,17 @@ impl Auth {
         if !self.is_enabled {
             return Err(EtcdError::AuthNotEnabled);
         }
-        self.identify(&login.into())
-            .map(drop)
-            .map_err(|_| EtcdError::AuthOldRevision)
+
+        match self.identify(&login.into()) {
+            Ok(_) => Ok(()),
+            Err(_) => Err(EtcdError::AuthOldRevision),
+        }
     }
 
-    /// Refuses a change after which the cluster would have no administrator.
-    fn keep_root(&self, concerns_root: bool) -> Result<(), EtcdError> {
-        if self.is_enabled && concerns_root {
+    /// Refuses to remove the user or the role `root` while authentication is enabled, since the
+    /// cluster would have no administrator.
+    fn protect_root(&self, name: &str) -> Result<(), EtcdError> {
+        if self.is_enabled && name == ROOT {
             Err(EtcdError::InvalidAuthMgmt)
         } else {
             Ok(())
@@ -160,13 +174,14 @@ impl Auth {
         &mut self,
         request: &AuthUserAddRequest,
         revision: u64,
-    ) -> Result<Changed, EtcdError> {
+    ) -> Result<AuthUpdate, EtcdError> {
         if request.name.is_empty() {
             return Err(EtcdError::UserEmpty);
         }
         if self.users.contains_key(&request.name) {
             return Err(EtcdError::UserAlreadyExist);
         }
+
         let has_password = !request.options.is_some_and(|options| options.no_password);
         let user = User {
             password_hash: has_password.then(|| PasswordHash::of(&request.hashed_password)),
@@ -177,69 +192,92 @@ impl Auth {
             permissions: OnceLock::new(),
         };
         self.users.insert_mut(request.name.clone(), Arc::new(user));
-        Ok(Changed::user(&request.name))
+        Ok(AuthUpdate::user(&request.name))
+    }
+
+    fn delete_user(&mut self, name: &str) -> Result<AuthUpdate, EtcdError> {
+        self.protect_root(name)?;
+        if !self.users.remove_mut(name) {
+            return Err(EtcdError::UserNotFound);
+        }
+        Ok(AuthUpdate::user(name))
     }
 
     fn change_password(
         &mut self,
         request: &AuthUserChangePasswordRequest,
         revision: u64,
-    ) -> Result<Changed, EtcdError> {
+    ) -> Result<AuthUpdate, EtcdError> {
         let user = self.user_mut(&request.name)?;
         if let Some(hash) = &mut user.password_hash {
             *hash = PasswordHash::of(&request.hashed_password);
         }
         user.credentials_revision = revision;
-        Ok(Changed::user(&request.name))
+        Ok(AuthUpdate::user(&request.name))
     }
 
     fn grant_role(
         &mut self,
         request: &AuthUserGrantRoleRequest,
         revision: u64,
-    ) -> Result<Changed, EtcdError> {
+    ) -> Result<AuthUpdate, EtcdError> {
         let AuthUserGrantRoleRequest { user: name, role } = request;
-        let has_role = self.roles.contains_key(role) || role == ROOT;
+        let role_exists = self.roles.contains_key(role) || role == ROOT;
         let user = self.user_mut(name)?;
-        if !has_role {
+        if !role_exists {
             return Err(EtcdError::RoleNotFound);
         }
+
         let Err(at) = user.roles.binary_search(role) else {
-            return Ok(Changed::Nothing);
+            return Ok(AuthUpdate::Nothing);
         };
         user.roles.insert(at, role.clone());
         user.reset_permissions(revision);
-        self.revision = revision;
-        Ok(Changed::user(name))
+        Ok(AuthUpdate::user(name))
     }
 
     fn revoke_role(
         &mut self,
         request: &AuthUserRevokeRoleRequest,
         revision: u64,
-    ) -> Result<Changed, EtcdError> {
+    ) -> Result<AuthUpdate, EtcdError> {
         let AuthUserRevokeRoleRequest { name, role } = request;
-        self.keep_root(name == ROOT && role == ROOT)?;
+        if name == ROOT {
+            self.protect_root(role)?;
+        }
+
         let user = self.user_mut(name)?;
-        let at = user
-            .roles
-            .binary_search(role)
-            .map_err(|_| EtcdError::RoleNotGranted)?;
+        let Ok(at) = user.roles.binary_search(role) else {
+            return Err(EtcdError::RoleNotGranted);
+        };
         user.roles.remove(at);
         user.reset_permissions(revision);
-        Ok(Changed::user(name))
+        Ok(AuthUpdate::user(name))
     }
 
-    fn delete_role(&mut self, name: &str, revision: u64) -> Result<Changed, EtcdError> {
-        self.keep_root(name == ROOT)?;
+    fn add_role(&mut self, name: &str) -> Result<AuthUpdate, EtcdError> {
+        if name.is_empty() {
+            return Err(EtcdError::RoleEmpty);
+        }
+        if self.roles.contains_key(name) {
+            return Err(EtcdError::RoleAlreadyExist);
+        }
+
+        self.roles.insert_mut(name.to_owned(), Arc::default());
+        Ok(AuthUpdate::role(name))
+    }
+
+    fn delete_role(&mut self, name: &str, revision: u64) -> Result<AuthUpdate, EtcdError> {
+        self.protect_root(name)?;
         if !self.roles.remove_mut(name) {
             return Err(EtcdError::RoleNotFound);
         }
+
         let users = self.change_users_of(name, |user| {
             user.roles.retain(|role| role != name);
             user.reset_permissions(revision);
         });
-        Ok(Changed::Records {
+        Ok(AuthUpdate::Records {
             users,
             roles: vec![name.to_owned()],
         })
@@ -249,44 +287,45 @@ impl Auth {
         &mut self,
         request: &AuthRoleGrantPermissionRequest,
         revision: u64,
-    ) -> Result<Changed, EtcdError> {
+    ) -> Result<AuthUpdate, EtcdError> {
         let granted = request.perm.as_ref().ok_or(EtcdError::PermissionNotGiven)?;
         if granted.key.is_empty() || range_of(granted).is_empty() {
             return Err(EtcdError::InvalidAuthMgmt);
         }
+
         let name = &request.name;
         let permissions = &mut self.role_mut(name)?.permissions;
-        match permissions
-            .iter_mut()
-            .find(|p| is_same_range(p, &granted.key, &granted.range_end))
-        {
-            Some(existing) => existing.perm_type = granted.perm_type,
-            None => permissions.insert(
-                permissions.partition_point(|p| p.key <= granted.key),
-                granted.clone(),
-            ),
+        match position_of_range(permissions, &granted.key, &granted.range_end) {
+            Some(at) => permissions[at].perm_type = granted.perm_type,
+            None => {
+                let at = permissions.partition_point(|permission| permission.key <= granted.key);
+                permissions.insert(at, granted.clone());
+            }
         }
+
         self.change_users_of(name, |user| user.reset_permissions(revision));
-        Ok(Changed::role(name))
+        Ok(AuthUpdate::role(name))
     }
 
     fn revoke_permission(
         &mut self,
         request: &AuthRoleRevokePermissionRequest,
         revision: u64,
-    ) -> Result<Changed, EtcdError> {
+    ) -> Result<AuthUpdate, EtcdError> {
         let AuthRoleRevokePermissionRequest {
             role: name,
             key,
             range_end,
         } = request;
+
         let permissions = &mut self.role_mut(name)?.permissions;
-        let at = permissions
-            .iter()
-            .position(|p| is_same_range(p, key, range_end));
-        permissions.remove(at.ok_or(EtcdError::PermissionNotGranted)?);
+        let Some(at) = position_of_range(permissions, key, range_end) else {
+            return Err(EtcdError::PermissionNotGranted);
+        };
+        permissions.remove(at);
+
         self.change_users_of(name, |user| user.reset_permissions(revision));
-        Ok(Changed::role(name))
+        Ok(AuthUpdate::role(name))
     }
 
     fn user_mut(&mut self, name: &str) -> Result<&mut User, EtcdError> {
@@ -311,6 +350,7 @@ impl Auth {
             .filter(|(_, user)| user.has_role(role))
             .map(|(name, _)| name.clone())
             .collect();
+
         for name in &names {
             if let Ok(user) = self.user_mut(name) {
                 change(user);
@@ -327,6 +367,9 @@ impl User {
     }
 }
 
-fn is_same_range(permission: &Permission, key: &Bytes, range_end: &Bytes) -> bool {
-    permission.key == key && permission.range_end == range_end
+/// Finds the permission for exactly this range.
+fn position_of_range(permissions: &[Permission], key: &Bytes, range_end: &Bytes) -> Option<usize> {
+    permissions
+        .iter()
+        .position(|permission| permission.key == key && permission.range_end == range_end)
 }

@@ -26,7 +26,7 @@ use stentor_proto::storagepb::{AuthRecord, UserRecord};
 use stentor_proto::{EtcdError, KeyInterval};
 
 use crate::tables::{load_record, load_rows};
-pub use access::{Access, Request};
+pub use access::{AccessRequest, KeyAccess};
 pub use caller::{Caller, UserIdentity};
 pub(crate) use change::change;
 use permissions::Permissions;
@@ -175,9 +175,11 @@ impl Auth {
         let Some(issued_at) = identity.issued_at else {
             return user.ok_or(EtcdError::PermissionDenied);
         };
-        let is_current =
-            |user: &&User| issued_at >= user.credentials_revision && issued_at >= self.enabled_at;
-        user.filter(is_current).ok_or(EtcdError::InvalidAuthToken)
+
+        match user {
+            Some(user) if issued_at >= user.credentials_revision.max(self.enabled_at) => Ok(user),
+            _ => Err(EtcdError::InvalidAuthToken),
+        }
     }
 
     /// Returns whether the caller may make a request. `attachments` are the keys of leases at the same place in the
@@ -189,11 +191,14 @@ impl Auth {
     pub fn authorize(
         &self,
         caller: &Caller,
-        request: &Request<'_>,
+        request: &AccessRequest<'_>,
         attachments: &Attachments,
     ) -> Result<(), EtcdError> {
+        if !self.is_enabled {
+            return Ok(());
+        }
+
         let user = match caller {
-            _ if !self.is_enabled => return Ok(()),
             Caller::Member => return Ok(()),
             Caller::Anonymous => return Err(EtcdError::UserEmpty),
             Caller::Unidentified(refusal) => return Err(*refusal),
@@ -201,36 +206,46 @@ impl Auth {
             Caller::Admitted {
                 name,
                 auth_revision,
-            } => self
-                .user(name)
-                .filter(|user| user.created_revision <= *auth_revision)
-                .ok_or(EtcdError::InvalidAuthToken)?,
+            } => match self.user(name) {
+                Some(user) if user.created_revision <= *auth_revision => user,
+                _ => return Err(EtcdError::InvalidAuthToken),
+            },
         };
 
         let Some(permissions) = user.permissions.get_or_init(|| self.combine(user)) else {
             // The user has the role `root`.
             return Ok(());
         };
+
         match request {
-            Request::Any => Ok(()),
-            Request::Administration => Err(EtcdError::PermissionDenied),
-            Request::ShowUser(shown) if caller.user() == Some(shown) => Ok(()),
-            Request::ShowRole(shown) if user.has_role(shown) => Ok(()),
-            Request::ShowUser(_) | Request::ShowRole(_) => Err(EtcdError::PermissionDenied),
-            _ => access::Check::new(permissions, attachments).request(request),
+            AccessRequest::Any => Ok(()),
+            AccessRequest::Administration => Err(EtcdError::PermissionDenied),
+            AccessRequest::ShowUser(shown) if caller.user() == Some(shown) => Ok(()),
+            AccessRequest::ShowRole(shown) if user.has_role(shown) => Ok(()),
+            AccessRequest::ShowUser(_) | AccessRequest::ShowRole(_) => {
+                Err(EtcdError::PermissionDenied)
+            }
+            _ => access::AccessCheck::new(permissions, attachments).request(request),
         }
     }
 
     /// Returns a number that changes whenever the permissions of the caller do.
     pub fn access_revision(&self, caller: &Caller) -> u64 {
+        if !self.is_enabled {
+            return 0;
+        }
+
         match caller {
-            _ if !self.is_enabled => 0,
             Caller::Member => 0,
             Caller::Anonymous | Caller::Unidentified(_) => self.enabled_at,
-            // No permissions are left, and a new user of this name has a higher revision than the old one.
-            Caller::User(UserIdentity { name, .. }) | Caller::Admitted { name, .. } => self
-                .user(name)
-                .map_or(u64::MAX, |user| user.access_revision.max(self.enabled_at)),
+            Caller::User(UserIdentity { name, .. }) | Caller::Admitted { name, .. } => {
+                match self.user(name) {
+                    Some(user) => user.access_revision.max(self.enabled_at),
+                    // A deleted user has no permissions left. A new user of the same name gets a
+                    // higher revision than the old one had.
+                    None => u64::MAX,
+                }
+            }
         }
     }
 
@@ -239,6 +254,7 @@ impl Auth {
         if user.has_role(ROOT) {
             return None;
         }
+
         let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
         Some(Permissions::of(roles.flat_map(|role| &role.permissions)))
     }
@@ -253,6 +269,7 @@ impl Auth {
             .roles
             .iter()
             .map(|(name, role)| (role_key(name), role_record(name, role)));
+
         // A store without users needs no records.
         let state = (self.revision > 1).then(|| (STATE_KEY.to_vec(), self.state_record()));
         state.into_iter().chain(users).chain(roles)
@@ -276,13 +293,14 @@ impl Auth {
     fn insert_user(&mut self, record: UserRecord) -> Option<()> {
         let user = record.user?;
         let name = String::from_utf8(user.name.into()).ok()?;
+
         let has_password = !user.options.is_some_and(|options| options.no_password);
         let loaded = User {
             password_hash: has_password.then_some(PasswordHash(user.password)),
             roles: user.roles,
             created_revision: record.created_revision,
             credentials_revision: record.credentials_revision,
-            // Any value will do, since no stream of this process has seen an earlier one.
+            // The exact value doesn't matter: it is only used to detect changes while this process runs.
             access_revision: self.revision,
             permissions: OnceLock::new(),
         };
@@ -293,12 +311,8 @@ impl Auth {
     /// Adds a stored role. Returns `None` if its name is invalid.
     fn insert_role(&mut self, role: authpb::Role) -> Option<()> {
         let name = String::from_utf8(role.name.into()).ok()?;
-        self.roles.insert_mut(
-            name,
-            Arc::new(Role {
-                permissions: role.key_permission,
-            }),
-        );
+        let permissions = role.key_permission;
+        self.roles.insert_mut(name, Arc::new(Role { permissions }));
         Some(())
     }
 
@@ -322,13 +336,14 @@ fn role_key(name: &str) -> Vec<u8> {
 
 fn user_record(name: &str, user: &User) -> Vec<u8> {
     let no_password = user.password_hash.is_none();
+    let password = match &user.password_hash {
+        Some(hash) => hash.0.clone(),
+        None => Bytes::new(),
+    };
+
     let record = authpb::User {
         name: Bytes::copy_from_slice(name.as_bytes()),
-        password: user
-            .password_hash
-            .as_ref()
-            .map(|hash| hash.0.clone())
-            .unwrap_or_default(),
+        password,
         roles: user.roles.clone(),
         options: Some(authpb::UserAddOptions { no_password }),
     };
@@ -353,6 +368,7 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<Auth, Error> {
     let mut auth = load_record(engine, STATE_KEY)?
         .map(Auth::without_users)
         .unwrap_or_default();
+
     load_rows(engine, USER_PREFIX, "user", |_, value| {
         auth.insert_user(UserRecord::decode(value).ok()?)
     })?;

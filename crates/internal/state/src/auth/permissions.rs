@@ -4,49 +4,56 @@ use bytes::Bytes;
 use stentor_proto::RangeEnd;
 use stentor_proto::authpb::{Permission, permission::Type};
 
-use super::{Access, range_of};
+use super::{KeyAccess, range_of};
 
 /// Combined permissions of a user's roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Permissions {
-    read: Keys,
-    write: Keys,
+    read: PermittedKeys,
+    write: PermittedKeys,
 }
 
 impl Permissions {
     pub(super) fn of<'a>(granted: impl Iterator<Item = &'a Permission> + Clone) -> Permissions {
-        // An unknown type grants nothing, as in etcd.
-        let grants = |p: &Permission, kind: Type| {
-            p.perm_type == kind as i32 || p.perm_type == Type::Readwrite as i32
-        };
-        let keys = |kind: Type| Keys::of(granted.clone().filter(|p| grants(p, kind)).map(bounds));
+        let readable = granted
+            .clone()
+            .filter(|permission| grants(permission, Type::Read));
+        let writable = granted.filter(|permission| grants(permission, Type::Write));
         Permissions {
-            read: keys(Type::Read),
-            write: keys(Type::Write),
+            read: PermittedKeys::of(readable.map(Interval::of)),
+            write: PermittedKeys::of(writable.map(Interval::of)),
         }
     }
 
-    fn keys(&self, access: Access) -> &Keys {
+    fn keys(&self, access: KeyAccess) -> &PermittedKeys {
         match access {
-            Access::Read => &self.read,
-            Access::Write => &self.write,
+            KeyAccess::Read => &self.read,
+            KeyAccess::Write => &self.write,
         }
     }
 
     /// Returns whether the access is allowed for every key in the range.
-    pub(super) fn allow(&self, access: Access, (start, end): (&[u8], End<'_>)) -> bool {
+    pub(super) fn allow(&self, access: KeyAccess, start: &[u8], end: RangeEndRef<'_>) -> bool {
         self.keys(access).cover(start, end)
     }
 
-    /// Returns the first key above an allowed one for which the access is not allowed, if there is one.
-    pub(super) fn allowed_until(&self, access: Access, key: &[u8]) -> Option<&[u8]> {
-        self.keys(access).last_from(key)?.1.as_deref()
+    /// Given a key for which the access is allowed, returns the next key for which it isn't, if any.
+    pub(super) fn allowed_until(&self, access: KeyAccess, key: &[u8]) -> Option<&[u8]> {
+        self.keys(access)
+            .last_interval_at_or_before(key)?
+            .end
+            .as_deref()
     }
+}
+
+/// Returns whether a permission includes this type of access. An unknown type grants nothing, as in etcd.
+fn grants(permission: &Permission, access: Type) -> bool {
+    permission.perm_type == access as i32 || permission.perm_type == Type::Readwrite as i32
 }
 
 /// End of a range of keys, borrowed from a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End<'a> {
+pub(super) enum RangeEndRef<'a> {
     /// The range contains only its start.
     Single,
     /// Exclusive upper bound.
@@ -55,77 +62,97 @@ pub(super) enum End<'a> {
     Unbounded,
 }
 
-impl<'a> End<'a> {
+impl<'a> RangeEndRef<'a> {
     /// Interprets the field `range_end` of a request.
-    pub(super) fn from_wire(range_end: &'a [u8]) -> End<'a> {
+    pub(super) fn from_wire(range_end: &'a [u8]) -> RangeEndRef<'a> {
         match range_end {
-            [] => End::Single,
-            [0] => End::Unbounded,
-            end => End::Before(end),
+            [] => RangeEndRef::Single,
+            [0] => RangeEndRef::Unbounded,
+            end => RangeEndRef::Before(end),
         }
     }
 }
 
 /// A set of keys: intervals in ascending order, with gaps between them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Keys(Vec<Interval>);
+pub(super) struct PermittedKeys(Vec<Interval>);
 
-/// The inclusive start and the exclusive end, which is `None` if there is no upper bound.
-type Interval = (Bytes, Option<Bytes>);
-
-impl Keys {
+impl PermittedKeys {
     /// Combines overlapping and adjacent intervals, so that a request may span both.
-    fn of(intervals: impl Iterator<Item = Interval>) -> Keys {
-        let mut all: Vec<Interval> = intervals.collect();
-        all.sort_unstable();
-        let mut keys: Vec<Interval> = Vec::with_capacity(all.len());
-        for (start, end) in all {
-            match keys.last_mut() {
-                Some((_, last)) if last.as_ref().is_none_or(|last| start <= *last) => {
-                    *last = last.take().zip(end).map(|(last, end)| last.max(end));
-                }
-                _ => keys.push((start, end)),
+    fn of(intervals: impl Iterator<Item = Interval>) -> PermittedKeys {
+        let mut sorted: Vec<Interval> = intervals.collect();
+        sorted.sort_unstable();
+
+        let mut merged: Vec<Interval> = Vec::with_capacity(sorted.len());
+        for next in sorted {
+            match merged.last_mut() {
+                Some(last) if last.reaches(&next.start) => last.extend_to(next.end),
+                _ => merged.push(next),
             }
         }
-        Keys(keys)
+        PermittedKeys(merged)
     }
 
     /// Returns the last interval that starts at or below a key.
-    fn last_from(&self, key: &[u8]) -> Option<&Interval> {
-        self.0.get(
-            self.0
-                .partition_point(|(first, _)| &first[..] <= key)
-                .checked_sub(1)?,
-        )
+    fn last_interval_at_or_before(&self, key: &[u8]) -> Option<&Interval> {
+        let after = self
+            .0
+            .partition_point(|interval| &interval.start[..] <= key);
+        self.0[..after].last()
     }
 
     /// Returns whether the set contains every key in the range.
-    fn cover(&self, start: &[u8], end: End<'_>) -> bool {
-        let Some((_, last)) = self.last_from(start) else {
+    fn cover(&self, start: &[u8], end: RangeEndRef<'_>) -> bool {
+        let Some(interval) = self.last_interval_at_or_before(start) else {
             return false;
         };
-        let is_before_last = |key: &[u8]| last.as_ref().is_none_or(|last| key < &last[..]);
+        let Some(limit) = interval.end.as_deref() else {
+            return true;
+        };
+
         match end {
-            End::Single => is_before_last(start),
-            End::Unbounded => last.is_none(),
+            RangeEndRef::Single => start < limit,
             // An empty range needs permission for its start.
-            End::Before(end) => {
-                is_before_last(start) && last.as_ref().is_none_or(|last| end <= &last[..])
-            }
+            RangeEndRef::Before(end) => start < limit && end <= limit,
+            RangeEndRef::Unbounded => false,
         }
     }
 }
 
-/// Returns the keys of a permission as an interval. The smallest key above a single one is the same with a zero byte.
-fn bounds(permission: &Permission) -> Interval {
-    let range = range_of(permission);
-    let start = range.start().clone();
-    let end = match range.end() {
-        RangeEnd::Single => Some([&start[..], &[0]].concat().into()),
-        RangeEnd::Before(end) => Some(end.clone()),
-        RangeEnd::Unbounded => None,
-    };
-    (start, end)
+/// Consecutive keys. Intervals are ordered by their start.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Interval {
+    start: Bytes,
+    /// Exclusive; `None` if there is no upper bound.
+    end: Option<Bytes>,
+}
+
+impl Interval {
+    /// Returns the keys of a permission.
+    fn of(permission: &Permission) -> Interval {
+        let range = range_of(permission);
+        let start = range.start().clone();
+        let end = match range.end() {
+            // The next possible key is the same with a zero byte appended.
+            RangeEnd::Single => Some([&start[..], &[0]].concat().into()),
+            RangeEnd::Before(end) => Some(end.clone()),
+            RangeEnd::Unbounded => None,
+        };
+        Interval { start, end }
+    }
+
+    /// Returns whether there is no gap between the end of this interval and a key.
+    fn reaches(&self, key: &[u8]) -> bool {
+        self.end.as_deref().is_none_or(|end| key <= end)
+    }
+
+    /// Raises the end to at least `end`.
+    fn extend_to(&mut self, end: Option<Bytes>) {
+        self.end = match (self.end.take(), end) {
+            (Some(current), Some(other)) => Some(current.max(other)),
+            (None, _) | (_, None) => None,
+        };
+    }
 }
 
 #[cfg(test)]
@@ -151,10 +178,12 @@ mod tests {
             permission(Type::Write, "x", "\0"),
         ];
         let permissions = Permissions::of(granted.iter());
+
         let reads = |start: &str, end: &str| {
             permissions.allow(
-                Access::Read,
-                (start.as_bytes(), End::from_wire(end.as_bytes())),
+                KeyAccess::Read,
+                start.as_bytes(),
+                RangeEndRef::from_wire(end.as_bytes()),
             )
         };
         assert!(reads("a", "g") && reads("f", "") && reads("c", "f\0"));
@@ -165,10 +194,12 @@ mod tests {
                 && !reads("l", "n")
                 && !reads("", "")
         );
+
         let writes = |start: &str, end: &str| {
             permissions.allow(
-                Access::Write,
-                (start.as_bytes(), End::from_wire(end.as_bytes())),
+                KeyAccess::Write,
+                start.as_bytes(),
+                RangeEndRef::from_wire(end.as_bytes()),
             )
         };
         assert!(writes("x", "\0") && writes("y", "z") && writes("b", "c"));

@@ -4,14 +4,14 @@ use std::io::{self, Read, Seek, Write};
 
 use bytes::Bytes;
 use prost::Message;
-use stentor_mvcc::internal::{Content, SnapshotContents};
+use stentor_mvcc::Record;
+use stentor_mvcc::internal::{SnapshotContents, SnapshotItem};
 use stentor_mvcc::snapshot::RestoreError;
-use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::Revision;
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::storagepb::SnapshotHeader;
 
-use super::bbolt::Writer;
+use super::bbolt::BboltWriter;
 use super::schema::{
     ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CLUSTER, ChangeKey,
     FINISHED_COMPACTION, KEY, LEASE, MEMBERS, MEMBERS_REMOVED, META, SCHEDULED_COMPACTION,
@@ -41,14 +41,34 @@ pub fn export(
 ) -> Result<SnapshotHeader, ExportError> {
     let mut contents = SnapshotContents::open(snapshot)?;
     let header = contents.header().clone();
-    let mut writer = Writer::new(database)?;
+    let mut writer = BboltWriter::new(database)?;
+
+    let rows = fill_history(&mut writer, &mut contents)?;
+    fill_meta(&mut writer, &header)?;
+    fill_tables(&mut writer, rows)?;
+    // etcd requires all of its buckets.
+    for name in [ALARM, CLUSTER, MEMBERS, MEMBERS_REMOVED] {
+        fill(&mut writer, name, Vec::new())?;
+    }
+
+    writer.finish()?;
+    Ok(header)
+}
+
+/// Writes the changes of a snapshot, and returns the rows of its tables.
+fn fill_history<F: Write + Seek>(
+    writer: &mut BboltWriter<F>,
+    contents: &mut SnapshotContents<impl Read>,
+) -> Result<TableRows, ExportError> {
+    let revision = contents.header().revision;
     let mut rows = TableRows::default();
     let mut history = writer.bucket(KEY)?;
+
     let mut last_revision = 0;
-    for content in &mut contents {
+    for content in contents {
         match content? {
-            Content::ExtensionRecord { key, value } => rows.add_record(&key, value)?,
-            Content::Change(record) => {
+            SnapshotItem::ExtensionRecord { key, value } => rows.add_record(&key, value)?,
+            SnapshotItem::Change(record) => {
                 last_revision = record.id.revision.get();
                 let key = ChangeKey {
                     id: record.id,
@@ -58,105 +78,92 @@ pub fn export(
             }
         }
     }
-    if header.revision > last_revision.max(1) {
-        // etcd derives the revision from the last entry. Its own tool also adds an empty one to raise the revision.
-        history.put(
-            &ChangeKey {
-                id: change_id(header.revision)?,
-                is_delete: false,
-            }
-            .encode(),
-            b"",
-        )?;
+
+    if revision > last_revision.max(1) {
+        // etcd derives its revision from the last entry of history. Add an empty entry to raise it, as etcdutl does.
+        history.put(&first_change_key(revision)?, b"")?;
     }
     history.finish()?;
-
-    let mut pairs = Vec::new();
-    if header.compacted_revision >= 0 {
-        let compacted = ChangeKey {
-            id: change_id(header.compacted_revision)?,
-            is_delete: false,
-        }
-        .encode();
-        pairs = vec![
-            (FINISHED_COMPACTION.to_vec(), compacted.clone()),
-            (SCHEDULED_COMPACTION.to_vec(), compacted),
-        ];
-    }
-    fill(&mut writer, META, pairs)?;
-    fill_tables(&mut writer, rows)?;
-    // etcd requires all of its buckets.
-    for name in [ALARM, CLUSTER, MEMBERS, MEMBERS_REMOVED] {
-        fill(&mut writer, name, Vec::new())?;
-    }
-    writer.finish()?;
-    Ok(header)
+    Ok(rows)
 }
 
-/// Returns the first change of a revision.
-fn change_id(revision: i64) -> Result<ChangeId, RestoreError> {
+/// Writes the compacted revision, if there is one.
+fn fill_meta<F: Write + Seek>(
+    writer: &mut BboltWriter<F>,
+    header: &SnapshotHeader,
+) -> Result<(), ExportError> {
+    let mut pairs = Vec::new();
+    if header.compacted_revision >= 0 {
+        let compacted = first_change_key(header.compacted_revision)?;
+        pairs.push((FINISHED_COMPACTION.to_vec(), compacted.clone()));
+        pairs.push((SCHEDULED_COMPACTION.to_vec(), compacted));
+    }
+    Ok(fill(writer, META, pairs)?)
+}
+
+/// Returns etcd's key for the first change of a revision.
+fn first_change_key(revision: i64) -> Result<Vec<u8>, RestoreError> {
     let revision = Revision::new(revision)
         .ok_or_else(|| RestoreError::Damaged("a revision is negative".to_owned()))?;
-    Ok(revision.into())
+    let key = ChangeKey {
+        id: revision.into(),
+        is_delete: false,
+    };
+    Ok(key.encode())
 }
 
 /// Returns the value of a change in etcd's history.
 fn value(record: &Record) -> Bytes {
     if record.is_delete() {
-        return KeyValue {
+        let tombstone = KeyValue {
             key: record.key_bytes(),
             ..KeyValue::default()
-        }
-        .encode_to_vec()
-        .into();
+        };
+        return tombstone.encode_to_vec().into();
     }
     record.encoded_pair().clone()
 }
 
 /// Writes leases, users and roles.
-fn fill_tables<F: Write + Seek>(writer: &mut Writer<F>, rows: TableRows) -> io::Result<()> {
+fn fill_tables<F: Write + Seek>(writer: &mut BboltWriter<F>, rows: TableRows) -> io::Result<()> {
     // etcd's message has the same fields.
     let leases = rows
         .leases
         .iter()
         .map(|lease| (lease.id.to_be_bytes().to_vec(), lease.encode_to_vec()));
     fill(writer, LEASE, leases.collect())?;
+
     let auth = rows.auth.unwrap_or_default();
     let enabled = vec![u8::from(auth.enabled)];
     let revision = auth.revision.max(1).to_be_bytes().to_vec();
-    fill(
-        writer,
-        AUTH,
-        vec![
-            (AUTH_ENABLED.to_vec(), enabled),
-            (AUTH_REVISION.to_vec(), revision),
-        ],
-    )?;
-    let users = rows.users.into_iter().filter_map(|user| user.user);
-    fill(
-        writer,
-        AUTH_USERS,
-        users
-            .map(|user| (user.name.to_vec(), user.encode_to_vec()))
-            .collect(),
-    )?;
-    fill(
-        writer,
-        AUTH_ROLES,
-        rows.roles
-            .iter()
-            .map(|role| (role.name.to_vec(), role.encode_to_vec()))
-            .collect(),
-    )
+    let state = vec![
+        (AUTH_ENABLED.to_vec(), enabled),
+        (AUTH_REVISION.to_vec(), revision),
+    ];
+    fill(writer, AUTH, state)?;
+
+    let users = rows
+        .users
+        .into_iter()
+        .filter_map(|record| record.user)
+        .map(|user| (user.name.to_vec(), user.encode_to_vec()));
+    fill(writer, AUTH_USERS, users.collect())?;
+
+    let roles = rows
+        .roles
+        .iter()
+        .map(|role| (role.name.to_vec(), role.encode_to_vec()));
+    fill(writer, AUTH_ROLES, roles.collect())
 }
 
 /// Writes a small bucket.
 fn fill<F: Write + Seek>(
-    writer: &mut Writer<F>,
+    writer: &mut BboltWriter<F>,
     name: &str,
     mut pairs: Vec<(Vec<u8>, Vec<u8>)>,
 ) -> io::Result<()> {
     pairs.sort_unstable();
+
     let mut bucket = writer.bucket(name)?;
     for (key, value) in pairs {
         bucket.put(&key, &value)?;

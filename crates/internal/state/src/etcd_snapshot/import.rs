@@ -7,12 +7,12 @@ use bytes::Bytes;
 use prost::Message;
 use prost::encoding::encoded_len_varint;
 use stentor_mvcc::internal::SnapshotWriter;
+use stentor_mvcc::internal::snapshot_header::FORMAT;
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::Revision;
 use stentor_proto::authpb::{Role, User};
 use stentor_proto::etcdserverpb::{AlarmMember, AlarmType};
 use stentor_proto::mvccpb::KeyValue;
-use stentor_proto::snapshot::FORMAT;
 use stentor_proto::storagepb::{AuthRecord, LeaseRecord, SnapshotHeader, UserRecord};
 
 use super::bbolt::Database;
@@ -46,7 +46,7 @@ pub enum ImportError {
     Write(#[source] io::Error),
 }
 
-fn damaged(detail: impl Into<String>) -> ImportError {
+fn damage_error(detail: impl Into<String>) -> ImportError {
     ImportError::Damaged(detail.into())
 }
 
@@ -85,7 +85,7 @@ struct KeyState {
     /// Lease of the newest change; 0 if there is none, or if the key was deleted.
     lease: i64,
     is_deleted: bool,
-    /// The last written change.
+    /// The key's last change that [`EtcdSnapshot::convert`] wrote so far.
     written: Option<ChangeId>,
 }
 
@@ -99,25 +99,31 @@ impl<F: Read + Seek> EtcdSnapshot<F> {
         let version = database.version()?;
         let compacted = database.compacted_revision()?;
         let rows = database.rows()?;
+
+        let header = SnapshotHeader {
+            format: FORMAT,
+            // An empty store has revision 1.
+            revision: compacted.unwrap_or_default().max(1),
+            compacted_revision: compacted.unwrap_or(-1),
+            server_version: match version {
+                Some(version) => format!("etcd {version}"),
+                None => "etcd".to_owned(),
+            },
+            // The creation time is unknown, and all members of a new cluster need the same snapshot.
+            created_unix_ms: 0,
+            ..SnapshotHeader::default()
+        };
         let mut snapshot = EtcdSnapshot {
             leases: rows.leases.iter().map(|lease| lease.id).collect(),
             database,
-            header: SnapshotHeader {
-                format: FORMAT,
-                // An empty store has revision 1.
-                revision: compacted.unwrap_or_default().max(1),
-                compacted_revision: compacted.unwrap_or(-1),
-                server_version: version
-                    .map_or("etcd".to_owned(), |version| format!("etcd {version}")),
-                // The creation time is unknown, and all members of a new cluster need the same snapshot.
-                created_unix_ms: 0,
-                ..SnapshotHeader::default()
-            },
+            header,
             rows,
             keys: HashMap::new(),
             warnings: Vec::new(),
         };
+
         snapshot.scan()?;
+        snapshot.account_for_missing_leases();
         if snapshot.database.has_corrupt_alarm()? {
             snapshot.warnings.push(Warning::Corrupt);
         }
@@ -141,76 +147,73 @@ impl<F: Read + Seek> EtcdSnapshot<F> {
     pub fn convert<W: Write>(mut self, out: W) -> Result<W, ImportError> {
         let mut writer = SnapshotWriter::new(out, &self.header, self.rows.to_records())
             .map_err(ImportError::Write)?;
-        for entry in self
-            .database
-            .bucket(KEY)?
-            .ok_or(ImportError::NotOfEtcd(KEY))?
-        {
-            let mut change = Change::decode(entry?)?;
-            // Placeholders have no key.
+
+        let history = self.database.bucket(KEY)?;
+        for entry in history.ok_or(ImportError::NotOfEtcd(KEY))? {
+            let mut change = EtcdChange::decode(entry?)?;
+            // Skip placeholders, which have no key; see `EtcdChange::is_placeholder`.
             let Some(state) = self.keys.get_mut(&change.pair.key[..]) else {
                 continue;
             };
+
+            // A key whose lease no longer exists is imported without one.
             if change.id == state.newest && !self.leases.contains(&change.pair.lease) {
                 change.pair.lease = 0;
             }
+
             let previous = state.written.replace(change.id);
             writer
                 .put(&change.record(previous))
                 .map_err(ImportError::Write)?;
         }
+
         writer.finish().map_err(ImportError::Write)
     }
 
     /// Reads all of history to check it and to complete the header.
     fn scan(&mut self) -> Result<(), ImportError> {
-        for entry in self
-            .database
-            .bucket(KEY)?
-            .ok_or(ImportError::NotOfEtcd(KEY))?
-        {
-            let change = Change::decode(entry?)?;
+        let history = self.database.bucket(KEY)?;
+        for entry in history.ok_or(ImportError::NotOfEtcd(KEY))? {
+            let change = EtcdChange::decode(entry?)?;
             self.header.revision = self.header.revision.max(change.id.revision.get());
             if change.is_placeholder() {
                 continue;
             }
             self.header.logical_bytes += change.record(None).logical_bytes();
-            let Change {
-                id,
-                is_delete,
-                pair,
-            } = change;
-            match self.keys.get_mut(&pair.key[..]) {
-                Some(state) => {
-                    (state.newest, state.is_deleted, state.lease) = (id, is_delete, pair.lease)
-                }
-                None => {
-                    let state = KeyState {
-                        newest: id,
-                        is_deleted: is_delete,
-                        lease: pair.lease,
-                        written: None,
-                    };
-                    self.keys.insert(pair.key[..].into(), state);
-                }
+
+            let key = &change.pair.key[..];
+            let state = KeyState {
+                newest: change.id,
+                is_deleted: change.is_delete,
+                lease: change.pair.lease,
+                written: None,
+            };
+            if let Some(known) = self.keys.get_mut(key) {
+                *known = state;
+            } else {
+                self.keys.insert(key.into(), state);
             }
         }
-        self.header.total_keys =
-            self.keys.values().filter(|state| !state.is_deleted).count() as u64;
+
+        let existing = self.keys.values().filter(|state| !state.is_deleted);
+        self.header.total_keys = existing.count() as u64;
+        Ok(())
+    }
+
+    /// Warns of keys whose leases don't exist, and corrects the size in the header for them.
+    fn account_for_missing_leases(&mut self) {
         let mut without_lease = 0;
-        for state in self
-            .keys
-            .values()
-            .filter(|state| state.lease != 0 && !self.leases.contains(&state.lease))
-        {
-            without_lease += 1;
-            // `convert` omits the field: its tag in one byte, and the id.
-            self.header.logical_bytes -= 1 + encoded_len_varint(state.lease as u64) as u64;
+        for state in self.keys.values() {
+            if state.lease != 0 && !self.leases.contains(&state.lease) {
+                without_lease += 1;
+                // `convert` omits the lease field, which takes one byte for its tag and a varint for the id.
+                self.header.logical_bytes -= 1 + encoded_len_varint(state.lease as u64) as u64;
+            }
         }
+
         if without_lease > 0 {
             self.warnings.push(Warning::KeysWithoutLease(without_lease));
         }
-        Ok(())
     }
 }
 
@@ -218,44 +221,56 @@ impl<F: Read + Seek> EtcdSnapshot<F> {
 const UNKNOWN_TIME: u64 = 0;
 
 /// Entry of etcd's history.
-struct Change {
+struct EtcdChange {
     id: ChangeId,
     is_delete: bool,
-    /// Only has a key if this is a delete.
+    /// For a delete, only the key is set.
     pair: KeyValue,
 }
 
-impl Change {
-    fn decode((key, value): (Bytes, Bytes)) -> Result<Change, ImportError> {
+impl EtcdChange {
+    fn decode((key, value): (Bytes, Bytes)) -> Result<EtcdChange, ImportError> {
         let ChangeKey { id, is_delete } = ChangeKey::decode(&key)
-            .ok_or_else(|| damaged(format!("{} is not a revision", key.escape_ascii())))?;
+            .ok_or_else(|| damage_error(format!("{} is not a revision", key.escape_ascii())))?;
         let pair = KeyValue::decode(value)
-            .map_err(|_| damaged(format!("the pair of change {id} is malformed")))?;
-        let change = Change {
+            .map_err(|_| damage_error(format!("the pair of change {id} is malformed")))?;
+
+        let change = EtcdChange {
             id,
             is_delete,
             pair,
         };
-        let pair = &change.pair;
-        let is_valid = id.revision > Revision::ZERO
-            && if is_delete {
-                *pair
-                    == KeyValue {
-                        key: pair.key.clone(),
-                        ..KeyValue::default()
-                    }
-                    && !pair.key.is_empty()
-            } else {
-                let revisions = 1..=id.revision.get();
-                let is_put = pair.mod_revision == id.revision.get()
-                    && revisions.contains(&pair.create_revision);
-                is_put && pair.version >= 1 && !pair.key.is_empty() || change.is_placeholder()
-            };
-        if is_valid {
+        if change.is_valid() {
             Ok(change)
         } else {
-            Err(damaged(format!("change {id} is invalid")))
+            Err(damage_error(format!("change {id} is invalid")))
         }
+    }
+
+    fn is_valid(&self) -> bool {
+        if self.id.revision == Revision::ZERO {
+            false
+        } else if self.is_delete {
+            self.is_valid_delete()
+        } else {
+            self.is_valid_put() || self.is_placeholder()
+        }
+    }
+
+    fn is_valid_delete(&self) -> bool {
+        let only_key = KeyValue {
+            key: self.pair.key.clone(),
+            ..KeyValue::default()
+        };
+        !self.pair.key.is_empty() && self.pair == only_key
+    }
+
+    fn is_valid_put(&self) -> bool {
+        let revision = self.id.revision.get();
+        !self.pair.key.is_empty()
+            && self.pair.mod_revision == revision
+            && (1..=revision).contains(&self.pair.create_revision)
+            && self.pair.version >= 1
     }
 
     /// Returns whether this is an empty entry, which `etcdutl snapshot restore --bump-revision` writes to raise the
@@ -265,10 +280,50 @@ impl Change {
     }
 
     fn record(&self, previous: Option<ChangeId>) -> Record {
-        match self.is_delete {
-            true => Record::delete(self.id, UNKNOWN_TIME, previous, self.pair.key.clone()),
-            false => Record::put(self.id, UNKNOWN_TIME, previous, &self.pair),
+        if self.is_delete {
+            Record::delete(self.id, UNKNOWN_TIME, previous, self.pair.key.clone())
+        } else {
+            Record::put(self.id, UNKNOWN_TIME, previous, &self.pair)
         }
+    }
+}
+
+fn decode_lease(id: &[u8], value: Bytes) -> Result<LeaseRecord, ImportError> {
+    // etcd's message has the same fields.
+    match LeaseRecord::decode(value) {
+        Ok(lease) if lease.id != 0 && lease.id.to_be_bytes() == id => Ok(lease),
+        _ => Err(damage_error(format!(
+            "lease {} is malformed",
+            id.escape_ascii()
+        ))),
+    }
+}
+
+/// Decodes a user, and sorts its roles.
+fn decode_user(name: &[u8], value: Bytes) -> Result<User, ImportError> {
+    match User::decode(value) {
+        Ok(mut user) if is_name(name) && user.name == name => {
+            user.roles.sort_unstable();
+            Ok(user)
+        }
+        _ => Err(damage_error(format!(
+            "user {} is malformed",
+            name.escape_ascii()
+        ))),
+    }
+}
+
+/// Decodes a role, and sorts its permissions.
+fn decode_role(name: &[u8], value: Bytes) -> Result<Role, ImportError> {
+    match Role::decode(value) {
+        Ok(mut role) if is_name(name) && role.name == name => {
+            role.key_permission.sort_by(|a, b| a.key.cmp(&b.key));
+            Ok(role)
+        }
+        _ => Err(damage_error(format!(
+            "role {} is malformed",
+            name.escape_ascii()
+        ))),
     }
 }
 
@@ -276,23 +331,28 @@ fn is_name(name: &[u8]) -> bool {
     str::from_utf8(name).is_ok()
 }
 
+/// Returns the major and the minor number of a version such as `3.5.0`.
+fn parse_version(text: &[u8]) -> Option<(u64, u64)> {
+    let mut numbers = str::from_utf8(text).ok()?.split('.');
+    let major = numbers.next()?.parse().ok()?;
+    let minor = numbers.next()?.parse().ok()?;
+    Some((major, minor))
+}
+
 /// Reads the small buckets of etcd.
 impl<F: Read + Seek> Database<F> {
     /// Returns the pairs of a small bucket, which may be missing.
     fn pairs(&mut self, name: &str) -> Result<Vec<(Bytes, Bytes)>, ImportError> {
-        Ok(self
-            .bucket(name)?
-            .into_iter()
-            .flatten()
-            .collect::<Result<_, _>>()?)
+        match self.bucket(name)? {
+            Some(pairs) => Ok(pairs.collect::<Result<_, _>>()?),
+            None => Ok(Vec::new()),
+        }
     }
 
     fn get(&mut self, name: &str, key: &[u8]) -> Result<Option<Bytes>, ImportError> {
-        Ok(self
-            .pairs(name)?
-            .into_iter()
-            .find(|(found, _)| found == key)
-            .map(|(_, value)| value))
+        let pairs = self.pairs(name)?;
+        let pair = pairs.into_iter().find(|(found, _)| found == key);
+        Ok(pair.map(|(_, value)| value))
     }
 
     /// Returns the version of etcd that wrote the snapshot, if it is stored. Refuses newer ones than supported.
@@ -305,17 +365,14 @@ impl<F: Read + Seek> Database<F> {
         let Some(stored) = stored else {
             return Ok(None);
         };
-        let parse = || {
-            let text = str::from_utf8(&stored).ok()?;
-            let mut numbers = text.split('.').map(|number| number.parse::<u64>().ok());
-            Some((text, (numbers.next()??, numbers.next()??)))
-        };
-        let (text, version) = parse()
-            .ok_or_else(|| damaged(format!("{} is not a version", stored.escape_ascii())))?;
+
+        let version = parse_version(&stored)
+            .ok_or_else(|| damage_error(format!("{} is not a version", stored.escape_ascii())))?;
+        let text = String::from_utf8_lossy(&stored).into_owned();
         if version > NEWEST {
-            Err(ImportError::TooNew(text.to_owned()))
+            Err(ImportError::TooNew(text))
         } else {
-            Ok(Some(text.to_owned()))
+            Ok(Some(text))
         }
     }
 
@@ -325,7 +382,7 @@ impl<F: Read + Seek> Database<F> {
         for key in [SCHEDULED_COMPACTION, FINISHED_COMPACTION] {
             if let Some(value) = self.get(META, key)? {
                 let at = ChangeKey::decode(&value)
-                    .ok_or_else(|| damaged("the compacted revision is malformed"))?;
+                    .ok_or_else(|| damage_error("the compacted revision is malformed"))?;
                 compacted = compacted.max(Some(at.id.revision.get()));
             }
         }
@@ -335,63 +392,56 @@ impl<F: Read + Seek> Database<F> {
     fn rows(&mut self) -> Result<TableRows, ImportError> {
         let mut rows = TableRows::default();
         for (id, lease) in self.pairs(LEASE)? {
-            // etcd's message has the same fields.
-            let lease = LeaseRecord::decode(lease).ok();
-            let lease = lease.filter(|lease| lease.id != 0 && lease.id.to_be_bytes() == id[..]);
-            rows.leases.push(
-                lease
-                    .ok_or_else(|| damaged(format!("lease {} is malformed", id.escape_ascii())))?,
-            );
+            rows.leases.push(decode_lease(&id, lease)?);
         }
+
+        let auth = self.auth_state()?;
+        // Revision 1 means that there were never any users or roles, which needs no record.
+        if auth.revision > 1 {
+            rows.auth = Some(auth);
+        }
+
+        for (name, user) in self.pairs(AUTH_USERS)? {
+            // Like etcd, refuse signed tokens from before the last change.
+            rows.users.push(UserRecord {
+                user: Some(decode_user(&name, user)?),
+                credentials_revision: auth.revision,
+                created_revision: auth.revision,
+            });
+        }
+
+        for (name, role) in self.pairs(AUTH_ROLES)? {
+            rows.roles.push(decode_role(&name, role)?);
+        }
+        Ok(rows)
+    }
+
+    fn auth_state(&mut self) -> Result<AuthRecord, ImportError> {
         let is_enabled = self
             .get(AUTH, AUTH_ENABLED)?
             .is_some_and(|enabled| enabled == [1][..]);
+
         let revision = match self.get(AUTH, AUTH_REVISION)? {
             None => 1,
             Some(bytes) => {
                 let bytes = bytes[..]
                     .try_into()
-                    .map_err(|_| damaged("the revision of authentication is malformed"))?;
+                    .map_err(|_| damage_error("the revision of authentication is malformed"))?;
                 u64::from_be_bytes(bytes).max(1)
             }
         };
-        if revision > 1 {
-            let enabled_at_revision = if is_enabled { revision } else { 0 };
-            rows.auth = Some(AuthRecord {
-                enabled: is_enabled,
-                revision,
-                enabled_at_revision,
-            });
-        }
-        for (name, user) in self.pairs(AUTH_USERS)? {
-            let user = User::decode(user)
-                .ok()
-                .filter(|user| is_name(&name) && user.name == name);
-            let mut user =
-                user.ok_or_else(|| damaged(format!("user {} is malformed", name.escape_ascii())))?;
-            user.roles.sort_unstable();
-            // Like etcd, refuse signed tokens from before the last change.
-            rows.users.push(UserRecord {
-                user: Some(user),
-                credentials_revision: revision,
-                created_revision: revision,
-            });
-        }
-        for (name, role) in self.pairs(AUTH_ROLES)? {
-            let role = Role::decode(role)
-                .ok()
-                .filter(|role| is_name(&name) && role.name == name);
-            let mut role =
-                role.ok_or_else(|| damaged(format!("role {} is malformed", name.escape_ascii())))?;
-            role.key_permission.sort_by(|a, b| a.key.cmp(&b.key));
-            rows.roles.push(role);
-        }
-        Ok(rows)
+
+        Ok(AuthRecord {
+            enabled: is_enabled,
+            revision,
+            enabled_at_revision: if is_enabled { revision } else { 0 },
+        })
     }
 
     fn has_corrupt_alarm(&mut self) -> Result<bool, ImportError> {
         for (alarm, _) in self.pairs(ALARM)? {
-            let alarm = AlarmMember::decode(alarm).map_err(|_| damaged("an alarm is malformed"))?;
+            let alarm =
+                AlarmMember::decode(alarm).map_err(|_| damage_error("an alarm is malformed"))?;
             if alarm.alarm() == AlarmType::Corrupt {
                 return Ok(true);
             }

@@ -1,13 +1,13 @@
-//! Makes a snapshot of the keys of kine, which can't save one.
+//! Builds a snapshot from the keys of kine, which has no snapshots of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
 use stentor_mvcc::Record;
 use stentor_mvcc::internal::SnapshotWriter;
+use stentor_mvcc::internal::snapshot_header::FORMAT;
 use stentor_proto::Revision;
 use stentor_proto::mvccpb::KeyValue;
-use stentor_proto::snapshot::FORMAT;
 use stentor_proto::storagepb::{LeaseRecord, SnapshotHeader};
 
 use crate::snapshot::TableRows;
@@ -24,7 +24,7 @@ pub struct KineKeys {
 }
 
 impl KineKeys {
-    /// Adds pairs as kine has listed them. Repeated pairs count once.
+    /// Adds pairs that kine listed. Repeated pairs count once.
     pub fn add(&mut self, pairs: Vec<KeyValue>) {
         self.pairs
             .extend(pairs.into_iter().map(|pair| (pair.mod_revision, pair)));
@@ -45,42 +45,26 @@ impl KineKeys {
     pub fn write<W: Write>(self, revision: i64, out: W) -> io::Result<W> {
         let mut records = Vec::new();
         let mut ttls = BTreeSet::new();
-        for pair in self
-            .pairs
-            .into_values()
-            .filter(|pair| pair.key != COMPACTION_KEY)
-        {
-            let is_valid = (1..=revision).contains(&pair.mod_revision)
-                && !pair.key.is_empty()
-                && pair.lease >= 0;
-            let at = Revision::new(pair.mod_revision)
-                .filter(|_| is_valid)
-                .ok_or_else(|| {
-                    let text = format!(
-                        "kine has listed an invalid pair at revision {}",
-                        pair.mod_revision
-                    );
-                    io::Error::new(io::ErrorKind::InvalidData, text)
-                })?;
-            // kine has no leases: what it reports as the id of one is the key's TTL in seconds.
-            ttls.extend((pair.lease > 0).then_some(pair.lease));
-            // It doesn't count versions either, and version 0 would mean that the key doesn't exist.
-            let pair = KeyValue {
-                version: 1,
-                create_revision: pair.create_revision.clamp(1, at.get()),
-                ..pair
-            };
-            records.push(Record::put(at.into(), 0, None, &pair));
+        for pair in self.pairs.into_values() {
+            if pair.key == COMPACTION_KEY {
+                continue;
+            }
+            // kine has no leases. In place of a lease id, it reports the key's TTL in seconds.
+            if pair.lease > 0 {
+                ttls.insert(pair.lease);
+            }
+            records.push(to_record(pair, revision)?);
         }
-        let lease = |ttl| LeaseRecord {
-            id: ttl,
-            ttl_seconds: ttl,
-            ..LeaseRecord::default()
-        };
-        let rows = TableRows {
-            leases: ttls.into_iter().map(lease).collect(),
-            ..TableRows::default()
-        };
+
+        let mut rows = TableRows::default();
+        for ttl in ttls {
+            rows.leases.push(LeaseRecord {
+                id: ttl,
+                ttl_seconds: ttl,
+                ..LeaseRecord::default()
+            });
+        }
+
         let header = SnapshotHeader {
             format: FORMAT,
             revision: revision.saturating_add(1),
@@ -90,10 +74,32 @@ impl KineKeys {
             server_version: "kine".to_owned(),
             ..SnapshotHeader::default()
         };
+
         let mut writer = SnapshotWriter::new(out, &header, rows.to_records())?;
-        records
-            .into_iter()
-            .try_for_each(|record| writer.put(&record))?;
+        for record in records {
+            writer.put(&record)?;
+        }
         writer.finish()
     }
+}
+
+/// Converts a pair that kine listed at revision `listed_at`.
+fn to_record(pair: KeyValue, listed_at: i64) -> io::Result<Record> {
+    let modified = pair.mod_revision;
+    let is_valid = (1..=listed_at).contains(&modified) && !pair.key.is_empty() && pair.lease >= 0;
+    let revision = match Revision::new(modified) {
+        Some(revision) if is_valid => revision,
+        _ => {
+            let text = format!("kine has listed an invalid pair at revision {modified}");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
+    };
+
+    // kine doesn't count versions, and version 0 would mean that the key doesn't exist.
+    let pair = KeyValue {
+        version: 1,
+        create_revision: pair.create_revision.clamp(1, modified),
+        ..pair
+    };
+    Ok(Record::put(revision.into(), 0, None, &pair))
 }

@@ -13,8 +13,8 @@
 //! use stentor_mvcc::engine::memory;
 //! use stentor_proto::etcdserverpb::PutRequest;
 //! use stentor_proto::storagepb::log_entry::Op;
-//! use stentor_state::Store;
-//! # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+//! use stentor_state::StateStore;
+//! # let store = StateStore::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
 //! store.execute(Op::Put(PutRequest { key: "hello".into(), value: "world".into(), ..Default::default() }))?;
 //! let mut snapshot = store.snapshot("example 1.0")?;
 //! # let mut bytes = Vec::new();

@@ -57,6 +57,7 @@ impl ChangeKey {
             b"t" => true,
             _ => return None,
         };
+
         let revision = Revision::new(i64::from_be_bytes(*revision))?;
         let sub = u32::try_from(u64::from_be_bytes(*sub)).ok()?;
         Some(ChangeKey {

@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 use stentor_harness::settings::quick_or_ci;
 use stentor_mvcc::Hashed;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_mvcc::internal::{Content, SnapshotContents};
+use stentor_mvcc::internal::{SnapshotContents, SnapshotItem};
 use stentor_proto::Revision;
 use stentor_proto::authpb::{Permission, UserAddOptions};
 use stentor_proto::etcdserverpb::{
@@ -24,23 +24,23 @@ use stentor_proto::storagepb::auth_change::Change;
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::storagepb::{AuthChange, AuthRecord, LeaseRecord};
 
-use crate::etcd_snapshot::bbolt::Writer;
+use crate::etcd_snapshot::bbolt::BboltWriter;
 use crate::etcd_snapshot::schema::{
     ALARM, CLUSTER, CLUSTER_VERSION, ChangeKey, KEY, LEASE, META, SCHEDULED_COMPACTION,
 };
 use crate::etcd_snapshot::{EtcdSnapshot, ImportError, KineKeys, Warning, export};
 use crate::snapshot::{RestoreOptions, TableRows, restore};
-use crate::{ApplyResponse, Store};
+use crate::{ApplyResponse, StateStore};
 
-fn new_store() -> Store {
-    Store::open(
+fn new_store() -> StateStore {
+    StateStore::open(
         MemoryEngine::open(&Disk::new()).unwrap(),
         Default::default(),
     )
     .unwrap()
 }
 
-fn save(store: &Store) -> Vec<u8> {
+fn save(store: &StateStore) -> Vec<u8> {
     let mut snapshot = store.snapshot("test").unwrap();
     let mut bytes = Vec::new();
     while let Some(chunk) = snapshot.next_chunk(1 << 20).unwrap() {
@@ -49,10 +49,10 @@ fn save(store: &Store) -> Vec<u8> {
     bytes
 }
 
-fn load(snapshot: &[u8], options: &RestoreOptions) -> Store {
+fn load(snapshot: &[u8], options: &RestoreOptions) -> StateStore {
     let engine = MemoryEngine::open(&Disk::new()).unwrap();
     restore(&mut &*snapshot, &engine, options).unwrap();
-    Store::open(engine, Default::default()).unwrap()
+    StateStore::open(engine, Default::default()).unwrap()
 }
 
 fn export_to_vec(snapshot: &[u8]) -> Vec<u8> {
@@ -65,7 +65,7 @@ fn export_to_vec(snapshot: &[u8]) -> Vec<u8> {
 fn rows(snapshot: &[u8]) -> TableRows {
     let mut rows = TableRows::default();
     for content in SnapshotContents::open(snapshot).unwrap() {
-        if let Content::ExtensionRecord { key, value } = content.unwrap() {
+        if let SnapshotItem::ExtensionRecord { key, value } = content.unwrap() {
             rows.add_record(&key, value).unwrap();
         }
     }
@@ -95,34 +95,34 @@ struct Reached {
 }
 
 /// Applies a random operation.
-fn change(store: &Store, rng: &mut StdRng, reached: &mut Reached) {
-    let key = |rng: &mut StdRng| format!("key {}", rng.random_range(0..30));
-    let put = |rng: &mut StdRng| {
-        let leases: Vec<i64> = store
-            .view()
-            .leases()
-            .iter()
-            .map(|(id, _)| id.get())
-            .collect();
-        let lease = leases
-            .choose(rng)
-            .copied()
-            .filter(|_| rng.random_ratio(1, 3))
-            .unwrap_or_default();
-        let len = if rng.random_ratio(1, 50) {
-            20_000
-        } else {
-            rng.random_range(0..100)
-        };
-        PutRequest {
-            key: key(rng).into(),
-            value: vec![rng.random(); len].into(),
-            lease,
-            ..Default::default()
-        }
-    };
+fn change(store: &StateStore, rng: &mut StdRng, reached: &mut Reached) {
     let id = rng.random_range(1..6);
-    let op = match rng.random_range(0..20) {
+    let op = random_op(store, rng, id);
+
+    reached.large_values += u32::from(matches!(&op, Op::Put(put) if put.value.len() > 10_000));
+    let has_lease = store
+        .view()
+        .leases()
+        .iter()
+        .any(|(lease, _)| lease.get() == id);
+    reached.checkpoints += u32::from(has_lease && matches!(op, Op::LeaseCheckpoint(_)));
+
+    match store.execute(op) {
+        Ok(ApplyResponse::DeleteRange(_)) => reached.deletes += 1,
+        Ok(ApplyResponse::Compact(_)) => reached.compactions += 1,
+        Ok(ApplyResponse::LeaseRevoke { .. }) => reached.revoked += 1,
+        // Leases that exist or not, and compacted revisions.
+        Ok(_) | Err(_) => {}
+    }
+
+    if rng.random_ratio(1, 20) {
+        store.mvcc().compact_step(10).unwrap();
+    }
+}
+
+/// Draws an operation. If it concerns a lease, that is the one with this id.
+fn random_op(store: &StateStore, rng: &mut StdRng, id: i64) -> Op {
+    match rng.random_range(0..20) {
         0 => Op::LeaseGrant(LeaseGrantRequest {
             id,
             ttl: rng.random_range(1..1000),
@@ -135,50 +135,56 @@ fn change(store: &Store, rng: &mut StdRng, reached: &mut Reached) {
             }];
             Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })
         }
-        3 if rng.random_ratio(1, 5) => {
-            let revision = rng.random_range(1..=store.view().revision().get());
-            Op::Compact(CompactionRequest {
-                revision,
-                ..Default::default()
-            })
-        }
+        3 if rng.random_ratio(1, 5) => Op::Compact(CompactionRequest {
+            revision: rng.random_range(1..=store.view().revision().get()),
+            ..Default::default()
+        }),
         4..7 => Op::DeleteRange(DeleteRangeRequest {
-            key: key(rng).into(),
+            key: random_key(rng).into(),
             ..Default::default()
         }),
         7 => {
-            let (mut first, mut second) = (put(rng), put(rng));
-            (first.key, second.key) = ("first".into(), "second".into());
-            let puts = [first, second].map(|put| RequestOp {
-                request: Some(request_op::Request::RequestPut(put)),
-            });
-            Op::Txn(TxnRequest {
-                success: puts.to_vec(),
-                ..Default::default()
-            })
+            let mut txn = TxnRequest::default();
+            for key in ["first", "second"] {
+                let put = PutRequest {
+                    key: key.into(),
+                    ..random_put(store, rng)
+                };
+                let request = Some(request_op::Request::RequestPut(put));
+                txn.success.push(RequestOp { request });
+            }
+            Op::Txn(txn)
         }
-        _ => Op::Put(put(rng)),
-    };
-    reached.large_values += u32::from(matches!(&op, Op::Put(put) if put.value.len() > 10_000));
-    let has_lease = store
-        .view()
-        .leases()
-        .iter()
-        .any(|(lease, _)| lease.get() == id);
-    reached.checkpoints += u32::from(has_lease && matches!(op, Op::LeaseCheckpoint(_)));
-    match store.execute(op) {
-        Ok(ApplyResponse::DeleteRange(_)) => reached.deletes += 1,
-        Ok(ApplyResponse::Compact(_)) => reached.compactions += 1,
-        Ok(ApplyResponse::LeaseRevoke { .. }) => reached.revoked += 1,
-        // Leases that exist or not, and compacted revisions.
-        Ok(_) | Err(_) => {}
-    }
-    if rng.random_ratio(1, 20) {
-        store.mvcc().compact_step(10).unwrap();
+        _ => Op::Put(random_put(store, rng)),
     }
 }
 
-fn add_users(store: &Store) {
+fn random_put(store: &StateStore, rng: &mut StdRng) -> PutRequest {
+    let view = store.view();
+    let leases: Vec<i64> = view.leases().iter().map(|(id, _)| id.get()).collect();
+    let lease = match leases.choose(rng) {
+        Some(lease) if rng.random_ratio(1, 3) => *lease,
+        _ => 0,
+    };
+
+    let len = if rng.random_ratio(1, 50) {
+        20_000
+    } else {
+        rng.random_range(0..100)
+    };
+    PutRequest {
+        key: random_key(rng).into(),
+        value: vec![rng.random(); len].into(),
+        lease,
+        ..Default::default()
+    }
+}
+
+fn random_key(rng: &mut StdRng) -> String {
+    format!("key {}", rng.random_range(0..30))
+}
+
+fn add_users(store: &StateStore) {
     let user = |name: &str, no_password| AuthUserAddRequest {
         name: name.to_owned(),
         hashed_password: if no_password {
@@ -202,6 +208,7 @@ fn add_users(store: &Store) {
         name: "reader".to_owned(),
         perm: Some(perm(key)),
     };
+
     for change in [
         Change::UserAdd(user("root", false)),
         Change::UserAdd(user("certificate", true)),
@@ -236,6 +243,7 @@ fn stores_are_equal_after_moving_to_etcd_and_back() {
         for _ in 0..rng.random_range(0..400) {
             change(&store, &mut rng, &mut reached);
         }
+
         let original = save(&store);
         let etcd = EtcdSnapshot::open(Cursor::new(export_to_vec(&original))).unwrap();
         assert_eq!(etcd.warnings(), []);
@@ -243,7 +251,8 @@ fn stores_are_equal_after_moving_to_etcd_and_back() {
         assert_eq!(rows(&converted), rows(&original), "seed {seed}");
 
         let moved = load(&converted, &RestoreOptions::default());
-        let (old, new) = (store.view(), moved.view());
+        let old = store.view();
+        let new = moved.view();
         assert_eq!(
             (old.revision(), old.compacted(), old.keys()),
             (new.revision(), new.compacted(), new.keys())
@@ -253,6 +262,7 @@ fn stores_are_equal_after_moving_to_etcd_and_back() {
             new.hash(Hashed::History(None)).unwrap(),
             "seed {seed}"
         );
+
         let mut at = old.compacted().unwrap_or(Revision::FIRST);
         while at <= old.revision() {
             assert_eq!(
@@ -262,6 +272,7 @@ fn stores_are_equal_after_moving_to_etcd_and_back() {
             );
             at = at.next();
         }
+
         // Reclaiming the space of obsolete changes leaves the same history.
         drop((old, new));
         moved.mvcc().finish_compactions().unwrap();
@@ -277,6 +288,7 @@ fn stores_are_equal_after_moving_to_etcd_and_back() {
             "seed {seed}"
         );
     }
+
     let Reached {
         deletes,
         compactions,
@@ -326,7 +338,7 @@ fn a_raised_revision_survives() {
 type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
 fn database(buckets: &[(&str, Pairs)]) -> Vec<u8> {
-    let mut writer = Writer::new(Cursor::new(Vec::new())).unwrap();
+    let mut writer = BboltWriter::new(Cursor::new(Vec::new())).unwrap();
     for (name, pairs) in buckets {
         let mut bucket = writer.bucket(name).unwrap();
         pairs
@@ -437,16 +449,11 @@ fn damaged_databases_never_cause_a_panic() {
     add_users(&store);
     let mut rng = StdRng::seed_from_u64(1);
     let mut reached = Reached::default();
-    (0..100).for_each(|_| change(&store, &mut rng, &mut reached));
+    for _ in 0..100 {
+        change(&store, &mut rng, &mut reached);
+    }
     let database = export_to_vec(&save(&store));
-    let read = |database: Vec<u8>| -> Result<(), ImportError> {
-        let converted = EtcdSnapshot::open(Cursor::new(database))?.convert(Vec::new())?;
-        let engine = MemoryEngine::open(&Disk::new()).unwrap();
-        restore(&mut &converted[..], &engine, &RestoreOptions::default()).unwrap();
-        let store = Store::open(engine, Default::default()).unwrap();
-        store.view().hash(Hashed::History(None)).unwrap();
-        Ok(())
-    };
+
     let mut accepted = 0;
     let mut refused = 0;
     let step = quick_or_ci(7, 1);
@@ -456,16 +463,28 @@ fn damaged_databases_never_cause_a_panic() {
     {
         let mut damaged = database.clone();
         damaged[at] ^= 1 << (at % 8);
-        match catch_unwind(|| read(damaged)) {
+        match catch_unwind(|| import_and_use(damaged)) {
             Ok(Ok(())) => accepted += 1,
             Ok(Err(_)) => refused += 1,
             Err(_) => panic!("a change of byte {at} causes a panic"),
         }
     }
+
     assert!(
         accepted > 300 / step && refused > 300 / step,
         "{accepted} {refused}"
     );
+}
+
+/// Imports a database of etcd. If that succeeds, the result must be a usable store.
+fn import_and_use(database: Vec<u8>) -> Result<(), ImportError> {
+    let converted = EtcdSnapshot::open(Cursor::new(database))?.convert(Vec::new())?;
+
+    let engine = MemoryEngine::open(&Disk::new()).unwrap();
+    restore(&mut &converted[..], &engine, &RestoreOptions::default()).unwrap();
+    let store = StateStore::open(engine, Default::default()).unwrap();
+    store.view().hash(Hashed::History(None)).unwrap();
+    Ok(())
 }
 
 #[test]
@@ -487,11 +506,13 @@ fn keys_of_kine_keep_their_revisions_and_ttls() {
         ]);
         keys
     };
+
     assert_eq!(keys().count(), 4);
     assert!(
         keys().write(6, Vec::new()).is_err(),
         "a pair is newer than the list"
     );
+
     let snapshot = keys().write(7, Vec::new()).unwrap();
     assert_eq!(
         rows(&snapshot).leases,
@@ -501,6 +522,7 @@ fn keys_of_kine_keep_their_revisions_and_ttls() {
             ..LeaseRecord::default()
         }]
     );
+
     let store = load(&snapshot, &RestoreOptions::default());
     assert_eq!(store.view().revision().get(), 8);
     let header = EtcdSnapshot::open(Cursor::new(export_to_vec(&save(&store))))

@@ -13,7 +13,7 @@ use stentor_proto::etcdserverpb::{
     AlarmRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
 };
 use stentor_proto::storagepb::log_entry::Op;
-use stentor_state::Store;
+use stentor_state::StateStore;
 
 fn put(key: &'static str, value: &'static str) -> PutRequest {
     PutRequest {
@@ -23,8 +23,8 @@ fn put(key: &'static str, value: &'static str) -> PutRequest {
     }
 }
 
-fn filled(disk: &Disk) -> Store {
-    let store = Store::open(MemoryEngine::open(disk).unwrap(), Options::default()).unwrap();
+fn filled(disk: &Disk) -> StateStore {
+    let store = StateStore::open(MemoryEngine::open(disk).unwrap(), Options::default()).unwrap();
     store
         .execute(Op::LeaseGrant(LeaseGrantRequest { id: 5, ttl: 60 }))
         .unwrap();
@@ -126,13 +126,12 @@ fn use_what_is_found(entries: &[(Family, Vec<u8>, Vec<u8>)]) -> Result<(), Error
     }
     let engine = MemoryEngine::open(&Disk::new())?;
     engine.write(batch, Durability::Synced)?;
-    let store = Store::open(
-        engine,
-        Options {
-            cache_bytes: 0,
-            ..Options::default()
-        },
-    )?;
+    let options = Options {
+        cache_bytes: 0,
+        ..Options::default()
+    };
+    let store = StateStore::open(engine, options)?;
+
     let view = store.view();
     for at in 0..=view.revision().get().min(20) {
         let _ = view.range(&RangeRequest {
@@ -149,6 +148,7 @@ fn use_what_is_found(entries: &[(Family, Vec<u8>, Vec<u8>)]) -> Result<(), Error
         let _ = record.pair();
     }
     drop(view);
+
     for key in ["a", "b"] {
         let _ = store.execute(Op::Put(PutRequest {
             prev_kv: true,

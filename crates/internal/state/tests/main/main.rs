@@ -10,11 +10,11 @@ mod tables;
 
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::snapshot::SnapshotReader;
-use stentor_state::Store;
+use stentor_state::StateStore;
 use stentor_state::snapshot::{RestoreOptions, restore};
 
-fn open(disk: &Disk) -> Store {
-    Store::open(MemoryEngine::open(disk).unwrap(), Default::default()).unwrap()
+fn open(disk: &Disk) -> StateStore {
+    StateStore::open(MemoryEngine::open(disk).unwrap(), Default::default()).unwrap()
 }
 
 fn read_all(mut snapshot: SnapshotReader) -> Vec<u8> {
@@ -24,8 +24,8 @@ fn read_all(mut snapshot: SnapshotReader) -> Vec<u8> {
 }
 
 /// Returns a new store with the contents of a snapshot.
-fn restored(snapshot: &[u8]) -> Store {
+fn restored(snapshot: &[u8]) -> StateStore {
     let engine = MemoryEngine::open(&Disk::new()).unwrap();
     restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap();
-    Store::open(engine, Default::default()).unwrap()
+    StateStore::open(engine, Default::default()).unwrap()
 }

@@ -12,7 +12,7 @@ use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::storagepb::{Relayed, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
-use stentor_state::{ApplyResponse, Store, View};
+use stentor_state::{ApplyResponse, StateStore, StateView};
 
 use crate::{open, read_all, restored};
 
@@ -25,7 +25,7 @@ fn key(random: &mut StdRng) -> Vec<u8> {
 }
 
 /// Changes the source in a random way.
-fn change(source: &Store, random: &mut StdRng) {
+fn change(source: &StateStore, random: &mut StdRng) {
     let lease = if random.random_bool(0.3) {
         random.random_range(1..4)
     } else {
@@ -37,54 +37,44 @@ fn change(source: &Store, random: &mut StdRng) {
         lease,
         ..PutRequest::default()
     };
-    let (from, to) = (key(random), key(random));
     let delete = DeleteRangeRequest {
-        key: from.into(),
-        range_end: to.into(),
+        key: key(random).into(),
+        range_end: key(random).into(),
         ..DeleteRangeRequest::default()
     };
-    let op = |request| RequestOp {
-        request: Some(request),
-    };
-    match random.random_range(0..10) {
-        0..6 => drop(source.execute(Op::Put(put)).unwrap()),
-        6 => drop(source.execute(Op::DeleteRange(delete)).unwrap()),
+
+    let op = match random.random_range(0..10) {
+        0..6 => Op::Put(put),
+        6 => Op::DeleteRange(delete),
         7 => {
             let other = PutRequest {
                 key: [&put.key[..], b"/2"].concat().into(),
                 ..put.clone()
             };
-            let success = vec![op(Request::RequestPut(other)), op(Request::RequestPut(put))];
-            drop(
-                source
-                    .execute(Op::Txn(TxnRequest {
-                        success,
-                        ..TxnRequest::default()
-                    }))
-                    .unwrap(),
-            );
+            let puts = [other, put].map(|put| RequestOp {
+                request: Some(Request::RequestPut(put)),
+            });
+            Op::Txn(TxnRequest {
+                success: puts.into(),
+                ..TxnRequest::default()
+            })
         }
-        8 => drop(
-            source
-                .execute(Op::DeleteRange(DeleteRangeRequest {
-                    key: put.key,
-                    ..DeleteRangeRequest::default()
-                }))
-                .unwrap(),
-        ),
+        8 => Op::DeleteRange(DeleteRangeRequest {
+            key: put.key,
+            ..DeleteRangeRequest::default()
+        }),
         _ => {
             let id = random.random_range(1..4);
             source
                 .execute(Op::LeaseRevoke(LeaseRevokeRequest { id }))
                 .unwrap();
-            source
-                .execute(Op::LeaseGrant(LeaseGrantRequest { id, ttl: 60 }))
-                .unwrap();
+            Op::LeaseGrant(LeaseGrantRequest { id, ttl: 60 })
         }
-    }
+    };
+    source.execute(op).unwrap();
 }
 
-fn pairs(view: &View, at: i64) -> Vec<KeyValue> {
+fn pairs(view: &StateView, at: i64) -> Vec<KeyValue> {
     let all = RangeRequest {
         key: b"\0".as_ref().into(),
         range_end: b"\0".as_ref().into(),
@@ -95,7 +85,7 @@ fn pairs(view: &View, at: i64) -> Vec<KeyValue> {
 }
 
 /// Returns the changes of revisions `from` to `to` as a watcher gets them, with previous pairs.
-fn events(view: &View, from: i64, to: i64) -> Vec<Event> {
+fn events(view: &StateView, from: i64, to: i64) -> Vec<Event> {
     let history = view.history(revision(from), revision(to)).unwrap();
     let event = |record: stentor_mvcc::Record| {
         let pair = record.pair().unwrap();
@@ -119,7 +109,7 @@ fn events(view: &View, from: i64, to: i64) -> Vec<Event> {
     history.map(|record| event(record.unwrap())).collect()
 }
 
-fn copy(relay: &Store, events: Vec<Event>, revision: i64, compacted: i64) {
+fn copy(relay: &StateStore, events: Vec<Event>, revision: i64, compacted: i64) {
     let events = events
         .into_iter()
         .map(|event| Event {
@@ -144,6 +134,7 @@ fn a_relay_equals_its_source() {
     let mut repeated = 0;
     let mut restarts = 0;
     let mut compactions = 0;
+
     for seed in 0..60 {
         let random = &mut StdRng::seed_from_u64(seed);
         let source = open(&Disk::new());
@@ -152,46 +143,25 @@ fn a_relay_equals_its_source() {
                 .execute(Op::LeaseGrant(LeaseGrantRequest { id, ttl: 60 }))
                 .unwrap();
         }
-        (0..random.random_range(0..60)).for_each(|_| change(&source, random));
+        for _ in 0..random.random_range(0..60) {
+            change(&source, random);
+        }
+
         let disk = Disk::new();
         let mut relay = open(&disk);
-        // The first list, in several entries.
-        let floor = source.view().revision().get();
-        let mut list = pairs(&source.view(), 0);
-        list.sort_by_key(|pair| pair.mod_revision);
-        let mut listed = list
-            .chunk_by(|a, b| a.mod_revision == b.mod_revision)
-            .peekable();
-        while listed.peek().is_some() {
-            let some: Vec<_> = listed
-                .by_ref()
-                .take(random.random_range(1..5))
-                .flatten()
-                .cloned()
-                .collect();
-            let last = some.last().unwrap().mod_revision;
-            copy(
-                &relay,
-                some.into_iter()
-                    .map(|kv| Event {
-                        kv: Some(kv),
-                        ..Event::default()
-                    })
-                    .collect(),
-                last,
-                0,
-            );
-        }
-        copy(&relay, Vec::new(), floor, floor);
+        let listed_at = copy_list(&source, &relay, random);
 
         for _ in 0..30 {
-            (0..random.random_range(0..8)).for_each(|_| change(&source, random));
+            for _ in 0..random.random_range(0..8) {
+                change(&source, random);
+            }
             let known = relay.view().revision().get();
             let newest = source.view().revision().get();
+
             // Sometimes entries are proposed again, which must not change anything.
             let repeats = random.random_bool(0.2);
             let from = if repeats {
-                (known - 3).max(floor + 1)
+                (known - 3).max(listed_at + 1)
             } else {
                 known + 1
             };
@@ -199,6 +169,7 @@ fn a_relay_equals_its_source() {
             if from <= newest {
                 copy(&relay, events(&source.view(), from, newest), newest, 0);
             }
+
             if random.random_bool(0.2) {
                 if random.random_bool(0.5) {
                     relay.checkpoint_index().unwrap();
@@ -207,6 +178,7 @@ fn a_relay_equals_its_source() {
                 relay = open(&disk);
                 restarts += 1;
             }
+
             let view = relay.view();
             let oldest = view.compacted().unwrap().get();
             assert_eq!(view.revision().get(), newest, "seed {seed}");
@@ -217,10 +189,9 @@ fn a_relay_equals_its_source() {
                     "seed {seed}, revision {at}"
                 );
             }
-            let (ours, theirs) = (
-                events(&view, oldest + 1, newest),
-                events(&source.view(), oldest + 1, newest),
-            );
+
+            let ours = events(&view, oldest + 1, newest);
+            let theirs = events(&source.view(), oldest + 1, newest);
             assert_eq!(ours, theirs, "seed {seed}");
             deletes += ours
                 .iter()
@@ -230,6 +201,7 @@ fn a_relay_equals_its_source() {
                 .iter()
                 .filter(|event| event.kv.as_ref().unwrap().lease != 0)
                 .count();
+
             if random.random_bool(0.1) && newest > oldest {
                 relay
                     .compact(revision(random.random_range(oldest + 1..=newest)))
@@ -240,8 +212,33 @@ fn a_relay_equals_its_source() {
             }
         }
     }
+
     let reached = [deletes, leased, repeated as usize, restarts, compactions];
     assert!(reached.iter().all(|count| *count > 0), "{reached:?}");
+}
+
+/// Copies a list of the source's pairs to an empty relay, in several entries. Returns the list's revision.
+fn copy_list(source: &StateStore, relay: &StateStore, random: &mut StdRng) -> i64 {
+    let listed_at = source.view().revision().get();
+    let mut list = pairs(&source.view(), 0);
+    list.sort_by_key(|pair| pair.mod_revision);
+
+    let mut revisions = list
+        .chunk_by(|a, b| a.mod_revision == b.mod_revision)
+        .peekable();
+    while revisions.peek().is_some() {
+        let count = random.random_range(1..5);
+        let part: Vec<_> = revisions.by_ref().take(count).flatten().cloned().collect();
+        let last = part.last().unwrap().mod_revision;
+        let events = part.into_iter().map(|kv| Event {
+            kv: Some(kv),
+            ..Event::default()
+        });
+        copy(relay, events.collect(), last, 0);
+    }
+
+    copy(relay, Vec::new(), listed_at, listed_at);
+    listed_at
 }
 
 #[test]
@@ -264,6 +261,7 @@ fn a_relay_refuses_changes_of_its_own() {
         9,
         0,
     );
+
     let put = PutRequest {
         key: "k".into(),
         ..PutRequest::default()
@@ -277,11 +275,13 @@ fn a_relay_refuses_changes_of_its_own() {
         relay.execute(compact.clone()),
         Err(stentor_mvcc::Error::Refused(EtcdError::NotLeader))
     ));
+
     copy(&relay, Vec::new(), 10, 9);
     assert!(matches!(
         relay.execute(compact),
         Err(stentor_mvcc::Error::Refused(EtcdError::Compacted))
     ));
+
     for op in [
         Op::Put(put),
         Op::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 }),

@@ -11,7 +11,7 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_proto::storagepb::{BeginLineage, Identity, log_entry::Op};
 use stentor_state::snapshot::{RestoreOptions, restore};
-use stentor_state::{Store, set_identity};
+use stentor_state::{StateStore, set_identity};
 
 use crate::{read_all, restored};
 
@@ -19,22 +19,19 @@ fn engine() -> MemoryEngine {
     MemoryEngine::open(&Disk::new()).unwrap()
 }
 
-fn filled() -> Store {
-    let store = Store::open(
-        engine(),
-        Options {
-            wall_clock: || 1_800_000_000_000,
-            ..Options::default()
-        },
-    )
-    .unwrap();
-    store
-        .set_identity(&Identity {
-            cluster_id: 1,
-            member_id: 2,
-            ..Identity::default()
-        })
-        .unwrap();
+fn filled() -> StateStore {
+    let options = Options {
+        wall_clock: || 1_800_000_000_000,
+        ..Options::default()
+    };
+    let store = StateStore::open(engine(), options).unwrap();
+    let identity = Identity {
+        cluster_id: 1,
+        member_id: 2,
+        ..Identity::default()
+    };
+    store.set_identity(&identity).unwrap();
+
     store
         .execute(Op::LeaseGrant(LeaseGrantRequest { id: -9, ttl: 60 }))
         .unwrap();
@@ -48,6 +45,7 @@ fn filled() -> Store {
             }))
             .unwrap();
     }
+
     store
         .execute(Op::DeleteRange(DeleteRangeRequest {
             key: "b".into(),
@@ -55,6 +53,7 @@ fn filled() -> Store {
         }))
         .unwrap();
     store.compact(Revision::new(4).unwrap()).unwrap();
+
     store
         .execute(Op::Alarm(AlarmRequest {
             action: 1,
@@ -65,7 +64,7 @@ fn filled() -> Store {
     store
 }
 
-pub(crate) fn snapshot(store: &Store) -> Vec<u8> {
+pub(crate) fn snapshot(store: &StateStore) -> Vec<u8> {
     read_all(store.snapshot("0.1.0").unwrap())
 }
 
@@ -87,7 +86,7 @@ fn the_identity_is_not_part_of_a_snapshot() {
         let again = restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap_err();
         assert!(matches!(again, RestoreError::NotEmpty), "{again}");
         assert_eq!(
-            Store::open(engine, Options::default())
+            StateStore::open(engine, Options::default())
                 .unwrap()
                 .identity()
                 .unwrap(),
@@ -127,7 +126,7 @@ fn restores_can_drop_alarms() {
         ..RestoreOptions::default()
     };
     restore(&mut &snapshot(&filled())[..], &engine, &options).unwrap();
-    let view = Store::open(engine, Options::default()).unwrap().view();
+    let view = StateStore::open(engine, Options::default()).unwrap().view();
     assert_eq!((view.all_alarms().count(), view.leases().len()), (0, 1));
 }
 

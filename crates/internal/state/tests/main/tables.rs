@@ -19,7 +19,7 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::snapshot::{RestoreOptions, restore};
-use stentor_state::{Alarm, AlarmKind, ApplyResponse, Lease, SMALL_OVERWRITE_BYTES, Store};
+use stentor_state::{Alarm, AlarmKind, ApplyResponse, Lease, SMALL_OVERWRITE_BYTES, StateStore};
 
 use crate::snapshots::snapshot;
 
@@ -42,13 +42,14 @@ impl Model {
     /// Applies an operation. Returns its response, unless that comes from `stentor-mvcc`.
     fn apply(&mut self, op: &Op) -> Result<Option<ApplyResponse>, EtcdError> {
         self.check_alarms(op)?;
+
         Ok(Some(match op {
             Op::Put(put) => return self.put(put).map(|()| None),
             Op::Txn(txn) => {
-                return puts(&txn.success)
-                    .into_iter()
-                    .try_for_each(|put| self.put(put))
-                    .map(|()| None);
+                for put in puts(&txn.success) {
+                    self.put(put)?;
+                }
+                return Ok(None);
             }
             Op::DeleteRange(delete) => {
                 self.changes += i64::from(self.keys.remove(&delete.key).is_some());
@@ -159,13 +160,14 @@ impl Model {
         }
     }
 
-    fn assert_equals(&self, store: &Store, seed: u64) {
+    fn assert_equals(&self, store: &StateStore, seed: u64) {
         let view = store.view();
         assert_eq!(
             (view.revision(), view.keys()),
             (self.revision(), self.keys.len() as u64),
             "seed {seed}"
         );
+
         let leases: BTreeMap<_, _> = view
             .leases()
             .iter()
@@ -177,6 +179,7 @@ impl Model {
             self.alarms,
             "seed {seed}"
         );
+
         let attached: BTreeMap<_, _> = view
             .attachments()
             .iter()
@@ -278,12 +281,12 @@ fn op(rng: &mut StdRng) -> Op {
     }
 }
 
-fn open(disk: &Disk) -> Store {
+fn open(disk: &Disk) -> StateStore {
     let options = Options {
         durability: Durability::Buffered,
         ..Options::default()
     };
-    Store::open(MemoryEngine::open(disk).unwrap(), options).unwrap()
+    StateStore::open(MemoryEngine::open(disk).unwrap(), options).unwrap()
 }
 
 /// Runs a case, and notes the situations that it reaches.
@@ -293,6 +296,7 @@ fn run(seed: u64, reached: &mut BTreeSet<String>) {
     let mut store = open(&disk);
     // The model after each entry.
     let mut past = vec![Model::default()];
+
     for _ in 0..40 {
         match rng.random_range(0..20) {
             0 => disk.write_back(),
@@ -301,7 +305,9 @@ fn run(seed: u64, reached: &mut BTreeSet<String>) {
                 drop(store);
                 store = open(&disk);
                 let kept = store.view().applied().index as usize + 1;
-                reached.extend((kept < past.len()).then(|| "crash lost entries".to_owned()));
+                if kept < past.len() {
+                    reached.insert("crash lost entries".to_owned());
+                }
                 past.truncate(kept);
             }
             2 => {
@@ -317,43 +323,58 @@ fn run(seed: u64, reached: &mut BTreeSet<String>) {
             }
             _ => {
                 let ops: Vec<Op> = (0..rng.random_range(1..=3)).map(|_| op(rng)).collect();
-                let entry = |op: &Op| LogEntry {
-                    op: Some(op.clone()),
-                    ..LogEntry::default()
-                };
-                let last = LogPosition {
-                    term: 1,
-                    index: (past.len() - 1 + ops.len()) as u64,
-                };
-                let outcomes = store
-                    .apply(&ops.iter().map(entry).collect::<Vec<_>>(), last)
-                    .unwrap();
-                assert_eq!(outcomes.len(), ops.len());
-                for (op, outcome) in ops.iter().zip(outcomes) {
-                    let mut model = past.last().unwrap().clone();
-                    let is_of_keys = matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_));
-                    let outcome = outcome.map(|response| (!is_of_keys).then_some(response));
-                    assert_eq!(outcome, model.apply(op), "seed {seed}: {op:?}");
-                    reached.insert(match outcome {
-                        Err(refusal) => format!("{refusal:?}"),
-                        Ok(Some(ApplyResponse::LeaseRevoke { deleted: 1.., .. })) => {
-                            "revoke with keys".to_owned()
-                        }
-                        Ok(Some(ApplyResponse::LeaseCheckpoint))
-                            if model.leases != past.last().unwrap().leases =>
-                        {
-                            "lease checkpointed".to_owned()
-                        }
-                        Ok(_) if matches!(op, Op::Put(_)) && !model.alarms.is_empty() => {
-                            "small overwrite".to_owned()
-                        }
-                        Ok(_) => "other".to_owned(),
-                    });
-                    past.push(model);
-                }
+                apply_group(&store, &ops, &mut past, reached, seed);
             }
         }
+
         past.last().unwrap().assert_equals(&store, seed);
+    }
+}
+
+/// Applies operations to the store and to the model, and compares their outcomes.
+fn apply_group(
+    store: &StateStore,
+    ops: &[Op],
+    past: &mut Vec<Model>,
+    reached: &mut BTreeSet<String>,
+    seed: u64,
+) {
+    let entries: Vec<_> = ops
+        .iter()
+        .map(|op| LogEntry {
+            op: Some(op.clone()),
+            ..LogEntry::default()
+        })
+        .collect();
+    let last = LogPosition {
+        term: 1,
+        index: (past.len() - 1 + ops.len()) as u64,
+    };
+    let outcomes = store.apply(&entries, last).unwrap();
+    assert_eq!(outcomes.len(), ops.len());
+
+    for (op, outcome) in ops.iter().zip(outcomes) {
+        let mut model = past.last().unwrap().clone();
+        let is_of_keys = matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_));
+        let outcome = outcome.map(|response| (!is_of_keys).then_some(response));
+        assert_eq!(outcome, model.apply(op), "seed {seed}: {op:?}");
+
+        reached.insert(match outcome {
+            Err(refusal) => format!("{refusal:?}"),
+            Ok(Some(ApplyResponse::LeaseRevoke { deleted: 1.., .. })) => {
+                "revoke with keys".to_owned()
+            }
+            Ok(Some(ApplyResponse::LeaseCheckpoint))
+                if model.leases != past.last().unwrap().leases =>
+            {
+                "lease checkpointed".to_owned()
+            }
+            Ok(_) if matches!(op, Op::Put(_)) && !model.alarms.is_empty() => {
+                "small overwrite".to_owned()
+            }
+            Ok(_) => "other".to_owned(),
+        });
+        past.push(model);
     }
 }
 

@@ -12,8 +12,7 @@ use futures::channel::mpsc;
 use futures::{FutureExt as _, SinkExt as _, TryStreamExt as _};
 
 use crate::budget::Charge;
-use crate::state::ConnectionState;
-use crate::wire::unread::Parked;
+use crate::state::{ConnectionState, Parked};
 
 /// Number of bytes after which reading ahead stops, so that flow control slows the client down. The connection
 /// is charged for what still arrives.
@@ -21,15 +20,19 @@ const AHEAD_BYTES: usize = 32 << 10;
 
 type Sender = mpsc::Sender<Result<(Vec<u8>, Charge), axum::Error>>;
 
-/// Returns a body with the data of `body`, and the future that reads it, which ends with either body.
+/// Returns a body that yields the data of `body`, and the future that feeds it. The future ends when `body` ends or the
+/// returned body is dropped.
 pub(crate) fn read_ahead(
     body: Body,
     connection: Arc<ConnectionState>,
 ) -> (Body, impl Future + Send) {
     let (sender, receiver) = mpsc::channel(0);
-    // Reading begins only in the connection's next turn. Until then, what has arrived must stay counted.
+
+    // The future first runs in the connection's next turn. Mark the stream as unread until then, so that frames that
+    // have already arrived stay counted.
     let parked = connection.unread.park_stream();
     let (reading, cancel_on_drop) = forward(body, sender, connection, parked).remote_handle();
+
     let data = receiver.map_ok(move |(bytes, _charge)| {
         let _owned_by_the_body = &cancel_on_drop;
         bytes
@@ -37,7 +40,7 @@ pub(crate) fn read_ahead(
     (Body::from_stream(data), reading)
 }
 
-/// Sends all data that has arrived in one piece, whenever the service has taken the previous one.
+/// Collects the data of `body`, and sends it to the service in one piece whenever the service is ready for more.
 async fn forward(
     body: Body,
     mut service: Sender,
@@ -45,32 +48,35 @@ async fn forward(
     parked: Parked,
 ) -> Result<(), mpsc::SendError> {
     drop(parked);
+
     let mut body = body.into_data_stream();
-    let mut bytes = Vec::new();
-    let mut end = None;
-    while end.is_none() || !bytes.is_empty() {
-        let is_full = bytes.len() >= AHEAD_BYTES;
+    let mut buffer = Vec::new();
+    let mut body_end = None;
+    while body_end.is_none() || !buffer.is_empty() {
+        // While the buffer is full, further frames pile up in the HTTP/2 library, where they must stay counted.
+        let is_full = buffer.len() >= AHEAD_BYTES;
         let _parked = is_full.then(|| connection.unread.park_stream());
         let mut charge = connection.account.for_request();
-        charge.set(bytes.capacity());
+        charge.set(buffer.capacity());
+
         tokio::select! {
             biased;
-            data = body.try_next(), if !is_full && end.is_none() => match data {
+            data = body.try_next(), if !is_full && body_end.is_none() => match data {
                 Ok(Some(data)) => {
-                    connection.unread.taken(&data);
-                    bytes.extend_from_slice(&data);
+                    connection.unread.record_read(&data);
+                    buffer.extend_from_slice(&data);
                 }
-                ended => end = Some(ended),
+                ended => body_end = Some(ended),
             },
-            _ = poll_fn(|cx| service.poll_ready(cx)), if !bytes.is_empty() => {
-                charge.set(bytes.capacity());
-                service.start_send(Ok((mem::take(&mut bytes), charge)))?;
+            _ = poll_fn(|cx| service.poll_ready(cx)), if !buffer.is_empty() => {
+                charge.set(buffer.capacity());
+                service.start_send(Ok((mem::take(&mut buffer), charge)))?;
             }
         }
     }
-    if let Some(Err(error)) = end {
-        service.send(Err(error)).await
-    } else {
-        Ok(())
+
+    match body_end {
+        Some(Err(error)) => service.send(Err(error)).await,
+        _ => Ok(()),
     }
 }

@@ -1,7 +1,11 @@
-//! Admits a request: finds memory for it, and takes that back if its client stalls while others wait.
+//! Admits a request: reserves memory for it, and takes that back if its client stalls while others wait.
 //!
-//! What a client announces decides whether its own call is admitted. Only what has arrived is charged, and until the request
-//! is complete, that counts as a buffer that waits for the client. So neither announcing nor stalling gets others refused.
+//! A body above [`BLOCK_BYTES`] is an *upload*. It reserves its full size before it is read, so that it can always
+//! finish.
+//!
+//! The size that a client announces decides only whether its own call is admitted. Only bytes that have arrived are
+//! charged, and until the request is complete they count as a buffer that waits for the client. So a client can't get
+//! others refused by announcing or by stalling.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -16,9 +20,10 @@ use http::request::Parts;
 use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
 
-use crate::budget::{BLOCK_BYTES, Charge, Priority, Purpose, too_many_requests};
-use crate::fair::{Permits, Reservation, STALL_TIME};
+use crate::budget::{BLOCK_BYTES, Charge, ChargePurpose, DecodingMemory, Priority};
+use crate::fair::{Reservation, STALL_TIME};
 use crate::state::{ConnectionState, StalledRequest};
+use crate::status::too_many_requests;
 
 /// Memory that is charged for the state of a call, apart from its headers and messages.
 pub(crate) const CALL_BYTES: usize = 4 << 10;
@@ -32,33 +37,33 @@ const SMALL_BYTES: usize = 16 << 10;
 
 /// Maximum time for which a complete upload keeps its reservation. A call that takes longer, such as one that waits for
 /// a lock, would block other uploads for as long as its client likes.
-const RESPONSE_TIME: Duration = Duration::from_secs(10);
+const MAX_RESERVATION_TIME: Duration = Duration::from_secs(10);
 
 /// The memory of a request, from its headers until its response.
 pub(crate) struct Intake<'a> {
     connection: &'a ConnectionState,
     priority: Priority,
-    /// Number of bytes that the client can send without being read. `None` for a call of an HTTP handler, whose body
-    /// is charged already.
-    window: Option<usize>,
+    /// The flow control window: how many bytes the client can send without being read. `None` for a call of an HTTP
+    /// handler, whose body is charged already.
+    window_bytes: Option<usize>,
     charge: Charge,
     head_bytes: usize,
-    /// Size of the body for which there is room.
+    /// Size of the body that has been admitted so far.
     body_bytes: usize,
-    /// The part of the budget that has admitted the call, and the bytes that it expects there.
-    purpose: Purpose,
+    /// The part of the budget that admitted the call.
+    purpose: ChargePurpose,
     announced: Announced<'a>,
     upload: Option<Box<Reservation>>,
-    decoding: Option<Box<(Option<Permits>, Charge)>>,
+    decoding: Option<Box<DecodingMemory>>,
     /// Ends when an incomplete upload must give up its reservation.
     eviction: Option<BoxFuture<'static, ()>>,
-    wait: Wait<'a>,
+    wait: BodyWait<'a>,
 }
 
-/// The wait for the next part of a body.
-enum Wait<'a> {
+/// Detects a client that stalls while it sends a body.
+enum BodyWait<'a> {
     None,
-    /// Lasts until the request counts as stalled, unless [`SMALL_BYTES`] arrive before.
+    /// The request counts as stalled when the timer fires, unless [`SMALL_BYTES`] arrive first.
     Begun {
         stall: Pin<Box<Sleep>>,
         bytes: usize,
@@ -69,19 +74,20 @@ enum Wait<'a> {
     },
 }
 
-impl<'a> Wait<'a> {
+impl<'a> BodyWait<'a> {
     /// Records that no data is ready.
     fn poll(&mut self, connection: &'a ConnectionState, cx: &mut Context<'_>) {
-        if let Wait::None = self {
-            *self = Wait::Begun {
+        if let BodyWait::None = self {
+            *self = BodyWait::Begun {
                 stall: Box::pin(sleep(STALL_TIME)),
                 bytes: 0,
             };
         }
-        if let Wait::Begun { stall, bytes } = self
+
+        if let BodyWait::Begun { stall, bytes } = self
             && stall.as_mut().poll(cx).is_ready()
         {
-            *self = Wait::Stalled {
+            *self = BodyWait::Stalled {
                 _counted: StalledRequest::new(connection),
                 bytes: *bytes,
             };
@@ -89,24 +95,31 @@ impl<'a> Wait<'a> {
     }
 
     /// Records that data has arrived. A trickle doesn't end the wait.
-    fn advance(&mut self, more: usize) {
-        if let Wait::Begun { bytes, .. } | Wait::Stalled { bytes, .. } = self {
-            *bytes += more;
+    fn advance(&mut self, received_bytes: usize) {
+        if let BodyWait::Begun { bytes, .. } | BodyWait::Stalled { bytes, .. } = self {
+            *bytes += received_bytes;
             if *bytes >= SMALL_BYTES {
-                *self = Wait::None;
+                *self = BodyWait::None;
             }
         }
     }
 }
 
 /// A call's part of [`MemoryAccount::announced`](crate::MemoryAccount::announced).
-struct Announced<'a>(&'a AtomicUsize, usize);
+struct Announced<'a> {
+    connection_bytes: &'a AtomicUsize,
+    bytes: usize,
+}
 
 impl Announced<'_> {
-    /// Changes the number of bytes, and returns that of the whole connection.
+    /// Changes the bytes of this call, and returns the new total of the connection.
     fn set(&mut self, bytes: usize) -> usize {
-        let more = bytes.wrapping_sub(std::mem::replace(&mut self.1, bytes));
-        self.0.fetch_add(more, Relaxed).wrapping_add(more)
+        // `delta` is a signed difference in two's complement: adding it with wrap-around also subtracts.
+        let delta = bytes.wrapping_sub(self.bytes);
+        self.bytes = bytes;
+        self.connection_bytes
+            .fetch_add(delta, Relaxed)
+            .wrapping_add(delta)
     }
 }
 
@@ -122,27 +135,30 @@ impl<'a> Intake<'a> {
         connection: &'a ConnectionState,
         Parts { uri, headers, .. }: &Parts,
         priority: Priority,
-        window: Option<usize>,
+        window_bytes: Option<usize>,
     ) -> Self {
-        let headers: usize = headers
+        let header_bytes: usize = headers
             .iter()
             .map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len())
             .sum();
-        let head_bytes =
-            CALL_BYTES + uri.path_and_query().map_or(0, |path| path.as_str().len()) + headers;
+        let path_bytes = uri.path_and_query().map_or(0, |path| path.as_str().len());
+
         Intake {
             connection,
             priority,
-            window,
+            window_bytes,
             charge: connection.account.for_request(),
-            head_bytes,
+            head_bytes: CALL_BYTES + path_bytes + header_bytes,
             body_bytes: 0,
-            purpose: Purpose::Call,
-            announced: Announced(connection.account.announced(), 0),
+            purpose: ChargePurpose::Call,
+            announced: Announced {
+                connection_bytes: connection.account.announced(),
+                bytes: 0,
+            },
             upload: None,
             decoding: None,
             eviction: None,
-            wait: Wait::None,
+            wait: BodyWait::None,
         }
     }
 
@@ -151,89 +167,107 @@ impl<'a> Intake<'a> {
     /// # Errors
     /// Refuses the call if the memory for waiting calls has run out.
     pub(crate) fn admit(&mut self, body_bytes: usize) -> Result<(), Status> {
-        self.admit_as(Purpose::Call, body_bytes)
+        self.admit_as(ChargePurpose::Call, body_bytes)
     }
 
-    fn admit_as(&mut self, purpose: Purpose, body_bytes: usize) -> Result<(), Status> {
+    fn admit_as(&mut self, purpose: ChargePurpose, body_bytes: usize) -> Result<(), Status> {
         let ConnectionState {
             account, unread, ..
         } = self.connection;
         let bytes = self.head_bytes + body_bytes;
-        // The bytes that waiting uploads have sent are charged already.
-        let expected = self
-            .announced
-            .set(bytes)
-            .saturating_sub(unread.payload_bytes())
-            .max(bytes);
-        self.purpose = if account.has_room(purpose, expected) {
-            Purpose::Call
+
+        // Require room for all that the connection's calls have announced, except for unread data, which is charged
+        // already.
+        let announced = self.announced.set(bytes);
+        let expected_bytes = announced.saturating_sub(unread.payload_bytes()).max(bytes);
+
+        self.purpose = if account.has_room(purpose, expected_bytes) {
+            ChargePurpose::Call
         } else if self.priority == Priority::Urgent
             && bytes <= SMALL_BYTES
-            && account.has_room(Purpose::Reserve, bytes)
+            && account.has_room(ChargePurpose::Reserve, bytes)
         {
-            Purpose::Reserve
+            ChargePurpose::Reserve
         } else {
             return Err(too_many_requests());
         };
         Ok(())
     }
 
-    /// Waits until the rest of a body of `bytes` may be read, of which `present` are in memory.
+    /// Waits until there is memory for a body of `total_bytes`, of which `received_bytes` have arrived.
     ///
     /// # Errors
     /// Returns the error of [`Intake::admit`].
-    pub(crate) async fn make_room(&mut self, bytes: usize, present: usize) -> Result<(), Status> {
-        let Some(window) = self.window else {
+    pub(crate) async fn make_room(
+        &mut self,
+        total_bytes: usize,
+        received_bytes: usize,
+    ) -> Result<(), Status> {
+        let Some(window_bytes) = self.window_bytes else {
             return Ok(());
         };
+
         if self.upload.is_none() {
-            self.charge.set(self.head_bytes + present);
+            self.charge.set(self.head_bytes + received_bytes);
         }
-        // An upload reserves nothing until its client has shown that it sends.
-        if bytes <= self.body_bytes || bytes > BLOCK_BYTES && present < SMALL_BYTES {
+
+        // An upload gets no reservation until `SMALL_BYTES` have arrived, so that merely announcing a size ties up
+        // nothing.
+        let is_unproven_upload = total_bytes > BLOCK_BYTES && received_bytes < SMALL_BYTES;
+        if total_bytes <= self.body_bytes || is_unproven_upload {
             return Ok(());
         }
-        self.body_bytes = bytes;
-        if bytes <= BLOCK_BYTES {
-            self.admit(bytes)
+
+        self.body_bytes = total_bytes;
+        if total_bytes <= BLOCK_BYTES {
+            self.admit(total_bytes)
         } else {
-            self.reserve(bytes, present, window).await
+            self.reserve(total_bytes, received_bytes, window_bytes)
+                .await
         }
     }
 
-    /// Boxed, so that it doesn't enlarge the future of every call.
+    /// Reserves the memory of an upload. The future is boxed, so that it doesn't enlarge the future of every call.
     fn reserve(
         &mut self,
-        bytes: usize,
-        present: usize,
-        window: usize,
+        total_bytes: usize,
+        received_bytes: usize,
+        window_bytes: usize,
     ) -> BoxFuture<'_, Result<(), Status>> {
         Box::pin(async move {
-            // A message has grown by decompression. Calls that hold memory while they wait for more could deadlock.
+            // An earlier reservation is too small, because the message grew by decompression. Release it first: calls
+            // that hold memory while they wait for more could deadlock.
             if self.upload.take().is_some() {
                 self.charge
-                    .set_for(Purpose::Request, self.head_bytes + present);
+                    .set_for(ChargePurpose::Request, self.head_bytes + received_bytes);
                 self.eviction = None;
             }
-            // From here on, it is the client that waits.
-            self.wait = Wait::None;
+
+            // From here on the client waits for the server, which must not count as a stall.
+            self.wait = BodyWait::None;
+
             let account = &self.connection.account;
-            let upload = match account.uploads().reserve(bytes).now_or_never() {
+            // Try without waiting. If the pool is full, a small rest is admitted like an ordinary call, and a large one
+            // queues.
+            let upload = match account.uploads().reserve(total_bytes).now_or_never() {
                 Some(upload) => {
-                    if bytes > window {
+                    if total_bytes > window_bytes {
                         self.connection.request_wide_window();
                     }
                     upload
                 }
-                None if bytes <= present + account.small_upload_bytes() => {
-                    return self.admit(bytes);
+                None if total_bytes <= received_bytes + account.small_upload_bytes() => {
+                    return self.admit(total_bytes);
                 }
-                None => self.wait_for_turn(bytes, present, window).await?,
+                None => {
+                    self.wait_for_reservation(total_bytes, received_bytes, window_bytes)
+                        .await?
+                }
             };
 
             self.announced.set(0);
             self.charge
-                .set_for(Purpose::Upload, self.head_bytes + bytes);
+                .set_for(ChargePurpose::Upload, self.head_bytes + total_bytes);
             self.eviction = Some(upload.evicted().boxed());
             self.upload = Some(Box::new(upload));
             Ok(())
@@ -244,23 +278,23 @@ impl<'a> Intake<'a> {
     ///
     /// # Errors
     /// Refuses the call if there is no memory for that data. The connection and its other calls go on.
-    async fn wait_for_turn(
+    async fn wait_for_reservation(
         &mut self,
-        bytes: usize,
-        present: usize,
-        window: usize,
+        total_bytes: usize,
+        received_bytes: usize,
+        window_bytes: usize,
     ) -> Result<Reservation, Status> {
-        let expected = window.min(bytes - present);
-        self.admit_as(Purpose::Parked, present + expected)?;
-        self.announced.set(expected);
+        let expected_bytes = window_bytes.min(total_bytes - received_bytes);
+        self.admit_as(ChargePurpose::Parked, received_bytes + expected_bytes)?;
+        self.announced.set(expected_bytes);
         self.charge
-            .set_waiting(Purpose::Parked, self.head_bytes + present);
+            .set_waiting(ChargePurpose::Parked, self.head_bytes + received_bytes);
 
         let connection = self.connection;
         let _parked = connection.unread.park_upload();
         tokio::select! {
             biased;
-            upload = connection.account.uploads().reserve(bytes) => Ok(upload),
+            upload = connection.account.uploads().reserve(total_bytes) => Ok(upload),
             () = connection.refuse_uploads.notified() => Err(too_many_requests()),
         }
     }
@@ -281,10 +315,9 @@ impl<'a> Intake<'a> {
     pub(crate) async fn make_room_for_decoding(&mut self, bytes: usize) -> Result<(), Status> {
         if bytes > CALL_BYTES {
             let account = &self.connection.account;
-            self.decoding = Some(Box::new(
-                self.serve(Box::pin(account.decoding(bytes)).as_mut())
-                    .await?,
-            ));
+            let mut waiting = Box::pin(account.reserve_for_decoding(bytes));
+            let memory = self.serve(waiting.as_mut()).await?;
+            self.decoding = Some(Box::new(memory));
         }
         Ok(())
     }
@@ -305,14 +338,16 @@ impl<'a> Intake<'a> {
             }
             ready => ready,
         });
+
         let Some(data) = data.await? else {
             self.eviction = None;
-            self.wait = Wait::None;
+            self.wait = BodyWait::None;
             return Ok(None);
         };
+
         self.wait.advance(data.len());
-        if self.window.is_some() {
-            self.connection.unread.taken(&data);
+        if self.window_bytes.is_some() {
+            self.connection.unread.record_read(&data);
         }
         if let Some(upload) = &self.upload {
             upload.advance(data.len());
@@ -334,13 +369,14 @@ impl<'a> Intake<'a> {
     pub(crate) fn discard_body(&mut self) {
         self.upload = None;
         self.announced.set(0);
-        self.charge.set_for(Purpose::Request, self.head_bytes);
+        self.charge.set_for(ChargePurpose::Request, self.head_bytes);
     }
 
-    /// Waits for a step of serving the request. If that takes long, gives up the reservations.
+    /// Awaits a step of serving the request. If it takes longer than [`MAX_RESERVATION_TIME`], releases the
+    /// reservations for others, and keeps waiting.
     pub(crate) async fn serve<F: Future>(&mut self, mut step: Pin<&mut F>) -> F::Output {
         if self.upload.is_some() || self.decoding.is_some() {
-            match Box::pin(timeout(RESPONSE_TIME, &mut step)).await {
+            match Box::pin(timeout(MAX_RESERVATION_TIME, &mut step)).await {
                 Ok(result) => return result,
                 Err(_) => self.keep_as_buffer(),
             }
@@ -348,21 +384,24 @@ impl<'a> Intake<'a> {
         step.await
     }
 
+    /// Releases the reservations, and charges their bytes as an ordinary buffer.
     fn keep_as_buffer(&mut self) {
         self.upload = None;
         let decoded_bytes = self
             .decoding
             .take()
-            .map_or(0, |decoding| decoding.1.bytes());
+            .map_or(0, |decoding| decoding.charge.bytes());
         self.charge
-            .set_for(Purpose::Request, self.charge.bytes() + decoded_bytes);
+            .set_for(ChargePurpose::Request, self.charge.bytes() + decoded_bytes);
     }
 
-    /// Returns the charge for what the response may keep of the request.
-    pub(crate) fn into_kept(mut self) -> Option<Charge> {
-        (self.charge.bytes() > SMALL_BYTES || self.decoding.is_some()).then(|| {
-            self.keep_as_buffer();
-            self.charge
-        })
+    /// Returns a charge for the request, since the response may keep it in memory. Returns `None` for a small request.
+    pub(crate) fn into_request_charge(mut self) -> Option<Charge> {
+        if self.charge.bytes() <= SMALL_BYTES && self.decoding.is_none() {
+            return None;
+        }
+
+        self.keep_as_buffer();
+        Some(self.charge)
     }
 }

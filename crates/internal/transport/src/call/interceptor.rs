@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use http::{Extensions, HeaderMap};
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use tonic::{Code, Status};
 
 use crate::metrics::MethodKind;
@@ -41,20 +41,21 @@ pub struct Admitted {
 }
 
 /// A call that is not passed to its service, at least for now.
-pub enum Refusal {
+pub enum CallRefusal {
     /// The call fails with this status.
     Final(Status),
-    /// The call fails with this status unless the interceptor admits it in a second attempt, after this future.
+    /// The interceptor is asked again once this future completes. If it answers `Retry` again, the call fails with this
+    /// status.
     Retry(Status, BoxFuture<'static, ()>),
 }
 
-impl From<Status> for Refusal {
-    fn from(status: Status) -> Refusal {
-        Refusal::Final(status)
+impl From<Status> for CallRefusal {
+    fn from(status: Status) -> CallRefusal {
+        CallRefusal::Final(status)
     }
 }
 
-type Intercept = dyn Fn(CallInfo<'_>) -> Result<Admitted, Refusal> + Send + Sync;
+type Intercept = dyn Fn(CallInfo<'_>) -> Result<Admitted, CallRefusal> + Send + Sync;
 type OnRefusal = dyn Fn(CallInfo<'_>, &Status) + Send + Sync;
 
 /// Function that decides for each gRPC call whether to serve it, and that can end a response stream later.
@@ -67,7 +68,7 @@ pub struct Interceptor {
 impl Interceptor {
     /// Creates an interceptor that calls `intercept` for each gRPC call. `intercept` must not block.
     pub fn new(
-        intercept: impl Fn(CallInfo<'_>) -> Result<Admitted, Refusal> + Send + Sync + 'static,
+        intercept: impl Fn(CallInfo<'_>) -> Result<Admitted, CallRefusal> + Send + Sync + 'static,
     ) -> Interceptor {
         Interceptor {
             intercept: Arc::new(intercept),
@@ -93,16 +94,17 @@ impl Interceptor {
     pub(crate) async fn intercept(&self, call: CallInfo<'_>) -> Result<Admitted, Status> {
         let status = match (self.intercept)(call) {
             Ok(admitted) => return Ok(admitted),
-            Err(Refusal::Final(status)) => status,
-            Err(Refusal::Retry(first, ready)) => {
+            Err(CallRefusal::Final(status)) => status,
+            Err(CallRefusal::Retry(first_status, ready)) => {
                 ready.await;
                 match (self.intercept)(call) {
                     Ok(admitted) => return Ok(admitted),
-                    Err(Refusal::Final(status)) => status,
-                    Err(Refusal::Retry(..)) => first,
+                    Err(CallRefusal::Final(status)) => status,
+                    Err(CallRefusal::Retry(..)) => first_status,
                 }
             }
         };
+
         (self.on_refusal)(call, &status);
         Err(status)
     }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use axum::body::Body;
 use http::{Request, Response};
 
-use crate::call::service::{Client, Origin, serve_grpc};
-use crate::client::WorkAccount;
-use crate::state::OpenStream;
+use crate::call::service::{CallOrigin, ConnectedClient, serve_grpc};
+use crate::client::CurrentConnection;
+use crate::state::OpenRequest;
 
 /// Calls the gRPC services of the same port, for the client of an HTTP request. Available as an extension of every HTTP
 /// request.
@@ -15,13 +15,13 @@ use crate::state::OpenStream;
 /// The calls are subject to the same interceptor, metrics, limits and deadlines as those that arrive as gRPC. Pass on
 /// the extensions of the HTTP request, which describe the client.
 #[derive(Clone, Debug)]
-pub struct LocalGrpc(pub(super) Arc<Client>);
+pub struct LocalGrpc(pub(super) Arc<ConnectedClient>);
 
 impl LocalGrpc {
     /// Serves a gRPC request.
     pub async fn serve(self, request: Request<Body>) -> Response<Body> {
-        let stream = OpenStream::new(&self.0.connection);
-        let Ok(response) = serve_grpc(self.0, request, stream, Origin::Local).await;
+        let stream = OpenRequest::new(&self.0.connection);
+        let Ok(response) = serve_grpc(self.0, request, stream, CallOrigin::Local).await;
         response.map(Body::new)
     }
 
@@ -29,8 +29,7 @@ impl LocalGrpc {
     /// memory budget closes the connection.
     pub fn execute(&self, task: impl Future<Output = ()> + Send + 'static) {
         let kill = self.0.connection.account.close_token().clone();
-        self.0
-            .server
-            .spawn(WorkAccount::client(), kill.run_until_cancelled_owned(task));
+        let task = kill.run_until_cancelled_owned(task);
+        self.0.server.spawn(CurrentConnection::client(), task);
     }
 }

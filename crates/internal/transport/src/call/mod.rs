@@ -1,6 +1,7 @@
 //! A call, from its request to the end of its response.
 
 mod ahead;
+pub(crate) mod executor;
 mod intake;
 pub(crate) mod interceptor;
 pub(crate) mod local;
@@ -8,5 +9,4 @@ pub(crate) mod messages;
 pub(crate) mod request;
 pub(crate) mod response;
 pub(crate) mod service;
-pub(crate) mod status;
 mod unsent;

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use http_body::{Body, Frame};
 use tonic::Status;
 
-use crate::budget::BLOCK_BYTES;
+use crate::budget::{BLOCK_BYTES, Charge};
 use crate::call::intake::Intake;
-use crate::call::messages::{Complete, Messages};
+use crate::call::messages::{CompleteMessages, MessageAssembler};
 use crate::metrics::Traffic;
-use crate::{Charge, interrupted};
+use crate::status::body_error_status;
 
 /// Maximum size of the body of an HTTP request, relative to that of a gRPC message. In JSON, base64 takes a third more
 /// than the bytes it encodes; names, escapes and white space take the rest.
@@ -26,7 +26,7 @@ where
 {
     let frame = ready!(Pin::new(body).poll_frame(cx))
         .transpose()
-        .map_err(|error| interrupted(error.into()))?;
+        .map_err(|error| body_error_status(error.into()))?;
     // Trailers are the last frame, and no service reads them.
     Poll::Ready(Ok(frame.and_then(|frame| frame.into_data().ok())))
 }
@@ -44,39 +44,44 @@ where
     B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin,
 {
     intake.admit(0)?;
-    let announced = body
+    let announced_bytes = body
         .size_hint()
         .upper()
         .map_or(limit, |bytes| bytes.min(limit as u64) as usize);
-    let mut whole = Vec::new();
+
+    let mut buffer = Vec::new();
     while let Some(data) = intake.receive(|cx| poll_data(&mut body, cx)).await? {
-        let needed = whole.len() + data.len();
-        if needed > limit {
+        let received_bytes = buffer.len() + data.len();
+        if received_bytes > limit {
             return Err(Status::resource_exhausted(format!(
                 "the body is larger than {limit} bytes"
             )));
         }
-        // A body of unknown length is probably small.
-        let capacity = if 2 * needed <= BLOCK_BYTES {
-            needed.next_power_of_two()
+
+        // Grow by doubling while the body is small, since `announced_bytes` is the maximum if the length is unknown.
+        // Then reserve everything at once.
+        let capacity = if 2 * received_bytes <= BLOCK_BYTES {
+            received_bytes.next_power_of_two()
         } else {
-            announced
+            announced_bytes
         };
-        // The handler makes a converted copy.
-        intake.make_room(2 * capacity, needed).await?;
-        whole.reserve_exact(capacity.saturating_sub(whole.len()));
-        whole.extend_from_slice(&data);
+        // Reserve twice the size, since the handler makes a converted copy.
+        intake.make_room(2 * capacity, received_bytes).await?;
+
+        buffer.reserve_exact(capacity.saturating_sub(buffer.len()));
+        buffer.extend_from_slice(&data);
     }
+
     intake.complete();
-    Ok(whole.into())
+    Ok(buffer.into())
 }
 
 /// Body of a gRPC request, which comes from a connection or from this process.
 pub(crate) struct RequestBody<B> {
     body: B,
-    received: Option<Traffic>,
+    traffic: Option<Traffic>,
     /// Assembles messages, so that the service receives only complete ones.
-    messages: Messages,
+    messages: MessageAssembler,
     /// Charge for the messages of a stream.
     charge: Charge,
     has_failed: bool,
@@ -85,24 +90,28 @@ pub(crate) struct RequestBody<B> {
 impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
     pub(crate) fn new(
         body: B,
-        received: Option<Traffic>,
-        messages: Messages,
+        traffic: Option<Traffic>,
+        messages: MessageAssembler,
         charge: Charge,
     ) -> Self {
         RequestBody {
             body,
-            received,
+            traffic,
             messages,
             charge,
             has_failed: false,
         }
     }
 
-    /// Reads the request of a call that isn't a client stream. It is empty if the client has sent no message.
+    /// Reads the only message of a call that isn't a client stream, with its prefix. Returns no bytes if the client
+    /// sent none.
     ///
     /// # Errors
     /// Returns the status of the call. Anything that follows the message is an error at once.
-    pub(crate) async fn single(mut self, intake: &mut Intake<'_>) -> Result<Bytes, Status> {
+    pub(crate) async fn read_single_message(
+        mut self,
+        intake: &mut Intake<'_>,
+    ) -> Result<Bytes, Status> {
         let mut message = Bytes::new();
         let mut count = 0;
         while let Some(data) = intake.receive(|cx| self.poll_data(cx)).await? {
@@ -111,9 +120,12 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
                 message = complete.bytes;
                 count += complete.count;
             }
-            if count > 1 || count == 1 && self.messages.is_unfinished() {
+
+            let has_second_message = count > 1 || (count == 1 && self.messages.is_unfinished());
+            if has_second_message {
                 return Err(Status::internal("the request has more than one message"));
             }
+
             let bytes = message.len().max(self.messages.announced_bytes());
             intake
                 .make_room(bytes, self.messages.memory_bytes())
@@ -122,21 +134,21 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
         Ok(message)
     }
 
-    fn next_messages(&mut self) -> Result<Option<Complete>, Status> {
+    fn next_messages(&mut self) -> Result<Option<CompleteMessages>, Status> {
         let complete = self.messages.next()?;
-        if let (Some(received), Some(complete)) = (&self.received, &complete) {
-            received.method.received.inc_by(complete.count);
+        if let (Some(traffic), Some(complete)) = (&self.traffic, &complete) {
+            traffic.method.received.inc_by(complete.count);
         }
         Ok(complete)
     }
 
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         let data = ready!(poll_data(&mut self.body, cx));
-        match (&self.received, &data) {
-            (Some(received), Ok(Some(data))) => {
-                _ = received.method.received_bytes.inc_by(data.len() as u64)
+        match (&self.traffic, &data) {
+            (Some(traffic), Ok(Some(data))) => {
+                traffic.method.received_bytes.inc_by(data.len() as u64);
             }
-            (Some(received), Err(_)) => received.client_left.store(true, Relaxed),
+            (Some(traffic), Err(_)) => traffic.client_left.store(true, Relaxed),
             (_, Ok(None)) if self.messages.is_unfinished() => {
                 return Poll::Ready(Err(Status::internal("the request ends within a message")));
             }
@@ -146,14 +158,19 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
     }
 
     /// Returns the next messages of a stream, or `None` at its end.
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Complete>, Status>> {
+    fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<CompleteMessages>, Status>> {
         loop {
             let complete = self.next_messages()?;
             self.charge.set(self.messages.memory_bytes());
             self.charge.check_open()?;
+
             if complete.is_some() {
                 return Poll::Ready(Ok(complete));
             }
+
             let Some(data) = ready!(self.poll_data(cx))? else {
                 return Poll::Ready(Ok(None));
             };
@@ -175,15 +192,15 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for RequestBody<
         if this.has_failed {
             return Poll::Ready(None);
         }
+
         let next = ready!(this.poll_next(cx));
         if next.is_err() {
             this.messages.clear();
             this.charge.set(0);
             this.has_failed = true;
         }
-        Poll::Ready(
-            next.transpose()
-                .map(|next| next.map(|complete| Frame::data(complete.bytes))),
-        )
+
+        let frame = next?.map(|complete| Frame::data(complete.bytes));
+        Poll::Ready(frame.map(Ok))
     }
 }

@@ -13,16 +13,18 @@ use tokio::time::Sleep;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::Code;
 
+use crate::budget::Charge;
 use crate::call::intake::CALL_BYTES;
-use crate::call::status;
+use crate::call::interceptor::Interruption;
 use crate::call::unsent::charged;
-use crate::metrics::Call;
-use crate::state::OpenStream;
+use crate::metrics::MeteredCall;
+use crate::state::OpenRequest;
+use crate::status;
+use crate::wake_filter::WakeFilter;
 use crate::wire::frames::MessageScanner;
-use crate::{Charge, Interruption, WakeFilter};
 
 /// Memory that is charged for a frame of a stream, apart from its data.
-const FRAME_BYTES: usize = 512;
+const FRAME_OVERHEAD_BYTES: usize = 512;
 
 /// A frame of this size is usually a part of something longer.
 const FULL_FRAME_BYTES: usize = 16 << 10;
@@ -50,17 +52,19 @@ impl EndConditions {
         {
             return Poll::Ready(status::DEADLINE);
         }
+
         if let Some(stop) = &mut self.stop
             && stop.as_mut().poll(cx).is_ready()
         {
             if self.was_polled_since_stop {
                 return Poll::Ready(status::STOPPED);
             }
-            // The shutdown may have begun after the service was last polled. Polls it again, since it may have more to
-            // send.
+            // The shutdown may have begun after the service was last polled. Poll it once more, since it may have final
+            // messages to send.
             self.was_polled_since_stop = true;
             cx.waker().wake_by_ref();
         }
+
         match &mut self.interruption {
             Some(interruption) => interruption.as_mut().poll(cx),
             None => Poll::Pending,
@@ -70,8 +74,9 @@ impl EndConditions {
 
 /// Optional extension of a streaming response, which tells whether its service is waiting only for new events.
 ///
-/// While memory is short, an idle stream is not polled until its client has read earlier responses. Any other pending
-/// stream is polled, since it may be in a queue, and would block others if it missed its turn.
+/// While memory is short, an idle stream is not polled until its client has read earlier responses. A stream that is
+/// pending for another reason is still polled: it may be waiting in a queue, and would block others if it missed its
+/// turn.
 #[derive(Clone, Debug, Default)]
 pub struct Idle(Arc<AtomicBool>);
 
@@ -85,11 +90,13 @@ impl Idle {
 /// Determines whether a response waits while memory is short.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// A complete response. It waits only between the slices of a large message, whose service limits the rest.
+    /// A single response. It waits only in the middle of a message that is sent in slices; its service limits the
+    /// memory of the rest.
     Whole,
     /// A response that is produced as the client reads it. It waits while the connection holds too much memory.
     Stream,
-    /// A stream that never waits: it is urgent, or an HTTP handler reads it, whose response waits instead.
+    /// A stream that never waits. Either it is urgent, or an HTTP handler reads it, and the handler's response waits
+    /// instead.
     Unpaced,
 }
 
@@ -97,42 +104,42 @@ pub(crate) enum Pace {
 pub(crate) struct ResponseBody {
     /// `None` after the response was ended early.
     body: Option<axum::body::Body>,
-    call: Option<Call>,
+    call: Option<MeteredCall>,
     messages: MessageScanner,
-    ends: EndConditions,
-    ends_filter: WakeFilter,
+    end_conditions: EndConditions,
+    end_filter: WakeFilter,
     pace: Pace,
     idle: Option<Idle>,
     /// True if the service had nothing to send when it was last polled.
     is_pending: bool,
-    /// Wait for room in the memory budget.
-    room: Option<BoxFuture<'static, ()>>,
+    /// Set while the response waits for room in the memory budget.
+    room_wait: Option<BoxFuture<'static, ()>>,
     /// Charge for what the service of a stream has prepared beyond the last frame.
     prepared: Option<Charge>,
     _request: Option<Charge>,
-    open: OpenStream,
+    open: OpenRequest,
 }
 
 impl ResponseBody {
     /// Creates a response body. `call` is `None` unless the request is for a known gRPC method.
     pub(crate) fn new(
         body: axum::body::Body,
-        call: Option<Call>,
-        ends: EndConditions,
+        call: Option<MeteredCall>,
+        end_conditions: EndConditions,
         pace: Pace,
         request: Option<Charge>,
-        open: OpenStream,
+        open: OpenRequest,
     ) -> Self {
         ResponseBody {
             body: Some(body),
             call,
             messages: MessageScanner::default(),
-            ends,
-            ends_filter: WakeFilter::default(),
+            end_conditions,
+            end_filter: WakeFilter::default(),
             pace,
             idle: None,
             is_pending: false,
-            room: None,
+            room_wait: None,
             prepared: None,
             _request: request,
             open,
@@ -144,32 +151,42 @@ impl ResponseBody {
         ResponseBody { idle, ..self }
     }
 
-    /// Ready when the service may be asked for more. A stream that has prepared data continues, since that frees it.
+    /// Ready when the memory budget allows polling the service for another frame.
     fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let account = self.open.account();
-        let is_busy =
-            self.is_pending && !self.idle.as_ref().is_some_and(|idle| idle.0.load(Relaxed));
-        let may_wait = match self.pace {
-            Pace::Whole => !self.messages.at_boundary(),
-            Pace::Stream => self.prepared.is_none() && !is_busy,
-            Pace::Unpaced => false,
-        };
-        if self.room.is_none() && may_wait && account.must_wait() {
-            self.room = Some(account.room());
+        if self.room_wait.is_none() && self.may_wait() && account.must_wait() {
+            self.room_wait = Some(account.wait_for_room());
         }
-        if let Some(room) = &mut self.room {
-            ready!(room.as_mut().poll(cx));
-            self.room = None;
+
+        if let Some(room_wait) = &mut self.room_wait {
+            ready!(room_wait.as_mut().poll(cx));
+            self.room_wait = None;
         }
         Poll::Ready(())
     }
 
+    /// Returns whether the response is at a point where it can wait for memory.
+    fn may_wait(&self) -> bool {
+        match self.pace {
+            Pace::Whole => !self.messages.at_boundary(),
+            Pace::Stream => {
+                let is_idle = self.idle.as_ref().is_some_and(|idle| idle.0.load(Relaxed));
+                let is_busy = self.is_pending && !is_idle;
+                // A stream that has prepared data continues, since sending frees that data.
+                self.prepared.is_none() && !is_busy
+            }
+            Pace::Unpaced => false,
+        }
+    }
+
+    /// Charges a frame to the memory budget until it is sent.
     fn charge(&mut self, bytes: Bytes) -> Bytes {
         let account = self.open.account();
         if self.pace == Pace::Whole {
-            // The call stays in memory until this is sent.
+            // Also charge the state of the call, which stays in memory until this frame is sent.
             return charged(bytes, CALL_BYTES, account);
         }
+
         if bytes.len() >= FULL_FRAME_BYTES {
             self.prepared
                 .get_or_insert_with(|| account.for_response())
@@ -177,11 +194,13 @@ impl ResponseBody {
         } else {
             self.prepared = None;
         }
-        charged(bytes, FRAME_BYTES, account)
+        charged(bytes, FRAME_OVERHEAD_BYTES, account)
     }
 
-    fn note(&mut self, frame: &mut Frame<Bytes>) {
+    /// Counts the data of a frame, or records the status in its trailers.
+    fn record(&mut self, frame: &mut Frame<Bytes>) {
         let Some(call) = &mut self.call else { return };
+
         if let Some(data) = frame.data_ref() {
             call.traffic.method.sent_bytes.inc_by(data.len() as u64);
             call.traffic.method.sent.inc_by(self.messages.count(data));
@@ -189,16 +208,18 @@ impl ResponseBody {
                 observer.response_bytes += data.len() as u64;
             }
         } else if let Some(trailers) = frame.trailers_mut() {
-            call.code = status::settle(trailers).unwrap_or(Code::Unknown);
+            call.code = status::normalize_code(trailers).unwrap_or(Code::Unknown);
         }
     }
 
-    fn cut(&mut self, (code, message): (Code, &'static str)) -> Frame<Bytes> {
+    /// Drops the service's body, and returns the trailers that end the response with this status.
+    fn end_early(&mut self, (code, message): (Code, &'static str)) -> Frame<Bytes> {
         self.body = None;
-        self.room = None;
+        self.room_wait = None;
         if let Some(call) = &mut self.call {
             call.code = code;
         }
+
         let mut trailers = HeaderMap::with_capacity(2);
         status::write(&mut trailers, code, message);
         Frame::trailers(trailers)
@@ -215,11 +236,12 @@ impl Body for ResponseBody {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let this = self.get_mut();
         if this.open.account().is_closed() {
-            // Stops now, so that no more memory is used before the connection's task ends.
+            // Fail now, so that no more memory is used before the connection's task ends.
             return Poll::Ready(Some(Err(axum::Error::new(
                 "the connection is being closed",
             ))));
         }
+
         let has_room = this.body.is_none() || this.poll_room(cx).is_ready();
         let Some(body) = &mut this.body else {
             return Poll::Ready(None);
@@ -230,15 +252,17 @@ impl Body for ResponseBody {
             Poll::Pending
         };
         this.is_pending = polled.is_pending();
+
         let Poll::Ready(frame) = polled else {
             this.prepared = None;
             // Only a response that has nothing to send now is ended early, so that ready messages are not lost.
-            let end = ready!(this.ends_filter.poll(cx, |cx| this.ends.poll(cx)));
-            return Poll::Ready(Some(Ok(this.cut(end))));
+            let end = ready!(this.end_filter.poll(cx, |cx| this.end_conditions.poll(cx)));
+            return Poll::Ready(Some(Ok(this.end_early(end))));
         };
+
         Poll::Ready(match frame {
             Some(Ok(mut frame)) => {
-                this.note(&mut frame);
+                this.record(&mut frame);
                 Some(Ok(frame.map_data(|bytes| this.charge(bytes))))
             }
             Some(Err(error)) => {
@@ -308,8 +332,9 @@ mod tests {
             stop,
             has_said: false,
         });
-        let open = OpenStream::new(&Arc::new(ConnectionState::default()));
+        let open = OpenRequest::new(&Arc::new(ConnectionState::default()));
         let mut body = ResponseBody::new(body, None, ends, Pace::Stream, None, open);
+
         let last = body.frame().await.unwrap().unwrap().into_data().unwrap();
         assert_eq!(last.remaining(), 4);
         assert!(body.frame().await.unwrap().unwrap().is_trailers());

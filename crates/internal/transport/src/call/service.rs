@@ -1,7 +1,7 @@
 //! Routes the requests of a connection to the services.
 
 use std::convert::Infallible;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -13,24 +13,27 @@ use http::request::Parts;
 use http::{Extensions, HeaderMap, HeaderValue, Request, Response, Version};
 use http_body::Body as _;
 use stentor_proto::grpc::framing::PREFIX_BYTES;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, Sleep, sleep};
+use tonic::Status;
 use tonic::service::Routes;
 use tower::Service;
 
-use crate::budget::Priority;
+use crate::browsers::BrowserRules;
+use crate::budget::{Charge, Priority};
 use crate::call::ahead::read_ahead;
+use crate::call::executor::RequestExecutor;
 use crate::call::intake::Intake;
+use crate::call::interceptor::{Admitted, CallInfo, Interceptor, Interruption};
 use crate::call::local::LocalGrpc;
-use crate::call::messages::Messages;
-use crate::call::request::{RequestBody, read_http};
+use crate::call::messages::MessageAssembler;
+use crate::call::request::{JSON_FACTOR, RequestBody, read_http};
 use crate::call::response::{EndConditions, Pace, ResponseBody};
-use crate::call::status;
-use crate::connection::requests::RequestExecutor;
-use crate::metrics::Call;
-use crate::server::ServerState;
-use crate::state::{ConnectionState, OpenStream};
-use crate::timeline::{self, Observer, Step, Tracer};
-use crate::{Admitted, BrowserRules, CallInfo, ClientId, Interceptor, JSON_FACTOR, MethodKind};
+use crate::client::ClientId;
+use crate::metrics::{MeteredCall, MethodKind, Traffic};
+use crate::settings::TransportSettings;
+use crate::state::{ConnectionState, OpenRequest, ServerState};
+use crate::status;
+use crate::timeline::{self, CallObserver, CallStep, CallTimeline, Tracer};
 
 const GRPC: &str = "application/grpc";
 
@@ -54,7 +57,7 @@ impl App {
     /// Creates an app that serves gRPC and HTTP on the same port.
     pub fn new(grpc: Routes, http: Router) -> App {
         App {
-            grpc: grpc_router(grpc),
+            grpc: grpc.into_axum_router().fallback(unknown_service),
             ..App::http_only(http)
         }
     }
@@ -98,31 +101,23 @@ impl App {
     }
 }
 
-fn grpc_router(routes: Routes) -> Router {
-    routes
-        .into_axum_router()
-        .fallback(|request: Request<Body>| async move {
-            let service = request
-                .uri()
-                .path()
-                .trim_start_matches('/')
-                .rsplit_once('/')
-                .map_or("", |(service, _)| service);
-            tonic::Status::unimplemented(format!("unknown service {service}")).into_http::<Body>()
-        })
+async fn unknown_service(request: Request<Body>) -> Response<Body> {
+    let path = request.uri().path().trim_start_matches('/');
+    let service = path.rsplit_once('/').map_or("", |(service, _)| service);
+    Status::unimplemented(format!("unknown service {service}")).into_http()
 }
 
 /// The source of a gRPC call.
-pub(crate) enum Origin {
+pub(crate) enum CallOrigin {
     /// A connection. The executor runs futures in the connection's task.
     Connection(RequestExecutor),
-    /// An HTTP handler, which has charged what it hasn't passed on yet.
+    /// An HTTP handler, which charges the memory of the request itself.
     Local,
 }
 
 /// The client of one connection, with the services that it may call.
 #[derive(Debug)]
-pub(crate) struct Client {
+pub(crate) struct ConnectedClient {
     pub(crate) server: Arc<ServerState>,
     pub(crate) app: Arc<App>,
     pub(crate) connection: Arc<ConnectionState>,
@@ -131,7 +126,7 @@ pub(crate) struct Client {
     pub(crate) is_encrypted: bool,
 }
 
-impl Client {
+impl ConnectedClient {
     /// Serves a request. `executor` runs futures in the connection's task.
     pub(crate) fn serve<B>(
         self: &Arc<Self>,
@@ -142,28 +137,155 @@ impl Client {
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
     {
         self.connection.set_established();
-        let open = OpenStream::new(&self.connection);
-        // A call of a foreign web page is refused like its other requests.
+        let open_request = OpenRequest::new(&self.connection);
+
+        // A gRPC call from a foreign web page goes to `serve_http`, which refuses it.
         if self.app.serves_grpc
             && is_grpc(&request)
             && self.app.browsers.allows_grpc(&request, self.is_encrypted)
         {
-            Box::pin(serve_grpc(
-                self.clone(),
-                request,
-                open,
-                Origin::Connection(executor.clone()),
-            ))
+            let origin = CallOrigin::Connection(executor.clone());
+            Box::pin(serve_grpc(self.clone(), request, open_request, origin))
         } else {
-            Box::pin(serve_http(self.clone(), request, open))
+            Box::pin(serve_http(self.clone(), request, open_request))
         }
     }
 
-    fn describe(&self, extensions: &mut Extensions) {
+    /// Adds the client's identity and memory account to the extensions of a request.
+    fn add_client_extensions(&self, extensions: &mut Extensions) {
         extensions.insert(self.id);
         if let Some(certificate) = &self.certificate {
             extensions.insert(certificate.clone());
         }
+        extensions.insert(self.connection.account.clone());
+    }
+
+    /// Starts to record the steps of a call, if it may be logged as slow or is traced.
+    fn start_timeline(&self, call: Option<&mut MeteredCall>, parts: &mut Parts) -> CallTimeline {
+        let Some(call) = call else {
+            return CallTimeline::default();
+        };
+
+        let settings = &self.server.settings;
+        let may_be_slow = call.traffic.method.kind == MethodKind::Unary
+            && !settings.waiting_calls.contains(&parts.uri.path())
+            && !settings.slow_call.is_zero();
+        let slow_threshold = may_be_slow.then_some(settings.slow_call);
+
+        let tracer = self.app.tracer.as_deref();
+        call.observer =
+            CallObserver::start(self.id.peer(), &mut parts.headers, slow_threshold, tracer);
+        call.observer
+            .as_ref()
+            .map(CallObserver::timeline)
+            .unwrap_or_default()
+    }
+
+    /// Returns the body from which a service reads a stream of requests.
+    fn request_stream<B>(
+        &self,
+        origin: CallOrigin,
+        body: B,
+        traffic: Option<Traffic>,
+        messages: MessageAssembler,
+        charge: Charge,
+    ) -> Body
+    where
+        B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
+    {
+        match origin {
+            CallOrigin::Connection(executor) => {
+                let (body, reading) = read_ahead(Body::new(body), self.connection.clone());
+                executor.execute(reading);
+                Body::new(RequestBody::new(body, traffic, messages, charge))
+            }
+            CallOrigin::Local => Body::new(RequestBody::new(body, traffic, messages, charge)),
+        }
+    }
+
+    /// Waits until there is room for the response of a call, and then lets the interceptor decide.
+    async fn admit(
+        &self,
+        class: CallClass,
+        parts: &Parts,
+        framed_request: &Bytes,
+    ) -> Result<Admitted, Status> {
+        // Wait before the service runs. Afterwards, the response would already be in memory.
+        let account = &self.connection.account;
+        if class.pace == Pace::Whole && class.priority == Priority::Normal && account.must_wait() {
+            account.wait_for_room().await;
+        }
+
+        let Some(interceptor) = &self.app.interceptor else {
+            return Ok(Admitted::default());
+        };
+        let call = CallInfo {
+            path: parts.uri.path(),
+            kind: class.kind,
+            headers: &parts.headers,
+            extensions: &parts.extensions,
+            message: framed_request.get(PREFIX_BYTES..).unwrap_or_default(),
+        };
+        interceptor.intercept(call).await
+    }
+
+    fn end_conditions(
+        &self,
+        class: CallClass,
+        deadline: Option<Pin<Box<Sleep>>>,
+        interruption: Option<Interruption>,
+    ) -> EndConditions {
+        let mut ends = EndConditions {
+            deadline,
+            interruption,
+            ..EndConditions::default()
+        };
+        if class.kind.is_some_and(MethodKind::server_streams) {
+            ends.stop = Some(Box::pin(self.server.stop.clone().cancelled_owned()));
+        }
+        ends
+    }
+}
+
+/// How a gRPC call is served, which follows from its method and its origin.
+#[derive(Clone, Copy)]
+struct CallClass {
+    /// `None` if there is no such method.
+    kind: Option<MethodKind>,
+    priority: Priority,
+    pace: Pace,
+}
+
+impl CallClass {
+    fn new(
+        settings: &TransportSettings,
+        path: &str,
+        kind: Option<MethodKind>,
+        origin: &CallOrigin,
+    ) -> CallClass {
+        let priority = if settings.urgent_calls.contains(&path) {
+            Priority::Urgent
+        } else {
+            Priority::Normal
+        };
+
+        let pace = if !kind.is_some_and(MethodKind::server_streams) {
+            Pace::Whole
+        } else if priority == Priority::Normal && matches!(origin, CallOrigin::Connection(_)) {
+            Pace::Stream
+        } else {
+            Pace::Unpaced
+        };
+
+        CallClass {
+            kind,
+            priority,
+            pace,
+        }
+    }
+
+    fn has_single_request(self) -> bool {
+        self.kind.is_some_and(|kind| !kind.client_streams())
     }
 }
 
@@ -180,7 +302,11 @@ pub(crate) fn has_grpc_content(headers: &HeaderMap) -> bool {
         .is_some_and(|kind| kind.as_bytes().starts_with(GRPC.as_bytes()))
 }
 
-async fn serve_http<B>(client: Arc<Client>, request: Request<B>, open: OpenStream) -> Served
+async fn serve_http<B>(
+    client: Arc<ConnectedClient>,
+    request: Request<B>,
+    open_request: OpenRequest,
+) -> Served
 where
     B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
 {
@@ -192,163 +318,115 @@ where
     } else {
         0
     };
-    // Health checks arrive here.
+
+    // HTTP requests are urgent, since health checks are among them.
     let mut intake = Intake::new(&client.connection, &parts, Priority::Urgent, Some(window));
     let body = match read_http(body, limit, &mut intake).await {
-        Ok(whole) => Body::from(whole),
-        // The handler knows the format in which its clients expect errors.
+        Ok(bytes) => Body::from(bytes),
+        // Pass the error to the handler as a failing body, since only the handler knows how its clients expect errors.
         Err(status) => {
             intake.discard_body();
             Body::from_stream(futures::stream::iter([Err::<Bytes, _>(status)]))
         }
     };
+
     let mut request = Request::from_parts(parts, body);
-    request.extensions_mut().insert(open.account().clone());
     request.extensions_mut().insert(LocalGrpc(client.clone()));
-    client.describe(request.extensions_mut());
-    let serve = |request| client.app.http.clone().call(request);
-    let response = intake
-        .serve(pin!(client.app.browsers.serve(
-            request,
-            client.is_encrypted,
-            serve
-        )))
-        .await?;
+    client.add_client_extensions(request.extensions_mut());
+
+    let handler = client
+        .app
+        .browsers
+        .serve(request, client.is_encrypted, |request| {
+            client.app.http.clone().call(request)
+        });
+    let response = intake.serve(pin!(handler)).await?;
+
     let pace = if response.body().size_hint().exact().is_some() {
         Pace::Whole
     } else {
         Pace::Stream
     };
-    let kept = intake.into_kept();
-    Ok(response
-        .map(|body| ResponseBody::new(body, None, EndConditions::default(), pace, kept, open)))
+    let request_charge = intake.into_request_charge();
+    Ok(response.map(|body| {
+        ResponseBody::new(
+            body,
+            None,
+            EndConditions::default(),
+            pace,
+            request_charge,
+            open_request,
+        )
+    }))
 }
 
+/// Serves a gRPC call until its response begins.
 pub(crate) async fn serve_grpc<B>(
-    client: Arc<Client>,
+    client: Arc<ConnectedClient>,
     request: Request<B>,
-    open: OpenStream,
-    origin: Origin,
+    open_request: OpenRequest,
+    origin: CallOrigin,
 ) -> Served
 where
     B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
 {
-    let ServerState {
-        settings,
-        metrics,
-        stop,
-        ..
-    } = &*client.server;
-    let method = metrics.grpc.method(request.uri().path());
-    let kind = method.map(|method| method.kind);
-    let mut call = method.map(Call::start);
-    let received = call.as_ref().map(|call| call.traffic.clone());
-    let mut deadline = status::timeout(request.headers()).map(|time| Box::pin(sleep(time)));
-    let path = request.uri().path();
-    let may_be_slow = kind == Some(MethodKind::Unary) && !settings.waiting_calls.contains(&path);
-    let priority = if settings.urgent_calls.contains(&path) {
-        Priority::Urgent
-    } else {
-        Priority::Normal
-    };
-
-    let pace = match (kind.is_some_and(MethodKind::server_streams), &origin) {
-        (false, _) => Pace::Whole,
-        (true, Origin::Connection(_)) if priority == Priority::Normal => Pace::Stream,
-        (true, _) => Pace::Unpaced,
-    };
-    let account = open.account();
+    // 1. Classify the call.
+    let settings = &client.server.settings;
     let (mut parts, body) = request.into_parts();
-    client.describe(&mut parts.extensions);
-    parts.extensions.insert(account.clone());
-    let messages = Messages::new(settings.max_message_bytes, &mut parts.headers);
-    let window = settings.stream_window_bytes as usize;
-    let is_remote = matches!(origin, Origin::Connection(_));
-    let mut intake = Intake::new(
-        &client.connection,
-        &parts,
-        priority,
-        is_remote.then_some(window),
-    );
+    let method = client.server.metrics.grpc.method(parts.uri.path());
+    let kind = method.map(|method| method.kind);
+    let class = CallClass::new(settings, parts.uri.path(), kind, &origin);
 
-    if let Some(call) = &mut call {
-        let limit = (may_be_slow && !settings.slow_call.is_zero()).then_some(settings.slow_call);
-        let tracer = client.app.tracer.as_deref();
-        call.observer = Observer::start(client.id.peer(), &mut parts.headers, limit, tracer);
-    }
-    let observer = call.as_ref().and_then(|call| call.observer.as_ref());
-    let timeline = observer.map(Observer::timeline).unwrap_or_default();
+    // 2. Start to account for its time and memory.
+    let mut call = method.map(MeteredCall::start);
+    let traffic = call.as_ref().map(|call| call.traffic.clone());
+    let mut deadline = status::timeout(&parts.headers).map(|time| Box::pin(sleep(time)));
+    client.add_client_extensions(&mut parts.extensions);
+    let messages = MessageAssembler::new(settings.max_message_bytes, &mut parts.headers);
+    let window = match origin {
+        CallOrigin::Connection(_) => Some(settings.stream_window_bytes as usize),
+        CallOrigin::Local => None,
+    };
+    let mut intake = Intake::new(&client.connection, &parts, class.priority, window);
+    let timeline = client.start_timeline(call.as_mut(), &mut parts);
 
     let (mut response, interruption) = {
         let serving = pin!(timeline.scope(async {
+            // 3. Read the request. Don't await anything before this, since unread bytes in the HTTP/2 library would go
+            // uncounted.
             intake.admit(0)?;
-            let charge = account.for_request();
-            // Requests are read before anything else may wait, since bytes that stay in the HTTP/2 library can't be counted.
-            let mut single = Bytes::new();
-            let body = match origin {
-                _ if kind.is_some_and(|kind| !kind.client_streams()) => {
-                    single = RequestBody::new(body, received, messages, charge)
-                        .single(&mut intake)
-                        .await?;
-                    Body::from(single.clone())
-                }
-                Origin::Connection(executor) => {
-                    let (body, reading) = read_ahead(Body::new(body), client.connection.clone());
-                    executor.execute(reading);
-                    Body::new(RequestBody::new(body, received, messages, charge))
-                }
-                Origin::Local => Body::new(RequestBody::new(body, received, messages, charge)),
+            let charge = open_request.account().for_request();
+            let mut framed_request = Bytes::new();
+            let body = if class.has_single_request() {
+                let body = RequestBody::new(body, traffic, messages, charge);
+                framed_request = body.read_single_message(&mut intake).await?;
+                Body::from(framed_request.clone())
+            } else {
+                client.request_stream(origin, body, traffic, messages, charge)
             };
             intake.complete();
 
-            timeline::switch(Step::Admission, Instant::now());
-            let admitted = {
-                let admission = pin!(async {
-                    // Waits before the service runs: afterwards, the response would already be in memory.
-                    if pace == Pace::Whole && priority == Priority::Normal && account.must_wait() {
-                        account.room().await;
-                    }
-                    let Some(interceptor) = &client.app.interceptor else {
-                        return Ok(Admitted::default());
-                    };
-                    let Parts {
-                        uri,
-                        headers,
-                        extensions,
-                        ..
-                    } = &parts;
-                    let message = single.get(PREFIX_BYTES..).unwrap_or_default();
-                    interceptor
-                        .intercept(CallInfo {
-                            path: uri.path(),
-                            kind,
-                            headers,
-                            extensions,
-                            message,
-                        })
-                        .await
-                });
-                intake.serve(admission).await?
-            };
-            drop(single);
+            // 4. Admit the call.
+            timeline::switch(CallStep::Admission, Instant::now());
+            let admitted = intake
+                .serve(pin!(client.admit(class, &parts, &framed_request)))
+                .await?;
+            drop(framed_request);
             parts.extensions.extend(admitted.extensions);
             intake
                 .make_room_for_decoding(admitted.decoded_bytes)
                 .await?;
 
-            timeline::switch(Step::Other, Instant::now());
-            let handler = pin!(
-                client
-                    .app
-                    .grpc
-                    .clone()
-                    .call(Request::from_parts(parts, body))
-            );
+            // 5. Run the service.
+            timeline::switch(CallStep::Other, Instant::now());
+            let request = Request::from_parts(parts, body);
+            let handler = pin!(client.app.grpc.clone().call(request));
             let Ok(response) = intake.serve(handler).await;
 
-            timeline::switch(Step::Send, Instant::now());
-            Ok::<_, tonic::Status>((response, admitted.interruption))
+            timeline::switch(CallStep::Send, Instant::now());
+            Ok::<_, Status>((response, admitted.interruption))
         }));
+
         // The deadline is only borrowed, since it also applies to the body of the response.
         tokio::select! {
             biased;
@@ -356,22 +434,19 @@ where
             Some(()) = OptionFuture::from(deadline.as_mut()) => (deadline_response(), None),
         }
     };
-    let code = status::settle(response.headers_mut());
+
+    // 6. Hand the call over to the body of its response.
+    let code = status::normalize_code(response.headers_mut());
     if let (Some(call), Some(code)) = (&mut call, code) {
         call.code = code;
     }
-    let stop = kind
-        .is_some_and(MethodKind::server_streams)
-        .then(|| Box::pin(stop.clone().cancelled_owned()));
-    let ends = EndConditions {
-        deadline,
-        stop,
-        interruption,
-        ..EndConditions::default()
-    };
+    let ends = client.end_conditions(class, deadline, interruption);
     let idle = response.extensions_mut().remove();
-    let kept = intake.into_kept();
-    Ok(response.map(|body| ResponseBody::new(body, call, ends, pace, kept, open).with_idle(idle)))
+    let request_charge = intake.into_request_charge();
+    Ok(response.map(|body| {
+        ResponseBody::new(body, call, ends, class.pace, request_charge, open_request)
+            .with_idle(idle)
+    }))
 }
 
 fn deadline_response() -> Response<Body> {

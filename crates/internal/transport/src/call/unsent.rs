@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::budget::{Charge, MemoryAccount, Purpose};
+use crate::budget::{Charge, ChargePurpose, MemoryAccount};
 
 struct Charged {
     bytes: Bytes,
@@ -17,7 +17,7 @@ impl AsRef<[u8]> for Charged {
 
 /// Charges `bytes` until they are dropped, and the `overhead` that stays in memory with them.
 pub(crate) fn charged(bytes: Bytes, overhead: usize, account: &MemoryAccount) -> Bytes {
-    let mut charge = account.charge(Purpose::Queue);
+    let mut charge = account.charge(ChargePurpose::Queue);
     charge.set(bytes.len() + overhead);
     Bytes::from_owner(Charged {
         bytes,

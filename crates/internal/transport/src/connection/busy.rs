@@ -1,7 +1,7 @@
 //! Limits how many busy connections run at the same time; see docs/design/decisions/0011.
 //!
-//! A write passes through the scheduler's queue several times. If all connections that send large responses were in
-//! that queue, it would wait for each of them every time. They wait for each other here instead.
+//! A write passes through the runtime's queue several times. If all connections that send large responses were in that
+//! queue, the write would wait behind all of them each time. Such connections queue here instead.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -49,7 +49,7 @@ impl BusyHandle {
         }
     }
 
-    /// Ready if the connection may run. Dropping the result lets the next one run, so keep it for one poll only.
+    /// Ready if the connection may run. Dropping the permit lets the next connection run, so hold it for one poll only.
     pub(crate) fn poll_ready(
         &mut self,
         cx: &mut Context<'_>,

@@ -10,9 +10,9 @@ use hyper::server::conn::http1::{Builder, UpgradeableConnection};
 use hyper::service::Service;
 use hyper_util::rt::TokioIo;
 
-use super::requests::RequestExecutor;
+use crate::call::executor::RequestExecutor;
 use crate::call::response::ResponseBody;
-use crate::call::service::{Client, Served};
+use crate::call::service::{ConnectedClient, Served};
 use crate::wire::io::ServerIo;
 
 /// Buffer size of a connection in bytes. It also limits the request line and headers.
@@ -24,7 +24,7 @@ pub(super) type Http1Connection = UpgradeableConnection<TokioIo<ServerIo>, Clien
 
 pub(super) fn serve(
     io: ServerIo,
-    client: Arc<Client>,
+    client: Arc<ConnectedClient>,
     executor: RequestExecutor,
 ) -> Http1Connection {
     Builder::new()
@@ -39,9 +39,9 @@ pub(super) fn serve(
         .with_upgrades()
 }
 
-/// Passes hyper's requests to [`Client::serve`].
+/// Passes hyper's requests to [`ConnectedClient::serve`].
 pub(super) struct ClientService {
-    client: Arc<Client>,
+    client: Arc<ConnectedClient>,
     executor: RequestExecutor,
 }
 

@@ -3,29 +3,29 @@
 pub(crate) mod busy;
 mod http1;
 mod http2;
-pub(crate) mod requests;
+mod requests;
 
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use futures::future::OptionFuture;
-use tokio::time::sleep;
+use tokio::time::{Sleep, sleep};
 
 use self::busy::BusyHandle;
 use self::http1::Http1Connection;
 use self::http2::Http2Connection;
-use self::requests::{RequestExecutor, Requests};
-use crate::budget::{Charge, Purpose};
-use crate::call::service::Client;
+use self::requests::RunningRequests;
+use crate::budget::{Charge, ChargePurpose};
+use crate::call::executor::RequestExecutor;
+use crate::call::service::ConnectedClient;
 use crate::listener::ByteStream;
-use crate::settings::Settings;
+use crate::settings::TransportSettings;
 use crate::state::ConnectionState;
-use crate::wake_filter::filtered;
+use crate::wake_filter::poll_only_when_woken;
 use crate::wire::io::{Protocol, ServerIo};
 use crate::wire::pings::PingRule;
 
@@ -49,59 +49,46 @@ enum ConnectionError {
 
 /// Serves a connection until the client disconnects or violates the protocol, or until it is closed for lack of memory
 /// or aborted. When the server stops, the connection finishes its requests and accepts no new ones.
-pub(crate) async fn run(stream: Box<dyn ByteStream>, client: Arc<Client>, busy: BusyHandle) {
+pub(crate) async fn run(
+    stream: Box<dyn ByteStream>,
+    client: Arc<ConnectedClient>,
+    busy: BusyHandle,
+) {
     tokio::select! {
         biased;
-        () = filtered(client.connection.account.close_token().cancelled()) => {}
+        () = poll_only_when_woken(client.connection.account.close_token().cancelled()) => {}
         result = serve(stream, &client, busy) => if let Err(error) = result {
             tracing::debug!(%error, "connection ended");
         },
     }
 }
 
+/// Opens an HTTP connection, and then drives both it and its requests in this task until it ends.
 async fn serve(
     stream: Box<dyn ByteStream>,
-    client: &Arc<Client>,
+    client: &Arc<ConnectedClient>,
     busy: BusyHandle,
 ) -> Result<(), ConnectionError> {
-    let server = &client.server;
-    let state = &client.connection;
     let executor = RequestExecutor::default();
-    let mut handshake = Some(Box::pin(sleep(HANDSHAKE_TIME)));
-
-    // The handshake is boxed, so that an open connection doesn't keep its memory.
-    let opening = Box::pin(Connection::open(stream, client.clone(), executor.clone()));
-    let mut connection = tokio::select! {
-        biased;
-        opened = opening => opened?,
-        () = server.stop.cancelled() => return Ok(()),
-        Some(()) = OptionFuture::from(handshake.as_mut()) => return Err(ConnectionError::HandshakeTimeout),
+    let mut deadline = HandshakeDeadline::start();
+    let Some(mut http) = handshake(stream, client, &executor, &mut deadline).await? else {
+        return Ok(());
     };
 
-    let mut requests = Requests::new(executor, busy);
-    let mut unread = UnreadCharges::new(state, &server.settings);
+    let mut requests = RunningRequests::new(executor, busy);
+    let mut connection = MeteredConnection::new(&mut http, client);
     let mut is_stopping = false;
     loop {
-        let mut metered = poll_fn(|cx| {
-            // The calls were polled before the connection, so frames that are still counted were discarded, unless a
-            // stream is parked.
-            state.unread.settle();
-            state.polls.fetch_add(1, Relaxed);
-            let polled = connection.poll(cx);
-            unread.update();
-            polled
-        });
         tokio::select! {
             biased;
-            result = poll_fn(|cx| requests.poll_with(Pin::new(&mut metered), cx)) => return result,
-            () = filtered(server.stop.cancelled()), if !is_stopping => {
+            result = poll_fn(|cx| requests.poll_with(Pin::new(&mut connection), cx)) => return result,
+            () = poll_only_when_woken(client.server.stop.cancelled()), if !is_stopping => {
                 is_stopping = true;
-                connection.graceful_shutdown();
+                connection.http.graceful_shutdown();
                 requests.wake_connection();
             }
-            Some(()) = OptionFuture::from(handshake.as_mut()) => {
-                handshake = None;
-                if !state.is_established() {
+            () = &mut deadline => {
+                if !client.connection.is_established() {
                     return Err(ConnectionError::HandshakeTimeout);
                 }
             }
@@ -109,41 +96,119 @@ async fn serve(
     }
 }
 
+/// Detects the client's protocol and opens the connection. Returns `None` if the server stops first.
+async fn handshake(
+    stream: Box<dyn ByteStream>,
+    client: &Arc<ConnectedClient>,
+    executor: &RequestExecutor,
+    deadline: &mut HandshakeDeadline,
+) -> Result<Option<HttpConnection>, ConnectionError> {
+    // The future is boxed, so that an open connection doesn't keep its memory.
+    let opening = Box::pin(HttpConnection::open(
+        stream,
+        client.clone(),
+        executor.clone(),
+    ));
+
+    tokio::select! {
+        biased;
+        opened = opening => opened.map(Some),
+        () = client.server.stop.cancelled() => Ok(None),
+        () = deadline => Err(ConnectionError::HandshakeTimeout),
+    }
+}
+
+/// A future that completes once, after [`HANDSHAKE_TIME`]. It then frees its timer, and stays pending forever.
+struct HandshakeDeadline(Option<Pin<Box<Sleep>>>);
+
+impl HandshakeDeadline {
+    fn start() -> Self {
+        HandshakeDeadline(Some(Box::pin(sleep(HANDSHAKE_TIME))))
+    }
+}
+
+impl Future for HandshakeDeadline {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(timer) = &mut self.0 else {
+            return Poll::Pending;
+        };
+
+        ready!(timer.as_mut().poll(cx));
+        self.0 = None;
+        Poll::Ready(())
+    }
+}
+
 /// A connection whose protocol is known.
-enum Connection {
+enum HttpConnection {
     Http1(Pin<Box<Http1Connection>>),
     Http2(Box<Http2Connection>),
 }
 
-impl Connection {
+impl HttpConnection {
     async fn open(
         stream: Box<dyn ByteStream>,
-        client: Arc<Client>,
+        client: Arc<ConnectedClient>,
         executor: RequestExecutor,
-    ) -> Result<Connection, ConnectionError> {
+    ) -> Result<HttpConnection, ConnectionError> {
         let pings = PingRule::new(client.server.settings.keepalive.min_time);
         let io = ServerIo::open(stream, pings, client.connection.clone()).await?;
+
         Ok(match io.protocol() {
-            Protocol::Http1 => Connection::Http1(Box::pin(http1::serve(io, client, executor))),
+            Protocol::Http1 => HttpConnection::Http1(Box::pin(http1::serve(io, client, executor))),
             Protocol::Http2 => {
                 let connection = Http2Connection::handshake(io, client, executor).await?;
-                Connection::Http2(Box::new(connection))
+                HttpConnection::Http2(Box::new(connection))
             }
         })
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ConnectionError>> {
         match self {
-            Connection::Http1(connection) => connection.as_mut().poll(cx).map_err(Into::into),
-            Connection::Http2(connection) => connection.poll(cx),
+            HttpConnection::Http1(connection) => connection.as_mut().poll(cx).map_err(Into::into),
+            HttpConnection::Http2(connection) => connection.poll(cx),
         }
     }
 
     fn graceful_shutdown(&mut self) {
         match self {
-            Connection::Http1(connection) => connection.as_mut().graceful_shutdown(),
-            Connection::Http2(connection) => connection.graceful_shutdown(),
+            HttpConnection::Http1(connection) => connection.as_mut().graceful_shutdown(),
+            HttpConnection::Http2(connection) => connection.graceful_shutdown(),
         }
+    }
+}
+
+/// A future that drives a connection to its end, and accounts for its unread data at every poll.
+struct MeteredConnection<'a> {
+    http: &'a mut HttpConnection,
+    state: &'a ConnectionState,
+    unread_charges: UnreadCharges<'a>,
+}
+
+impl<'a> MeteredConnection<'a> {
+    fn new(http: &'a mut HttpConnection, client: &'a ConnectedClient) -> Self {
+        MeteredConnection {
+            http,
+            state: &client.connection,
+            unread_charges: UnreadCharges::new(&client.connection, &client.server.settings),
+        }
+    }
+}
+
+impl Future for MeteredConnection<'_> {
+    type Output = Result<(), ConnectionError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        // `RunningRequests::poll_with` polls the requests first, so they have read all frames that they want. Unless a
+        // stream has paused reading, frames that still count as unread were discarded by the HTTP/2 library.
+        self.state.unread.forget_discarded();
+        self.state.polls.fetch_add(1, Relaxed);
+
+        let polled = self.http.poll(cx);
+        self.unread_charges.update();
+        polled
     }
 }
 
@@ -153,13 +218,13 @@ struct UnreadCharges<'a> {
     stream_window_bytes: usize,
     /// The data of uploads that wait for their turn.
     uploads: Charge,
-    /// Streamed requests that their services haven't read yet, and the overhead of all frames. Also what
-    /// uploads have sent beyond a narrow window, so that it doesn't keep others from waiting.
+    /// Streamed requests that their services haven't read yet, and the overhead of all frames. Also includes what
+    /// uploads sent beyond a narrow window, which must not use up the room for other waiting uploads.
     others: Charge,
 }
 
 impl<'a> UnreadCharges<'a> {
-    fn new(state: &'a ConnectionState, settings: &Settings) -> Self {
+    fn new(state: &'a ConnectionState, settings: &TransportSettings) -> Self {
         UnreadCharges {
             state,
             stream_window_bytes: settings.stream_window_bytes as usize,
@@ -168,13 +233,14 @@ impl<'a> UnreadCharges<'a> {
         }
     }
 
+    /// Updates the charges after a poll of the connection.
     fn update(&mut self) {
         let ConnectionState {
             account, unread, ..
         } = self.state;
 
-        // The payload includes frames that the library has discarded. But uploads can't hold more than
-        // they have announced, and no other stream more than its window, unless that was wide.
+        // The count of unread bytes includes frames that h2 has discarded, so cap it. Uploads hold at most what they
+        // announced. Each other unread stream holds at most one window, plus what came through a wide window.
         let payload_bytes = unread.payload_bytes();
         let upload_bytes = payload_bytes.min(account.announced().load(Relaxed));
         let mut max_other_bytes = unread.parked_streams() * self.stream_window_bytes;
@@ -183,10 +249,14 @@ impl<'a> UnreadCharges<'a> {
         }
         let other_bytes = (payload_bytes - upload_bytes).min(max_other_bytes);
 
-        self.uploads.set_waiting(Purpose::Parked, upload_bytes);
-        self.others.set(unread.bytes() + other_bytes);
-        let has_overrun = unread.wide_bytes() > 0 && other_bytes > 0;
-        if self.uploads.endangers_connection() || has_overrun && self.others.endangers_connection()
+        self.uploads
+            .set_waiting(ChargePurpose::Parked, upload_bytes);
+        self.others.set(unread.overhead_bytes() + other_bytes);
+
+        // Refuse the waiting uploads before their data gets the whole connection closed.
+        let has_wide_window_data = unread.wide_bytes() > 0 && other_bytes > 0;
+        if self.uploads.endangers_connection()
+            || (has_wide_window_data && self.others.endangers_connection())
         {
             self.state.refuse_uploads.notify_waiters();
         }

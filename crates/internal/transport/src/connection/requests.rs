@@ -1,22 +1,20 @@
 //! Runs the requests of a connection in the connection's own task; see docs/design/decisions/0010.
 //!
-//! Each turn polls requests that are ready, and then the connection, so that their output leaves in one write. A round
-//! has as many turns as it takes to poll all of them.
+//! A *turn* polls some requests that are ready, and then the connection, so that their output leaves in one write. A
+//! *round* has as many turns as it takes to poll all ready requests once.
 
-use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
-use futures::future::{BoxFuture, FutureExt};
+use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use futures::task::AtomicWaker;
-use parking_lot::Mutex;
 use tokio::task::coop::has_budget_remaining;
-use tokio::task::unconstrained;
 
-use crate::client::{BLOCKED_ROUNDS, WorkAccount};
+use crate::call::executor::RequestExecutor;
+use crate::client::{BLOCKED_ROUNDS, CurrentConnection};
 use crate::connection::busy::BusyHandle;
 
 /// Maximum number of turns before the task yields to others. A call takes two or three turns, and each turn may
@@ -27,63 +25,44 @@ const MAX_TURNS: usize = 4;
 /// overflow the socket, and wait in memory where no stream notices that it is late.
 const POLLS_PER_TURN: u32 = 64;
 
-/// Collects the requests that begin on a connection, and what they start in turn.
-#[derive(Clone, Default)]
-pub(crate) struct RequestExecutor(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
-
-impl RequestExecutor {
-    /// Runs a future in the task of the connection. Call it only from that task.
-    pub(crate) fn execute(&self, request: impl Future + Send + 'static) {
-        // The requests share tokio's budget of the connection's task. Without `unconstrained`, they would be polled in
-        // vain once it is used up. A panic ends only its own request, by resetting the stream.
-        let request = AssertUnwindSafe(unconstrained(request)).catch_unwind();
-        self.0.lock().push(Box::pin(request.map(drop)));
-    }
-}
-
 /// The unfinished requests of a connection.
-pub(super) struct Requests {
+pub(super) struct RunningRequests {
     executor: RequestExecutor,
     busy: BusyHandle,
-    running: FuturesUnordered<Request>,
+    running: FuturesUnordered<RunningRequest>,
     round: Arc<Round>,
-    wakes: Arc<Wakes>,
-    of_connection: Waker,
-    of_requests: Waker,
+    wakes: Arc<WakeFlags>,
+    connection_waker: Waker,
+    requests_waker: Waker,
 }
 
-impl Requests {
+impl RunningRequests {
     /// Creates the set of requests received through `executor`.
-    pub(super) fn new(executor: RequestExecutor, busy: BusyHandle) -> Requests {
-        let wakes = Arc::new(Wakes {
+    pub(super) fn new(executor: RequestExecutor, busy: BusyHandle) -> RunningRequests {
+        let wakes = Arc::new(WakeFlags {
             due: AtomicU8::new(CONNECTION),
             task: AtomicWaker::new(),
         });
-        let waker = |part| {
-            Waker::from(Arc::new(PartWaker {
-                part,
-                wakes: wakes.clone(),
-            }))
-        };
-        let of_connection = waker(CONNECTION);
-        let of_requests = waker(REQUESTS);
-        Requests {
+        let connection_waker = wakes.waker(CONNECTION);
+        let requests_waker = wakes.waker(REQUESTS);
+
+        RunningRequests {
             executor,
             busy,
             running: FuturesUnordered::new(),
             round: Arc::default(),
             wakes,
-            of_connection,
-            of_requests,
+            connection_waker,
+            requests_waker,
         }
     }
 
     /// Schedules a poll of the connection, after its state was changed from outside.
     pub(super) fn wake_connection(&self) {
-        self.of_connection.wake_by_ref();
+        self.connection_waker.wake_by_ref();
     }
 
-    /// Polls the connection and its requests. Ready when the connection has ended.
+    /// Polls the requests and then the connection, for up to [`MAX_TURNS`] turns. Ready when the connection has ended.
     pub(super) fn poll_with<C: Future>(
         &mut self,
         mut connection: Pin<&mut C>,
@@ -91,35 +70,35 @@ impl Requests {
     ) -> Poll<C::Output> {
         let permit = ready!(self.busy.poll_ready(cx));
         self.wakes.begin(cx);
+
         for _ in 0..MAX_TURNS {
-            let rounds = self.poll_requests();
+            let completed_rounds = self.poll_requests();
             if self.wakes.take(CONNECTION) {
-                let mut cx = Context::from_waker(&self.of_connection);
+                let mut cx = Context::from_waker(&self.connection_waker);
                 if let Poll::Ready(output) = connection.as_mut().poll(&mut cx) {
                     return Poll::Ready(output);
                 }
             }
-            let started = std::mem::take(&mut *self.executor.0.lock());
-            if !started.is_empty() {
-                self.running.extend(
-                    started
-                        .into_iter()
-                        .map(|future| Request::new(future, self.round.clone())),
-                );
-                self.of_requests.wake_by_ref();
-            }
-            WorkAccount::count_rounds(rounds);
-            if self.wakes.end() {
-                WorkAccount::count_rounds(BLOCKED_ROUNDS);
+            self.adopt_new_requests();
+
+            CurrentConnection::count_rounds(completed_rounds);
+            if self.wakes.try_sleep() {
+                // Nothing is left to do, so any unfinished response isn't waiting for the CPU. Advance the round far
+                // enough for `was_blocked_since` to show that.
+                CurrentConnection::count_rounds(BLOCKED_ROUNDS);
                 return Poll::Pending;
             }
-            // The socket takes nothing without budget, so another turn would only pile up frames.
+
+            // Once tokio's cooperative budget is used up, the socket accepts no writes, so another turn would only pile
+            // up frames.
             if !has_budget_remaining() {
                 break;
             }
         }
-        // Yields to other threads: a busy connection would delay them by milliseconds (docs/design/decisions/0011).
-        if !WorkAccount::take_hurry() {
+
+        // Work remains. Yield the CPU, since a busy connection would delay other threads by milliseconds
+        // (docs/design/decisions/0011). Then queue behind the other busy connections; the queue wakes this task.
+        if !CurrentConnection::take_skip_yield() {
             std::thread::yield_now();
         }
         drop(permit);
@@ -127,7 +106,21 @@ impl Requests {
         Poll::Pending
     }
 
-    /// Polls the requests for one turn. Returns the number of rounds that it has completed, 0 or 1.
+    /// Takes over the requests that have begun in this turn, and schedules their first poll.
+    fn adopt_new_requests(&mut self) {
+        let started = self.executor.take();
+        if started.is_empty() {
+            return;
+        }
+
+        for future in started {
+            self.running
+                .push(RunningRequest::new(future, self.round.clone()));
+        }
+        self.requests_waker.wake_by_ref();
+    }
+
+    /// Polls the requests for one turn. Returns 1 if that completed a round, and 0 otherwise.
     fn poll_requests(&mut self) -> u64 {
         self.round.polls_in_turn.store(0, Ordering::Relaxed);
         while !self.round.is_over.load(Ordering::Relaxed) {
@@ -137,24 +130,25 @@ impl Requests {
             if !self.wakes.take(REQUESTS) {
                 break;
             }
-            let mut cx = Context::from_waker(&self.of_requests);
+
+            let mut cx = Context::from_waker(&self.requests_waker);
             while let Poll::Ready(Some(())) = self.running.poll_next_unpin(&mut cx) {}
         }
+
         self.round.begin();
         1
     }
 }
 
-impl Drop for Requests {
+impl Drop for RunningRequests {
     fn drop(&mut self) {
-        // A request that began in the last poll of the connection has a clone of `executor`, and would keep itself
-        // alive.
-        self.executor.0.lock().clear();
+        // Break a reference cycle: a request that was not adopted yet is stored in `executor`, and holds a clone of it.
+        drop(self.executor.take());
     }
 }
 
-/// A round ends when one of the requests comes up again. They are polled in the order of their wakeups, so all
-/// that were ready have run by then.
+/// One pass over the ready requests. It ends when a request is polled for the second time. Requests are polled in the
+/// order of their wakeups, so all that were ready have run by then.
 ///
 /// Waiting until none is ready wouldn't do: a writer on another core can wake watch streams as fast as they are polled.
 #[derive(Default)]
@@ -172,15 +166,15 @@ impl Round {
 }
 
 /// A request that ends the round if it is polled twice in it.
-struct Request {
+struct RunningRequest {
     future: BoxFuture<'static, ()>,
     round: Arc<Round>,
     last_round: Option<u32>,
 }
 
-impl Request {
-    fn new(future: BoxFuture<'static, ()>, round: Arc<Round>) -> Request {
-        Request {
+impl RunningRequest {
+    fn new(future: BoxFuture<'static, ()>, round: Arc<Round>) -> RunningRequest {
+        RunningRequest {
             future,
             round,
             last_round: None,
@@ -188,7 +182,7 @@ impl Request {
     }
 }
 
-impl Future for Request {
+impl Future for RunningRequest {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -197,7 +191,7 @@ impl Future for Request {
             self.round.is_over.store(true, Ordering::Relaxed);
         }
 
-        // `FuturesUnordered` returns early only if its futures wake themselves.
+        // End a long turn by waking ourselves, which is the only way to make `FuturesUnordered` return early.
         if self.round.polls_in_turn.fetch_add(1, Ordering::Relaxed) >= POLLS_PER_TURN {
             cx.waker().wake_by_ref();
         }
@@ -212,51 +206,59 @@ const REQUESTS: u8 = 2;
 /// Flag: the task is running. It will find new work without being woken.
 const RUNNING: u8 = 4;
 
-/// Pending work, and the task to wake for it. Avoids wakeups by the task itself, each of which costs a scheduler turn
-/// and often wakes another thread in vain.
-struct Wakes {
+/// Pending work, and the task to wake for it. Suppresses wakeups while the task is running, since each costs a trip
+/// through the scheduler and often wakes another thread needlessly.
+struct WakeFlags {
     due: AtomicU8,
     task: AtomicWaker,
 }
 
-impl Wakes {
+impl WakeFlags {
+    /// Returns a waker that marks `flag` as due.
+    fn waker(self: &Arc<Self>, flag: u8) -> Waker {
+        Waker::from(Arc::new(FlagWaker {
+            flag,
+            wakes: self.clone(),
+        }))
+    }
+
     fn begin(&self, cx: &Context<'_>) {
-        // Registered before any work is taken, so that a wakeup right after `end` finds the waker.
+        // Register before taking any work, so that a wakeup right after `try_sleep` finds the waker.
         self.task.register(cx.waker());
         self.due.fetch_or(RUNNING, Ordering::AcqRel);
     }
 
-    fn take(&self, part: u8) -> bool {
-        self.due.fetch_and(!part, Ordering::AcqRel) & part != 0
+    fn take(&self, flag: u8) -> bool {
+        self.due.fetch_and(!flag, Ordering::AcqRel) & flag != 0
     }
 
-    /// Finishes the current turn unless work is pending. Later work wakes the task.
-    fn end(&self) -> bool {
+    /// Clears [`RUNNING`] unless work is pending, and returns whether it did. Later work then wakes the task.
+    fn try_sleep(&self) -> bool {
         self.due
             .compare_exchange(RUNNING, 0, Ordering::AcqRel, Ordering::Acquire)
             .is_ok()
     }
 
-    fn wake(&self, part: u8) {
+    fn wake(&self, flag: u8) {
         // If work was already pending, the task was woken or is running.
-        if self.due.fetch_or(part, Ordering::AcqRel) == 0 {
+        if self.due.fetch_or(flag, Ordering::AcqRel) == 0 {
             self.task.wake();
         }
     }
 }
 
-struct PartWaker {
-    part: u8,
-    wakes: Arc<Wakes>,
+struct FlagWaker {
+    flag: u8,
+    wakes: Arc<WakeFlags>,
 }
 
-impl Wake for PartWaker {
+impl Wake for FlagWaker {
     fn wake(self: Arc<Self>) {
-        self.wakes.wake(self.part);
+        self.wakes.wake(self.flag);
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.wakes.wake(self.part);
+        self.wakes.wake(self.flag);
     }
 }
 
@@ -265,6 +267,7 @@ mod tests {
     use std::future::poll_fn;
     use std::sync::atomic::AtomicUsize;
 
+    use parking_lot::Mutex;
     use tokio::sync::{Notify, mpsc, oneshot};
 
     use super::*;
@@ -287,6 +290,7 @@ mod tests {
                 ended.notify_one();
             });
         }
+
         while running.load(Ordering::SeqCst) > 0 {
             ended.notified().await;
         }
@@ -299,6 +303,7 @@ mod tests {
         let queue = BusyQueue::new();
         let total = Arc::new(AtomicUsize::new(0));
         let mut tasks = tokio::task::JoinSet::new();
+
         for _ in 0..CONNECTIONS {
             let total = total.clone();
             let mut turns = 0;
@@ -312,11 +317,12 @@ mod tests {
                     Poll::Pending
                 }
             });
-            let mut requests = Requests::new(RequestExecutor::default(), queue.handle());
+            let mut requests = RunningRequests::new(RequestExecutor::default(), queue.handle());
             tasks.spawn(poll_fn(move |cx| {
                 requests.poll_with(Pin::new(&mut connection), cx)
             }));
         }
+
         let mut last = None;
         tasks.spawn(poll_fn(move |cx| {
             let now = total.load(Ordering::SeqCst);
@@ -329,6 +335,7 @@ mod tests {
                 Poll::Pending
             }
         }));
+
         tasks.join_all().await;
     }
 
@@ -338,6 +345,7 @@ mod tests {
         let executor = RequestExecutor::default();
         let polls = Arc::new(AtomicUsize::new(0));
         let previous = Arc::new(Mutex::new(Waker::noop().clone()));
+
         for _ in 0..STREAMS {
             let polls = polls.clone();
             let previous = previous.clone();
@@ -348,13 +356,15 @@ mod tests {
                 Poll::<()>::Pending
             }));
         }
+
         let mut longest_wait = 0;
         let mut connection = poll_fn(|cx| {
             longest_wait = longest_wait.max(polls.swap(0, Ordering::SeqCst));
             cx.waker().wake_by_ref();
             Poll::<()>::Pending
         });
-        let mut requests = Requests::new(executor, BusyQueue::new().handle());
+
+        let mut requests = RunningRequests::new(executor, BusyQueue::new().handle());
         assert!(
             requests
                 .poll_with(
@@ -376,14 +386,16 @@ mod tests {
             .worker_threads(2)
             .build()
             .unwrap();
+
         for _ in 0..200 {
             let (queue, requests) = mpsc::unbounded_channel();
             let executor = RequestExecutor::default();
             let serving = runtime.spawn(async move {
                 let mut connection = std::pin::pin!(connection(executor.clone(), requests));
-                let mut requests = Requests::new(executor, BusyQueue::new().handle());
+                let mut requests = RunningRequests::new(executor, BusyQueue::new().handle());
                 poll_fn(|cx| requests.poll_with(connection.as_mut(), cx)).await;
             });
+
             let responders: Vec<_> = (0..2)
                 .map(|_| {
                     let queue = queue.clone();
@@ -396,10 +408,11 @@ mod tests {
                     })
                 })
                 .collect();
+
             drop(queue);
-            responders
-                .into_iter()
-                .for_each(|thread| thread.join().unwrap());
+            for responder in responders {
+                responder.join().unwrap();
+            }
             runtime.block_on(serving).unwrap();
         }
     }
@@ -407,8 +420,9 @@ mod tests {
     #[tokio::test]
     async fn a_request_that_begins_as_the_connection_ends_is_dropped() {
         let executor = RequestExecutor::default();
-        let mut requests = Requests::new(executor.clone(), BusyQueue::new().handle());
+        let mut requests = RunningRequests::new(executor.clone(), BusyQueue::new().handle());
         let connection = async { executor.execute(std::future::ready(executor.clone())) };
+
         assert!(
             requests
                 .poll_with(
@@ -417,7 +431,8 @@ mod tests {
                 )
                 .is_ready()
         );
+
         drop(requests);
-        assert_eq!(Arc::strong_count(&executor.0), 1);
+        assert_eq!(executor.clone_count(), 1);
     }
 }

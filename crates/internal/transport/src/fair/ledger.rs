@@ -5,15 +5,16 @@ use std::net::IpAddr;
 
 use crate::client::ClientId;
 
-/// The amounts that connections and their addresses hold. Each connection has a note `T` while it holds anything.
+/// The amounts that connections and their addresses hold. While a connection holds anything, the caller can attach a
+/// *note* of type `T` to it.
 #[derive(Debug, Default)]
 pub struct Ledger<T = ()> {
     total: usize,
-    addresses: BTreeMap<IpAddr, Address<T>>,
+    addresses: BTreeMap<IpAddr, AddressEntry<T>>,
 }
 
 #[derive(Debug, Default)]
-struct Address<T> {
+struct AddressEntry<T> {
     total: usize,
     connections: BTreeMap<ClientId, (usize, T)>,
 }
@@ -36,19 +37,14 @@ impl<T: Default> Ledger<T> {
         self.addresses
             .get(&client.address())
             .and_then(|address| address.connections.get(&client))
-            .map_or(0, |e| e.0)
+            .map_or(0, |(amount, _)| *amount)
     }
 
     /// Returns the note of a connection, unless it holds nothing.
     pub fn note(&mut self, client: ClientId) -> Option<&mut T> {
-        Some(
-            &mut self
-                .addresses
-                .get_mut(&client.address())?
-                .connections
-                .get_mut(&client)?
-                .1,
-        )
+        let address = self.addresses.get_mut(&client.address())?;
+        let (_, note) = address.connections.get_mut(&client)?;
+        Some(note)
     }
 
     /// Returns the note of each connection, with the amount of its address.
@@ -65,10 +61,12 @@ impl<T: Default> Ledger<T> {
     pub fn update(&mut self, client: ClientId, change: impl FnOnce(usize, &mut T) -> usize) {
         let address = self.addresses.entry(client.address()).or_default();
         let (amount, note) = address.connections.entry(client).or_default();
+
         let before = *amount;
         *amount = change(before, note);
         address.total = address.total - before + *amount;
         self.total = self.total - before + *amount;
+
         if address.total == 0 {
             self.addresses.remove(&client.address());
         } else if *amount == 0 {
@@ -81,6 +79,7 @@ impl<T: Default> Ledger<T> {
         let Some(address) = self.addresses.get(&client.address()) else {
             return false;
         };
+
         let share = amount / self.addresses.len();
         address.total >= share && self.of_connection(client) >= share / address.connections.len()
     }
@@ -91,12 +90,13 @@ impl<T: Default> Ledger<T> {
         &self,
         weight: impl Fn(usize, usize, &T) -> W,
     ) -> Option<(ClientId, &T)> {
-        let all = self
-            .addresses
-            .values()
-            .flat_map(|address| address.connections.iter().map(|c| (address.total, c)));
-        let (_, (client, (_, note))) =
-            all.max_by_key(|(total, (_, (amount, note)))| weight(*total, *amount, note))?;
-        Some((*client, note))
+        let weighed = self.addresses.values().flat_map(|address| {
+            address.connections.iter().map(|(client, (amount, note))| {
+                (weight(address.total, *amount, note), *client, note)
+            })
+        });
+
+        let (_, client, note) = weighed.max_by(|(a, ..), (b, ..)| a.cmp(b))?;
+        Some((client, note))
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::semaphore::{FairSemaphore, Permits};
-use crate::client::WorkAccount;
+use crate::client::CurrentConnection;
 
 /// Number of seconds for which any client may pause while calls wait for memory.
 const PAUSE_SECONDS: usize = 2;
@@ -20,9 +20,11 @@ const GREEDY_SECONDS: usize = 60;
 
 /// Memory for which uploads wait in turn.
 ///
-/// The next one starts as soon as any memory is free, whatever its size. So nobody waits behind an upload that can't
-/// start, and the pool is exceeded by one message at most. One address can't take all of it, and an eighth is a reserve
-/// for smaller messages, so that they don't wait until large ones have stalled one after another.
+/// The next upload starts as soon as any memory is free, whatever its size. So nobody waits behind an upload that can't
+/// start, and the pool is exceeded by one message at most.
+///
+/// One address can't take the whole pool. An eighth is set aside for smaller messages, so that they don't queue behind
+/// a series of stalled large ones.
 #[derive(Debug)]
 pub(crate) struct MemoryPool {
     main: FairSemaphore,
@@ -32,25 +34,29 @@ pub(crate) struct MemoryPool {
 
 impl MemoryPool {
     pub(crate) fn new(bytes: usize) -> MemoryPool {
-        let part = |bytes| FairSemaphore::with_limits(bytes, bytes / 4 * 3, bytes);
         MemoryPool {
-            main: part(bytes - bytes / 8),
-            reserve: part(bytes / 8),
+            main: Self::part(bytes - bytes / 8),
+            reserve: Self::part(bytes / 8),
             bytes,
         }
+    }
+
+    /// Creates a part of the pool. An address that holds three quarters of it gets no more.
+    fn part(bytes: usize) -> FairSemaphore {
+        FairSemaphore::with_limits(bytes, bytes / 4 * 3, bytes)
     }
 
     /// Waits for memory for the current client. Cancel safe.
     pub(crate) async fn reserve(&self, bytes: usize) -> Reservation {
         let permits = tokio::select! {
             biased;
-            // One message never has the pool to itself.
+            // Take at most half, so that one message never occupies the whole pool.
             permits = self.main.acquire(bytes.min(self.bytes / 2), bytes as u64) => permits,
             permits = self.reserve.acquire(bytes, bytes as u64), if bytes <= self.bytes / 32 => permits,
         };
         Reservation {
             permits,
-            progress: WorkAccount::progress(),
+            progress: CurrentConnection::progress(),
         }
     }
 }
@@ -74,31 +80,28 @@ impl Reservation {
     /// - calls are waiting, and no transfer of its connection is moving, or
     /// - its client holds far more than its share while others wait, and won't finish soon.
     pub(crate) fn evicted(&self) -> impl Future<Output = ()> + use<> {
-        let inspect = self.permits.inspector();
+        let current_contention = self.permits.inspector();
         let progress = self.progress.clone();
-        let mut before = progress.load(Relaxed);
+        let mut last_progress = progress.load(Relaxed);
+
         async move {
-            // Counts checks instead of time, so that a pause of the server doesn't count against its clients.
-            let mut slow = 0;
-            let mut paused = 0;
+            // Count checks instead of measuring time, so that a pause of the server doesn't count against its clients.
+            let mut slow_seconds = 0;
+            let mut paused_seconds = 0;
             loop {
                 sleep(Duration::from_secs(1)).await;
-                let client = inspect();
-                let bytes = progress.load(Relaxed).wrapping_sub(before);
-                before = before.wrapping_add(bytes);
-                slow = if bytes < client.held / GREEDY_SECONDS {
-                    slow + 1
-                } else {
-                    0
-                };
-                paused = if bytes < PROGRESS_BYTES {
-                    paused + 1
-                } else {
-                    0
-                };
-                if client.is_awaited && paused >= PAUSE_SECONDS
-                    || client.is_greedy && slow >= PAUSE_SECONDS
-                {
+                let contention = current_contention();
+                let bytes_in_second = progress.load(Relaxed).wrapping_sub(last_progress);
+                last_progress = last_progress.wrapping_add(bytes_in_second);
+
+                let is_slow = bytes_in_second < contention.held / GREEDY_SECONDS;
+                slow_seconds = if is_slow { slow_seconds + 1 } else { 0 };
+                let is_paused = bytes_in_second < PROGRESS_BYTES;
+                paused_seconds = if is_paused { paused_seconds + 1 } else { 0 };
+
+                let stalls_others = contention.is_awaited && paused_seconds >= PAUSE_SECONDS;
+                let hoards_memory = contention.is_greedy && slow_seconds >= PAUSE_SECONDS;
+                if stalls_others || hoards_memory {
                     break;
                 }
             }
@@ -121,7 +124,7 @@ mod tests {
         (host, connection): (u8, u64),
         bytes: usize,
     ) -> Reservation {
-        WorkAccount::scope(
+        CurrentConnection::scope(
             ClientId::new(([10, 0, 0, host], 1).into(), connection),
             pool.reserve(bytes),
         )
@@ -136,6 +139,7 @@ mod tests {
             .collect();
         assert_eq!(held.len(), 48);
         assert!(reserve(&pool, (2, 99), 20 * MIB).now_or_never().is_some());
+
         held.truncate(1);
         let _large = reserve(&pool, (1, 99), 100 * MIB).now_or_never().unwrap();
         assert!(reserve(&pool, (1, 99), 10 * MIB).now_or_never().is_some());
@@ -161,6 +165,7 @@ mod tests {
                 reserve(&pool, (3, 3), 200 * MIB).await,
                 reserve(&pool, (4, 4), 256 * MIB).await,
             ];
+
             let begun = Instant::now();
             let transfer = async {
                 sleep(Duration::from_millis(500)).await;
@@ -169,6 +174,7 @@ mod tests {
                     sleep(Duration::from_secs(pause)).await;
                 }
             };
+
             let ended = tokio::select! {
                 () = held.evicted() => Some(begun.elapsed().as_secs()),
                 () = transfer => None,

@@ -16,33 +16,38 @@ pub(super) struct Ticket {
 }
 
 /// The waiting calls of a connection, by their number.
-type Calls = BTreeMap<u64, Ticket>;
+type WaitingCalls = BTreeMap<u64, Ticket>;
 
-/// Orders calls. The client that would have the least charges after its next call goes first.
+/// Orders waiting calls. Each client is charged the cost of its calls, and the client whose total would be lowest after
+/// its next call goes first.
 #[derive(Debug, Default)]
-pub(super) struct Queue(Level<IpAddr, Level<ClientId, Calls>>);
+pub(super) struct FairQueue(Level<IpAddr, Level<ClientId, WaitingCalls>>);
 
-/// Addresses, or the connections of one address, that wait or have had more than their share.
+/// One level of the queue: all addresses, or the connections of one address. Each of them has a [`QueueShare`] while it
+/// waits, or has been served more than the others.
 #[derive(Debug)]
 struct Level<K, T> {
-    /// The charges that each would have if all had been served equally. Newcomers start here.
-    even: u128,
-    shares: BTreeMap<K, Share<T>>,
+    /// The *virtual time* of fair queueing: the charges that each share would have if all had been served equally. New
+    /// shares start here.
+    virtual_time: u128,
+    shares: BTreeMap<K, QueueShare<T>>,
     /// The next call of each share that has one.
-    order: BTreeMap<Place, Ticket>,
+    order: BTreeMap<TurnPosition, Ticket>,
     /// Number of updates since idle shares were last removed.
     updates: usize,
 }
 
-/// The charges after a call, and its number.
-type Place = (u128, u64);
+/// Sort key of a waiting call: its share's charges after the call, and then its order of arrival.
+type TurnPosition = (u128, u64);
 
+/// The account of one address or connection.
 #[derive(Debug, Default)]
-struct Share<T> {
+struct QueueShare<T> {
     /// Sum of the costs so far, [scaled].
     charges: u128,
-    place: Option<Place>,
-    below: T,
+    position: Option<TurnPosition>,
+    /// The connections of the address, or the calls of the connection.
+    children: T,
 }
 
 /// Scales a cost, so that even the smallest can be divided between many shares.
@@ -50,9 +55,14 @@ fn scaled(cost: u64) -> u128 {
     u128::from(cost) << 20
 }
 
-impl Queue {
+impl FairQueue {
     /// Charges `cost` to a client, and lets `change` add or remove its calls.
-    pub(super) fn update(&mut self, client: ClientId, cost: u64, change: impl FnOnce(&mut Calls)) {
+    pub(super) fn update(
+        &mut self,
+        client: ClientId,
+        cost: u64,
+        change: impl FnOnce(&mut WaitingCalls),
+    ) {
         self.0.update(client.address(), cost, |connections| {
             connections.update(client, cost, |calls| {
                 change(calls);
@@ -69,21 +79,18 @@ impl Queue {
 
     /// Returns whether another connection of the client's address is waiting.
     pub(super) fn has_neighbour_of(&self, client: ClientId) -> bool {
-        let address = self.0.shares.get(&client.address());
-        address.is_some_and(|address| {
-            address
-                .below
-                .order
-                .values()
-                .any(|next| next.client != client)
-        })
+        let Some(address) = self.0.shares.get(&client.address()) else {
+            return false;
+        };
+        let connections = &address.children;
+        connections.order.values().any(|next| next.client != client)
     }
 }
 
 impl<K, T> Default for Level<K, T> {
     fn default() -> Level<K, T> {
         Level {
-            even: 0,
+            virtual_time: 0,
             shares: BTreeMap::new(),
             order: BTreeMap::new(),
             updates: 0,
@@ -92,29 +99,35 @@ impl<K, T> Default for Level<K, T> {
 }
 
 impl<K: Ord, T: Default> Level<K, T> {
-    /// Charges a share, and moves it to the place of its next call, which `change` returns.
+    /// Charges `cost` to the share of `key`, and reorders it. `change` edits the share's contents and returns its next
+    /// call.
     fn update(&mut self, key: K, cost: u64, change: impl FnOnce(&mut T) -> Option<Ticket>) {
         let share = self.shares.entry(key).or_default();
-        match share.place.take() {
-            Some(place) => _ = self.order.remove(&place),
-            // Being idle earns no credit.
-            None => share.charges = share.charges.max(self.even),
+        match share.position.take() {
+            Some(position) => _ = self.order.remove(&position),
+            // The share was idle, which earns no credit: it continues from the virtual time at the earliest.
+            None => share.charges = share.charges.max(self.virtual_time),
         }
+
         share.charges += scaled(cost);
-        if let Some(next) = change(&mut share.below) {
-            self.order.insert(
-                *share
-                    .place
-                    .insert((share.charges + scaled(next.cost), next.number)),
-                next,
-            );
+        if let Some(next) = change(&mut share.children) {
+            let position = (share.charges + scaled(next.cost), next.number);
+            share.position = Some(position);
+            self.order.insert(position, next);
         }
-        self.even += scaled(cost) / self.shares.len() as u128;
+
+        self.virtual_time += scaled(cost) / self.shares.len() as u128;
+        self.prune();
+    }
+
+    /// Removes the shares that are idle and not ahead of the virtual time. That visits all shares, so it runs only
+    /// after a proportional number of updates.
+    fn prune(&mut self) {
         self.updates += 1;
         if self.updates >= self.shares.len() / 16 {
             self.updates = 0;
             self.shares
-                .retain(|_, share| share.place.is_some() || share.charges > self.even);
+                .retain(|_, share| share.position.is_some() || share.charges > self.virtual_time);
         }
     }
 }

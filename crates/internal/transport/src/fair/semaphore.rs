@@ -6,20 +6,20 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use parking_lot::Mutex;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 
 use super::ledger::Ledger;
-use super::queue::{Queue, Ticket};
-use crate::client::WorkAccount;
+use super::queue::{FairQueue, Ticket};
+use crate::client::{ClientId, CurrentConnection};
 
 /// A client that holds more than one in this many permits has far more than its share.
 const GREEDY_SHARE: usize = 8;
 
 /// Semaphore with a queue that is fair between addresses, and then between the connections of each address. Calls are
-/// made for the client of the current task ([`WorkAccount`]). The queue has no maximum length and no time limit.
+/// made for the client of the current task ([`CurrentConnection`]). The queue has no maximum length and no time limit.
 ///
-/// Each client is charged for its calls: the estimated cost when a call is admitted, and the rest when it is known. One
-/// with many or expensive calls therefore delays its own calls, but hardly those of others. Charges are forgotten
+/// Each client is charged for its calls: the estimated cost when a call is admitted, and the rest when it is known. A
+/// client with many or expensive calls therefore delays its own calls, but hardly those of others. Charges are forgotten
 /// whenever the semaphore is unused.
 #[derive(Clone)]
 pub struct FairSemaphore(Arc<Mutex<Allocation>>);
@@ -29,7 +29,7 @@ struct Allocation {
     per_address: usize,
     overdraft: usize,
     held: Ledger,
-    queue: Queue,
+    queue: FairQueue,
     /// The calls in the queue, by their number.
     waiting: BTreeMap<u64, Waker>,
     last_number: u64,
@@ -42,7 +42,7 @@ pub struct Permits {
     ticket: Ticket,
 }
 
-/// The effect on other clients of one that holds permits.
+/// How a client that holds permits affects other clients.
 pub(super) struct Contention {
     /// Number of permits that the client's connection holds.
     pub(super) held: usize,
@@ -58,29 +58,31 @@ impl FairSemaphore {
         FairSemaphore::with_limits(permits, usize::MAX, 0)
     }
 
-    /// Like [`FairSemaphore::new`], but an address that holds `per_address` permits gets no more. While any permit is
-    /// free, a call may take `overdraft` more than there are.
+    /// Like [`FairSemaphore::new`], but an address that holds `per_address` permits gets no more. As long as any permit
+    /// is free, a call may exceed the free permits by `overdraft`.
     pub(super) fn with_limits(permits: usize, per_address: usize, overdraft: usize) -> Self {
-        let (held, queue, waiting, last_number) = Default::default();
         FairSemaphore(Arc::new(Mutex::new(Allocation {
             permits,
             per_address,
             overdraft,
-            held,
-            queue,
-            waiting,
-            last_number,
+            held: Ledger::default(),
+            queue: FairQueue::default(),
+            waiting: BTreeMap::new(),
+            last_number: 0,
         })))
     }
 
-    /// Waits for `permits`, but at most for all of them, for a call with an estimated `cost`. Cancel safe.
+    /// Waits for `permits`, capped at the semaphore's total. The estimated `cost` determines the call's place in the
+    /// queue. Cancel safe.
     pub async fn acquire(&self, permits: usize, cost: u64) -> Permits {
         let ticket = self.0.lock().enqueue(permits, cost);
-        // Created before the wait, so that a cancelled call leaves the queue, or returns what it was just given.
+        // Create the guard before waiting, so that a cancelled call leaves the queue, or returns the permits that it
+        // was just granted.
         let permits = Permits {
             semaphore: self.clone(),
             ticket,
         };
+
         poll_fn(|cx| {
             let mut state = self.0.lock();
             let Some(waker) = state.waiting.get_mut(&ticket.number) else {
@@ -104,16 +106,18 @@ debug_fields!(FairSemaphore {});
 impl Allocation {
     fn enqueue(&mut self, permits: usize, cost: u64) -> Ticket {
         self.last_number += 1;
-        let client = WorkAccount::client();
+        let client = CurrentConnection::client();
         let ticket = Ticket {
             client,
             number: self.last_number,
             cost: cost.max(1),
             permits: permits.min(self.permits),
         };
+
         self.waiting.insert(ticket.number, Waker::noop().clone());
         self.queue
             .update(client, 0, |calls| _ = calls.insert(ticket.number, ticket));
+
         self.admit();
         ticket
     }
@@ -128,24 +132,47 @@ impl Allocation {
     }
 
     /// Returns the call whose turn it is, if there are enough permits for it.
-    fn next(&self) -> Option<Ticket> {
+    fn next_admissible(&self) -> Option<Ticket> {
         let next = self
             .queue
             .by_address()
             .find(|next| self.held.of_address(next.client.address()) < self.per_address)?;
+
         let free = self.permits.saturating_sub(self.held.total());
         (free > 0 && next.permits <= free + self.overdraft).then_some(next)
     }
 
+    /// Grants permits to as many waiting calls as possible. A call learns of that by its removal from `waiting`.
     fn admit(&mut self) {
-        while let Some(next) = self.next()
+        while let Some(next) = self.next_admissible()
             && let Some(waker) = self.dequeue(next, next.cost)
         {
             self.held.update(next.client, |held, _| held + next.permits);
             waker.wake();
         }
+
         if self.held.total() == 0 && self.waiting.is_empty() {
-            self.queue = Queue::default();
+            self.queue = FairQueue::default();
+        }
+    }
+
+    fn contention(&self, client: ClientId) -> Contention {
+        let address = client.address();
+        let held = self.held.of_connection(client);
+        let greedy_threshold = self.permits / GREEDY_SHARE;
+
+        let other_address_waits = self
+            .queue
+            .by_address()
+            .any(|next| next.client.address() != address);
+        let address_is_greedy =
+            self.held.of_address(address) > greedy_threshold && other_address_waits;
+        let connection_is_greedy = held > greedy_threshold && self.queue.has_neighbour_of(client);
+
+        Contention {
+            held,
+            is_awaited: !self.waiting.is_empty(),
+            is_greedy: address_is_greedy || connection_is_greedy,
         }
     }
 }
@@ -154,50 +181,31 @@ impl Permits {
     /// Charges the client for the part of the call's real cost that exceeds the estimate.
     pub fn charge(&self, cost: u64) {
         if cost > self.ticket.cost {
-            self.semaphore.0.lock().queue.update(
-                self.ticket.client,
-                cost - self.ticket.cost,
-                |_| (),
-            );
+            let excess = cost - self.ticket.cost;
+            let mut state = self.semaphore.0.lock();
+            state.queue.update(self.ticket.client, excess, |_| ());
         }
     }
 
-    /// Returns a function that returns the current contention of the client, and doesn't keep the permits.
+    /// Returns a function that reports the client's current [`Contention`]. The function doesn't keep the permits
+    /// alive.
     pub(super) fn inspector(&self) -> impl Fn() -> Contention + use<> {
         let semaphore = self.semaphore.clone();
         let client = self.ticket.client;
-        move || {
-            let state = semaphore.0.lock();
-            let Allocation {
-                permits,
-                held,
-                queue,
-                waiting,
-                ..
-            } = &*state;
-            let own = held.of_connection(client);
-            let share = *permits / GREEDY_SHARE;
-            let other_address_waits = queue
-                .by_address()
-                .any(|next| next.client.address() != client.address());
-            Contention {
-                held: own,
-                is_awaited: !waiting.is_empty(),
-                is_greedy: held.of_address(client.address()) > share && other_address_waits
-                    || own > share && queue.has_neighbour_of(client),
-            }
-        }
+        move || semaphore.0.lock().contention(client)
     }
 }
 
 impl Drop for Permits {
     fn drop(&mut self) {
         let mut state = self.semaphore.0.lock();
-        if state.dequeue(self.ticket, 0).is_none() {
+        let was_waiting = state.dequeue(self.ticket, 0).is_some();
+        if !was_waiting {
             state
                 .held
                 .update(self.ticket.client, |held, _| held - self.ticket.permits);
         }
+
         state.admit();
     }
 }
@@ -217,7 +225,7 @@ mod tests {
         cost: u64,
     ) -> Permits {
         let client = ClientId::new(([10, 0, 0, address], 1).into(), connection);
-        WorkAccount::scope(client, semaphore.acquire(1, cost)).await
+        CurrentConnection::scope(client, semaphore.acquire(1, cost)).await
     }
 
     /// Queues calls, each with its client, estimate and real work. Returns their clients in the order of their turns.
@@ -230,8 +238,10 @@ mod tests {
             permits.charge(work);
             order.lock().push(client);
         };
+
         let mut calls = Box::pin(join_all(calls.into_iter().map(call)));
         assert!(calls.as_mut().now_or_never().is_none());
+
         drop(held);
         calls.await;
         assert!(semaphore.0.lock().waiting.is_empty());
@@ -260,9 +270,11 @@ mod tests {
             small.as_mut().now_or_never().is_none(),
             "the free permits are reserved for the first call"
         );
+
         drop(held);
         let large = large.await;
         assert!(small.as_mut().now_or_never().is_none());
+
         drop(large);
         assert!(small.now_or_never().is_some());
     }
@@ -309,6 +321,7 @@ mod tests {
         let held = semaphore.acquire(1, 1).await;
         let mut expensive = Box::pin(acquire_for(&semaphore, (1, 0), 100));
         assert!(expensive.as_mut().now_or_never().is_none());
+
         let mut present = held;
         let mut passed = 0;
         while expensive.as_mut().now_or_never().is_none() {
@@ -321,6 +334,7 @@ mod tests {
             }
             passed += 1;
         }
+
         // More than ten pass, since each comes from a new connection, which has a share of its own.
         assert!((10..=150).contains(&passed), "{passed}");
     }
@@ -333,6 +347,7 @@ mod tests {
         assert!(large.as_mut().now_or_never().is_none());
         let mut small = Box::pin(semaphore.acquire(1, 1));
         assert!(small.as_mut().now_or_never().is_none());
+
         drop(large);
         assert!(small.as_mut().now_or_never().is_some());
         assert_eq!(semaphore.in_use(), 1, "its permit was released");

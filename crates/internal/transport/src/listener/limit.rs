@@ -1,8 +1,8 @@
 //! Limits open connections, so that file descriptors are left for the log and the store.
 //!
-//! At the limit, a new connection replaces another one: see [`Table::choose`]. If it can't, it is accepted and closed
-//! immediately. In the kernel's backlog it would look open to the client, which would wait until its own timeout instead
-//! of trying another member.
+//! At the limit, a new connection replaces another one: see [`ConnectionTable::choose_replaced`]. If it can't, it is
+//! accepted and closed immediately. In the kernel's backlog it would look open to the client, which would wait until
+//! its own timeout instead of trying another member.
 //!
 //! The locks of the table and of a socket are never held together.
 
@@ -17,22 +17,25 @@ use std::time::Duration;
 use std::{io, mem};
 
 use parking_lot::Mutex;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::metrics::ConnectionGauges;
+use super::{Accepted, ByteStream, Listener};
+use crate::client::ClientId;
+use crate::fair::Ledger;
+use crate::metrics::{ConnectionGauges, TransportMetrics};
 use crate::state::ConnectionState;
-use crate::{Accepted, ByteStream, ClientId, Ledger, Listener, Metrics};
 
 /// Time after which a connection that is still in its handshake is the first to be replaced.
 const HANDSHAKE_GRACE: Duration = Duration::from_secs(1);
 
-/// Choosing visits every connection, so it closes up to one in this many, which makes room for a while.
+/// A search visits every connection. To amortize that, it closes up to one in this many connections at once.
 const CONNECTIONS_PER_CLOSED: usize = 256;
 
-/// Maximum time for which an address is refused without another search, after one has found nothing to replace.
+/// After a search finds nothing to replace for an address, that address is refused without searching for up to this
+/// long.
 const REFUSAL_TIME: Duration = Duration::from_millis(100);
 
 /// Purpose of a listener, which decides whether a connection with running calls may be replaced.
@@ -64,18 +67,18 @@ pub struct ConnectionLimit(Arc<PortLimit>);
 #[derive(Debug)]
 struct PortLimit {
     port: Port,
-    most: usize,
-    /// Number of connections so far. It orders their activity without a clock.
+    max_connections: usize,
+    /// Number of connections accepted so far. Serves as a logical clock for their activity.
     accepted: AtomicU64,
-    table: Mutex<Table>,
+    table: Mutex<ConnectionTable>,
     gauges: ConnectionGauges,
 }
 
 /// The open connections.
 #[derive(Debug, Default)]
-struct Table {
+struct ConnectionTable {
     /// Each connection holds one descriptor.
-    open: Ledger<Option<Arc<Slot>>>,
+    open: Ledger<Option<Arc<ConnectionSlot>>>,
     /// Addresses for which a recent search has found nothing to replace.
     refused: BTreeSet<IpAddr>,
     refused_until: Option<Instant>,
@@ -84,11 +87,11 @@ struct Table {
 }
 
 /// A connection that counts towards a limit.
-pub(crate) struct Slot {
+pub(crate) struct ConnectionSlot {
     id: ClientId,
     opened: Instant,
     /// Value of [`PortLimit::accepted`] when data was last transferred.
-    active: AtomicU64,
+    last_active: AtomicU64,
     has_received: AtomicBool,
     /// Set after the TLS handshake, if there is one.
     state: OnceLock<Arc<ConnectionState>>,
@@ -99,103 +102,190 @@ pub(crate) struct Slot {
 struct Socket {
     stream: Box<dyn ByteStream>,
     /// The tasks that last waited to [`READ`] and to [`WRITE`].
-    waiting: [Waker; 2],
+    wakers: [Waker; 2],
 }
 
 /// The stage that a connection has reached.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Stage {
+enum ConnectionStage {
+    /// No data has arrived.
     Silent,
+    /// Data has arrived, but the handshake is incomplete.
     Handshake,
+    /// The handshake is complete, but no request has arrived.
     Established,
+    /// At least one request has arrived.
     Used,
 }
 
 const READ: usize = 0;
 const WRITE: usize = 1;
 
-impl Slot {
+impl ConnectionSlot {
+    fn new(id: ClientId, stream: Box<dyn ByteStream>) -> ConnectionSlot {
+        let socket = Socket {
+            stream,
+            wakers: [Waker::noop().clone(), Waker::noop().clone()],
+        };
+        ConnectionSlot {
+            id,
+            opened: Instant::now(),
+            last_active: AtomicU64::new(id.connection()),
+            has_received: AtomicBool::new(false),
+            state: OnceLock::new(),
+            socket: Mutex::new(Some(socket)),
+        }
+    }
+
     /// Lets the limit see the requests of the connection.
     pub(crate) fn observe(&self, state: &Arc<ConnectionState>) {
         self.state.get_or_init(|| state.clone());
     }
 
-    fn stage(&self) -> Stage {
+    fn stage(&self) -> ConnectionStage {
         match self.state.get() {
-            Some(state) if state.is_used() => Stage::Used,
-            Some(state) if state.is_established() => Stage::Established,
-            _ if self.has_received.load(Relaxed) => Stage::Handshake,
-            _ => Stage::Silent,
+            Some(state) if state.is_used() => ConnectionStage::Used,
+            Some(state) if state.is_established() => ConnectionStage::Established,
+            _ if self.has_received.load(Relaxed) => ConnectionStage::Handshake,
+            _ => ConnectionStage::Silent,
         }
     }
 
     fn close(&self) {
-        let socket = self.socket.lock().take();
-        socket
-            .into_iter()
-            .flat_map(|socket| socket.waiting)
-            .for_each(Waker::wake);
+        let Some(socket) = self.socket.lock().take() else {
+            return;
+        };
+
+        drop(socket.stream);
+        for task in socket.wakers {
+            task.wake();
+        }
     }
 }
 
-debug_fields!(Slot { id });
+debug_fields!(ConnectionSlot { id });
 
-impl Table {
-    /// Returns the connections that make room for a new one from `newcomer`.
-    ///
-    /// Connections that are stuck in their handshake go first, and so does a flood that has made no requests. Otherwise
-    /// the address with the most connections loses the one that has been idle for longest.
-    fn choose(&self, port: Port, newcomer: IpAddr, now: Instant) -> Vec<Arc<Slot>> {
-        let own = self.open.of_address(newcomer);
-        let all = || {
-            self.open
-                .notes()
-                .filter_map(|(held, slot)| Some((held, slot.as_ref()?)))
+/// The context for ranking connections, when one must be closed to admit a new one.
+struct Replacement {
+    port: Port,
+    /// Number of connections that the address of the new connection has already.
+    newcomer_connections: usize,
+    /// See [`ConnectionTable::flood_stage`].
+    flood: Option<ConnectionStage>,
+    now: Instant,
+}
+
+/// Orders the connections that may be replaced. The lowest rank is closed first, and the fields are compared in order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ReplacementRank {
+    class: ReplacementClass,
+    last_active: u64,
+    connection: u64,
+}
+
+/// One search replaces only connections of the same class.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ReplacementClass {
+    /// False if the connection is stuck in its handshake, or is a part of a flood.
+    is_ordinary: bool,
+    address_connections: Reverse<usize>,
+    is_busy: bool,
+}
+
+impl Replacement {
+    /// Ranks an open connection for replacement; `address_connections` counts the connections of its address. Returns
+    /// `None` if it must not be replaced.
+    fn rank(&self, address_connections: usize, slot: &ConnectionSlot) -> Option<ReplacementRank> {
+        let stage = slot.stage();
+        let is_stuck =
+            stage < ConnectionStage::Established && self.now >= slot.opened + HANDSHAKE_GRACE;
+        let is_suspect = is_stuck || Some(stage) == self.flood;
+        let is_busy =
+            self.port != Port::Metrics && slot.state.get().is_some_and(|state| state.is_busy());
+
+        let is_replaceable = if is_busy {
+            // Require a difference of two. Otherwise two addresses would keep interrupting each other's calls.
+            self.port == Port::Clients && address_connections > self.newcomer_connections + 1
+        } else {
+            is_suspect || address_connections >= self.newcomer_connections
         };
-        let unused = [Stage::Silent, Stage::Handshake, Stage::Established].map(|stage| {
-            (
-                all().filter(|(_, slot)| slot.stage() == stage).count(),
-                stage,
-            )
+        if !is_replaceable {
+            return None;
+        }
+
+        Some(ReplacementRank {
+            class: ReplacementClass {
+                is_ordinary: !is_suspect,
+                address_connections: Reverse(address_connections),
+                is_busy,
+            },
+            last_active: match self.port {
+                Port::Metrics => 0,
+                Port::Clients | Port::Members => slot.last_active.load(Relaxed),
+            },
+            connection: slot.id.connection(),
+        })
+    }
+}
+
+impl ConnectionTable {
+    /// Returns each connection, with the number of connections of its address.
+    fn slots(&self) -> impl Iterator<Item = (usize, &Arc<ConnectionSlot>)> {
+        self.open
+            .notes()
+            .filter_map(|(address_connections, slot)| Some((address_connections, slot.as_ref()?)))
+    }
+
+    /// Detects a *flood*: more than half of the connections have never made a request. Returns the most common stage
+    /// among those.
+    fn flood_stage(&self, port: Port) -> Option<ConnectionStage> {
+        let unused_by_stage = [
+            ConnectionStage::Silent,
+            ConnectionStage::Handshake,
+            ConnectionStage::Established,
+        ]
+        .map(|stage| {
+            let at_stage = self.slots().filter(|(_, slot)| slot.stage() == stage);
+            (at_stage.count(), stage)
         });
-        let is_flooded = port != Port::Metrics
-            && unused.iter().map(|(count, _)| count).sum::<usize>() * 2 > self.open.total();
+
+        let unused_total: usize = unused_by_stage.iter().map(|(count, _)| count).sum();
+        if port == Port::Metrics || unused_total * 2 <= self.open.total() {
+            return None;
+        }
+
         // Only the most common stage counts as the flood, since honest connections pass through all of them.
-        let flood = unused
-            .into_iter()
-            .max()
-            .map(|(_, stage)| stage)
-            .filter(|_| is_flooded);
-        let rank = |held: usize, slot: &Slot| {
-            let stage = slot.stage();
-            let is_stuck = stage < Stage::Established && now >= slot.opened + HANDSHAKE_GRACE;
-            let goes_first = is_stuck || Some(stage) == flood;
-            let is_busy =
-                port != Port::Metrics && slot.state.get().is_some_and(|state| state.is_busy());
-            // With a difference of one, two addresses would keep interrupting each other's calls.
-            let may_go = if is_busy {
-                port == Port::Clients && held > own + 1
-            } else {
-                goes_first || held >= own
-            };
-            let active = if port == Port::Metrics {
-                0
-            } else {
-                slot.active.load(Relaxed)
-            };
-            may_go.then_some((
-                (!goes_first, Reverse(held), is_busy),
-                active,
-                slot.id.connection(),
-            ))
+        unused_by_stage.into_iter().max().map(|(_, stage)| stage)
+    }
+
+    /// Chooses the connections to close for a new connection from the address `newcomer`.
+    ///
+    /// Connections that are stuck in their handshake go first, and so do those of a [flood](Self::flood_stage).
+    /// Otherwise the address with the most connections loses those that have been idle longest.
+    fn choose_replaced(
+        &self,
+        port: Port,
+        newcomer: IpAddr,
+        now: Instant,
+    ) -> Vec<Arc<ConnectionSlot>> {
+        let replacement = Replacement {
+            port,
+            newcomer_connections: self.open.of_address(newcomer),
+            flood: self.flood_stage(port),
+            now,
         };
-        let mut ranked: Vec<_> = all()
-            .filter_map(|(held, slot)| Some((rank(held, slot)?, slot)))
+        let mut ranked: Vec<_> = self
+            .slots()
+            .filter_map(|(address_connections, slot)| {
+                Some((replacement.rank(address_connections, slot)?, slot))
+            })
             .collect();
-        let Some(first) = ranked.iter().map(|((class, ..), _)| *class).min() else {
+
+        let Some(first_class) = ranked.iter().map(|(rank, _)| rank.class).min() else {
             return Vec::new();
         };
-        ranked.retain(|((class, ..), _)| *class == first);
+        ranked.retain(|(rank, _)| rank.class == first_class);
+
         let count = self.open.total().div_ceil(CONNECTIONS_PER_CLOSED);
         if count < ranked.len() {
             ranked.select_nth_unstable_by_key(count, |(rank, _)| *rank);
@@ -208,7 +298,12 @@ impl Table {
     }
 
     /// Makes room for a connection from `newcomer` if possible, and returns the connections to close.
-    fn make_room(&mut self, port: Port, newcomer: IpAddr, now: Instant) -> Vec<Arc<Slot>> {
+    fn make_room(
+        &mut self,
+        port: Port,
+        newcomer: IpAddr,
+        now: Instant,
+    ) -> Vec<Arc<ConnectionSlot>> {
         if self.refused_until <= Some(now) {
             self.refused.clear();
             self.refused_until = Some(now + REFUSAL_TIME);
@@ -216,10 +311,12 @@ impl Table {
         if self.refused.contains(&newcomer) {
             return Vec::new();
         }
-        let chosen = self.choose(port, newcomer, now);
+
+        let chosen = self.choose_replaced(port, newcomer, now);
         if chosen.is_empty() {
             self.refused.insert(newcomer);
         }
+
         for slot in &chosen {
             self.remove(slot.id);
         }
@@ -235,13 +332,16 @@ impl Table {
 }
 
 impl ConnectionLimit {
-    /// Allows `most` open connections.
-    pub fn new(port: Port, most: usize, metrics: &Metrics) -> ConnectionLimit {
+    /// Creates a limit of `max_connections` open connections.
+    pub fn new(port: Port, max_connections: usize, metrics: &TransportMetrics) -> ConnectionLimit {
         let gauges = metrics.connections.of(port.label());
-        gauges.limit.set(i64::try_from(most).unwrap_or(i64::MAX));
+        gauges
+            .limit
+            .set(i64::try_from(max_connections).unwrap_or(i64::MAX));
+
         ConnectionLimit(Arc::new(PortLimit {
             port,
-            most,
+            max_connections,
             accepted: AtomicU64::new(0),
             table: Mutex::default(),
             gauges,
@@ -252,35 +352,22 @@ impl ConnectionLimit {
     fn admit(&self, stream: Box<dyn ByteStream>, peer: SocketAddr) -> Option<LimitedIo> {
         let PortLimit {
             port,
-            most,
+            max_connections,
             accepted,
             table,
             gauges,
         } = &*self.0;
         let id = ClientId::new(peer, accepted.fetch_add(1, Relaxed) + 1);
-        let socket = Mutex::new(Some(Socket {
-            stream,
-            waiting: [Waker::noop().clone(), Waker::noop().clone()],
-        }));
-        let opened = Instant::now();
-        let active = AtomicU64::new(id.connection());
-        let slot = Arc::new(Slot {
-            id,
-            opened,
-            active,
-            has_received: false.into(),
-            state: OnceLock::new(),
-            socket,
-        });
+        let slot = Arc::new(ConnectionSlot::new(id, stream));
 
         let mut table = table.lock();
-        let is_full = table.open.total() >= *most;
+        let is_full = table.open.total() >= *max_connections;
         let replaced = if is_full {
-            table.make_room(*port, id.address(), opened)
+            table.make_room(*port, id.address(), slot.opened)
         } else {
             Vec::new()
         };
-        let has_room = table.open.total() < *most;
+        let has_room = table.open.total() < *max_connections;
         if has_room {
             table.open.update(id, |_, note| {
                 *note = Some(slot.clone());
@@ -295,14 +382,16 @@ impl ConnectionLimit {
             gauges.open.dec();
             gauges.replaced.inc();
         }
+
         if is_newly_reached {
             warn!(
                 from = port.label(),
-                limit = most,
+                limit = max_connections,
                 "connection limit reached: new connections replace others or are refused; to allow more clients, raise \
                  the file descriptor limit (ulimit -n, LimitNOFILE=)"
             );
         }
+
         if !has_room {
             gauges.refused.inc();
             return None;
@@ -332,10 +421,11 @@ impl<L: Listener> Limited<L> {
 impl<L: Listener> Listener for Limited<L> {
     async fn accept(&mut self) -> io::Result<Accepted> {
         loop {
-            // During a flood, a connection must get its turn before later ones replace it.
+            // At the limit, yield between accepts, so that a new connection can run before later ones replace it.
             if self.limit.0.table.lock().is_reached {
                 tokio::task::yield_now().await;
             }
+
             let accepted = self.listener.accept().await?;
             if let Some(io) = self.limit.admit(accepted.stream, accepted.peer) {
                 return Ok(Accepted {
@@ -354,7 +444,7 @@ impl<L: Listener> Listener for Limited<L> {
 
 /// Connection that counts towards a limit until it is dropped or replaced.
 struct LimitedIo {
-    slot: Arc<Slot>,
+    slot: Arc<ConnectionSlot>,
     limit: ConnectionLimit,
 }
 
@@ -369,13 +459,14 @@ impl LimitedIo {
         let Some(socket) = &mut *socket else {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         };
+
         let polled = poll(Pin::new(&mut *socket.stream), cx);
         match polled {
-            Poll::Pending => socket.waiting[direction].clone_from(cx.waker()),
-            Poll::Ready(_) => self
-                .slot
-                .active
-                .store(self.limit.0.accepted.load(Relaxed), Relaxed),
+            Poll::Pending => socket.wakers[direction].clone_from(cx.waker()),
+            Poll::Ready(_) => {
+                let accepted = self.limit.0.accepted.load(Relaxed);
+                self.slot.last_active.store(accepted, Relaxed);
+            }
         }
         polled
     }
@@ -385,24 +476,28 @@ impl Drop for LimitedIo {
     fn drop(&mut self) {
         let PortLimit {
             port,
-            most,
+            max_connections,
             table,
             gauges,
             ..
         } = &*self.limit.0;
+
         let mut table = table.lock();
         if table.remove(self.slot.id) {
             gauges.open.dec();
         }
+
         let open = table.open.total();
-        // The margin prevents the log from alternating between the two lines.
-        let has_recovered = open <= most - most.div_ceil(8) && mem::take(&mut table.is_reached);
+        // Wait until an eighth is free, so that the log doesn't flap between "limit reached" and "accepting again".
+        let has_recovered = open <= max_connections - max_connections.div_ceil(8)
+            && mem::take(&mut table.is_reached);
         drop(table);
+
         if has_recovered {
             info!(
                 from = port.label(),
                 open,
-                limit = most,
+                limit = max_connections,
                 "accepting new connections again"
             );
         }
@@ -464,7 +559,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 
     use super::*;
-    use crate::state::OpenStream;
+    use crate::state::OpenRequest;
     use crate::tests::metrics;
 
     #[derive(Clone, Copy, PartialEq)]
@@ -479,18 +574,20 @@ mod tests {
     struct Connection {
         io: LimitedIo,
         client: DuplexStream,
-        _call: Option<OpenStream>,
+        _call: Option<OpenRequest>,
     }
 
     fn connect(limit: &ConnectionLimit, address: u8, kind: Kind) -> Option<Connection> {
         let (client, server) = duplex(64);
         let io = limit.admit(Box::new(server), ([10, 0, 0, address], 1).into())?;
+
         let state = Arc::<ConnectionState>::default();
         io.slot.observe(&state);
         if kind != Silent {
             state.set_established();
         }
-        let call = matches!(kind, Idle | Busy).then(|| OpenStream::new(&state));
+
+        let call = matches!(kind, Idle | Busy).then(|| OpenRequest::new(&state));
         Some(Connection {
             io,
             client,
@@ -513,6 +610,7 @@ mod tests {
         let closed = open
             .iter()
             .position(|connection| connection.io.slot.socket.lock().is_none());
+
         let ConnectionGauges {
             open: count,
             refused,
@@ -626,11 +724,13 @@ mod tests {
     async fn the_connection_that_was_idle_for_longest_is_closed_at_once() {
         let (limit, mut open) = filled(Port::Clients, &[(1, Idle); 3]);
         open[0].io.write_all(b"x").await.unwrap();
+
         let Connection {
             mut io, mut client, ..
         } = open.remove(1);
         let reading = tokio::spawn(async move { io.read(&mut [0]).await });
         tokio::task::yield_now().await;
+
         let new = connect(&limit, 1, Idle).unwrap();
         assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
         assert_eq!(
@@ -638,6 +738,7 @@ mod tests {
             io::ErrorKind::ConnectionAborted
         );
         assert!(limit.0.table.lock().is_reached);
+
         drop((new, open));
         let table = limit.0.table.lock();
         assert!(

@@ -39,13 +39,9 @@ impl MemoryPort {
     /// The connection is refused if the port has no listener.
     pub fn connect(&self) -> io::Result<DuplexStream> {
         let (client, server) = tokio::io::duplex(self.buffer_bytes);
-        match self
-            .listener
-            .lock()
-            .as_ref()
-            .map(|listener| listener.send(server))
-        {
-            Some(Ok(())) => Ok(client),
+
+        match &*self.listener.lock() {
+            Some(listener) if listener.send(server).is_ok() => Ok(client),
             _ => Err(io::ErrorKind::ConnectionRefused.into()),
         }
     }

@@ -14,7 +14,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket};
 
-use crate::listener::limit::Slot;
+use crate::listener::limit::ConnectionSlot;
 use crate::url::Url;
 
 /// Length of the kernel's accept queue: after a restart all clients reconnect at once.
@@ -42,7 +42,7 @@ pub struct Accepted {
     pub certificate_name: Option<String>,
     pub(crate) is_encrypted: bool,
     /// The place of the connection in its [`ConnectionLimit`](crate::ConnectionLimit), if it has one.
-    pub(crate) slot: Option<Arc<Slot>>,
+    pub(crate) slot: Option<Arc<ConnectionSlot>>,
 }
 
 impl Accepted {
@@ -86,19 +86,19 @@ impl TcpAcceptor {
     /// Fails if the address is in use or doesn't belong to this machine.
     pub fn bind(url: &Url) -> io::Result<TcpAcceptor> {
         let port = url.port();
-        match url.listen_address() {
-            Some(all) if all.is_unspecified() => match Self::bind_to((all, port).into()) {
-                // The machine has no IPv6.
-                Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-                    Self::bind_to((Ipv4Addr::UNSPECIFIED, port).into())
-                }
-                bound => bound,
-            },
-            Some(address) => Self::bind_to((address, port).into()),
-            None => Err(io::Error::new(
+        let Some(address) = url.listen_address() else {
+            return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 "not an IP address",
-            )),
+            ));
+        };
+
+        match Self::bind_to((address, port).into()) {
+            // The machine may lack IPv6, so fall back to all IPv4 addresses.
+            Err(error) if address.is_unspecified() && error.kind() != io::ErrorKind::AddrInUse => {
+                Self::bind_to((Ipv4Addr::UNSPECIFIED, port).into())
+            }
+            bound => bound,
         }
     }
 
@@ -112,19 +112,21 @@ impl TcpAcceptor {
         } else {
             TcpSocket::new_v4()?
         };
+
         // Makes the port available immediately after a restart, even if connections are still in the state TIME_WAIT.
         socket.set_reuseaddr(true)?;
         let options = SockRef::from(&socket);
         if address.is_ipv6() {
-            // The default depends on the system.
+            // Also accept IPv4. The default depends on the system.
             options.set_only_v6(false)?;
         }
-        // Accepted connections inherit this.
-        options.set_tcp_keepalive(
-            &TcpKeepalive::new()
-                .with_time(KEEPALIVE_TIME)
-                .with_interval(KEEPALIVE_INTERVAL),
-        )?;
+
+        // Accepted connections inherit the keepalive.
+        let keepalive = TcpKeepalive::new()
+            .with_time(KEEPALIVE_TIME)
+            .with_interval(KEEPALIVE_INTERVAL);
+        options.set_tcp_keepalive(&keepalive)?;
+
         socket.bind(address)?;
         let socket = socket.listen(BACKLOG)?;
         let address = socket.local_addr()?;
@@ -149,11 +151,10 @@ impl Listener for TcpAcceptor {
         let (stream, peer) = self.socket.accept().await?;
         // Responses are written in large pieces, so Nagle's algorithm would only delay them.
         stream.set_nodelay(true)?;
+
         // A socket for both families reports 10.0.0.1 as ::ffff:10.0.0.1.
-        Ok(Accepted::new(
-            stream,
-            SocketAddr::new(peer.ip().to_canonical(), peer.port()),
-        ))
+        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+        Ok(Accepted::new(stream, peer))
     }
 
     fn local_addr(&self) -> SocketAddr {
@@ -176,6 +177,7 @@ mod tests {
         clients.extend(
             std::net::TcpListener::bind("[::1]:0").map(|_| IpAddr::from(Ipv6Addr::LOCALHOST)),
         );
+
         for url in ["http://0.0.0.0:0", "http://[::]:0", "http://:0"] {
             let mut listener = TcpAcceptor::bind(&Url::parse_listen(url).unwrap()).unwrap();
             for &client in &clients {
@@ -183,6 +185,7 @@ mod tests {
                     .await
                     .unwrap();
                 assert_eq!(listener.accept().await.unwrap().peer.ip(), client, "{url}");
+
                 let _stream = TcpStream::connect((client, listener.local_addr().port()))
                     .await
                     .unwrap();

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use tokio::net::UnixListener;
 
-use crate::{Accepted, Listener, TcpAcceptor, Url};
+use super::{Accepted, Listener, TcpAcceptor};
+use crate::url::Url;
 
 /// Listening TCP or unix socket.
 #[derive(Debug)]
@@ -39,10 +40,10 @@ impl Listener for SocketAcceptor {
     async fn accept(&mut self) -> io::Result<Accepted> {
         match self {
             SocketAcceptor::Tcp(acceptor) => acceptor.accept().await,
-            SocketAcceptor::Unix(acceptor) => Ok(Accepted::new(
-                acceptor.socket.accept().await?.0,
-                self.local_addr(),
-            )),
+            SocketAcceptor::Unix(acceptor) => {
+                let (stream, _) = acceptor.socket.accept().await?;
+                Ok(Accepted::new(stream, self.local_addr()))
+            }
         }
     }
 
@@ -71,6 +72,7 @@ impl UnixAcceptor {
         if is_abandoned(path)? {
             fs::remove_file(path)?;
         }
+
         Ok(UnixAcceptor {
             socket: UnixListener::bind(path)?,
             path: path.to_path_buf(),
@@ -81,6 +83,7 @@ impl UnixAcceptor {
 /// Returns whether the path is a socket without a listener.
 fn is_abandoned(path: &Path) -> io::Result<bool> {
     use std::os::unix::fs::FileTypeExt as _;
+
     match fs::symlink_metadata(path) {
         Ok(found) if found.file_type().is_socket() => Ok(matches!(
             std::os::unix::net::UnixStream::connect(path),

@@ -8,15 +8,15 @@ use prometheus_client::registry::Registry;
 use super::Register as _;
 
 /// Label `from`: clients, members or metrics.
-type From = [(&'static str, &'static str); 1];
+type PortLabel = [(&'static str, &'static str); 1];
 
 /// Connection metrics, labelled by listener.
 #[derive(Debug)]
 pub(crate) struct ConnectionMetrics {
-    open: Family<From, Gauge>,
-    limit: Family<From, Gauge>,
-    refused: Family<From, Counter>,
-    replaced: Family<From, Counter>,
+    open: Family<PortLabel, Gauge>,
+    limit: Family<PortLabel, Gauge>,
+    refused: Family<PortLabel, Counter>,
+    replaced: Family<PortLabel, Counter>,
 }
 
 /// Handles for one value of the label.

@@ -10,10 +10,10 @@ use prometheus_client::metrics::{MetricType, TypedMetric};
 
 /// Histogram of durations in seconds. Clones share the same counts.
 #[derive(Clone, Debug)]
-pub struct Durations(Arc<Inner>);
+pub struct Durations(Arc<HistogramCounts>);
 
 #[derive(Debug)]
-struct Inner {
+struct HistogramCounts {
     /// Upper bounds in nanoseconds, ascending, and counts. The last bucket is unbounded.
     buckets: Box<[(u64, AtomicU64)]>,
     sum_nanos: AtomicU64,
@@ -29,7 +29,8 @@ impl Durations {
             .chain([u64::MAX])
             .map(|bound| (bound, AtomicU64::new(0)))
             .collect();
-        Durations(Arc::new(Inner {
+
+        Durations(Arc::new(HistogramCounts {
             buckets,
             sum_nanos: AtomicU64::new(0),
         }))
@@ -39,8 +40,9 @@ impl Durations {
     pub fn observe(&self, duration: Duration) {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let buckets = &self.0.buckets;
-        if let Some((_, count)) = buckets.get(buckets.partition_point(|(bound, _)| *bound < nanos))
-        {
+        let index = buckets.partition_point(|(bound, _)| *bound < nanos);
+
+        if let Some((_, count)) = buckets.get(index) {
             count.fetch_add(1, Relaxed);
             self.0.sum_nanos.fetch_add(nanos, Relaxed);
         }
@@ -48,38 +50,40 @@ impl Durations {
 
     /// Returns the number of durations in the buckets whose upper bound is above `bound`.
     pub fn count_above(&self, bound: Duration) -> u64 {
-        let above = self
+        let slower_buckets = self
             .0
             .buckets
             .iter()
             .filter(|(nanos, _)| u128::from(*nanos) > bound.as_nanos());
-        above.map(|(_, count)| count.load(Relaxed)).sum()
+        slower_buckets.map(|(_, count)| count.load(Relaxed)).sum()
+    }
+}
+
+fn seconds(nanos: u64) -> f64 {
+    nanos as f64 / 1e9
+}
+
+/// Converts the upper bound of a bucket. That of the last bucket is infinite.
+fn bound_seconds(nanos: u64) -> f64 {
+    if nanos == u64::MAX {
+        f64::INFINITY
+    } else {
+        seconds(nanos)
     }
 }
 
 impl EncodeMetric for Durations {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), fmt::Error> {
-        let seconds = |nanos: u64| nanos as f64 / 1e9;
-        let bound = |nanos| {
-            if nanos == u64::MAX {
-                f64::INFINITY
-            } else {
-                seconds(nanos)
-            }
-        };
         let buckets: Vec<_> = self
             .0
             .buckets
             .iter()
-            .map(|(nanos, count)| (bound(*nanos), count.load(Relaxed)))
+            .map(|(nanos, count)| (bound_seconds(*nanos), count.load(Relaxed)))
             .collect();
         let count = buckets.iter().map(|(_, count)| count).sum();
-        encoder.encode_histogram::<NoLabelSet>(
-            seconds(self.0.sum_nanos.load(Relaxed)),
-            count,
-            &buckets,
-            None,
-        )
+        let sum = seconds(self.0.sum_nanos.load(Relaxed));
+
+        encoder.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
     }
 
     fn metric_type(&self) -> MetricType {
@@ -108,10 +112,12 @@ mod tests {
             [0, 250].map(|millis| durations.count_above(Duration::from_millis(millis))),
             [4, 2]
         );
+
         let mut registry = Registry::default();
         registry.register("d", "d", durations);
         let mut text = String::new();
         encode(&mut text, &registry).unwrap();
+
         let lines: Vec<_> = text.lines().filter(|line| line.starts_with("d_")).collect();
         assert_eq!(
             lines,

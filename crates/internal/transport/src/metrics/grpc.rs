@@ -13,33 +13,8 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use super::{Durations, Register as _};
-use crate::timeline::Observer;
-
-/// Values of the label `grpc_code`, by status code.
-const CODES: [&str; 17] = [
-    "OK",
-    "Canceled",
-    "Unknown",
-    "InvalidArgument",
-    "DeadlineExceeded",
-    "NotFound",
-    "AlreadyExists",
-    "PermissionDenied",
-    "ResourceExhausted",
-    "FailedPrecondition",
-    "Aborted",
-    "OutOfRange",
-    "Unimplemented",
-    "Internal",
-    "Unavailable",
-    "DataLoss",
-    "Unauthenticated",
-];
-
-/// Returns the name of a status code, as in the metrics and in Go.
-pub fn code_name(code: Code) -> &'static str {
-    CODES.get(code as usize).copied().unwrap_or("Unknown")
-}
+use crate::status::CODE_NAMES;
+use crate::timeline::CallObserver;
 
 /// Upper bounds in seconds: the defaults of Prometheus' Go library.
 const HANDLING_BUCKETS: [f64; 11] = [
@@ -47,7 +22,25 @@ const HANDLING_BUCKETS: [f64; 11] = [
 ];
 
 /// A gRPC method: the service with its package, the name of the method, and its kind.
-pub type Method = (&'static str, &'static str, MethodKind);
+pub type MeteredMethod = (&'static str, &'static str, MethodKind);
+
+/// The calls whose duration is measured. Unary calls that are slow by design never are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TimedCalls {
+    /// Unary calls, on which alerts are based.
+    Unary,
+    /// Streams too, although their clients decide how long they last.
+    UnaryAndStreams,
+}
+
+impl TimedCalls {
+    fn includes(self, method: &str, kind: MethodKind) -> bool {
+        match kind {
+            MethodKind::Unary => !SLOW_BY_DESIGN.contains(&method),
+            _ => self == TimedCalls::UnaryAndStreams,
+        }
+    }
+}
 
 /// Counters of all methods, by request path.
 #[derive(Debug)]
@@ -66,12 +59,16 @@ pub(crate) struct MethodMetrics {
     pub(crate) received_bytes: Counter,
     pub(crate) sent_bytes: Counter,
     started: Counter,
-    handled: [Counter; CODES.len()],
+    handled: [Counter; CODE_NAMES.len()],
     handling: Option<Durations>,
 }
 
 impl GrpcMetrics {
-    pub(super) fn new(registry: &mut Registry, methods: &[Method], measures_streams: bool) -> Self {
+    pub(super) fn new(
+        registry: &mut Registry,
+        methods: &[MeteredMethod],
+        timed: TimedCalls,
+    ) -> Self {
         let received_bytes: Counter = registry.add(
             "etcd_network_client_grpc_received_bytes",
             "Number of bytes received from gRPC clients",
@@ -80,6 +77,7 @@ impl GrpcMetrics {
             "etcd_network_client_grpc_sent_bytes",
             "Number of bytes sent to gRPC clients",
         );
+
         let started: Family<_, _> =
             registry.add("grpc_server_started", "Number of started gRPC calls");
         let handled: Family<_, _> = registry.add(
@@ -97,11 +95,7 @@ impl GrpcMetrics {
             "grpc_server_handling_seconds",
             "Duration of unary calls, except inherently slow ones such as Lock. --metrics extensive adds streams",
         );
-        // Alerts are based on unary calls. The client decides how long a stream lasts.
-        let is_measured = |method, kind| match kind {
-            MethodKind::Unary => !SLOW_BY_DESIGN.contains(&method),
-            _ => measures_streams,
-        };
+
         let mut by_path = HashMap::with_capacity(methods.len());
         for (service, method, kind) in methods.iter().copied() {
             let labels = [
@@ -110,6 +104,7 @@ impl GrpcMetrics {
                 ("grpc_type", kind.label()),
             ];
             let [method_label, service_label, type_label] = labels;
+
             let metrics = MethodMetrics {
                 path: format!("/{service}/{method}"),
                 kind,
@@ -118,7 +113,7 @@ impl GrpcMetrics {
                 received_bytes: received_bytes.clone(),
                 sent_bytes: sent_bytes.clone(),
                 started: started.get_or_create_owned(&labels),
-                handled: CODES.map(|code| {
+                handled: CODE_NAMES.map(|code| {
                     handled.get_or_create_owned(&[
                         ("grpc_code", code),
                         method_label,
@@ -126,10 +121,13 @@ impl GrpcMetrics {
                         type_label,
                     ])
                 }),
-                handling: is_measured(method, kind).then(|| handling.get_or_create_owned(&labels)),
+                handling: timed
+                    .includes(method, kind)
+                    .then(|| handling.get_or_create_owned(&labels)),
             };
             by_path.insert(metrics.path.clone(), Arc::new(metrics));
         }
+
         GrpcMetrics { by_path }
     }
 
@@ -142,11 +140,11 @@ impl GrpcMetrics {
 /// Counts a call as started when created, and as handled when dropped: with the code that was set, or as Canceled if
 /// the client disconnected earlier.
 #[derive(Debug)]
-pub(crate) struct Call {
+pub(crate) struct MeteredCall {
     pub(crate) traffic: Traffic,
     pub(crate) code: Code,
-    pub(crate) observer: Option<Observer>,
-    begun: Option<Instant>,
+    pub(crate) observer: Option<CallObserver>,
+    started_at: Option<Instant>,
 }
 
 /// The counters that the request and the response of a call share.
@@ -157,29 +155,29 @@ pub(crate) struct Traffic {
     pub(crate) client_left: Arc<AtomicBool>,
 }
 
-impl Call {
-    pub(crate) fn start(method: &Arc<MethodMetrics>) -> Call {
+impl MeteredCall {
+    pub(crate) fn start(method: &Arc<MethodMetrics>) -> MeteredCall {
         method.started.inc();
-        Call {
+        MeteredCall {
             traffic: Traffic {
                 method: method.clone(),
                 client_left: Arc::default(),
             },
-            begun: method.handling.is_some().then(Instant::now),
+            started_at: method.handling.is_some().then(Instant::now),
             code: Code::Cancelled,
             observer: None,
         }
     }
 }
 
-impl Drop for Call {
+impl Drop for MeteredCall {
     fn drop(&mut self) {
         let Traffic {
             method,
             client_left,
         } = &self.traffic;
-        let broken_off = self.code != Code::Ok && client_left.load(Relaxed);
-        let code = if broken_off {
+        let was_aborted = self.code != Code::Ok && client_left.load(Relaxed);
+        let code = if was_aborted {
             Code::Cancelled
         } else {
             self.code
@@ -188,12 +186,12 @@ impl Drop for Call {
             counter.inc();
         }
 
-        let ended = Instant::now();
-        if let (Some(begun), Some(handling)) = (self.begun, &method.handling) {
-            handling.observe(ended - begun);
+        let ended_at = Instant::now();
+        if let (Some(started_at), Some(handling)) = (self.started_at, &method.handling) {
+            handling.observe(ended_at - started_at);
         }
         if let Some(observer) = &self.observer {
-            observer.finish(&method.path, code, ended);
+            observer.finish(&method.path, code, ended_at);
         }
     }
 }

@@ -14,8 +14,8 @@ use prometheus_client::registry::{Metric, Registry};
 
 pub(crate) use connections::ConnectionGauges;
 pub use durations::Durations;
-pub(crate) use grpc::{Call, Traffic};
-pub use grpc::{Method, code_name};
+pub(crate) use grpc::{MeteredCall, Traffic};
+pub use grpc::{MeteredMethod, TimedCalls};
 pub use stentor_proto::grpc::MethodKind;
 
 use crate::budget::BudgetMetrics;
@@ -24,7 +24,7 @@ use grpc::GrpcMetrics;
 
 /// Metrics of connections and calls.
 #[derive(Debug)]
-pub struct Metrics {
+pub struct TransportMetrics {
     pub(crate) grpc: GrpcMetrics,
     pub(crate) connections: ConnectionMetrics,
     pub(crate) open_connections: Gauge,
@@ -33,7 +33,7 @@ pub struct Metrics {
     certificate_expiry: Family<[(&'static str, String); 1], Gauge>,
 }
 
-impl Metrics {
+impl TransportMetrics {
     /// Returns the memory in bytes of requests and unread responses.
     pub fn buffer_bytes(&self) -> u64 {
         (self.budget.request_bytes.get() + self.budget.response_bytes.get()) as u64
@@ -44,9 +44,12 @@ impl Metrics {
         self.open_connections.get() as u64
     }
 
-    /// Registers the metrics. Only calls of `methods` are counted, so that clients can't create time series. The
-    /// duration of unary calls is measured unless they are slow by design, that of streams only if `measures_streams`.
-    pub fn new(registry: &mut Registry, methods: &[Method], measures_streams: bool) -> Metrics {
+    /// Registers the metrics. Only calls of `methods` are counted, so that clients can't create time series.
+    pub fn new(
+        registry: &mut Registry,
+        methods: &[MeteredMethod],
+        timed: TimedCalls,
+    ) -> TransportMetrics {
         let budget = BudgetMetrics {
             response_bytes: registry.add(
                 "stentor_unsent_response_bytes",
@@ -61,8 +64,9 @@ impl Metrics {
                 "Number of connections that were closed because their unfinished requests or unread responses took too much memory",
             ),
         };
-        Metrics {
-            grpc: GrpcMetrics::new(registry, methods, measures_streams),
+
+        TransportMetrics {
+            grpc: GrpcMetrics::new(registry, methods, timed),
             connections: ConnectionMetrics::new(registry),
             open_connections: registry.add(
                 "stentor_client_connections",

@@ -45,41 +45,39 @@ impl Encoder {
     fn field(&mut self, name: &str, value: &str) -> Vec<u8> {
         let is_authority = name == ":authority";
         let entry = self.table.iter().position(|(n, v)| n == name && v == value);
-        if let Some(entry) = entry.filter(|_| self.random.random_ratio(3, 4)) {
+        if let Some(entry) = entry
+            && self.random.random_ratio(3, 4)
+        {
             self.seen.indexed_authorities += usize::from(is_authority);
             return integer(0x80, 7, 62 + entry);
         }
+
         let (first, bits) = *[(0x40, 6), (0, 4), (0x10, 4)]
             .choose(&mut self.random)
             .unwrap();
-        let known = self
-            .table
-            .iter()
-            .position(|(n, _)| n == name)
-            .filter(|_| self.random.random());
+        let known = self.table.iter().position(|(n, _)| n == name);
         let mut bytes = match known {
-            Some(entry) => {
+            Some(entry) if self.random.random() => {
                 self.seen.dynamic_names += usize::from(is_authority);
                 integer(first, bits, 62 + entry)
             }
-            None if is_authority && self.random.random() => integer(first, bits, 1),
-            None => [integer(first, bits, 0), self.text(name)].concat(),
+            _ if is_authority && self.random.random() => integer(first, bits, 1),
+            _ => [integer(first, bits, 0), self.text(name)].concat(),
         };
         bytes.extend(self.text(value));
+
         if first == 0x40 {
             self.table.push_front((name.to_owned(), value.to_owned()));
-            while self
-                .table
-                .iter()
-                .map(|(n, v)| 32 + n.len() + v.len())
-                .sum::<usize>()
-                > TABLE_BYTES
-            {
+            while self.table_bytes() > TABLE_BYTES {
                 self.table.pop_back();
                 self.seen.evictions += 1;
             }
         }
         bytes
+    }
+
+    fn table_bytes(&self) -> usize {
+        self.table.iter().map(|(n, v)| 32 + n.len() + v.len()).sum()
     }
 
     fn text(&mut self, text: &str) -> Vec<u8> {
@@ -96,12 +94,14 @@ impl Encoder {
             .iter()
             .flat_map(|(name, value)| self.field(name, value))
             .collect();
+
         let mut cuts = vec![0, block.len()];
-        cuts.extend(
-            (0..self.random.random_range(0..3)).map(|_| self.random.random_range(0..=block.len())),
-        );
+        for _ in 0..self.random.random_range(0..3) {
+            cuts.push(self.random.random_range(0..=block.len()));
+        }
         cuts.sort_unstable();
         self.seen.continuations += cuts.len() - 2;
+
         let mut bytes = Vec::new();
         for (number, cut) in cuts.windows(2).enumerate() {
             let fragment = &block[cut[0]..cut[1]];
@@ -162,6 +162,7 @@ async fn requests_with_any_authority_arrive_as_they_were_sent() {
             .unwrap();
         async { unary_ok() }
     }));
+
     let mut seen = Seen::default();
     for seed in 0..10 {
         let mut encoder = Encoder {
@@ -175,6 +176,7 @@ async fn requests_with_any_authority_arrive_as_they_were_sent() {
             .write_all(&[PREFACE, &frame(4, 0, 0, &[])].concat())
             .await
             .unwrap();
+
         for number in 0..REQUESTS {
             let path = format!("/{number}");
             let note = "abcdefgh-0123456789#[]~^{"[..encoder.random.random_range(1..25)]
@@ -188,20 +190,24 @@ async fn requests_with_any_authority_arrive_as_they_were_sent() {
                 ("content-type", "application/grpc"),
                 ("x-note", &note),
             ];
+
             let bytes = encoder.request(number as u32 * 2 + 1, &fields);
             let (now, later) = bytes.split_at(encoder.random.random_range(0..bytes.len()));
             client.write_all(now).await.unwrap();
             tokio::task::yield_now().await;
             client.write_all(later).await.unwrap();
+
             let arrival = tokio::time::timeout(Duration::from_secs(60), arrivals.recv())
                 .await
                 .unwrap()
                 .unwrap();
             assert_eq!(arrival, (path, note), "seed {seed}, {authority}");
         }
+
         assert!(!reading.is_finished());
         seen = encoder.seen;
     }
+
     let Seen {
         indexed_authorities,
         dynamic_names,

@@ -124,6 +124,7 @@ async fn calls_that_announce_or_stall_get_nobody_else_refused() {
     ] {
         let harness = Harness::new(slow(Duration::from_secs(1)));
         let begun = Bytes::from(framed(0, &vec![0; announced])).slice(..sent);
+
         let mut calls = Vec::new();
         for _ in 0..50 {
             let (mut send, _) = harness.h2().await;
@@ -139,6 +140,7 @@ async fn calls_that_announce_or_stall_get_nobody_else_refused() {
             "{}",
             harness.held()
         );
+
         let (mut send, _) = harness.h2().await;
         assert_eq!(
             join_all((0..300).map(|_| call(&mut send, PUT, message(9)))).await,
@@ -219,6 +221,7 @@ async fn stalled_uploads_make_room_and_their_connection_stays_open() {
     ] {
         let harness = Harness::new(app(echo));
         let (mut send, connection) = harness.h2().await;
+
         let mut calls = Vec::new();
         for _ in 0..40 {
             let mut request = grpc(PUT);
@@ -235,6 +238,7 @@ async fn stalled_uploads_make_room_and_their_connection_stays_open() {
             "{}",
             harness.held()
         );
+
         let begun = Instant::now();
         harness.serves_another_client().await;
         // One more upload of the stalled client is ahead in the queue, so it takes two pauses.
@@ -248,6 +252,7 @@ async fn stalled_uploads_make_room_and_their_connection_stays_open() {
             "4"
         );
         assert!(!connection.is_finished());
+
         drop(calls);
         settle().await;
         assert_eq!(harness.held(), 0.0);
@@ -309,7 +314,7 @@ async fn unfinished_http_bodies_leave_room_for_others() {
 }
 
 /// Lets a whole message arrive without being read.
-const LARGE_WINDOW: Settings = Settings {
+const LARGE_WINDOW: TransportSettings = TransportSettings {
     stream_window_bytes: 2 << 20,
     ..SETTINGS
 };
@@ -429,7 +434,8 @@ async fn only_idle_streams_wait_before_their_next_frame() {
         let (wake, woken) = tokio::sync::watch::channel(false);
         let (continued, mut continuations) = mpsc::unbounded_channel();
         let harness = Harness::new(app(move |request: Request<Body>| {
-            let (mut woken, continued) = (woken.clone(), continued.clone());
+            let mut woken = woken.clone();
+            let continued = continued.clone();
             let is_first = request.headers().contains_key("first");
             let mut response = grpc_response(Body::from_stream(async_stream::stream! {
                 if is_first {
@@ -438,18 +444,22 @@ async fn only_idle_streams_wait_before_their_next_frame() {
                 }
                 yield Ok::<_, io::Error>(Bytes::from(vec![0; 20 * MIB]));
             }));
+
             let idle = Idle::default();
             idle.set(is_idle);
             response.extensions_mut().insert(idle);
             std::future::ready(response)
         }));
+
         let (mut send, _) = harness.h2().await;
         let mut first = grpc(WATCH);
         first.headers_mut().insert("first", "true".parse().unwrap());
         let _first = send.send_request(first, true).unwrap();
         settle().await;
+
         let _unread = send.send_request(grpc(WATCH), true).unwrap();
         settle().await;
+
         wake.send(true).unwrap();
         settle().await;
         assert_eq!(continuations.try_recv().is_err(), is_idle);

@@ -12,12 +12,14 @@ async fn a_call_is_counted_with_its_result() {
         request.into_body().collect().await.unwrap();
         unary_ok()
     }));
+
     let (mut send, _) = harness.h2().await;
     let (response, mut body) = send.send_request(grpc(PUT), false).unwrap();
     body.send_data(message(5), false).unwrap();
     body.send_data(Bytes::new(), true).unwrap();
     let (headers, data) = finish(response).await.unwrap();
     assert_eq!((headers["grpc-status"].as_str(), data.len()), ("0", 8));
+
     assert_eq!(harness.metric("grpc_server_started_total", &["Put"]), 1.0);
     assert_eq!(
         harness.metric("grpc_server_handled_total", &["Put", "OK"]),
@@ -80,14 +82,17 @@ async fn a_disconnected_client_counts_as_canceled() {
             std::future::pending().await
         }
     }));
+
     let (mut send, connection) = harness.h2().await;
     let (response, body) = send.send_request(grpc(PUT), true).unwrap();
     seen_here.recv().await.unwrap();
     drop((response, body));
+
     let (watch, _body) = send.send_request(grpc(WATCH), false).unwrap();
     let mut events = watch.await.unwrap().into_body();
     events.data().await.unwrap().unwrap();
     connection.abort();
+
     let counted = async {
         while harness.metric("grpc_server_handled_total", &["Put", "Canceled"]) < 1.0
             || harness.metric(
@@ -145,16 +150,19 @@ async fn a_deadline_ends_the_call() {
             std::future::pending::<()>().await;
         }))
     }));
+
     let (mut send, _) = harness.h2().await;
     for (path, name) in [(PUT, "Put"), (WATCH, "etcdserverpb.Watch")] {
         let mut request = grpc(path);
         request
             .headers_mut()
             .insert("grpc-timeout", "3S".parse().unwrap());
+
         let begun = tokio::time::Instant::now();
         let (headers, _) = finish(send.send_request(request, true).unwrap().0)
             .await
             .unwrap();
+
         assert_eq!(
             (
                 headers["grpc-status"].as_str(),
@@ -179,21 +187,18 @@ async fn interceptors_refuse_calls_and_end_streams() {
         if call.headers.contains_key("refuse") {
             return Err(tonic::Status::invalid_argument("etcdserver: no").into());
         }
-        let mut lost = lost.clone();
-        let interruption =
-            call.kind
-                .is_some_and(MethodKind::server_streams)
-                .then(|| -> Interruption {
-                    Box::pin(async move {
-                        let _ = lost.wait_for(|lost| *lost).await;
-                        (tonic::Code::Unavailable, "etcdserver: lost")
-                    })
-                });
-        Ok(Admitted {
-            interruption,
-            ..Admitted::default()
-        })
+
+        let mut admitted = Admitted::default();
+        if call.kind.is_some_and(MethodKind::server_streams) {
+            let mut lost = lost.clone();
+            admitted.interruption = Some(Box::pin(async move {
+                let _ = lost.wait_for(|lost| *lost).await;
+                (tonic::Code::Unavailable, "etcdserver: lost")
+            }));
+        }
+        Ok(admitted)
     });
+
     let app = app(|request: Request<Body>| async move {
         if request.uri().path() == PUT {
             return unary_ok();
@@ -205,21 +210,18 @@ async fn interceptors_refuse_calls_and_end_streams() {
     });
     let harness = Harness::new(app.with_interceptor(interceptor));
     let (mut send, _) = harness.h2().await;
+
     let mut refused = grpc(PUT);
     refused
         .headers_mut()
         .insert("refuse", http::HeaderValue::from_static("1"));
-    assert_eq!(
-        finish(send.send_request(refused, true).unwrap().0)
-            .await
-            .unwrap()
-            .0["grpc-status"],
-        "3"
-    );
+    let (response, _) = send.send_request(refused, true).unwrap();
+    assert_eq!(finish(response).await.unwrap().0["grpc-status"], "3");
     assert_eq!(
         harness.metric("grpc_server_handled_total", &["Put", "InvalidArgument"]),
         1.0
     );
+
     let watch = finish(send.send_request(grpc(WATCH), false).unwrap().0);
     lose.send(true).unwrap();
     let (headers, _) = watch.await.unwrap();
@@ -234,48 +236,43 @@ async fn interceptors_refuse_calls_and_end_streams() {
         ),
         1.0
     );
-    assert_eq!(
-        finish(send.send_request(grpc(PUT), true).unwrap().0)
-            .await
-            .unwrap()
-            .0["grpc-status"],
-        "0"
-    );
+
+    let (response, _) = send.send_request(grpc(PUT), true).unwrap();
+    assert_eq!(finish(response).await.unwrap().0["grpc-status"], "0");
 }
 
 #[tokio::test]
 async fn an_interceptor_may_wait_and_decide_again() {
-    let (attempts, later) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let attempts = Arc::new(AtomicUsize::new(0));
+    let later = Arc::new(AtomicUsize::new(0));
     let interceptor = Interceptor::new({
-        let (attempts, later) = (attempts.clone(), later.clone());
+        let attempts = attempts.clone();
         move |_| {
             attempts.fetch_add(1, Ordering::SeqCst);
             if later.load(Ordering::SeqCst) == 0 {
                 let later = later.clone();
                 let ready = async move { later.store(1, Ordering::SeqCst) };
-                return Err(Refusal::Retry(
+                return Err(CallRefusal::Retry(
                     tonic::Status::unauthenticated("not yet"),
                     Box::pin(ready),
                 ));
             }
+
             let mut admitted = Admitted::default();
             admitted.extensions.insert(7_u8);
             Ok(admitted)
         }
     });
+
     let app = app(|request: Request<Body>| async move {
         assert_eq!(request.extensions().get(), Some(&7_u8));
         unary_ok()
     });
     let harness = Harness::new(app.with_interceptor(interceptor));
     let (mut send, _) = harness.h2().await;
-    assert_eq!(
-        finish(send.send_request(grpc(PUT), true).unwrap().0)
-            .await
-            .unwrap()
-            .0["grpc-status"],
-        "0"
-    );
+
+    let (response, _) = send.send_request(grpc(PUT), true).unwrap();
+    assert_eq!(finish(response).await.unwrap().0["grpc-status"], "0");
     assert_eq!(attempts.load(Ordering::SeqCst), 2);
 }
 

@@ -14,6 +14,7 @@ use crate::wire::frames::PREFACE;
 #[tokio::test]
 async fn many_small_unread_requests_are_accepted() {
     const REQUESTS: usize = 10_000;
+
     let (open, opened) = watch::channel(false);
     let (arrived, mut arrivals) = mpsc::unbounded_channel();
     let app = app(move |request: Request<Body>| {
@@ -29,11 +30,12 @@ async fn many_small_unread_requests_are_accepted() {
     });
     let harness = Harness::with(
         app,
-        Settings {
+        TransportSettings {
             max_buffer_bytes: 256 << 20,
             ..SETTINGS
         },
     );
+
     let (mut send, connection) = harness.h2().await;
     let mut responses = Vec::new();
     for _ in 0..REQUESTS {
@@ -47,6 +49,7 @@ async fn many_small_unread_requests_are_accepted() {
     for _ in 0..REQUESTS {
         arrivals.recv().await.unwrap();
     }
+
     open.send(true).unwrap();
     for response in responses {
         assert_eq!(finish(response).await.unwrap().0["grpc-status"], "0");
@@ -157,11 +160,12 @@ async fn members_may_send_slowly_but_not_stall() {
     };
     let harness = Harness::with(
         app,
-        Settings {
+        TransportSettings {
             keepalive,
             ..SETTINGS
         },
     );
+
     let (mut send, _) = harness.h2().await;
     let (response, mut body) = send
         .send_request(grpc("/stentor.peer.v1.Peer/Snapshot"), false)
@@ -172,6 +176,7 @@ async fn members_may_send_slowly_but_not_stall() {
     }
     body.send_data(Bytes::new(), true).unwrap();
     assert_eq!(finish(response).await.unwrap().0["grpc-status"], "0");
+
     let silent = lifetime(&harness, &[PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat()).await;
     assert!(silent <= Duration::from_secs(6), "{silent:?}");
 }
@@ -214,7 +219,7 @@ async fn endless_headers_are_refused() {
 async fn streams_are_limited_as_configured() {
     let harness = Harness::with(
         app(|_| std::future::pending()),
-        Settings {
+        TransportSettings {
             max_concurrent_streams: Some(2),
             ..SETTINGS
         },
@@ -285,7 +290,7 @@ async fn a_silent_client_is_pinged_and_dropped() {
     };
     let harness = Harness::with(
         app(|_| std::future::pending()),
-        Settings {
+        TransportSettings {
             keepalive,
             ..SETTINGS
         },

@@ -18,7 +18,7 @@ pub(super) async fn echo(request: Request<Body>) -> Response<Body> {
                 http_body_util::Full::new(body.to_bytes()).with_trailers(trailers),
             ))
         }
-        Err(error) => interrupted(error.into()).into_http(),
+        Err(error) => body_error_status(error.into()).into_http(),
     }
 }
 
@@ -78,6 +78,7 @@ async fn compressed_messages_arrive_as_they_were() {
         framed(0, b""),
     ]
     .concat();
+
     for piece in [1, 7, 100, sent.len()] {
         let (status, text, data) = call(&harness, Some("gzip"), &sent, piece).await;
         assert_eq!((&status[..], &text[..]), ("0", ""));
@@ -87,6 +88,7 @@ async fn compressed_messages_arrive_as_they_were() {
             data.len()
         );
     }
+
     assert_eq!(harness.metric("stentor_unfinished_request_bytes", &[]), 0.0);
     assert_eq!(
         harness.metric("grpc_server_msg_received_total", &["Watch"]),
@@ -98,20 +100,17 @@ async fn compressed_messages_arrive_as_they_were() {
 async fn invalid_compressed_messages_are_refused() {
     let harness = Harness::with(
         app(echo),
-        Settings {
+        TransportSettings {
             max_message_bytes: 525_288,
             ..SETTINGS
         },
     );
+
     let limit = 525_288;
-    let at_limit = vec![0; limit];
-    assert_eq!(
-        call(&harness, Some("gzip"), &framed(1, &gzip(&at_limit)), 99)
-            .await
-            .2
-            .len(),
-        limit + 5
-    );
+    let at_limit = framed(1, &gzip(&vec![0; limit]));
+    let (_, _, data) = call(&harness, Some("gzip"), &at_limit, 99).await;
+    assert_eq!(data.len(), limit + 5);
+
     let bomb = framed(1, &gzip(&vec![0; 100 << 20]));
     for (encoding, sent, status, says) in [
         (
@@ -171,12 +170,9 @@ async fn invalid_compressed_messages_are_refused() {
             "{says}: {refused:?}"
         );
     }
-    assert_eq!(
-        call(&harness, Some("zstd"), &framed(0, b"plain"), 99)
-            .await
-            .0,
-        "0"
-    );
+
+    let (status, ..) = call(&harness, Some("zstd"), &framed(0, b"plain"), 99).await;
+    assert_eq!(status, "0");
 }
 
 #[tokio::test(start_paused = true)]

@@ -29,7 +29,7 @@ use crate::metrics::MethodKind::{BidiStream, Unary};
 use crate::*;
 
 /// etcd's default settings.
-const SETTINGS: Settings = Settings {
+const SETTINGS: TransportSettings = TransportSettings {
     max_concurrent_streams: None,
     keepalive: Keepalive {
         min_time: Duration::from_secs(5),
@@ -45,13 +45,13 @@ const SETTINGS: Settings = Settings {
 };
 
 /// Metrics of a few methods, and the registry that renders them.
-pub(crate) fn metrics() -> (Registry, Arc<Metrics>) {
+pub(crate) fn metrics() -> (Registry, Arc<TransportMetrics>) {
     let methods = [
         ("etcdserverpb.KV", "Put", Unary),
         ("etcdserverpb.Watch", "Watch", BidiStream),
     ];
     let mut registry = Registry::default();
-    let metrics = Metrics::new(&mut registry, &methods, false);
+    let metrics = TransportMetrics::new(&mut registry, &methods, TimedCalls::Unary);
     (registry, Arc::new(metrics))
 }
 
@@ -64,9 +64,9 @@ pub(crate) fn text(registry: &Registry) -> String {
 
 /// Server with a gRPC service that the test defines.
 struct Harness {
-    server: Server,
+    server: TransportServer,
     registry: Registry,
-    metrics: Arc<Metrics>,
+    metrics: Arc<TransportMetrics>,
     port: MemoryPort,
 }
 
@@ -75,9 +75,9 @@ impl Harness {
         Self::with(app, SETTINGS)
     }
 
-    fn with(app: App, settings: Settings) -> Harness {
+    fn with(app: App, settings: TransportSettings) -> Harness {
         let (registry, metrics) = metrics();
-        let server = Server::new(settings, metrics.clone(), CancellationToken::new());
+        let server = TransportServer::new(settings, metrics.clone(), CancellationToken::new());
         let port = MemoryPort::with_buffer(1 << 20);
         server.serve(port.listen(), app);
         Harness {
@@ -157,7 +157,7 @@ fn message(len: u8) -> Bytes {
 
 fn ok_trailers() -> HeaderMap {
     let mut trailers = HeaderMap::new();
-    crate::call::status::write(&mut trailers, tonic::Code::Ok, "");
+    crate::status::write(&mut trailers, tonic::Code::Ok, "");
     trailers
 }
 

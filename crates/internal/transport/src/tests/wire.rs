@@ -141,7 +141,7 @@ async fn http1_and_http2_share_a_port() {
         .set_service_status("", tonic_health::ServingStatus::Serving)
         .await;
     let http = Router::new().route("/version", axum::routing::any(|| async { "it" }));
-    let server = Server::new(SETTINGS, metrics().1, CancellationToken::new());
+    let server = TransportServer::new(SETTINGS, metrics().1, CancellationToken::new());
     let listener = TcpAcceptor::bind_to(([127, 0, 0, 1], 0).into()).unwrap();
     let address = listener.local_addr();
     server.serve(
@@ -209,7 +209,7 @@ async fn http1_and_http2_share_a_port() {
 async fn the_port_is_free_immediately_after_shutdown() {
     const ATTEMPTS: usize = 5;
     let bound_again = async || {
-        let server = Server::new(SETTINGS, metrics().1, CancellationToken::new());
+        let server = TransportServer::new(SETTINGS, metrics().1, CancellationToken::new());
         let listener = TcpAcceptor::bind_to(([127, 0, 0, 1], 0).into()).unwrap();
         let address = listener.local_addr();
         server.serve(listener, app(|_| async { unary_ok() }));

@@ -1,7 +1,7 @@
 //! Records where the time of a call goes, for the warning about a slow call and for traces.
 //!
-//! A call is in exactly one [`Step`] at a time, so its steps add up to its duration. Code that works
-//! for a call finds its [`Timeline`] in a task-local variable; elsewhere, recording does nothing.
+//! A call is in exactly one [`CallStep`] at a time, so its steps add up to its duration. Code that works
+//! for a call finds its [`CallTimeline`] in a task-local variable; elsewhere, recording does nothing.
 //! See docs/design/decisions/0023 for why these aren't spans of the crate `tracing`.
 
 mod report;
@@ -13,9 +13,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-pub(crate) use self::report::Observer;
+pub(crate) use self::report::CallObserver;
 pub use self::report::{CallReport, Trace, Tracer};
-pub use self::step::Step;
+pub use self::step::CallStep;
 use self::step::Totals;
 
 /// Maximum number of steps in the trace of a call. One that waits for a lock may have any number.
@@ -25,17 +25,17 @@ const MAX_TRACED_STEPS: usize = 32;
 const TEXT_BYTES: usize = 128;
 
 tokio::task_local! {
-    static CURRENT: Timeline;
+    static CURRENT: CallTimeline;
 }
 
 /// Handle to the record of a call. The default records nothing.
 #[derive(Clone, Debug, Default)]
-pub struct Timeline(Option<Arc<Mutex<Record>>>);
+pub struct CallTimeline(Option<Arc<Mutex<CallRecord>>>);
 
-impl Timeline {
+impl CallTimeline {
     /// Returns the timeline of the current call, for a task that continues it.
-    pub fn current() -> Timeline {
-        CURRENT.try_with(Timeline::clone).unwrap_or_default()
+    pub fn current() -> CallTimeline {
+        CURRENT.try_with(CallTimeline::clone).unwrap_or_default()
     }
 
     /// Runs `work` as a part of this call.
@@ -45,12 +45,12 @@ impl Timeline {
 }
 
 /// Moves the current call to `step` as of `at`. Time that is already recorded keeps its step.
-pub fn switch(step: Step, at: Instant) {
+pub fn switch(step: CallStep, at: Instant) {
     with_record(|record| record.switch(step, at));
 }
 
 /// Moves the current call to `step`, until the guard is dropped.
-pub fn enter(step: Step) -> Entered {
+pub fn enter(step: CallStep) -> Entered {
     Entered(with_record(|record| record.switch(step, Instant::now())))
 }
 
@@ -69,17 +69,19 @@ pub fn trace() -> Option<Arc<dyn Trace>> {
     with_record(|record| record.trace.clone()).flatten()
 }
 
-fn with_record<T>(call: impl FnOnce(&mut Record) -> T) -> Option<T> {
-    CURRENT
-        .try_with(|timeline| Some(call(&mut timeline.0.as_ref()?.lock())))
-        .ok()
-        .flatten()
+/// Passes the record of the current call to `access`. Returns `None` if no call is being recorded.
+fn with_record<T>(access: impl FnOnce(&mut CallRecord) -> T) -> Option<T> {
+    let accessed = CURRENT.try_with(|timeline| {
+        let mut record = timeline.0.as_ref()?.lock();
+        Some(access(&mut record))
+    });
+    accessed.ok()?
 }
 
 /// Returns the current call to its previous step when it is dropped.
 #[must_use = "the step ends when this is dropped"]
 #[derive(Debug)]
-pub struct Entered(Option<Step>);
+pub struct Entered(Option<CallStep>);
 
 impl Entered {
     /// Returns to the previous step as of an earlier time.
@@ -100,23 +102,23 @@ impl Drop for Entered {
 
 /// The steps and the caller of a running call.
 #[derive(Debug)]
-struct Record {
-    step: Step,
+struct CallRecord {
+    step: CallStep,
     /// Start of the current step.
     since: Instant,
     totals: Totals,
     trace: Option<Arc<dyn Trace>>,
     /// The finished steps, if there is a trace.
-    steps: Vec<(Step, Range<Instant>)>,
+    steps: Vec<(CallStep, Range<Instant>)>,
     user: Option<Arc<str>>,
     user_agent: ShortText,
     key: ShortText,
 }
 
-impl Record {
-    fn new(begun: Instant, trace: Option<Arc<dyn Trace>>) -> Record {
-        Record {
-            step: Step::Receive,
+impl CallRecord {
+    fn new(begun: Instant, trace: Option<Arc<dyn Trace>>) -> CallRecord {
+        CallRecord {
+            step: CallStep::Receive,
             since: begun,
             totals: Totals::default(),
             trace,
@@ -128,7 +130,7 @@ impl Record {
     }
 
     /// Ends the current step, and returns it.
-    fn switch(&mut self, next: Step, at: Instant) -> Step {
+    fn switch(&mut self, next: CallStep, at: Instant) -> CallStep {
         if at > self.since {
             self.totals.add(self.step, at - self.since);
             if self.trace.is_some() && self.steps.len() < MAX_TRACED_STEPS {
@@ -136,6 +138,7 @@ impl Record {
             }
             self.since = at;
         }
+
         std::mem::replace(&mut self.step, next)
     }
 }

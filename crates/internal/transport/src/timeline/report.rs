@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::{Record, Step, Timeline};
-use crate::code_name;
+use super::{CallRecord, CallStep, CallTimeline};
+use crate::status::code_name;
 
 /// Decides which calls are traced.
 pub trait Tracer: Debug + Send + Sync {
-    /// Returns the trace of a call, if it is sampled. The metadata then names this call as the
-    /// parent, in case it is forwarded. This must not block.
+    /// Returns the trace of a call, if it is sampled. Also updates `metadata` to name this call as the parent span, in
+    /// case the call is forwarded. This must not block.
     fn start(&self, metadata: &mut HeaderMap) -> Option<Arc<dyn Trace>>;
 }
 
@@ -41,7 +41,7 @@ pub struct CallReport<'a> {
     /// Start and end of the call.
     pub time: Range<Instant>,
     /// The steps in order.
-    pub steps: &'a [(Step, Range<Instant>)],
+    pub steps: &'a [(CallStep, Range<Instant>)],
     /// Address of the client.
     pub peer: SocketAddr,
     /// Name of the user, if it is known.
@@ -56,59 +56,60 @@ pub struct CallReport<'a> {
 
 /// Owns the record of a call.
 #[derive(Debug)]
-pub(crate) struct Observer {
-    record: Arc<Mutex<Record>>,
+pub(crate) struct CallObserver {
+    record: Arc<Mutex<CallRecord>>,
     peer: SocketAddr,
     begun: Instant,
     /// Duration above which the call is logged.
-    limit: Option<Duration>,
+    slow_threshold: Option<Duration>,
     pub(crate) response_bytes: u64,
 }
 
-impl Observer {
+impl CallObserver {
     /// Starts to record a call, unless it could never be reported.
     pub(crate) fn start(
         peer: SocketAddr,
         metadata: &mut HeaderMap,
-        limit: Option<Duration>,
+        slow_threshold: Option<Duration>,
         tracer: Option<&dyn Tracer>,
-    ) -> Option<Observer> {
+    ) -> Option<CallObserver> {
         let trace = tracer.and_then(|tracer| tracer.start(metadata));
-        if limit.is_none() && trace.is_none() {
+        if slow_threshold.is_none() && trace.is_none() {
             return None;
         }
 
         let begun = Instant::now();
-        let mut record = Record::new(begun, trace);
+        let mut record = CallRecord::new(begun, trace);
         if let Some(user_agent) = metadata.get(USER_AGENT) {
             record.user_agent.set(user_agent.as_bytes());
         }
-        Some(Observer {
+
+        Some(CallObserver {
             record: Arc::new(Mutex::new(record)),
             peer,
             begun,
-            limit,
+            slow_threshold,
             response_bytes: 0,
         })
     }
 
-    pub(crate) fn timeline(&self) -> Timeline {
-        Timeline(Some(self.record.clone()))
+    pub(crate) fn timeline(&self) -> CallTimeline {
+        CallTimeline(Some(self.record.clone()))
     }
 
-    /// Reports the call, also if its client has given up.
+    /// Reports the call, even if its client has given up.
     pub(crate) fn finish(&self, path: &str, code: Code, ended: Instant) {
         let mut record = self.record.lock();
-        record.switch(Step::Other, ended);
+        record.switch(CallStep::Other, ended);
 
         let took = ended - self.begun;
-        if let Some(limit) = self.limit
-            && took > limit
+        if let Some(slow_threshold) = self.slow_threshold
+            && took > slow_threshold
         {
             tracing::warn!(
                 method = path,
                 took_ms = took.as_millis() as u64,
-                expected_ms = limit.as_millis() as u64,
+                expected_ms = slow_threshold.as_millis() as u64,
                 slowest_step = record.totals.slowest().name(),
                 steps = %record.totals,
                 code = code_name(code),

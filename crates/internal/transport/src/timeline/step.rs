@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// What a call is doing, or waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum CallStep {
     /// The request arrives.
     Receive,
     /// The caller is identified, or waits for memory or its turn.
@@ -36,61 +36,61 @@ pub enum Step {
     Other,
 }
 
-impl Step {
-    const ALL: [Step; Step::Other as usize + 1] = [
-        Step::Receive,
-        Step::Admission,
-        Step::Backpressure,
-        Step::Queue,
-        Step::Sync,
-        Step::Replication,
-        Step::Database,
-        Step::Apply,
-        Step::ReadBarrier,
-        Step::Read,
-        Step::Source,
-        Step::Copy,
-        Step::Send,
-        Step::Other,
+impl CallStep {
+    const ALL: [CallStep; CallStep::Other as usize + 1] = [
+        CallStep::Receive,
+        CallStep::Admission,
+        CallStep::Backpressure,
+        CallStep::Queue,
+        CallStep::Sync,
+        CallStep::Replication,
+        CallStep::Database,
+        CallStep::Apply,
+        CallStep::ReadBarrier,
+        CallStep::Read,
+        CallStep::Source,
+        CallStep::Copy,
+        CallStep::Send,
+        CallStep::Other,
     ];
 
     /// Returns the name in logs and traces.
     pub fn name(self) -> &'static str {
         match self {
-            Step::Receive => "receive",
-            Step::Admission => "admission",
-            Step::Backpressure => "backpressure",
-            Step::Queue => "queue",
-            Step::Sync => "sync",
-            Step::Replication => "replication",
-            Step::Database => "database",
-            Step::Apply => "apply",
-            Step::ReadBarrier => "read_barrier",
-            Step::Read => "read",
-            Step::Source => "source",
-            Step::Copy => "copy",
-            Step::Send => "send",
-            Step::Other => "other",
+            CallStep::Receive => "receive",
+            CallStep::Admission => "admission",
+            CallStep::Backpressure => "backpressure",
+            CallStep::Queue => "queue",
+            CallStep::Sync => "sync",
+            CallStep::Replication => "replication",
+            CallStep::Database => "database",
+            CallStep::Apply => "apply",
+            CallStep::ReadBarrier => "read_barrier",
+            CallStep::Read => "read",
+            CallStep::Source => "source",
+            CallStep::Copy => "copy",
+            CallStep::Send => "send",
+            CallStep::Other => "other",
         }
     }
 }
 
 /// The nanoseconds that a call has spent in each step.
 #[derive(Debug, Default)]
-pub(super) struct Totals([u64; Step::ALL.len()]);
+pub(super) struct Totals([u64; CallStep::ALL.len()]);
 
 impl Totals {
-    pub(super) fn add(&mut self, step: Step, time: Duration) {
+    pub(super) fn add(&mut self, step: CallStep, time: Duration) {
         self.0[step as usize] += time.as_nanos() as u64;
     }
 
-    fn get(&self, step: Step) -> Duration {
+    fn get(&self, step: CallStep) -> Duration {
         Duration::from_nanos(self.0[step as usize])
     }
 
-    pub(super) fn slowest(&self) -> Step {
-        let slowest = Step::ALL.into_iter().max_by_key(|step| self.get(*step));
-        slowest.unwrap_or(Step::Other)
+    pub(super) fn slowest(&self) -> CallStep {
+        let slowest = CallStep::ALL.into_iter().max_by_key(|step| self.get(*step));
+        slowest.unwrap_or(CallStep::Other)
     }
 }
 
@@ -98,7 +98,7 @@ impl Totals {
 impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut separator = "";
-        for step in Step::ALL {
+        for step in CallStep::ALL {
             let millis = self.get(step).as_millis();
             if millis > 0 {
                 write!(f, "{separator}{}={millis}ms", step.name())?;

@@ -9,16 +9,16 @@ use rustls::ServerConfig;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{Acceptor as Hello, NoServerSessionStorage};
 use rustls::sign::SingleCertAndKey;
-use stentor_proto::debug_fields;
+use stentor_conventions::debug_fields;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::addresses::{self, AddressMismatch};
 use super::authorities::Side;
-use super::describe::readable;
+use super::describe::with_readable_message;
 use super::error::TlsError;
-use super::material::Material;
+use super::material::TlsMaterial;
 use super::protocols::{provider, versions};
 use super::reloading::Reloading;
 use super::rules::Rules;
@@ -37,7 +37,7 @@ pub struct Acceptor {
 
 /// Reason for refusing a connection.
 #[derive(Debug, thiserror::Error)]
-pub enum Refused {
+pub enum HandshakeRefusal {
     /// The connection was closed without any data, for example by a port check.
     #[error("disconnected before the handshake")]
     Silent,
@@ -64,7 +64,7 @@ impl Acceptor {
         })
     }
 
-    /// Sets the source of the members' host names. A certificate with a wildcard is valid at the addresses of those that
+    /// Sets the source of the members' host names. A wildcard certificate is valid at the addresses of the members that
     /// it covers. The names are read only until one matches.
     #[must_use]
     pub fn with_members(
@@ -81,26 +81,30 @@ impl Acceptor {
     ///
     /// # Errors
     /// Returns the reason why the connection was refused. The connection is then closed.
-    pub async fn accept<S>(&self, stream: S, from: SocketAddr) -> Result<TlsStream<S>, Refused>
+    pub async fn accept<S>(
+        &self,
+        stream: S,
+        from: SocketAddr,
+    ) -> Result<TlsStream<S>, HandshakeRefusal>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
         // Certificate files are read after the first bytes, so that idle connections cost nothing.
         let hello = match LazyConfigAcceptor::new(Hello::default(), stream).await {
             Ok(hello) => hello,
-            Err(error) if is_end(&error) => return Err(Refused::Silent),
-            Err(error) => return Err(readable(error).into()),
+            Err(error) if is_disconnect(&error) => return Err(HandshakeRefusal::Silent),
+            Err(error) => return Err(with_readable_message(error).into()),
         };
+
+        let config = self.server.current().await;
         let stream = hello
-            .into_stream(self.server.current().await)
+            .into_stream(config)
             .await
-            .map_err(readable)?;
+            .map_err(with_readable_message)?;
+
+        let (_, session) = stream.get_ref();
         if self.compares_addresses
-            && let Some(certificate) = stream
-                .get_ref()
-                .1
-                .peer_certificates()
-                .and_then(<[_]>::first)
+            && let Some([certificate, ..]) = session.peer_certificates()
         {
             addresses::compare(certificate, from.ip(), (self.members)()).await?;
         }
@@ -111,7 +115,7 @@ impl Acceptor {
 // Hides the fields, since they contain the private key.
 debug_fields!(Acceptor {});
 
-fn is_end(error: &io::Error) -> bool {
+fn is_disconnect(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
@@ -120,11 +124,12 @@ fn is_end(error: &io::Error) -> bool {
 
 pub(super) fn server_config(
     config: &TlsConfig,
-    material: &Material,
+    material: &TlsMaterial,
 ) -> Result<ServerConfig, TlsError> {
-    let own = material.certificate.certified()?;
-    // Checks the certificate for outgoing connections as well, so that an invalid one is reported early.
+    let certified_key = material.certificate.certified()?;
+    // Also check the certificate for outgoing connections, so that an invalid one is reported early.
     material.as_client().certified()?;
+
     let builder = ServerConfig::builder_with_provider(provider(&config.protocols))
         .with_protocol_versions(&versions(&config.protocols))
         .map_err(TlsError::settings)?;
@@ -132,8 +137,10 @@ pub(super) fn server_config(
         None => builder.with_no_client_auth(),
         Some(verifier) => builder.with_client_cert_verifier(verifier),
     };
-    let mut server = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
+
+    let mut server = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified_key)));
     server.alpn_protocols = ALPN.map(<[u8]>::to_vec).to_vec();
+
     // Session resumption would skip the verification of the client's certificate, which may have expired since.
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
@@ -143,13 +150,14 @@ pub(super) fn server_config(
 /// Returns `None` if clients need no certificate.
 pub(super) fn client_verifier(
     config: &TlsConfig,
-    material: &Material,
+    material: &TlsMaterial,
 ) -> Result<Option<Arc<dyn ClientCertVerifier>>, TlsError> {
     let Some(trust) = material.trust()? else {
         return Ok(None);
     };
+
     let rules = Rules::new(config, material, trust.clone(), Side::Client)?;
-    stentor_proto::tls::client_verifier(trust, rules, &provider(&config.protocols))
+    stentor_conventions::tls::client_verifier(trust, rules, &provider(&config.protocols))
         .map(Some)
         .map_err(TlsError::settings)
 }

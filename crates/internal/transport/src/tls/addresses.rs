@@ -40,45 +40,58 @@ pub(super) async fn compare(
     let certified = rules::parse(certificate)
         .map(|parsed| CertificateNames::of(&parsed))
         .unwrap_or_default();
-    if certified.addresses.is_empty() && certified.names.is_empty()
-        || certified.addresses.contains(&address)
-    {
+
+    let is_valid_everywhere = certified.addresses.is_empty() && certified.names.is_empty();
+    if is_valid_everywhere || certified.addresses.contains(&address) {
         return Ok(());
     }
-    let (wildcards, names): (Vec<_>, Vec<_>) = certified
-        .names
-        .iter()
-        .cloned()
-        .partition(|name| name.contains('*'));
-    let mut names = stream::iter(names).boxed();
-    if !wildcards.is_empty() {
-        let is_covered =
-            move |host: &String| ready(wildcards.iter().any(|wildcard| covers(wildcard, host)));
-        names = names.chain(members.filter(is_covered)).boxed();
-    }
-    while let Some(name) = names.next().await {
-        // Skips names that can't be resolved.
-        if let Ok(mut found) = tokio::net::lookup_host((name.as_str(), 0)).await
-            && found.any(|found| found.ip().to_canonical() == address)
-        {
+
+    let mut hosts = expand_wildcards(&certified.names, members);
+    while let Some(host) = hosts.next().await {
+        if resolves_to(&host, address).await {
             return Ok(());
         }
     }
+
     let addresses = certified.addresses.iter().map(IpAddr::to_string);
-    let named = addresses
-        .chain(certified.names)
-        .collect::<Vec<_>>()
-        .join(", ");
-    Err(AddressMismatch { address, named })
+    let named: Vec<_> = addresses.chain(certified.names).collect();
+    Err(AddressMismatch {
+        address,
+        named: named.join(", "),
+    })
+}
+
+/// Returns the `names` without a wildcard, and then the `members` that a wildcard covers.
+fn expand_wildcards<'m>(names: &[String], members: BoxStream<'m, String>) -> BoxStream<'m, String> {
+    let (wildcards, hosts): (Vec<_>, Vec<_>) =
+        names.iter().cloned().partition(|name| name.contains('*'));
+    if wildcards.is_empty() {
+        return stream::iter(hosts).boxed();
+    }
+
+    let covered =
+        members.filter(move |host| ready(wildcards.iter().any(|wildcard| covers(wildcard, host))));
+    stream::iter(hosts).chain(covered).boxed()
+}
+
+/// Returns whether `address` is one of the host's. A name that can't be resolved has no addresses.
+async fn resolves_to(host: &str, address: IpAddr) -> bool {
+    let Ok(mut resolved) = tokio::net::lookup_host((host, 0)).await else {
+        return false;
+    };
+    resolved.any(|socket| socket.ip().to_canonical() == address)
 }
 
 /// Returns whether a wildcard covers a host name. It stands for exactly one label (RFC 9525, section 6.3).
 fn covers(wildcard: &str, host: &str) -> bool {
-    let domains = wildcard
-        .strip_prefix("*.")
-        .zip(host.trim_end_matches('.').split_once('.'));
-    host.parse::<IpAddr>().is_err()
-        && domains.is_some_and(|(covered, (_, domain))| covered.eq_ignore_ascii_case(domain))
+    let Some(covered_domain) = wildcard.strip_prefix("*.") else {
+        return false;
+    };
+    let Some((_, domain)) = host.trim_end_matches('.').split_once('.') else {
+        return false;
+    };
+
+    host.parse::<IpAddr>().is_err() && covered_domain.eq_ignore_ascii_case(domain)
 }
 
 impl CertificateNames {
@@ -87,21 +100,24 @@ impl CertificateNames {
         let Ok(Some(names)) = certificate.subject_alternative_name() else {
             return certified;
         };
+
         for name in &names.value.general_names {
             match name {
                 GeneralName::DNSName(name) => certified.names.push((*name).to_owned()),
-                GeneralName::IPAddress(bytes) => {
-                    let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
-                    let v6 = || <[u8; 16]>::try_from(*bytes).map(IpAddr::from);
-                    certified
-                        .addresses
-                        .extend(v4.or_else(|_| v6()).map(|address| address.to_canonical()));
-                }
+                GeneralName::IPAddress(bytes) => certified.addresses.extend(decode_address(bytes)),
                 _ => {}
             }
         }
         certified
     }
+}
+
+fn decode_address(bytes: &[u8]) -> Option<IpAddr> {
+    if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
+        return Some(v4.into());
+    }
+    let v6 = <[u8; 16]>::try_from(bytes).ok()?;
+    Some(IpAddr::from(v6).to_canonical())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use rustls::CertificateError;
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use stentor_proto::tls::Trust;
+use stentor_conventions::tls::Trust;
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 use x509_parser::prelude::{X509Certificate, X509Version};
 
@@ -30,7 +30,8 @@ pub(super) struct Authorities {
 }
 
 impl Authorities {
-    /// Checks a certificate that rustls has accepted. It doesn't tell by which chain, so this searches again.
+    /// Checks the chain of a certificate that rustls has accepted. rustls doesn't reveal which chain it found, so this
+    /// builds the chain again.
     pub(super) fn check(
         &self,
         certificate: &CertificateDer<'_>,
@@ -38,68 +39,89 @@ impl Authorities {
         now: UnixTime,
     ) -> Result<(), CertificateError> {
         if self.trust.certificates.contains(certificate) {
-            return if self.suits_side(&parse(certificate)?) {
+            return if self.has_key_usage_for_side(&parse(certificate)?) {
                 Ok(())
             } else {
                 Err(CertificateError::InvalidPurpose)
             };
         }
-        let refusal = Cell::new(CertificateError::UnknownIssuer);
-        let check_path = |path: &VerifiedPath<'_>| {
-            self.check_path(path, now).map_err(|why| {
-                refusal.set(why);
-                webpki::Error::UnknownIssuer
-            })
-        };
+
         let usage = match self.side {
             Side::Client => KeyUsage::client_auth(),
             Side::Server => KeyUsage::server_auth(),
         };
         let parsed =
             EndEntityCert::try_from(certificate).map_err(|_| CertificateError::BadEncoding)?;
-        let roots = &self.trust.roots.roots;
+
+        // webpki's callback can return only errors of webpki, so the real reason is kept here.
+        let refusal = Cell::new(CertificateError::UnknownIssuer);
         let found = parsed.verify_for_usage(
             self.algorithms.all,
-            roots,
+            &self.trust.roots.roots,
             intermediates,
             now,
             usage,
             None,
-            Some(&check_path),
+            Some(&|path| {
+                self.check_path(path, now).map_err(|reason| {
+                    refusal.set(reason);
+                    webpki::Error::UnknownIssuer
+                })
+            }),
         );
         found.map(drop).map_err(|_| refusal.into_inner())
     }
 
     fn check_path(&self, path: &VerifiedPath<'_>, now: UnixTime) -> Result<(), CertificateError> {
-        let mut below = 0;
+        let mut intermediates_below = 0;
         for intermediate in path.intermediate_certificates() {
-            self.check_issuer(&intermediate.der(), below, now)?;
-            below += 1;
+            self.check_issuer(&intermediate.der(), intermediates_below, now)?;
+            intermediates_below += 1;
         }
-        // A renewed CA has the same anchor as its predecessor.
-        let roots = self.trust.roots.roots.iter().zip(&self.trust.certificates);
-        let roots = roots.filter(|(anchor, _)| *anchor == path.anchor());
-        roots
-            .map(|(_, root)| self.check_issuer(root, below, now))
-            .fold(Err(CertificateError::UnknownIssuer), Result::or)
+
+        // A renewed CA has the same trust anchor as its predecessor, so several roots may match. One valid root is
+        // enough.
+        let mut refusal = CertificateError::UnknownIssuer;
+        for (anchor, root) in self.trust.roots.roots.iter().zip(&self.trust.certificates) {
+            if anchor == path.anchor() {
+                match self.check_issuer(root, intermediates_below, now) {
+                    Ok(()) => return Ok(()),
+                    Err(reason) => refusal = reason,
+                }
+            }
+        }
+        Err(refusal)
     }
 
-    /// Checks an authority that has this number of others `below` it in a chain.
+    /// Checks that a CA may sign a chain in which `intermediates_below` lie between it and the leaf certificate.
     fn check_issuer(
         &self,
         issuer: &CertificateDer<'_>,
-        below: u32,
+        intermediates_below: u32,
         now: UnixTime,
     ) -> Result<(), CertificateError> {
         let issuer = parse(issuer)?;
         let constraints = issuer
             .basic_constraints()
             .map_err(|_| CertificateError::BadEncoding)?
-            .map(|it| it.value);
-        let is_ca = constraints.map_or(issuer.version() != X509Version::V3, |it| it.ca);
-        let may_sign = issuer
-            .key_usage()
-            .is_ok_and(|usage| usage.is_none_or(|it| it.value.key_cert_sign()));
+            .map(|extension| extension.value);
+
+        let is_ca = match constraints {
+            Some(constraints) => constraints.ca,
+            // Certificates before version 3 have no extensions.
+            None => issuer.version() != X509Version::V3,
+        };
+        let may_sign = match issuer.key_usage() {
+            Ok(Some(usage)) => usage.value.key_cert_sign(),
+            Ok(None) => true,
+            Err(_) => false,
+        };
+        let max_intermediates = constraints.and_then(|constraints| constraints.path_len_constraint);
+        let has_unknown_critical_extension = issuer
+            .extensions()
+            .iter()
+            .any(|extension| extension.critical && extension.parsed_extension().unsupported());
+
         let now = now.as_secs().cast_signed();
         let flaw = if now > issuer.validity().not_after.timestamp() {
             "has expired"
@@ -107,30 +129,21 @@ impl Authorities {
             "is not valid yet: check the clocks"
         } else if !is_ca || !may_sign {
             "may not sign certificates"
-        } else if constraints
-            .and_then(|it| it.path_len_constraint)
-            .is_some_and(|limit| below > limit)
-        {
+        } else if max_intermediates.is_some_and(|max| intermediates_below > max) {
             "allows fewer intermediate CAs"
-        } else if !self.suits_side(&issuer) {
+        } else if !self.has_key_usage_for_side(&issuer) {
             "has the wrong extended key usage"
-        } else if issuer
-            .extensions()
-            .iter()
-            .any(|it| it.critical && it.parsed_extension().unsupported())
-        {
+        } else if has_unknown_critical_extension {
             "has an unknown critical extension"
         } else {
             return Ok(());
         };
-        Err(Violation::Issuer {
-            name: issuer.subject().to_string(),
-            flaw,
-        }
-        .into())
+
+        let name = issuer.subject().to_string();
+        Err(Violation::Issuer { name, flaw }.into())
     }
 
-    fn suits_side(&self, certificate: &X509Certificate<'_>) -> bool {
+    fn has_key_usage_for_side(&self, certificate: &X509Certificate<'_>) -> bool {
         let Ok(usage) = certificate.extended_key_usage() else {
             return false;
         };

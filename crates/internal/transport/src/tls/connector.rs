@@ -7,16 +7,16 @@ use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
-use stentor_proto::debug_fields;
-use stentor_proto::tls::{EtcdPolicy, server_verifier};
+use stentor_conventions::debug_fields;
+use stentor_conventions::tls::{EtcdPolicy, server_verifier};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::authorities::Side;
-use super::describe::readable;
+use super::describe::with_readable_message;
 use super::error::TlsError;
-use super::material::Material;
+use super::material::TlsMaterial;
 use super::protocols::{provider, versions};
 use super::reloading::Reloading;
 use super::rules::Rules;
@@ -38,10 +38,8 @@ impl PeerConnector {
     /// # Errors
     /// Fails if a file can't be read or has invalid contents, or if there is no certificate authority for members.
     pub fn load(config: &TlsConfig) -> Result<PeerConnector, TlsError> {
-        Ok(PeerConnector(Arc::new(Reloading::load(
-            config,
-            client_config,
-        )?)))
+        let client = Reloading::load(config, client_config)?;
+        Ok(PeerConnector(Arc::new(client)))
     }
 
     /// Performs the handshake on a connection to `host`: a name or an address, IPv6 without brackets. There is no time
@@ -60,19 +58,22 @@ impl PeerConnector {
                 format!("{host:?} is not a valid host name"),
             )
         })?;
-        TlsConnector::from(self.0.current().await)
+
+        let connector = TlsConnector::from(self.0.current().await);
+        connector
             .connect(name, stream)
             .await
-            .map_err(readable)
+            .map_err(with_readable_message)
     }
 }
 
 // Hides the fields, since they contain the private key.
 debug_fields!(PeerConnector {});
 
-fn client_config(config: &TlsConfig, material: &Material) -> Result<ClientConfig, TlsError> {
+fn client_config(config: &TlsConfig, material: &TlsMaterial) -> Result<ClientConfig, TlsError> {
     let provider = provider(&config.protocols);
-    let own = material.as_client().certified()?;
+    let certified_key = material.as_client().certified()?;
+
     let verifier = match (material.trust()?, &config.certificate) {
         (Some(trust), _) => {
             let rules = Rules::new(config, material, trust.clone(), Side::Server)?;
@@ -81,12 +82,14 @@ fn client_config(config: &TlsConfig, material: &Material) -> Result<ClientConfig
         (None, OwnCertificate::SelfSigned { .. }) => server_verifier(None, EtcdPolicy, &provider),
         (None, OwnCertificate::Files(_)) => return Err(TlsError::NoAuthority),
     };
+
     let mut client = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&versions(&config.protocols))
         .map_err(TlsError::settings)?
         .dangerous()
         .with_custom_certificate_verifier(verifier.map_err(TlsError::settings)?)
-        .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
+        .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified_key)));
+
     client.alpn_protocols = vec![ALPN.to_vec()];
     // Session resumption would skip the verification of certificates that may have changed since.
     client.resumption = Resumption::disabled();

@@ -7,7 +7,7 @@ use rustls::{AlertDescription, CertificateError, Error, OtherError};
 const VERSION_1: &str = "it is an X.509 version 1 certificate, but version 3 is required: create it with `openssl x509 -req -extfile FILE`";
 
 /// Replaces the message of an error that comes from rustls.
-pub(super) fn readable(error: io::Error) -> io::Error {
+pub(super) fn with_readable_message(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(cause) => io::Error::new(error.kind(), describe(cause)),
         None => error,
@@ -29,9 +29,9 @@ fn describe(error: &Error) -> String {
         }
         Error::AlertReceived(alert) => format!(
             "the other side has refused: {}",
-            words(&format!("{alert:?}"))
+            debug_to_words(&format!("{alert:?}"))
         ),
-        other => words(&other.to_string()),
+        other => debug_to_words(&other.to_string()),
     }
 }
 
@@ -51,21 +51,20 @@ pub(super) fn certificate(error: &CertificateError) -> String {
         }
         Other(OtherError(cause)) => match cause.downcast_ref() {
             Some(webpki::Error::UnsupportedCertVersion) => VERSION_1.into(),
-            Some(cause) => words(&cause.to_string()),
+            Some(cause) => debug_to_words(&cause.to_string()),
             None => cause.to_string(),
         },
-        other => words(&other.to_string()),
+        other => debug_to_words(&other.to_string()),
     }
 }
 
 /// Turns `BadCertificate { .. }` into `bad certificate`.
-fn words(text: &str) -> String {
+fn debug_to_words(text: &str) -> String {
+    let without_fields = text.split(['{', '(']).next().unwrap_or_default();
+
     let mut words = String::new();
     let mut after_lowercase = false;
-    for letter in text
-        .chars()
-        .take_while(|letter| !['{', '('].contains(letter))
-    {
+    for letter in without_fields.chars() {
         if after_lowercase && letter.is_ascii_uppercase() {
             words.push(' ');
         }

@@ -10,9 +10,9 @@ use rustls::pki_types::CertificateDer;
 use tokio::time::sleep;
 use tracing::{error, warn};
 
-use super::material::File;
+use super::material::TlsFile;
 use super::rules;
-use crate::metrics::Metrics;
+use crate::metrics::TransportMetrics;
 use crate::tls_config::{OwnCertificate, TlsConfig};
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
@@ -22,38 +22,42 @@ pub(super) const WARNING_TIME: Duration = Duration::from_secs(30 * DAY.as_secs()
 
 /// Updates the expiry metric every hour, and logs a warning every day for certificates that expire soon. Reads the
 /// files each time, since they may have been replaced. Never returns.
-pub async fn watch_expiry(configs: Vec<TlsConfig>, metrics: Arc<Metrics>) {
+pub async fn watch_expiry(configs: Vec<TlsConfig>, metrics: Arc<TransportMetrics>) {
     loop {
         for hour in 0..24 {
             let configs = configs.clone();
             // Fails only when the runtime shuts down.
-            let found = tokio::task::spawn_blocking(move || read(&configs))
+            let expiries_by_file = tokio::task::spawn_blocking(move || read(&configs))
                 .await
                 .unwrap_or_default();
-            for (file, at) in found {
-                metrics.set_certificate_expiry(
-                    &file,
-                    at.duration_since(UNIX_EPOCH).map_or(0, |at| at.as_secs()),
-                );
+
+            for (file, expires_at) in expiries_by_file {
+                let seconds = expires_at
+                    .duration_since(UNIX_EPOCH)
+                    .map_or(0, |expires_at| expires_at.as_secs());
+                metrics.set_certificate_expiry(&file, seconds);
                 if hour == 0 {
-                    warn_if_soon(&file, at);
+                    warn_if_soon(&file, expires_at);
                 }
             }
+
             sleep(HOUR).await;
         }
     }
 }
 
-/// Returns the files with this member's certificates and with the authorities that it trusts, and when each expires;
-/// `None` if it can't be read. A chain ends with its first certificate, a list of authorities with its last. Blocks.
+/// Returns when each file with this member's certificates or trusted CAs expires; `None` if it can't be read. Blocks.
+///
+/// A chain expires with its earliest certificate, and a list of CAs with its latest.
 pub fn read_expiries(configs: &[TlsConfig]) -> BTreeMap<PathBuf, Option<SystemTime>> {
-    let authorities = configs
-        .iter()
-        .filter_map(|config| config.trusted_ca.as_ref());
-    let authorities = authorities.map(|file| (file.clone(), expiries(file).max()));
-    authorities
-        .chain(own_files(configs).map(|file| (file.clone(), expiries(file).min())))
-        .collect()
+    let mut by_file = BTreeMap::new();
+    for file in configs.iter().flat_map(|config| &config.trusted_ca) {
+        by_file.insert(file.clone(), expiries(file).max());
+    }
+    for file in own_files(configs) {
+        by_file.insert(file.clone(), expiries(file).min());
+    }
+    by_file
 }
 
 /// Reads the certificates presented by this member. Skips unreadable files, which every handshake reports.
@@ -77,7 +81,7 @@ fn own_files(configs: &[TlsConfig]) -> impl Iterator<Item = &PathBuf> {
 
 /// Returns when each certificate in a file expires.
 fn expiries(file: &Path) -> impl Iterator<Item = SystemTime> {
-    let found = File::read(file)
+    let found = TlsFile::read(file)
         .and_then(|file| file.certificates())
         .unwrap_or_default();
     found
@@ -87,11 +91,8 @@ fn expiries(file: &Path) -> impl Iterator<Item = SystemTime> {
 
 /// Returns when a certificate expires, or `None` if it is invalid.
 pub(super) fn expiry(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
-    let seconds = rules::parse(certificate)
-        .ok()?
-        .validity()
-        .not_after
-        .timestamp();
+    let parsed = rules::parse(certificate).ok()?;
+    let seconds = parsed.validity().not_after.timestamp();
     UNIX_EPOCH.checked_add(Duration::from_secs(seconds.try_into().ok()?))
 }
 
@@ -100,6 +101,7 @@ fn warn_if_soon(file: &Path, expiry: SystemTime) {
     let at = Timestamp::try_from(expiry)
         .map(|at| at.to_string())
         .unwrap_or_default();
+
     match expiry.duration_since(SystemTime::now()) {
         Err(_) => {
             error!(%file, expired_at = at, "the certificate of this member has expired: replace it")
@@ -149,6 +151,7 @@ mod tests {
         std::fs::write(&file, [certificate(2040), certificate(2035)].concat()).unwrap();
         let at = UNIX_EPOCH + Duration::from_secs(2_051_222_400);
         assert_eq!(read(&settings(&file)), [(file.clone(), at)]);
+
         std::fs::write(&file, "none").unwrap();
         assert_eq!(read(&settings(&file)), []);
     }
@@ -160,9 +163,11 @@ mod tests {
         let (registry, metrics) = metrics();
         std::fs::write(&file, certificate(2035)).unwrap();
         let watching = tokio::spawn(watch_expiry(settings(&file), metrics.clone()));
+
         for (year, seconds) in [(2035, 2_051_222_400_u64), (2040, 2_208_988_800)] {
             std::fs::write(&file, certificate(year)).unwrap();
             sleep(HOUR * 2).await;
+
             let name = "stentor_certificate_expiry_timestamp_seconds";
             let line = format!("{name}{{file=\"{}\"}} {seconds}\n", file.display());
             let text = text(&registry);

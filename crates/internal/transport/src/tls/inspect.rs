@@ -10,7 +10,7 @@ use super::accepting::{client_verifier, server_config};
 use super::addresses::CertificateNames;
 use super::error::TlsError;
 use super::expiry::WARNING_TIME;
-use super::material::{File, Material};
+use super::material::{TlsFile, TlsMaterial};
 use super::{describe, rules};
 use crate::tls_config::{OwnCertificate, TlsConfig};
 
@@ -19,10 +19,11 @@ use crate::tls_config::{OwnCertificate, TlsConfig};
 /// # Errors
 /// Fails if the file can't be read, or contains no valid certificate.
 pub fn certified_hosts(file: &Path) -> Result<Vec<String>, TlsError> {
-    let file = File::read(file)?;
+    let file = TlsFile::read(file)?;
     let chain = file.certificates()?;
     let parsed =
         rules::parse(&chain[0]).map_err(|why| file.unusable(describe::certificate(&why)))?;
+
     let CertificateNames { addresses, names } = CertificateNames::of(&parsed);
     Ok(names
         .into_iter()
@@ -36,44 +37,55 @@ pub fn certified_hosts(file: &Path) -> Result<Vec<String>, TlsError> {
 /// # Errors
 /// Returns the first problem.
 pub fn check_files(config: &TlsConfig, warnings: &mut Vec<String>) -> Result<(), TlsError> {
-    let OwnCertificate::Files(own) = &config.certificate else {
-        config.crl.as_deref().map(File::read).transpose()?;
-        return config
-            .trusted_ca
-            .iter()
-            .try_for_each(|file| File::read(file)?.certificates().map(drop));
-    };
-    server_config(config, &Material::read(config)?)?;
-    let now = Timestamp::now().as_second();
-    for pair in [own].into_iter().chain(&config.as_client) {
-        let file = File::read(&pair.certificate)?;
-        let chain = file.certificates()?;
-        let Ok(parsed) = rules::parse(&chain[0]) else {
-            continue;
-        };
-        let from = parsed.validity().not_before.timestamp();
-        let until = parsed.validity().not_after.timestamp();
-        let date = |seconds| {
-            Timestamp::from_second(seconds)
-                .map(|time| time.to_string())
-                .unwrap_or_default()
-        };
-        if now < from {
-            return Err(file.unusable(format!("it is not valid before {}", date(from))));
-        } else if until < now {
-            return Err(file.unusable(format!("it expired at {}", date(until))));
-        } else if until.abs_diff(now) < WARNING_TIME.as_secs() {
-            warnings.push(format!(
-                "{} expires at {}: replace it",
-                file.path.display(),
-                date(until)
-            ));
+    let OwnCertificate::Files(own_files) = &config.certificate else {
+        if let Some(path) = &config.crl {
+            TlsFile::read(path)?;
         }
+        if let Some(path) = &config.trusted_ca {
+            TlsFile::read(path)?.certificates()?;
+        }
+        return Ok(());
+    };
+
+    server_config(config, &TlsMaterial::read(config)?)?;
+
+    let now = Timestamp::now().as_second();
+    for pair in [own_files].into_iter().chain(&config.as_client) {
+        check_validity(&TlsFile::read(&pair.certificate)?, now, warnings)?;
     }
     Ok(())
 }
 
-/// Checks that a member with the same settings would accept connections from this one.
+/// Checks that the first certificate in a file is valid at `now`, in Unix seconds.
+fn check_validity(file: &TlsFile, now: i64, warnings: &mut Vec<String>) -> Result<(), TlsError> {
+    let chain = file.certificates()?;
+    let Ok(parsed) = rules::parse(&chain[0]) else {
+        return Ok(());
+    };
+
+    let from = parsed.validity().not_before.timestamp();
+    if now < from {
+        return Err(file.unusable(format!("it is not valid before {}", date(from))));
+    }
+
+    let until = parsed.validity().not_after.timestamp();
+    if until < now {
+        return Err(file.unusable(format!("it expired at {}", date(until))));
+    }
+    if until.abs_diff(now) < WARNING_TIME.as_secs() {
+        let path = file.path.display();
+        warnings.push(format!("{path} expires at {}: replace it", date(until)));
+    }
+    Ok(())
+}
+
+fn date(unix_seconds: i64) -> String {
+    Timestamp::from_second(unix_seconds)
+        .map(|time| time.to_string())
+        .unwrap_or_default()
+}
+
+/// Checks that a member with the same settings would accept this member's certificate.
 ///
 /// # Errors
 /// Returns the reason why it would not.
@@ -81,18 +93,21 @@ pub fn check_as_member(config: &TlsConfig) -> Result<(), TlsError> {
     let OwnCertificate::Files(_) = &config.certificate else {
         return Ok(());
     };
-    let material = Material::read(config)?;
+
+    let material = TlsMaterial::read(config)?;
     let Some(verifier) = client_verifier(config, &material)? else {
         return Ok(());
     };
-    let shown = material.as_client();
-    let chain = shown.certified()?.cert;
+
+    let presented = material.as_client();
+    let chain = presented.certified()?.cert;
     let why = match verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()) {
         Ok(_) => return Ok(()),
         Err(rustls::Error::InvalidCertificate(why)) => describe::certificate(&why),
         Err(why) => why.to_string(),
     };
-    Err(shown.certificate.unusable(format!(
+
+    Err(presented.certificate.unusable(format!(
         "members with these settings would refuse it, because {why}"
     )))
 }

@@ -9,9 +9,9 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::accepting::{Acceptor, Refused};
+use super::accepting::{Acceptor, HandshakeRefusal};
 use super::rules::common_name;
-use crate::{Accepted, Listener};
+use crate::listener::{Accepted, Listener};
 
 /// Limits of concurrent handshakes.
 #[derive(Clone, Copy, Debug)]
@@ -31,10 +31,10 @@ const LIMITS: HandshakeLimits = HandshakeLimits {
 };
 
 /// First byte of a TLS handshake. No HTTP request begins with it.
-const HANDSHAKE: u8 = 0x16;
+const HANDSHAKE_FIRST_BYTE: u8 = 0x16;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Tls {
+enum TlsMode {
     Required,
     Optional,
 }
@@ -44,11 +44,11 @@ enum Tls {
 pub struct TlsListener<L> {
     listener: L,
     acceptor: Acceptor,
-    tls: Tls,
+    tls: TlsMode,
     limits: HandshakeLimits,
     handshakes: JoinSet<Option<Accepted>>,
     /// The handshakes that were neither joined nor aborted, oldest first.
-    begun: VecDeque<(Instant, AbortHandle)>,
+    running_handshakes: VecDeque<(Instant, AbortHandle)>,
 }
 
 impl<L: Listener> TlsListener<L> {
@@ -61,7 +61,7 @@ impl<L: Listener> TlsListener<L> {
     #[must_use]
     pub fn or_plain(self) -> TlsListener<L> {
         TlsListener {
-            tls: Tls::Optional,
+            tls: TlsMode::Optional,
             ..self
         }
     }
@@ -74,22 +74,23 @@ impl<L: Listener> TlsListener<L> {
         TlsListener {
             listener,
             acceptor,
-            tls: Tls::Required,
+            tls: TlsMode::Required,
             limits,
             handshakes: JoinSet::new(),
-            begun: VecDeque::new(),
+            running_handshakes: VecDeque::new(),
         }
     }
 
-    fn begin(&mut self, plain: Accepted) {
+    fn spawn_handshake(&mut self, plain: Accepted) {
         let from = plain.peer;
         let time = self.limits.time;
         let port = self.listener.local_addr().port();
-        let open = open(plain, self.acceptor.clone(), self.tls);
+        let negotiation = negotiate(plain, self.acceptor.clone(), self.tls);
+
         let handshake = self.handshakes.spawn(async move {
-            match timeout(time, open).await {
+            match timeout(time, negotiation).await {
                 Ok(Ok(accepted)) => return Some(accepted),
-                Ok(Err(Refused::Silent)) => {
+                Ok(Err(HandshakeRefusal::Silent)) => {
                     tracing::debug!(%from, port, "a connection ended before the TLS handshake")
                 }
                 Ok(Err(error)) => tracing::warn!(%from, port, %error, "TLS handshake failed"),
@@ -99,20 +100,21 @@ impl<L: Listener> TlsListener<L> {
             }
             None
         });
-        self.begun.push_back((Instant::now(), handshake));
+        self.running_handshakes
+            .push_back((Instant::now(), handshake));
     }
 
     /// If the maximum number of handshakes is running, returns the time at which the oldest one may be aborted.
     fn full_until(&self) -> Option<Instant> {
-        let (begun, _) = self
-            .begun
-            .front()
-            .filter(|_| self.begun.len() >= self.limits.at_once)?;
-        Some(*begun + self.limits.grace)
+        if self.running_handshakes.len() < self.limits.at_once {
+            return None;
+        }
+        let (oldest_started_at, _) = self.running_handshakes.front()?;
+        Some(*oldest_started_at + self.limits.grace)
     }
 
     fn abort_oldest(&mut self) {
-        if let Some((_, handshake)) = self.begun.pop_front() {
+        if let Some((_, handshake)) = self.running_handshakes.pop_front() {
             tracing::debug!("TLS handshake aborted to make room for others");
             handshake.abort();
         }
@@ -125,10 +127,11 @@ impl<L: Listener> Listener for TlsListener<L> {
         loop {
             let full_until = self.full_until();
             let has_room = full_until.is_none_or(|until| until <= Instant::now());
+
             tokio::select! {
                 Some(ended) = self.handshakes.join_next_with_id() => {
                     let id = ended.as_ref().map_or_else(JoinError::id, |(id, _)| *id);
-                    self.begun.retain(|(_, handshake)| handshake.id() != id);
+                    self.running_handshakes.retain(|(_, handshake)| handshake.id() != id);
                     if let Ok((_, Some(accepted))) = ended {
                         return Ok(accepted);
                     }
@@ -138,7 +141,7 @@ impl<L: Listener> Listener for TlsListener<L> {
                     if full_until.is_some() {
                         self.abort_oldest();
                     }
-                    self.begin(accepted);
+                    self.spawn_handshake(accepted);
                 }
                 () = sleep_until(full_until.unwrap_or_else(Instant::now)), if !has_room => {}
             }
@@ -150,23 +153,28 @@ impl<L: Listener> Listener for TlsListener<L> {
     }
 }
 
-/// Performs the handshake, unless the client begins without one and may do so.
-async fn open(plain: Accepted, acceptor: Acceptor, tls: Tls) -> Result<Accepted, Refused> {
-    // The buffer holds only the first byte, and is bypassed afterwards.
+/// Performs the TLS handshake. If TLS is optional and the client doesn't start one, returns the plain connection.
+async fn negotiate(
+    plain: Accepted,
+    acceptor: Acceptor,
+    tls: TlsMode,
+) -> Result<Accepted, HandshakeRefusal> {
+    // Peek at the first byte. Larger reads bypass a buffer of one byte.
     let mut stream = BufReader::with_capacity(1, plain.stream);
     let Ok(&[first]) = stream.fill_buf().await else {
-        return Err(Refused::Silent);
+        return Err(HandshakeRefusal::Silent);
     };
-    if first != HANDSHAKE && tls == Tls::Optional {
+
+    if first != HANDSHAKE_FIRST_BYTE && tls == TlsMode::Optional {
         return Ok(Accepted {
             stream: Box::new(stream),
             ..plain
         });
     }
+
     let stream = acceptor.accept(stream, plain.peer).await?;
-    let certificate_name = stream
-        .get_ref()
-        .1
+    let (_, session) = stream.get_ref();
+    let certificate_name = session
         .peer_certificates()
         .and_then(|chain| common_name(chain.first()?));
     Ok(Accepted {

@@ -7,7 +7,7 @@ use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
-use stentor_proto::tls::Trust;
+use stentor_conventions::tls::Trust;
 
 use super::error::TlsError;
 use super::{describe, self_signed};
@@ -19,31 +19,31 @@ const PEM_BEGIN: &[u8] = b"-----BEGIN ";
 /// Contents of the files in the settings when they were last read. Comparing two values shows whether a file has
 /// changed.
 #[derive(PartialEq, Eq)]
-pub(super) struct Material {
+pub(super) struct TlsMaterial {
     /// The certificate for incoming connections.
     pub(super) certificate: Pair,
     as_client: Option<Pair>,
-    trusted_ca: Option<File>,
-    pub(super) crl: Option<File>,
+    trusted_ca: Option<TlsFile>,
+    pub(super) crl: Option<TlsFile>,
 }
 
 /// A certificate and its private key in PEM.
 #[derive(PartialEq, Eq)]
 pub(super) struct Pair {
-    pub(super) certificate: File,
-    pub(super) key: File,
+    pub(super) certificate: TlsFile,
+    pub(super) key: TlsFile,
 }
 
 /// A file as it was read.
 #[derive(PartialEq, Eq)]
-pub(super) struct File {
+pub(super) struct TlsFile {
     pub(super) path: PathBuf,
     pub(super) bytes: Vec<u8>,
 }
 
-impl Material {
+impl TlsMaterial {
     /// Reads all files, and generates the self-signed certificate if it is missing or expired. Blocks on the disk.
-    pub(super) fn read(config: &TlsConfig) -> Result<Material, TlsError> {
+    pub(super) fn read(config: &TlsConfig) -> Result<TlsMaterial, TlsError> {
         let certificate = match &config.certificate {
             OwnCertificate::Files(files) => Pair::read(files)?,
             OwnCertificate::SelfSigned {
@@ -52,11 +52,16 @@ impl Material {
                 years,
             } => self_signed::read(directory, hosts, *years, SystemTime::now())?,
         };
-        Ok(Material {
+
+        Ok(TlsMaterial {
             certificate,
             as_client: config.as_client.as_ref().map(Pair::read).transpose()?,
-            trusted_ca: config.trusted_ca.as_deref().map(File::read).transpose()?,
-            crl: config.crl.as_deref().map(File::read).transpose()?,
+            trusted_ca: config
+                .trusted_ca
+                .as_deref()
+                .map(TlsFile::read)
+                .transpose()?,
+            crl: config.crl.as_deref().map(TlsFile::read).transpose()?,
         })
     }
 
@@ -79,8 +84,8 @@ impl Material {
 impl Pair {
     pub(super) fn read(files: &FilePair) -> Result<Pair, TlsError> {
         Ok(Pair {
-            certificate: File::read(&files.certificate)?,
-            key: File::read(&files.key)?,
+            certificate: TlsFile::read(&files.certificate)?,
+            key: TlsFile::read(&files.key)?,
         })
     }
 
@@ -89,6 +94,7 @@ impl Pair {
         let Pair { certificate, key } = self;
         let chain = certificate.certificates()?;
         let der = PrivateKeyDer::from_pem_slice(&key.bytes).map_err(|why| key.unusable(why))?;
+
         CertifiedKey::from_der(chain, der, &aws_lc_rs::default_provider()).map_err(
             |why| match why {
                 rustls::Error::InconsistentKeys(_) => key.unusable(format!(
@@ -104,11 +110,11 @@ impl Pair {
     }
 }
 
-impl File {
-    pub(super) fn read(path: &Path) -> Result<File, TlsError> {
+impl TlsFile {
+    pub(super) fn read(path: &Path) -> Result<TlsFile, TlsError> {
         let path = path.to_path_buf();
         match std::fs::read(&path) {
-            Ok(bytes) => Ok(File { path, bytes }),
+            Ok(bytes) => Ok(TlsFile { path, bytes }),
             Err(cause) => Err(TlsError::Read { path, cause }),
         }
     }
@@ -120,11 +126,11 @@ impl File {
 
     /// Parses the certificate revocation lists.
     pub(super) fn crls(&self) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
-        if !self
+        let is_pem = self
             .bytes
             .windows(PEM_BEGIN.len())
-            .any(|window| window == PEM_BEGIN)
-        {
+            .any(|window| window == PEM_BEGIN);
+        if !is_pem {
             return Ok(vec![self.bytes.clone().into()]);
         }
         self.pem_items("list of revoked certificates")

@@ -20,7 +20,7 @@ mod self_signed;
 #[cfg(test)]
 mod tests;
 
-pub use accepting::{Acceptor, Refused};
+pub use accepting::{Acceptor, HandshakeRefusal};
 pub use connector::PeerConnector;
 pub use error::TlsError;
 pub use expiry::{read_expiries, watch_expiry};

@@ -28,18 +28,20 @@ impl CipherSuite {
 /// certificates.
 pub(super) fn provider(protocols: &Protocols) -> Arc<CryptoProvider> {
     let mut provider = aws_lc_rs::default_provider();
-    provider
-        .cipher_suites
-        .retain(|suite| matches!(suite, SupportedCipherSuite::Tls13(_)));
-    provider
-        .cipher_suites
-        .extend(protocols.tls12.iter().map(|suite| suite.supported()));
+    let suites = &mut provider.cipher_suites;
+    suites.retain(|suite| matches!(suite, SupportedCipherSuite::Tls13(_)));
+    suites.extend(protocols.tls12.iter().map(|suite| suite.supported()));
     Arc::new(provider)
 }
 
 /// Returns the enabled TLS versions.
 pub(super) fn versions(protocols: &Protocols) -> Vec<&'static SupportedProtocolVersion> {
-    let tls13 = protocols.tls13.then_some(&TLS13);
-    let tls12 = (!protocols.tls12.is_empty()).then_some(&TLS12);
-    tls13.into_iter().chain(tls12).collect()
+    let mut versions = Vec::new();
+    if protocols.tls13 {
+        versions.push(&TLS13);
+    }
+    if !protocols.tls12.is_empty() {
+        versions.push(&TLS12);
+    }
+    versions
 }

@@ -7,13 +7,13 @@ use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, OtherError};
-use stentor_proto::tls::{Policy, Trust};
+use stentor_conventions::tls::{CertificatePolicy, Trust};
 use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
 
 use super::authorities::{Authorities, Side};
 use super::error::TlsError;
-use super::material::Material;
+use super::material::{TlsFile, TlsMaterial};
 use super::protocols::provider;
 use crate::tls_config::{Allowed, TlsConfig};
 
@@ -40,32 +40,15 @@ pub(super) enum Violation {
 impl Rules {
     pub(super) fn new(
         config: &TlsConfig,
-        material: &Material,
+        material: &TlsMaterial,
         trust: Trust,
         side: Side,
     ) -> Result<Rules, TlsError> {
-        let mut revoked = HashSet::new();
-        if let Some(file) = &material.crl {
-            for der in file.crls()? {
-                let list = match CertificateRevocationList::from_der(&der) {
-                    Ok(([], list)) => list,
-                    Ok(_) => {
-                        return Err(
-                            file.unusable("more follows behind a list of revoked certificates")
-                        );
-                    }
-                    Err(why) => {
-                        return Err(
-                            file.unusable(format!("it is no list of revoked certificates: {why}"))
-                        );
-                    }
-                };
-                revoked.extend(
-                    list.iter_revoked_certificates()
-                        .map(|entry| number(entry.raw_serial())),
-                );
-            }
-        }
+        let revoked = match &material.crl {
+            Some(file) => revoked_serials(file)?,
+            None => HashSet::new(),
+        };
+
         if let Allowed::Hosts(hosts) = &config.allowed
             && let Some(host) = hosts
                 .iter()
@@ -75,6 +58,7 @@ impl Rules {
                 "{host:?} is neither a host's name nor an address"
             )));
         }
+
         let algorithms = provider(&config.protocols).signature_verification_algorithms;
         Ok(Rules {
             revoked,
@@ -88,7 +72,25 @@ impl Rules {
     }
 }
 
-impl Policy for Rules {
+/// Reads the serial numbers in all revocation lists of a file.
+fn revoked_serials(file: &TlsFile) -> Result<HashSet<Vec<u8>>, TlsError> {
+    let mut revoked = HashSet::new();
+    for der in file.crls()? {
+        let (rest, list) = CertificateRevocationList::from_der(&der).map_err(|why| {
+            file.unusable(format!("it is no list of revoked certificates: {why}"))
+        })?;
+        if !rest.is_empty() {
+            return Err(file.unusable("more follows behind a list of revoked certificates"));
+        }
+
+        for entry in list.iter_revoked_certificates() {
+            revoked.insert(serial_number(entry.raw_serial()));
+        }
+    }
+    Ok(revoked)
+}
+
+impl CertificatePolicy for Rules {
     fn check_requirements(
         &self,
         certificate: &CertificateDer<'_>,
@@ -96,37 +98,51 @@ impl Policy for Rules {
         now: UnixTime,
     ) -> Result<(), CertificateError> {
         self.authorities.check(certificate, intermediates, now)?;
+
         if !self.revoked.is_empty() {
-            for shown in std::iter::once(certificate).chain(intermediates) {
-                if self.revoked.contains(&number(parse(shown)?.raw_serial())) {
+            for presented in std::iter::once(certificate).chain(intermediates) {
+                let serial = serial_number(parse(presented)?.raw_serial());
+                if self.revoked.contains(&serial) {
                     return Err(CertificateError::Revoked);
                 }
             }
         }
+
         match &self.allowed {
             Allowed::Any => Ok(()),
-            Allowed::CommonNames(names) => {
-                let name = common_name(certificate).unwrap_or_default();
-                if names.contains(&name) {
-                    Ok(())
-                } else {
-                    Err(Violation::CommonName(name).into())
-                }
-            }
-            Allowed::Hosts(hosts) => {
-                let parsed = ParsedCertificate::try_from(certificate)
-                    .map_err(|_| CertificateError::BadEncoding)?;
-                let mut hosts = hosts
-                    .iter()
-                    .flat_map(|host| ServerName::try_from(host.as_str()));
-                if hosts.any(|host| verify_server_name(&parsed, &host).is_ok()) {
-                    Ok(())
-                } else {
-                    Err(Violation::Host.into())
-                }
-            }
+            Allowed::CommonNames(names) => check_common_name(certificate, names),
+            Allowed::Hosts(hosts) => check_hosts(certificate, hosts),
         }
     }
+}
+
+fn check_common_name(
+    certificate: &CertificateDer<'_>,
+    allowed: &[String],
+) -> Result<(), CertificateError> {
+    let name = common_name(certificate).unwrap_or_default();
+    if !allowed.contains(&name) {
+        return Err(Violation::CommonName(name).into());
+    }
+    Ok(())
+}
+
+/// Checks that a certificate is valid for one of the `allowed` hosts.
+fn check_hosts(
+    certificate: &CertificateDer<'_>,
+    allowed: &[String],
+) -> Result<(), CertificateError> {
+    let parsed =
+        ParsedCertificate::try_from(certificate).map_err(|_| CertificateError::BadEncoding)?;
+
+    for host in allowed {
+        if let Ok(name) = ServerName::try_from(host.as_str())
+            && verify_server_name(&parsed, &name).is_ok()
+        {
+            return Ok(());
+        }
+    }
+    Err(Violation::Host.into())
 }
 
 /// Returns the common name of a certificate's subject. Of several, the last one counts, as in etcd: it is the most
@@ -134,15 +150,17 @@ impl Policy for Rules {
 pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let parsed = parse(certificate).ok()?;
     let name = parsed.subject().iter_common_name().last()?;
+
     match name.attr_value().tag() {
         Tag::T61String => Some(name.as_slice().iter().copied().map(char::from).collect()),
-        Tag::BmpString => {
-            let unit =
-                |bytes: &[u8]| char::from_u32(u16::from_be_bytes(bytes.try_into().ok()?).into());
-            name.as_slice().chunks(2).map(unit).collect()
-        }
+        Tag::BmpString => name.as_slice().chunks(2).map(decode_ucs2).collect(),
         _ => name.as_str().ok().map(str::to_owned),
     }
+}
+
+fn decode_ucs2(bytes: &[u8]) -> Option<char> {
+    let unit = u16::from_be_bytes(bytes.try_into().ok()?);
+    char::from_u32(unit.into())
 }
 
 pub(super) fn parse<'a>(
@@ -154,13 +172,13 @@ pub(super) fn parse<'a>(
 }
 
 impl From<Violation> for CertificateError {
-    fn from(broken: Violation) -> CertificateError {
-        CertificateError::Other(OtherError(Arc::new(broken)))
+    fn from(violation: Violation) -> CertificateError {
+        CertificateError::Other(OtherError(Arc::new(violation)))
     }
 }
 
 /// Returns a serial number without leading zeros.
-fn number(encoded: &[u8]) -> Vec<u8> {
+fn serial_number(encoded: &[u8]) -> Vec<u8> {
     encoded
         .iter()
         .copied()

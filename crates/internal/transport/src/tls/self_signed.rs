@@ -9,12 +9,12 @@ use parking_lot::Mutex;
 use rcgen::{
     CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, date_time_ymd,
 };
-use stentor_proto::durable;
+use stentor_conventions::durable;
 use tracing::info;
 
 use super::error::TlsError;
 use super::expiry::expiry;
-use super::material::{File, Pair};
+use super::material::{Pair, TlsFile};
 use crate::tls_config::FilePair;
 
 /// Length of a year in the validity of a certificate, as in etcd.
@@ -23,7 +23,7 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 const BACKDATED: Duration = Duration::from_secs(3600);
 
 /// Serializes generation, so that the certificate and key of two concurrent runs can't be mixed.
-static MAKING: Mutex<()> = Mutex::new(());
+static GENERATION_LOCK: Mutex<()> = Mutex::new(());
 
 /// Returns the paths in the directory. etcd uses the same file names.
 pub(super) fn files(directory: &Path) -> FilePair {
@@ -40,7 +40,8 @@ pub(super) fn read(
     years: u64,
     now: SystemTime,
 ) -> Result<Pair, TlsError> {
-    let _alone = MAKING.lock();
+    let _guard = GENERATION_LOCK.lock();
+
     let files = files(directory);
     match Pair::read(&files) {
         Ok(pair) if is_valid(&pair, now) => return Ok(pair),
@@ -50,7 +51,8 @@ pub(super) fn read(
         Err(TlsError::Read { cause, .. }) if cause.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    let pair = make(files, hosts, years, now).map_err(TlsError::settings)?;
+
+    let pair = generate_pair(files, hosts, years, now).map_err(TlsError::settings)?;
     save(directory, &pair).map_err(|cause| TlsError::Save {
         path: directory.to_path_buf(),
         cause,
@@ -65,13 +67,12 @@ fn is_valid(pair: &Pair, now: SystemTime) -> bool {
         .is_ok_and(|certified| certified.cert.first().and_then(expiry) > Some(now))
 }
 
-fn make(
+fn generate_pair(
     files: FilePair,
     hosts: &[String],
     years: u64,
     now: SystemTime,
 ) -> Result<Pair, rcgen::Error> {
-    let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut params = CertificateParams::new(hosts.to_vec())?;
     params.distinguished_name = rcgen::DistinguishedName::new();
     params
@@ -82,17 +83,21 @@ fn make(
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
-    params.not_before = date_time_ymd(1970, 1, 1) + since.saturating_sub(BACKDATED);
+
+    let epoch = date_time_ymd(1970, 1, 1);
+    let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
     let validity = YEAR.saturating_mul(u32::try_from(years).unwrap_or(u32::MAX));
-    params.not_after = date_time_ymd(1970, 1, 1) + since + validity;
+    params.not_before = epoch + since_epoch.saturating_sub(BACKDATED);
+    params.not_after = epoch + since_epoch + validity;
+
     let key = KeyPair::generate()?;
     let certificate = params.self_signed(&key)?;
     Ok(Pair {
-        certificate: File {
+        certificate: TlsFile {
             path: files.certificate,
             bytes: certificate.pem().into(),
         },
-        key: File {
+        key: TlsFile {
             path: files.key,
             bytes: key.serialize_pem().into(),
         },
@@ -104,6 +109,7 @@ fn save(directory: &Path, pair: &Pair) -> io::Result<()> {
     #[cfg(unix)]
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
     builder.recursive(true).create(directory)?;
+
     // If this is interrupted, the key doesn't match the certificate, and the next start generates both again.
     durable::replace(&pair.key.path, &pair.key.bytes, 0o600)?;
     durable::replace(&pair.certificate.path, &pair.certificate.bytes, 0o644)

@@ -22,7 +22,7 @@ pub(crate) struct AuthorityFilter {
     /// Bit set of the entries in the dynamic table that are named `:authority`, the newest in the lowest bit. There are
     /// at most 128 entries: the table has 4,096 bytes, the protocol's default, and an entry takes 32 bytes and its
     /// text.
-    names: u128,
+    authority_entries: u128,
 }
 
 impl AuthorityFilter {
@@ -32,6 +32,7 @@ impl AuthorityFilter {
         let _ = self.filter_fields(block);
     }
 
+    /// Walks the fields of a header block (RFC 7541, section 6). Returns `None` if the block is malformed.
     fn filter_fields(&mut self, mut rest: &mut [u8]) -> Option<()> {
         while let Some(&first) = rest.first() {
             let (index_bits, adds_entry) = match first {
@@ -40,14 +41,18 @@ impl AuthorityFilter {
                     take_integer(&mut rest, 7)?;
                     continue;
                 }
+                // Literal field that is added to the dynamic table.
                 0x40.. => (6, true),
                 // Update of the dynamic table's size.
                 0x20.. => {
                     take_integer(&mut rest, 5)?;
                     continue;
                 }
+                // Literal field that is not added to the table.
                 _ => (4, false),
             };
+
+            // The name is an index into the tables, or, if that is 0, follows as text.
             let is_authority = match take_integer(&mut rest, index_bits)? {
                 0 => take_text(&mut rest)?
                     .decode()
@@ -56,37 +61,32 @@ impl AuthorityFilter {
             };
             let mut value = take_text(&mut rest)?;
             if is_authority {
-                value.make_authority();
+                value.replace_if_invalid();
             }
+
             if adds_entry {
-                self.names = self.names << 1 | u128::from(is_authority);
+                self.authority_entries = self.authority_entries << 1 | u128::from(is_authority);
             }
         }
         Some(())
     }
 
     fn is_authority(&self, index: usize) -> bool {
-        match index.checked_sub(STATIC_ENTRIES + 1) {
-            None => index == STATIC_INDEX,
-            Some(entry) => {
-                u32::try_from(entry)
-                    .ok()
-                    .and_then(|entry| self.names.checked_shr(entry))
-                    .unwrap_or(0)
-                    & 1
-                    == 1
-            }
-        }
+        let Some(dynamic_index) = index.checked_sub(STATIC_ENTRIES + 1) else {
+            return index == STATIC_INDEX;
+        };
+        dynamic_index < u128::BITS as usize && (self.authority_entries >> dynamic_index) & 1 == 1
     }
 }
 
-/// Removes and returns an integer that begins in the lowest `bits` of the first byte.
+/// Consumes an HPACK integer, whose prefix is the lowest `bits` of the first byte (RFC 7541, section 5.1).
 fn take_integer(rest: &mut &mut [u8], bits: u32) -> Option<usize> {
     let mask = (1 << bits) - 1;
     let mut value = usize::from(*rest.split_off_first_mut()? & mask);
     if value < usize::from(mask) {
         return Some(value);
     }
+
     // h2 doesn't accept longer integers either.
     for shift in [0, 7, 14, 21] {
         let byte = *rest.split_off_first_mut()?;
@@ -123,13 +123,14 @@ impl Text<'_> {
     }
 
     /// Replaces a value that is not a valid authority by a valid one of the same length.
-    fn make_authority(&mut self) {
-        let Some(text) = self
-            .decode()
-            .filter(|text| Authority::try_from(&text[..]).is_err())
-        else {
+    fn replace_if_invalid(&mut self) {
+        let Some(text) = self.decode() else {
             return;
         };
+        if Authority::try_from(&text[..]).is_ok() {
+            return;
+        }
+
         if self.is_huffman {
             huffman::fill(self.bytes, text.len());
         } else {
@@ -151,55 +152,65 @@ mod huffman {
     /// Decodes a text. Returns `None` if it contains a character that is not in [`CHARACTERS`].
     pub(crate) fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
         let mut text = Vec::with_capacity(bytes.len() * 8 / 5);
+
         // The code read so far, its length, the first code of that length, and the index of its character.
         let mut code = 0;
         let mut length = 0;
-        let mut first = 0;
-        let mut place = 0;
-        for bit in bytes.iter().flat_map(|byte| {
-            (0..8)
-                .rev()
-                .map(move |shift| usize::from(byte >> shift & 1))
-        }) {
+        let mut first_code = 0;
+        let mut index = 0;
+        for bit in bytes.iter().copied().flat_map(bits) {
             code = code << 1 | bit;
-            first <<= 1;
-            let codes = *CODES.get(length)?;
+            first_code <<= 1;
+            let code_count = *CODES.get(length)?;
             length += 1;
-            if code < first + codes {
-                text.push(*CHARACTERS.get(place + code - first)?);
+
+            if code < first_code + code_count {
+                text.push(*CHARACTERS.get(index + code - first_code)?);
                 code = 0;
                 length = 0;
-                first = 0;
-                place = 0;
+                first_code = 0;
+                index = 0;
             } else {
-                first += codes;
-                place += codes;
+                first_code += code_count;
+                index += code_count;
             }
         }
+
         // The rest is padding.
         Some(text)
     }
 
-    /// Fills `bytes` with the encoding of an authority of `length` characters. Leaves them unchanged if no such
-    /// encoding exists, which happens only if the encoding was longer than the text; clients send such values
-    /// unencoded.
+    /// Returns the bits of a byte, the most significant first.
+    fn bits(byte: u8) -> impl Iterator<Item = usize> {
+        (0..8)
+            .rev()
+            .map(move |shift| usize::from(byte >> shift & 1))
+    }
+
+    /// Overwrites `bytes` with a Huffman-coded valid authority of exactly `length` characters.
+    ///
+    /// Leaves them unchanged if there are more bytes than characters. Clients don't Huffman-code such values.
     pub(crate) fn fill(bytes: &mut [u8], length: usize) {
-        // Combines characters with codes of 8 bits, at most one of 6 or 7 bits, and then characters with codes of 5
+        // The codes of `X` (8 bits), `b` (6 bits) and `B` (7 bits), aligned to the left. The code of `0` is five zero
         // bits.
-        let Some(more_than_five) = (bytes.len() * 8).checked_sub(length * 5) else {
-            return;
-        };
-        let eights = more_than_five / 3;
-        let rest = more_than_five % 3;
-        if eights + usize::from(rest > 0) > length {
-            return;
-        }
         const X: u8 = 0b1111_1100;
         const LOWER_B: u8 = 0b100_011 << 2;
         const UPPER_B: u8 = 0b101_1101 << 1;
+
+        // A text of only `0` would leave some bits unused. Each `X` uses up three of them, and a final `b` or `B` the
+        // last one or two.
+        let Some(spare_bits) = (bytes.len() * 8).checked_sub(length * 5) else {
+            return;
+        };
+        let x_count = spare_bits / 3;
+        let leftover_bits = spare_bits % 3;
+        if x_count + usize::from(leftover_bits > 0) > length {
+            return;
+        }
+
         bytes.fill(0);
-        for (place, byte) in bytes.iter_mut().enumerate().take(eights + 1) {
-            *byte = match (place == eights, rest) {
+        for (index, byte) in bytes.iter_mut().enumerate().take(x_count + 1) {
+            *byte = match (index == x_count, leftover_bits) {
                 (false, _) => X,
                 (true, 0) => 0,
                 (true, 1) => LOWER_B,
@@ -217,20 +228,22 @@ pub(crate) mod tests {
     pub(crate) fn huffman_encode(text: &[u8]) -> Vec<u8> {
         let mut bits = Vec::new();
         let mut first = 0;
-        let mut place = 0;
+        let mut index = 0;
         let mut codes = std::collections::HashMap::new();
         for (length, count) in CODES.iter().enumerate() {
             first <<= 1;
             for at in 0..*count {
-                codes.insert(CHARACTERS[place + at], (first + at, length + 1));
+                codes.insert(CHARACTERS[index + at], (first + at, length + 1));
             }
             first += count;
-            place += count;
+            index += count;
         }
+
         for character in text {
             let (code, length) = codes[character];
             bits.extend((0..length).rev().map(|shift| (code >> shift & 1) as u8));
         }
+
         bits.resize(bits.len().next_multiple_of(8), 1);
         bits.chunks(8)
             .map(|bits| bits.iter().fold(0, |byte, bit| byte << 1 | bit))
@@ -281,6 +294,7 @@ pub(crate) mod tests {
                     assert_eq!(text.len(), odd.len(), "{odd}");
                     Authority::try_from(&text[..]).unwrap_or_else(|error| panic!("{odd}: {error}"));
                 }
+
                 for fine in ["localhost", "127.0.0.1:2379", "[::1]:2379", "a.example"] {
                     let before = field(first, None, fine.as_bytes(), is_huffman);
                     let mut block = before.clone();
@@ -298,11 +312,13 @@ pub(crate) mod tests {
             let mut first = field(0x40, Some(NAME), b"a:1,b:2", is_huffman);
             filter.filter(&mut first);
             assert_ne!(first, field(0x40, Some(NAME), b"a:1,b:2", is_huffman));
+
             // Invalid values of other fields stay unchanged.
             let other = field(0x40, Some(b"x-other"), b"a:1,b:2", is_huffman);
             let mut block = other.clone();
             filter.filter(&mut block);
             assert_eq!(block, other);
+
             // The authority is now the second newest entry of the dynamic table, and the other field the newest.
             for (index, is_authority) in [(63, true), (62, false)] {
                 let before = [

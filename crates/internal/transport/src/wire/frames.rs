@@ -60,6 +60,7 @@ impl FrameHeader {
         if self.kind == CONTINUATION {
             return Some(payload);
         }
+
         if self.flags & FLAG_PADDED != 0 {
             let padding = usize::from(*payload.split_off_first_mut()?);
             let length = payload.len().checked_sub(padding)?;
@@ -109,12 +110,17 @@ impl<const HEADER: usize> Framing<HEADER> {
                 bytes = bytes.get(skipped..).unwrap_or_default();
                 continue;
             }
-            let (now, rest) = bytes.split_at((HEADER - self.filled).min(bytes.len()));
-            if let Some(room) = self.header.get_mut(self.filled..self.filled + now.len()) {
-                room.copy_from_slice(now);
+
+            let (header_part, rest) = bytes.split_at((HEADER - self.filled).min(bytes.len()));
+            if let Some(destination) = self
+                .header
+                .get_mut(self.filled..self.filled + header_part.len())
+            {
+                destination.copy_from_slice(header_part);
             }
-            self.filled += now.len();
+            self.filled += header_part.len();
             bytes = rest;
+
             if self.filled == HEADER {
                 self.filled = 0;
                 self.payload = on_header(&self.header);
@@ -172,6 +178,7 @@ mod tests {
             frame(PING, FLAG_ACK, 8),
         ]
         .concat();
+
         for piece in [1, 2, 7, 9, 10, 1_000, bytes.len()] {
             let mut scanner = FrameScanner::default();
             let mut seen = Vec::new();
@@ -185,6 +192,7 @@ mod tests {
             );
             assert!(scanner.at_boundary());
         }
+
         let mut scanner = FrameScanner::default();
         scanner.feed(&bytes[..12], |_| {});
         assert!(!scanner.at_boundary());
@@ -199,6 +207,7 @@ mod tests {
             &[7; 256],
         ]
         .concat();
+
         for piece in [1, 3, 5, 6, bytes.len()] {
             let mut scanner = MessageScanner::default();
             assert_eq!(

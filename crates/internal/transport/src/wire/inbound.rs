@@ -17,20 +17,21 @@ const MAX_BLOCK_FRAMES: usize = 8;
 #[derive(Debug, Default)]
 pub(crate) struct Inbound {
     /// Number of payload bytes of the current frame that have not arrived yet.
-    payload: usize,
+    payload_left: usize,
     authorities: AuthorityFilter,
     held: BytesMut,
     /// Number of bytes in `held` that can be passed on.
-    ready: usize,
+    ready_len: usize,
 }
 
 impl Inbound {
-    /// Passes on held bytes that are complete now. Returns whether there were any.
-    pub(crate) fn pass_on(&mut self, buf: &mut ReadBuf<'_>) -> bool {
-        let len = self.ready.min(buf.remaining());
+    /// Copies held bytes that are now complete to `buf`. Returns whether there were any.
+    pub(crate) fn release_held(&mut self, buf: &mut ReadBuf<'_>) -> bool {
+        let len = self.ready_len.min(buf.remaining());
         buf.put_slice(self.held.get(..len).unwrap_or_default());
         self.held.advance(len);
-        self.ready -= len;
+        self.ready_len -= len;
+
         if self.held.is_empty() {
             // Frees the buffer, so that an idle connection uses no memory for it.
             self.held = BytesMut::new();
@@ -49,15 +50,16 @@ impl Inbound {
         let Some(read) = buf.filled_mut().get_mut(start..) else {
             return;
         };
+
         if self.held.is_empty() {
-            let complete = self.pass(read, on_frame);
+            let complete_len = self.process_frames(read, on_frame);
             self.held
-                .extend_from_slice(read.get(complete..).unwrap_or_default());
-            buf.set_filled(start + complete);
+                .extend_from_slice(read.get(complete_len..).unwrap_or_default());
+            buf.set_filled(start + complete_len);
         } else {
             let mut held = std::mem::take(&mut self.held);
             held.extend_from_slice(read);
-            self.ready = self.pass(&mut held, on_frame);
+            self.ready_len = self.process_frames(&mut held, on_frame);
             self.held = held;
             buf.set_filled(start);
         }
@@ -66,34 +68,37 @@ impl Inbound {
     /// Releases incomplete frames after the client has closed its side, so that h2 reports the error. Returns whether
     /// there were any.
     pub(crate) fn end(&mut self) -> bool {
-        self.ready = self.held.len();
-        self.ready > 0
+        self.ready_len = self.held.len();
+        self.ready_len > 0
     }
 
-    /// Processes the next bytes of the connection, and returns how many of them belong to complete frames.
-    fn pass(&mut self, bytes: &mut [u8], mut on_frame: impl FnMut(FrameHeader)) -> usize {
-        let mut passed = 0;
+    /// Reports the frames in `bytes`, and filters their header blocks in place. Returns the number of bytes that may be
+    /// passed to h2: all except an incomplete frame header or header block at the end.
+    fn process_frames(&mut self, bytes: &mut [u8], mut on_frame: impl FnMut(FrameHeader)) -> usize {
+        let mut processed_len = 0;
         loop {
-            let skipped = self.payload.min(bytes.len() - passed);
-            self.payload -= skipped;
-            passed += skipped;
-            let rest = bytes.get_mut(passed..).unwrap_or_default();
+            let skipped = self.payload_left.min(bytes.len() - processed_len);
+            self.payload_left -= skipped;
+            processed_len += skipped;
+
+            let rest = bytes.get_mut(processed_len..).unwrap_or_default();
             let Some(frame) = FrameHeader::read(rest) else {
-                return passed;
+                return processed_len;
             };
+
             let block = match frame.kind {
                 frames::HEADERS => HeaderBlock::split_off(rest),
-                _ => Split::Other,
+                _ => BlockSearch::Other,
             };
             match block {
-                Split::Whole(mut block) => {
+                BlockSearch::Whole(mut block) => {
                     block.filter(&mut self.authorities);
-                    passed += block.frames_len;
+                    processed_len += block.frames_len;
                 }
-                Split::Incomplete => return passed,
-                Split::Other => {
-                    passed += HEADER_LEN;
-                    self.payload = frame.length;
+                BlockSearch::Incomplete => return processed_len,
+                BlockSearch::Other => {
+                    processed_len += HEADER_LEN;
+                    self.payload_left = frame.length;
                 }
             }
             on_frame(frame);
@@ -104,13 +109,13 @@ impl Inbound {
 /// Header block of a HEADERS frame and the CONTINUATION frames after it.
 struct HeaderBlock<'b> {
     first: &'b mut [u8],
-    more: Vec<&'b mut [u8]>,
+    continuations: Vec<&'b mut [u8]>,
     /// Total length of its frames in bytes.
     frames_len: usize,
 }
 
-/// Beginning of a frame.
-enum Split<'b> {
+/// Result of looking for a header block at the start of some bytes.
+enum BlockSearch<'b> {
     Whole(HeaderBlock<'b>),
     Incomplete,
     /// Not a header block, or an invalid one, for which h2 closes the connection.
@@ -118,15 +123,17 @@ enum Split<'b> {
 }
 
 impl<'b> HeaderBlock<'b> {
-    fn split_off(mut rest: &'b mut [u8]) -> Split<'b> {
+    /// Collects the fragments of the header block with which `rest` begins.
+    fn split_off(mut rest: &'b mut [u8]) -> BlockSearch<'b> {
         let mut block = HeaderBlock {
             first: &mut [],
-            more: Vec::new(),
+            continuations: Vec::new(),
             frames_len: 0,
         };
+
         for number in 0..MAX_BLOCK_FRAMES {
             let Some(frame) = FrameHeader::read(rest) else {
-                return Split::Incomplete;
+                return BlockSearch::Incomplete;
             };
             let expected = if number == 0 {
                 frames::HEADERS
@@ -134,37 +141,41 @@ impl<'b> HeaderBlock<'b> {
                 frames::CONTINUATION
             };
             if frame.kind != expected || frame.length > MAX_FRAME_BYTES {
-                return Split::Other;
+                return BlockSearch::Other;
             }
-            let Some(whole) = rest.split_off_mut(..HEADER_LEN + frame.length) else {
-                return Split::Incomplete;
+
+            let Some(frame_bytes) = rest.split_off_mut(..HEADER_LEN + frame.length) else {
+                return BlockSearch::Incomplete;
             };
-            block.frames_len += whole.len();
-            let Some(fragment) = frame.header_fragment(whole) else {
-                return Split::Other;
+            block.frames_len += frame_bytes.len();
+            let Some(fragment) = frame.header_fragment(frame_bytes) else {
+                return BlockSearch::Other;
             };
             if number == 0 {
                 block.first = fragment;
             } else {
-                block.more.push(fragment);
+                block.continuations.push(fragment);
             }
+
             if frame.flags & frames::FLAG_END_HEADERS != 0 {
-                return Split::Whole(block);
+                return BlockSearch::Whole(block);
             }
         }
-        Split::Other
+        BlockSearch::Other
     }
 
     fn filter(&mut self, authorities: &mut AuthorityFilter) {
-        if self.more.is_empty() {
+        if self.continuations.is_empty() {
             return authorities.filter(self.first);
         }
+
         // A field can be split between two frames at any byte.
-        let mut joined = [&*self.first, &self.more.concat()].concat();
+        let mut joined = [&*self.first, &self.continuations.concat()].concat();
         authorities.filter(&mut joined);
+
         let mut rest = &joined[..];
         rest.copy_to_slice(self.first);
-        for fragment in &mut self.more {
+        for fragment in &mut self.continuations {
             rest.copy_to_slice(fragment);
         }
     }

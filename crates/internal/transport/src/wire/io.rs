@@ -10,11 +10,13 @@ use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
+use crate::budget::Charge;
+use crate::client::CurrentConnection;
+use crate::listener::ByteStream;
 use crate::state::ConnectionState;
 use crate::wire::frames::{self, FrameScanner, MAX_FRAME_BYTES, PREFACE};
 use crate::wire::inbound::Inbound;
 use crate::wire::pings::PingRule;
-use crate::{ByteStream, Charge, WorkAccount};
 
 /// GOAWAY frame with the error ENHANCE_YOUR_CALM and the text `too_many_pings`, which makes gRPC clients ping less
 /// often. The last stream id is the maximum, so the frame refuses none of the open streams.
@@ -31,7 +33,7 @@ pub(crate) enum Protocol {
 const GATHERED_BYTES: usize = 64 << 10;
 
 /// Above this number of bytes, more data is likely to follow immediately.
-const MUCH_BYTES: usize = 8 << 10;
+const BULK_BYTES: usize = 8 << 10;
 
 /// Memory that is charged for the headers of a response, with their stream.
 const HEADERS_BYTES: usize = 1 << 10;
@@ -50,15 +52,15 @@ pub(crate) struct ServerIo {
     stream: Box<dyn ByteStream>,
     /// Bytes that were not written to the stream yet.
     gathered: BytesMut,
-    /// The [poll](ConnectionState::polls) whose flushes were delayed. A flush in a later poll must write.
-    delayed_in: Option<usize>,
-    /// Charge for the calls that have begun since a write had to wait. `None` after a complete flush.
-    backlog: Option<Charge>,
+    /// The [poll](ConnectionState::polls) in which a flush was first delayed. A flush in a later poll must write.
+    delayed_in_poll: Option<usize>,
+    /// Charge for the calls that began while the socket was full. `None` after a complete flush.
+    backlog_charge: Option<Charge>,
     protocol: Protocol,
     /// Bytes that were read to detect the protocol, and not passed on yet.
     first_bytes: Bytes,
     inbound: Inbound,
-    writing: FrameScanner,
+    outbound_frames: FrameScanner,
     pings: PingRule,
     has_too_many_pings: bool,
     /// True once [`TOO_MANY_PINGS`] was gathered.
@@ -78,9 +80,10 @@ impl ServerIo {
         while len < PREFACE.len() && PREFACE.starts_with(&buffer[..len]) {
             match stream.read(&mut buffer[len..]).await? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                more => len += more,
+                read_len => len += read_len,
             }
         }
+
         let (protocol, first_bytes) = match &buffer[..len] {
             PREFACE => (Protocol::Http2, Bytes::from_static(PREFACE)),
             other => (Protocol::Http1, Bytes::copy_from_slice(other)),
@@ -89,12 +92,12 @@ impl ServerIo {
         Ok(ServerIo {
             stream,
             gathered: BytesMut::new(),
-            delayed_in: None,
-            backlog: None,
+            delayed_in_poll: None,
+            backlog_charge: None,
             protocol,
             first_bytes,
             inbound: Inbound::default(),
-            writing: FrameScanner::default(),
+            outbound_frames: FrameScanner::default(),
             pings,
             has_too_many_pings: false,
             is_closing: false,
@@ -107,15 +110,18 @@ impl ServerIo {
     }
 
     /// Returns whether to delay a flush, so that other streams can add their frames.
-    fn delays_flush(&mut self, cx: &mut Context<'_>) -> bool {
-        let others = self.gathered.len() >= MUCH_BYTES || self.state.open_streams() > 1;
-        if self.gathered.is_empty() || !others || self.protocol == Protocol::Http1 {
+    fn try_delay_flush(&mut self, cx: &mut Context<'_>) -> bool {
+        let expects_more = self.gathered.len() >= BULK_BYTES || self.state.open_streams() > 1;
+        if self.gathered.is_empty() || !expects_more || self.protocol == Protocol::Http1 {
             return false;
         }
+
+        // Delay for one poll of the connection at most.
         let poll = self.state.polls.load(Relaxed);
-        if *self.delayed_in.get_or_insert(poll) != poll {
+        if *self.delayed_in_poll.get_or_insert(poll) != poll {
             return false;
         }
+
         // A task that wakes itself goes to the end of the scheduler's queue. h2 flushes again when it is polled
         // next.
         cx.waker().wake_by_ref();
@@ -123,36 +129,38 @@ impl ServerIo {
     }
 
     /// Processes the newly read bytes, which start at `start` in `buf`.
-    fn note_read(&mut self, buf: &mut ReadBuf<'_>, start: usize) {
+    fn inspect_read(&mut self, buf: &mut ReadBuf<'_>, start: usize) {
         self.state.set_has_read();
         self.inbound.take(buf, start, |frame| {
             // The first frame contains the client's settings, so the handshake is complete.
             self.state.set_established();
-            if let (frames::HEADERS, Some(backlog)) = (frame.kind, &mut self.backlog) {
-                backlog.set(backlog.bytes() + HEADERS_BYTES);
-            }
-            if frame.kind == frames::DATA && frame.length > 0 {
-                self.state.unread.arrived(frame.length);
-            }
-            if frame.kind == frames::PING
-                && frame.flags & frames::FLAG_ACK == 0
-                && self
-                    .pings
-                    .is_too_many(Instant::now(), self.state.open_streams())
-            {
-                self.has_too_many_pings = true;
+
+            match frame.kind {
+                frames::HEADERS => {
+                    if let Some(backlog_charge) = &mut self.backlog_charge {
+                        backlog_charge.set(backlog_charge.bytes() + HEADERS_BYTES);
+                    }
+                }
+                frames::DATA if frame.length > 0 => self.state.unread.record_arrived(frame.length),
+                frames::PING if frame.flags & frames::FLAG_ACK == 0 => {
+                    let open_streams = self.state.open_streams();
+                    self.has_too_many_pings |= self.pings.is_too_many(Instant::now(), open_streams);
+                }
+                _ => {}
             }
         });
     }
 
-    fn note_written(&mut self, bytes: &[u8]) {
+    fn inspect_written(&mut self, bytes: &[u8]) {
         if self.protocol == Protocol::Http2 {
-            self.writing.feed(bytes, |frame| {
+            self.outbound_frames.feed(bytes, |frame| {
                 if matches!(frame.kind, frames::DATA | frames::HEADERS) {
                     self.pings.sent_data();
                 }
-                if let (frames::HEADERS, Some(backlog)) = (frame.kind, &mut self.backlog) {
-                    backlog.set(backlog.bytes().saturating_sub(HEADERS_BYTES));
+                if let (frames::HEADERS, Some(backlog_charge)) =
+                    (frame.kind, &mut self.backlog_charge)
+                {
+                    backlog_charge.set(backlog_charge.bytes().saturating_sub(HEADERS_BYTES));
                 }
             });
         }
@@ -160,14 +168,16 @@ impl ServerIo {
 
     /// Closes the connection if the client has sent too many pings. Returns `Ready(Ok)` if the connection continues.
     fn poll_goaway(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Within a frame of the HTTP/2 library, the client would take ours for a part of its payload.
-        if self.has_too_many_pings && !self.is_closing && self.writing.at_boundary() {
+        // Wait for a frame boundary. In the middle of one of h2's frames, the client would read the GOAWAY as a part of
+        // that frame.
+        if self.has_too_many_pings && !self.is_closing && self.outbound_frames.at_boundary() {
             self.gathered.extend_from_slice(TOO_MANY_PINGS);
             self.is_closing = true;
         }
         if !self.is_closing {
             return Poll::Ready(Ok(()));
         }
+
         ready!(Pin::new(self).poll_shutdown(cx))?;
         Poll::Ready(Err(io::Error::new(
             io::ErrorKind::ConnectionAborted,
@@ -180,12 +190,13 @@ impl ServerIo {
         while !self.gathered.is_empty() {
             let Poll::Ready(written) = Pin::new(&mut self.stream).poll_write(cx, &self.gathered)
             else {
-                self.backlog
+                self.backlog_charge
                     .get_or_insert_with(|| self.state.account.for_response());
-                WorkAccount::pause();
+                CurrentConnection::record_socket_full();
                 return Poll::Pending;
             };
-            WorkAccount::resume();
+
+            CurrentConnection::record_socket_writable();
             match written? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.gathered.advance(written),
@@ -207,26 +218,29 @@ impl AsyncRead for ServerIo {
             buf.put_slice(&this.first_bytes.split_to(len));
             return Poll::Ready(Ok(()));
         }
+
         if this.protocol == Protocol::Http1 {
             return Pin::new(&mut this.stream).poll_read(cx, buf);
         }
 
-        let before = buf.filled().len();
+        let filled_before = buf.filled().len();
         loop {
-            if this.inbound.pass_on(buf) {
+            if this.inbound.release_held(buf) {
                 return Poll::Ready(Ok(()));
             }
+
             ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
-            if buf.filled().len() == before {
+            if buf.filled().len() == filled_before {
                 // The client has closed its side of the connection.
                 if this.inbound.end() {
                     continue;
                 }
                 return Poll::Ready(Ok(()));
             }
-            this.note_read(buf, before);
-            // Continues if all bytes were held back: h2 would interpret an empty read as the end of the stream.
-            if buf.filled().len() > before {
+
+            this.inspect_read(buf, filled_before);
+            // If all bytes were held back, read again: h2 would interpret an empty read as the end of the stream.
+            if buf.filled().len() > filled_before {
                 return Poll::Ready(Ok(()));
             }
         }
@@ -244,31 +258,32 @@ impl AsyncWrite for ServerIo {
         if this.gathered.len() >= GATHERED_BYTES {
             ready!(this.poll_drain(cx))?;
         }
+
         let taken = buf.get(..buf.len().min(GATHERED_BYTES)).unwrap_or_default();
-        if this.gathered.len() + taken.len() > MUCH_BYTES {
-            // Allocates once, instead of growing step by step.
-            this.gathered.reserve(
-                (GATHERED_BYTES + MAX_FRAME_BYTES)
-                    .saturating_sub(this.gathered.len())
-                    .max(taken.len()),
-            );
+        if this.gathered.len() + taken.len() > BULK_BYTES {
+            // Allocate once, instead of growing step by step.
+            let spare_bytes =
+                (GATHERED_BYTES + MAX_FRAME_BYTES).saturating_sub(this.gathered.len());
+            this.gathered.reserve(spare_bytes.max(taken.len()));
         }
+
         this.gathered.extend_from_slice(taken);
-        this.note_written(taken);
+        this.inspect_written(taken);
         Poll::Ready(Ok(taken.len()))
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(this.poll_goaway(cx))?;
-        if this.delays_flush(cx) {
+        if this.try_delay_flush(cx) {
             return Poll::Ready(Ok(()));
         }
+
         ready!(this.poll_drain(cx))?;
         // Frees the buffer, so that an idle connection uses no memory for it.
         this.gathered = BytesMut::new();
-        this.delayed_in = None;
-        this.backlog = None;
+        this.delayed_in_poll = None;
+        this.backlog_charge = None;
         Pin::new(&mut this.stream).poll_flush(cx)
     }
 

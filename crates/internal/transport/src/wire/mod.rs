@@ -5,4 +5,3 @@ pub(crate) mod frames;
 mod inbound;
 pub(crate) mod io;
 pub(crate) mod pings;
-pub(crate) mod unread;

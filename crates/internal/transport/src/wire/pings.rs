@@ -7,13 +7,13 @@ use tokio::time::Instant;
 /// Minimum time between two pings of a client without open streams.
 const IDLE_MIN_TIME: Duration = Duration::from_secs(2 * 60 * 60);
 /// Number of early pings that are tolerated, since clocks and networks are not exact.
-const FORGIVEN: u32 = 2;
+const MAX_STRIKES: u32 = 2;
 
 /// Applies gRPC's limit for pings to one connection.
 #[derive(Debug)]
 pub(crate) struct PingRule {
     min_time: Duration,
-    last: Option<Instant>,
+    last_ping: Option<Instant>,
     strikes: u32,
 }
 
@@ -22,7 +22,7 @@ impl PingRule {
     pub(crate) fn new(min_time: Duration) -> Self {
         PingRule {
             min_time,
-            last: None,
+            last_ping: None,
             strikes: 0,
         }
     }
@@ -31,7 +31,7 @@ impl PingRule {
     /// connection's bandwidth.
     pub(crate) fn sent_data(&mut self) {
         self.strikes = 0;
-        self.last = None;
+        self.last_ping = None;
     }
 
     /// Counts a ping, and returns whether there were too many.
@@ -39,19 +39,20 @@ impl PingRule {
         if self.min_time.is_zero() {
             return false;
         }
-        let wanted = if open_streams == 0 {
+
+        let min_interval = if open_streams == 0 {
             IDLE_MIN_TIME
         } else {
             self.min_time
         };
-        if self
-            .last
-            .is_some_and(|last| now.duration_since(last) < wanted)
+        if let Some(last_ping) = self.last_ping
+            && now.duration_since(last_ping) < min_interval
         {
             self.strikes += 1;
         }
-        self.last = Some(now);
-        self.strikes > FORGIVEN
+
+        self.last_ping = Some(now);
+        self.strikes > MAX_STRIKES
     }
 }
 
@@ -76,12 +77,14 @@ mod tests {
                 .all(|second| !rule.is_too_many(at(*second), 1)),
             "slow enough"
         );
+
         let mut rule = PingRule::new(Duration::from_secs(5));
         assert_eq!(
             [0, 5, 10, 15].map(|second| rule.is_too_many(at(second), 0)),
             [false, false, false, true],
             "idle"
         );
+
         let mut rule = PingRule::new(Duration::ZERO);
         assert!(
             (0..100).all(|second| !rule.is_too_many(at(second), 0)),

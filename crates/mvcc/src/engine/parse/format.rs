@@ -5,7 +5,7 @@ const WITHOUT_LOG: &str = " without a log";
 
 /// The format of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Format {
+pub struct DirectoryFormat {
     /// Version of the format.
     pub version: u32,
     /// True if the database has its own write-ahead log. Otherwise the newest writes may exist only in an external log,
@@ -14,27 +14,26 @@ pub struct Format {
 }
 
 /// Returns the content of the file.
-pub fn line(Format { version, has_log }: Format) -> String {
-    format!(
-        "{PREFIX}{version}{}\n",
-        if has_log { "" } else { WITHOUT_LOG }
-    )
+pub fn line(DirectoryFormat { version, has_log }: DirectoryFormat) -> String {
+    let suffix = if has_log { "" } else { WITHOUT_LOG };
+    format!("{PREFIX}{version}{suffix}\n")
 }
 
 /// Parses the content of the file. Returns `None` unless it is a complete, valid line.
-pub fn parse(content: &[u8]) -> Option<Format> {
-    let rest = str::from_utf8(content)
-        .ok()?
-        .strip_suffix('\n')?
-        .strip_prefix(PREFIX)?;
-    let (digits, has_log) = rest
-        .strip_suffix(WITHOUT_LOG)
-        .map_or((rest, true), |digits| (digits, false));
-    let version = digits
-        .bytes()
-        .all(|byte| byte.is_ascii_digit())
-        .then(|| digits.parse().ok())??;
-    Some(Format { version, has_log })
+pub fn parse(content: &[u8]) -> Option<DirectoryFormat> {
+    let line = str::from_utf8(content).ok()?.strip_suffix('\n')?;
+    let rest = line.strip_prefix(PREFIX)?;
+    let (digits, has_log) = match rest.strip_suffix(WITHOUT_LOG) {
+        Some(digits) => (digits, false),
+        None => (rest, true),
+    };
+
+    // `parse` alone would accept a plus sign.
+    if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let version = digits.parse().ok()?;
+    Some(DirectoryFormat { version, has_log })
 }
 
 #[cfg(test)]
@@ -47,8 +46,11 @@ mod tests {
             ("stentor data format 1 without a log\n", 1, false),
             ("stentor data format 4294967295\n", u32::MAX, true),
         ] {
-            assert_eq!(parse(text.as_bytes()), Some(Format { version, has_log }));
-            assert_eq!(line(Format { version, has_log }), text);
+            assert_eq!(
+                parse(text.as_bytes()),
+                Some(DirectoryFormat { version, has_log })
+            );
+            assert_eq!(line(DirectoryFormat { version, has_log }), text);
         }
         for bad in [
             &b""[..],

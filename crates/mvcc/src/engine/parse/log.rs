@@ -9,7 +9,7 @@ const BLOCK: usize = 32 << 10;
 const HEADER: usize = 7;
 /// Record types in recycled log files. Their headers also contain the log number (4 bytes).
 const REUSED_TYPES: [u8; 6] = [5, 6, 7, 8, 11, 131];
-/// Types of the records that complete a write: its only one, or the last of several.
+/// Record types that complete a write: RocksDB's `kFullType` and `kLastType`.
 const LAST_TYPES: [u8; 2] = [1, 4];
 /// Minimum size in bytes that a disk writes.
 const SECTOR: usize = 512;
@@ -24,13 +24,15 @@ pub fn first_bad_record(log: &[u8]) -> Option<Range<usize>> {
             start = block_end;
             continue;
         }
+
         let end = record_end(log, start)?;
         if end > block_end {
             return Some(start..block_end.min(log.len()));
         }
+
         let record = log.get(start..end)?;
-        if !is_whole(record) {
-            // If the length is missing, the rest of the block is affected.
+        if !has_valid_checksum(record) {
+            // A length of zero may be part of the damage, so the record could extend to the end of the block.
             let end = if end == start + HEADER {
                 block_end.min(log.len())
             } else {
@@ -48,14 +50,17 @@ pub fn complete_len(part: &[u8], offset: u64) -> usize {
     let mut start = 0;
     let mut complete = 0;
     loop {
-        let room = BLOCK - ((offset + start as u64) % BLOCK as u64) as usize;
-        if room < HEADER {
-            start += room;
+        // The end of a block is padding if no header fits there.
+        let left_in_block = BLOCK - ((offset + start as u64) % BLOCK as u64) as usize;
+        if left_in_block < HEADER {
+            start += left_in_block;
         }
+
         let record = record_end(part, start).and_then(|end| part.get(start..end));
-        let Some(record) = record.filter(|record| is_whole(record)) else {
+        let Some(record) = record.filter(|record| has_valid_checksum(record)) else {
             return complete;
         };
+
         start += record.len();
         if record
             .get(HEADER - 1)
@@ -69,18 +74,19 @@ pub fn complete_len(part: &[u8], offset: u64) -> usize {
 /// Returns the end of the record at `start` according to its header; `None` if the header is incomplete.
 fn record_end(log: &[u8], start: usize) -> Option<usize> {
     let &[_, _, _, _, low, high, kind] = log.get(start..)?.first_chunk::<HEADER>()?;
-    let number = if REUSED_TYPES.contains(&kind) { 4 } else { 0 };
-    Some(start + HEADER + number + usize::from(u16::from_le_bytes([low, high])))
+    let log_number_len = if REUSED_TYPES.contains(&kind) { 4 } else { 0 };
+    Some(start + HEADER + log_number_len + usize::from(u16::from_le_bytes([low, high])))
 }
 
 /// Verifies the masked checksum of a record.
-fn is_whole(record: &[u8]) -> bool {
+fn has_valid_checksum(record: &[u8]) -> bool {
     let Some((stored, rest)) = record.split_first_chunk::<4>() else {
         return false;
     };
     let Some(content) = rest.get(2..) else {
         return false;
     };
+
     let masked = crc32c::crc32c(content)
         .rotate_right(15)
         .wrapping_add(0xa282_ead8);
@@ -130,14 +136,17 @@ mod tests {
             None,
             "cut off by the end"
         );
+
         let mut flipped = whole.clone();
         flipped[1500] ^= 1;
         assert_eq!(first_bad_record(&flipped), Some(10..3017));
         assert!(!has_hole(&flipped, 10..3017));
+
         let mut torn = whole.clone();
         torn[1024..1536].fill(0);
         assert_eq!(first_bad_record(&torn), Some(10..3017));
         assert!(has_hole(&torn, 10..3017));
+
         let mut headless = whole.clone();
         headless[10..512].fill(0);
         assert_eq!(first_bad_record(&headless), Some(10..whole.len()));
@@ -162,6 +171,7 @@ mod tests {
                 .wrapping_add(1_442_695_040_888_963_407);
             (random >> 33) as usize
         };
+
         let mut bad = 0;
         for _ in 0..2000 {
             let length = next() % 70_000;

@@ -6,12 +6,12 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
-use stentor_proto::durable;
+use stentor_conventions::durable;
 
 use super::errors::io_error;
 use super::manifest::{END_MARKER_FILE, EndMarker};
 use super::trash::Intake;
-use crate::engine::parse::format::{self, Format};
+use crate::engine::parse::format::{self, DirectoryFormat};
 use crate::engine::{Blob, BlobWriter, EngineError};
 
 /// The file with the format version. Written before anything else.
@@ -23,8 +23,16 @@ const BLOB_PREFIX: &str = "STENTOR-";
 /// Number of bytes of a blob that are synced together.
 const SYNC_BYTES: usize = 4 << 20;
 
+/// What to do with a directory that has no database.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum IfMissing {
+    Create,
+    /// Report the directory as damaged.
+    Fail,
+}
+
 /// An exclusively locked data directory.
-pub(super) struct Directory {
+pub(super) struct DatabaseDirectory {
     path: PathBuf,
     /// True if there has never been a database.
     pub(super) is_new: bool,
@@ -35,9 +43,9 @@ pub(super) struct Directory {
     _lock: Lock,
 }
 
-impl Drop for Directory {
+impl Drop for DatabaseDirectory {
     fn drop(&mut self) {
-        // Closing the database has flushed it.
+        // The database was flushed when it closed, so the manifest may have grown.
         self.mark_manifest_end();
     }
 }
@@ -53,56 +61,52 @@ impl Drop for Lock {
     }
 }
 
-impl Directory {
-    /// Opens or creates a directory, checks its format, and locks it. Whether the database has its own log is decided
-    /// when it is created. With `must_exist`, a directory without a database is damaged.
+impl DatabaseDirectory {
+    /// Opens or creates a directory, checks its format, and locks it. `has_log` says whether RocksDB uses its
+    /// write-ahead log, and must match the value that the directory was created with.
     pub(super) fn open(
         path: &Path,
         has_log: bool,
-        must_exist: bool,
-    ) -> Result<Directory, EngineError> {
-        let lost = || {
-            EngineError::Corrupt(format!(
-                "{} is missing or has lost its files",
-                path.display()
-            ))
-        };
+        if_missing: IfMissing,
+    ) -> Result<DatabaseDirectory, EngineError> {
+        let must_exist = if_missing == IfMissing::Fail;
         if must_exist && !path.try_exists().map_err(io_error("find", path))? {
-            return Err(lost());
+            return Err(lost_files(path));
         }
         create(path)?;
+
+        let given_path = path;
         let path = path.canonicalize().map_err(io_error("find", path))?;
-        let format = path.join(FORMAT_FILE);
+        let format_path = path.join(FORMAT_FILE);
         let files = Files::list(&path)?;
-        if !format.try_exists().map_err(io_error("find", &format))? {
-            if let Some(file) = files.of_a_database {
-                return Err(EngineError::Corrupt(format!(
-                    "{} has {file} but no file {FORMAT_FILE}: it was lost, or this is the RocksDB database of another \
-                     program",
-                    path.display()
-                )));
-            } else if must_exist {
-                return Err(lost());
+        if !format_path
+            .try_exists()
+            .map_err(io_error("find", &format_path))?
+        {
+            if let Some(file) = files.database_file {
+                return Err(lost_format(&path, &file));
             }
-            let line = format::line(Format {
-                version: VERSION,
-                has_log,
-            });
-            durable::replace(&format, line.as_bytes(), 0o666)
-                .map_err(io_error("write", &format))?;
+            if must_exist {
+                return Err(lost_files(given_path));
+            }
+            write_format(&format_path, has_log)?;
         }
-        let found = read_format(&format)?;
-        let lock = lock(&format)?;
-        match (found.has_log, has_log) {
+
+        let format = read_format(&format_path)?;
+        let lock = lock(&format_path)?;
+        match (format.has_log, has_log) {
             (false, true) => return Err(EngineError::NeedsLog(path.display().to_string())),
             (true, false) => return Err(EngineError::HasLog(path.display().to_string())),
             _ => {}
         }
+
         let is_new = !must_exist && !files.was_used;
         if !is_new {
+            // Check the manifest before RocksDB sees it. RocksDB would delete the tables that a truncated manifest
+            // omits.
             EndMarker::read(&path)?.unwrap_or_default().check(&path)?;
         }
-        Ok(Directory {
+        Ok(DatabaseDirectory {
             path,
             is_new,
             marker: Mutex::new(None),
@@ -117,6 +121,7 @@ impl Directory {
             .lock()
             .insert(EndMarker::default())
             .advance(&self.path)?;
+
         let path = self.path.join(END_MARKER_FILE);
         durable::sync(&path).map_err(io_error("sync", &path))?;
         sync_directory(&self.path)
@@ -151,31 +156,18 @@ impl Directory {
     ) -> Result<(), EngineError> {
         let path = blob(&self.path, name);
         let temporary = blob(&self.path, &format!("{name}.tmp"));
-        let mut run = || -> io::Result<()> {
-            let mut file = BufWriter::with_capacity(
-                256 << 10,
-                Paced {
-                    file: File::create(&temporary)?,
-                    unsynced: 0,
-                },
-            );
-            write(&mut file)?;
-            file.into_inner()?.file.sync_all()
-        };
-        let failed = |error| {
-            // The earlier blob remains. A leftover temporary file only takes space, and is overwritten the next time.
-            let _ = fs::remove_file(&temporary);
-            io_error("write", &temporary)(error)
-        };
-        run().map_err(failed)?;
+        write_paced(&temporary, write).map_err(|error| abandon(&temporary, error))?;
+
         let _no_reader_between = self.blobs.lock();
-        trash.replacing(&path, || durable::rename(&temporary, &path).map_err(failed))
+        trash.replacing(&path, || {
+            durable::rename(&temporary, &path).map_err(|error| abandon(&temporary, error))
+        })
     }
 
     pub(super) fn load_blob(&self, name: &str) -> Result<Option<File>, EngineError> {
         let path = blob(&self.path, name);
         let _no_replacement_between = self.blobs.lock();
-        // The lock on the file keeps the trash from truncating the file if it is replaced.
+        // The shared lock keeps the `Trash` from truncating this file under the reader if the blob is replaced.
         match File::open(&path).and_then(|file| file.lock_shared().map(|()| file)) {
             Ok(file) => Ok(Some(file)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -188,9 +180,12 @@ impl Directory {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.path).map_err(failed)? {
             let file = entry.map_err(failed)?.file_name();
-            let file = file.to_str().filter(|file| *file != END_MARKER_FILE);
-            let name = file.and_then(|file| file.strip_prefix(BLOB_PREFIX));
-            names.extend(name.map(str::to_ascii_lowercase));
+            if let Some(file) = file.to_str()
+                && file != END_MARKER_FILE
+                && let Some(name) = file.strip_prefix(BLOB_PREFIX)
+            {
+                names.push(name.to_ascii_lowercase());
+            }
         }
         Ok(names)
     }
@@ -230,21 +225,37 @@ impl Blob for File {
     }
 }
 
+/// Creates a file with the content of a blob, and syncs it.
+fn write_paced(path: &Path, write: &mut BlobWriter<'_>) -> io::Result<()> {
+    let file = File::create(path)?;
+    let mut out = BufWriter::with_capacity(256 << 10, PacedFile { file, unsynced: 0 });
+    write(&mut out)?;
+    out.into_inner()?.file.sync_all()
+}
+
+/// Removes the temporary file of a blob that couldn't be saved, and converts the error.
+fn abandon(temporary: &Path, error: io::Error) -> EngineError {
+    // The earlier blob remains. A leftover temporary file only takes space, and is overwritten the next time.
+    let _ = fs::remove_file(temporary);
+    io_error("write", temporary)(error)
+}
+
 /// A file that is synced while it grows. One large sync at the end would stall the syncs of a log on the same disk.
-struct Paced {
+struct PacedFile {
     file: File,
     unsynced: usize,
 }
 
-impl Write for Paced {
+impl Write for PacedFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.unsynced >= SYNC_BYTES {
             self.file.sync_data()?;
             self.unsynced = 0;
         }
-        self.file
-            .write(bytes)
-            .inspect(|written| self.unsynced += written)
+
+        let written = self.file.write(bytes)?;
+        self.unsynced += written;
+        Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -256,8 +267,8 @@ impl Write for Paced {
 #[derive(Default)]
 struct Files {
     /// A file that exists only in a RocksDB database.
-    of_a_database: Option<String>,
-    /// True if there is more than an interrupted creation of the database leaves behind.
+    database_file: Option<String>,
+    /// True if the directory has files that an interrupted creation of the database can't have left behind.
     was_used: bool,
 }
 
@@ -267,12 +278,13 @@ impl Files {
         for entry in fs::read_dir(path).map_err(io_error("list", path))? {
             let entry = entry.map_err(io_error("list", path))?;
             let name = entry.file_name().to_string_lossy().into_owned();
+
             let is_used_log =
                 name.ends_with(".log") && entry.metadata().is_ok_and(|log| log.len() > 0);
             let shows_use = name == END_MARKER_FILE || name.ends_with(".sst") || is_used_log;
             files.was_used |= shows_use;
             if shows_use || name == "CURRENT" || name.starts_with("MANIFEST-") {
-                files.of_a_database = Some(name);
+                files.database_file = Some(name);
             }
         }
         Ok(files)
@@ -289,6 +301,7 @@ fn create(path: &Path) -> Result<(), EngineError> {
     if path.is_dir() {
         return Ok(());
     }
+
     fs::DirBuilder::new()
         .mode(0o700)
         .recursive(true)
@@ -301,23 +314,39 @@ fn sync_directory(path: &Path) -> Result<(), EngineError> {
     durable::sync(path).map_err(io_error("sync directory", path))
 }
 
-fn read_format(path: &Path) -> Result<Format, EngineError> {
+fn lost_files(directory: &Path) -> EngineError {
+    EngineError::Corrupt(format!(
+        "{} is missing or has lost its files",
+        directory.display()
+    ))
+}
+
+/// Returns the error for a directory that contains the database file `file`, but no format file.
+fn lost_format(directory: &Path, file: &str) -> EngineError {
+    EngineError::Corrupt(format!(
+        "{} has {file} but no file {FORMAT_FILE}: it was lost, or this is the RocksDB database of another program",
+        directory.display()
+    ))
+}
+
+fn write_format(path: &Path, has_log: bool) -> Result<(), EngineError> {
+    let line = format::line(DirectoryFormat {
+        version: VERSION,
+        has_log,
+    });
+    durable::replace(path, line.as_bytes(), 0o666).map_err(io_error("write", path))
+}
+
+fn read_format(path: &Path) -> Result<DirectoryFormat, EngineError> {
     let content = fs::read(path).map_err(io_error("read", path))?;
     match format::parse(&content) {
-        Some(
-            found @ Format {
-                version: VERSION, ..
-            },
-        ) => Ok(found),
-        Some(Format { version: found, .. }) if found > VERSION => Err(EngineError::TooNew {
-            found,
+        Some(format) if format.version == VERSION => Ok(format),
+        Some(format) if format.version > VERSION => Err(EngineError::TooNew {
+            found: format.version,
             supported: VERSION,
         }),
-        Some(Format {
-            version: found @ 1..,
-            ..
-        }) => Err(EngineError::TooOld {
-            found,
+        Some(format) if format.version >= 1 => Err(EngineError::TooOld {
+            found: format.version,
             supported: VERSION,
         }),
         _ => {
@@ -337,6 +366,7 @@ fn lock(path: &Path) -> Result<Lock, EngineError> {
         .write(true)
         .open(path)
         .map_err(io_error("open", path))?;
+
     match file.try_lock() {
         Ok(()) => Ok(Lock(file)),
         Err(TryLockError::WouldBlock) => {

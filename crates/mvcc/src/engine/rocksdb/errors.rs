@@ -8,7 +8,7 @@ use std::{io, thread};
 use ::rocksdb::ErrorKind;
 
 use crate::engine::EngineError;
-use crate::engine::error::TOO_MANY_FILES;
+use crate::error::engine::TOO_MANY_FILES;
 
 /// Texts of ENOSPC, and of a compaction that RocksDB postpones because there is too little space for it.
 const NO_SPACE: [&str; 2] = ["No space left on device", "Compaction too large"];
@@ -31,23 +31,26 @@ const UNREADABLE: [&str; 4] = [
 /// Time for which a file must be unreadable to count as damaged.
 const UNREADABLE_TIME: Duration = Duration::from_secs(1);
 
-/// Returns true if the disk can't read all of a file, neither now nor a second later. Blocks that long.
+/// Returns true if reading the whole file fails both now and a second later. May block for that second.
 ///
-/// Call it after an error: that alone doesn't tell a bad sector from a short outage of the disk.
+/// Call this after an I/O error, to tell a bad sector from a short outage of the disk.
 pub fn stays_unreadable(file: &Path) -> bool {
-    let fails = || {
-        let read = File::open(file).and_then(|mut file| io::copy(&mut file, &mut io::sink()));
-        read.is_err_and(|error| {
-            UNREADABLE
-                .iter()
-                .any(|text| error.to_string().contains(text))
-        })
-    };
-    if !fails() {
+    if !is_unreadable(file) {
         return false;
     }
+
     thread::sleep(UNREADABLE_TIME);
-    fails()
+    is_unreadable(file)
+}
+
+/// Reads a whole file, and returns whether the disk or the file system reports bad data.
+fn is_unreadable(file: &Path) -> bool {
+    let read = File::open(file).and_then(|mut file| io::copy(&mut file, &mut io::sink()));
+    read.is_err_and(|error| contains_any(&error.to_string(), &UNREADABLE))
+}
+
+pub(super) fn contains_any(text: &str, phrases: &[&str]) -> bool {
+    phrases.iter().any(|phrase| text.contains(phrase))
 }
 
 pub(super) fn engine_error(error: ::rocksdb::Error) -> EngineError {
@@ -62,31 +65,34 @@ pub(super) fn is_stall(error: &::rocksdb::Error) -> bool {
 
 /// Returns true for a lack of disk space, the only write error from which RocksDB recovers by itself.
 pub(super) fn is_no_space(text: &str) -> bool {
-    NO_SPACE.iter().any(|no_space| text.contains(no_space))
+    contains_any(text, &NO_SPACE)
 }
 
 /// Converts an error text, which starts with its kind and contains the system's message.
 pub(super) fn from_text(text: String) -> EngineError {
-    let says = |words: &[&str]| words.iter().any(|word| text.contains(word));
-    if is_no_space(&text) || says(&["Disk quota exceeded", "File too large"]) {
+    if is_no_space(&text) || contains_any(&text, &["Disk quota exceeded", "File too large"]) {
         EngineError::Full(text)
-    } else if says(&[TOO_MANY_FILES]) {
+    } else if text.contains(TOO_MANY_FILES) {
         EngineError::TooManyFiles(text)
-    } else if says(&["While lock file", "lock hold by current process"]) {
+    } else if contains_any(&text, &["While lock file", "lock hold by current process"]) {
         EngineError::Locked(text)
-    } else if says(&LOST) || (text.starts_with("Corruption") && !says(&["IO error"])) {
-        // RocksDB also calls it corruption if it can't read a file while it opens the database.
-        EngineError::Corrupt(text)
-    } else if text
-        .split(": ")
-        .map(Path::new)
-        .filter(|part| part.is_absolute())
-        .any(stays_unreadable)
-    {
+    } else if reports_damage(&text) || names_unreadable_file(&text) {
         EngineError::Corrupt(text)
     } else {
         EngineError::Io(text)
     }
+}
+
+fn reports_damage(text: &str) -> bool {
+    // RocksDB also calls it corruption if it can't read a file while it opens the database.
+    let is_corruption = text.starts_with("Corruption") && !text.contains("IO error");
+    is_corruption || contains_any(text, &LOST)
+}
+
+/// Returns whether an error text has the path of a file that [stays unreadable](stays_unreadable).
+fn names_unreadable_file(text: &str) -> bool {
+    let mut parts = text.split(": ").map(Path::new);
+    parts.any(|part| part.is_absolute() && stays_unreadable(part))
 }
 
 /// Returns a function that describes the failure of an operation on a file.

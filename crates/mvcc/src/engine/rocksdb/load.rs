@@ -8,7 +8,7 @@ use ::rocksdb::{IngestExternalFileOptions, SstFileWriter};
 use super::RocksDbEngine;
 use super::errors::engine_error;
 use super::options::table_options;
-use crate::engine::{EngineError, Entry, Family};
+use crate::engine::{EngineEntry, EngineError, Family};
 
 /// Size in bytes of the entries in a table. Compactions write tables of this size too.
 pub(super) const TABLE_BYTES: usize = 64 << 20;
@@ -17,26 +17,30 @@ pub(super) const TABLE_BYTES: usize = 64 << 20;
 const NEXT_TABLE: &str = "STENTOR-TABLE.tmp";
 
 impl RocksDbEngine {
+    /// Writes sorted entries to tables of about `table_bytes` each, and ingests the tables into history.
     pub(super) fn load_tables(
         &self,
-        entries: &mut dyn Iterator<Item = Entry>,
+        entries: &mut dyn Iterator<Item = EngineEntry>,
         table_bytes: usize,
     ) -> Result<(), EngineError> {
         let path = self.directory.path().join(NEXT_TABLE);
-        // After a crash, the file may be a link to a table in use, so it must not be overwritten.
-        let remove = || drop(fs::remove_file(&path));
         let mut ingestion = IngestExternalFileOptions::default();
         ingestion.set_move_files(true);
         let history = self.family(Family::History)?;
+
         while let Some(first) = entries.next() {
-            remove();
-            write_table(&path, first, entries, table_bytes)
-                .and_then(|()| {
-                    self.db
-                        .ingest_external_file_cf_opts(history, &ingestion, vec![&path])
-                })
-                .map_err(engine_error)
-                .inspect_err(|_| remove())?;
+            // After a crash, the file may be a link to a table in use, so it must not be overwritten.
+            let _ = fs::remove_file(&path);
+
+            let written = write_table(&path, first, entries, table_bytes);
+            let ingested = written.and_then(|()| {
+                self.db
+                    .ingest_external_file_cf_opts(history, &ingestion, vec![&path])
+            });
+            if let Err(error) = ingested.map_err(engine_error) {
+                let _ = fs::remove_file(&path);
+                return Err(error);
+            }
         }
         Ok(())
     }
@@ -45,13 +49,14 @@ impl RocksDbEngine {
 /// Writes and syncs a table. RocksDB sends each megabyte to the disk at once, so that no backlog delays other syncs.
 fn write_table(
     path: &Path,
-    first: Entry,
-    rest: &mut dyn Iterator<Item = Entry>,
+    first: EngineEntry,
+    rest: &mut dyn Iterator<Item = EngineEntry>,
     table_bytes: usize,
 ) -> Result<(), ::rocksdb::Error> {
     let options = table_options()?;
     let mut table = SstFileWriter::create(&options);
     table.open(path)?;
+
     let mut bytes = 0;
     for (key, value) in std::iter::once(first).chain(rest) {
         table.put(&key, &value)?;
@@ -80,11 +85,12 @@ mod tests {
                 Bytes::from(vec![n as u8; 96]),
             )
         };
-        let entries: Vec<Entry> = (0..250).map(entry).collect();
+        let entries: Vec<EngineEntry> = (0..250).map(entry).collect();
         let engine = RocksDbEngine::open(directory.path(), &Options::replayed()).unwrap();
         engine
             .load_tables(&mut entries.iter().cloned(), 10_000)
             .unwrap();
+
         let tables = engine.db.live_files().unwrap();
         assert!(
             tables.len() == 3 && tables.iter().all(|table| table.level > 0),

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use ::rocksdb::{InfoLogger, LogLevel};
 use parking_lot::Mutex;
 
-use super::errors::{from_text, is_no_space};
+use super::errors::{contains_any, from_text, is_no_space};
 use super::trash::Intake;
 use crate::engine::EngineError;
-use crate::engine::failure::Failure;
+use crate::engine::failure::WriteFailure;
 
 /// Time for which an ENOSPC error counts as current: RocksDB retries every five seconds.
 const FULL_TIME: Duration = Duration::from_secs(10);
@@ -28,12 +28,12 @@ pub(super) struct BackgroundError {
     first: OnceLock<String>,
     /// Last ENOSPC error, with its time.
     full: Mutex<Option<(Instant, String)>>,
-    failure: Failure,
+    failure: WriteFailure,
 }
 
 impl BackgroundError {
-    /// Passes corruption on to `failure` at once, since no write may come that would notice it.
-    pub(super) fn new(failure: Failure) -> Arc<BackgroundError> {
+    /// Corruption is reported to `failure` at once, because an idle store has no write that would notice it.
+    pub(super) fn new(failure: WriteFailure) -> Arc<BackgroundError> {
         Arc::new(BackgroundError {
             failure,
             ..BackgroundError::default()
@@ -50,30 +50,37 @@ impl BackgroundError {
     }
 
     fn message(&self, level: LogLevel, message: &str) {
-        let is_harmless = || HARMLESS.iter().any(|text| message.contains(text));
         match level {
-            LogLevel::Warn if is_harmless() => tracing::debug!(target: "rocksdb", "{message}"),
+            LogLevel::Warn if contains_any(message, &HARMLESS) => {
+                tracing::debug!(target: "rocksdb", "{message}")
+            }
             LogLevel::Debug | LogLevel::Header => tracing::trace!(target: "rocksdb", "{message}"),
             LogLevel::Info => tracing::debug!(target: "rocksdb", "{message}"),
             LogLevel::Warn => tracing::warn!(target: "rocksdb", "{message}"),
             LogLevel::Error | LogLevel::Fatal => tracing::error!(target: "rocksdb", "{message}"),
         }
+
         if matches!(level, LogLevel::Warn | LogLevel::Error | LogLevel::Fatal)
             && let Some(cause) = cause(message)
         {
-            if is_no_space(cause) {
-                *self.full.lock() = Some((Instant::now(), cause.to_owned()));
-            } else {
-                // Keep the first error, since it causes the others.
-                let _ = self.first.set(cause.to_owned());
-                if let error @ EngineError::Corrupt(_) = from_text(cause.to_owned()) {
-                    self.failure.set(&error);
-                }
-            }
+            self.record(cause);
         }
     }
 
-    /// Returns the error that RocksDB has counted. Errors other than ENOSPC take precedence.
+    fn record(&self, cause: &str) {
+        if is_no_space(cause) {
+            *self.full.lock() = Some((Instant::now(), cause.to_owned()));
+            return;
+        }
+
+        // Keep the first error, since it causes the others.
+        let _ = self.first.set(cause.to_owned());
+        if let error @ EngineError::Corrupt(_) = from_text(cause.to_owned()) {
+            self.failure.set(&error);
+        }
+    }
+
+    /// Returns the cause of the background errors that RocksDB reports. Errors other than ENOSPC take precedence.
     pub(super) fn get(&self) -> EngineError {
         let full = self.full.lock().as_ref().map(|(_, cause)| cause.clone());
         let cause = self.first.get().cloned().or(full);
@@ -84,10 +91,10 @@ impl BackgroundError {
 
     /// Returns the last ENOSPC error if it is recent.
     pub(super) fn full(&self) -> Option<EngineError> {
-        let full = self.full.lock();
-        full.as_ref()
-            .filter(|(at, _)| at.elapsed() < FULL_TIME)
-            .map(|(_, cause)| from_text(cause.clone()))
+        match &*self.full.lock() {
+            Some((at, cause)) if at.elapsed() < FULL_TIME => Some(from_text(cause.clone())),
+            _ => None,
+        }
     }
 }
 
@@ -112,12 +119,14 @@ mod tests {
         let error = BackgroundError::default();
         error.message(LogLevel::Warn, "Compaction nothing to do");
         assert!(matches!(error.get(), EngineError::Io(_)) && error.full().is_none());
+
         error.message(
             LogLevel::Warn,
             "[x.cc:1] Background IO error IO error: No space left on device: f, reason 1",
         );
         let full = EngineError::Full("IO error: No space left on device: f, reason 1".to_owned());
         assert_eq!((error.get(), error.full()), (full.clone(), Some(full)));
+
         error.message(
             LogLevel::Error,
             "Waiting after background compaction error: Compaction too large: , Acc",
@@ -126,6 +135,7 @@ mod tests {
             error.get(),
             EngineError::Full("Compaction too large: , Acc".to_owned())
         );
+
         error.message(
             LogLevel::Error,
             "Waiting after background compaction error: Corruption: bad block, Acc",

@@ -26,8 +26,8 @@ pub(super) struct EndMarker {
 }
 
 impl EndMarker {
-    /// Reads the marker of a directory. Returns `None` if it is missing or invalid: it holds no data, and is written
-    /// again once the database is open.
+    /// Reads the marker of a directory. Returns `None` if it is missing or invalid. That is harmless, because the
+    /// marker is written again once the database is open.
     pub(super) fn read(directory: &Path) -> Result<Option<EndMarker>, EngineError> {
         match read(&directory.join(END_MARKER_FILE)) {
             Err(EngineError::Corrupt(_)) => Ok(None),
@@ -45,6 +45,8 @@ impl EndMarker {
             len,
             crc: u32::from_be_bytes(*rest.first_chunk()?),
         };
+
+        // Encoding the marker again verifies its own checksum.
         bytes.starts_with(&marker.encode()).then_some(marker)
     }
 
@@ -61,49 +63,63 @@ impl EndMarker {
 
     /// Checks that the current manifest begins as recorded, or is a later one.
     pub(super) fn check(self, directory: &Path) -> Result<(), EngineError> {
-        let damaged = |what: &str| {
-            Err(EngineError::Corrupt(format!(
-                "{}: {what}",
+        match self.find_damage(directory)? {
+            Some(damage) => Err(EngineError::Corrupt(format!(
+                "{}: {damage}",
                 directory.display()
-            )))
-        };
-        let Some(number) = current(directory)? else {
-            return damaged("the file CURRENT is missing or invalid");
-        };
-        if number < self.number {
-            return damaged(&format!(
-                "the file CURRENT names {} instead of {}",
-                name(number),
-                name(self.number)
-            ));
+            ))),
+            None => Ok(()),
         }
-        let Some(manifest) = read(&directory.join(name(number)))? else {
-            // An open database may have begun another manifest just now.
-            let is_replaced = current(directory)?.is_some_and(|now| now > number);
-            return if is_replaced {
-                Ok(())
-            } else {
-                damaged(&format!("the file {} is missing", name(number)))
-            };
+    }
+
+    /// Describes how the current manifest contradicts the marker, if it does.
+    fn find_damage(self, directory: &Path) -> Result<Option<String>, EngineError> {
+        let Some(number) = current_manifest_number(directory)? else {
+            return Ok(Some("the file CURRENT is missing or invalid".to_owned()));
         };
-        let recorded = usize::try_from(self.len)
+        let file = manifest_name(number);
+        if number < self.number {
+            let expected = manifest_name(self.number);
+            return Ok(Some(format!(
+                "the file CURRENT names {file} instead of {expected}"
+            )));
+        }
+
+        let Some(manifest) = read(&directory.join(&file))? else {
+            // If the database is open, RocksDB may just have switched to a new manifest and deleted the old one.
+            return Ok(match current_manifest_number(directory)? {
+                Some(latest) if latest > number => None,
+                _ => Some(format!("the file {file} is missing")),
+            });
+        };
+
+        let len = self.len;
+        let recorded = usize::try_from(len)
             .ok()
             .and_then(|len| manifest.get(..len));
         if number == self.number && recorded.map(crc32c::crc32c) != Some(self.crc) {
-            return damaged(&format!(
-                "the file {} lacks some of the {} bytes written to it",
-                name(number),
-                self.len
-            ));
+            return Ok(Some(format!(
+                "the file {file} lacks some of the {len} bytes written to it"
+            )));
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Records what was added to the manifest. Never lowers the marker, so that damage can still be found.
     pub(super) fn advance(&mut self, directory: &Path) -> Result<(), EngineError> {
-        let Some(number) = current(directory)?.filter(|number| *number >= self.number) else {
+        let Some(number) =
+            current_manifest_number(directory)?.filter(|number| *number >= self.number)
+        else {
             return Ok(());
         };
+
+        let path = directory.join(END_MARKER_FILE);
+        self.advance_to(number, directory, &path)
+            .map_err(io_error("write", &path))
+    }
+
+    /// Moves the marker to the last complete write in the manifest `number`, and saves it in the file `path`.
+    fn advance_to(&mut self, number: u64, directory: &Path, path: &Path) -> io::Result<()> {
         let known = if number == self.number {
             *self
         } else {
@@ -112,55 +128,53 @@ impl EndMarker {
                 ..EndMarker::default()
             }
         };
-        let path = directory.join(END_MARKER_FILE);
-        let mut run = || -> io::Result<()> {
-            let mut manifest = File::open(directory.join(name(number)))?;
-            let mut added = Vec::new();
-            manifest.seek(SeekFrom::Start(known.len))?;
-            manifest.read_to_end(&mut added)?;
-            // RocksDB takes back a write that a full disk has cut short.
-            added.truncate(complete_len(&added, known.len));
-            if added.is_empty() {
-                return Ok(());
-            }
-            // RocksDB may not have synced these yet.
-            manifest.sync_data()?;
-            if number != self.number {
-                stentor_proto::durable::sync(directory)?;
-            }
-            let len = known.len + added.len() as u64;
-            let next = EndMarker {
-                number,
-                len,
-                crc: crc32c::crc32c_append(known.crc, &added),
-            };
-            // Overwritten in place, which needs no free space.
-            File::options()
-                .write(true)
-                .create(true)
-                .truncate(false)
-                .open(&path)?
-                .write_all(&next.encode())?;
-            *self = next;
-            Ok(())
+
+        let mut manifest = File::open(directory.join(manifest_name(number)))?;
+        let mut added = Vec::new();
+        manifest.seek(SeekFrom::Start(known.len))?;
+        manifest.read_to_end(&mut added)?;
+        // Ignore an incomplete write at the end: RocksDB may roll it back, as it does when the disk is full.
+        added.truncate(complete_len(&added, known.len));
+        if added.is_empty() {
+            return Ok(());
+        }
+
+        // The marker must never be ahead of the disk, and RocksDB may not have synced these writes yet.
+        manifest.sync_data()?;
+        if number != self.number {
+            stentor_conventions::durable::sync(directory)?;
+        }
+
+        let len = known.len + added.len() as u64;
+        let next = EndMarker {
+            number,
+            len,
+            crc: crc32c::crc32c_append(known.crc, &added),
         };
-        run().map_err(io_error("write", &path))
+        // The file is overwritten in place, which needs no free space.
+        File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(path)?
+            .write_all(&next.encode())?;
+        *self = next;
+        Ok(())
     }
 }
 
 /// Returns the number of the manifest that the file CURRENT names; `None` if that file is missing or invalid.
-fn current(directory: &Path) -> Result<Option<u64>, EngineError> {
-    let parse = |bytes: Vec<u8>| {
-        let text = String::from_utf8(bytes).ok()?;
-        text.strip_prefix("MANIFEST-")?
-            .strip_suffix('\n')?
-            .parse()
-            .ok()
-    };
-    Ok(read(&directory.join("CURRENT"))?.and_then(parse))
+fn current_manifest_number(directory: &Path) -> Result<Option<u64>, EngineError> {
+    let content = read(&directory.join("CURRENT"))?;
+    Ok(content.as_deref().and_then(parse_current))
 }
 
-fn name(number: u64) -> String {
+fn parse_current(content: &[u8]) -> Option<u64> {
+    let line = str::from_utf8(content).ok()?.strip_suffix('\n')?;
+    line.strip_prefix("MANIFEST-")?.parse().ok()
+}
+
+fn manifest_name(number: u64) -> String {
     format!("MANIFEST-{number:06}")
 }
 

@@ -19,28 +19,29 @@ use super::options::BLOCK_BYTES;
 use crate::engine::{EngineError, Family, VisitValue};
 
 /// A key of history.
-type Key = [u8; 12];
+type HistoryKey = [u8; 12];
 
 /// Number of keys that a thread takes at a time.
 const CHUNK: usize = 16;
 
-/// Maximum [distance](Wanted::distance) between keys at which an iterator is faster than lookups, if values are small.
-const NEAR: u64 = 32;
+/// Maximum [distance](WantedKey::distance) between keys at which an iterator is faster than lookups, if values are
+/// small.
+const MAX_DISTANCE: u64 = 32;
 
 /// Maximum number of entries that an iterator skips instead of seeking.
-const STEPS: u64 = 8;
+const MAX_STEPS: u64 = 8;
 
 /// Maximum number of keys for which lookups fill the cache of blocks. More would evict everything else, and then each other.
 const MAX_CACHED_KEYS: usize = 1024;
 
-/// Time of a lookup from which it has probably waited for the disk. From the page cache, it takes about 8 us.
+/// A lookup that takes this long probably waited for the disk. A lookup in the page cache takes about 8 us.
 const SLOW_LOOKUP: Duration = Duration::from_micros(30);
 
 /// Number of bytes that may take as long as one more lookup.
 const BYTES_PER_LOOKUP: usize = 16 << 10;
 
-/// Maximum size in bytes of a chunk that gets help. Larger values keep the disk busy anyway, and each thread holds a
-/// chunk in memory.
+/// Maximum size in bytes of a chunk for which helper threads are started. Larger values keep the disk busy anyway, and
+/// each thread holds a chunk in memory.
 const MAX_HELPED_BYTES: usize = 1 << 20;
 
 /// Maximum number of helping threads, for all reads of an engine.
@@ -53,11 +54,12 @@ const NEW_HELPERS: usize = 4;
 #[derive(Default)]
 pub(super) struct Helpers(AtomicUsize);
 
-/// One of the places in [`Helpers`]; released when dropped.
+/// A permit to run one helper thread; released when dropped.
 struct Helper<'a>(&'a Helpers);
 
 impl Helpers {
     fn try_add(&self) -> Option<Helper<'_>> {
+        // If the limit is reached, dropping the permit undoes the increment.
         let helper = Helper(self);
         (self.0.fetch_add(1, Relaxed) < MAX_HELPERS).then_some(helper)
     }
@@ -75,11 +77,16 @@ fn has_used_disk() -> bool {
     thread_local! {
         static READ_BYTES: Cell<u64> = const { Cell::new(0) };
     }
+
     let counters = fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
     let bytes = counters
         .lines()
         .find_map(|line| line.strip_prefix("read_bytes: ")?.parse().ok());
-    bytes.is_none_or(|bytes| READ_BYTES.replace(bytes) != bytes)
+
+    match bytes {
+        Some(bytes) => READ_BYTES.replace(bytes) != bytes,
+        None => true,
+    }
 }
 
 /// Returns whether reading a chunk has waited for the disk, given the time that it took.
@@ -87,18 +94,32 @@ pub(super) fn has_waited(Cost { lookups, bytes }: Cost, took: Duration) -> bool 
     took >= SLOW_LOOKUP * (lookups + bytes / BYTES_PER_LOOKUP) as u32 && has_used_disk()
 }
 
-/// A key, followed by its position in the request. Numbers are much faster to sort than byte strings.
+/// A key (high 12 bytes) and its position in the request (low 4 bytes). Integers sort much faster than byte strings.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Wanted(u128);
+struct WantedKey(u128);
 
-impl Wanted {
-    fn new(key: &Key, position: u32) -> Wanted {
+impl WantedKey {
+    fn new(key: &HistoryKey, position: u32) -> WantedKey {
         let mut bytes = [0; 16];
         bytes[..12].copy_from_slice(key);
-        Wanted(u128::from_be_bytes(bytes) | u128::from(position))
+        WantedKey(u128::from_be_bytes(bytes) | u128::from(position))
     }
 
-    fn key(self) -> Key {
+    /// Returns the iterator's current key, with position 0.
+    fn from_iterator(iterator: &DBRawIterator<'_>) -> Option<WantedKey> {
+        let key = iterator.key()?.try_into().ok()?;
+        Some(WantedKey::new(key, 0))
+    }
+
+    fn revision(self) -> u64 {
+        (self.0 >> 64) as u64
+    }
+
+    fn sub(self) -> u64 {
+        u64::from((self.0 >> 32) as u32)
+    }
+
+    fn key(self) -> HistoryKey {
         let [key @ .., _, _, _, _] = self.0.to_be_bytes();
         key
     }
@@ -108,17 +129,16 @@ impl Wanted {
     }
 
     /// Estimates how many entries lie between this key and a later one, from their revisions and sub-revisions.
-    fn distance(self, later: Wanted) -> u64 {
-        let sub = |wanted: Wanted| u64::from((wanted.0 >> 32) as u32);
-        match (later.0 >> 64) as u64 - (self.0 >> 64) as u64 {
-            0 => sub(later) - sub(self),
-            revisions => revisions.saturating_add(sub(later)),
+    fn distance(self, later: WantedKey) -> u64 {
+        match later.revision() - self.revision() {
+            0 => later.sub() - self.sub(),
+            revisions => revisions.saturating_add(later.sub()),
         }
     }
 }
 
 /// A read of many keys.
-struct Many<'a> {
+struct MultiRead<'a> {
     engine: &'a RocksDbEngine,
     family: &'a ColumnFamily,
     options: &'a (dyn Fn() -> ReadOptions + Sync),
@@ -127,7 +147,7 @@ struct Many<'a> {
     /// Number of keys at the start of the request that are still wanted.
     wanted: AtomicUsize,
     /// Keys that no thread has taken yet. No two locks are held at the same time.
-    chunks: Mutex<Chunks<'a, Wanted>>,
+    chunks: Mutex<Chunks<'a, WantedKey>>,
     visit: Mutex<&'a mut VisitValue<'a>>,
     error: Mutex<Option<::rocksdb::Error>>,
 }
@@ -140,23 +160,24 @@ pub(super) struct Cost {
 }
 
 impl RocksDbEngine {
-    /// Implements [`Read::visit_many`](super::super::Read::visit_many), with the options that `options` creates. Returns
-    /// the number of helpers that were started.
+    /// Implements [`Read::visit_many`](super::super::Read::visit_many). Starts helper threads whenever `has_waited`
+    /// says that a chunk of keys waited for the disk, and returns how many were started.
     pub(super) fn visit_with_helpers(
         &self,
         family: Family,
-        keys: &[Key],
+        keys: &[HistoryKey],
         options: &(dyn Fn() -> ReadOptions + Sync),
         has_waited: fn(Cost, Duration) -> bool,
         visit: &mut VisitValue<'_>,
     ) -> Result<usize, EngineError> {
-        let mut sorted: Vec<Wanted> = keys
+        let mut sorted: Vec<WantedKey> = keys
             .iter()
             .zip(0..u32::MAX)
-            .map(|(key, position)| Wanted::new(key, position))
+            .map(|(key, position)| WantedKey::new(key, position))
             .collect();
         sorted.sort_unstable();
-        let many = Many {
+
+        let read = MultiRead {
             engine: self,
             family: self.family(family)?,
             options,
@@ -167,86 +188,101 @@ impl RocksDbEngine {
             visit: Mutex::new(visit),
             error: Mutex::new(None),
         };
+
         let mut started = 0;
         thread::scope(|scope| {
-            many.work(&mut |is_slow| {
+            read.read_chunks(&mut |is_slow| {
                 if is_slow {
-                    started += many.start_helpers(scope);
+                    started += read.start_helpers(scope);
                 }
+                // Unlike a helper, the calling thread continues until no chunk is left.
                 true
             });
         });
-        many.error
-            .into_inner()
-            .map_or(Ok(started), |error| Err(self.read_error(error)))
+
+        match read.error.into_inner() {
+            Some(error) => Err(self.read_error(error)),
+            None => Ok(started),
+        }
     }
 }
 
-impl<'a> Many<'a> {
-    /// Starts more helpers if possible, and returns their number. A helper ends as soon as the disk doesn't hold it up,
-    /// so that it doesn't take a processor from other work.
+impl<'a> MultiRead<'a> {
+    /// Starts more helper threads if possible, and returns their number. A helper exits after the first chunk that
+    /// didn't wait for the disk, so that it doesn't take a processor from other work.
     fn start_helpers<'scope>(&'scope self, scope: &'scope Scope<'scope, '_>) -> usize {
-        let start = || {
-            let helper = self.engine.helpers.try_add()?;
-            let help = move || {
-                self.work(&mut |is_slow| is_slow);
-                drop(helper);
-            };
-            thread::Builder::new()
-                .name("stentor-read".to_owned())
-                .spawn_scoped(scope, help)
-                .ok()
-        };
         let needed = self.chunks.lock().len().saturating_sub(1);
-        std::iter::from_fn(start)
-            .take(needed.min(NEW_HELPERS))
-            .count()
+
+        let mut started = 0;
+        while started < needed.min(NEW_HELPERS) && self.try_start_helper(scope) {
+            started += 1;
+        }
+        started
     }
 
-    /// Reads chunks while `go_on` agrees, which is told whether the last one has waited for the disk.
-    fn work(&self, go_on: &mut dyn FnMut(bool) -> bool) {
+    fn try_start_helper<'scope>(&'scope self, scope: &'scope Scope<'scope, '_>) -> bool {
+        let Some(helper) = self.engine.helpers.try_add() else {
+            return false;
+        };
+
+        let builder = thread::Builder::new().name("stentor-read".to_owned());
+        let spawned = builder.spawn_scoped(scope, move || {
+            self.read_chunks(&mut |is_slow| is_slow);
+            drop(helper);
+        });
+        spawned.is_ok()
+    }
+
+    /// Reads chunks until none is left or `should_continue` returns false. `should_continue` is told whether the last
+    /// chunk waited for the disk.
+    fn read_chunks(&self, should_continue: &mut dyn FnMut(bool) -> bool) {
         let mut options = (self.options)();
         options.fill_cache(self.fills_cache);
         let mut iterator = None;
-        let mut reach = STEPS;
+        let mut max_distance = MAX_STEPS;
+
         while let Some(chunk) = self.next_chunk() {
             let begun = Instant::now();
-            let near = chunk
+            // An iterator is faster than lookups if at least half of the keys are close to their neighbour.
+            let close_pairs = chunk
                 .windows(2)
-                .filter(|pair| pair[0].distance(pair[1]) <= reach)
+                .filter(|pair| pair[0].distance(pair[1]) <= max_distance)
                 .count();
-            let read = if near >= CHUNK / 2 {
-                let create = || {
-                    let mut options = (self.options)();
-                    options.fill_cache(false);
-                    self.engine.db.raw_iterator_cf_opt(self.family, options)
-                };
-                self.iterate(chunk, reach.min(STEPS), iterator.get_or_insert_with(create))
+            let read = if close_pairs >= CHUNK / 2 {
+                let iterator = iterator.get_or_insert_with(|| self.new_iterator());
+                self.iterate(chunk, max_distance.min(MAX_STEPS), iterator)
             } else {
                 self.look_up(chunk, &options)
             };
-            let Ok(cost) = read.map_err(|error| self.fail(error)) else {
-                return;
+            let cost = match read {
+                Ok(cost) => cost,
+                Err(error) => return self.fail(error),
             };
+
             // The next values probably have the same size, which tells how many of them share a block.
-            let per_block = BLOCK_BYTES * chunk.len() / cost.bytes.max(1);
-            reach = (per_block as u64).clamp(1, NEAR);
+            let values_per_block = BLOCK_BYTES * chunk.len() / cost.bytes.max(1);
+            max_distance = (values_per_block as u64).clamp(1, MAX_DISTANCE);
 
             // An iterator that hardly seeks reads ahead, which other threads would only disturb.
             let is_slow = cost.lookups >= CHUNK / 2
                 && cost.bytes <= MAX_HELPED_BYTES
                 && (self.has_waited)(cost, begun.elapsed());
-            if !go_on(is_slow) {
+            if !should_continue(is_slow) {
                 return;
             }
         }
     }
 
-    fn next_chunk(&self) -> Option<&'a [Wanted]> {
-        self.chunks
-            .lock()
-            .next()
-            .filter(|_| self.wanted.load(Relaxed) > 0)
+    fn new_iterator(&self) -> DBRawIterator<'a> {
+        let mut options = (self.options)();
+        options.fill_cache(false);
+        self.engine.db.raw_iterator_cf_opt(self.family, options)
+    }
+
+    fn next_chunk(&self) -> Option<&'a [WantedKey]> {
+        let chunk = self.chunks.lock().next()?;
+        let is_any_wanted = self.wanted.load(Relaxed) > 0;
+        is_any_wanted.then_some(chunk)
     }
 
     fn fail(&self, error: ::rocksdb::Error) {
@@ -254,22 +290,27 @@ impl<'a> Many<'a> {
         self.error.lock().get_or_insert(error);
     }
 
-    fn is_wanted(&self, wanted: Wanted) -> bool {
+    fn is_wanted(&self, wanted: WantedKey) -> bool {
         wanted.position() < self.wanted.load(Relaxed)
     }
 
-    fn found(&self, wanted: Wanted, value: &[u8]) {
+    /// Passes a value to the visitor, which may reduce the number of wanted keys.
+    fn deliver(&self, wanted: WantedKey, value: &[u8]) {
         let mut visit = self.visit.lock();
         if self.is_wanted(wanted) {
-            let left = visit(wanted.position(), value);
-            if left < self.wanted.load(Relaxed) {
-                self.wanted.fetch_min(left, Relaxed);
+            let still_wanted = visit(wanted.position(), value);
+            if still_wanted < self.wanted.load(Relaxed) {
+                self.wanted.fetch_min(still_wanted, Relaxed);
             }
         }
     }
 
-    fn look_up(&self, chunk: &[Wanted], options: &ReadOptions) -> Result<Cost, ::rocksdb::Error> {
-        let chunk: Vec<(Wanted, Key)> = chunk
+    fn look_up(
+        &self,
+        chunk: &[WantedKey],
+        options: &ReadOptions,
+    ) -> Result<Cost, ::rocksdb::Error> {
+        let chunk: Vec<(WantedKey, HistoryKey)> = chunk
             .iter()
             .filter(|wanted| self.is_wanted(**wanted))
             .map(|wanted| (*wanted, wanted.key()))
@@ -279,6 +320,7 @@ impl<'a> Many<'a> {
             .engine
             .db
             .batched_multi_get_cf_opt(self.family, keys, true, options);
+
         let mut cost = Cost {
             lookups: chunk.len(),
             bytes: 0,
@@ -286,47 +328,52 @@ impl<'a> Many<'a> {
         for ((wanted, _), value) in chunk.iter().zip(values) {
             if let Some(value) = value? {
                 cost.bytes += value.len();
-                self.found(*wanted, &value);
+                self.deliver(*wanted, &value);
             }
         }
         Ok(cost)
     }
 
-    /// Reads keys with an iterator that is new, or has only read earlier keys.
+    /// Reads a chunk with an iterator that is new, or has only read earlier keys. Steps forward to a key that is at
+    /// most `max_steps` entries away, and seeks to any other.
     fn iterate(
         &self,
-        chunk: &[Wanted],
+        chunk: &[WantedKey],
         max_steps: u64,
         iterator: &mut DBRawIterator<'_>,
     ) -> Result<Cost, ::rocksdb::Error> {
         let mut cost = Cost::default();
-        let position =
-            |iterator: &DBRawIterator<'_>| Some(Wanted::new(iterator.key()?.try_into().ok()?, 0));
-        let mut at = position(iterator);
+        let mut current = WantedKey::from_iterator(iterator);
         for &wanted in chunk.iter().filter(|wanted| self.is_wanted(**wanted)) {
             let key = wanted.key();
+            // Clear the key's position in the request, so that it compares with `current`, whose position is always 0.
+            let target = WantedKey::new(&key, 0);
+
+            // The distance is only an estimate. It is capped, so a `max_steps` above the cap tries steps to any key.
             let mut steps = 0;
-            let target = Wanted::new(&key, 0);
-            while at
-                .is_some_and(|at| at < target && steps + at.distance(target).min(NEAR) <= max_steps)
+            while let Some(reached) = current
+                && reached < target
+                && steps + reached.distance(target).min(MAX_DISTANCE) <= max_steps
             {
                 iterator.next();
-                at = position(iterator);
+                current = WantedKey::from_iterator(iterator);
                 steps += 1;
             }
-            if at.is_none_or(|at| at < target) {
-                // Seeking would clear the error of a step.
+
+            if current.is_none_or(|reached| reached < target) {
+                // Check for an error of `next` first, because seeking would clear it.
                 iterator.status()?;
                 iterator.seek(key);
                 iterator.status()?;
-                at = position(iterator);
+                current = WantedKey::from_iterator(iterator);
                 cost.lookups += 1;
             }
-            if at == Some(target)
+
+            if current == Some(target)
                 && let Some(value) = iterator.value()
             {
                 cost.bytes += value.len();
-                self.found(wanted, value);
+                self.deliver(wanted, value);
             }
         }
         Ok(cost)
@@ -337,7 +384,7 @@ impl<'a> Many<'a> {
 mod tests {
     use ::rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
-    use super::super::super::{Batch, Durability, Engine};
+    use super::super::super::{Batch, Durability, Engine, WANT_ALL_KEYS};
     use super::super::Options;
     use super::*;
 
@@ -347,8 +394,8 @@ mod tests {
 
         let directory = tempfile::tempdir().unwrap();
         let engine = RocksDbEngine::open(directory.path(), &Options::replayed()).unwrap();
-        let keys: Vec<Key> = (0..1_600)
-            .map(|revision| Wanted(revision << 64).key())
+        let keys: Vec<HistoryKey> = (0..1_600)
+            .map(|revision| WantedKey(revision << 64).key())
             .collect();
         let mut batch = Batch::default();
         for key in &keys {
@@ -359,9 +406,9 @@ mod tests {
         set_perf_stats(PerfStatsLevel::EnableCount);
         let mut counters = PerfContext::default();
         for step in [1, 4] {
-            let wanted: Vec<Key> = keys.iter().copied().step_by(step).collect();
+            let wanted: Vec<HistoryKey> = keys.iter().copied().step_by(step).collect();
             counters.reset();
-            let visit = &mut |_, _: &[u8]| usize::MAX;
+            let visit = &mut |_, _: &[u8]| WANT_ALL_KEYS;
             engine
                 .visit_with_helpers(
                     Family::History,
@@ -386,17 +433,18 @@ mod tests {
     fn only_slow_lookups_get_helpers() {
         let directory = tempfile::tempdir().unwrap();
         let engine = RocksDbEngine::open(directory.path(), &Options::replayed()).unwrap();
-        let key = |revision: u32| Wanted(u128::from(revision) << 64).key();
+        let key = |revision: u32| WantedKey(u128::from(revision) << 64).key();
         let mut batch = Batch::default();
         (0..20_000).for_each(|n| batch.put(Family::History, key(n), n.to_string()));
         engine.write(batch, Durability::Synced).unwrap();
+
         let helpers = |step: usize, has_waited: fn(Cost, Duration) -> bool| {
             let revisions: Vec<u32> = (0..20_000).rev().step_by(step).collect();
-            let keys: Vec<Key> = revisions.iter().copied().map(key).collect();
+            let keys: Vec<HistoryKey> = revisions.iter().copied().map(key).collect();
             let mut values = vec![Vec::new(); keys.len()];
             let mut visit = |position: usize, value: &[u8]| {
                 values[position].extend_from_slice(value);
-                usize::MAX
+                WANT_ALL_KEYS
             };
             let started = engine.visit_with_helpers(
                 Family::History,
@@ -405,6 +453,7 @@ mod tests {
                 has_waited,
                 &mut visit,
             );
+
             assert!(
                 values
                     .iter()
@@ -415,15 +464,17 @@ mod tests {
             assert_eq!(engine.helpers.0.load(Relaxed), 0);
             started.unwrap()
         };
+
         // The first step uses an iterator, and the second one uses lookups.
         for step in [20, 40] {
             assert!(helpers(step, |_, _| true) > 0);
             assert_eq!(helpers(step, |_, _| false), 0);
         }
         assert_eq!(helpers(2, |_, _| true), 0, "adjacent keys need no lookups");
+
         let _others: Vec<_> = std::iter::from_fn(|| engine.helpers.try_add()).collect();
-        let keys: Vec<Key> = (0..20_000).step_by(40).map(key).collect();
-        let visit = &mut |_, _: &[u8]| usize::MAX;
+        let keys: Vec<HistoryKey> = (0..20_000).step_by(40).map(key).collect();
+        let visit = &mut |_, _: &[u8]| WANT_ALL_KEYS;
         let started = engine.visit_with_helpers(
             Family::History,
             &keys,

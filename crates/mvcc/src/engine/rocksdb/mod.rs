@@ -24,18 +24,18 @@ use ::rocksdb::properties::{
     ESTIMATE_LIVE_DATA_SIZE, ESTIMATE_TABLE_READERS_MEM, SIZE_ALL_MEM_TABLES,
 };
 use ::rocksdb::{
-    ColumnFamily, CompactOptions, DB, DBRecoveryMode, FlushOptions, ReadOptions, ReadTier,
-    WriteBatch, WriteOptions,
+    ColumnFamily, CompactOptions, DB, DBRecoveryMode, FlushOptions, LiveFile, ReadOptions,
+    ReadTier, WriteBatch, WriteOptions,
 };
 use bytes::Bytes;
 
-use super::failure::Failure;
+use super::failure::WriteFailure;
 use super::{
-    Batch, Blob, BlobWriter, DamageSignal, Durability, Engine, EngineError, Entry, Family, Op,
-    Read, Sizes,
+    Batch, BatchOp, Blob, BlobWriter, DamageSignal, Durability, Engine, EngineEntry, EngineError,
+    Family, Read, Sizes,
 };
-use directory::Directory;
 pub(crate) use directory::blob;
+use directory::{DatabaseDirectory, IfMissing};
 pub use errors::stays_unreadable;
 use errors::{engine_error, io_error, is_no_space, is_stall};
 use log::BackgroundError;
@@ -46,13 +46,6 @@ use trash::Trash;
 
 /// Maximum pause between the attempts of a stalled write.
 const LONGEST_PAUSE: Duration = Duration::from_millis(16);
-
-/// What to do with a directory that has no database.
-#[derive(PartialEq)]
-enum IfMissing {
-    Create,
-    Fail,
-}
 
 /// The durable engine, based on RocksDB.
 ///
@@ -74,8 +67,8 @@ enum IfMissing {
 /// ```
 pub struct RocksDbEngine {
     db: DB,
-    /// True if it has a write-ahead log.
-    log: bool,
+    /// True if RocksDB's write-ahead log is enabled.
+    has_wal: bool,
     /// Options for single reads.
     reads: ReadOptions,
     helpers: Helpers,
@@ -84,11 +77,11 @@ pub struct RocksDbEngine {
     /// Number of completed buffered writes, and how many of them were synced.
     written: AtomicU64,
     persisted: AtomicU64,
-    failed: Failure,
+    failed: WriteFailure,
     background: Arc<BackgroundError>,
     trash: Trash,
     /// Declared last, so that the directory stays locked until the database is closed.
-    directory: Directory,
+    directory: DatabaseDirectory,
 }
 
 impl RocksDbEngine {
@@ -125,48 +118,23 @@ impl RocksDbEngine {
         mut database: ::rocksdb::Options,
         if_missing: IfMissing,
     ) -> Result<RocksDbEngine, EngineError> {
-        let directory =
-            Directory::open(path, options.write_ahead_log, if_missing == IfMissing::Fail)?;
+        let directory = DatabaseDirectory::open(path, options.write_ahead_log, if_missing)?;
         database.create_if_missing(directory.is_new);
         database.create_missing_column_families(directory.is_new);
-        let failed = Failure::default();
+
+        let failed = WriteFailure::default();
         let background = BackgroundError::new(failed.clone());
         let trash = Trash::start(directory.path(), options.trash_descriptors().into())
             .map_err(io_error("start a thread for", directory.path()))?;
         database.set_info_logger(background.logger(trash.intake().clone()));
-        let open = |database: &::rocksdb::Options| {
-            let families = options.families().map_err(engine_error)?;
-            DB::open_cf_descriptors(database, directory.path(), families).map_err(engine_error)
-        };
-        let db = match open(&database) {
-            Err(EngineError::Corrupt(error)) if torn::is_torn(directory.path())? => {
-                tracing::warn!(
-                    error,
-                    "dropped an incomplete write at the end of the log, which was not synced before a crash"
-                );
-                database.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-                open(&database)?
-            }
-            result => result?,
-        };
-        let log = options.write_ahead_log;
-        let write_options = |durability| {
-            let mut options = WriteOptions::default();
-            options.set_sync(log && durability == Durability::Synced);
-            options.disable_wal(!log);
-            // RocksDB would wait forever if the operation it waits for failed. `put_batch` waits instead.
-            options.set_no_slowdown(true);
-            // History's keys are written in order: each goes next to the previous one in the memtable.
-            options.set_memtable_insert_hint_per_batch(true);
-            options
-        };
+
         let engine = RocksDbEngine {
-            db,
-            log,
+            db: open_or_recover(directory.path(), options, &mut database)?,
+            has_wal: options.write_ahead_log,
             reads: ReadOptions::default(),
             helpers: Helpers::default(),
-            synced: write_options(Durability::Synced),
-            buffered: write_options(Durability::Buffered),
+            synced: options.writes(Durability::Synced),
+            buffered: options.writes(Durability::Buffered),
             written: AtomicU64::new(0),
             persisted: AtomicU64::new(0),
             failed,
@@ -174,6 +142,7 @@ impl RocksDbEngine {
             trash,
             directory,
         };
+
         engine.directory.opened()?;
         engine.check_tables()?;
         Ok(engine)
@@ -181,8 +150,7 @@ impl RocksDbEngine {
 
     /// Checks that every table exists and has its size. RocksDB opens most of them only when it needs them.
     fn check_tables(&self) -> Result<(), EngineError> {
-        let tables = || self.db.live_files().map_err(engine_error);
-        for table in tables()? {
+        for table in self.tables()? {
             let path = self
                 .directory
                 .path()
@@ -193,8 +161,9 @@ impl RocksDbEngine {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => "is missing".to_owned(),
                 Err(error) => return Err(io_error("find", &path)(error)),
             };
-            // RocksDB may have merged it into another table meanwhile.
-            if tables()?.iter().any(|live| live.name == table.name) {
+
+            // A compaction may have deleted the table since it was listed. Only a table that is still live is damaged.
+            if self.tables()?.iter().any(|live| live.name == table.name) {
                 return Err(EngineError::Corrupt(format!(
                     "the table {} {problem}",
                     path.display()
@@ -204,6 +173,10 @@ impl RocksDbEngine {
         Ok(())
     }
 
+    fn tables(&self) -> Result<Vec<LiveFile>, EngineError> {
+        self.db.live_files().map_err(engine_error)
+    }
+
     fn family(&self, family: Family) -> Result<&ColumnFamily, EngineError> {
         let name = family_name(family);
         self.db
@@ -211,20 +184,23 @@ impl RocksDbEngine {
             .ok_or_else(|| EngineError::Corrupt(format!("the family {name} is missing")))
     }
 
-    /// Runs a write, unless an earlier one failed. Remembers a permanent failure.
-    fn writing<T>(&self, run: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
+    /// Runs a write, unless an earlier write failed. After a permanent failure of `run`, all later writes are refused.
+    fn run_write<T>(&self, run: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
         self.failed.check()?;
-        run().inspect_err(|error| {
-            if !self.is_transient(error) {
-                self.fail(error);
-            }
-        })
+
+        let result = run();
+        if let Err(error) = &result
+            && !self.is_transient(error)
+        {
+            self.fail(error);
+        }
+        result
     }
 
     /// Returns true if RocksDB recovers from this error by itself. With a write-ahead log, the effect of a failed write
     /// is unknown.
     fn is_transient(&self, error: &EngineError) -> bool {
-        !self.log && matches!(error, EngineError::Full(cause) if is_no_space(cause))
+        !self.has_wal && matches!(error, EngineError::Full(cause) if is_no_space(cause))
     }
 
     fn fail(&self, error: &EngineError) {
@@ -237,9 +213,10 @@ impl RocksDbEngine {
     /// Converts a read error. Corruption also stops writes, so that nothing is built on corrupt data.
     fn read_error(&self, error: ::rocksdb::Error) -> EngineError {
         if let Err(known @ EngineError::Corrupt(_)) = self.failed.check() {
-            // Converting the error may take a second.
+            // Skip the conversion, which may spend a second on checking whether a file stays unreadable.
             return known;
         }
+
         let error = engine_error(error);
         self.fail_if_corrupt(&error);
         error
@@ -252,7 +229,7 @@ impl RocksDbEngine {
     }
 
     /// Runs an operation that makes all earlier buffered writes durable.
-    fn persisting(&self, run: impl FnOnce() -> Result<(), EngineError>) -> Result<(), EngineError> {
+    fn run_sync(&self, run: impl FnOnce() -> Result<(), EngineError>) -> Result<(), EngineError> {
         // Count first: a write that ends during the operation may not be covered by it.
         let written = self.written.load(Ordering::SeqCst);
         run()?;
@@ -263,7 +240,7 @@ impl RocksDbEngine {
     /// Writes all memtables to tables.
     fn flush_tables(&self) -> Result<(), EngineError> {
         let families = [self.family(Family::History)?, self.family(Family::Meta)?];
-        self.persisting(|| {
+        self.run_sync(|| {
             self.db
                 .flush_cfs_opt(&families, &FlushOptions::default())
                 .map_err(engine_error)
@@ -276,8 +253,9 @@ impl RocksDbEngine {
         if self.persisted.load(Ordering::SeqCst) >= self.written.load(Ordering::SeqCst) {
             return Ok(());
         }
-        if self.log {
-            self.persisting(|| self.db.flush_wal(true).map_err(engine_error))
+
+        if self.has_wal {
+            self.run_sync(|| self.db.flush_wal(true).map_err(engine_error))
         } else {
             self.flush_tables()
         }
@@ -286,28 +264,25 @@ impl RocksDbEngine {
     /// Fails after errors of RocksDB's background work, such as a table that could not be written. RocksDB itself
     /// fails later writes only after some of them.
     fn check_background(&self) -> Result<(), EngineError> {
-        match self
-            .db
-            .property_int_value(BACKGROUND_ERRORS)
-            .map_err(engine_error)?
-        {
-            None | Some(0) => Ok(()),
-            _ => match self.background.get() {
-                error if self.is_transient(&error) => Ok(()),
-                error => Err(error),
-            },
+        let errors = self.db.property_int_value(BACKGROUND_ERRORS);
+        if errors.map_err(engine_error)?.unwrap_or(0) == 0 {
+            return Ok(());
+        }
+
+        match self.background.get() {
+            error if self.is_transient(&error) => Ok(()),
+            error => Err(error),
         }
     }
 
-    fn sum(&self, name: &::rocksdb::properties::PropName) -> Result<u64, EngineError> {
-        let of = |family| {
-            Ok(self
-                .db
-                .property_int_value_cf(self.family(family)?, name)
-                .map_err(engine_error)?
-                .unwrap_or(0))
-        };
-        [Family::History, Family::Meta].into_iter().map(of).sum()
+    /// Returns the sum of a property over both families.
+    fn sum_property(&self, name: &::rocksdb::properties::PropName) -> Result<u64, EngineError> {
+        let mut sum = 0;
+        for family in [Family::History, Family::Meta] {
+            let value = self.db.property_int_value_cf(self.family(family)?, name);
+            sum += value.map_err(engine_error)?.unwrap_or(0);
+        }
+        Ok(sum)
     }
 
     /// Writes a batch. Waits while memtables fill up faster than they are written to tables.
@@ -330,29 +305,57 @@ impl RocksDbEngine {
     fn encode(&self, batch: &Batch) -> Result<WriteBatch, EngineError> {
         let history = self.family(Family::History)?;
         let meta = self.family(Family::Meta)?;
-        let handle = |family| match family {
-            Family::History => history,
-            Family::Meta => meta,
-        };
+
         // Lengths and tags take up to a dozen bytes per entry.
         let mut writes =
             WriteBatch::with_capacity_bytes(16 + batch.bytes() + 12 * batch.ops().len());
         for op in batch.ops() {
             match op {
-                Op::Put(family, key, value) => writes.put_cf(handle(family), key, value),
-                Op::Delete(family, key) => writes.delete_cf(handle(family), key),
+                BatchOp::Put(Family::History, key, value) => writes.put_cf(history, key, value),
+                BatchOp::Put(Family::Meta, key, value) => writes.put_cf(meta, key, value),
+                BatchOp::Delete(Family::History, key) => writes.delete_cf(history, key),
+                BatchOp::Delete(Family::Meta, key) => writes.delete_cf(meta, key),
             }
         }
         Ok(writes)
     }
 }
 
+/// Opens the database. If a power failure has [torn] the end of its log, drops that end.
+fn open_or_recover(
+    path: &Path,
+    options: &Options,
+    database: &mut ::rocksdb::Options,
+) -> Result<DB, EngineError> {
+    match open_database(path, options, database) {
+        Err(EngineError::Corrupt(error)) if torn::is_torn(path)? => {
+            tracing::warn!(
+                error,
+                "dropped an incomplete write at the end of the log, which was not synced before a crash"
+            );
+            database.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+            open_database(path, options, database)
+        }
+        result => result,
+    }
+}
+
+fn open_database(
+    path: &Path,
+    options: &Options,
+    database: &::rocksdb::Options,
+) -> Result<DB, EngineError> {
+    let families = options.families().map_err(engine_error)?;
+    DB::open_cf_descriptors(database, path, families).map_err(engine_error)
+}
+
 impl Engine for RocksDbEngine {
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), EngineError> {
-        self.writing(|| {
-            if self.log && durability == Durability::Synced && !batch.is_empty() {
-                return self.persisting(|| self.put_batch(&batch, &self.synced));
+        self.run_write(|| {
+            if self.has_wal && durability == Durability::Synced && !batch.is_empty() {
+                return self.run_sync(|| self.put_batch(&batch, &self.synced));
             }
+
             if !batch.is_empty() {
                 self.put_batch(&batch, &self.buffered)?;
                 self.written.fetch_add(1, Ordering::SeqCst);
@@ -364,50 +367,59 @@ impl Engine for RocksDbEngine {
         })
     }
 
-    fn load_history(&self, entries: &mut dyn Iterator<Item = Entry>) -> Result<(), EngineError> {
-        self.writing(|| self.load_tables(entries, load::TABLE_BYTES))
+    fn load_history(
+        &self,
+        entries: &mut dyn Iterator<Item = EngineEntry>,
+    ) -> Result<(), EngineError> {
+        self.run_write(|| self.load_tables(entries, load::TABLE_BYTES))
     }
 
     fn sync(&self) -> Result<(), EngineError> {
-        self.writing(|| self.sync_all())
+        self.run_write(|| self.sync_all())
     }
 
     fn flush(&self) -> Result<(), EngineError> {
-        self.writing(|| self.flush_tables().and_then(|()| self.merge_small_tables()))
+        self.run_write(|| {
+            self.flush_tables()?;
+            self.merge_small_tables()
+        })
     }
 
     fn get_persisted(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        if self.log {
-            // The log doesn't tell which part is synced, so sync what was read.
+        if self.has_wal {
+            // RocksDB doesn't expose how much of its log is synced, so read the value and then make it durable.
             let value = self.get(family, key)?;
             self.sync()?;
             return Ok(value);
         }
+
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
         let value = self.get_with(family, key, &options)?;
-        // The caller relies on this value, which a flush in the background may have written.
+        // A background flush may have persisted this value. The caller relies on it from now on, so a manifest that
+        // loses that flush must be detected.
         self.directory.mark_manifest_end();
         Ok(value)
     }
 
     fn view(&self) -> Box<dyn Read + '_> {
-        Box::new(read::View::new(self))
+        Box::new(read::RocksDbView::new(self))
     }
 
     fn reclaim(&self, family: Family, to: Option<&[u8]>) -> Result<(), EngineError> {
-        self.writing(|| {
+        self.run_write(|| {
             self.flush_tables()?;
+
             let mut options = CompactOptions::default();
             // Allow other compactions and writes at the same time.
             options.set_exclusive_manual_compaction(false);
             let family = self.family(family)?;
-            let rewrite = || {
+            crate::ProgressLog::while_running("rewriting files to free their space", &|| {
                 self.db
-                    .compact_range_cf_opt(family, None::<&[u8]>, to, &options)
-            };
-            crate::ProgressLog::while_running("rewriting files to free their space", &rewrite);
-            // This call reports no errors itself.
+                    .compact_range_cf_opt(family, None::<&[u8]>, to, &options);
+            });
+
+            // RocksDB's compaction call reports no errors itself.
             self.check_background()
         })
     }
@@ -417,10 +429,8 @@ impl Engine for RocksDbEngine {
     }
 
     fn load_blob(&self, name: &str) -> Result<Option<Box<dyn Blob>>, EngineError> {
-        Ok(self
-            .directory
-            .load_blob(name)?
-            .map(|file| Box::new(file) as Box<dyn Blob>))
+        let file = self.directory.load_blob(name)?;
+        Ok(file.map(|file| Box::new(file) as Box<dyn Blob>))
     }
 
     fn blob_names(&self) -> Result<Vec<String>, EngineError> {
@@ -449,12 +459,15 @@ impl Engine for RocksDbEngine {
 
     fn sizes(&self) -> Result<Sizes, EngineError> {
         // Data in memory counts only without a write-ahead log; otherwise it is in the log file as well.
-        let unflushed = self.sum(SIZE_ALL_MEM_TABLES)?;
-        let total = self.directory.size()? + if self.log { 0 } else { unflushed };
+        let unflushed = self.sum_property(SIZE_ALL_MEM_TABLES)?;
+        let total = self.directory.size()? + if self.has_wal { 0 } else { unflushed };
+
         // Both families report the cache that they share.
-        let memory =
-            unflushed + self.sum(BLOCK_CACHE_USAGE)? / 2 + self.sum(ESTIMATE_TABLE_READERS_MEM)?;
-        let live = self.sum(ESTIMATE_LIVE_DATA_SIZE)? + self.sum(CUR_SIZE_ALL_MEM_TABLES)?;
+        let memory = unflushed
+            + self.sum_property(BLOCK_CACHE_USAGE)? / 2
+            + self.sum_property(ESTIMATE_TABLE_READERS_MEM)?;
+        let live = self.sum_property(ESTIMATE_LIVE_DATA_SIZE)?
+            + self.sum_property(CUR_SIZE_ALL_MEM_TABLES)?;
         Ok(Sizes {
             total,
             live: live.min(total),
@@ -473,17 +486,21 @@ impl Engine for RocksDbEngine {
             .db
             .property_value_cf(history, AGGREGATED_TABLE_PROPERTIES)
             .map_err(engine_error)?;
-        let bytes = tables.as_deref().and_then(|list| {
-            list.split("; ")
-                .find_map(|p| p.strip_prefix("raw value size="))
-        });
-        match bytes.and_then(|bytes| bytes.parse::<u64>().ok()) {
+
+        match tables.as_deref().and_then(raw_value_bytes) {
             Some(bytes) => Ok(bytes + unflushed.unwrap_or(0)),
             None => Err(EngineError::Io(
                 "can't read the properties of the tables".to_owned(),
             )),
         }
     }
+}
+
+/// Finds the size of all values in RocksDB's list of table properties.
+fn raw_value_bytes(properties: &str) -> Option<u64> {
+    let mut properties = properties.split("; ");
+    let bytes = properties.find_map(|property| property.strip_prefix("raw value size="))?;
+    bytes.parse().ok()
 }
 
 #[cfg(test)]
@@ -507,16 +524,18 @@ mod tests {
             IfMissing::Create,
         )
         .unwrap();
+
         let mut puts = Batch::default();
         let mut deletions = Batch::default();
-        ["a", "b", "c"]
-            .iter()
-            .for_each(|key| puts.put(Family::History, key, "value"));
-        ["a", "c"]
-            .iter()
-            .for_each(|key| deletions.delete(Family::History, key));
+        for key in ["a", "b", "c"] {
+            puts.put(Family::History, key, "value");
+        }
+        for key in ["a", "c"] {
+            deletions.delete(Family::History, key);
+        }
         engine.write(puts, Durability::Synced).unwrap();
         engine.write(deletions, Durability::Synced).unwrap();
+
         assert!(engine.get(Family::History, b"b").unwrap().is_some());
         assert_eq!(database.get_ticker_count(Ticker::BloomFilterUseful), 1);
     }

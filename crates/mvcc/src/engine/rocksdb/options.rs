@@ -2,10 +2,10 @@
 
 use ::rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode, Error,
-    Options as DbOptions,
+    Options as DbOptions, WriteOptions,
 };
 
-use crate::engine::Family;
+use crate::engine::{Durability, Family};
 
 /// Maximum number of overlapping tables. Each one makes reads slower.
 const L0_STOP: i32 = 36;
@@ -67,10 +67,10 @@ impl Options {
         options.set_paranoid_checks(true);
         // Uses one job for flushing and one for compaction. More jobs would compete with the server for CPU.
         options.set_max_background_jobs(2);
-        options.set_max_open_files(i32::from(
-            (self.max_open_tables - self.trash_descriptors()).max(16),
-        ));
+        let open_tables = (self.max_open_tables - self.trash_descriptors()).max(16);
+        options.set_max_open_files(i32::from(open_tables));
         options.set_skip_stats_update_on_db_open(true);
+
         // Finishing a scan must not delete files in the reader's thread.
         options.set_avoid_unnecessary_blocking_io(true);
         // Writes tables to disk as they grow. A sync of the log would otherwise queue behind a whole table.
@@ -78,8 +78,10 @@ impl Options {
         options.set_max_manifest_file_size(8 << 20);
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
+
         if self.write_ahead_log {
-            // Otherwise the family with few writes would keep the log of the other one.
+            // A log file is deleted only when both families are flushed. Without this limit, the family with few writes
+            // would keep old log files alive.
             options.set_max_total_wal_size(3 * self.memtable_bytes as u64);
             if self.reuse_log_files {
                 options.set_recycle_log_file_num(2);
@@ -92,6 +94,18 @@ impl Options {
             // Without a log, families must be flushed together to be consistent after a crash.
             options.set_atomic_flush(true);
         }
+        options
+    }
+
+    /// Settings for writes of this durability.
+    pub(super) fn writes(&self, durability: Durability) -> WriteOptions {
+        let mut options = WriteOptions::default();
+        options.set_sync(self.write_ahead_log && durability == Durability::Synced);
+        options.disable_wal(!self.write_ahead_log);
+        // RocksDB would wait forever if the operation it waits for failed. `put_batch` waits instead.
+        options.set_no_slowdown(true);
+        // History's keys are written in order: each goes next to the previous one in the memtable.
+        options.set_memtable_insert_hint_per_batch(true);
         options
     }
 
@@ -153,17 +167,20 @@ fn family_options(tables: &BlockBasedOptions, memtable_bytes: usize) -> Result<D
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size(memtable_bytes.max(64 << 10));
     options.set_max_write_buffer_number(3);
+
     // Don't slow down writes before they have to stop; the engine waits itself.
     options.set_level_zero_slowdown_writes_trigger(L0_STOP);
     options.set_level_zero_stop_writes_trigger(L0_STOP);
     options.set_soft_pending_compaction_bytes_limit(0);
-    // Deletions are scattered over all of history, so merging them into the last level rewrites all of it. They wait in
-    // the levels above, where each counts as two values, until those are full. With the default of 10, that would be
-    // when a twentieth of the last level is garbage; now it is about a quarter.
+
+    // Deletions are scattered over all of history, so merging them into the last level rewrites that whole level. The
+    // merge happens when the upper levels are full, where RocksDB counts a deletion as two values. With the default
+    // multiplier of 10, they are full when a twentieth of the last level is garbage; with 3, about a quarter.
     options.set_max_bytes_for_level_multiplier(3.0);
     // There is one thread for compactions, and new tables pile up while it is busy.
     options.set_max_compaction_bytes(256 << 20);
-    // Ends a block before an entry that doesn't fit, unless it is almost empty. By default that entry is still added,
-    // however large it is. The bindings have no setter for this.
+
+    // End a block before an entry that doesn't fit, unless the block is almost empty. By default, RocksDB adds that
+    // entry however large it is. The bindings have no setter for this option.
     options.get_options_from_string("block_based_table_factory={block_size_deviation=90}")
 }

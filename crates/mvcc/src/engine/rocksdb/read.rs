@@ -37,12 +37,13 @@ impl RocksDbEngine {
         Ok(Box::new(iter::from_fn(move || {
             let iterator = open.as_mut()?;
             let Some((key, value)) = iterator.item() else {
-                return open
-                    .take()?
-                    .status()
-                    .err()
-                    .map(|error| Err(self.read_error(error)));
+                // Taking the iterator ends the scan, so an error is reported only once.
+                return match open.take()?.status() {
+                    Ok(()) => None,
+                    Err(error) => Some(Err(self.read_error(error))),
+                };
             };
+
             let entry = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
             iterator.next();
             Some(Ok(entry))
@@ -57,13 +58,15 @@ impl RocksDbEngine {
         mut options: ReadOptions,
         visitor: &mut Visitor<'_>,
     ) -> Result<(), EngineError> {
-        // This saves a system call for each block. Scans do without it, since it would make short ones much slower.
+        // Readahead saves a system call for each block. `scan_with` doesn't set it, since short scans would be much
+        // slower.
         options.set_readahead_size(READAHEAD_BYTES);
+
         let mut iterator = self.seek(family, from, to, options)?;
-        while iterator
-            .item()
-            .is_some_and(|(key, value)| visitor(key, value).is_continue())
-        {
+        while let Some((key, value)) = iterator.item() {
+            if visitor(key, value).is_break() {
+                break;
+            }
             iterator.next();
         }
         iterator.status().map_err(|error| self.read_error(error))
@@ -80,6 +83,7 @@ impl RocksDbEngine {
         if let Some(to) = to {
             options.set_iterate_upper_bound(to);
         }
+
         let mut iterator = self.db.raw_iterator_cf_opt(self.family(family)?, options);
         iterator.seek(from);
         Ok(iterator)
@@ -122,18 +126,18 @@ impl Read for RocksDbEngine {
 }
 
 /// A snapshot of the engine.
-pub(super) struct View<'a> {
+pub(super) struct RocksDbView<'a> {
     engine: &'a RocksDbEngine,
     /// Options that read from the snapshot.
     reads: ReadOptions,
     snapshot: Snapshot<'a>,
 }
 
-impl<'a> View<'a> {
-    pub(super) fn new(engine: &'a RocksDbEngine) -> View<'a> {
+impl<'a> RocksDbView<'a> {
+    pub(super) fn new(engine: &'a RocksDbEngine) -> RocksDbView<'a> {
         let snapshot = engine.db.snapshot();
         let reads = as_of(&snapshot);
-        View {
+        RocksDbView {
             engine,
             reads,
             snapshot,
@@ -147,7 +151,7 @@ fn as_of(snapshot: &Snapshot<'_>) -> ReadOptions {
     options
 }
 
-impl Read for View<'_> {
+impl Read for RocksDbView<'_> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.engine.get_with(family, key, &self.reads)
     }

@@ -17,11 +17,13 @@ pub(super) fn is_torn(directory: &Path) -> Result<bool, EngineError> {
     let Some(last) = logs.pop() else {
         return Ok(false);
     };
+
     for log in logs {
         if first_bad_record(&read(&log)?).is_some() {
             return Ok(false);
         }
     }
+
     let log = read(&last)?;
     Ok(first_bad_record(&log).is_some_and(|record| has_hole(&log, record)))
 }
@@ -37,15 +39,14 @@ fn logs(directory: &Path) -> Result<Vec<PathBuf>, EngineError> {
     for entry in fs::read_dir(directory).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let number = name
-            .strip_suffix(".log")
-            .and_then(|number| number.parse::<u64>().ok());
-        if let Some(number) = number
+        if let Some(number) = name.strip_suffix(".log")
+            && let Ok(number) = number.parse::<u64>()
             && entry.metadata().map_err(failed)?.len() > 0
         {
             logs.push((number, entry.path()));
         }
     }
+
     logs.sort();
     Ok(logs.into_iter().map(|(_, path)| path).collect())
 }

@@ -4,8 +4,8 @@
 //! block the disk for tens of milliseconds, and with it every sync of a log. So we keep a file open while it is deleted,
 //! and then truncate it step by step. If the process ends, the kernel frees the rest.
 //!
-//! The crate `rocksdb` offers neither RocksDB's own slow deletion nor its event listeners, so the tables that will be
-//! deleted are taken from its log. A table that we miss is only freed at once.
+//! The crate `rocksdb` exposes neither RocksDB's own slow deletion nor its event listeners, so we learn from RocksDB's
+//! log messages which tables will be deleted. If we miss a table, its space is simply freed all at once.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -13,7 +13,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::{self, SyncSender};
+use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
@@ -41,28 +41,34 @@ struct OpenFiles {
     deleted: Mutex<Option<SyncSender<File>>>,
 }
 
+impl OpenFiles {
+    /// Truncates deleted files until the trash is dropped.
+    fn truncate_all(&self, deleted: Receiver<File>) {
+        for file in deleted {
+            if let Err(error) = truncate(&file, || self.deleted.lock().is_some()) {
+                tracing::debug!(%error, "can't truncate a deleted file, so its space is freed at once");
+            }
+        }
+    }
+}
+
 impl Trash {
     /// Starts the thread for the tables in `directory`. At most `descriptors` files are open for it, but at least one.
     pub(super) fn start(directory: &Path, descriptors: usize) -> io::Result<Trash> {
-        // Half are for inputs, and the others wait for the thread.
+        // Half of the descriptors are for the inputs of compactions, and the others for files that wait for the thread.
         let capacity = descriptors.saturating_sub(1) / 2;
         let (sender, deleted) = mpsc::sync_channel::<File>(capacity);
-        let directory = directory.to_owned();
-        let inputs = Mutex::default();
-        let intake = Intake(Arc::new(OpenFiles {
-            directory,
+        let files = Arc::new(OpenFiles {
+            directory: directory.to_owned(),
             capacity,
-            inputs,
+            inputs: Mutex::default(),
             deleted: Mutex::new(Some(sender)),
-        }));
-        let files = Arc::clone(&intake.0);
-        let thread = thread::Builder::new().name("trash".to_owned()).spawn(move || {
-            for file in deleted {
-                if let Err(error) = truncate(&file, || files.deleted.lock().is_some()) {
-                    tracing::debug!(%error, "can't truncate a deleted file, so its space is freed at once");
-                }
-            }
-        })?;
+        });
+        let intake = Intake(files.clone());
+
+        let thread = thread::Builder::new()
+            .name("trash".to_owned())
+            .spawn(move || files.truncate_all(deleted))?;
         Ok(Trash {
             intake,
             thread: Some(thread),
@@ -78,8 +84,11 @@ impl Drop for Trash {
     fn drop(&mut self) {
         self.intake.0.inputs.lock().clear();
         *self.intake.0.deleted.lock() = None;
-        // A panic of the thread has been printed, and leaves nothing to clean up.
-        let _ = self.thread.take().map(JoinHandle::join);
+
+        if let Some(thread) = self.thread.take() {
+            // If the thread panicked, the panic was already printed, and there is nothing to clean up.
+            let _ = thread.join();
+        }
     }
 }
 
@@ -93,25 +102,30 @@ impl Intake {
     ) -> Result<(), E> {
         let old = open_large(path);
         replace()?;
-        old.into_iter().for_each(|file| self.free(file));
+        if let Some(file) = old {
+            self.free(file);
+        }
         Ok(())
     }
 
     /// Opens or frees the tables that a message of RocksDB's log names. Call it from the logger itself, while the
     /// inputs of a compaction still exist.
     pub(super) fn follow(&self, message: &str) {
-        let OpenFiles {
-            directory,
-            capacity,
-            inputs,
-            ..
-        } = &*self.0;
-        for number in compaction_inputs(message).take_while(|_| inputs.lock().len() < *capacity) {
-            let table = open_large(&directory.join(format!("{number:06}.sst")));
-            inputs.lock().extend(table.map(|table| (number, table)));
+        let files = &*self.0;
+        for number in compaction_inputs(message) {
+            if files.inputs.lock().len() >= files.capacity {
+                break;
+            }
+            if let Some(table) = open_large(&files.directory.join(format!("{number:06}.sst"))) {
+                files.inputs.lock().insert(number, table);
+            }
         }
-        if let Some(table) = deleted_table(message).and_then(|number| inputs.lock().remove(&number))
-        {
+
+        let Some(number) = deleted_table(message) else {
+            return;
+        };
+        let table = files.inputs.lock().remove(&number);
+        if let Some(table) = table {
             self.free(table);
         }
     }
@@ -119,30 +133,34 @@ impl Intake {
     /// Queues a deleted file. If too many are waiting, it is freed at once: space matters more than latency then.
     fn free(&self, file: File) {
         let sender = self.0.deleted.lock().clone();
-        let _ = sender.map(|sender| sender.try_send(file));
+        if let Some(sender) = sender {
+            let _ = sender.try_send(file);
+        }
     }
 }
 
 /// Opens a file for truncating, unless it is too small for that to matter.
 fn open_large(path: &Path) -> Option<File> {
-    let is_large = path.metadata().is_ok_and(|file| file.len() > PIECE_BYTES);
-    is_large
-        .then(|| File::options().write(true).open(path).ok())
-        .flatten()
+    if path.metadata().ok()?.len() <= PIECE_BYTES {
+        return None;
+    }
+    File::options().write(true).open(path).ok()
 }
 
-/// Empties a deleted file. While `has_time` returns true, it does so in pieces, and leaves the disk to others for half
-/// of the time.
+/// Truncates a deleted file to zero. While `has_time` returns true, it frees one piece at a time, and sleeps as long as
+/// each piece took, so that other I/O gets half of the disk's time.
 fn truncate(file: &File, has_time: impl Fn() -> bool) -> io::Result<()> {
     let metadata = file.metadata()?;
     // The content must remain if the file has another name, as in a backup with hard links, or a reader has locked it.
     if metadata.nlink() > 0 || file.try_lock().is_err() {
         return Ok(());
     }
-    for pieces_left in (1..metadata.len().div_ceil(PIECE_BYTES))
-        .rev()
-        .take_while(|_| has_time())
-    {
+
+    let pieces = metadata.len().div_ceil(PIECE_BYTES);
+    for pieces_left in (1..pieces).rev() {
+        if !has_time() {
+            break;
+        }
         let start = Instant::now();
         file.set_len(pieces_left * PIECE_BYTES)?;
         thread::sleep(start.elapsed());
@@ -205,6 +223,7 @@ mod tests {
             .unwrap()
             .read_exact(&mut value)
             .unwrap();
+
         for _ in 0..3 {
             let mut batch = Batch::default();
             batch.put(Family::History, "key", &value);
@@ -212,6 +231,7 @@ mod tests {
             batch.put(Family::History, "other", "");
             engine.write(batch, Durability::Synced).unwrap();
         }
+
         let tables = tables(directory.path());
         fs::hard_link(&tables[0], backup.path().join("table")).unwrap();
         let tables: Vec<_> = tables
@@ -219,6 +239,7 @@ mod tests {
             .map(|path| File::open(path).unwrap())
             .collect();
         let size = len(&tables[0]);
+
         engine.reclaim(Family::History, None).unwrap();
         assert!(engine.get(Family::History, b"key").unwrap().unwrap() == value);
         drop(engine);
@@ -235,12 +256,14 @@ mod tests {
                 .unwrap()
         };
         let open = || File::open(directory.path().join("STENTOR-A")).unwrap();
+
         save(1);
         let mut reader = engine.load_blob("a").unwrap().unwrap();
         save(2);
         let second = open();
         save(3);
         drop(engine);
+
         let mut first = Vec::new();
         reader.read_to_end(&mut first).unwrap();
         assert!(first == vec![1; LARGE]);
@@ -274,6 +297,7 @@ mod tests {
                 .set_len(size)
                 .unwrap();
         }
+
         let trash = Trash::start(directory.path(), 5).unwrap();
         let follow = |message| {
             trash.intake().follow(message);
@@ -281,12 +305,14 @@ mod tests {
             open.sort_unstable();
             open
         };
+
         let started = r#"{"event": "compaction_started", "files_L0": [1, 2], "files_L6": [9, 3, 4], "score": 1}"#;
         assert_eq!(follow(started), [2, 3]);
         assert_eq!(
             follow(r#"{"event": "table_file_deletion", "file_number": 2, "status": "IO error"}"#),
             [3]
         );
+
         drop(trash);
         assert_eq!(
             len(&File::open(directory.path().join("000002.sst")).unwrap()),

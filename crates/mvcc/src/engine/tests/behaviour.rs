@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::super::{Batch, Durability, Engine, EngineError, Entry, Family, Read};
+use super::super::{Batch, Durability, Engine, EngineEntry, EngineError, Family, Read};
 
 pub(super) use Family::{History, Meta};
 
@@ -35,7 +35,7 @@ pub(super) fn entries(
     family: Family,
     from: &[u8],
     to: Option<&[u8]>,
-) -> Vec<Entry> {
+) -> Vec<EngineEntry> {
     read.scan(family, from, to)
         .unwrap()
         .map(Result::unwrap)
@@ -99,18 +99,15 @@ pub(super) fn deletes_and_empty_batches_work(storage: &dyn TestStorage) {
 
 pub(super) fn scans_respect_their_bounds(storage: &dyn TestStorage) {
     let engine = storage.open().unwrap();
-    engine
-        .write(
-            puts(
-                History,
-                &[("d", ""), ("a", ""), ("c", ""), ("b", ""), ("bb", "")],
-            ),
-            Durability::Synced,
-        )
-        .unwrap();
+    let batch = puts(
+        History,
+        &[("d", ""), ("a", ""), ("c", ""), ("b", ""), ("bb", "")],
+    );
+    engine.write(batch, Durability::Synced).unwrap();
     engine
         .write(puts(Meta, &[("b", "")]), Durability::Synced)
         .unwrap();
+
     for (from, to, expected) in [
         ("", None, "a b bb c d"),
         ("b", None, "b bb c d"),
@@ -283,6 +280,7 @@ pub(super) fn sync_and_flush_persist_buffered_writes(storage: &dyn TestStorage) 
             .unwrap()
             .map(text)
     };
+
     engine
         .write(puts(Meta, &[("n", "1")]), Durability::Buffered)
         .unwrap();
@@ -294,6 +292,7 @@ pub(super) fn sync_and_flush_persist_buffered_writes(storage: &dyn TestStorage) 
     assert_eq!(persisted(Meta, "n").as_deref(), at_once.then_some("1"));
     engine.sync().unwrap();
     assert_eq!(persisted(Meta, "n").as_deref(), Some("1"));
+
     engine
         .write(puts(Meta, &[("n", "2")]), Durability::Buffered)
         .unwrap();
@@ -303,6 +302,7 @@ pub(super) fn sync_and_flush_persist_buffered_writes(storage: &dyn TestStorage) 
     );
     engine.flush().unwrap();
     assert_eq!(persisted(Meta, "n").as_deref(), Some("2"));
+
     // A synced write makes all earlier ones durable.
     engine
         .write(puts(History, &[("h", "3")]), Durability::Buffered)
@@ -312,6 +312,7 @@ pub(super) fn sync_and_flush_persist_buffered_writes(storage: &dyn TestStorage) 
         .unwrap();
     assert_eq!(persisted(History, "h").as_deref(), Some("3"));
     assert_eq!(persisted(Meta, "n").as_deref(), Some("3"));
+
     let mut batch = Batch::default();
     batch.delete(Meta, "n");
     engine.write(batch, Durability::Buffered).unwrap();
@@ -334,6 +335,7 @@ pub(super) fn engines_lock_their_data(storage: &dyn TestStorage) {
 pub(super) fn sizes_reflect_stored_data(storage: &dyn TestStorage) {
     let engine = storage.open().unwrap();
     let before = engine.sizes().unwrap();
+
     // Random values, which don't compress.
     let mut random = super::Random::new(1);
     let mut batch = Batch::default();
@@ -351,14 +353,18 @@ pub(super) fn sizes_reflect_stored_data(storage: &dyn TestStorage) {
         full.live >= before.live + 900_000 && full.live <= full.total,
         "{before:?} {full:?}"
     );
+
     engine.flush().unwrap();
     let flushed = engine.sizes().unwrap();
     assert!(
         flushed.live >= 1_000_000 && flushed.live <= flushed.total,
         "{flushed:?}"
     );
+
     let mut batch = Batch::default();
-    (0..900).for_each(|n| batch.delete(History, format!("{n:04}")));
+    for n in 0..900 {
+        batch.delete(History, format!("{n:04}"));
+    }
     engine.write(batch, Durability::Synced).unwrap();
     engine.reclaim(History, Some(b"0900")).unwrap();
     engine.flush().unwrap();

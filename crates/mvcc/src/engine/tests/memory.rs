@@ -25,6 +25,7 @@ fn a_crash_discards_unsynced_writes() {
     engine
         .write(puts(History, &[("c", "")]), Durability::Buffered)
         .unwrap();
+
     let view = engine.view();
     disk.crash();
     assert_eq!(
@@ -33,6 +34,7 @@ fn a_crash_discards_unsynced_writes() {
         "a view has its own memory"
     );
     drop(view);
+
     assert!(matches!(
         engine.get(History, b"a"),
         Err(EngineError::Failed(_))
@@ -41,6 +43,7 @@ fn a_crash_discards_unsynced_writes() {
         engine.write(puts(Meta, &[("m", "")]), Durability::Synced),
         Err(EngineError::Failed(_))
     ));
+
     let reopened = MemoryEngine::open(&disk).unwrap();
     // Dropping the unusable engine must not unlock the disk.
     drop(engine);
@@ -88,23 +91,27 @@ fn failures_persist_until_reopening() {
         ("sync", Disk::fail_next_sync, |engine| engine.sync(), "a"),
         ("flush", Disk::fail_next_sync, |engine| engine.flush(), "a"),
     ];
+
     for (name, arrange, act, seen_afterwards) in cases {
         for fault in [Fault::Full, Fault::Io] {
             if name == "buffered write" && fault == Fault::Full {
                 // Skips the only temporary failure, which is tested below.
                 continue;
             }
+
             let disk = Disk::new();
             let engine = MemoryEngine::open(&disk).unwrap();
             engine
                 .write(puts(Meta, &[("a", "")]), Durability::Synced)
                 .unwrap();
+
             arrange(&disk, fault);
             let error = act(&engine).unwrap_err();
             match fault {
                 Fault::Full => assert!(matches!(error, EngineError::Full(_)), "{name}: {error}"),
                 Fault::Io => assert!(matches!(error, EngineError::Io(_)), "{name}: {error}"),
             }
+
             for durability in [Durability::Buffered, Durability::Synced] {
                 let refused = engine
                     .write(puts(Meta, &[("c", "")]), durability)
@@ -124,6 +131,7 @@ fn failures_persist_until_reopening() {
                 seen_afterwards,
                 "{name}: reads must continue"
             );
+
             drop(engine);
             let engine = MemoryEngine::open(&disk).unwrap();
             assert_eq!(keys(&engine, Meta, "", None), seen_afterwards, "{name}");
@@ -205,6 +213,7 @@ fn every_read_reports_corruption() {
     engine
         .write(puts(Meta, &[("b", "")]), Durability::Synced)
         .unwrap();
+
     let view = engine.view();
     disk.damage(History, b"b");
     assert!(matches!(
@@ -221,17 +230,20 @@ fn every_read_reports_corruption() {
     ));
     assert!(engine.get(History, b"a").unwrap().is_some());
     assert!(engine.get(Meta, b"b").unwrap().is_some());
+
     let found: Vec<bool> = view
         .scan(History, b"", None)
         .unwrap()
         .map(|entry| entry.is_ok())
         .collect();
     assert_eq!(found, [true, false], "a scan ends at its first error");
+
     let refused = engine.write(puts(Meta, &[("c", "")]), Durability::Synced);
     assert!(
         matches!(refused, Err(EngineError::Corrupt(_))),
         "{refused:?}"
     );
+
     disk.repair();
     assert_eq!(keys(&*view, History, "", None), "a b c");
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use stentor_harness::settings;
 
 use super::super::memory::Disk;
-use super::super::{Batch, Durability, Engine, Entry, Family, Read};
+use super::super::{Batch, Durability, Engine, EngineEntry, Family, Read};
 use super::Random;
 use super::behaviour::{History, Meta, TestStorage, entries};
 
@@ -134,10 +134,13 @@ impl Model {
                     keys.sort();
                 }
                 let found = super::get_many(read, family, &keys);
-                let key = |key: &Key| (family, Bytes::copy_from_slice(key));
                 let expected: Vec<Option<Bytes>> = keys
                     .iter()
-                    .map(|k| expected.get(&key(k)).cloned())
+                    .map(|key| {
+                        expected
+                            .get(&(family, Bytes::copy_from_slice(key)))
+                            .cloned()
+                    })
                     .collect();
                 assert_eq!(found, expected);
             }
@@ -221,6 +224,7 @@ impl Model {
             }
             _ => return,
         };
+
         *self.counts.entry(name).or_default() += 1;
     }
 
@@ -248,7 +252,7 @@ impl Model {
     }
 }
 
-fn scan(state: &State, family: Family, from: &[u8], to: Option<&Bytes>) -> Vec<Entry> {
+fn scan(state: &State, family: Family, from: &[u8], to: Option<&Bytes>) -> Vec<EngineEntry> {
     let of_family = state.iter().filter(|((of, _), _)| *of == family);
     let entries = of_family.map(|((_, key), value)| (key.clone(), value.clone()));
     entries

@@ -104,6 +104,7 @@ fn the_data_format_is_checked() {
         fs::read_to_string(&format).unwrap(),
         "stentor data format 2\n"
     );
+
     fs::write(&format, "stentor data format 3\n").unwrap();
     assert_eq!(
         directory.refusal(),
@@ -118,6 +119,7 @@ fn the_data_format_is_checked() {
             .to_string()
             .contains("use the version that wrote it")
     );
+
     fs::write(&format, "stentor data format 1\n").unwrap();
     assert_eq!(
         directory.refusal(),
@@ -126,6 +128,7 @@ fn the_data_format_is_checked() {
             supported: 2
         }
     );
+
     for unreadable in ["", "stentor data format 0\n", "something else\n"] {
         fs::write(&format, unreadable).unwrap();
         assert!(
@@ -133,6 +136,7 @@ fn the_data_format_is_checked() {
             "{unreadable:?}"
         );
     }
+
     fs::remove_file(&format).unwrap();
     let error = directory.refusal();
     assert!(
@@ -140,6 +144,7 @@ fn the_data_format_is_checked() {
         "{error}"
     );
     assert!(!format.exists(), "a foreign directory stays as it is");
+
     fs::write(&format, "stentor data format 2\n").unwrap();
     assert_eq!(
         keys(&directory.engine().unwrap(), History, "", None),
@@ -324,30 +329,27 @@ fn reclaiming_space_does_not_block_writes() {
     let engine = directory.engine().unwrap();
     let value = "0123456789".repeat(100);
     for n in 0..2000u32 {
-        engine
-            .write(
-                puts(History, &[(&format!("{n:08}"), &value)]),
-                Durability::Buffered,
-            )
-            .unwrap();
+        let batch = puts(History, &[(&format!("{n:08}"), &value)]);
+        engine.write(batch, Durability::Buffered).unwrap();
     }
+
     std::thread::scope(|scope| {
         let reclaiming = scope.spawn(|| {
             let mut batch = Batch::default();
-            (0..1500u32).for_each(|n| batch.delete(History, format!("{n:08}")));
+            for n in 0..1500u32 {
+                batch.delete(History, format!("{n:08}"));
+            }
             engine.write(batch, Durability::Buffered).unwrap();
             engine.reclaim(History, Some(b"00001500")).unwrap();
         });
+
         let mut n = 2000u32;
         while !reclaiming.is_finished() || n < 2100 {
-            engine
-                .write(
-                    puts(History, &[(&format!("{n:08}"), &value)]),
-                    Durability::Buffered,
-                )
-                .unwrap();
+            let batch = puts(History, &[(&format!("{n:08}"), &value)]);
+            engine.write(batch, Durability::Buffered).unwrap();
             n += 1;
         }
+
         reclaiming.join().unwrap();
         let expected: Vec<String> = (1500..n).map(|n| format!("{n:08}")).collect();
         assert_eq!(keys(&engine, History, "", None), expected.join(" "));

@@ -1,8 +1,8 @@
 //! Tells which changes are older than the retention.
 //!
-//! The times of changes aren't used, since a wrong clock would remove all of them at once. Instead, the archive marks
-//! the newest revision from time to time, and counts how long it has been running since. A change is therefore never
-//! removed early, and is kept longer by the time for which the member was stopped.
+//! The timestamps of changes aren't used, since a wrong clock would expire all of them at once. Instead, the archive
+//! periodically records a *mark*: the newest revision, with an age that grows while the process runs. So a change is
+//! never removed early, and downtime extends its retention.
 
 use std::time::Duration;
 
@@ -13,50 +13,52 @@ use stentor_proto::storagepb::archive_ages::Mark;
 /// Number of marks per retention. A change is kept until the next mark expires.
 const MARKS: u64 = 100;
 
-/// Lets time pass, and marks the newest revision if that is due. Returns whether the ages have changed.
+/// Adds `passed` to the age of each mark, and adds a mark for the `newest` revision if one is due. Returns whether
+/// `ages` changed.
 pub(super) fn advance(
     ages: &mut ArchiveAges,
     passed: Duration,
     newest: Revision,
     retention: Duration,
 ) -> bool {
-    let before = ages.marks.clone();
+    let old_marks = ages.marks.clone();
     let retention_ms = millis(retention);
-    for mark in ages
-        .marks
-        .iter_mut()
-        .filter(|mark| mark.age_ms < retention_ms)
-    {
-        mark.age_ms = mark.age_ms.saturating_add(millis(passed));
+    for mark in &mut ages.marks {
+        if mark.age_ms < retention_ms {
+            mark.age_ms = mark.age_ms.saturating_add(millis(passed));
+        }
     }
-    if ages
-        .marks
-        .last()
-        .is_none_or(|last| last.revision < newest.get() && last.age_ms >= retention_ms / MARKS)
-    {
+
+    let is_mark_due = match ages.marks.last() {
+        Some(last) => last.revision < newest.get() && last.age_ms >= retention_ms / MARKS,
+        None => true,
+    };
+    if is_mark_due {
         ages.marks.push(Mark {
             revision: newest.get(),
             age_ms: 0,
         });
     }
+
+    // The newest expired mark stays, since it tells up to which revision changes may be removed.
     let expired = ages
         .marks
         .iter()
         .take_while(|mark| mark.age_ms >= retention_ms)
         .count();
     ages.marks.drain(..expired.saturating_sub(1));
-    ages.marks != before
+
+    ages.marks != old_marks
 }
 
 /// Returns the revision up to which all changes are older than the retention.
 pub(super) fn expired(ages: &ArchiveAges, retention: Duration) -> Revision {
-    let oldest = ages
-        .marks
-        .first()
-        .filter(|mark| mark.age_ms >= millis(retention));
-    oldest
-        .and_then(|mark| Revision::new(mark.revision))
-        .unwrap_or_default()
+    match ages.marks.first() {
+        Some(oldest) if oldest.age_ms >= millis(retention) => {
+            Revision::new(oldest.revision).unwrap_or_default()
+        }
+        _ => Revision::ZERO,
+    }
 }
 
 fn millis(duration: Duration) -> u64 {

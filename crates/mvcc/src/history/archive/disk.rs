@@ -1,4 +1,4 @@
-//! The place of an archive.
+//! The storage that holds an archive's engine.
 
 use std::sync::Arc;
 
@@ -54,10 +54,10 @@ pub trait ArchiveDisk: Send + Sync {
 
 /// Storage for an archive in memory. Clones share it.
 #[derive(Clone, Default)]
-pub struct MemoryDisk(Arc<Mutex<Memory>>);
+pub struct MemoryDisk(Arc<Mutex<MemoryDiskState>>);
 
 #[derive(Default)]
-struct Memory {
+struct MemoryDiskState {
     disk: Disk,
     exists: bool,
 }
@@ -88,7 +88,7 @@ impl ArchiveDisk for MemoryDisk {
     }
 
     fn remove(&self) -> Result<(), EngineError> {
-        *self.0.lock() = Memory::default();
+        *self.0.lock() = MemoryDiskState::default();
         Ok(())
     }
 

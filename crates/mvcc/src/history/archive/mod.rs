@@ -1,20 +1,20 @@
 //! Keeps compacted history in an engine of its own.
 //!
-//! The archive [holds](Store::hold_history) the store's history until it has a durable copy. It contains a contiguous
-//! range of changes, and for each of them the pair that it has replaced. So it knows all states of a key that has
-//! changed in that range. For any other key, the store still has the right pair.
+//! The archive pins the store's history with [`Store::hold_history`] until it has a durable copy. It contains a
+//! contiguous range of changes, and the pair that each of them replaced. So it knows all states of a key that changed
+//! in that range. For any other key, the store still has the right pair.
 //!
 //! The quota, hashes and snapshots of the store don't include the archive. A second compacted revision in the store would
 //! save the copy, but every kept version would then stay in the index in memory, and travel in every snapshot.
 //!
-//! An archive that can't be used is set aside. Only age, the quota and a nearly full disk remove anything.
+//! An archive that can't be used is *set aside*: moved away, and replaced by an empty one. Data is deleted only because
+//! of its age, the quota, or a nearly full disk.
 //!
 //! Lock order: `Archive::work`, then `Archive::engine`, or the locks of the store. No lock is taken under
 //! `Archive::archived`.
 
 mod ages;
 mod disk;
-pub(crate) mod format;
 mod view;
 mod writer;
 
@@ -32,14 +32,14 @@ use crate::engine::{Durability, Engine, EngineError, Family};
 use crate::{Extension, Store, View};
 
 pub use disk::{ArchiveDisk, MemoryDisk, Space};
-use format::{Extent, Update};
 pub use view::ArchiveView;
-use writer::Writer;
+use writer::ArchiveWriter;
 
+use super::archive_format::{ArchiveUpdate, Extent};
 use super::timeline::oldest_from;
 use super::{Error, Stamp, Timeline};
 
-/// Time for which an archive that fails still holds the store's history, so that a short failure leaves no gap.
+/// Time for which a failing archive keeps the store's history pinned, so that a short failure leaves no gap.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// Limits of an archive. The oldest changes are removed when either one is exceeded.
@@ -53,11 +53,11 @@ pub struct Retention {
 
 /// Result of [`Archive::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum ArchiveStep {
     /// Some changes were copied or removed, and there may be more.
     Worked,
     /// The archive can't be used, and was set aside. The next step starts an empty one.
-    SetAside(Unusable),
+    SetAside(SetAsideReason),
     /// The archive has seen later revisions than the store has. It isn't used until the store gets there, or
     /// [`Archive::store_has_caught_up`] is called.
     Ahead,
@@ -79,13 +79,13 @@ pub enum Archived {
     Unknown,
     /// The archive can't be used at the moment.
     Nothing,
-    /// It has all changes of these revisions. Later ones follow once they are compacted.
+    /// The archive has all changes of these revisions. Later revisions are added once they are compacted.
     Revisions(Range<Revision>),
 }
 
 /// Reason why an archive was set aside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unusable {
+pub enum SetAsideReason {
     /// Some of its data can't be read.
     #[error("it is damaged")]
     Damaged,
@@ -95,7 +95,7 @@ pub enum Unusable {
     /// The store was replaced by an older copy of itself.
     #[error("the store has gone back to an earlier state")]
     Abandoned,
-    /// The store no longer has the changes that follow it.
+    /// The store no longer has the changes that follow the archive's end.
     #[error("the store was compacted beyond its end")]
     Gap,
 }
@@ -114,6 +114,16 @@ pub enum ArchiveError {
     Store(crate::Error),
 }
 
+impl ArchiveError {
+    fn is_lack_of_space(&self) -> bool {
+        matches!(
+            self,
+            ArchiveError::ShortOfSpace
+                | ArchiveError::Archive(crate::Error::Engine(EngineError::Full(_)))
+        )
+    }
+}
+
 impl From<EngineError> for ArchiveError {
     fn from(error: EngineError) -> ArchiveError {
         ArchiveError::Archive(error.into())
@@ -127,34 +137,44 @@ impl From<EngineError> for ArchiveError {
 pub struct Archive {
     disk: Arc<dyn ArchiveDisk>,
     retention: Retention,
-    /// The compacted revision when the hold began. A store that was imported may never have had earlier changes.
+    /// The compacted revision when history was first pinned. An imported store may never have had earlier changes.
     first_held: Revision,
     /// Readers hold this lock, since the engine must be closed before it is moved.
     engine: RwLock<Option<Arc<dyn Engine>>>,
     /// True if a reader has found damage.
     is_damaged: AtomicBool,
-    work: Mutex<Work>,
-    /// What the last step has left. Readers of this never wait for the disk.
+    work: Mutex<ArchiveWork>,
+    /// The revisions after the last step. They have a lock of their own, so that reading them never waits for the disk.
     archived: Mutex<Archived>,
     observers: Mutex<Vec<Box<dyn Fn() + Send>>>,
 }
 
 /// State that is kept between steps.
 #[derive(Default)]
-struct Work {
-    writer: Option<Writer>,
+struct ArchiveWork {
+    writer: Option<ArchiveWriter>,
     has_caught_up: bool,
     failing_since: Option<Duration>,
     /// When an archive was last set aside, unless all of them were removed since.
     set_aside_at: Option<Duration>,
 }
 
+/// How an open archive relates to the history of its store.
+enum Continuity {
+    /// The store continues the archive.
+    Continued,
+    /// The archive has later revisions than the store, so the two can't be compared yet.
+    Ahead,
+    Broken(SetAsideReason),
+}
+
 impl Archive {
-    /// Creates the archive of a store, and holds its history. Call this before space is reclaimed.
+    /// Creates the archive of a store, and pins the store's history with [`Store::hold_history`], so that no change is
+    /// reclaimed before it is archived. Call this before the store starts to reclaim space.
     ///
     /// # Errors
-    /// Returns [`EngineError::TooNew`] if a later version has written the disk. Running without that archive would
-    /// leave a gap after it. All other errors are left to the first step.
+    /// Returns [`EngineError::TooNew`] if the archive was written by a newer version. Running without that archive
+    /// would leave a gap in it. Other errors are reported by the first call of [`Archive::step`].
     pub fn new<E: Extension>(
         store: &Store<E>,
         disk: Arc<dyn ArchiveDisk>,
@@ -165,11 +185,14 @@ impl Archive {
         {
             return Err(error);
         }
+
         store.hold_history(Revision::ZERO);
-        // An earlier process may have set some aside.
-        let work = Mutex::new(Work {
+
+        // An earlier process may have set archives aside. Treat them as set aside at time zero, so that they are
+        // eventually removed.
+        let work = Mutex::new(ArchiveWork {
             set_aside_at: Some(Duration::ZERO),
-            ..Work::default()
+            ..ArchiveWork::default()
         });
         let first_held = store.view().compacted().unwrap_or_default();
         Ok(Archive {
@@ -184,49 +207,62 @@ impl Archive {
         })
     }
 
-    /// Copies some compacted changes, or removes some old ones. Call it until it returns [`Step::Idle`]: after each
+    /// Copies some compacted changes, or removes some old ones. Call it until it returns [`ArchiveStep::Idle`]: after each
     /// compaction, and every few seconds. An archive is only continued with the `store_id` that it was begun with.
     /// `now` is the time since the archive was created, by a monotonic clock.
     ///
     /// # Errors
     /// Returns an [`ArchiveError`] after closing the archive. If space is short, or steps have failed for a minute, the
-    /// store's history is no longer held.
+    /// store's history is no longer pinned.
     pub fn step<E: Extension>(
         &self,
         store: &Store<E>,
         store_id: u64,
         now: Duration,
-    ) -> Result<Step, ArchiveError> {
+    ) -> Result<ArchiveStep, ArchiveError> {
         let work = &mut *self.work.lock();
         let step = match self.try_step(work, store, store_id, now) {
             Err(ArchiveError::Archive(error)) if error.is_damage() => {
-                self.set_aside(work, Unusable::Damaged, now)
+                self.set_aside(work, SetAsideReason::Damaged, now)
             }
             step => step,
         };
-        let Err(error) = &step else {
-            work.failing_since = None;
-            self.publish(self.archived_after(work));
-            return step;
-        };
-        self.publish(Archived::Nothing);
-        self.close(work);
-        let needs_space = matches!(
-            error,
-            ArchiveError::ShortOfSpace
-                | ArchiveError::Archive(crate::Error::Engine(EngineError::Full(_)))
-        );
-        if needs_space || now.saturating_sub(*work.failing_since.get_or_insert(now)) >= GRACE_PERIOD
-        {
-            store.hold_history(Revision::MAX);
+
+        match &step {
+            Ok(_) => {
+                work.failing_since = None;
+                self.publish(self.archived_after(work));
+            }
+            Err(error) => self.close_after_failure(work, store, error, now),
         }
         step
     }
 
-    fn archived_after(&self, work: &Work) -> Archived {
+    /// Closes the archive after a failed step. Lets the store reclaim its history if space is short, or once the
+    /// failure has lasted for [`GRACE_PERIOD`].
+    fn close_after_failure<E: Extension>(
+        &self,
+        work: &mut ArchiveWork,
+        store: &Store<E>,
+        error: &ArchiveError,
+        now: Duration,
+    ) {
+        self.publish(Archived::Nothing);
+        self.close(work);
+
+        if !error.is_lack_of_space() {
+            let failing_since = *work.failing_since.get_or_insert(now);
+            if now.saturating_sub(failing_since) < GRACE_PERIOD {
+                return;
+            }
+        }
+        store.hold_history(Revision::MAX);
+    }
+
+    fn archived_after(&self, work: &ArchiveWork) -> Archived {
         match &work.writer {
-            Some(writer) if self.engine.read().is_some() => {
-                Archived::Revisions(writer.state.revisions())
+            Some(writer) if self.is_open_to_readers() => {
+                Archived::Revisions(writer.extent.revisions())
             }
             _ => Archived::Unknown,
         }
@@ -262,8 +298,8 @@ impl Archive {
         Some(read(&view))
     }
 
-    /// Declares that the store has all writes that were acknowledged before the archive was created. An archive that is
-    /// still [ahead](Step::Ahead) has another history.
+    /// Declares that the store has applied all writes that were acknowledged before the archive was created. If the
+    /// archive is still [ahead](ArchiveStep::Ahead), its history has diverged, and the next step sets it aside.
     pub fn store_has_caught_up(&self) {
         self.work.lock().has_caught_up = true;
     }
@@ -275,11 +311,12 @@ impl Archive {
             .lock()
             .writer
             .as_ref()
-            .map(|writer| writer.state.end.revision)
+            .map(|writer| writer.extent.end.revision)
     }
 
-    /// Reads the history of a view. It includes the archive if its [end](Archive::end) has reached the view's
-    /// compacted revision. If the archive turns out to be damaged, `read` is called again without it.
+    /// Calls `read` with the history of a view. That history includes the archive if the archive's [end](Archive::end)
+    /// has reached the view's compacted revision. If the archive turns out to be damaged, `read` is called again
+    /// without it.
     ///
     /// # Errors
     /// Returns the error of `read`, or an error if the archive can't be read.
@@ -292,75 +329,50 @@ impl Archive {
         let Some(engine) = &*engine else {
             return read(&Timeline::new(view));
         };
+
         let snapshot = engine.view();
-        let is_damage = |result: &Result<T, Error>| matches!(result, Err(Error::Store(error)) if error.is_damage());
         let result = Timeline::with_archive(view, &*snapshot).and_then(|timeline| read(&timeline));
         if !is_damage(&result) {
             return result;
         }
+
+        // If the store alone shows no damage, the damage must be in the archive.
         let result = read(&Timeline::new(view));
-        self.is_damaged
-            .fetch_or(!is_damage(&result), Ordering::Relaxed);
+        if !is_damage(&result) {
+            self.is_damaged.store(true, Ordering::Relaxed);
+        }
         result
     }
 
+    /// Does the work of [`Archive::step`], which handles the errors.
     fn try_step<E: Extension>(
         &self,
-        work: &mut Work,
+        work: &mut ArchiveWork,
         store: &Store<E>,
         store_id: u64,
         now: Duration,
-    ) -> Result<Step, ArchiveError> {
+    ) -> Result<ArchiveStep, ArchiveError> {
         let space = self.disk.space();
-        // Archives that were set aside are removed when their changes have expired, or when space runs out.
-        let is_due =
-            |since| space == Space::Exhausted || now.saturating_sub(since) > self.retention.age;
-        if work.set_aside_at.take_if(|since| is_due(*since)).is_some() {
-            self.disk.remove_set_aside()?;
-            return Ok(Step::Worked);
+        if let Some(step) = self.free_space(work, space, now)? {
+            return Ok(step);
         }
-        if space == Space::Exhausted {
-            if !self.disk.exists() {
-                return Err(ArchiveError::ShortOfSpace);
-            }
-            self.close(work);
-            self.disk.remove()?;
-            return Ok(Step::Removed);
-        }
-        let is_in_use = self.engine.read().is_some();
+
         let writer = match &mut work.writer {
             Some(writer) => writer,
             closed => closed.insert(self.open(store, store_id, now)?),
         };
         let view = store.view();
-        let state = writer.state;
-        let unusable = match state.seal.filter(|_| !is_in_use) {
-            _ if self.is_damaged.load(Ordering::Relaxed) => Some(Unusable::Damaged),
-            _ if state.store_id != store_id => Some(Unusable::Foreign),
-            _ if view.complete_from() > state.end.revision => Some(Unusable::Gap),
-            None => None,
-            Some(seal) if seal.revision > view.revision() && !work.has_caught_up => {
-                return Ok(Step::Ahead);
-            }
-            Some(seal) => {
-                let sum = view
-                    .history_sum(seal.revision)
-                    .map_err(ArchiveError::Store)?;
-                (seal.revision > view.revision() || sum != seal.sum).then_some(Unusable::Abandoned)
-            }
-        };
-        if let Some(why) = unusable {
-            if state.bytes > 0 {
-                return self.set_aside(work, why, now);
-            }
-            // An empty archive isn't worth setting aside.
-            self.close(work);
-            self.disk.remove()?;
-            return Ok(Step::Worked);
+        let extent = writer.extent;
+        match self.continuity(extent, &view, store_id)? {
+            Continuity::Continued => {}
+            Continuity::Ahead if !work.has_caught_up => return Ok(ArchiveStep::Ahead),
+            Continuity::Ahead => return self.discard(work, extent, SetAsideReason::Abandoned, now),
+            Continuity::Broken(reason) => return self.discard(work, extent, reason, now),
         }
-        if !is_in_use {
+        if !self.is_open_to_readers() {
             *self.engine.write() = Some(writer.engine.clone());
         }
+
         let has_worked = writer.step(&view, self.retention, space, now)?;
         drop(view);
         // Release only what the archive has flushed. If the store reclaimed more, a crash would leave a gap.
@@ -368,16 +380,104 @@ impl Archive {
         if !has_worked {
             writer.reclaim_if_due(now)?;
         }
+
         // Writers may be waiting for this CPU.
         thread::yield_now();
         Ok(if has_worked {
-            Step::Worked
+            ArchiveStep::Worked
         } else {
-            Step::Idle {
-                oldest: writer.state.oldest,
-                bytes: writer.state.bytes,
+            ArchiveStep::Idle {
+                oldest: writer.extent.oldest,
+                bytes: writer.extent.bytes,
             }
         })
+    }
+
+    /// Deletes the archives that were set aside once they have expired or the disk is full. If the disk stays full, the
+    /// next call deletes the current archive. Returns `None` if nothing had to be deleted.
+    fn free_space(
+        &self,
+        work: &mut ArchiveWork,
+        space: Space,
+        now: Duration,
+    ) -> Result<Option<ArchiveStep>, ArchiveError> {
+        let is_exhausted = space == Space::Exhausted;
+        if let Some(since) = work.set_aside_at
+            && (is_exhausted || now.saturating_sub(since) > self.retention.age)
+        {
+            work.set_aside_at = None;
+            self.disk.remove_set_aside()?;
+            return Ok(Some(ArchiveStep::Worked));
+        }
+
+        if !is_exhausted {
+            return Ok(None);
+        }
+        if !self.disk.exists() {
+            return Err(ArchiveError::ShortOfSpace);
+        }
+
+        self.close(work);
+        self.disk.remove()?;
+        Ok(Some(ArchiveStep::Removed))
+    }
+
+    /// Returns whether readers have access to the engine.
+    fn is_open_to_readers(&self) -> bool {
+        self.engine.read().is_some()
+    }
+
+    /// Decides whether an archive with this extent belongs to the history of `view`.
+    fn continuity(
+        &self,
+        extent: Extent,
+        view: &View,
+        store_id: u64,
+    ) -> Result<Continuity, ArchiveError> {
+        if self.is_damaged.load(Ordering::Relaxed) {
+            return Ok(Continuity::Broken(SetAsideReason::Damaged));
+        }
+        if extent.store_id != store_id {
+            return Ok(Continuity::Broken(SetAsideReason::Foreign));
+        }
+        if view.complete_from() > extent.end.revision {
+            return Ok(Continuity::Broken(SetAsideReason::Gap));
+        }
+
+        // The seal is the store's revision and history checksum at the last copy. If the store's checksum at that
+        // revision is different now, its history has diverged. An archive that is open to readers has already passed
+        // this check.
+        if let Some(seal) = extent.seal
+            && !self.is_open_to_readers()
+        {
+            if seal.revision > view.revision() {
+                return Ok(Continuity::Ahead);
+            }
+            let sum = view
+                .history_sum(seal.revision)
+                .map_err(ArchiveError::Store)?;
+            if sum != seal.sum {
+                return Ok(Continuity::Broken(SetAsideReason::Abandoned));
+            }
+        }
+        Ok(Continuity::Continued)
+    }
+
+    /// Sets an unusable archive aside, or removes it if it is empty.
+    fn discard(
+        &self,
+        work: &mut ArchiveWork,
+        extent: Extent,
+        reason: SetAsideReason,
+        now: Duration,
+    ) -> Result<ArchiveStep, ArchiveError> {
+        if extent.bytes > 0 {
+            return self.set_aside(work, reason, now);
+        }
+
+        self.close(work);
+        self.disk.remove()?;
+        Ok(ArchiveStep::Worked)
     }
 
     fn open<E: Extension>(
@@ -385,39 +485,47 @@ impl Archive {
         store: &Store<E>,
         store_id: u64,
         now: Duration,
-    ) -> Result<Writer, ArchiveError> {
-        // No space may be reclaimed between taking the view and holding what it has.
+    ) -> Result<ArchiveWriter, ArchiveError> {
+        // Pin all history first, so that the store can't reclaim the changes at which a new archive starts.
         store.hold_history(Revision::ZERO);
         let engine = self.disk.open()?;
-        let state = match Extent::load(&*engine)? {
-            Some(state) => state,
-            None if engine.scan(Family::History, &[], None)?.next().is_some() => {
-                return Err(
-                    crate::Error::inconsistent("the state of the archive is missing").into(),
-                );
-            }
-            None => {
-                // The member already serves, so it may have compacted changes that are still held.
-                let view = store.view();
-                let held = view.complete_from().max(self.first_held);
-                let oldest = oldest_from(&view, held).map_err(ArchiveError::Store)?;
-                let start = oldest.revision.into();
-                let state = Extent {
-                    store_id,
-                    start,
-                    end: start,
-                    oldest,
-                    bytes: 0,
-                    seal: None,
-                };
-                engine.write(Update::new(state).into_batch(), Durability::Synced)?;
-                state
-            }
-        };
-        Writer::new(engine, state, now)
+        if let Some(extent) = Extent::load(&*engine)? {
+            return ArchiveWriter::new(engine, extent, now);
+        }
+
+        if engine.scan(Family::History, &[], None)?.next().is_some() {
+            return Err(crate::Error::inconsistent("the state of the archive is missing").into());
+        }
+
+        let extent = self.initialize(&*engine, &store.view(), store_id)?;
+        ArchiveWriter::new(engine, extent, now)
     }
 
-    fn close(&self, work: &mut Work) {
+    /// Turns an empty engine into an archive that starts at the oldest pinned change of the store.
+    fn initialize(
+        &self,
+        engine: &dyn Engine,
+        view: &View,
+        store_id: u64,
+    ) -> Result<Extent, ArchiveError> {
+        // The store may have been compacted since `Archive::new`. Those changes are pinned, so include them.
+        let oldest_pinned = view.complete_from().max(self.first_held);
+        let oldest = oldest_from(view, oldest_pinned).map_err(ArchiveError::Store)?;
+        let start = oldest.revision.into();
+
+        let extent = Extent {
+            store_id,
+            start,
+            end: start,
+            oldest,
+            bytes: 0,
+            seal: None,
+        };
+        engine.write(ArchiveUpdate::new(extent).into_batch(), Durability::Synced)?;
+        Ok(extent)
+    }
+
+    fn close(&self, work: &mut ArchiveWork) {
         work.writer = None;
         *self.engine.write() = None;
         self.is_damaged.store(false, Ordering::Relaxed);
@@ -425,13 +533,17 @@ impl Archive {
 
     fn set_aside(
         &self,
-        work: &mut Work,
-        why: Unusable,
+        work: &mut ArchiveWork,
+        reason: SetAsideReason,
         now: Duration,
-    ) -> Result<Step, ArchiveError> {
+    ) -> Result<ArchiveStep, ArchiveError> {
         self.close(work);
         self.disk.set_aside()?;
         work.set_aside_at = Some(now);
-        Ok(Step::SetAside(why))
+        Ok(ArchiveStep::SetAside(reason))
     }
+}
+
+fn is_damage<T>(result: &Result<T, Error>) -> bool {
+    matches!(result, Err(Error::Store(error)) if error.is_damage())
 }

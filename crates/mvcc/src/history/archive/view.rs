@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{KeyInterval, Revision};
 
-use super::format::{self, Extent, SKIP_BY_STEPS};
 use crate::engine::{Family, Read};
+use crate::history::archive_format::{self, Extent, SKIP_BY_STEPS};
 use crate::history::timeline::replaced;
 use crate::{ChangeId, Error, Record};
 
@@ -42,7 +42,10 @@ impl<'a> ArchiveView<'a> {
         from: ChangeId,
         before: ChangeId,
     ) -> Result<impl Iterator<Item = Result<Record, Error>>, Error> {
-        let records = note_damage(self.is_damaged, format::records(self.engine, from, before))?;
+        let records = note_damage(
+            self.is_damaged,
+            archive_format::records(self.engine, from, before),
+        )?;
         Ok(records.map(|record| note_damage(self.is_damaged, record)))
     }
 
@@ -51,7 +54,7 @@ impl<'a> ArchiveView<'a> {
     /// # Errors
     /// Returns [`Error::Record`] if it is missing, or an error of the storage engine.
     pub fn record(&self, id: ChangeId) -> Result<Record, Error> {
-        let record = format::record(self.engine, id)
+        let record = archive_format::record(self.engine, id)
             .and_then(|found| found.ok_or_else(|| Error::missing(id)));
         note_damage(self.is_damaged, record)
     }
@@ -69,9 +72,10 @@ impl<'a> ArchiveView<'a> {
             first = self.record(earlier)?;
         }
 
-        replaced(&first)?
-            .map(|put| self.record(put)?.pair())
-            .transpose()
+        match replaced(&first)? {
+            Some(put) => Ok(Some(self.record(put)?.pair()?)),
+            None => Ok(None),
+        }
     }
 
     /// Returns the changes of `range` from revision `from` on, in no particular order. Gives up and returns `None` after
@@ -88,33 +92,35 @@ impl<'a> ArchiveView<'a> {
         note_damage(self.is_damaged, self.search(range, from, limit))
     }
 
+    /// Implements [`ArchiveView::changes_since`].
     fn search(
         &self,
         range: &KeyInterval,
         from: Revision,
         limit: usize,
     ) -> Result<Option<Vec<ChangeId>>, Error> {
-        let (start, end) = format::index_bounds(range);
+        let (start, end) = archive_format::index_bounds(range);
         let mut scan = self.engine.scan(Family::Meta, &start, Some(&end))?;
         let mut found = Vec::new();
-        let mut older = 0;
+        let mut older_entries = 0;
 
         for _ in 0..=limit {
             let Some(entry) = scan.next() else {
                 return Ok(Some(found));
             };
-            let (key, change) = format::parse_entry(entry?)?;
+            let (key, change) = archive_format::parse_entry(entry?)?;
             if change.id.revision >= from {
                 found.push(change.id);
                 continue;
             }
 
-            // The remaining changes of this key are older still.
-            older += 1;
-            if older % SKIP_BY_STEPS == 0 {
-                scan = self
-                    .engine
-                    .scan(Family::Meta, &format::after_key(&key), Some(&end))?;
+            // The index lists a key's changes newest first, so its remaining changes are too old as well. Seeking past
+            // them costs more than a step, so seek only once per `SKIP_BY_STEPS` old entries.
+            older_entries += 1;
+            if older_entries % SKIP_BY_STEPS == 0 {
+                scan =
+                    self.engine
+                        .scan(Family::Meta, &archive_format::after_key(&key), Some(&end))?;
             }
         }
         Ok(None)

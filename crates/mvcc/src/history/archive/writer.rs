@@ -7,8 +7,8 @@ use stentor_proto::Revision;
 use stentor_proto::storagepb::ArchiveAges;
 
 use super::ages;
-use super::format::{self, Extent, Seal, Update};
 use crate::engine::{Durability, Engine, EngineError, Family};
+use crate::history::archive_format::{self, ArchiveUpdate, Extent, Seal};
 use crate::history::timeline::replaced;
 use crate::history::{ArchiveError, Retention, Space, Stamp};
 use crate::{ChangeId, Record, View};
@@ -19,7 +19,8 @@ const STEP_CHANGES: usize = 256;
 /// Size in bytes at which a step ends.
 const STEP_BYTES: usize = 4 << 20;
 
-/// Bytes of a large compaction after which they are made durable, so that the store can reclaim their space.
+/// Number of copied bytes after which the archive is flushed during a large compaction, so that the store can reclaim
+/// their space.
 const FLUSH_BYTES: usize = 32 << 20;
 
 /// Size in bytes that an archive may have even if space is low.
@@ -34,40 +35,40 @@ const RECLAIM_DELAY: Duration = Duration::from_secs(3_600);
 /// Interval at which the ages are made durable. After a crash, changes are kept longer by up to this time.
 const AGE_FLUSH_PERIOD: Duration = Duration::from_secs(600);
 
-/// An open archive. Its times are those of [`Archive::step`](super::Archive::step).
-pub(super) struct Writer {
+/// An open archive. All times are on the clock that is passed to [`Archive::step`](super::Archive::step).
+pub(super) struct ArchiveWriter {
     pub(super) engine: Arc<dyn Engine>,
-    pub(super) state: Extent,
+    pub(super) extent: Extent,
     ages: ArchiveAges,
     aged_at: Duration,
     flushed_at: Duration,
     /// All changes before this revision would survive a crash.
     pub(super) durable: Revision,
     unflushed_bytes: usize,
-    /// The size at which the archive has stopped growing, while space is low.
+    /// While space is low: the size in bytes at which the archive stopped growing.
     reduced_quota: Option<u64>,
     /// Size of the removed changes that may still be in the files, and since when there are any.
     unreclaimed_bytes: u64,
     unreclaimed_since: Option<Duration>,
 }
 
-impl Writer {
+impl ArchiveWriter {
     pub(super) fn new(
         engine: Arc<dyn Engine>,
-        state: Extent,
+        extent: Extent,
         now: Duration,
-    ) -> Result<Writer, ArchiveError> {
-        Ok(Writer {
-            ages: format::ages(&*engine)?,
+    ) -> Result<ArchiveWriter, ArchiveError> {
+        Ok(ArchiveWriter {
+            ages: archive_format::ages(&*engine)?,
             aged_at: now,
             flushed_at: now,
             engine,
-            state,
-            durable: state.end.revision,
+            extent,
+            durable: extent.end.revision,
             unflushed_bytes: 0,
             reduced_quota: None,
             unreclaimed_bytes: 0,
-            // An earlier process may have left some.
+            // An earlier process may have left removed changes in the files.
             unreclaimed_since: Some(now),
         })
     }
@@ -80,21 +81,19 @@ impl Writer {
         space: Space,
         now: Duration,
     ) -> Result<bool, ArchiveError> {
-        let current = self.state.bytes.max(MIN_QUOTA_BYTES);
-        self.reduced_quota =
-            (space != Space::Enough).then(|| self.reduced_quota.unwrap_or(current));
-        let quota = retention
-            .quota_bytes
-            .min(self.reduced_quota.unwrap_or(u64::MAX));
+        let quota = self.adjust_quota(retention, space);
         self.age(view.revision(), retention.age, now)?;
         let expired = ages::expired(&self.ages, retention.age);
         let compacted = view.compacted().unwrap_or_default();
-        // Copying comes before removing by age, since the store and its readers wait for it.
-        let has_worked = (self.state.bytes > quota && self.trim(quota, expired)?)
+
+        // Do one piece of work, by priority: get below the quota, copy, remove expired changes. Copying comes before
+        // expiry because the store and its readers wait for it.
+        let has_worked = (self.extent.bytes > quota && self.trim(quota, expired)?)
             || self.copy(view, compacted)?
             || self.trim(quota, expired)?;
-        let is_copied = self.state.end.revision >= compacted;
-        if self.durable < self.state.end.revision
+
+        let is_copied = self.extent.end.revision >= compacted;
+        if self.durable < self.extent.end.revision
             && (is_copied || self.unflushed_bytes >= FLUSH_BYTES)
         {
             self.flush(now)?;
@@ -102,17 +101,31 @@ impl Writer {
         Ok(has_worked)
     }
 
-    /// Rewrites the files without the removed changes, if these are many or were removed long ago. May take seconds.
+    /// Returns the quota in bytes. While space is low, the archive keeps the size that it had when the shortage began.
+    fn adjust_quota(&mut self, retention: Retention, space: Space) -> u64 {
+        if space == Space::Enough {
+            self.reduced_quota = None;
+            return retention.quota_bytes;
+        }
+
+        let current = self.extent.bytes.max(MIN_QUOTA_BYTES);
+        let reduced = *self.reduced_quota.get_or_insert(current);
+        retention.quota_bytes.min(reduced)
+    }
+
+    /// Rewrites the files without the removed changes, if those take much space or were removed long ago. May take
+    /// seconds.
     pub(super) fn reclaim_if_due(&mut self, now: Duration) -> Result<(), EngineError> {
         if self.unreclaimed_bytes > 0 {
             self.unreclaimed_since.get_or_insert(now);
         }
+
         let is_old = self
             .unreclaimed_since
             .is_some_and(|since| now.saturating_sub(since) >= RECLAIM_DELAY);
-        if is_old || self.unreclaimed_bytes >= RECLAIM_BYTES.max(self.state.bytes / 4) {
+        if is_old || self.unreclaimed_bytes >= RECLAIM_BYTES.max(self.extent.bytes / 4) {
             self.engine
-                .reclaim(Family::History, Some(&self.state.start.to_bytes()))?;
+                .reclaim(Family::History, Some(&self.extent.start.to_bytes()))?;
             self.engine.reclaim(Family::Meta, None)?;
             self.unreclaimed_bytes = 0;
             self.unreclaimed_since = None;
@@ -129,8 +142,9 @@ impl Writer {
     ) -> Result<(), EngineError> {
         let passed = now.saturating_sub(self.aged_at);
         self.aged_at = now;
+
         if ages::advance(&mut self.ages, passed, newest, retention) {
-            let mut update = Update::new(self.state);
+            let mut update = ArchiveUpdate::new(self.extent);
             update.set_ages(&self.ages);
             self.write(update)?;
             if now.saturating_sub(self.flushed_at) >= AGE_FLUSH_PERIOD {
@@ -142,75 +156,84 @@ impl Writer {
 
     /// Copies some of the changes before `compacted`. Returns false if there are none.
     fn copy(&mut self, view: &View, compacted: Revision) -> Result<bool, ArchiveError> {
-        if self.state.end.revision >= compacted {
+        if self.extent.end.revision >= compacted {
             return Ok(false);
         }
-        self.write(
-            self.next_changes(view, compacted)
-                .map_err(ArchiveError::Store)?,
-        )?;
+
+        let update = self
+            .next_changes(view, compacted)
+            .map_err(ArchiveError::Store)?;
+        self.write(update)?;
         Ok(true)
     }
 
-    /// Reads the changes that follow the archive from the store.
-    fn next_changes(&self, view: &View, compacted: Revision) -> Result<Update, crate::Error> {
+    /// Reads the next changes after the archive's end from the store, and returns the update that appends them.
+    fn next_changes(
+        &self,
+        view: &View,
+        compacted: Revision,
+    ) -> Result<ArchiveUpdate, crate::Error> {
         let seal = Some(Seal {
             revision: view.revision(),
             sum: view.history_sum(view.revision())?,
         });
-        let mut update = Update::new(Extent {
+        let mut update = ArchiveUpdate::new(Extent {
             end: compacted.into(),
             seal,
-            ..self.state
+            ..self.extent
         });
-        for (copied, record) in view
-            .records_between(self.state.end, compacted.into())?
-            .enumerate()
-        {
+
+        let records = view.records_between(self.extent.end, compacted.into())?;
+        for (copied, record) in records.enumerate() {
             let record = record?;
             if copied == STEP_CHANGES || update.bytes() >= STEP_BYTES {
-                update.state.end = record.id;
+                update.extent.end = record.id;
                 break;
             }
-            if let Some(earlier) = replaced(&record)?.filter(|earlier| *earlier < self.state.start)
+
+            // The archive also needs the put that this change replaced. A put at or after `start` was copied already.
+            if let Some(replaced_id) = replaced(&record)?
+                && replaced_id < self.extent.start
             {
-                update.add(&view.record(earlier)?);
+                update.add(&view.record(replaced_id)?);
             }
             update.add(&record);
         }
         Ok(update)
     }
 
-    /// Removes some of the oldest changes, if the archive is larger than `max_bytes` or they are not newer than
-    /// `expired`. Returns false if there are none.
+    /// Removes a batch of the oldest changes: those up to revision `expired`, and more while the archive exceeds
+    /// `max_bytes`. Returns whether anything was removed.
     fn trim(&mut self, max_bytes: u64, expired: Revision) -> Result<bool, ArchiveError> {
         let engine = &*self.engine;
-        let mut update = Update::new(self.state);
-        for record in format::records(engine, self.state.start, self.state.end)?.take(STEP_CHANGES)
-        {
+        let mut update = ArchiveUpdate::new(self.extent);
+        let oldest_first = archive_format::records(engine, self.extent.start, self.extent.end)?;
+        for record in oldest_first.take(STEP_CHANGES) {
             let record = record?;
-            if update.state.bytes <= max_bytes && record.id.revision > expired {
+            if update.extent.bytes <= max_bytes && record.id.revision > expired {
                 break;
             }
-            if let Some(earlier) = replaced(&record)? {
-                update.remove(
-                    &format::record(engine, earlier)?
-                        .ok_or_else(|| crate::Error::missing(earlier))?,
-                );
+
+            if let Some(replaced_id) = replaced(&record)? {
+                let put = archive_format::record(engine, replaced_id)?
+                    .ok_or_else(|| crate::Error::missing(replaced_id))?;
+                update.remove(&put);
             }
-            // A put that a later change in the archive has replaced is removed with that change.
+            // Keep a put that a later archived change replaced. It is removed together with that change, as above.
             if record.is_delete() || self.newest_change(&record)? == Some(record.id) {
                 update.remove(&record);
             }
-            update.state.start = record.id.next();
-            update.state.oldest = Stamp {
+
+            update.extent.start = record.id.next();
+            update.extent.oldest = Stamp {
                 revision: record.id.revision,
                 unix_ms: record.time_unix_ms,
             };
         }
-        let has_removed = update.state != self.state;
+
+        let has_removed = update.extent != self.extent;
         if has_removed {
-            self.unreclaimed_bytes += self.state.bytes.saturating_sub(update.state.bytes);
+            self.unreclaimed_bytes += self.extent.bytes.saturating_sub(update.extent.bytes);
             self.write(update)?;
         }
         Ok(has_removed)
@@ -218,21 +241,21 @@ impl Writer {
 
     /// Returns the newest archived change of a record's key.
     fn newest_change(&self, record: &Record) -> Result<Option<ChangeId>, ArchiveError> {
-        let newest = format::changes_of(&*self.engine, record.key(), Revision::MAX)?
+        let newest = archive_format::changes_of(&*self.engine, record.key(), Revision::MAX)?
             .next()
             .transpose()?;
         Ok(newest.map(|change| change.id))
     }
 
-    fn write(&mut self, update: Update) -> Result<(), EngineError> {
-        self.state = update.state;
+    fn write(&mut self, update: ArchiveUpdate) -> Result<(), EngineError> {
+        self.extent = update.extent;
         self.unflushed_bytes += update.bytes();
         self.engine.write(update.into_batch(), Durability::Buffered)
     }
 
     fn flush(&mut self, now: Duration) -> Result<(), EngineError> {
         self.engine.flush()?;
-        self.durable = self.state.end.revision;
+        self.durable = self.extent.end.revision;
         self.unflushed_bytes = 0;
         self.flushed_at = now;
         Ok(())

@@ -44,38 +44,36 @@ impl Timeline<'_> {
         at: Revision,
         limit: usize,
     ) -> Result<Page<TreeEntry, Bytes>, Error> {
-        self.check(at)?;
+        self.check_readable(at)?;
+
         let mut page = PageBuilder::new(limit);
         let mut keys = self.keys(&keys_from(prefix, start), at)?;
         while let Some((key, put)) = keys.next().transpose()? {
             if page.is_full() {
                 return Ok(page.finish(Some(key)));
             }
-            page.examine(key.len());
+            page.charge_scan(key.len());
             let Some(put) = put else { continue };
+
             let child = Child::of(&key, prefix.len());
             let name = key.slice_ref(child.name);
             let bytes = child.name.len();
-            if !child.is_prefix {
-                page.push(
-                    TreeEntry::Key {
-                        key: name,
-                        modified: put.revision,
-                    },
-                    bytes,
-                );
-                continue;
-            }
-            let (count, is_exact) = self.count(child, &key, at, &mut page)?;
-            page.push(
+            let entry = if child.is_prefix {
+                let (count, is_exact) = self.count(child, &key, at, &mut page)?;
+                // Skip the other keys of this child.
+                keys = self.keys(&keys_from(prefix, &child.end()), at)?;
                 TreeEntry::Prefix {
                     prefix: name,
                     keys: count,
                     is_exact,
-                },
-                bytes,
-            );
-            keys = self.keys(&keys_from(prefix, &child.end()), at)?;
+                }
+            } else {
+                TreeEntry::Key {
+                    key: name,
+                    modified: put.revision,
+                }
+            };
+            page.push(entry, bytes);
         }
         Ok(page.finish(None))
     }
@@ -92,11 +90,12 @@ impl Timeline<'_> {
         if self.archive_at(at).is_none() {
             return Ok((self.view.index().count(&range, at), true));
         }
+
         let mut keys = self.keys(&range, at)?;
         let mut count = 0;
         for state in keys.by_ref().take(MAX_COUNTED) {
             let (key, put) = state?;
-            page.examine(key.len());
+            page.charge_scan(key.len());
             count += u64::from(put.is_some());
         }
         Ok((count, keys.next().is_none()))

@@ -3,17 +3,17 @@
 use stentor_proto::{KeyInterval, Revision};
 
 use super::replaced;
-use crate::history::archive::format;
-use crate::history::page::{PageBuilder, size};
+use crate::history::archive_format;
+use crate::history::page::{PageBuilder, pair_bytes};
 use crate::history::{Error, Page, Timeline};
 use crate::{ChangeId, Record};
 
-/// A change with the put that it has replaced.
+/// A change with the put that it replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Change {
+pub struct TimelineChange {
     /// The change.
     pub record: Record,
-    /// `None` if the change has created its key, or if this was not requested.
+    /// `None` if the change created its key, or if replaced puts were not requested.
     pub replaced: Option<Record>,
 }
 
@@ -39,10 +39,11 @@ impl Timeline<'_> {
         let last_compacted = index
             .get(key, self.compacted.previous())
             .map(|found| found.change);
+
         let archived_up_to = up_to.min(self.compacted.previous());
         let archived = self
             .archive
-            .map(|(archive, _)| format::changes_of(archive, key, archived_up_to))
+            .map(|(archive, _)| archive_format::changes_of(archive, key, archived_up_to))
             .transpose()?;
         let archived = archived
             .into_iter()
@@ -59,9 +60,11 @@ impl Timeline<'_> {
             if page.is_full() {
                 return Ok(page.finish(Some(id.revision)));
             }
+
             let record = self.record(id)?;
-            let bytes = size([&record]);
+            let bytes = pair_bytes([&record]);
             page.push(record, bytes);
+            // Skip the other changes of this revision, and a change that both the store and the archive list.
             up_to = id.revision.previous();
         }
         Ok(page.finish(None))
@@ -78,8 +81,26 @@ impl Timeline<'_> {
         from: ChangeId,
         with_replaced: bool,
         limit: usize,
-    ) -> Result<Page<Change, ChangeId>, Error> {
+    ) -> Result<Page<TimelineChange, ChangeId>, Error> {
         let from = from.max(Revision::FIRST.into());
+        self.check_start(from)?;
+
+        let mut page = PageBuilder::new(limit);
+        for record in self.records_from(from)? {
+            let record = record?;
+            if page.is_full() {
+                return Ok(page.finish(Some(record.id)));
+            }
+            page.charge_scan(pair_bytes([&record]));
+            if range.contains(record.key()) {
+                self.add_change(&mut page, record, with_replaced)?;
+            }
+        }
+        Ok(page.finish(None))
+    }
+
+    /// Checks that all changes from a position on can be read.
+    fn check_start(&self, from: ChangeId) -> Result<(), Error> {
         if from > self.newest().next().into() {
             return Err(Error::Future {
                 newest: self.newest(),
@@ -90,40 +111,32 @@ impl Timeline<'_> {
                 oldest: self.oldest()?,
             });
         }
-        // The caller may have seen writes that were lost, and no change would take those back.
-        if self.is_skipped(from.revision.previous())? && self.is_skipped(from.revision)? {
+
+        // A position among skipped revisions means that the caller may have seen writes that were lost, as in a
+        // restore. No later change would undo those writes for the caller.
+        let last_seen = from.revision.previous();
+        if self.is_skipped(last_seen)? && self.is_skipped(from.revision)? {
             return Err(Error::Skipped {
-                revision: from.revision.previous(),
+                revision: last_seen,
             });
         }
-        let mut page = PageBuilder::new(limit);
-        for record in self.records_from(from)? {
-            let record = record?;
-            if page.is_full() {
-                return Ok(page.finish(Some(record.id)));
-            }
-            page.examine(size([&record]));
-            if range.contains(record.key()) {
-                self.add_change(&mut page, record, with_replaced)?;
-            }
-        }
-        Ok(page.finish(None))
+        Ok(())
     }
 
     pub(super) fn add_change(
         &self,
-        page: &mut PageBuilder<Change>,
+        page: &mut PageBuilder<TimelineChange>,
         record: Record,
         with_replaced: bool,
     ) -> Result<(), Error> {
-        let replaced = if with_replaced {
-            replaced(&record)?
+        let replaced = if with_replaced && let Some(put) = replaced(&record)? {
+            Some(self.record(put)?)
         } else {
             None
         };
-        let replaced = replaced.map(|put| self.record(put)).transpose()?;
-        let bytes = size(replaced.iter().chain([&record]));
-        page.push(Change { record, replaced }, bytes);
+
+        let bytes = pair_bytes(replaced.iter().chain([&record]));
+        page.push(TimelineChange { record, replaced }, bytes);
         Ok(())
     }
 }

@@ -8,11 +8,11 @@ use stentor_proto::{KeyInterval, Revision};
 
 use crate::ChangeId;
 use crate::engine::{Family, Read, Scan};
-use crate::history::archive::format::{self, SKIP_BY_STEPS};
+use crate::history::archive_format::{self, SKIP_BY_STEPS};
 use crate::history::{Error, Timeline};
 use crate::key_index::KeyChange;
 
-/// A key, and the put that had set its value, or `None` if it didn't exist.
+/// A key, and the put that set its value, or `None` if the key didn't exist.
 pub(super) type KeyState = (Bytes, Option<ChangeId>);
 
 impl<'a> Timeline<'a> {
@@ -27,19 +27,21 @@ impl<'a> Timeline<'a> {
             .archive_at(at)
             .map(|archive| ArchivedKeys::new(archive, range, at))
             .transpose()?;
-        // A key without archived changes was the same until just before the compacted revision.
+        let archived = iter::from_fn(move || archived.as_mut()?.next().transpose());
+
+        // A key without archived changes had the same state at `at` as just before the compacted revision, so the
+        // store's index can answer for it.
         let stored = self
             .view
             .index()
             .range(range, at.max(self.compacted.previous()));
         let stored =
             stored.map(|(key, found)| Ok((Bytes::copy_from_slice(key), Some(found.change))));
-        let joined = join(
-            iter::from_fn(move || archived.as_mut()?.next().transpose()),
-            stored,
-        );
-        Ok(joined.map(|joined| {
-            joined.map(|(key, archived, stored)| (key, archived.or(stored).flatten()))
+
+        Ok(join(archived, stored).map(|joined| {
+            let (key, archived, stored) = joined?;
+            // The archive takes precedence over the store, even if it says that the key didn't exist.
+            Ok((key, archived.or(stored).flatten()))
         }))
     }
 }
@@ -51,12 +53,15 @@ pub(super) fn join<T>(
 ) -> impl Iterator<Item = Result<(Bytes, Option<T>, Option<T>), Error>> {
     let mut left = left.peekable();
     let mut right = right.peekable();
+
     iter::from_fn(move || {
+        // An error comes first, whichever side has it.
         let order = match (left.peek(), right.peek()) {
             (Some(Ok((left, _))), Some(Ok((right, _)))) => left.cmp(right),
             (Some(Err(_)), _) | (_, None) => Ordering::Less,
             (_, Some(_)) => Ordering::Greater,
         };
+
         Some(match order {
             Ordering::Less => left.next()?.map(|(key, value)| (key, Some(value), None)),
             Ordering::Greater => right.next()?.map(|(key, value)| (key, None, Some(value))),
@@ -75,7 +80,7 @@ struct ArchivedKeys<'a> {
     /// End of the range in the index.
     end: Vec<u8>,
     scan: Scan<'a>,
-    /// The index entry at which the scan is.
+    /// The current index entry of the scan.
     current: Option<(Bytes, KeyChange)>,
 }
 
@@ -85,8 +90,9 @@ impl<'a> ArchivedKeys<'a> {
         range: &KeyInterval,
         at: Revision,
     ) -> Result<ArchivedKeys<'a>, Error> {
-        let (start, end) = format::index_bounds(range);
+        let (start, end) = archive_format::index_bounds(range);
         let scan = archive.scan(Family::Meta, &start, Some(&end))?;
+
         let mut keys = ArchivedKeys {
             archive,
             at,
@@ -99,39 +105,34 @@ impl<'a> ArchivedKeys<'a> {
     }
 
     fn advance(&mut self) -> Result<(), Error> {
-        self.current = self
-            .scan
-            .next()
-            .transpose()?
-            .map(format::parse_entry)
-            .transpose()?;
+        self.current = match self.scan.next() {
+            Some(entry) => Some(archive_format::parse_entry(entry?)?),
+            None => None,
+        };
         Ok(())
     }
 
     /// Returns the current change if it is one of `key`.
     fn change_of(&self, key: &[u8]) -> Option<KeyChange> {
-        self.current
-            .as_ref()
-            .filter(|(current, _)| current == key)
-            .map(|(_, change)| *change)
+        match &self.current {
+            Some((current, change)) if current == key => Some(*change),
+            _ => None,
+        }
     }
 
     /// Skips the changes of `key` that are after a revision.
     fn skip_to(&mut self, key: &[u8], at: Revision) -> Result<(), Error> {
         for _ in 0..SKIP_BY_STEPS {
-            if self
-                .change_of(key)
-                .is_none_or(|change| change.id.revision <= at)
-            {
-                return Ok(());
+            match self.change_of(key) {
+                Some(change) if change.id.revision > at => self.advance()?,
+                _ => return Ok(()),
             }
-            self.advance()?;
         }
-        self.scan = self.archive.scan(
-            Family::Meta,
-            &format::index_position(key, at),
-            Some(&self.end),
-        )?;
+
+        let position = archive_format::index_position(key, at);
+        self.scan = self
+            .archive
+            .scan(Family::Meta, &position, Some(&self.end))?;
         self.advance()
     }
 
@@ -139,11 +140,14 @@ impl<'a> ArchivedKeys<'a> {
         let Some((key, _)) = self.current.clone() else {
             return Ok(None);
         };
+
         self.skip_to(&key, self.at)?;
         let put = self
             .change_of(&key)
             .filter(|change| !change.tombstone)
             .map(|change| change.id);
+
+        // Skip the key's remaining changes, so that the scan is at the next key.
         self.skip_to(&key, Revision::ZERO)?;
         Ok(Some((key, put)))
     }

@@ -14,14 +14,14 @@ use crate::engine::Read;
 use crate::{ChangeId, Record, View};
 
 pub use browse::TreeEntry;
-pub use changes::Change;
+pub use changes::TimelineChange;
 pub use range::Difference;
 pub use search::{Match, Search, Searched};
 pub(crate) use time::oldest_from;
-pub use time::{CLOCK_TOLERANCE_MS, Resolved, Stamp};
+pub use time::{CLOCK_TOLERANCE_MS, Resolved};
 
-use super::Error;
-use super::archive::format::{self, Extent};
+use super::archive_format::{self, Extent};
+use super::{Error, Stamp};
 
 /// The history of a store up to a [`View`]. Get one that includes compacted history from
 /// [`Archive::read`](crate::history::Archive::read).
@@ -46,22 +46,19 @@ impl<'a> Timeline<'a> {
         }
     }
 
-    /// Adds the snapshot of an archive, unless there is a gap between them or it has nothing older.
+    /// Returns the history of the store and its archive. Ignores the archive if it ends before the store's history
+    /// begins, or adds nothing older.
     pub(crate) fn with_archive(
         view: &'a View,
         archive: &'a dyn Read,
     ) -> Result<Timeline<'a>, Error> {
-        let timeline = Timeline::new(view);
-        let extends = |state: &Extent| {
-            (state.oldest.revision.next()..=state.end.revision).contains(&timeline.compacted)
-        };
-        let archive = Extent::load(archive)?
-            .filter(extends)
-            .map(|state| (archive, state));
-        Ok(Timeline {
-            archive,
-            ..timeline
-        })
+        let mut timeline = Timeline::new(view);
+        if let Some(extent) = Extent::load(archive)?
+            && (extent.oldest.revision.next()..=extent.end.revision).contains(&timeline.compacted)
+        {
+            timeline.archive = Some((archive, extent));
+        }
+        Ok(timeline)
     }
 
     /// Returns the oldest revision at which keys can be read.
@@ -70,7 +67,7 @@ impl<'a> Timeline<'a> {
     /// Returns an error if its time can't be read.
     pub fn oldest(&self) -> Result<Stamp, Error> {
         match self.archive {
-            Some((_, state)) => Ok(state.oldest),
+            Some((_, extent)) => Ok(extent.oldest),
             None => Ok(oldest_from(self.view, self.compacted)?),
         }
     }
@@ -81,20 +78,22 @@ impl<'a> Timeline<'a> {
     }
 
     fn oldest_revision(&self) -> Revision {
-        self.archive
-            .map_or(self.compacted.max(Revision::FIRST), |(_, state)| {
-                state.oldest.revision
-            })
+        match self.archive {
+            Some((_, extent)) => extent.oldest.revision,
+            None => self.compacted.max(Revision::FIRST),
+        }
     }
 
     /// Returns the position from which all changes are kept.
     pub fn start(&self) -> ChangeId {
-        self.archive
-            .map_or(self.compacted.into(), |(_, state)| state.start)
+        match self.archive {
+            Some((_, extent)) => extent.start,
+            None => self.compacted.into(),
+        }
     }
 
     /// Checks that keys can be read at a revision.
-    fn check(&self, at: Revision) -> Result<(), Error> {
+    fn check_readable(&self, at: Revision) -> Result<(), Error> {
         if at > self.newest() {
             return Err(Error::Future {
                 newest: self.newest(),
@@ -111,8 +110,10 @@ impl<'a> Timeline<'a> {
         Ok(())
     }
 
-    /// Returns whether the store has jumped over a revision. The revision at which a jump ends has no changes either,
-    /// but the store has been there, and the next revision has some.
+    /// Returns whether the store jumped over a revision, as it does after a restore.
+    ///
+    /// A skipped revision has no changes. The target of a jump has none either, but it is followed by a revision that
+    /// has.
     fn is_skipped(&self, revision: Revision) -> Result<bool, Error> {
         let is_inside = revision > self.oldest_revision() && revision < self.newest();
         Ok(is_inside && !self.has_changes(revision)? && !self.has_changes(revision.next())?)
@@ -125,14 +126,15 @@ impl<'a> Timeline<'a> {
 
     /// Returns the archive, if it is needed to read at a revision.
     fn archive_at(&self, at: Revision) -> Option<&'a dyn Read> {
-        self.archive
-            .filter(|_| at < self.compacted)
-            .map(|(archive, _)| archive)
+        match self.archive {
+            Some((archive, _)) if at < self.compacted => Some(archive),
+            _ => None,
+        }
     }
 
     fn record(&self, id: ChangeId) -> Result<Record, Error> {
         if let Some(archive) = self.archive_at(id.revision)
-            && let Some(record) = format::record(archive, id)?
+            && let Some(record) = archive_format::record(archive, id)?
         {
             return Ok(record);
         }
@@ -147,21 +149,18 @@ impl<'a> Timeline<'a> {
         let compacted = self.compacted.into();
         let archived = self
             .archive_at(from.revision)
-            .map(|archive| format::records(archive, from, compacted));
+            .map(|archive| archive_format::records(archive, from, compacted));
         let stored = self
             .view
             .records_between(from.max(compacted), self.newest().next().into())?;
-        Ok(archived
-            .transpose()?
-            .into_iter()
-            .flatten()
-            .chain(stored)
-            .map(|record| Ok(record?)))
+
+        let archived = archived.transpose()?.into_iter().flatten();
+        Ok(archived.chain(stored).map(|record| Ok(record?)))
     }
 }
 
-/// Returns the put that a change has replaced, or `None` if it has created its key.
+/// Returns the put that a change replaced, or `None` if the change created its key.
 pub(crate) fn replaced(record: &Record) -> Result<Option<ChangeId>, crate::Error> {
     let has_existed = record.is_delete() || record.pair()?.version > 1;
-    Ok(record.previous.filter(|_| has_existed))
+    Ok(if has_existed { record.previous } else { None })
 }

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use stentor_proto::{KeyInterval, Revision};
 
 use super::keys::join;
-use crate::Record;
-use crate::history::page::{PageBuilder, size};
+use crate::history::page::{PageBuilder, pair_bytes};
 use crate::history::{Error, Page, Timeline};
+use crate::{ChangeId, Record};
 
 /// A key whose value or lease differs between two revisions.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,8 +15,15 @@ pub struct Difference {
     pub before: Option<Record>,
     /// Its pair at the second revision; `None` if it was removed.
     pub after: Option<Record>,
-    /// If it existed only at the earlier revision: its last deletion up to the later one.
+    /// If the key existed only at the earlier revision: its last deletion up to the later revision.
     pub deletion: Option<Record>,
+}
+
+impl Difference {
+    /// Returns the size of its records in bytes.
+    fn bytes(&self) -> usize {
+        pair_bytes(self.before.iter().chain(&self.after).chain(&self.deletion))
+    }
 }
 
 impl Timeline<'_> {
@@ -30,17 +37,19 @@ impl Timeline<'_> {
         at: Revision,
         limit: usize,
     ) -> Result<Page<Record, Bytes>, Error> {
-        self.check(at)?;
+        self.check_readable(at)?;
+
         let mut page = PageBuilder::new(limit);
         for state in self.keys(range, at)? {
             let (key, put) = state?;
             if page.is_full() {
                 return Ok(page.finish(Some(key)));
             }
-            page.examine(key.len());
+
+            page.charge_scan(key.len());
             if let Some(put) = put {
                 let record = self.record(put)?;
-                let bytes = size([&record]);
+                let bytes = pair_bytes([&record]);
                 page.push(record, bytes);
             }
         }
@@ -59,56 +68,53 @@ impl Timeline<'_> {
         to: Revision,
         limit: usize,
     ) -> Result<Page<Difference, Bytes>, Error> {
-        self.check(from)?;
-        self.check(to)?;
+        self.check_readable(from)?;
+        self.check_readable(to)?;
+
         let mut page = PageBuilder::new(limit);
         for joined in join(self.keys(range, from)?, self.keys(range, to)?) {
             let (key, before, after) = joined?;
             if page.is_full() {
                 return Ok(page.finish(Some(key)));
             }
+
             let before = before.flatten();
             let after = after.flatten();
             if before == after {
-                page.examine(key.len());
+                page.charge_scan(key.len());
                 continue;
             }
-            let read = |put: Option<_>| put.map(|put| self.record(put)).transpose();
-            let is_deleted = if from < to {
-                after.is_none()
-            } else {
-                before.is_none()
-            };
-            let deletion = if is_deleted {
-                self.versions(&key, from.max(to), 1)?.items.pop()
-            } else {
-                None
+
+            let at_later_revision = if from < to { after } else { before };
+            let deletion = match at_later_revision {
+                None => self.versions(&key, from.max(to), 1)?.items.pop(),
+                Some(_) => None,
             };
             let difference = Difference {
-                before: read(before)?,
-                after: read(after)?,
+                before: self.optional_record(before)?,
+                after: self.optional_record(after)?,
                 deletion,
             };
-            let bytes = size(
-                difference
-                    .before
-                    .iter()
-                    .chain(&difference.after)
-                    .chain(&difference.deletion),
-            );
-            page.examine(bytes);
-            if content(difference.before.as_ref())? != content(difference.after.as_ref())? {
+
+            let bytes = difference.bytes();
+            page.charge_scan(bytes);
+            if value_and_lease(difference.before.as_ref())?
+                != value_and_lease(difference.after.as_ref())?
+            {
                 page.push(difference, bytes);
             }
         }
         Ok(page.finish(None))
     }
+
+    fn optional_record(&self, id: Option<ChangeId>) -> Result<Option<Record>, Error> {
+        id.map(|id| self.record(id)).transpose()
+    }
 }
 
 /// Returns the value and the lease of a key, if it exists.
-fn content(put: Option<&Record>) -> Result<Option<(Bytes, i64)>, Error> {
-    Ok(put
-        .map(Record::pair)
-        .transpose()?
-        .map(|pair| (pair.value, pair.lease)))
+fn value_and_lease(put: Option<&Record>) -> Result<Option<(Bytes, i64)>, Error> {
+    let Some(put) = put else { return Ok(None) };
+    let pair = put.pair()?;
+    Ok(Some((pair.value, pair.lease)))
 }

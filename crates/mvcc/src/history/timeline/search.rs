@@ -4,7 +4,7 @@ use bytes::Bytes;
 use memchr::memmem::Finder;
 use stentor_proto::{KeyInterval, Revision};
 
-use crate::history::page::{PageBuilder, size};
+use crate::history::page::{PageBuilder, pair_bytes};
 use crate::history::{Error, Page, Timeline};
 use crate::{Record, work};
 
@@ -39,6 +39,28 @@ pub struct Searched {
     pub keys: u64,
 }
 
+/// Finds the text of a [`Search`] in keys and values.
+struct TextFinder<'a> {
+    finder: Finder<'a>,
+    match_case: bool,
+    /// Buffer for the searched bytes in lower case.
+    lowercase: Vec<u8>,
+}
+
+impl TextFinder<'_> {
+    /// Returns the position of the first occurrence.
+    fn find(&mut self, bytes: &[u8]) -> Option<usize> {
+        work::add(bytes.len() as u64);
+        if self.match_case {
+            return self.finder.find(bytes);
+        }
+
+        bytes.clone_into(&mut self.lowercase);
+        self.lowercase.make_ascii_lowercase();
+        self.finder.find(&self.lowercase)
+    }
+}
+
 impl Timeline<'_> {
     /// Searches the keys of some ranges at a revision, in key order. The ranges must be sorted, and must not overlap.
     ///
@@ -51,23 +73,19 @@ impl Timeline<'_> {
         search: Search<'_>,
         limit: usize,
     ) -> Result<Searched, Error> {
-        self.check(at)?;
+        self.check_readable(at)?;
+
         let text = if search.match_case {
             search.text.to_vec()
         } else {
             search.text.to_ascii_lowercase()
         };
-        let finder = Finder::new(&text);
-        let mut lowercase = Vec::new();
-        let mut find = |bytes: &[u8]| {
-            work::add(bytes.len() as u64);
-            if search.match_case {
-                return finder.find(bytes);
-            }
-            bytes.clone_into(&mut lowercase);
-            lowercase.make_ascii_lowercase();
-            finder.find(&lowercase)
+        let mut finder = TextFinder {
+            finder: Finder::new(&text),
+            match_case: search.match_case,
+            lowercase: Vec::new(),
         };
+
         let mut page = PageBuilder::new(limit);
         let mut keys = 0;
         for range in ranges {
@@ -79,32 +97,35 @@ impl Timeline<'_> {
                         keys,
                     });
                 }
+
                 keys += u64::from(put.is_some());
-                let in_key = find(&key).is_some();
-                let Some(put) = put.filter(|_| in_key || search.in_values) else {
-                    page.examine(key.len());
-                    continue;
+                let in_key = finder.find(&key).is_some();
+                let record = match put {
+                    Some(put) if in_key || search.in_values => self.record(put)?,
+                    _ => {
+                        page.charge_scan(key.len());
+                        continue;
+                    }
                 };
-                let record = self.record(put)?;
-                let bytes = size([&record]);
-                page.examine(bytes);
+
+                let bytes = pair_bytes([&record]);
+                page.charge_scan(bytes);
                 let in_value = if search.in_values {
-                    find(&record.pair()?.value)
+                    finder.find(&record.pair()?.value)
                 } else {
                     None
                 };
                 if in_key || in_value.is_some() {
-                    page.push(
-                        Match {
-                            record,
-                            in_key,
-                            in_value,
-                        },
-                        bytes,
-                    );
+                    let found = Match {
+                        record,
+                        in_key,
+                        in_value,
+                    };
+                    page.push(found, bytes);
                 }
             }
         }
+
         Ok(Searched {
             page: page.finish(None),
             keys,

@@ -9,9 +9,34 @@ use crate::history::{Error, Figure};
 use crate::key_index::{KeyChange, KeyEntry};
 use crate::{ChangeId, View, work};
 
+/// Determines how many puts of a group of keys are read.
+#[derive(Clone, Copy)]
+pub(super) enum SampleSize {
+    All,
+    /// Each group gets `equal` reads, and a part of `proportional` that matches its part of `all_puts`.
+    Share {
+        equal: u64,
+        proportional: u64,
+        all_puts: u64,
+    },
+}
+
+impl SampleSize {
+    fn reads(self, puts: u64) -> u64 {
+        match self {
+            SampleSize::All => puts,
+            SampleSize::Share {
+                equal,
+                proportional,
+                all_puts,
+            } => equal + proportional.saturating_mul(puts) / all_puts,
+        }
+    }
+}
+
 /// Counts and sizes of a group of keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Part {
+pub(super) struct RowSize {
     pub(super) keys: u64,
     /// Number of puts whose key was changed or deleted since.
     pub(super) replaced: u64,
@@ -24,8 +49,8 @@ pub(super) struct Part {
     pub(super) history_bytes: Figure,
 }
 
-impl AddAssign for Part {
-    fn add_assign(&mut self, other: Part) {
+impl AddAssign for RowSize {
+    fn add_assign(&mut self, other: RowSize) {
         self.keys += other.keys;
         self.replaced += other.replaced;
         self.deletions += other.deletions;
@@ -35,7 +60,7 @@ impl AddAssign for Part {
     }
 }
 
-impl Part {
+impl RowSize {
     pub(super) fn puts(&self) -> u64 {
         self.keys + self.replaced
     }
@@ -50,62 +75,87 @@ impl Part {
         stored
     }
 
+    /// Subtracts a subset of this group's keys. Neither side may have estimates.
+    pub(super) fn subtract(&mut self, other: &RowSize) {
+        self.keys -= other.keys;
+        self.replaced -= other.replaced;
+        self.deletions -= other.deletions;
+        self.bytes.value -= other.bytes.value;
+        self.current_bytes.value -= other.current_bytes.value;
+        self.history_bytes.value -= other.history_bytes.value;
+    }
+
     /// Adds the versions of a key, without their sizes.
     pub(super) fn count(&mut self, view: &View, entry: KeyEntry<'_>) {
-        for (age, change) in counted(view, entry).enumerate() {
-            *match (change.tombstone, age) {
-                (true, _) => &mut self.deletions,
-                (false, 0) => &mut self.keys,
-                (false, _) => &mut self.replaced,
-            } += 1;
+        for (age, change) in counted_changes(view, entry).enumerate() {
+            if change.tombstone {
+                self.deletions += 1;
+            } else if age == 0 {
+                self.keys += 1;
+            } else {
+                self.replaced += 1;
+            }
         }
     }
 
-    /// Sets the sizes of the `entries` that were counted. `reads` says how many of a number of puts may be read.
+    /// Sets the sizes from a sample of the puts in `entries`. These must be the entries that were passed to
+    /// [`RowSize::count`].
     pub(super) fn measure(
         &mut self,
         view: &View,
         entries: &mut dyn Iterator<Item = KeyEntry<'_>>,
-        reads: &dyn Fn(u64) -> u64,
+        sample: SampleSize,
     ) -> Result<(), Error> {
-        let current_reads = reads(self.keys);
-        let replaced_reads = reads(self.replaced);
-        let mut picks_current = picker(self.keys, current_reads);
-        let mut picks_replaced = picker(self.replaced, replaced_reads);
+        let current_reads = sample.reads(self.keys);
+        let replaced_reads = sample.reads(self.replaced);
+        let mut is_current_sampled = picker(self.keys, current_reads);
+        let mut is_replaced_sampled = picker(self.replaced, replaced_reads);
+
         let mut bytes = 0;
-        let mut current = 0;
-        let mut replaced = 0;
-        let mut deleted = 0;
+        let mut current_bytes = 0;
+        let mut replaced_bytes = 0;
+        let mut deletion_bytes = 0;
         for entry in entries {
-            for (age, KeyChange { id, tombstone }) in counted(view, entry).enumerate() {
+            // Changes come newest first, so a put of age 0 is the key's current value.
+            for (age, KeyChange { id, tombstone }) in counted_changes(view, entry).enumerate() {
                 if tombstone {
-                    deleted += tombstone_bytes(entry.key(), id);
-                } else if age == 0 && picks_current() {
+                    deletion_bytes += tombstone_bytes(entry.key(), id);
+                } else if age == 0 && is_current_sampled() {
                     let record = view.record(id)?;
                     bytes += (entry.key().len() + record.pair()?.value.len()) as u64;
-                    current += record.logical_bytes();
-                } else if age > 0 && picks_replaced() {
-                    replaced += view.record(id)?.logical_bytes();
+                    current_bytes += record.logical_bytes();
+                } else if age > 0 && is_replaced_sampled() {
+                    replaced_bytes += view.record(id)?.logical_bytes();
                 }
             }
         }
+
         self.bytes = extrapolate(bytes, current_reads, self.keys);
-        self.current_bytes = extrapolate(current, current_reads, self.keys);
-        self.history_bytes = extrapolate(replaced, replaced_reads, self.replaced);
-        self.history_bytes.value += deleted;
+        self.current_bytes = extrapolate(current_bytes, current_reads, self.keys);
+        self.history_bytes = extrapolate(replaced_bytes, replaced_reads, self.replaced);
+        self.history_bytes.value += deletion_bytes;
         Ok(())
     }
 }
 
 /// Iterates over the changes of a key that count towards the quota once a compaction has finished, newest first. The
 /// index may list older ones, whose records may be gone.
-fn counted<'a>(view: &View, entry: KeyEntry<'a>) -> impl Iterator<Item = KeyChange> + use<'a> {
+fn counted_changes<'a>(
+    view: &View,
+    entry: KeyEntry<'a>,
+) -> impl Iterator<Item = KeyChange> + use<'a> {
     let compacted = view.compacted().unwrap_or_default();
-    let mut is_compacted = false;
+    let mut has_reached_compacted = false;
     entry.changes().take_while(move |change| {
         work::add(work::KEY);
-        let was_replaced = std::mem::replace(&mut is_compacted, change.id.revision <= compacted);
-        !(was_replaced || is_compacted && change.tombstone)
+        if change.id.revision > compacted {
+            return true;
+        }
+
+        // At or below the compacted revision, only the newest change counts, and only if it is a put.
+        let is_newest = !has_reached_compacted;
+        has_reached_compacted = true;
+        is_newest && !change.tombstone
     })
 }
 
@@ -129,13 +179,12 @@ fn picker(count: u64, reads: u64) -> impl FnMut() -> bool {
 
 /// Scales the sum of a sample of at most `sampled` puts to all of them.
 fn extrapolate(sum: u64, sampled: u64, puts: u64) -> Figure {
-    let is_estimate = puts > sampled;
+    if puts <= sampled {
+        return Figure::exact(sum);
+    }
+
     Figure {
-        value: if is_estimate {
-            (sum as f64 * puts as f64 / sampled as f64) as u64
-        } else {
-            sum
-        },
-        is_estimate,
+        value: (sum as f64 * puts as f64 / sampled as f64) as u64,
+        is_estimate: true,
     }
 }

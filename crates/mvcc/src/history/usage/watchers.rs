@@ -9,7 +9,7 @@ use stentor_proto::peerpb::{WatchedRanges, watched_ranges};
 use super::levels::{Levels, covers};
 use crate::View;
 
-/// Maximum number of rows that are counted. A row is added when it first occurs or never, so its count is complete.
+/// Maximum number of rows that are counted. Rows are never evicted, so the count of each included row is complete.
 const MAX_ROWS: usize = 10_000;
 
 /// Counts the watchers within a prefix by the rows of [`usage`](crate::history::usage), with the most watchers first. `watchers`
@@ -21,32 +21,35 @@ pub fn watched(
 ) -> WatchedRanges {
     let levels = Levels::new(view, prefix);
     let mut rows = BTreeMap::<Vec<u8>, u64>::new();
-    let mut all = WatchedRanges::default();
+    let mut counts = WatchedRanges::default();
+
     watchers(&mut |range| {
         if !covers(&levels.range, range) {
             return;
         }
         let Some(row) = levels.row_around(range) else {
-            all.others += 1;
+            counts.others += 1;
             return;
         };
+
         if let Some(count) = rows.get_mut(row.name) {
             *count += 1;
         } else if rows.len() < MAX_ROWS {
             rows.insert(row.name.to_vec(), 1);
         } else {
-            all.others += 1;
-            all.truncated = true;
+            counts.others += 1;
+            counts.truncated = true;
         }
     });
+
     for (name, watchers) in rows {
         let (key, range_end) = levels.row_of(&name).range().to_wire();
-        all.ranges.push(watched_ranges::Range {
+        counts.ranges.push(watched_ranges::Range {
             key,
             range_end,
             watchers,
         });
     }
-    all.ranges.sort_by_key(|range| Reverse(range.watchers));
-    all
+    counts.ranges.sort_by_key(|range| Reverse(range.watchers));
+    counts
 }

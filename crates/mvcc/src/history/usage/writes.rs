@@ -17,6 +17,36 @@ const MAX_REVISIONS: u64 = 256;
 /// Maximum number of changes that are read of one revision. Only deletions of ranges have more.
 const MAX_CHANGES_PER_REVISION: usize = 128;
 
+/// The period over which rates are measured. It ends at the newest revision.
+struct RateWindow {
+    /// The last revision before the period.
+    start: Revision,
+    length_ms: u64,
+    is_estimate: bool,
+}
+
+impl RateWindow {
+    fn find(view: &View, now_unix_ms: u64, jumps: &[ClockJump]) -> Result<RateWindow, Error> {
+        let start_unix_ms = now_unix_ms.saturating_sub(WINDOW_MS);
+        match Timeline::new(view).revision_at(start_unix_ms, jumps) {
+            Ok(start) => Ok(RateWindow {
+                start: start.revision,
+                length_ms: WINDOW_MS,
+                is_estimate: !start.is_reliable,
+            }),
+            // A compaction has shortened the window.
+            Err(Error::TooOld { oldest }) => Ok(RateWindow {
+                start: oldest.revision,
+                length_ms: now_unix_ms
+                    .saturating_sub(oldest.unix_ms)
+                    .clamp(1, WINDOW_MS),
+                is_estimate: true,
+            }),
+            Err(error) => Err(error),
+        }
+    }
+}
+
 /// A sample of the most recent changes.
 pub(super) struct RecentWrites {
     /// The keys of the sampled changes.
@@ -33,24 +63,13 @@ impl RecentWrites {
         now_unix_ms: u64,
         jumps: &[ClockJump],
     ) -> Result<RecentWrites, Error> {
-        let (start, window_ms, mut is_estimate) =
-            match Timeline::new(view).revision_at(now_unix_ms.saturating_sub(WINDOW_MS), jumps) {
-                Ok(start) => (start.revision, WINDOW_MS, !start.is_reliable),
-                // A compaction has shortened the window.
-                Err(Error::TooOld { oldest }) => (
-                    oldest.revision,
-                    now_unix_ms
-                        .saturating_sub(oldest.unix_ms)
-                        .clamp(1, WINDOW_MS),
-                    true,
-                ),
-                Err(error) => return Err(error),
-            };
-        let revisions = view.revision().get().abs_diff(start.get());
-        is_estimate |= revisions > MAX_REVISIONS;
+        let window = RateWindow::find(view, now_unix_ms, jumps)?;
+        let revisions = view.revision().get().abs_diff(window.start.get());
+        let mut is_estimate = window.is_estimate || revisions > MAX_REVISIONS;
+
         let mut keys = Vec::new();
         let sample = sample_positions(revisions, MAX_REVISIONS)
-            .filter_map(|n| start.next().get().checked_add_unsigned(n));
+            .filter_map(|n| window.start.next().get().checked_add_unsigned(n));
         for revision in sample.filter_map(Revision::new) {
             let mut records = view.history(revision, revision)?;
             for record in records.by_ref().take(MAX_CHANGES_PER_REVISION) {
@@ -59,11 +78,12 @@ impl RecentWrites {
             }
             is_estimate |= records.next().is_some();
         }
+
         let weight = (revisions as f64 / MAX_REVISIONS as f64).max(1.0);
         Ok(RecentWrites {
             keys,
             weight,
-            window_ms,
+            window_ms: window.length_ms,
             is_estimate,
         })
     }

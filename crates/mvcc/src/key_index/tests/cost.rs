@@ -3,7 +3,7 @@
 use stentor_proto::{KeyInterval, Revision};
 
 use super::super::reached::{Point, times};
-use super::super::{Builder, Found, KeyIndex};
+use super::super::{Builder, FoundPut, KeyIndex};
 use super::{id, rev};
 use crate::key_index::Direction;
 
@@ -72,7 +72,7 @@ fn pages_skip_deleted_subtrees() {
     }
     let page = |range: &KeyInterval, at: Revision, reverse: bool| {
         entered(|| {
-            let keys = |(key, _): (&[u8], Found)| key.to_vec();
+            let keys = |(key, _): (&[u8], FoundPut)| key.to_vec();
             let view = &index;
             if reverse {
                 view.range_in(Direction::Descending, range, Revision::ZERO..=at)

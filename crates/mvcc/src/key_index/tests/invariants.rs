@@ -1,4 +1,4 @@
-use super::super::node::{Node, Shape, Summary};
+use super::super::node::{IndexNode, Shape, SubtreeSummary};
 use super::super::view::IndexView;
 
 /// Checks all invariants of a tree.
@@ -11,7 +11,7 @@ pub(super) fn check(view: &IndexView, shape: &Shape) {
     let summary = checked.node(&view.root, None, None, 0, shape);
     assert_eq!(summary, view.summary);
     assert_eq!(checked.keys, view.keys);
-    if let Node::Inner(root) = &*view.root {
+    if let IndexNode::Inner(root) = &*view.root {
         assert!(root.children.len() > 1, "a root with one child");
     }
 }
@@ -25,18 +25,19 @@ struct Checked {
 impl Checked {
     fn node(
         &mut self,
-        node: &Node,
+        node: &IndexNode,
         low: Option<&[u8]>,
         high: Option<&[u8]>,
         depth: usize,
         shape: &Shape,
-    ) -> Summary {
+    ) -> SubtreeSummary {
         assert!(!node.is_overfull(shape), "overfull: {node:?}");
         match node {
-            Node::Leaf(leaf) => {
+            IndexNode::Leaf(leaf) => {
                 assert_eq!(*self.leaf_depth.get_or_insert(depth), depth);
                 assert_eq!(leaf.keys.len(), leaf.len());
                 self.keys += leaf.len() as u64;
+
                 for i in 0..leaf.keys.len() {
                     let key = leaf.keys.get(i);
                     assert!(low.is_none_or(|low| low <= key) && high.is_none_or(|high| key < high));
@@ -45,16 +46,18 @@ impl Checked {
                         "keys out of order"
                     );
                     self.last = Some(key.to_vec());
+
                     let changes: Vec<_> = leaf.entry(i).changes().map(|change| change.id).collect();
                     assert!(changes.is_sorted_by(|a, b| a > b), "changes out of order");
                     assert_eq!(leaf.entry(i).oldest(), *changes.last().unwrap());
                 }
                 leaf.summary()
             }
-            Node::Inner(inner) => {
+            IndexNode::Inner(inner) => {
                 assert_eq!(inner.lows.len(), inner.children.len());
                 assert!(inner.lows.get(0).is_empty());
-                let mut sum = Summary::EMPTY;
+
+                let mut sum = SubtreeSummary::EMPTY;
                 for (i, child) in inner.children.iter().enumerate() {
                     assert!(!child.node.is_empty(), "an empty node");
                     let low = if i == 0 { low } else { Some(inner.lows.get(i)) };
@@ -68,6 +71,7 @@ impl Checked {
                             "nodes to be merged"
                         );
                     }
+
                     let summary = self.node(
                         &child.node,
                         low,

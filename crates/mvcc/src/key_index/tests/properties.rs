@@ -48,6 +48,7 @@ fn writer_operations_return_the_previous_state() {
     let mut index = KeyIndex::new();
     assert_eq!(index.delete(b"k", id(2, 0)), None);
     assert_eq!(index.keys(), 0);
+
     assert_eq!(
         index.put(b"k", id(2, 0)),
         Placed {
@@ -64,6 +65,7 @@ fn writer_operations_return_the_previous_state() {
             previous: Some(id(2, 0))
         }
     );
+
     assert_eq!(
         index.delete(b"k", id(3, 1)),
         Some(Newest {
@@ -73,6 +75,7 @@ fn writer_operations_return_the_previous_state() {
         })
     );
     assert_eq!(index.delete(b"k", id(3, 2)), None);
+
     assert_eq!(
         index.put(b"k", id(3, 2)),
         Placed {
@@ -81,6 +84,7 @@ fn writer_operations_return_the_previous_state() {
             previous: Some(id(3, 1))
         }
     );
+
     assert_eq!(
         index.change_at(b"k", rev(2)),
         Some(KeyChange {
@@ -118,17 +122,16 @@ fn nodes_stay_filled_while_keys_change() {
     let mut index = Builder::with_limits(SMALL.0, SMALL.1).finish();
     let mut most = 0;
     let long = "-".repeat(SMALL.0.bytes);
+
     for revision in 2..8_000 {
         // Mostly keys of three to seven bytes, so that nodes are split both by number and by size, and a few that fill
         // a node alone. The tree alternately grows and shrinks.
         let n: u32 = rng.random_range(0..3_000);
         let key = format!("{n:0width$}", width = 3 + n as usize % 5)
             + if n.is_multiple_of(10) { &long } else { "" };
-        if rng.random_bool(if revision / 1_000 % 2 == 0 {
-            0.85
-        } else {
-            0.35
-        }) {
+
+        let is_growing = revision / 1_000 % 2 == 0;
+        if rng.random_bool(if is_growing { 0.85 } else { 0.35 }) {
             index.put(key.as_bytes(), id(revision, 0));
         } else {
             let live = index.range(&KeyInterval::from_key(key), Revision::MAX);
@@ -138,9 +141,11 @@ fn nodes_stay_filled_while_keys_change() {
                 index.compact_key(&key, rev(revision + 1));
             }
         }
+
         check(&index, &SMALL.0);
         most = most.max(index.keys());
     }
+
     assert!(
         most > 200 && index.keys() < most / 4,
         "{most}, then {}",
@@ -159,6 +164,7 @@ fn splits_can_merge_parent_nodes() {
     };
     let key = |leaf: u32, n: u32| format!("{leaf:02}/{n:02}");
     let mut builder = Builder::with_limits(shape, SMALL.1);
+
     // Two inner nodes with six leaves of 14 keys each.
     for leaf in 0..12 {
         for n in 0..14 {
@@ -176,6 +182,7 @@ fn splits_can_merge_parent_nodes() {
         }
     }
     let mut index = builder.finish();
+
     let mut revision = 2;
     // Three leaves remain of each. In the first node the middle one is full, and the others are nearly empty.
     for (leaf, left) in [
@@ -197,6 +204,7 @@ fn splits_can_merge_parent_nodes() {
             check(&index, &shape);
         }
     }
+
     let merges = times(Point::InnerMerge);
     for key in ["01/05a", "01/05b", "01/05c"] {
         revision += 1;
@@ -223,19 +231,14 @@ fn long_keys_keep_the_tree_valid() {
         index.put(&[n], id(i64::from(n) * 2 + 3, 0));
         check(&index, &Shape::DEFAULT);
     }
+
     assert_eq!(index.count(&KeyInterval::prefix("x"), Revision::MAX), 40);
-    assert_eq!(
-        index
-            .range_in(
-                Direction::Descending,
-                &KeyInterval::prefix("x"),
-                Revision::ZERO..=Revision::MAX
-            )
-            .next()
-            .unwrap()
-            .0,
-        long(39)
-    );
+    let always = Revision::ZERO..=Revision::MAX;
+    let last = index
+        .range_in(Direction::Descending, &KeyInterval::prefix("x"), always)
+        .next();
+    assert_eq!(last.unwrap().0, long(39));
+
     for n in 0..40 {
         index.delete(&long(n), id(1_000 + i64::from(n), 0)).unwrap();
     }
@@ -273,6 +276,7 @@ fn the_builder_refuses_invalid_keys() {
         builder.push(b"a", &[put(5)], life(5, 1)),
         Err(BuildError::KeyOrder)
     );
+
     assert_eq!(builder.push(b"c", &[], None), Err(BuildError::ChangeOrder));
     assert_eq!(
         builder.push(b"c", &[put(2), put(4)], life(2, 2)),
@@ -282,6 +286,7 @@ fn the_builder_refuses_invalid_keys() {
         builder.push(b"c", &[put(2), put(2)], life(2, 2)),
         Err(BuildError::ChangeOrder)
     );
+
     assert_eq!(
         builder.push(b"c", &[put(2)], None),
         Err(BuildError::Generation)

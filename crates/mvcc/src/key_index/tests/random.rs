@@ -10,7 +10,7 @@ use stentor_proto::{KeyInterval, Revision};
 use super::super::log::LogLimits;
 use super::super::node::Shape;
 use super::super::reached::{POINTS, times};
-use super::super::{Builder, Found, IndexView, KeyChange, KeyIndex};
+use super::super::{Builder, FoundPut, IndexView, KeyChange, KeyIndex};
 use super::invariants::check;
 use super::model::Model;
 use super::{SMALL, id, rev};
@@ -162,6 +162,7 @@ impl Case {
         if self.rng.random_bool(0.1) {
             return self.delete_range();
         }
+
         let mut sub = 0;
         for _ in 0..self.rng.random_range(1..4) {
             let key = self.pool.choose(&mut self.rng).unwrap().clone();
@@ -175,6 +176,7 @@ impl Case {
                     .copied();
                 let same_revision = before.is_some_and(|before| before.id.revision == at.revision);
                 let live = before.is_some_and(|before| before.generation.is_some());
+
                 if self.rng.random_bool(self.deletes) {
                     let deleted = self.index.delete(&key, at);
                     assert_eq!(deleted, self.model.delete(&key, at), "seed {}", self.seed);
@@ -343,7 +345,7 @@ impl Case {
         let context = || format!("seed {} range {range:?} at {at}", self.seed);
 
         let expected = self.model.range(&range, at);
-        let found = |(key, found): (&[u8], Found)| (key.to_vec(), found.change, found.newest);
+        let found = |(key, found): (&[u8], FoundPut)| (key.to_vec(), found.change, found.newest);
         assert_eq!(
             view.range(&range, at).map(found).collect::<Vec<_>>(),
             expected,
@@ -356,6 +358,7 @@ impl Case {
             .collect();
         backwards.reverse();
         assert_eq!(backwards, expected, "{}", context());
+
         assert_eq!(
             view.count(&range, at),
             expected.len() as u64,
@@ -379,6 +382,7 @@ impl Case {
         let expected = self.model.range(&KeyInterval::key(key.clone()), at).pop();
         let got = view.get(key, at).map(|f| (key.clone(), f.change, f.newest));
         assert_eq!(got, expected, "seed {} key {key:?} at {at}", self.seed);
+
         let expected = self.model.change_at(key, at);
         let expected = expected.map(|c| KeyChange {
             id: c.id,
@@ -390,6 +394,7 @@ impl Case {
             "seed {} key {key:?} at {at}",
             self.seed
         );
+
         let live = self
             .model
             .keys

@@ -15,6 +15,7 @@ fn concurrent_writers_get_correct_results() {
         let threads = 4;
         let start = Barrier::new(threads + 1);
         let keys: Vec<String> = (0..threads).map(|n| format!("k{n}")).collect();
+
         let acknowledged: Vec<i64> = std::thread::scope(|scope| {
             let writers: Vec<_> = keys
                 .iter()
@@ -22,37 +23,28 @@ fn concurrent_writers_get_correct_results() {
                     let (store, start) = (&store, &start);
                     scope.spawn(move || {
                         start.wait();
-                        // Count the acknowledged writes.
-                        (1..=20)
-                            .take_while(|n| {
-                                let key = key.clone().into();
-                                let value = n.to_string().into();
-                                store
-                                    .put(PutRequest {
-                                        key,
-                                        value,
-                                        ..PutRequest::default()
-                                    })
-                                    .is_ok()
-                            })
-                            .count() as i64
+                        write_until_failure(store, key)
                     })
                 })
                 .collect();
+
             start.wait();
             if round % 2 == 0 {
                 disk.fail_next_sync(Fault::Io)
             } else {
                 disk.fail_next_write(Fault::Full)
             }
+
             writers
                 .into_iter()
                 .map(|writer| writer.join().unwrap())
                 .collect()
         });
+
         drop(store);
         disk.crash();
         let found = content(&open(&disk).unwrap());
+
         let expected: Vec<String> = keys
             .iter()
             .zip(&acknowledged)
@@ -61,4 +53,21 @@ fn concurrent_writers_get_correct_results() {
             .collect();
         assert_eq!(found, expected.join(" "));
     }
+}
+
+/// Puts the values 1 to 20, and returns the number of acknowledged writes.
+fn write_until_failure(store: &stentor_mvcc::Store, key: &str) -> i64 {
+    let mut acknowledged = 0;
+    for n in 1..=20 {
+        let request = PutRequest {
+            key: key.to_owned().into(),
+            value: n.to_string().into(),
+            ..PutRequest::default()
+        };
+        if store.put(request).is_err() {
+            break;
+        }
+        acknowledged = n;
+    }
+    acknowledged
 }

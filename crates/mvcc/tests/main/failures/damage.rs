@@ -173,6 +173,7 @@ fn every_read_reports_damage_once() {
         ("compaction", |store| store.finish_compactions()),
         ("scrub", |store| verify(&*store.engine())),
     ];
+
     for (name, read) in reads {
         for is_malformed in [false, true] {
             let disk = Disk::new();
@@ -181,6 +182,7 @@ fn every_read_reports_damage_once() {
             store.put(put("b", "1")).unwrap();
             store.compact(Revision::new(3).unwrap()).unwrap();
             let count = reports(&store);
+
             if is_malformed {
                 let mut batch = Batch::default();
                 batch.put(Family::History, id(2), "?");
@@ -188,6 +190,7 @@ fn every_read_reports_damage_once() {
             } else {
                 disk.damage(Family::History, &id(2));
             }
+
             assert!(
                 read(&store).unwrap_err().is_damage() && read(&store).is_err(),
                 "{name}"

@@ -107,21 +107,18 @@ fn is_damaged(given: &Files, expected: &str, what: &str) -> bool {
 
 #[test]
 fn damaged_files_never_lead_to_other_content() {
-    let (own, other) = (make("a"), make("b"));
+    let own = make("a");
+    let other = make("b");
+
     let mut found = 0;
     for (ending, good) in [("kill", &own.killed), ("stop", &own.stopped)] {
         assert!(!is_damaged(good, &own.content, ending));
         for (name, bytes) in good.iter().filter(|(_, bytes)| !bytes.is_empty()) {
             let len = bytes.len();
-            let flipped = |at: usize| {
-                let mut bytes = bytes.clone();
-                bytes[at] ^= 0x40;
-                Some(bytes)
-            };
             let cases = [
-                ("first byte flipped", flipped(0)),
-                ("middle flipped", flipped(len / 2)),
-                ("end flipped", flipped(len - 1)),
+                ("first byte flipped", Some(flipped(bytes, 0))),
+                ("middle flipped", Some(flipped(bytes, len / 2))),
+                ("end flipped", Some(flipped(bytes, len - 1))),
                 ("last byte cut", Some(bytes[..len - 1].to_vec())),
                 ("half cut", Some(bytes[..len / 2].to_vec())),
                 ("emptied", Some(Vec::new())),
@@ -134,22 +131,28 @@ fn damaged_files_never_lead_to_other_content() {
                 ("older", own.older.get(name).cloned()),
                 ("of another store", other.stopped.get(name).cloned()),
             ];
+
             for (damage, replacement) in cases {
                 let mut bad = good.clone();
                 bad.remove(name);
                 bad.extend(replacement.map(|bytes| (name.clone(), bytes)));
+
                 // Only the manifest and its end marker depend on how the store was closed.
                 if bad != *good && (ending == "stop" || name.contains("MANIFEST")) {
-                    found += u32::from(is_damaged(
-                        &bad,
-                        &own.content,
-                        &format!("{name} {damage} after a {ending}"),
-                    ));
+                    let case = format!("{name} {damage} after a {ending}");
+                    found += u32::from(is_damaged(&bad, &own.content, &case));
                 }
             }
         }
     }
+
     assert!(found > 60, "{found}");
+}
+
+fn flipped(bytes: &[u8], at: usize) -> Vec<u8> {
+    let mut bytes = bytes.to_vec();
+    bytes[at] ^= 0x40;
+    bytes
 }
 
 #[test]

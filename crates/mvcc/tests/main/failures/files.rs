@@ -25,26 +25,21 @@ fn child() {
     let Some(directory) = std::env::var_os(DIRECTORY) else {
         return;
     };
+
     let store = open(Path::new(&directory)).unwrap();
     let mut random = 1u64;
     for n in 0.. {
-        // A value that doesn't compress.
-        let mut step = || {
-            random = random
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1);
-            (random >> 56) as u8
-        };
-        let value: Vec<u8> = (0..10_000).map(|_| step()).collect();
-        let put = |key| PutRequest {
-            key,
-            value: value.clone().into(),
+        let put = PutRequest {
+            key: format!("{n:05}").into(),
+            value: incompressible_value(&mut random).into(),
             ..PutRequest::default()
         };
-        match store.put(put(format!("{n:05}").into())) {
+
+        match store.put(put.clone()) {
             Ok(_) => assert!(n < 10_000, "the limit is not there"),
             Err(error) => {
-                let again = store.put(put("again".into())).unwrap_err();
+                let key = "again".into();
+                let again = store.put(PutRequest { key, ..put }).unwrap_err();
                 let readable = store.view().range(&RangeRequest {
                     key: "00000".into(),
                     ..Default::default()
@@ -55,6 +50,17 @@ fn child() {
             }
         }
     }
+}
+
+fn incompressible_value(random: &mut u64) -> Vec<u8> {
+    let mut value = vec![0; 10_000];
+    for byte in &mut value {
+        *random = random
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1);
+        *byte = (*random >> 56) as u8;
+    }
+    value
 }
 
 #[test]
@@ -131,6 +137,7 @@ fn corrupt_tables_cause_a_clear_error() {
     }
     store.flush().unwrap();
     drop(store);
+
     let tables: Vec<PathBuf> = std::fs::read_dir(directory.path())
         .unwrap()
         .map(|entry| entry.unwrap().path())
@@ -141,6 +148,7 @@ fn corrupt_tables_cause_a_clear_error() {
         .max_by_key(|path| path.metadata().unwrap().len())
         .unwrap();
     let good = std::fs::read(largest).unwrap();
+
     for at in [10, good.len() / 4, good.len() / 2, good.len() - 20] {
         let mut bad = good.clone();
         bad[at] ^= 0x10;
@@ -153,6 +161,7 @@ fn corrupt_tables_cause_a_clear_error() {
             "{error}"
         );
     }
+
     std::fs::write(largest, &good).unwrap();
     let store = open(directory.path()).unwrap();
     assert!(content(&store).starts_with("00=value 0 value 0"));

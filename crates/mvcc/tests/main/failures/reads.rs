@@ -126,11 +126,6 @@ fn op(request: Request) -> RequestOp {
 
 /// Returns a group in which every kind of operation reads from history, at least for its response.
 fn group() -> Vec<Op> {
-    let delete = |key: &'static str, prev_kv| DeleteRangeRequest {
-        key: key.into(),
-        prev_kv,
-        ..Default::default()
-    };
     let compare = Compare {
         key: "b".into(),
         range_end: "f".into(),
@@ -138,6 +133,7 @@ fn group() -> Vec<Op> {
         result: 0,
         target_union: Some(TargetUnion::Value("1".into())),
     };
+
     vec![
         Op::Put(put("z", "0")),
         Op::Grant(9),
@@ -152,19 +148,35 @@ fn group() -> Vec<Op> {
             lease: 8,
             ..Default::default()
         }),
-        Op::DeleteRange(delete("c", true)),
+        Op::DeleteRange(delete_with_prev_kv("c")),
         Op::Txn(TxnRequest {
             compare: vec![compare],
             success: vec![
                 op(Request::RequestPut(put("d", "2"))),
                 op(Request::RequestRange(everything())),
-                op(Request::RequestDeleteRange(delete("e", true))),
+                op(Request::RequestDeleteRange(delete_with_prev_kv("e"))),
             ],
             failure: vec![],
         }),
         Op::Compact(3),
         Op::Revoke(8),
     ]
+}
+
+fn delete_with_prev_kv(key: &'static str) -> DeleteRangeRequest {
+    DeleteRangeRequest {
+        key: key.into(),
+        prev_kv: true,
+        ..Default::default()
+    }
+}
+
+/// Formats pairs as `key=value`, separated by spaces.
+fn line(pairs: &[KeyValue]) -> String {
+    let pairs = pairs
+        .iter()
+        .map(|pair| format!("{}={}", pair.key.escape_ascii(), pair.value.escape_ascii()));
+    pairs.collect::<Vec<_>>().join(" ")
 }
 
 /// Applies operations as one group. The reads for their responses are still outstanding.
@@ -264,40 +276,35 @@ fn groups_that_panic_have_no_effect() {
 fn reads_for_a_response_do_not_delay_the_writer() {
     let engine = Faulty::new(true);
     let store = filled(&engine);
+
     let sorted = RangeRequest {
         sort_order: 1,
         sort_target: 4,
         ..everything()
     };
-    let delete = |key: &'static str| DeleteRangeRequest {
-        key: key.into(),
-        prev_kv: true,
-        ..Default::default()
-    };
-    let ops = || {
-        let txn = vec![
-            op(Request::RequestPut(PutRequest {
-                prev_kv: true,
-                ..put("a", "2")
-            })),
-            op(Request::RequestRange(sorted.clone())),
-            op(Request::RequestDeleteRange(delete("b"))),
-            op(Request::RequestRange(everything())),
-        ];
-        vec![
-            Op::Txn(TxnRequest {
-                success: txn,
-                ..TxnRequest::default()
-            }),
-            Op::Put(PutRequest {
-                prev_kv: true,
-                ..put("a", "3")
-            }),
-            Op::DeleteRange(delete("c")),
-        ]
-    };
+    let txn = vec![
+        op(Request::RequestPut(PutRequest {
+            prev_kv: true,
+            ..put("a", "2")
+        })),
+        op(Request::RequestRange(sorted)),
+        op(Request::RequestDeleteRange(delete_with_prev_kv("b"))),
+        op(Request::RequestRange(everything())),
+    ];
+    let ops = vec![
+        Op::Txn(TxnRequest {
+            success: txn,
+            ..TxnRequest::default()
+        }),
+        Op::Put(PutRequest {
+            prev_kv: true,
+            ..put("a", "3")
+        }),
+        Op::DeleteRange(delete_with_prev_kv("c")),
+    ];
+
     engine.left.store(0, Ordering::SeqCst);
-    let outcomes = apply(&store, ops()).unwrap();
+    let outcomes = apply(&store, ops).unwrap();
     engine.left.store(-1, Ordering::SeqCst);
     assert_eq!(content(&store), "a=3 d=1 e=1");
 
@@ -310,22 +317,18 @@ fn reads_for_a_response_do_not_delay_the_writer() {
     else {
         panic!("{responses:?}")
     };
-    let line = |pairs: &[KeyValue]| {
-        let pair =
-            |pair: &KeyValue| format!("{}={}", pair.key.escape_ascii(), pair.value.escape_ascii());
-        pairs.iter().map(pair).collect::<Vec<_>>().join(" ")
-    };
     let read: Vec<String> = txn
         .known()
         .responses
         .iter()
         .map(|op| match op.response.as_ref().unwrap() {
-            Response::ResponsePut(put) => line(&put.prev_kv.iter().cloned().collect::<Vec<_>>()),
+            Response::ResponsePut(put) => line(put.prev_kv.as_slice()),
             Response::ResponseRange(range) => line(&range.kvs),
             Response::ResponseDeleteRange(delete) => line(&delete.prev_kvs),
             Response::ResponseTxn(_) => unreachable!("there is none"),
         })
         .collect();
+
     // An operation sees the changes before it and none after it.
     assert_eq!(
         read,
@@ -386,45 +389,21 @@ fn reads_to_evaluate_a_transaction_are_bounded() {
         )
         .unwrap();
     }
-    let compare = |end: &str| Compare {
-        key: "large/".into(),
-        range_end: end.to_owned().into(),
-        target: CompareTarget::Value.into(),
-        result: CompareResult::NotEqual.into(),
-        target_union: Some(TargetUnion::Value("other".into())),
-    };
-    let keep = |key: &String| {
-        let keep = PutRequest {
-            key: key.clone().into(),
-            ignore_value: true,
-            ..PutRequest::default()
-        };
-        op(Request::RequestPut(keep))
-    };
-    let compares = |compare| TxnRequest {
-        compare,
-        ..TxnRequest::default()
-    };
-    let keeps = |keys: &[String]| TxnRequest {
-        success: keys.iter().map(keep).collect(),
-        ..TxnRequest::default()
-    };
-    let txn = |request| store.write(|group| group.txn(&request));
-    assert!(
-        txn(compares(vec![compare("large/15")]))
-            .unwrap()
-            .known()
-            .succeeded
-    );
-    txn(keeps(&keys[..16])).unwrap();
+
+    let compared = store.write(|group| group.txn(&compare_values("large/15", 1)));
+    assert!(compared.unwrap().known().succeeded);
+    store
+        .write(|group| group.txn(&keep_values(&keys[..16])))
+        .unwrap();
+
     let revision = store.view().revision();
     for refused in [
-        compares(vec![compare("large0")]),
-        compares(vec![compare("large/08"); 3]),
-        keeps(&keys),
+        compare_values("large0", 1),
+        compare_values("large/08", 3),
+        keep_values(&keys),
     ] {
         assert!(matches!(
-            txn(refused),
+            store.write(|group| group.txn(&refused)),
             Err(Error::Refused(EtcdError::TooManyOps))
         ));
     }
@@ -433,6 +412,35 @@ fn reads_to_evaluate_a_transaction_are_bounded() {
         revision,
         "a refused transaction must have no effect"
     );
+}
+
+/// Returns a transaction that compares the values from `large/` to `end`, this many times.
+fn compare_values(end: &'static str, times: usize) -> TxnRequest {
+    let compare = Compare {
+        key: "large/".into(),
+        range_end: end.into(),
+        target: CompareTarget::Value.into(),
+        result: CompareResult::NotEqual.into(),
+        target_union: Some(TargetUnion::Value("other".into())),
+    };
+    TxnRequest {
+        compare: vec![compare; times],
+        ..TxnRequest::default()
+    }
+}
+
+/// Returns a transaction that puts the keys again with their old values.
+fn keep_values(keys: &[String]) -> TxnRequest {
+    let mut txn = TxnRequest::default();
+    for key in keys {
+        let keep = PutRequest {
+            key: key.clone().into(),
+            ignore_value: true,
+            ..PutRequest::default()
+        };
+        txn.success.push(op(Request::RequestPut(keep)));
+    }
+    txn
 }
 
 #[test]

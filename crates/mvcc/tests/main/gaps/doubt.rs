@@ -77,6 +77,7 @@ fn a_record_that_is_missing_damaged_or_stale_is_not_used() {
             [2, 8]
         );
         assert_eq!(store.view().tombstone_memory_bytes(), 19);
+
         let mut batch = Batch::default();
         match fault {
             0 | 1 => batch.delete(Family::Meta, RECORDS[fault]),
@@ -93,13 +94,15 @@ fn a_record_that_is_missing_damaged_or_stale_is_not_used() {
                 header.extend(checksum.to_be_bytes());
                 batch.put(Family::Meta, RECORDS[0], header);
             }
-            _ => RECORDS
-                .iter()
-                .zip(&old)
-                .for_each(|(key, value)| batch.put(Family::Meta, key, value)),
+            _ => {
+                for (key, value) in RECORDS.iter().zip(&old) {
+                    batch.put(Family::Meta, key, value);
+                }
+            }
         }
         store.engine().write(batch, Durability::Synced).unwrap();
         drop(store);
+
         // The next compactions write intact records.
         for next in [compact, churn, compact, compact] {
             let store = open(&disk);
@@ -113,9 +116,9 @@ fn a_record_that_is_missing_damaged_or_stale_is_not_used() {
 fn a_break_in_history_outlasts_compactions_and_restarts() {
     let disk = Disk::new();
     churn(&open(&disk));
-    for floor in [4, 3] {
+    for oldest_known_revision in [4, 3] {
         let broken = open(&disk).write(|group| {
-            group.break_history(revision(floor));
+            group.break_history(revision(oldest_known_revision));
             Ok(())
         });
         broken.unwrap();
@@ -129,34 +132,28 @@ fn only_a_replica_that_continues_the_history_inherits_the_tombstones() {
     let store = open(&Disk::new());
     churn(&store);
     put(&store, "busy");
+
     let first_start_after = |snapshot, options| {
         let disk = restored(snapshot, &options);
         churn(&open(&disk));
         first_start(&open(&disk), "quiet")
     };
+
     let plain = RestoreOptions::default();
     assert_eq!(first_start_after(for_replica(&store), plain), 2);
     assert_eq!(first_start_after(store.snapshot("test").unwrap(), plain), 6);
-    assert_eq!(
-        first_start_after(
-            for_replica(&store),
-            RestoreOptions {
-                mark_compacted: true,
-                ..plain
-            }
-        ),
-        6
-    );
-    assert_eq!(
-        first_start_after(
-            for_replica(&store),
-            RestoreOptions {
-                bump_revision: 100,
-                ..plain
-            }
-        ),
-        106
-    );
+
+    let marked = RestoreOptions {
+        mark_compacted: true,
+        ..plain
+    };
+    assert_eq!(first_start_after(for_replica(&store), marked), 6);
+
+    let bumped = RestoreOptions {
+        bump_revision: 100,
+        ..plain
+    };
+    assert_eq!(first_start_after(for_replica(&store), bumped), 106);
 }
 
 #[test]

@@ -61,7 +61,7 @@ pub(crate) fn check(
     while !gap.is_done() {
         changes.extend(next_page(view, &mut gap, page_bytes).unwrap());
     }
-    assert!(from >= view.reach().floor);
+    assert!(from >= view.reach().oldest_known_revision);
     assert_eq!(
         (missed, changes),
         expected(history, range, from..gap.end()),

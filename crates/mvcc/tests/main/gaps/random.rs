@@ -72,7 +72,7 @@ struct Case {
     disk: Disk,
     store: Store,
     history: Vec<KeyValue>,
-    floor: Revision,
+    oldest_known_revision: Revision,
     /// A gap that is read while the store changes, with the changes that are still to come.
     delivery: Option<(Gap, Vec<KeyValue>)>,
     reached: BTreeSet<&'static str>,
@@ -98,7 +98,7 @@ impl Case {
             store: open(&disk, bound),
             disk,
             history: Vec::new(),
-            floor: revision(2),
+            oldest_known_revision: revision(2),
             delivery: None,
             reached: BTreeSet::new(),
         }
@@ -215,7 +215,7 @@ impl Case {
     fn restore(&mut self) {
         let backup = self.store.snapshot("test").unwrap();
         let compacted = backup.view().compacted().unwrap_or_default();
-        self.floor = self.floor.max(compacted.next());
+        self.oldest_known_revision = self.oldest_known_revision.max(compacted.next());
         self.continue_on(restored(backup, &RestoreOptions::default()));
     }
 
@@ -255,8 +255,8 @@ impl Case {
     /// Checks that the store forgets only what it has to.
     fn check_bound(&mut self) {
         let reach = self.store.view().reach();
-        assert_eq!(reach.floor, self.floor);
-        if reach.tombstones == reach.floor {
+        assert_eq!(reach.oldest_known_revision, self.oldest_known_revision);
+        if reach.tombstones == reach.oldest_known_revision {
             return;
         }
 
@@ -266,8 +266,8 @@ impl Case {
         let aged = revisions.rfind(|at| *at < reach.tombstones.get()).unwrap();
         assert!(self.deleted_bytes_since(aged) >= self.bound / 4 * 3);
 
-        let is_aged =
-            self.bound > 0 && self.deleted_bytes_since(self.floor.get()) > 10 * self.bound;
+        let is_aged = self.bound > 0
+            && self.deleted_bytes_since(self.oldest_known_revision.get()) > 10 * self.bound;
         self.note(is_aged, "ten times the bound deleted");
     }
 
@@ -287,7 +287,7 @@ impl Case {
 
         let situation = match check(&view, &self.history, &range, from, page_bytes) {
             Missed::Unknown if from == Revision::FIRST => return,
-            Missed::Unknown if from < self.floor => "voided by a restore",
+            Missed::Unknown if from < self.oldest_known_revision => "voided by a restore",
             Missed::Unknown => "aged out",
             _ if from < view.reach().tombstones => "known beyond the tombstones",
             Missed::Nothing => "nothing missed",

@@ -6,7 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use stentor_mvcc::engine::Family;
 use stentor_mvcc::engine::memory::{Fault, MemoryEngine};
-use stentor_mvcc::history::{Error, PAGE_BYTES, Retention, Space, Step, TreeEntry, Unusable};
+use stentor_mvcc::history::{
+    ArchiveStep, Error, PAGE_BYTES, Retention, SetAsideReason, Space, TreeEntry,
+};
 use stentor_mvcc::snapshot::restore;
 use stentor_mvcc::{ChangeId, CompactionStep};
 use stentor_proto::{KeyInterval, Revision};
@@ -165,7 +167,10 @@ fn a_damaged_archive_is_set_aside_until_it_would_have_expired() {
     })
     .crash_as(1);
     fixture.archive_disk.disk().damage(Family::Meta, b"archive");
-    assert_eq!(fixture.step().unwrap(), Step::SetAside(Unusable::Damaged));
+    assert_eq!(
+        fixture.step().unwrap(),
+        ArchiveStep::SetAside(SetAsideReason::Damaged)
+    );
     for (ms, set_aside) in [(9_000, 1), (2_000, 0)] {
         fixture.pass(ms);
         assert_eq!(fixture.archive_disk.count_set_aside(), set_aside);
@@ -181,14 +186,20 @@ fn a_reader_that_finds_damage_continues_without_the_archive() {
         .damage(Family::History, &ChangeId::from(revision(5)).to_bytes());
     let read = fixture.read(|timeline| timeline.range(&KeyInterval::all(), revision(5), 10));
     assert!(matches!(read, Err(Error::TooOld { .. })));
-    assert_eq!(fixture.step().unwrap(), Step::SetAside(Unusable::Damaged));
+    assert_eq!(
+        fixture.step().unwrap(),
+        ArchiveStep::SetAside(SetAsideReason::Damaged)
+    );
 }
 
 #[test]
 fn the_archive_of_another_store_is_never_read() {
     let fixture = with_history().crash_as(2);
     assert_eq!(fixture.oldest(), revision(11));
-    assert_eq!(fixture.step().unwrap(), Step::SetAside(Unusable::Foreign));
+    assert_eq!(
+        fixture.step().unwrap(),
+        ArchiveStep::SetAside(SetAsideReason::Foreign)
+    );
     fixture.settle().unwrap();
     assert_eq!(
         (fixture.oldest(), fixture.archive_disk.count_set_aside()),
@@ -207,7 +218,7 @@ fn an_archive_is_read_only_by_a_store_that_has_had_its_history() {
     ] {
         let fixture = with_history().with_store_of(Fixture::new(UNLIMITED));
         fixture.put("k", [first_value]);
-        assert_eq!(fixture.step().unwrap(), Step::Ahead);
+        assert_eq!(fixture.step().unwrap(), ArchiveStep::Ahead);
         for n in 1..puts {
             fixture.put("k", [n]);
         }
@@ -241,7 +252,10 @@ fn a_received_store_with_a_gap_restarts_the_archive() {
     restore(&mut &bytes[..], &engine, &Default::default()).unwrap();
     behind.store.replace(Arc::new(engine)).unwrap();
     assert_eq!(behind.oldest(), compacted);
-    assert_eq!(behind.step().unwrap(), Step::SetAside(Unusable::Gap));
+    assert_eq!(
+        behind.step().unwrap(),
+        ArchiveStep::SetAside(SetAsideReason::Gap)
+    );
     behind.settle().unwrap();
     behind.put("k", "c");
     behind.compact();
@@ -255,6 +269,7 @@ fn a_quiet_key_can_be_read_for_the_whole_retention() {
         age: Duration::from_millis(24 * HOUR_MS),
         ..UNLIMITED
     });
+
     fixture.put("k", "older");
     let old = fixture.put("k", "old");
     fixture.pass(HOUR_MS);
@@ -262,13 +277,11 @@ fn a_quiet_key_can_be_read_for_the_whole_retention() {
     fixture.put("k", "new");
     fixture.put("k", "newer");
     fixture.compact();
-    assert_eq!(
-        fixture
-            .read(|timeline| timeline.revision_at(fixture.now_ms - 23 * HOUR_MS, &[]))
-            .unwrap()
-            .revision,
-        old
-    );
+
+    let within_retention = fixture.now_ms - 23 * HOUR_MS;
+    let resolved = fixture.read(|timeline| timeline.revision_at(within_retention, &[]));
+    assert_eq!(resolved.unwrap().revision, old);
+
     let versions = fixture
         .read(|timeline| timeline.versions(b"k", Revision::MAX, 10))
         .unwrap()
@@ -295,21 +308,18 @@ fn a_large_deletion_is_archived_and_trimmed_in_steps() {
     let deleted = fixture.delete(&KeyInterval::all());
     fixture.put("/other", "v");
     fixture.compact();
+
     let all_keys = KeyInterval::all();
-    assert_eq!(
-        fixture
-            .read(|timeline| timeline.range(&all_keys, filled, 10_000))
-            .unwrap()
-            .items
-            .len(),
-        1_500
-    );
+    let before = fixture.read(|timeline| timeline.range(&all_keys, filled, 10_000));
+    assert_eq!(before.unwrap().items.len(), 1_500);
+
     let deletions = fixture.read(|timeline| {
         all(deleted.into(), |from| {
             timeline.changes(&all_keys, from, false, 100)
         })
     });
     assert_eq!(deletions.unwrap().len(), 1_501);
+
     let tree = fixture
         .read(|timeline| timeline.browse(b"/", b"", filled, 10))
         .unwrap()
@@ -328,14 +338,10 @@ fn a_large_deletion_is_archived_and_trimmed_in_steps() {
     while fixture.oldest() < deleted {
         fixture.step().unwrap();
     }
+
     // A part of the deletion is gone.
-    assert!(
-        fixture
-            .read(|timeline| timeline.range(&all_keys, deleted, 10))
-            .unwrap()
-            .items
-            .is_empty()
-    );
+    let after = fixture.read(|timeline| timeline.range(&all_keys, deleted, 10));
+    assert!(after.unwrap().items.is_empty());
     let partial = fixture.read(|timeline| timeline.changes(&all_keys, deleted.into(), false, 10));
     assert!(matches!(partial, Err(Error::TooOld { .. })));
     assert_eq!(fixture.settle().unwrap(), 0);

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::engine::{Engine, EngineError};
 use stentor_mvcc::history::{
-    Archive, ArchiveDisk, ArchiveError, Error, MemoryDisk, Page, Retention, Space, Step, Timeline,
+    Archive, ArchiveDisk, ArchiveError, ArchiveStep, Error, MemoryDisk, Page, Retention, Space,
+    Timeline,
 };
 use stentor_mvcc::{Responses, Store};
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
@@ -124,7 +125,7 @@ impl Fixture {
         written.unwrap()
     }
 
-    pub(crate) fn step(&self) -> Result<Step, ArchiveError> {
+    pub(crate) fn step(&self) -> Result<ArchiveStep, ArchiveError> {
         self.archive.step(
             &self.store,
             self.store_id,
@@ -135,7 +136,7 @@ impl Fixture {
     /// Runs the archive until it is idle. Returns its size.
     pub(crate) fn settle(&self) -> Result<u64, ArchiveError> {
         loop {
-            if let Step::Idle { bytes, .. } = self.step()? {
+            if let ArchiveStep::Idle { bytes, .. } = self.step()? {
                 return Ok(bytes);
             }
         }

@@ -38,6 +38,7 @@ fn a_search_of_values_continues_where_it_has_stopped() {
     let fixture = Fixture::new(UNLIMITED);
     write_much(&fixture);
     let at = fixture.put("/z", "a Needle");
+
     let page = |start: &Bytes, in_values, match_case| {
         let search = Search {
             text: b"neeDLE",
@@ -50,6 +51,7 @@ fn a_search_of_values_continues_where_it_has_stopped() {
             })
             .unwrap()
     };
+
     let keys_only = page(&"/".into(), false, false);
     assert_eq!(
         (
@@ -59,8 +61,10 @@ fn a_search_of_values_continues_where_it_has_stopped() {
         ),
         (0, 71, None)
     );
+
     let first = page(&"/".into(), true, false);
     assert_eq!((first.page.items.len(), first.keys), (0, 64));
+
     let next = first.page.next.unwrap();
     let second = page(&next, true, false);
     assert_eq!(

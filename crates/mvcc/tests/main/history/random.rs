@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use stentor_harness::settings;
 use stentor_mvcc::history::{
-    Change, Difference, Error, Precision, Retention, Search, Timeline, TreeEntry, usage,
+    Difference, Error, Precision, Retention, Search, Timeline, TimelineChange, TreeEntry, usage,
 };
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::{KeyInterval, Revision};
@@ -89,13 +89,13 @@ impl Model {
             .collect()
     }
 
-    fn changes(&self, range: &KeyInterval, from: ChangeId) -> Vec<Change> {
+    fn changes(&self, range: &KeyInterval, from: ChangeId) -> Vec<TimelineChange> {
         let change = |record: &Record| {
             let replaced = self
                 .state(&KeyInterval::key(record.key_bytes()), record.id)
                 .into_values()
                 .next();
-            Change {
+            TimelineChange {
                 record: record.clone(),
                 replaced,
             }
@@ -158,10 +158,8 @@ fn check(
     let oldest = timeline.oldest()?.revision;
     let newest = timeline.newest();
     let [at, other] = [(); 2].map(|()| revision(random.random_range(oldest.get()..=newest.get())));
-    let (key, prefix) = (
-        *KEYS.choose(random).unwrap(),
-        *PREFIXES.choose(random).unwrap(),
-    );
+    let key = *KEYS.choose(random).unwrap();
+    let prefix = *PREFIXES.choose(random).unwrap();
     let range = match random.random_range(0..4) {
         0 => KeyInterval::key(key),
         1 => KeyInterval::interval(key, *KEYS[1..].choose(random).unwrap()),
@@ -178,6 +176,7 @@ fn check(
         model.at(&range, at).into_values().collect::<Vec<_>>(),
         "{range:?} at {at}"
     );
+
     let differences = all(first, |start| {
         timeline.diff(&rest(&range, start), at, other, limit)
     })?;
@@ -186,6 +185,7 @@ fn check(
         model.diff(&range, at, other),
         "{range:?} from {at} to {other}"
     );
+
     let changes = all(at.next().into(), |from| {
         timeline.changes(&range, from, true, limit)
     })?;
@@ -194,6 +194,7 @@ fn check(
         model.changes(&range, at.next().into()),
         "{range:?} after {at}"
     );
+
     let mut recent = all(newest.next().into(), |before| {
         timeline.changes_before(&range, before, true, limit)
     })?;
@@ -203,6 +204,7 @@ fn check(
         model.changes(&range, timeline.start()),
         "{range:?}, newest first"
     );
+
     let search = Search {
         text: b"\0",
         in_values: true,
@@ -223,6 +225,7 @@ fn check(
         pairs.into_iter().filter(has_zero).collect::<Vec<_>>(),
         "{range:?} at {at}"
     );
+
     assert_eq!(
         all(Bytes::new(), |start| timeline
             .browse(prefix, &start, at, limit))?,
@@ -249,6 +252,7 @@ fn check(
             at
         );
     }
+
     if oldest > Revision::FIRST {
         assert!(matches!(
             timeline.range(&range, oldest.previous(), 1),
@@ -307,6 +311,7 @@ fn run(seed: u64, reached: &mut Reached) {
     };
     let mut fixture = Fixture::new(retention);
     let mut model = Model::default();
+
     for _ in 0..400 {
         let before = fixture.store.view().revision();
         let compacted = fixture.store.view().compacted().unwrap_or_default();
@@ -323,20 +328,14 @@ fn run(seed: u64, reached: &mut Reached) {
                 fixture.delete(&KeyInterval::prefix(*PREFIXES.choose(&mut random).unwrap()));
             }
             47..52 if before > compacted => {
-                fixture
-                    .store
-                    .compact(revision(
-                        random.random_range(compacted.get() + 1..=before.get()),
-                    ))
-                    .unwrap();
+                let at = revision(random.random_range(compacted.get() + 1..=before.get()));
+                fixture.store.compact(at).unwrap();
             }
             47..67 => drop(fixture.step().unwrap()),
-            67..82 => drop(
-                fixture
-                    .store
-                    .compact_step(random.random_range(1..10))
-                    .unwrap(),
-            ),
+            67..82 => {
+                let max_records = random.random_range(1..10);
+                fixture.store.compact_step(max_records).unwrap();
+            }
             82 => {
                 fixture = fixture.crash_as(1);
                 reached.crashes += 1;
@@ -352,6 +351,7 @@ fn run(seed: u64, reached: &mut Reached) {
                     u64::from(fixture.archive.end().is_some_and(|end| end < compacted));
             }
         }
+
         let view = fixture.store.view();
         model.0.extend(
             view.history(before.next(), view.revision())
@@ -359,6 +359,7 @@ fn run(seed: u64, reached: &mut Reached) {
                 .map(Result::unwrap),
         );
     }
+
     assert!(fixture.settle().unwrap() <= retention.quota_bytes);
     if retention == UNLIMITED {
         assert_eq!(
@@ -367,6 +368,7 @@ fn run(seed: u64, reached: &mut Reached) {
             "seed {seed} has lost history"
         );
     }
+
     // Nothing may remain when everything is too old.
     fixture.pass(1_000);
     assert!(

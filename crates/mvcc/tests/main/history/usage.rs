@@ -1,6 +1,6 @@
 //! Figures by prefix: exact for small ones, and close for large ones.
 
-use stentor_mvcc::history::{Breakdown, Figure, Precision, Usage, usage, watched};
+use stentor_mvcc::history::{Breakdown, Figure, KeyspaceUsage, Precision, usage, watched};
 use stentor_proto::KeyInterval;
 
 use super::fixture::{Fixture, UNLIMITED};
@@ -26,7 +26,7 @@ fn measure(
     .unwrap()
 }
 
-fn row<'a>(breakdown: &'a Breakdown, key: &str) -> &'a Usage {
+fn row<'a>(breakdown: &'a Breakdown, key: &str) -> &'a KeyspaceUsage {
     breakdown
         .rows
         .iter()
@@ -57,6 +57,7 @@ fn small_prefixes_are_exact() {
     }
     fixture.now_ms += 60_000;
     fixture.delete(&KeyInterval::key("/a/gone"));
+
     let watchers = [
         KeyInterval::prefix("/a/"),
         KeyInterval::key("/a/9"),
@@ -65,7 +66,8 @@ fn small_prefixes_are_exact() {
         KeyInterval::key("/z/1"),
     ];
     let found = measure(&fixture, "/", Precision::Sampled, &watchers);
-    let expected = Usage {
+
+    let expected = KeyspaceUsage {
         key: "/a/".into(),
         is_prefix: true,
         keys: 2,
@@ -78,6 +80,7 @@ fn small_prefixes_are_exact() {
         watchers: exact(2),
     };
     assert_eq!(row(&found, "/a/"), &expected);
+
     let rows: Vec<_> = found
         .rows
         .iter()
@@ -92,14 +95,14 @@ fn small_prefixes_are_exact() {
             (b"/z/", true, 0)
         ]
     );
-    let (stored_bytes, watchers) = (exact(154 + 30 + 32), exact(4));
-    let total = Usage {
+
+    let total = KeyspaceUsage {
         key: "/".into(),
         keys: 4,
         bytes: exact(38),
-        stored_bytes,
+        stored_bytes: exact(154 + 30 + 32),
         versions: 7,
-        watchers,
+        watchers: exact(4),
         ..expected
     };
     assert_eq!(found.total, total);
@@ -175,7 +178,7 @@ fn busy_and_large_keys_are_found_among_many() {
 }
 
 /// Returns the row that counts the most towards the quota, after checking that the rows add up to it.
-fn largest(fixture: &Fixture, prefix: &str, precision: Precision) -> Usage {
+fn largest(fixture: &Fixture, prefix: &str, precision: Precision) -> KeyspaceUsage {
     let found = measure(fixture, prefix, precision, &[]);
     let sum: u64 = found
         .rows
@@ -208,6 +211,7 @@ fn deleted_values_are_attributed_to_their_prefix() {
             fixture.put(format!("{hog}{n}"), vec![0; bytes]);
         }
         fixture.delete(&KeyInterval::prefix(hog));
+
         for (precision, prefix) in [
             (Precision::Sampled, ""),
             (Precision::Sampled, "/"),
@@ -219,10 +223,9 @@ fn deleted_values_are_attributed_to_their_prefix() {
                 "{hog}: {attributed:?}"
             );
         }
-        let (before, total) = (
-            fixture.store.view().counted_bytes(),
-            measure(&fixture, "", Precision::Exact, &[]).total,
-        );
+
+        let before = fixture.store.view().counted_bytes();
+        let total = measure(&fixture, "", Precision::Exact, &[]).total;
         fixture.compact();
         assert_eq!(
             exact(before - fixture.store.view().counted_bytes()),

@@ -34,20 +34,15 @@ pub(crate) fn check_key(key: &Bytes) -> Result<(), EtcdError> {
 }
 
 fn form(request: &TxnRequest, most: usize) -> Result<(), EtcdError> {
-    let longest = [
-        request.compare.len(),
-        request.success.len(),
-        request.failure.len(),
-    ]
-    .into_iter()
-    .max()
-    .unwrap_or(0);
+    let longest_branch = request.success.len().max(request.failure.len());
+    let longest = longest_branch.max(request.compare.len());
     if longest > most {
         return Err(EtcdError::TooManyOps);
     }
     if request.compare.iter().any(|c| c.key.is_empty()) {
         return Err(EtcdError::EmptyKey);
     }
+
     for op in request.success.iter().chain(&request.failure) {
         match op.request.as_ref().ok_or(EtcdError::KeyNotFound)? {
             Request::RequestRange(r) if r.key.is_empty() => return Err(EtcdError::EmptyKey),

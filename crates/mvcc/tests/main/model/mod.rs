@@ -142,6 +142,7 @@ impl Model {
             revision: self.revision() + 1,
             time_unix_ms: entry.time_unix_ms,
         };
+
         let response = match &entry.op {
             Op::Put(put) => {
                 self.lease_exists(put.lease)?;
@@ -170,6 +171,7 @@ impl Model {
                 Applied::Revoke((revision(change.current()), change.events.len() as u64))
             }
         };
+
         if !change.events.is_empty() {
             self.states.push(Rc::new(change.state));
             self.events.extend(change.events);
@@ -213,6 +215,7 @@ impl Change {
         if old.is_none() && (put.ignore_value || put.ignore_lease) {
             return Err(EtcdError::KeyNotFound);
         }
+
         let kept = old.clone().unwrap_or_default();
         let pair = KeyValue {
             key: put.key.clone(),
@@ -234,6 +237,7 @@ impl Change {
                 put.lease
             },
         };
+
         self.state.insert(put.key.clone(), pair.clone());
         self.add(false, pair);
         Ok(PutResponse {

@@ -58,6 +58,7 @@ pub(crate) fn range(state: &State, request: &RangeRequest) -> Found {
             count,
         };
     }
+
     let order = r.sort_order();
     let target = r.sort_target();
     let bounds = [
@@ -71,6 +72,7 @@ pub(crate) fn range(state: &State, request: &RangeRequest) -> Found {
     } else {
         usize::MAX
     };
+
     // Without order and filters, the limit applies before sorting.
     if order == SortOrder::None && bounds == [0; 4] {
         kvs.truncate(limit.saturating_add(1));
@@ -82,6 +84,7 @@ pub(crate) fn range(state: &State, request: &RangeRequest) -> Found {
             && (min_create == 0 || p.create_revision >= min_create)
             && (max_create == 0 || p.create_revision <= max_create)
     });
+
     kvs.sort_by(|a, b| {
         let ascending = match target {
             SortTarget::Key => a.key.cmp(&b.key),
@@ -96,6 +99,7 @@ pub(crate) fn range(state: &State, request: &RangeRequest) -> Found {
             ascending
         }
     });
+
     let more = kvs.len() > limit;
     kvs.truncate(limit);
     if r.keys_only {

@@ -193,6 +193,7 @@ pub(crate) fn range(rng: &mut StdRng) -> RangeRequest {
         count_only: rng.random_bool(0.1),
         ..RangeRequest::default()
     };
+
     if rng.random_bool(0.3) {
         request.sort_order = 0;
         request.sort_target = 0;

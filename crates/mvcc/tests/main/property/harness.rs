@@ -157,7 +157,8 @@ impl<P: TestStorage> Harness<P> {
         let reach = view.reach();
         let is_bounded = self.kept_tombstone_bytes < usize::MAX;
         ensure!(
-            reach.floor.get() == 2 && (is_bounded || reach.tombstones == reach.floor),
+            reach.oldest_known_revision.get() == 2
+                && (is_bounded || reach.tombstones == reach.oldest_known_revision),
             "the store has only {reach:?}"
         );
 
@@ -285,6 +286,7 @@ impl<P: TestStorage> Harness<P> {
         let (_, before) = self.past.last().expect("there is a beginning");
         let compacting = before.compacted != self.model.compacted;
         let events = &self.model.events[before.events.len()..];
+
         let commits = std::mem::take(&mut *self.recorder.0.lock());
         match &commits[..] {
             [] => ensure!(
@@ -302,6 +304,7 @@ impl<P: TestStorage> Harness<P> {
             }
             _ => return Err("observers were notified twice".to_owned()),
         }
+
         let view = self.store().view();
         ensure!(
             view.revision().get() == self.model.revision(),
@@ -314,6 +317,7 @@ impl<P: TestStorage> Harness<P> {
             view.applied()
         );
         verify::compacted(&view, &self.model)?;
+
         self.epoch += u64::from(compacting);
         if self.durability == Durability::Synced {
             self.durable = index;
@@ -402,10 +406,12 @@ impl<P: TestStorage> Harness<P> {
             .held
             .iter()
             .any(|held| held.epoch < self.epoch && !held.replaced);
+
         let step = store
             .compact_step(most)
             .map_err(|e| format!("compacting: {e}"))?;
         let saved = store.index_checkpoint().map(|r| r.get());
+
         match step {
             CompactionStep::Idle => ensure!(!pending, "there is space left to reclaim"),
             CompactionStep::Waiting => ensure!(pending && waiting, "nothing to wait for"),
@@ -426,30 +432,48 @@ impl<P: TestStorage> Harness<P> {
                     .note_if(newer, "newer compaction before the last was finished");
             }
         }
-        if saved != self.checkpoint.map(|(at, _)| at) {
-            let is_overtaken = self
-                .checkpoint
-                .is_some_and(|(at, _)| self.model.compacted > at + 1);
-            ensure!(
-                is_overtaken && saved == Some(self.model.revision()),
-                "the checkpoint is now at {saved:?}"
-            );
-            self.checkpoint = Some((self.model.revision(), self.model.compacted));
-            self.durable = self.log.len() as u64;
-            self.reached.note("checkpoint renewed by a compaction");
+
+        self.check_renewed_checkpoint(saved)?;
+        self.note_compaction_step(step);
+        Ok(())
+    }
+
+    /// Checks that a step of reclaiming has replaced the checkpoint only if it had to. `saved` is its revision now.
+    fn check_renewed_checkpoint(&mut self, saved: Option<i64>) -> Checked {
+        if saved == self.checkpoint.map(|(at, _)| at) {
+            return Ok(());
         }
+
+        let is_overtaken = self
+            .checkpoint
+            .is_some_and(|(at, _)| self.model.compacted > at + 1);
+        ensure!(
+            is_overtaken && saved == Some(self.model.revision()),
+            "the checkpoint is now at {saved:?}"
+        );
+
+        self.checkpoint = Some((self.model.revision(), self.model.compacted));
+        self.durable = self.log.len() as u64;
+        self.reached.note("checkpoint renewed by a compaction");
+        Ok(())
+    }
+
+    fn note_compaction_step(&mut self, step: CompactionStep) {
         match step {
             CompactionStep::Waiting => self.reached.note("reclaiming waited for a view"),
             CompactionStep::Worked { .. } => {
                 self.reached
                     .note_if(self.interrupted, "reclaiming resumed after reopening");
                 self.reached.note_if(self.working, "reclaiming in parts");
-                (self.working, self.interrupted) = (true, false);
+                self.working = true;
+                self.interrupted = false;
             }
-            CompactionStep::Finished(_) => (self.working, self.interrupted) = (false, false),
+            CompactionStep::Finished(_) => {
+                self.working = false;
+                self.interrupted = false;
+            }
             CompactionStep::Idle => {}
         }
-        Ok(())
     }
 
     fn checkpoint(&mut self) -> Checked {
@@ -512,22 +536,19 @@ impl<P: TestStorage> Harness<P> {
             snapshot.remaining_bytes()
         );
         drop(snapshot);
+
         let storage = self.storage.another();
         let engine = storage.open();
-        let action = |key: &[u8]| {
+        let options = RestoreOptions::default();
+        restore_with(&mut &bytes[..], &*engine, &options, |key| {
             if key.starts_with(LEASE_PREFIX) {
                 RecordAction::Restore
             } else {
                 RecordAction::Refuse
             }
-        };
-        restore_with(
-            &mut &bytes[..],
-            &*engine,
-            &RestoreOptions::default(),
-            action,
-        )
+        })
         .map_err(|e| format!("restoring: {e}"))?;
+
         let less = self.store().compaction_finished().get() < self.model.compacted;
         self.reached
             .note_if(less, "snapshot omitted reclaimable changes");
@@ -538,12 +559,15 @@ impl<P: TestStorage> Harness<P> {
             self.store().view().checksum() == view.checksum(),
             "the snapshot has lost the checksum"
         );
+
         self.engine = Some(engine);
         self.checkpoint = Some((self.model.revision(), self.model.compacted));
         self.replaced_storage
             .push(std::mem::replace(&mut self.storage, storage));
         self.durable = self.log.len() as u64;
-        (self.working, self.interrupted) = (false, false);
+        self.working = false;
+        self.interrupted = false;
+
         let commits = std::mem::take(&mut *self.recorder.0.lock());
         let revision = stentor_proto::Revision::new(self.model.revision());
         let right = commits.len() == 1
@@ -551,10 +575,13 @@ impl<P: TestStorage> Harness<P> {
                 .iter()
                 .all(|c| c.records.is_empty() && Some(c.revision) == revision);
         ensure!(right, "observers were notified of {commits:?}");
+
         self.reached.note("replaced by a snapshot");
         self.reached
             .note_if(!self.held.is_empty(), "replaced while a view was held");
-        self.held.iter_mut().for_each(|held| held.replaced = true);
+        for held in &mut self.held {
+            held.replaced = true;
+        }
         self.verify()
     }
 
@@ -571,6 +598,7 @@ impl<P: TestStorage> Harness<P> {
         self.storage.crash();
         self.close();
         self.open()?;
+
         let index = self.store().view().applied().index;
         let before = self.log.len() as u64;
         ensure!(
@@ -582,17 +610,20 @@ impl<P: TestStorage> Harness<P> {
         } else {
             "crash lost nothing"
         });
+
         self.past.retain(|(at, _)| *at <= index);
         let lost = self.log.split_off(index as usize);
         let (at, model) = self.past.last().expect("there is a beginning");
         ensure!(*at == index, "a crash left part of a group: {index}");
         self.model = model.clone();
         self.durable = index;
+
         self.check_checkpoint()?;
         let outlived = index < before && self.store().index_checkpoint().is_some();
         self.reached
             .note_if(outlived, "checkpoint outlived a crash that lost entries");
         self.verify()?;
+
         if apply_again {
             for (entry, outcome) in lost {
                 self.apply_again(entry, outcome)?;

@@ -164,6 +164,7 @@ impl Reached {
             (Op::Grant(_), Ok(_)) => self.note("grant"),
             (Op::Revoke(_), Ok(_)) => self.note_if(!events.is_empty(), "revoke with keys"),
         }
+
         for (i, second) in events.iter().enumerate() {
             for first in events[..i]
                 .iter()

@@ -38,6 +38,7 @@ pub(crate) fn all<P: TestStorage>(plan: &Plan, storage: impl Fn(Durability) -> P
         let group = rng.random_range(1..5);
         let steps = generate::steps(&mut rng, plan.steps);
         let tombstone_bytes = [0, 40, usize::MAX][rng.random_range(0..3)];
+
         let run = |steps: &[Step]| {
             run(
                 Harness::new(storage(durability), durability, tombstone_bytes)?,
@@ -50,6 +51,7 @@ pub(crate) fn all<P: TestStorage>(plan: &Plan, storage: impl Fn(Durability) -> P
             Err(_) => fail(plan, seed, steps, run),
         }
     }
+
     let missing = reached.missing();
     assert!(
         plan.cases < ENOUGH_CASES || missing.is_empty(),
@@ -86,6 +88,8 @@ fn fail(
     let whole = run(&steps)
         .err()
         .unwrap_or_else(|| "it passed when run again: not deterministic".to_owned());
+
+    // Shorten the case by leaving out ever smaller runs of steps, as long as it still fails.
     let mut tries = 0;
     let mut size = steps.len() / 2;
     while size > 0 {
@@ -102,6 +106,7 @@ fn fail(
         }
         size /= 2;
     }
+
     let short = run(&steps).err().unwrap_or(whole);
     let variable = if plan.name.contains("rocksdb") {
         "STENTOR_ROCKSDB_CASES"

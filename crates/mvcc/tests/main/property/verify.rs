@@ -6,7 +6,7 @@ use std::rc::Rc;
 use prost::Message;
 use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_mvcc::engine::{Batch, Durability, Engine, Family};
-use stentor_mvcc::internal::Encoder;
+use stentor_mvcc::internal::TwoPassEncoder;
 use stentor_mvcc::internal::key_index::{Generation, KeyChange};
 use stentor_mvcc::{ChangeId, Hashed, LeaseId, Options, Published, Record, Store, View};
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
@@ -32,6 +32,7 @@ pub(crate) fn all(published: &Published<Leases>, model: &Model) -> Checked {
     );
     compacted(view, model)?;
     leases(published, model)?;
+
     for at in model.compacted.max(1)..=model.revision() {
         let everything = RangeRequest {
             key: b"\0"[..].into(),
@@ -46,6 +47,7 @@ pub(crate) fn all(published: &Published<Leases>, model: &Model) -> Checked {
         };
         range(view, &count, &model.range(&count))?;
     }
+
     if model.compacted > 1 {
         let below = RangeRequest {
             key: "a".into(),
@@ -54,6 +56,7 @@ pub(crate) fn all(published: &Published<Leases>, model: &Model) -> Checked {
         };
         range(view, &below, &Err(EtcdError::Compacted))?;
     }
+
     history(view, model)?;
     hash(view, model, model.compacted)?;
     hash(view, model, 0)
@@ -103,29 +106,28 @@ pub(crate) fn range(
     request: &RangeRequest,
     expected: &Result<Found, EtcdError>,
 ) -> Checked {
-    let found = refusal(view.range(request))?.map(|r| {
-        (
-            Found {
-                kvs: r.kvs,
-                more: r.more,
-                count: r.count,
-            },
-            r.revision,
-        )
-    });
-    if let Ok((_, revision)) = &found {
+    let result = refusal(view.range(request))?;
+    if let Ok(result) = &result {
+        let revision = result.revision;
         ensure!(
-            *revision == view.revision(),
+            revision == view.revision(),
             "a read tells revision {revision}"
         );
     }
-    let found = found.map(|(found, _)| found);
+
+    let found = result.map(|r| Found {
+        kvs: r.kvs,
+        more: r.more,
+        count: r.count,
+    });
     ensure!(
         found == *expected,
         "{request:#?} found {found:#?}, not {expected:#?}"
     );
+
     let encoded = refusal(
-        Encoder::range(view, request, &ResponseHeader::default()).and_then(Encoder::into_vec),
+        TwoPassEncoder::range(view, request, &ResponseHeader::default())
+            .and_then(TwoPassEncoder::into_vec),
     )?;
     let decoded = match encoded {
         Ok(bytes) => Ok(RangeResponse::decode(&bytes[..]).map_err(|e| e.to_string())?),
@@ -154,6 +156,7 @@ fn history(view: &View, model: &Model) -> Checked {
         .map_err(|e| e.to_string())?;
     let expected: Vec<_> = model.history(from).cloned().collect();
     events(records.iter(), expected.iter())?;
+
     for from in [from, from.midpoint(model.revision())] {
         for range in [
             KeyInterval::all(),
@@ -175,6 +178,7 @@ fn history(view: &View, model: &Model) -> Checked {
             );
         }
     }
+
     for event in &expected {
         let key = &event.pair.key;
         let before = event.revision - 1;
@@ -187,6 +191,7 @@ fn history(view: &View, model: &Model) -> Checked {
             "before {event:?} there was {found:?}, not {owed:?}"
         );
     }
+
     if from > 0 {
         let below = view.history(revision(from - 1), view.revision()).map(drop);
         ensure!(
@@ -262,25 +267,26 @@ pub(crate) fn on_disk(
         let id = ChangeId::from_bytes(&key).ok_or("a key of history is malformed")?;
         found.push(Record::decode(id, value).map_err(|e| e.to_string())?);
     }
+
     let bytes: u64 = found.iter().map(Record::logical_bytes).sum();
     ensure!(
         bytes == view.logical_bytes(),
         "records take {bytes} bytes, not {}",
         view.logical_bytes()
     );
+
     let at_most: Vec<_> = model.kept(finished.get()).collect();
     let at_least: Vec<_> = model.kept(model.compacted).collect();
     let ids: Vec<ChangeId> = found.iter().map(|r| r.id).collect();
-    let complete = |events: &[&Rc<Event>]| events.iter().all(|e| ids.contains(&id(e)));
-    ensure!(
-        complete(&at_least),
-        "of {at_least:?} only {ids:?} are on disk"
-    );
+    let is_complete = at_least.iter().all(|event| ids.contains(&id(event)));
+    ensure!(is_complete, "of {at_least:?} only {ids:?} are on disk");
+
     let needless: Vec<_> = ids
         .iter()
         .filter(|i| !at_most.iter().any(|e| id(e) == **i))
         .collect();
     ensure!(needless.is_empty(), "{needless:?} are still on disk");
+
     found.iter().try_for_each(|record| previous(record, model))
 }
 
@@ -313,24 +319,22 @@ pub(crate) fn same_as_without_checkpoint(view: &View, engine: &dyn Engine) -> Ch
             batch.put(family, key, value);
         }
     }
+
     let copy = MemoryEngine::default();
     copy.write(batch, Durability::Synced)
         .map_err(|e| e.to_string())?;
     let copy = Store::open(copy, Options::default())
         .map_err(|e| e.to_string())?
         .view();
+
     let (ours, theirs) = (index(view), index(&copy));
     ensure!(
         ours == theirs,
         "with its checkpoint the index is {ours:#?}, without {theirs:#?}"
     );
-    let attached = |view: &View| {
-        view.attachments()
-            .iter()
-            .map(|(key, id)| (key.clone(), id))
-            .collect::<BTreeMap<_, _>>()
-    };
-    let (ours, theirs) = (attached(view), attached(&copy));
+
+    let ours: BTreeMap<_, _> = view.attachments().iter().collect();
+    let theirs: BTreeMap<_, _> = copy.attachments().iter().collect();
     ensure!(
         ours == theirs,
         "with its checkpoint the leases have {ours:#?}, without {theirs:#?}"

@@ -10,6 +10,7 @@ async function findUser(gateway, status, signal) {
 
   // Only a voter with a leader tells about users, but the page must open on the others too.
   if (!gateway.usesTls || !status.leader || status.isLearner) return null;
+
   try {
     const { caller } = await gateway.call("introspection/read-access", {}, signal);
     return caller?.name ?? null;
@@ -23,6 +24,7 @@ async function findUser(gateway, status, signal) {
 /** Returns `{ user, isRoot, readable, writable }`. If no user is known, it is null, and everything is offered. */
 export async function loadAccess(gateway, signal) {
   const everything = { isRoot: true, readable: [ALL_KEYS], writable: [ALL_KEYS] };
+
   // Every user may call this, so it fails only if a login is needed.
   const status = await gateway.call("maintenance/status", {}, signal);
   const user = await findUser(gateway, status, signal);

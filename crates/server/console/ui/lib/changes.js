@@ -13,14 +13,19 @@ const CHECK = { pages: 10, writes: 5000 };
  * starts after `since`, so that `from` is its start. `doubt` says why `from` must not be restored without a question.
  */
 export async function loadSpan(store, since, until, signal) {
-  const [first, last] = [parseMoment(since), parseMoment(until)];
+  const first = parseMoment(since);
+  const last = parseMoment(until);
   const { at: to, oldest, newest, nowMs } = await store.resolve(last, signal);
+
   const start = await store.resolve(first, signal).catch((error) => {
     if (error.code !== Code.OUT_OF_RANGE || first.revision > newest.revision) throw error;
   });
   const from = start?.at ?? oldest;
   if (from.revision > to.revision) throw new Error("the first moment is later than the second one");
-  const doubt = start?.isReliable === false ? "unreliable" : from.revision <= 1 && !first.revision ? "empty" : null;
+
+  let doubt = null;
+  if (start?.isReliable === false) doubt = "unreliable";
+  else if (from.revision <= 1 && !first.revision) doubt = "empty";
   return { from, to, nowMs, isCut: !start, doubt };
 }
 
@@ -60,15 +65,18 @@ export function groupByAuthor(differences) {
   for (const difference of differences.toSorted((a, b) => b.last.revision - a.last.revision)) {
     const { key, last } = difference;
     const id = authorOf(key, last.user);
+
     let group = latest.get(id);
     if (!group || group.oldest.unixMs - last.unixMs > PAUSE_MS) {
       group = { id: `${last.revision} ${id}`, user: last.user, newest: last, differences: [] };
       latest.set(id, group);
       groups.push(group);
     }
+
     group.oldest = last;
     group.differences.push(difference);
   }
+
   return groups;
 }
 
@@ -82,6 +90,7 @@ export async function checkUndo(store, ranges, { group, span, target }, signal) 
   const author = authorOf(differences[0].key, user);
   const lastRevisions = new Map(differences.map(({ key, last }) => [key, last.revision]));
   const revisions = new Set(lastRevisions.values());
+
   const earlier = await store.resolve({ unix_ms: Math.max(oldest.unixMs - PAUSE_MS, 1) }, signal).catch((error) => {
     if (error.code !== Code.OUT_OF_RANGE) throw error;
   });
@@ -98,6 +107,7 @@ export async function checkUndo(store, ranges, { group, span, target }, signal) 
       check.kept.push(write);
     }
   }
+
   for (const range of ranges) {
     let start = { revision: after + 1 };
     for (let pages = 0; start && pages < CHECK.pages; pages++) {
@@ -106,11 +116,13 @@ export async function checkUndo(store, ranges, { group, span, target }, signal) 
         { start, limit: CHECK.writes, keysOnly: true },
         signal,
       );
+
       changes.filter(isNear).forEach(classify);
       start = more && next.revision <= span.to.revision && changes.every(isNear) ? next : null;
     }
     if (start) check.isComplete = false;
   }
+
   return check;
 }
 
@@ -126,6 +138,7 @@ export function tallyFolders(keys, prefix) {
   const [first, last] = [keys[0] ?? "", keys.at(-1)];
   let common = 0;
   while (common < first.length && first[common] === last[common]) common++;
+
   const below = (length) => tally(keys.map((key) => folderOf(key, length)));
   const folders = below(common);
   return folders.length > 0 ? folders : below(prefix.length);

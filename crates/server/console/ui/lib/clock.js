@@ -11,6 +11,7 @@ export const clock = {
         signal.removeEventListener("abort", wake);
         resolve();
       };
+
       const timer = setTimeout(wake, signal.aborted ? 0 : ms);
       signal.addEventListener("abort", wake);
     });

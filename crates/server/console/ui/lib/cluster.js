@@ -14,6 +14,7 @@ export async function loadCluster(gateway, signal, request = {}) {
     gateway.call("maintenance/status", {}, signal),
     loadMembers(gateway, signal, request),
   ]);
+
   const members = listed
     .map((member) => ({
       ...member,
@@ -21,6 +22,7 @@ export async function loadCluster(gateway, signal, request = {}) {
       isSelf: member.id === status.header.member_id,
     }))
     .sort((a, b) => a.name.localeCompare(b.name));
+
   return {
     revision: Number(status.header.revision),
     usedBytes: Number(status.dbSize ?? 0),
@@ -68,6 +70,7 @@ export function describeLag({ isReachable, lagEntries }) {
 export function describeAlarm(error, members) {
   const [, id, alarm] = /memberID:(\d+) alarm:(\w+)/.exec(error) ?? [];
   if (!alarm) return error.replace(/^etcdserver: /, "");
+
   const name = members.find((member) => member.id === id)?.name ?? hexId(id);
   const meaning = { NOSPACE: ": out of space, so puts are refused", CORRUPT: ": its data differs from the others" };
   return `${alarm} on ${name}${meaning[alarm] ?? ""}`;
@@ -77,6 +80,7 @@ export function describeAlarm(error, members) {
 export async function addPoint(store, points, point, signal) {
   const kept = points.filter(({ unixMs }) => unixMs >= point.unixMs - RATE_WINDOW_MS && unixMs < point.unixMs);
   const missingMs = kept.length > 0 ? point.unixMs - kept.at(-1).unixMs - BACKFILL_STEP_MS : RATE_WINDOW_MS;
+
   const older = [];
   try {
     for (let agoMs = BACKFILL_STEP_MS; agoMs <= missingMs; agoMs += BACKFILL_STEP_MS) {
@@ -88,6 +92,7 @@ export async function addPoint(store, points, point, signal) {
   } catch {
     // History doesn't go back that far, so the chart is shorter.
   }
+
   return [...kept, ...older, point];
 }
 

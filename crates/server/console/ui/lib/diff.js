@@ -30,7 +30,9 @@ export function diffLines(before, after) {
     { removed: true, value: before },
     { added: true, value: after },
   ];
-  let [old, current] = [0, 0];
+
+  let old = 0;
+  let current = 0;
   const groups = parts.map(({ added, removed, value }) =>
     value.map((text) => ({
       type: added ? "added" : removed ? "removed" : "same",
@@ -39,6 +41,7 @@ export function diffLines(before, after) {
       after: removed ? null : ++current,
     })),
   );
+
   groups.forEach((group, index) => {
     const next = groups[index + 1];
     if (parts[index].removed && parts[index + 1]?.added && group.length === next.length) {
@@ -52,9 +55,12 @@ export function diffLines(before, after) {
 function markChange(removed, added) {
   const [a, b] = [removed, added].map(({ text }) => text.match(/[\p{L}\p{N}]+|./gsu) ?? []);
   const shorter = Math.min(a.length, b.length);
-  let [head, tail] = [0, 0];
+
+  let head = 0;
+  let tail = 0;
   while (head < shorter && a[head] === b[head]) head++;
   while (head + tail < shorter && a.at(-1 - tail) === b.at(-1 - tail)) tail++;
+
   const start = a.slice(0, head).join("").length;
   const rest = a.slice(a.length - tail).join("").length;
   for (const row of [removed, added]) row.changed = [start, row.text.length - rest];

@@ -60,6 +60,7 @@ export class Feed {
       } catch (error) {
         if (signal.aborted) return;
         if (error.code === Code.PERMISSION_DENIED) return this.#listener.state("failed", error);
+
         this.#listener.state("reconnecting", error);
         await this.#clock.sleep(RETRY_MS, signal);
       }
@@ -76,6 +77,7 @@ export class Feed {
     } catch (error) {
       // A relay of etcd has watches, but no history service.
       if (error.code !== Code.UNIMPLEMENTED) throw error;
+
       this.#hasHistory = false;
       const newest = await this.#store.revision(signal);
       return { oldest: newest, newest };
@@ -88,6 +90,7 @@ export class Feed {
       this.#listener.gap({ reason: "replaced", from: bounds.newest + 1, to: this.#next.revision - 1 });
       this.#next = null;
     }
+
     if (!this.#next) return this.#backfill(bounds, signal);
     if (!this.#hasHistory) return;
 
@@ -97,6 +100,7 @@ export class Feed {
       if (!more) return;
       total += load(changes);
     }
+
     await this.#sample(await this.#bounds(signal), SAMPLE.changes, signal);
   }
 
@@ -106,6 +110,7 @@ export class Feed {
       ? await this.#store.latest(this.#range, { limit: BACKFILL }, signal)
       : { changes: [], more: false, revision: newest, oldest: { revision: newest, unixMs: 0 } };
     signal.throwIfAborted();
+
     this.#listener.start(more ? null : oldest);
     this.#deliver(changes.reverse(), { revision: revision + 1, sub: 0 });
   }
@@ -120,6 +125,7 @@ export class Feed {
         if (!this.#hasHistory) this.#skipTo(compactedTo, "compacted");
         break;
       }
+
       const nowMs = this.#clock.now();
       if (lastMs === null) this.#listener.state("live");
       // Events have no time, so they get that of their arrival.
@@ -136,6 +142,7 @@ export class Feed {
 
   async #sampleUntilCalm(signal) {
     this.#listener.state("sampling");
+
     let revisions = SAMPLE.changes;
     let pauseMs = SAMPLE.intervalMs;
     for (let calm = 0; calm < CALM_SAMPLES;) {
@@ -143,6 +150,7 @@ export class Feed {
       const bounds = await this.#bounds(signal);
       const newRevisions = bounds.newest + 1 - this.#next.revision;
       const { changes, loadPerRevision } = await this.#sample(bounds, revisions, signal);
+
       const loadPerSecond = (loadPerRevision * newRevisions) / (pauseMs / 1000);
       calm = loadPerSecond < LOAD_PER_SECOND / 2 ? calm + 1 : 0;
 
@@ -158,9 +166,11 @@ export class Feed {
     this.#skipTo(Math.max(oldest, newest - revisions) + 1, "skipped");
     // Without history, the load is unknown. The feed then tries another watch after the calm samples.
     if (!this.#hasHistory) return { changes: [], loadPerRevision: 0 };
+
     const from = this.#next.revision;
     const { changes, next, more } = await this.#read(SAMPLE.changes, signal);
     if (more) this.#skipTo(Math.max(newest, next.sub > 0 ? next.revision : 0) + 1, "skipped");
+
     // If the sample ends within its first revision, that revision may have any number of changes.
     const isBulk = more && next.revision === from;
     return { changes, loadPerRevision: isBulk ? Infinity : load(changes) / Math.max(next.revision - from, 1) };

@@ -75,6 +75,7 @@ export class Gateway {
   async *stream(path, request, signal) {
     const headers = { "Grpc-Metadata-hasleader": "true", "Grpc-Metadata-User-Agent": "stentor-console" };
     const response = await this.#postAsUser(path, request, headers, signal);
+
     for await (const line of lines(response.body)) {
       const { result, error } = JSON.parse(line);
       if (error) throw new CallError(error.code, error.message);
@@ -85,6 +86,7 @@ export class Gateway {
   async #postAsUser(path, request, headers, signal) {
     const post = () => this.#post(path, request, { ...headers, ...this.#authorization() }, signal);
     const login = this.login;
+
     try {
       return await post();
     } catch (error) {
@@ -106,6 +108,7 @@ export class Gateway {
       if (error.isTransient) throw error;
       this.#password = null;
     }
+
     this.onLoginNeeded();
     throw refusal;
   }
@@ -114,6 +117,7 @@ export class Gateway {
     const options = { method: "POST", body: JSON.stringify(request), headers, signal };
     const response = await fetch(new URL(path, this.#base), options).catch(unreachable);
     if (response.ok) return response;
+
     // A proxy may respond with something other than JSON.
     const body = await response.json().catch(() => ({}));
     const status = body.error?.message ? body.error : body;
@@ -130,10 +134,12 @@ function unreachable() {
 export async function* lines(body) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let partial = "";
+
   try {
     for (;;) {
       const { value, done } = await reader.read().catch(unreachable);
       if (done) return;
+
       const parts = value.split("\n");
       parts[0] = partial + parts[0];
       partial = parts.pop();

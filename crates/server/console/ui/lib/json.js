@@ -23,10 +23,12 @@ export function jsonLines(text) {
   const lines = [""];
   let depth = 0;
   let previous = "";
+
   for (const [token] of text.matchAll(TOKEN)) {
     const hasOpened = previous === "{" || previous === "[";
     const closes = token === "}" || token === "]";
     depth += Number(hasOpened) - Number(closes);
+
     if (hasOpened !== closes || previous === ",") lines.push("  ".repeat(Math.min(depth, MAX_INDENT)));
     lines[lines.length - 1] += token === ":" ? ": " : token;
     previous = token;

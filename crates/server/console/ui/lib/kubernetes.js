@@ -54,10 +54,12 @@ function field(bytes, number, type = "string") {
 /** Returns `{ apiVersion, kind, name, body }`, or null if the value isn't an object of Kubernetes. */
 export function readObject(bytes) {
   if (!bytes.startsWith(MAGIC)) return null;
+
   const envelope = bytes.slice(MAGIC.length);
   const [type, body] = [field(envelope, 1), field(envelope, 2)];
   const kind = field(type, 2);
   if (!kind || body === undefined || !readFields(body)) return null;
+
   const name = field(field(body, 1), 1) ?? "";
   return { apiVersion: escapeBytes(field(type, 1) ?? ""), kind: escapeBytes(kind), name: escapeBytes(name), body };
 }
@@ -71,6 +73,7 @@ export function objectLines({ apiVersion, kind, body }) {
 function* messageLines(fields, schema, depth) {
   const indent = "  ".repeat(depth);
   let previous = null;
+
   // Kubernetes also encodes the fields that are empty.
   for (const { number, value } of fields.filter(({ value }) => value !== "")) {
     const [name, type] = [schema[number] ?? `#${number}`].flat();

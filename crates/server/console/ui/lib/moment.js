@@ -8,13 +8,16 @@ export function parseMoment(input, nowMs = Date.now()) {
   const text = input.trim();
   if (text === "now") return {};
   if (/^[1-9]\d*$/.test(text) && Number.isSafeInteger(Number(text))) return { revision: Number(text) };
+
   if (/^(\d{1,7}(ms|[smhd]))+$/.test(text)) {
     const parts = [...text.matchAll(/(\d+)(\D+)/g)];
     return { ago_ms: parts.reduce((sum, [, number, unit]) => sum + number * UNITS[unit], 0) };
   }
+
   const [, date, time, seconds = ":00", zone = ""] = TIME.exec(text) ?? [];
   const today = new Date(nowMs - new Date(nowMs).getTimezoneOffset() * 60_000).toISOString().slice(0, 10);
   const unixMs = time && Date.parse(`${date ?? today}T${time.padStart(5, "0")}${seconds}${zone}`);
   if (unixMs > 0) return { unix_ms: unixMs };
+
   throw new Error(`"${text}" is not a moment. Write it like 10m, 09:30, 2026-12-24 09:30, a revision, or now`);
 }

@@ -32,6 +32,7 @@ export function readFields(bytes) {
   while (offset < bytes.length) {
     const tag = varint();
     if (tag === null || tag < 8n || tag >= 1n << 32n) return null;
+
     const value = readers[tag & 7n]?.() ?? null;
     if (value === null) return null;
     fields.push({ number: Number(tag >> 3n), value });

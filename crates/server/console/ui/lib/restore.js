@@ -22,6 +22,7 @@ export async function planRestore(store, access, keys, target, signal) {
     keys.length <= FEW_KEYS
       ? keys.map((key) => [key])
       : access.readable.map((range) => keys.filter((key) => contains(range, key))).filter((run) => run.length > 0);
+
   const wanted = new Set(keys);
   const plan = { base, changes: [], leased: [], forbidden: [] };
   for (const run of runs) {
@@ -61,6 +62,7 @@ export async function applyRestore(gateway, changes, onProgress) {
   let revision;
   for (let applied = 0, limit = Infinity; applied < changes.length;) {
     const step = changes.slice(applied, applied + fitting(changes.slice(applied), limit));
+
     try {
       revision = await replaceAll(gateway, step);
       onProgress((applied += step.length));

@@ -9,6 +9,7 @@ const REVISIONS = ["at", "rev", "base"];
 /** Returns `{ view, params }`. Invalid revisions are left out. */
 export function parseRoute(hash) {
   const [, view, query] = /^#?\/?([^?]*)\??(.*)$/s.exec(hash);
+
   const params = {};
   for (const [name, text] of new URLSearchParams(query)) {
     if (KEYS.includes(name)) params[name] = unescapeBytes(text);

@@ -56,6 +56,7 @@ export class Store {
   async browse(prefix, { revision, start, limit }, signal) {
     const request = { prefix: btoa(prefix), at: { revision }, start_key: btoa(start), limit };
     const { entries = [], next_key = "" } = await this.#gateway.call("history/browse", request, signal);
+
     const toEntry = ({ key, is_prefix = false, keys = 0, has_more_keys = false }) => ({
       key: atob(key),
       isPrefix: is_prefix,
@@ -79,6 +80,7 @@ export class Store {
   async changes(range, { start, limit, keysOnly = false }, signal) {
     const request = { ...toWire(range), start, limit, keys_only: keysOnly, prev_kv: keysOnly };
     const { changes = [], next, more = false } = await this.#gateway.call("history/changes", request, signal);
+
     const toChange = ({ version, prev_kv }) => ({
       ...toVersion(version),
       ...(version.deleted && prev_kv?.lease && { lease: prev_kv.lease }),
@@ -96,7 +98,9 @@ export class Store {
    */
   async latest(range, { upTo, limit, keysOnly = false }, signal) {
     const request = { ...toWire(range), newest_first: true, limit, keys_only: keysOnly };
-    let [start, revision] = [upTo && { revision: upTo + 1 }];
+    let start = upTo && { revision: upTo + 1 };
+    let revision;
+
     for (let pages = 1; ; pages++) {
       const {
         header,
@@ -105,6 +109,7 @@ export class Store {
         more = false,
         oldest,
       } = await this.#gateway.call("history/changes", { ...request, start }, signal);
+
       revision ??= Number(header.revision);
       if (changes.length > 0 || !more || pages === MAX_EMPTY_PAGES) {
         return { changes: changes.map(({ version }) => toVersion(version)), more, revision, oldest: toStamp(oldest) };
@@ -121,6 +126,7 @@ export class Store {
   async diff(range, { from, to, keysOnly = false }, signal) {
     const request = { ...toWire(range), from: { revision: from }, to: { revision: to }, keys_only: keysOnly };
     const { differences = [], next_key = "" } = await this.#gateway.call("history/diff", request, signal);
+
     function toDifference(wire) {
       const [before, after, deletion] = [wire.before, wire.after, wire.deletion].map((version) =>
         version ? toVersion(version) : null,
@@ -133,6 +139,7 @@ export class Store {
         last: after ?? deletion ?? { revision: to, unixMs: 0, user: "" },
       };
     }
+
     return { items: differences.map(toDifference), next: atob(next_key) };
   }
 
@@ -140,6 +147,7 @@ export class Store {
   async search(range, { text, inValues, revision, limit }, signal) {
     const request = { ...toWire(range), text: btoa(text), in_values: inValues, at: { revision }, limit };
     const response = await this.#gateway.call("history/search", request, signal);
+
     const toMatch = ({ version, excerpt = "", excerpt_offset }) => ({
       key: atob(version.kv.key),
       excerpt: atob(excerpt),
@@ -166,11 +174,13 @@ export class Store {
         const reason = (response.cancel_reason ?? "the watch was cancelled").replace(/^rpc error: .* desc = /, "");
         throw new CallError(reason.includes("permission denied") ? Code.PERMISSION_DENIED : Code.UNKNOWN, reason);
       }
+
       const changes = (response.events ?? []).map(({ kv, type }) => toVersion({ kv, deleted: type === "DELETE" }));
       if (changes.length > 0) revision = changes.at(-1).revision + 1;
       else if (!response.created) revision = Math.max(revision, Number(response.header.revision) + 1);
       yield { changes, next: revision };
     }
+
     throw new CallError(Code.UNAVAILABLE, "the server has ended the watch");
   }
 }

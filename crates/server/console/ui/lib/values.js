@@ -69,8 +69,10 @@ export function preview(bytes) {
   const object = readObject(bytes);
   if (object)
     return [{ text: truncate(`${object.apiVersion} ${object.kind} ${object.name}`, PREVIEW_LENGTH), kind: "name" }];
+
   const text = asText(bytes);
   if (text === null) return [{ text: Array.from(bytes.slice(0, 32), hex).join(" "), kind: "aside" }];
+
   const line = reveal(truncate(text, PREVIEW_LENGTH).replace(/\s+/g, " "));
   return isJson(text) ? jsonSpans(line) : FORMATS.text.spans(line);
 }
@@ -88,8 +90,10 @@ export function editable(bytes) {
     const unescapeText = (text) => toText(unescapeBytes(text)) ?? text;
     return { text: escapeBytes(bytes), isEscaped: true, toBytes: unescapeBytes, toText: unescapeText };
   }
+
   const plain = { text, isEscaped: false, toBytes: fromText, toText: (text) => text };
   if (!isJson(text) || text !== compactJson(text)) return plain;
+
   const toBytes = (text) => fromText(isJson(text) ? compactJson(text) : text);
   return { ...plain, text: jsonLines(text).join("\n"), isIndented: true, toBytes };
 }

@@ -28,8 +28,10 @@ export async function replaceAll(gateway, changes) {
     ),
     failure: keys.map((key) => ({ request_range: { key, keys_only: true } })),
   };
+
   const { succeeded, header, responses } = await gateway.call("kv/txn", request);
   if (succeeded) return Number(header.revision);
+
   const found = responses.map(({ response_range }) => Number(response_range.kvs?.[0].mod_revision ?? 0));
   const index = found.findIndex((revision, index) => revision !== expected[index]);
   throw new Conflict(changes[index].key, found[index]);

@@ -8,6 +8,7 @@ const ENTRY = /^(?:- |(?:[\w./-]+|"[^"]*"|'[^']*'):(?:\s|$))/;
 export function looksLikeYaml(text) {
   const lines = text.slice(0, EXAMINED_LENGTH).split("\n");
   if (text.length > EXAMINED_LENGTH) lines.pop();
+
   const outer = lines.filter((line) => !/^(\s|#|---|$)/.test(line));
   return outer.length > 0 && outer.slice(0, 2).every((line) => ENTRY.test(line));
 }
@@ -16,6 +17,7 @@ export function looksLikeYaml(text) {
 export function yamlSpans(line) {
   const [, indent, name = "", colon = "", value] = /^(\s*(?:- +)*)(?:((?!# )[^\s:][^:]*)(:(?: +|$)))?(.*)$/s.exec(line);
   const isLiteral = /^(-?\d[\d.]*|true|false|null)$/.test(value);
+
   return [
     { text: indent, kind: "" },
     { text: name, kind: "name" },

@@ -29,6 +29,7 @@ const VIEWS = [
 export function App({ gateway, onLogOut }) {
   const [needsLogin, setNeedsLogin] = useState(false);
   useLayoutEffect(() => void (gateway.onLoginNeeded = () => setNeedsLogin(true)), []);
+
   if (needsLogin) return html`<${Login} gateway=${gateway} onDone=${() => setNeedsLogin(false)} />`;
   return html`<${Console} gateway=${gateway} onLogOut=${onLogOut} />`;
 }
@@ -43,9 +44,11 @@ function Console({ gateway, onLogOut }) {
   const loaded = useLoad((signal) => loadSession(gateway, signal), []);
   // The session is loaded again whenever the tab becomes visible. The views keep their state unless it has changed.
   const session = useMemo(() => loaded.data, [JSON.stringify([loaded.data?.access, loaded.data?.isWritable])]);
+
   const { view: name, params } = useRoute();
   const view = VIEWS.find((view) => view.name === name) ?? VIEWS[0];
   useEffect(() => void (document.title = `${view.title} · Stentor`), [view]);
+
   useLayoutEffect(() => {
     addEventListener("keydown", runShortcut);
     return () => removeEventListener("keydown", runShortcut);
@@ -56,6 +59,7 @@ function Console({ gateway, onLogOut }) {
       aria-keyshortcuts=${index + 1}>${title}</a>
   `;
   const user = session ? session.access.user : gateway.login?.user;
+
   return html`
     <header class="top">
       <span class="brand"><img src="icon.svg" alt="" width="22" height="22" /><span>Stentor</span></span>
@@ -95,6 +99,7 @@ function runShortcut(event) {
     event.target.closest("input:not([type=checkbox]), textarea, select, dialog")
   )
     return;
+
   if (event.key === "/") document.querySelector("main [aria-keyshortcuts='/']")?.focus();
   else if (/^[1-9]$/.test(event.key)) document.querySelector(`nav [aria-keyshortcuts="${event.key}"]`)?.click();
   else return;
@@ -105,12 +110,14 @@ function runShortcut(event) {
 function ThemeButton() {
   const [theme, setTheme] = useState(() => localStorage.getItem("stentor.theme") ?? "");
   useLayoutEffect(() => void (document.documentElement.style.colorScheme = theme), [theme]);
+
   function toggle() {
     const other = matchMedia("(prefers-color-scheme: dark)").matches ? "light" : "dark";
     const next = theme === other ? "" : other;
     localStorage.setItem("stentor.theme", next);
     setTheme(next);
   }
+
   const label = "Switch between light and dark";
   return html`<button class="quiet" aria-label=${label} title=${label} onClick=${toggle}><${Icon} name="theme" /></button>`;
 }

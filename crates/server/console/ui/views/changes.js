@@ -32,6 +32,7 @@ export function Changes({ params: { prefix = "", since = "1h", until = "now", us
   const [round, setRound] = useState(0);
   const [restore, setRestore] = useState(null);
   const [written, setWritten] = useState(null);
+
   // "10m" moves on, so it is resolved once: what the user has selected must stay what it was.
   const cache = useMemo(() => ({}), [since, until, round]);
   const { data: span, error } = useLoad(
@@ -43,18 +44,21 @@ export function Changes({ params: { prefix = "", since = "1h", until = "now", us
     setWritten(outcome);
     setRound((round) => round + 1);
   }
+
   function choose(event) {
     event.preventDefault();
     const { since, until } = Object.fromEntries(new FormData(event.target));
     setParams({ since: since.trim(), until: until.trim() === "now" ? null : until.trim() });
     setRound(round + 1);
   }
+
   const field = (name, label, value) => html`
     <label><span class="muted">${label}</span>
       <input key=${value} name=${name} defaultValue=${value} autocapitalize="off" autocomplete="off" spellcheck=${false}
         title="A time ago such as 10m, a time such as 09:30 or 2026-12-24 09:30, a revision, or now" /></label>
   `;
   const undo = () => setRestore({ keys: written.keys, target: written.base, seen: written.revision ?? Infinity });
+
   return html`
     <${CurrentAlarms} />
     <section class="card toolbar span" aria-label="What to compare">
@@ -90,6 +94,7 @@ function Comparison({ span, prefix, user, showsLeased, onRestore }) {
   const options = { from: span.from.revision, to: span.to.revision, keysOnly: true };
   const read = acrossRanges(ranges, (range, signal) => store.diff(range, options, signal));
   const scan = useScan(read, [], DIFFERENCES_PER_STEP);
+
   const [selected, setSelected] = useState(new Set());
   const [limit, setLimit] = useState(GROUPS_PER_STEP);
 
@@ -112,6 +117,7 @@ function Comparison({ span, prefix, user, showsLeased, onRestore }) {
   const chosen = restorable.filter(selection.has);
   const restore = (keys, target, more) => onRestore({ keys, target, seen: span.to.revision, ...more });
   const all = scan.isDone ? "all" : `these ${count(restorable.length)}`;
+
   const toCount = ([kind, text]) => {
     const number = shown.filter((difference) => kindOf(difference) === kind).length;
     return number > 0 && html`<span class="badge ${kind}">${count(number)} ${text}</span>`;
@@ -120,6 +126,7 @@ function Comparison({ span, prefix, user, showsLeased, onRestore }) {
     <${Group} key=${group.id} group=${group} span=${span} isComplete=${scan.isDone} opens=${index < OPEN_GROUPS} selection=${selection} onRestore=${restore} />
   `;
   const hidden = scan.items.length - shown.length;
+
   return html`
     <div class="comparison">
       <${Facets} candidates=${candidates} shown=${shown} prefix=${prefix} user=${user} leased=${leased} showsLeased=${showsLeased} />
@@ -180,6 +187,7 @@ function Facets({ candidates, shown, prefix, user, leased, showsLeased }) {
       ),
     [shown],
   );
+
   const facet = (content, number, isPressed, params) => html`
     <button aria-pressed=${isPressed} onClick=${() => setParams(params)}>${content}<span class="muted number">${count(number)}</span></button>
   `;
@@ -191,6 +199,7 @@ function Facets({ candidates, shown, prefix, user, leased, showsLeased }) {
     facet(html`<span class="label key" title=${keyText(folder)}>${keyText(folder)}</span>`, number, undefined, {
       prefix: folder,
     });
+
   return html`
     <aside class="card facets scroll" aria-label="Filters">
       <${FacetList} title="Last changed by" items=${users.map(toUser)}>
@@ -228,6 +237,7 @@ function Group({ group, span, isComplete, opens, selection, onRestore }) {
   const { user, newest, oldest, differences } = group;
   const [limit, setLimit] = useState(SMALL_GROUP);
   const keys = useMemo(() => keysToRestore(differences), [differences]);
+
   const revisions =
     oldest.revision === newest.revision
       ? `revision ${newest.revision}`
@@ -236,6 +246,7 @@ function Group({ group, span, isComplete, opens, selection, onRestore }) {
     <${Difference} key=${difference.key} difference=${difference} span=${span} selection=${selection}
       opens=${opens && differences.length <= SMALL_GROUP} />
   `;
+
   return html`
     <article class="group">
       <header>
@@ -266,6 +277,7 @@ function Difference({ difference, span, opens, selection }) {
   const isOpen = choice ?? opens;
   const { key, last } = difference;
   const kind = kindOf(difference);
+
   return html`
     <li class="difference">
       <header>
@@ -291,8 +303,10 @@ function Values({ bytes: key, from, to }) {
     ]);
     return { ...items[0], writes: versions.filter(({ revision }) => revision > from) };
   }
+
   const { data, error } = useLoad(load, []);
   if (!data) return html`<${Problem} error=${error} />`;
+
   const { before, after, writes } = data;
   const toLink = ({ revision, unixMs, user }) => html`
     <a href=${link("changes", { prefix: key, since: revision - 1, until: revision })} title="Show only this write">${user} ${moment(unixMs)}</a>

@@ -21,6 +21,7 @@ export function Cluster() {
 function Members() {
   const { data, error } = useMembers({ details: true }, POLL_MS);
   const faulty = data?.members.filter(({ details }) => details?.write_error);
+
   return html`
     <${Problem} error=${error} />
     <${Alarms} cluster=${data} />
@@ -41,12 +42,14 @@ function Members() {
 function Member({ member }) {
   const { id, isLeader, isLearner, isReachable, urls, details } = member;
   const { version = "–", used_bytes = 0, quota_bytes = 0, disk_bytes = 0, disk_free_bytes = 0 } = details ?? {};
+
   const gauge = (used, all, text) =>
     html`${text}<${Bar} fraction=${used / all} tone=${used / all >= NEARLY_FULL ? "warning" : ""} />`;
   const used = size(Number(used_bytes));
   const quota =
     quota_bytes > 0 ? gauge(used_bytes, quota_bytes, `${used} of ${size(Number(quota_bytes))}`) : `${used}, no limit`;
   const role = isLeader ? "leader" : isLearner ? "learner" : isReachable ? "follower" : "member";
+
   return html`
     <tr class=${isReachable ? "" : "slow"}>
       <td class="wide" title="ID ${hexId(id)}"><${MemberName} ...${member} /></td>
@@ -69,9 +72,11 @@ async function loadAccounts(gateway, { isRoot, user }, limit, signal) {
       (response) => ({ name, ...response }),
       (error) => (/not found/.test(error.message) ? { name } : Promise.reject(error)),
     );
+
   const { enabled = false } = await call("status");
   const userNames = isRoot ? ((await call("user/list")).users ?? []) : [user];
   const users = await Promise.all(userNames.slice(0, limit).map((name) => get("user/get", name, { name })));
+
   const roleNames = (isRoot ? await call("role/list") : users[0]).roles ?? [];
   const roles = await Promise.all(roleNames.slice(0, limit).map((role) => get("role/get", role, { role })));
   return { enabled, users, roles, userCount: userNames.length, roleCount: roleNames.length };
@@ -98,6 +103,7 @@ function Accounts() {
       <div>${name === "root" ? "May do everything" : perm.length > 0 ? perm.map(toRight) : html`<span class="muted">no permissions</span>`}</div>
     </li>
   `;
+
   const card = (title, items, all) => html`
     <section class="card" aria-label=${title}>
       <div class="toolbar"><h1>${title}</h1>${access.isRoot && html`<span class="muted">${count(all)}</span>`}</div>
@@ -106,6 +112,7 @@ function Accounts() {
       ${all > limit && html`<button class="more" onClick=${() => setLimit(limit * 2)}>Show more (${count(all - limit)} left)</button>`}
     </section>
   `;
+
   return html`
     ${!data.enabled && html`<${Notice}>Authentication is off: every client may do everything, and users and roles have no effect.<//>`}
     <div class="accounts">

@@ -44,6 +44,7 @@ export function KeyPane({ params: { key, at, rev, base, show }, newest, onWrite 
     <${VersionItem} key=${version.revision} version=${version} isShown=${version.revision === pair?.shown?.revision}
       isBase=${isDiff && version.revision === pair?.base?.revision} />
   `;
+
   return html`
     <div class="toolbar">
       ${heading}
@@ -80,6 +81,7 @@ function useVersions(key, newest) {
   // The list may be long, so it is read again only if the key has changed.
   const changed = useLoad(load(1), [newest]).data?.versions[0]?.revision;
   const { data, error } = useLoad(load(limit), [limit, changed]);
+
   const showOlder = data?.more && limit < MAX_VERSIONS && (() => setLimit(Math.min(limit * 4, MAX_VERSIONS)));
   const isCompacted = data?.versions.length > 0 && data.versions.at(-1).writes !== 1;
   const end = data?.more
@@ -100,6 +102,7 @@ function VersionItem({ version, isShown, isBase }) {
   const { revision, unixMs, isDeleted, writes, user } = version;
   const choose = (event) =>
     setParams(event.shiftKey ? { base: revision, show: "diff" } : { rev: revision, base: null });
+
   return html`
     <li>
       <button class=${isBase ? "base" : ""} aria-current=${isShown} onClick=${choose}>
@@ -130,6 +133,7 @@ function Viewer({ shown, base, versions, show }) {
     </label>
   `;
   const onChange = (show) => setParams({ show: show === formats[0] ? null : show }, { replace: true });
+
   return html`
     <div class="toolbar">
       <${Choice} label="Format" options=${options} value=${mode} onChange=${onChange} />
@@ -154,12 +158,14 @@ function Actions({ shown, previous, current, onWrite }) {
   const { access, isWritable } = useSession();
   const { key } = shown;
   if (!isWritable || !access.writable.some((range) => contains(range, key))) return null;
+
   const button = (label, action, base, target) =>
     html`<button onClick=${() => onWrite({ action, key, base, target })}>${label}</button>`;
 
   if (shown.revision < current.revision) {
     return exists(shown) && button("Restore this version", "restore", current, shown);
   }
+
   // If the version before an update is no longer kept, there is nothing to go back to.
   const canUndo = exists(previous) || shown.writes === 1;
   return html`

@@ -20,6 +20,7 @@ export function Keys({ params }) {
   const { prefix = "", find = "", values, key, at } = params;
   const [write, setWrite] = useState(null);
   const [written, setWritten] = useState(0);
+
   const openPages = useRef(0);
   const pauseMs = () => POLL_MS + POLL_MS_PER_PAGE * openPages.current;
   const { data: history, error } = useLoad((signal) => store.resolve({}, signal), [written], pauseMs);
@@ -30,6 +31,7 @@ export function Keys({ params }) {
     setWritten(revision);
     setParams({ key, at: null, rev: null, base: null });
   }
+
   const canCreate = isWritable && access.writable.length > 0;
   return html`
     <${Problem} error=${error} />
@@ -78,6 +80,7 @@ function TimeSlider({ history: { oldest, newest, nowMs }, at }) {
   async function goToTime(event) {
     event.preventDefault();
     const unixMs = new Date(event.target.elements.time.value).getTime();
+
     try {
       // The input has seconds, and means the end of the second.
       const found = await store.resolve({ unix_ms: Math.max(unixMs + 999, 1) });
@@ -93,6 +96,7 @@ function TimeSlider({ history: { oldest, newest, nowMs }, at }) {
   const slide = ({ target }) => setDraft(target.valueAsNumber < newest.revision ? target.valueAsNumber : null);
   // The input is replaced only when the revision is chosen, so that polling doesn't disturb typing.
   const shownMs = (at && stamp?.unixMs) || undefined;
+
   return html`
     <section class="card time ${at ? "past" : ""}" aria-label="Time">
       <p>

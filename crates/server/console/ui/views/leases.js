@@ -31,6 +31,7 @@ function usePages(load, inputs) {
     [list, starts.at(-1)],
     () => POLL_MS,
   );
+
   const turn = (starts) => () => setTurned({ list, starts });
   const buttons =
     (starts.length > 0 || data?.next) &&
@@ -47,6 +48,7 @@ function Queues() {
     return { queues: [], ...response, next: response.next_name };
   }
   const { data, error, buttons } = usePages(load, []);
+
   const none = buttons ? "None on this page" : data?.restricted ? "None that you may read is held" : "None is held";
   return html`
     <section class="card" aria-label="Locks and elections">
@@ -69,6 +71,7 @@ function Queue({ name, length, first = [] }) {
       <a class="key" title="Its lease" href=${link("leases", { id: hexId(lease) })}>${hexId(lease)}</a>
     </li>
   `;
+
   return html`
     <article class="queue">
       <h2><a href=${link("keys", { prefix: atob(name) })}><${Key} bytes=${atob(name)} /></a><span class="muted">${count(length - 1)} waiting</span></h2>
@@ -89,15 +92,14 @@ function LeaseList({ prefix, chosen }) {
     if (chosen) return { leases: leases.filter(({ id }) => id === chosen), restricted };
     return { leases, total: Number(total), next: next_id, restricted };
   }
+
   const { data, error, buttons } = usePages(load, [prefix, chosen]);
   const part = data?.leases.length < data?.total ? `${count(data.leases.length)} of ` : "";
-  const none = chosen
-    ? "This lease has expired or was revoked"
-    : buttons
-      ? "None on this page"
-      : prefix
-        ? "No lease has a key with this prefix"
-        : "No leases";
+  let none = "No leases";
+  if (chosen) none = "This lease has expired or was revoked";
+  else if (buttons) none = "None on this page";
+  else if (prefix) none = "No lease has a key with this prefix";
+
   return html`
     <section class="card list" aria-label="Leases">
       <div class="toolbar">
@@ -122,6 +124,7 @@ function Lease({ id, ttl_seconds = 0, remaining_ms = 0, key_count = 0, keys = []
   const [grantedMs, remainingMs] = [ttl_seconds * 1000, Number(remaining_ms)];
   const fraction = Math.max(remainingMs, 0) / grantedMs;
   const remaining = remainingMs < 0 ? "unknown" : remainingMs === 0 ? "expired" : duration(remainingMs);
+
   return html`
     <tr>
       <td class="wide lease-keys">

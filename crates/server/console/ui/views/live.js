@@ -35,6 +35,7 @@ export function Live({ params: { prefix = "", from } }) {
     0,
   );
   const { rows, state, error, oldest } = useFeed(ranges[index]);
+
   // While the list is paused, the feed continues, and these rows are shown instead of its own.
   const [paused, setPaused] = useState(null);
   const frozen = paused?.feed === JSON.stringify(ranges[index]) ? paused : null;
@@ -47,25 +48,28 @@ export function Live({ params: { prefix = "", from } }) {
     const id = Number(event.target.closest("[data-id]")?.dataset.id);
     if (id) pause(id === frozen?.openId ? null : id);
   };
+
   const rangeChoice = html`
     <select aria-label="Keys that you may read" value=${index}
       onChange=${(event) => setParams({ from: ranges[event.target.value].key })}>
       ${ranges.map((range, index) => html`<option value=${index}>${describe(range)}</option>`)}
     </select>
   `;
+
   const { label, tone } = STATES[frozen && state === "live" ? "paused" : state];
   const isCut = oldest?.revision > 1;
-  const none = !oldest
-    ? "No changes in the part of history that was searched"
-    : isCut
-      ? `No changes since ${stamp(oldest)}`
-      : "No changes yet";
-  const end =
-    !oldest || shown.length >= MAX_ROWS
-      ? html`Earlier changes are not listed. <a href=${link("changes", { prefix })}>Compare two moments</a>`
-      : isCut
-        ? `History starts at ${stamp(oldest)}`
-        : "There are no earlier changes";
+
+  let none = "No changes yet";
+  if (!oldest) none = "No changes in the part of history that was searched";
+  else if (isCut) none = `No changes since ${stamp(oldest)}`;
+
+  let end = "There are no earlier changes";
+  if (!oldest || shown.length >= MAX_ROWS) {
+    end = html`Earlier changes are not listed. <a href=${link("changes", { prefix })}>Compare two moments</a>`;
+  } else if (isCut) {
+    end = `History starts at ${stamp(oldest)}`;
+  }
+
   return html`
     <${Overview} />
     <section class="card feed" aria-label="Changes">
@@ -104,6 +108,7 @@ function useFeed(range) {
   const current = useMemo(() => {
     const current = { rows: [], state: range ? "connecting" : "failed" };
     let isScheduled = false;
+
     // Renders at most once per frame.
     function update(fields) {
       Object.assign(current, fields);
@@ -114,6 +119,7 @@ function useFeed(range) {
         setSnapshot({});
       });
     }
+
     const add = (rows) => update({ rows: [...rows.reverse(), ...current.rows].slice(0, MAX_ROWS) });
     current.feed = new Feed(store, range, {
       start: (oldest) => update({ oldest }),
@@ -159,6 +165,7 @@ function Details({ version }) {
   const { key, revision } = version;
   const { data, error } = useLoad((signal) => store.versions(key, { upTo: revision, limit: 2 }, signal), []);
   if (!data && !error) return null;
+
   const [stored, before] = data?.versions[0]?.revision === revision ? data.versions : [];
   const after = version.value === null ? stored : version;
   return html`

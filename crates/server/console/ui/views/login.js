@@ -7,6 +7,7 @@ export function Login({ gateway, onDone }) {
   async function submit(event) {
     event.preventDefault();
     const form = new FormData(event.target);
+
     setState({ isBusy: true });
     try {
       await gateway.logIn(form.get("user"), form.get("password"));

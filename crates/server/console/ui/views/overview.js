@@ -63,12 +63,14 @@ export function CurrentAlarms() {
 function Writes() {
   const { store } = useSession();
   const points = useRef([]);
+
   async function load(signal) {
     const revision = await store.revision(signal);
     points.current = await addPoint(store, points.current, { unixMs: Date.now(), revision }, signal);
     return rates(points.current);
   }
   const { data = [] } = useLoad(load, [], () => POLL_MS);
+
   const [pointed, setPointed] = useState(null);
   const shown = data[pointed] ?? data.at(-1);
   const note = data[pointed] && `at ${timeOfDay(shown.unixMs)}`;
@@ -102,6 +104,7 @@ function Storage({ cluster }) {
   if (!cluster) return html`<${Stat} label="Storage" />`;
   const { usedBytes, quotaBytes, revision, alarms, isRelay } = cluster;
   const fraction = quotaBytes > 0 ? usedBytes / quotaBytes : 0;
+
   return html`
     <${Stat} label=${isRelay ? "Storage of this relay" : "Storage"} value=${size(usedBytes)} note=${quotaBytes > 0 && `of ${size(quotaBytes)}`}>
       <${Bar} fraction=${fraction} tone=${fraction >= NEARLY_FULL ? "warning" : ""} />

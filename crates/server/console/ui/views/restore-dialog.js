@@ -36,6 +36,7 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt, group, spa
   const [state, setState] = useState({});
   /** The keys that failed attempts may have written, and the revision before the first attempt. */
   const [earlier, setEarlier] = useState(null);
+
   async function load(signal) {
     if (plan || doubt) return;
     const { at } = await store.resolve({ revision: target }, signal);
@@ -44,6 +45,7 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt, group, spa
     if (!signal.aborted) setPlan({ ...planned, check, unixMs: at.unixMs });
   }
   const { error } = useLoad(load, [Boolean(plan)]);
+
   useEffect(() => {
     if (!state.isBusy) return;
     const ask = (event) => event.preventDefault();
@@ -58,6 +60,7 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt, group, spa
       keys: [...new Set([...(earlier?.keys ?? []), ...written.map(({ key }) => key)])].sort(),
       base: earlier?.base ?? plan.base,
     });
+
     setState({ isBusy: true, applied });
     try {
       const revision = await applyRestore(gateway, changes, (done) =>
@@ -68,11 +71,13 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt, group, spa
     } catch (error) {
       setState({ error, applied });
       if (applied === 0 && !error.isUncertain) return;
+
       const partial = outcome(error.isUncertain ? changes : changes.slice(0, applied));
       setEarlier(partial);
       onWritten(partial);
     }
   }
+
   function planAgain() {
     setPlan(null);
     setState({});
@@ -81,6 +86,7 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt, group, spa
   const deleted = changes.filter(({ after }) => !after).length;
   const question = `Restore ${plural(changes.length, "key")}${deleted > 0 ? `, deleting ${count(deleted)}` : ""}`;
   const title = html`Back to revision ${target} <span class="muted">${plan?.unixMs > 0 && dateTime(plan.unixMs)}</span>`;
+
   const stopped = html`
     <${Notice} tone="warning">
       Stopped after ${count(state.applied)} of ${plural(changes.length, "key")}.
@@ -93,6 +99,7 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt, group, spa
       <button class=${deleted > 0 ? "destructive" : "primary"} disabled=${state.isBusy || !isWritable}>
         ${state.isBusy ? `Restored ${count(state.applied)} of ${count(changes.length)}…` : question}
       </button>`;
+
   return html`
     <${Dialog} title=${title} isHeld=${state.isBusy} onSubmit=${apply} onClose=${onClose}>
       ${doubt && html`<${Notice} tone="danger">${DOUBTS[doubt]}<//>`}
@@ -114,6 +121,7 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt, group, spa
 function UndoWarnings({ kept, foreign, isComplete, user, changes }) {
   const written = new Set(changes.map(({ key }) => key));
   const reverted = foreign.filter(({ key }) => written.has(key));
+
   const toItem = (write, index) =>
     html`${index > 0 && ", "}<${Key} bytes=${write.key} /> (${write.user && `${write.user}, `}revision ${write.revision})`;
   const warn = (writes, describe, advice) =>
@@ -121,6 +129,7 @@ function UndoWarnings({ kept, foreign, isComplete, user, changes }) {
     html`<${Notice} tone="warning">
       ${describe(plural(writes.length, "write"))}: ${writes.slice(0, NAMED_WRITES).map(toItem)}${writes.length > NAMED_WRITES && ", …"}. ${advice}
     <//>`;
+
   return html`
     ${warn(
       kept,
@@ -142,6 +151,7 @@ function Plan({ base, changes, leased, forbidden, seen }) {
   const isNewer = ({ before, deletion }) => (before ?? deletion)?.revision > seen;
   const newer = changes.filter(isNewer);
   const ordered = [...newer, ...changes.filter((change) => !isNewer(change))];
+
   const notice = (list, tone, text) =>
     list.length > 0 && html`<${Notice} tone=${tone}>${text(plural(list.length, "key"))}<//>`;
   return html`
@@ -168,6 +178,7 @@ function Plan({ base, changes, leased, forbidden, seen }) {
 function Step({ change, isNewer, opens }) {
   const [isOpen, setOpen] = useState(opens);
   const kind = kindOf(change);
+
   return html`
     <li class="difference">
       <header>

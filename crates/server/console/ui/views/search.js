@@ -23,6 +23,7 @@ const select = (key) => setParams({ key, rev: null, base: null });
 export function Matches({ text, prefix, inValues, at, written, selected }) {
   const { store } = useSession();
   const inputs = [text, prefix, inValues, at, written];
+
   // All pages are read at the revision of the first one.
   const search = useMemo(() => ({ revision: at }), inputs);
   async function read(start, signal) {
@@ -46,6 +47,7 @@ export function Matches({ text, prefix, inValues, at, written, selected }) {
     </li>
   `;
   const searched = `${inValues ? "names and values" : "names"} of ${plural(scan.examined, "key")}${search.isRestricted ? " that you may read" : ""}`;
+
   return html`
     <${Progress} scan=${scan} verb="Searched" />
     <ul class="matches scroll" aria-label="Matches">${scan.items.map(toItem)}</ul>
@@ -77,12 +79,14 @@ function Marked({ text, part }) {
 /** Lists the keys that were written last, up to the revision `at`. Follows the newest without one. */
 export function Recent({ prefix, at }) {
   const { store, access } = useSession();
+
   async function load(signal) {
     const startMs = performance.now();
     const options = { upTo: at, limit: RECENT.changes, keysOnly: true };
     const pages = await Promise.all(
       within(access.readable, prefix).map((range) => store.latest(range, options, signal)),
     );
+
     const keys = new Map();
     for (const change of pages.flatMap(({ changes }) => changes).sort((a, b) => b.revision - a.revision)) {
       if (!keys.has(change.key)) keys.set(change.key, change);
@@ -90,6 +94,7 @@ export function Recent({ prefix, at }) {
     return { changes: [...keys.values()].slice(0, RECENT.keys), tookMs: performance.now() - startMs };
   }
   const { data, error } = useLoad(load, [prefix, at], ({ tookMs }) => (at ? null : POLL_MS + tookMs * PAUSE_FACTOR));
+
   const toItem = (change) => html`
     <li key=${change.key}>
       <button onClick=${() => select(change.key)}>
@@ -99,6 +104,7 @@ export function Recent({ prefix, at }) {
       </button>
     </li>
   `;
+
   return html`
     <div class="toolbar"><h1>Written last</h1><a href=${link("changes", { prefix, until: at })}>Compare two moments</a></div>
     <${Problem} error=${error} />

@@ -24,6 +24,7 @@ export function Tree({ prefix, at, newest, selected = "", openPages }) {
       ? html`<${Page} key=${range.key} tree=${tree} range=${range} depth=${0} isOptional />`
       : html`<${Folder} key=${range.key} tree=${tree} range=${range} depth=${0} label=${describe(range)} opens />`;
   const isWhole = ranges.length === 1 && ranges[0].key === prefix && isPrefix(ranges[0]);
+
   return html`
     <ul class="tree scroll" role="tree" aria-label="Keys" tabindex="0" onKeyDown=${navigate}>
       ${isWhole ? html`<${Page} tree=${tree} range=${ranges[0]} depth=${0} />` : ranges.map(toNode)}
@@ -35,11 +36,13 @@ export function Tree({ prefix, at, newest, selected = "", openPages }) {
 function Page({ tree, range, depth, start = "", isOptional }) {
   const { store } = useSession();
   const [showsNext, setShowsNext] = useState(false);
+
   // `newest` is not passed on, since it may have been compacted while the tab was hidden.
   const options = { revision: tree.at, start, limit: PAGE_SIZE };
   const load = (signal) =>
     isPrefix(range) ? store.browse(range.key, options, signal) : store.list(range, options, signal);
   const { data, error } = useLoad(load, [tree.at ?? tree.newest, start]);
+
   useEffect(() => {
     tree.openPages.current++;
     return () => tree.openPages.current--;
@@ -62,12 +65,14 @@ function Page({ tree, range, depth, start = "", isOptional }) {
         note=${count(keys) + (hasMoreKeys ? "+" : "")} opens=${entries.length === 1 && !start} />
     `;
   };
+
   function showNext({ currentTarget: row }) {
     // This row disappears, so the focus moves to the last one before it.
     const rows = rowsOf(row);
     rows[rows.indexOf(row) - 1]?.focus();
     setShowsNext(true);
   }
+
   const rest = showsNext
     ? html`<${Page} key="next" tree=${tree} range=${range} depth=${depth} start=${next} />`
     : html`<li role="none"><${Row} class="more" depth=${depth} onClick=${showNext}>Show more<//></li>`;
@@ -81,6 +86,7 @@ function Folder({ tree, range, depth, label, note, opens }) {
   // Once open, it stays open when the selection or the revision changes.
   if (choice === null && opensByItself) setChoice(true);
   const isOpen = choice ?? opensByItself;
+
   return html`
     <li role="none">
       <${Row} depth=${depth} aria-expanded=${isOpen} onClick=${() => setChoice(!isOpen)}>
@@ -121,6 +127,7 @@ function navigate(event) {
   const rows = rowsOf(event.target);
   const index = rows.indexOf(event.target);
   const row = rows[index];
+
   const parent = () => row?.closest("[role=group]")?.previousElementSibling;
   const actions = {
     ArrowDown: () => (row ? rows[index + 1] : (rows.find((row) => row.ariaSelected === "true") ?? rows[0]))?.focus(),
@@ -132,6 +139,7 @@ function navigate(event) {
     Enter: () => row?.click(),
     " ": () => row?.click(),
   };
+
   if (!Object.hasOwn(actions, event.key) || event.altKey || event.metaKey) return;
   event.preventDefault();
   actions[event.key]();

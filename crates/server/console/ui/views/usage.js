@@ -49,10 +49,12 @@ function figure(usage, column) {
 export function Usage({ params: { prefix = "", sort } }) {
   const { gateway } = useSession();
   if (!Object.hasOwn(COLUMNS, sort)) sort = "bytes";
+
   // Reading every key is expensive, so it is done once, and only for the prefix for which the user has asked.
   const [exactPrefix, setExactPrefix] = useState(null);
   const exact = exactPrefix === prefix;
   const request = { prefix: btoa(prefix), order: `ORDER_${sort.toUpperCase()}`, limit: MAX_ROWS, exact };
+
   const cache = useMemo(() => ({}), [prefix, sort, exact]);
   async function load(signal) {
     if (!exact || !cache.data) cache.data = { ...(await gateway.call("introspection/top", request, signal)), exact };
@@ -65,6 +67,7 @@ export function Usage({ params: { prefix = "", sort } }) {
     [],
     () => MIN_POLL_MS,
   );
+
   const { total = {}, rows = [], others, unexplained_bytes = 0 } = data ?? {};
   const hasEstimates = [total, ...rows].some((usage) => isEstimated(usage, "current"));
   const rest = (label, usage) => html`<${Row} usage=${usage} total=${total} sort=${sort} label=${label} />`;
@@ -76,6 +79,7 @@ export function Usage({ params: { prefix = "", sort } }) {
     ? html`<button class="primary" onClick=${() => setExactPrefix(null)}>${data?.exact ? "Resume updates" : "Counting…"}</button>`
     : hasEstimates &&
       html`<span class="muted">~ marks estimates</span><button onClick=${() => setExactPrefix(prefix)}>Count exactly</button>`;
+
   return html`
     <${Problem} error=${error} />
     <${Alarms} cluster=${cluster} hasLink=${false} />
@@ -103,6 +107,7 @@ function Summary({ data }) {
   const { total = {} } = data ?? {};
   const [used, quota, leases] = ["used_bytes", "quota_bytes", "lease_bytes"].map((name) => field(name)(data ?? {}));
   const isWhole = !total.key;
+
   const limit = quota > 0 ? `of ${size(quota)}` : "without a quota";
   const scope = isWhole ? "" : " in this prefix";
   const stat = (label, column, note, tone) =>
@@ -111,6 +116,7 @@ function Summary({ data }) {
     ? html`A compaction would free ${figure(total, "history")}: <code>stentorctl compaction now</code> discards the history of all keys.${" "}
         <code>compaction 1h</code> keeps the last hour, and frees only what is older.`
     : "The figures below cover only this prefix.";
+
   return html`
     ${
       quota > 0 &&
@@ -143,9 +149,11 @@ function Row({ usage, total, sort, label }) {
   const share = Math.min(amount(usage) / amount(total) || 0, 1);
   const past =
     share * (sort === "history" ? 1 : sort === "bytes" ? Math.min(history(usage) / stored(usage) || 0, 1) : 0);
+
   const target = usage.is_prefix ? link("usage", { prefix: key, sort }) : link("keys", { key });
   const toCell = ([column, { title }], index) =>
     html`<td class="number ${index > 2 && column !== sort ? "minor" : ""}" data-label=${title}>${figure(usage, column)}</td>`;
+
   return html`
     <tr>
       <td class="wide">${label ? html`<span class="muted">${label}</span>` : html`<a href=${target}><${Key} bytes=${key} /></a>`}</td>

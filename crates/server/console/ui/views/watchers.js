@@ -56,6 +56,7 @@ async function loadWatchers(gateway, { prefix, isBehind, sort }, signal) {
     streams = [],
     coverage = {},
   } = await gateway.call("introspection/watchers", request, signal);
+
   const { members = [] } = coverage;
   const number = (field) => Number(field ?? 0);
   const toRow = (watcher) => {
@@ -80,6 +81,7 @@ async function loadWatchers(gateway, { prefix, isBehind, sort }, signal) {
       ageMs: number(now_unix_ms) - number(stream.opened_unix_ms),
     };
   };
+
   const behind = number(totals.unsynced) + number(totals.blocked);
   return {
     rows: watchers.map(toRow),
@@ -108,16 +110,16 @@ export function Watchers({ params: { prefix = "", only, client = "", sort, rever
   const rows = (data?.rows ?? [])
     .filter(({ user, peer, agent }) => `${user} ${peer} ${agent}`.toLowerCase().includes(client.toLowerCase()))
     .sort((a, b) => (Number(by(a) > by(b)) - Number(by(a) < by(b))) * (isDescending ? -1 : 1));
-  const none =
-    data?.rows.length > 0
-      ? "None of the listed watchers has this client"
-      : data?.all > 0
-        ? "No watcher passes the filters"
-        : "No watchers";
+
+  let none = "No watchers";
+  if (data?.rows.length > 0) none = "None of the listed watchers has this client";
+  else if (data?.all > 0) none = "No watcher passes the filters";
+
   const heading = ([name, { title, isNumeric }]) => html`
     <${SortHeading} isNumeric=${isNumeric} order=${name === sort && (isDescending ? "descending" : "ascending")}
       onSort=${() => setParams({ sort: name, reverse: name === sort && !reverse }, { replace: true })}>${title}<//>
   `;
+
   return html`
     <${Problem} error=${error} />
     <${Coverage} coverage=${data?.coverage} />
@@ -153,6 +155,7 @@ function Totals({ data }) {
   const isTimeUnknown = data?.behind > 0 && data.slowestMs === 0;
   const revisions = data && plural(data.slowestRevisions, "revision");
   const members = data && `${isPartial ? `${data.responded} of ` : ""}${plural(data.members, "member")}`;
+
   return html`
     <div class="stats">
       <${Stat} label="Watchers" value=${data && atLeast(count(data.all))} note=${data && `in ${plural(data.streams, "stream")} on ${members}`} />

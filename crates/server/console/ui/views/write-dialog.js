@@ -31,11 +31,13 @@ export function WriteDialog({ write: { action, key, base, target }, onDone, onCa
   const [keyText, setKeyText] = useState(escapeBytes(key));
   const [isEditing, setEditing] = useState(hasEditor);
   const [state, setState] = useState({});
+
   const chosenKey = unescapeBytes(keyText);
   const after = hasEditor ? { value: draft.toBytes(draft.text), lease: target?.lease } : target;
 
   async function submit() {
     if (isEditing) return setEditing(false);
+
     setState({ isBusy: true });
     try {
       onDone(chosenKey, await replaceAll(gateway, [{ key: chosenKey, before: base, after }]));
@@ -43,6 +45,7 @@ export function WriteDialog({ write: { action, key, base, target }, onDone, onCa
       setState({ error });
     }
   }
+
   function goBack() {
     setState({});
     setEditing(true);
@@ -60,6 +63,7 @@ export function WriteDialog({ write: { action, key, base, target }, onDone, onCa
       <${Validity} ...${draft} />
     </div>
   `;
+
   const asksTwice = !isEditing && draft.isBroken;
   // A broken document can't be indented for the comparison, so it is compared as the editor has shown it.
   const shownBefore = base && (draft.mistake && draft.isIndented ? { value: fromText(draft.original) } : base);
@@ -71,6 +75,7 @@ export function WriteDialog({ write: { action, key, base, target }, onDone, onCa
       This is ${base ? "no longer" : "not"} valid ${FORMATS[draft.language].label}, so programs that read it may fail: ${draft.mistake}
     <//>
   `;
+
   const condition = exists(base) ? `is still at revision ${base.revision}` : "doesn't exist";
   const heading = html`${title} ${!(isEditing && action === "create") && html`<${Key} bytes=${chosenKey} />`}`;
   return html`
@@ -100,12 +105,14 @@ function useDocument(bytes) {
   const { text: original, ...codec } = useMemo(() => editable(bytes ?? ""), []);
   const [text, setText] = useState(original);
   const { data: tools, error } = useLoad(async () => (bytes === null ? null : loadEditor()), []);
+
   // What was valid must stay so, whatever the new text looks like.
   const expected = useMemo(() => {
     const language = tools?.guessLanguage(codec.toText(original));
     return tools && language !== "text" && !tools.findMistake(codec.toText(original), language) ? language : null;
   }, [tools]);
   const language = expected ?? tools?.guessLanguage(codec.toText(text)) ?? "text";
+
   const mistake = useMemo(() => tools?.findMistake(codec.toText(text), language), [tools, text]);
   const isBroken = Boolean(mistake) && (expected !== null || original === "");
   return { ...codec, original, text, setText, tools, error, language, mistake, isBroken };

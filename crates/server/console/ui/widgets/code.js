@@ -16,6 +16,7 @@ export function Spans({ spans }) {
 
 function Line({ row: { type = "same", text, before, after, changed, lines }, format, isDiff }) {
   if (type === "folded") return html`<div class="line folded">${plural(lines, "unchanged line")}</div>`;
+
   const [start, end] = changed ?? [];
   const isPlain = type !== "same" || text.length > MAX_HIGHLIGHTED_LENGTH;
   const content = changed
@@ -23,6 +24,7 @@ function Line({ row: { type = "same", text, before, after, changed, lines }, for
     : isPlain
       ? text
       : html`<${Spans} spans=${FORMATS[format].spans(text)} />`;
+
   return html`
     <div class="line ${type}">
       ${isDiff && html`<span class="gutter" data-number=${before} />`}
@@ -43,6 +45,7 @@ function Lines({ rows, format, isDiff }) {
     () => rows.slice(0, limit).map((row) => html`<${Line} row=${row} format=${format} isDiff=${isDiff} />`),
     [rows, limit],
   );
+
   return html`
     <div class="code ${format}" tabindex="0" role="group" aria-label=${isDiff ? "Difference" : "Value"}>
       ${lines}${rows.length > limit && more}

@@ -21,6 +21,7 @@ export function BytesInput({ name, bytes, label, icon, hasShortcut }) {
     setParams({ [name]: unescapeBytes(draft) }, { replace: true });
   };
   const [draft, setDraft] = useDraft(text, commit, 200);
+
   return html`
     <label class="search">
       <${Icon} name=${icon} />
@@ -35,6 +36,7 @@ export function BytesInput({ name, bytes, label, icon, hasShortcut }) {
 export function Progress({ scan: { next, examined, isDone, isRunning, error, stop, resume }, verb }) {
   // Most scans need only one page, and then nothing should flash.
   if (isDone || (isRunning && !next)) return null;
+
   const action = html`<button onClick=${isRunning ? stop : resume}>${isRunning ? "Stop" : "Continue"}</button>`;
   return html`
     <${Problem} error=${error} />

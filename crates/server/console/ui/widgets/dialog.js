@@ -9,10 +9,12 @@ export function Dialog({ title, isHeld, onSubmit, onClose, children }) {
     // Closing returns the focus to where it was.
     return () => element.close();
   }, []);
+
   function submit(event) {
     event.preventDefault();
     onSubmit();
   }
+
   return html`
     <dialog class="card" ref=${dialog} aria-labelledby="dialog-title" closedby=${isHeld ? "none" : "closerequest"}
       onCancel=${(event) => isHeld && event.preventDefault()} onClose=${(event) => event.target.isConnected && onClose()}>

@@ -23,11 +23,14 @@ export function Editor({ tools, text, language, hasFocus, onInput }) {
   const container = useRef();
   const editor = useRef();
   const { current: isPlain } = useRef(text.length > MAX_COLOURED_LENGTH);
+
   useLayoutEffect(() => {
     if (isPlain) return;
+
     const options = { value: text, language, wordWrap: true, onUpdate: onInput };
     const { textarea, keyCommandMap } = (editor.current = tools.createEditor(container.current, options));
     textarea.ariaLabel = "Value";
+
     keyCommandMap.Enter = (_event, [start], value) => {
       const [indent] = /^[ \t]*/.exec(value.slice(0, start).split("\n").at(-1));
       // Unlike other ways to insert text, this one can be undone.
@@ -35,6 +38,7 @@ export function Editor({ tools, text, language, hasFocus, onInput }) {
     };
     if (hasFocus) textarea.focus();
   }, []);
+
   const colours = text.length > MAX_COLOURED_LENGTH ? "text" : language;
   useLayoutEffect(() => editor.current?.setOptions({ language: colours }), [colours]);
 

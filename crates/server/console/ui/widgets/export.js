@@ -13,6 +13,7 @@ function copy(text) {
     event.clipboardData.setData("text/plain", text);
     event.preventDefault();
   }
+
   document.addEventListener("copy", fill);
   const isCopied = document.execCommand("copy");
   document.removeEventListener("copy", fill);
@@ -35,6 +36,7 @@ export function Export({ version, format }) {
     const timer = setTimeout(() => setFeedback(""), FEEDBACK_MS);
     return () => clearTimeout(timer);
   }, [feedback]);
+
   const button = (icon, label, onClick) =>
     html`<button class="quiet" aria-label=${label} title=${label} onClick=${onClick}><${Icon} name=${icon} /></button>`;
   const onCopy = () => setFeedback(copy(toText(version.value)) ? "Copied" : "The browser refused to copy");

@@ -1,7 +1,7 @@
 //! The console: a web page that shows the keys of a store, their history, and its watchers.
 //!
-//! The page is a set of static files, which are part of the program. It gets all data from the JSON gateway of the same
-//! origin, with the permissions of whoever has logged in. This module knows neither the store nor the protocol.
+//! The page is a set of static files that are embedded in the binary. It gets all data from the JSON gateway of the
+//! same origin, with the permissions of the logged-in user. This module knows neither the store nor the protocol.
 
 mod files;
 #[cfg(test)]
@@ -25,8 +25,9 @@ use http::{HeaderMap, StatusCode};
 
 use crate::config::ConsoleConfig;
 
-/// Allows only the page's own files and calls to its own origin. Trusted Types also forbid building markup from
-/// strings, apart from the editor's colours, so a key can't become HTML even by mistake.
+/// Content security policy, which allows only the page's own files and calls to its own origin. Trusted Types also
+/// forbid building markup from strings (except for the editor's syntax highlighting), so a key can't become HTML even
+/// by mistake.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
@@ -38,37 +39,36 @@ pub(crate) fn router(settings: ConsoleConfig) -> Router {
     } else {
         r#"{"is_writable":false}"#
     };
+
     // The redirect is relative, so that it also works behind a proxy that adds a path.
     let redirect = get(|| async { Redirect::temporary("ui/") });
     let mut router = Router::new()
         .route("/", redirect.clone())
         .route("/ui", redirect);
-    for &(name, content) in files::FILES
-        .iter()
-        .chain(&[("settings.json", settings.as_bytes())])
-    {
+
+    let generated = [("settings.json", settings.as_bytes())];
+    for &(name, content) in files::FILES.iter().chain(&generated) {
         let path = if name == "index.html" { "" } else { name };
-        let file = Arc::new(File {
+        let file = Arc::new(ConsoleFile {
             name,
             content,
             compressed: OnceLock::new(),
         });
-        router = router.route(
-            &format!("/ui/{path}"),
-            get(|request: HeaderMap| async move { file.respond(&request) }),
-        );
+        let handler = get(|request: HeaderMap| async move { file.respond(&request) });
+        router = router.route(&format!("/ui/{path}"), handler);
     }
     router
 }
 
-struct File {
+struct ConsoleFile {
     name: &'static str,
     content: &'static [u8],
-    /// Made for the first request, so that it delays no start. Kept, since requests for files need no login.
+    /// The gzipped content. It is computed on the first request, so that it doesn't delay startup, and cached because
+    /// anybody can request files without logging in.
     compressed: OnceLock<Option<Bytes>>,
 }
 
-impl File {
+impl ConsoleFile {
     fn respond(&self, request: &HeaderMap) -> Response {
         let compressed = if accepts_gzip(request) {
             self.compressed.get_or_init(|| gzip(self.content))
@@ -76,36 +76,43 @@ impl File {
             &None
         };
         let body = compressed.clone().unwrap_or(self.content.into());
-        // Each encoding needs its own tag (RFC 9110, section 8.8.3.3).
-        let mut hasher = DefaultHasher::new();
-        hasher.write(&body);
-        let tag = format!("\"{:016x}\"", hasher.finish());
+        let tag = entity_tag(&body);
+
         let headers = [
             (CONTENT_TYPE, files::content_type(self.name)),
             (CONTENT_SECURITY_POLICY, POLICY),
             (X_CONTENT_TYPE_OPTIONS, "nosniff"),
             // With `no-referrer`, a browser may send `Origin: null`, which the server refuses.
             (REFERRER_POLICY, "same-origin"),
-            // Browsers must ask each time, so that they don't mix the files of two versions after an upgrade.
+            // Browsers must revalidate on each use, so that they don't mix the files of two versions after an upgrade.
             (CACHE_CONTROL, "no-cache"),
             (ETAG, &tag),
             (VARY, "accept-encoding"),
         ];
-        // The header is a list, and a proxy that compresses may have marked the tag as weak.
-        if request
-            .get(IF_NONE_MATCH)
-            .and_then(|tags| tags.to_str().ok())
-            .is_some_and(|tags| tags.contains(&tag))
-        {
+        if is_cached(request, &tag) {
             return (StatusCode::NOT_MODIFIED, headers).into_response();
         }
-        (
-            headers,
-            compressed.is_some().then_some([(CONTENT_ENCODING, "gzip")]),
-            body,
-        )
-            .into_response()
+
+        let encoding = compressed.is_some().then_some([(CONTENT_ENCODING, "gzip")]);
+        (headers, encoding, body).into_response()
     }
+}
+
+/// Returns the ETag of a body. Pass the body after compression, since each encoding needs its own tag (RFC 9110,
+/// section 8.8.3.3).
+fn entity_tag(body: &[u8]) -> String {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(body);
+    format!("\"{:016x}\"", hasher.finish())
+}
+
+/// Returns whether the browser already has the body with this tag.
+fn is_cached(request: &HeaderMap, tag: &str) -> bool {
+    let Some(tags) = request.get(IF_NONE_MATCH) else {
+        return false;
+    };
+    // The header is a list, and a proxy that compresses may have marked the tag as weak.
+    tags.to_str().is_ok_and(|tags| tags.contains(tag))
 }
 
 /// Returns whether a request lists gzip, with a weight other than 0 (RFC 9110, section 12.5.3).
@@ -114,6 +121,7 @@ fn accepts_gzip(request: &HeaderMap) -> bool {
         .get(ACCEPT_ENCODING)
         .and_then(|list| list.to_str().ok())
         .unwrap_or_default();
+
     list.to_lowercase().replace(' ', "").split(',').any(|item| {
         let (coding, weight) = item.split_once(";q=").unwrap_or((item, "1"));
         coding == "gzip" && weight.parse() != Ok(0.0)

@@ -21,7 +21,7 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::grpc::USER_METADATA;
 use stentor_proto::storagepb::auth_change::Change;
 use stentor_state::Caller;
-use stentor_state::auth::Request as Access;
+use stentor_state::auth::AccessRequest;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
@@ -65,20 +65,19 @@ impl Auth for AuthService {
     }
 
     async fn auth_status(&self, request: Request<AuthStatusRequest>) -> Reply<AuthStatusResponse> {
-        // Clients without a token ask whether they need one.
+        // Anonymous callers are allowed, since clients use this method to find out whether they need a token.
         let caller = caller(request.extensions());
         if let Caller::Unidentified(refusal) = caller {
             return Err(refusal.into());
         }
+
         let view = self.reads.read(Consistency::Linearizable).await?;
-        let header = Some(self.local.header(view.revision()));
-        let enabled = view.auth().is_enabled();
-        let auth_revision = view.auth().revision();
         let mut response = Response::new(AuthStatusResponse {
-            header,
-            enabled,
-            auth_revision,
+            header: Some(self.local.header(view.revision())),
+            enabled: view.auth().is_enabled(),
+            auth_revision: view.auth().revision(),
         });
+
         let user = MetadataValue::from_bytes(caller.user().unwrap_or_default().as_bytes());
         response.metadata_mut().insert_bin(USER_METADATA, user);
         Ok(response)
@@ -90,6 +89,7 @@ impl Auth for AuthService {
     ) -> Reply<AuthenticateResponse> {
         let (metadata, extensions, AuthenticateRequest { name, password }) = request.into_parts();
         let client = LoginClient::of(&metadata.into_headers(), &extensions);
+
         let token = self.accounts.log_in(client, &name, &password).await?;
         let header = Some(self.local.current_header());
         Ok(Response::new(AuthenticateResponse { header, token }))
@@ -100,12 +100,14 @@ impl Auth for AuthService {
         mut request: Request<AuthUserAddRequest>,
     ) -> Reply<AuthUserAddResponse> {
         let user = request.get_mut();
-        // The log contains only the hash.
+
+        // Replace the password with its hash, so that the plain text never enters the replicated log.
         let password = take(&mut user.password);
         let hashed = take(&mut user.hashed_password);
         if !user.options.is_some_and(|options| options.no_password) {
             user.hashed_password = self.accounts.hash_password(password, hashed).await?;
         }
+
         Ok(Response::new(AuthUserAddResponse {
             header: self.change(request, Change::UserAdd).await?,
         }))
@@ -114,16 +116,12 @@ impl Auth for AuthService {
     async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Reply<AuthUserGetResponse> {
         let (caller, AuthUserGetRequest { name }) = split(request);
         let view = self.reads.read(Consistency::Linearizable).await?;
-        view.authorize(&caller, &Access::ShowUser(&name))?;
-        let roles = view
-            .auth()
-            .user(&name)
-            .ok_or(EtcdError::UserNotFound)?
-            .roles()
-            .to_vec();
+        view.authorize(&caller, &AccessRequest::ShowUser(&name))?;
+
+        let user = view.auth().user(&name).ok_or(EtcdError::UserNotFound)?;
         Ok(Response::new(AuthUserGetResponse {
             header: Some(self.local.header(view.revision())),
-            roles,
+            roles: user.roles().to_vec(),
         }))
     }
 
@@ -153,6 +151,7 @@ impl Auth for AuthService {
         let password = take(&mut user.password);
         let hashed = take(&mut user.hashed_password);
         user.hashed_password = self.accounts.hash_password(password, hashed).await?;
+
         Ok(Response::new(AuthUserChangePasswordResponse {
             header: self.change(request, Change::UserChangePassword).await?,
         }))
@@ -185,7 +184,8 @@ impl Auth for AuthService {
     async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> Reply<AuthRoleGetResponse> {
         let (caller, AuthRoleGetRequest { role }) = split(request);
         let view = self.reads.read(Consistency::Linearizable).await?;
-        view.authorize(&caller, &Access::ShowRole(&role))?;
+        view.authorize(&caller, &AccessRequest::ShowRole(&role))?;
+
         let perm = view
             .auth()
             .permissions_of_role(&role)

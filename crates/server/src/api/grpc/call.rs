@@ -1,7 +1,8 @@
-//! What the methods of all services receive and return.
+//! Request and response helpers that all services share.
 
 pub(super) use stentor_kv_watch::caller;
 use stentor_state::Caller;
+use stentor_transport::MemoryAccount;
 use tonic::{Request, Response, Status};
 
 /// Result of a call.
@@ -13,4 +14,9 @@ pub(super) type Replies<T> = futures::stream::BoxStream<'static, Result<T, Statu
 /// Splits a request into its caller and its message.
 pub(super) fn split<T>(request: Request<T>) -> (Caller, T) {
     (caller(request.extensions()), request.into_inner())
+}
+
+/// Returns the memory account of the connection on which a request arrived.
+pub(super) fn account<T>(request: &Request<T>) -> MemoryAccount {
+    request.extensions().get().cloned().unwrap_or_default()
 }

@@ -14,7 +14,7 @@ use stentor_proto::storagepb::MemberRecord;
 use stentor_transport::Url;
 use tonic::{Request, Response};
 
-use super::call::{Reply, caller, split};
+use super::call::{Reply, split};
 
 /// gRPC service `Cluster`.
 pub(crate) struct ClusterService {
@@ -25,20 +25,12 @@ pub(crate) struct ClusterService {
 
 /// Converts a member to the message of the protocol.
 fn to_wire(member: MemberRecord) -> Member {
-    let MemberRecord {
-        id,
-        name,
-        peer_urls,
-        client_urls,
-        is_learner,
-        ..
-    } = member;
     Member {
-        id,
-        name,
-        peer_ur_ls: peer_urls,
-        client_ur_ls: client_urls,
-        is_learner,
+        id: member.id,
+        name: member.name,
+        peer_ur_ls: member.peer_urls,
+        client_ur_ls: member.client_urls,
+        is_learner: member.is_learner,
     }
 }
 
@@ -55,21 +47,19 @@ fn check_peer_urls(urls: Vec<String>) -> Result<Vec<String>, EtcdError> {
         .iter()
         .map(|url| Url::parse_peer(url).map(|url| url.to_string()))
         .collect();
-    parsed
-        .ok()
-        .filter(|urls| !urls.is_empty())
-        .ok_or(EtcdError::MemberBadURLs)
+
+    match parsed {
+        Ok(urls) if !urls.is_empty() => Ok(urls),
+        _ => Err(EtcdError::MemberBadURLs),
+    }
 }
 
 #[tonic::async_trait]
 impl Cluster for ClusterService {
     async fn member_list(&self, request: Request<MemberListRequest>) -> Reply<MemberListResponse> {
-        let view = self
-            .reads
-            .read(Consistency::from_serializable(
-                !request.into_inner().linearizable,
-            ))
-            .await?;
+        let consistency = Consistency::from_serializable(!request.into_inner().linearizable);
+        let view = self.reads.read(consistency).await?;
+
         let members = all_to_wire(view.members().iter().cloned().collect());
         Ok(Response::new(MemberListResponse {
             header: Some(self.local.header_without_revision()),
@@ -78,17 +68,11 @@ impl Cluster for ClusterService {
     }
 
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Reply<MemberAddResponse> {
-        let (
-            caller,
-            MemberAddRequest {
-                peer_ur_ls,
-                is_learner,
-            },
-        ) = split(request);
-        let (member, members) = self
-            .membership
-            .add(&caller, check_peer_urls(peer_ur_ls)?, is_learner)
-            .await?;
+        let (caller, request) = split(request);
+        let peer_urls = check_peer_urls(request.peer_ur_ls)?;
+        let is_learner = request.is_learner;
+        let (member, members) = self.membership.add(&caller, peer_urls, is_learner).await?;
+
         let header = Some(self.local.header_without_revision());
         Ok(Response::new(MemberAddResponse {
             header,
@@ -101,14 +85,12 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Reply<MemberRemoveResponse> {
-        let members = all_to_wire(
-            self.membership
-                .remove(&caller(request.extensions()), request.into_inner().id)
-                .await?,
-        );
+        let (caller, MemberRemoveRequest { id }) = split(request);
+        let members = self.membership.remove(&caller, id).await?;
+
         Ok(Response::new(MemberRemoveResponse {
             header: Some(self.local.header_without_revision()),
-            members,
+            members: all_to_wire(members),
         }))
     }
 
@@ -117,14 +99,12 @@ impl Cluster for ClusterService {
         request: Request<MemberUpdateRequest>,
     ) -> Reply<MemberUpdateResponse> {
         let (caller, MemberUpdateRequest { id, peer_ur_ls }) = split(request);
-        let members = all_to_wire(
-            self.membership
-                .update(&caller, id, check_peer_urls(peer_ur_ls)?)
-                .await?,
-        );
+        let peer_urls = check_peer_urls(peer_ur_ls)?;
+        let members = self.membership.update(&caller, id, peer_urls).await?;
+
         Ok(Response::new(MemberUpdateResponse {
             header: Some(self.local.header_without_revision()),
-            members,
+            members: all_to_wire(members),
         }))
     }
 
@@ -132,14 +112,12 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Reply<MemberPromoteResponse> {
-        let members = all_to_wire(
-            self.membership
-                .promote(&caller(request.extensions()), request.into_inner().id)
-                .await?,
-        );
+        let (caller, MemberPromoteRequest { id }) = split(request);
+        let members = self.membership.promote(&caller, id).await?;
+
         Ok(Response::new(MemberPromoteResponse {
             header: Some(self.local.header_without_revision()),
-            members,
+            members: all_to_wire(members),
         }))
     }
 }

@@ -16,11 +16,12 @@ use stentor_transport::tls_config::TlsConfig;
 use stentor_watch::engine::CompactedStart;
 
 use crate::config::Config;
-use crate::ops::metrics::{Metrics, SnapshotMetrics};
+use crate::ops::metrics::{MemberMetrics, SnapshotMetrics};
 use crate::ops::watchers::reach::reach;
 use crate::version;
 
-/// Duration above which a sync of the log is slow: the largest bound of its histogram below the default heartbeat.
+/// Duration above which a log sync counts as slow. This is the largest bucket bound of the sync histogram that is below
+/// the default heartbeat interval.
 const SLOW_SYNC: Duration = Duration::from_millis(64);
 
 /// Source of the facts about a member.
@@ -42,29 +43,8 @@ pub(crate) struct Diagnostics {
 }
 
 impl Diagnostics {
-    pub(crate) fn new(node: &Node, config: &Config, metrics: &Metrics) -> Diagnostics {
-        let clients = config
-            .listen_client_urls
-            .iter()
-            .chain(&config.listen_client_http_urls);
-        let fixed = DiagnosticsResponse {
-            client_listeners: clients
-                .map(|url| listener(url, config.client_tls.as_ref()))
-                .collect(),
-            peer_listeners: config
-                .listen_peer_urls
-                .iter()
-                .map(|url| listener(url, config.peer_tls.as_ref()))
-                .collect(),
-            slow_log_sync_ms: SLOW_SYNC.as_millis() as u64,
-            skips_syncs: config.node.unsafe_no_fsync,
-            journal: config
-                .journal
-                .as_ref()
-                .map(ToString::to_string)
-                .unwrap_or_default(),
-            ..DiagnosticsResponse::default()
-        };
+    pub(crate) fn new(node: &Node, config: &Config, metrics: &MemberMetrics) -> Diagnostics {
+        let tls = config.client_tls.iter().chain(&config.peer_tls);
         Diagnostics {
             local: node.local.clone(),
             writes: node.writes.clone(),
@@ -73,26 +53,22 @@ impl Diagnostics {
             compacted_start: config.compacted_start,
             snapshots: metrics.snapshots.clone(),
             snapshot_sent_unix_ms: Arc::default(),
-            tls: config
-                .client_tls
-                .iter()
-                .chain(&config.peer_tls)
-                .cloned()
-                .collect(),
+            tls: tls.cloned().collect(),
             #[cfg(feature = "rocksdb")]
             data_dir: config.data_dir.clone(),
             member_dir: config.member_dir(),
-            fixed,
+            fixed: fixed_facts(config),
         }
     }
 
-    /// Returns what every user may know about the member. Blocks while it asks the file system.
+    /// Returns the details that every user may see. Blocks while it queries the file system.
     pub(crate) fn details(&self) -> MemberDetails {
         let disk = self
             .member_dir
             .as_ref()
             .and_then(|path| rustix::fs::statvfs(path).ok());
         let view = self.local.view();
+
         MemberDetails {
             version: version::STENTOR_VERSION.to_owned(),
             revision: view.revision().get(),
@@ -108,37 +84,41 @@ impl Diagnostics {
         }
     }
 
-    /// Returns why the member can't write, or an empty text. The cause of a database's error may name hosts and roles.
+    /// Returns why the member can't write, or an empty string if it can. `describe` chooses how much to reveal of an
+    /// error of the journal's database, whose full text may name hosts and roles.
     fn write_error(&self, describe: fn(&DatabaseError) -> String) -> String {
-        let blocker = self.writes.blocker().map(|blocker| blocker.to_string());
-        blocker
-            .or_else(|| self.leadership.database_error().as_ref().map(describe))
-            .unwrap_or_default()
+        if let Some(blocker) = self.writes.blocker() {
+            return blocker.to_string();
+        }
+
+        match self.leadership.database_error() {
+            Some(error) => describe(&error),
+            None => String::new(),
+        }
     }
 
-    /// Returns the current facts. `certificate` is the common name of the caller's. Blocks while it reads files.
+    /// Returns the current facts. `certificate` is the common name of the caller's certificate. Blocks while it reads files.
     pub(crate) fn collect(&self, certificate: Option<Arc<str>>) -> DiagnosticsResponse {
-        let names_user = self.local.settings.certificates_name_users && !self.local.has_source();
-        let milliseconds = |seconds: &Gauge| {
-            u64::try_from(seconds.get())
-                .unwrap_or(0)
-                .saturating_mul(1_000)
+        let certificates_name_users =
+            self.local.settings.certificates_name_users && !self.local.has_source();
+        let certificate_user = match certificate {
+            Some(name) if certificates_name_users => name.to_string(),
+            _ => String::new(),
         };
-        let syncs = match self.fixed.journal.is_empty() {
-            true => &self.local.metrics.disk.wal_fsync_duration,
-            false => self.local.metrics.journal_append_duration(),
+
+        let sync_durations = if self.fixed.journal.is_empty() {
+            &self.local.metrics.disk.wal_fsync_duration
+        } else {
+            self.local.metrics.journal_append_duration()
         };
         let disagreements = self.leadership.disagreements();
+
         DiagnosticsResponse {
             header: Some(self.local.current_header()),
             certificates: certificates(&self.tls),
             now_unix_ms: (self.local.environment.wall_unix_ms)(),
             auth_enabled: self.local.view().auth().is_enabled(),
-            certificate_user: certificate
-                .filter(|_| names_user)
-                .as_deref()
-                .unwrap_or_default()
-                .to_owned(),
+            certificate_user,
             compacts_automatically: self.local.settings.auto_compaction != AutoCompaction::Off,
             compacted_unix_ms: self.local.compacted_unix_ms(),
             watch_reach: Some(reach(
@@ -149,8 +129,8 @@ impl Diagnostics {
             snapshot_interval_ms: milliseconds(&self.snapshots.interval),
             scheduled_snapshot_unix_ms: milliseconds(&self.snapshots.last_success),
             sent_snapshot_unix_ms: self.snapshot_sent_unix_ms.load(Ordering::Relaxed),
-            slow_log_syncs: syncs.count_above(SLOW_SYNC),
-            log_syncs: syncs.count_above(Duration::ZERO),
+            slow_log_syncs: sync_durations.count_above(SLOW_SYNC),
+            log_syncs: sync_durations.count_above(Duration::ZERO),
             write_error: self.write_error(DatabaseError::to_string),
             journal_warning: self.leadership.database_warning().unwrap_or_default(),
             journal_disagreements: disagreements.iter().map(ToString::to_string).collect(),
@@ -161,6 +141,38 @@ impl Diagnostics {
     }
 }
 
+/// Returns the facts that depend only on the configuration.
+fn fixed_facts(config: &Config) -> DiagnosticsResponse {
+    let client_listeners = config
+        .listen_client_urls
+        .iter()
+        .chain(&config.listen_client_http_urls)
+        .map(|url| listener(url, config.client_tls.as_ref()))
+        .collect();
+    let peer_listeners = config
+        .listen_peer_urls
+        .iter()
+        .map(|url| listener(url, config.peer_tls.as_ref()))
+        .collect();
+    let journal = config.journal.as_ref().map(ToString::to_string);
+
+    DiagnosticsResponse {
+        client_listeners,
+        peer_listeners,
+        slow_log_sync_ms: SLOW_SYNC.as_millis() as u64,
+        skips_syncs: config.node.unsafe_no_fsync,
+        journal: journal.unwrap_or_default(),
+        ..DiagnosticsResponse::default()
+    }
+}
+
+fn milliseconds(seconds: &Gauge) -> u64 {
+    u64::try_from(seconds.get())
+        .unwrap_or(0)
+        .saturating_mul(1_000)
+}
+
+/// Returns the folders of the set-aside stores that contain lost writes.
 #[cfg(feature = "rocksdb")]
 fn lost_writes(data_dir: &std::path::Path) -> Vec<String> {
     let folders = crate::data_dir::lost_writes(data_dir).unwrap_or_default();
@@ -181,16 +193,15 @@ fn listener(url: &Url, tls: Option<&TlsConfig>) -> Listener {
 
 #[cfg(feature = "tls")]
 fn certificates(configs: &[TlsConfig]) -> Vec<CertificateFile> {
-    let file = |(path, expires): (PathBuf, Option<std::time::SystemTime>)| CertificateFile {
-        path: path.display().to_string(),
-        expires_unix_ms: expires
-            .and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok())
-            .map_or(0, |since| since.as_millis() as u64),
-    };
-    stentor_transport::tls::read_expiries(configs)
-        .into_iter()
-        .map(file)
-        .collect()
+    let mut files = Vec::new();
+    for (path, expiry) in stentor_transport::tls::read_expiries(configs) {
+        let since_epoch = expiry.and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
+        files.push(CertificateFile {
+            path: path.display().to_string(),
+            expires_unix_ms: since_epoch.unwrap_or_default().as_millis() as u64,
+        });
+    }
+    files
 }
 
 #[cfg(not(feature = "tls"))]

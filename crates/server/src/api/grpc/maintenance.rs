@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use async_stream::try_stream;
 use bytes::Bytes;
 use stentor_node::{
-    Consistency, Holdings, Leadership, LocalState, Maintenance, Reads, SlowReader, Snapshot,
-    Writes, store_status,
+    Consistency, Holdings, Leadership, LocalState, Maintenance, OutgoingSnapshot, Reads,
+    SlowReader, Writes, store_status,
 };
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::downgrade_request::DowngradeAction;
@@ -20,14 +20,14 @@ use stentor_proto::etcdserverpb::{
     StatusResponse,
 };
 use stentor_proto::{EtcdError, Revision};
-use stentor_transport::{Charge, MemoryAccount, STALL_TIME, WorkAccount};
+use stentor_transport::{Charge, CurrentConnection, STALL_TIME};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 use tracing::info;
 
-use super::call::{Replies, Reply, split};
+use super::call::{Replies, Reply, account, split};
 use crate::version;
 
 /// gRPC service `Maintenance`.
@@ -41,14 +41,15 @@ pub(crate) struct MaintenanceService {
     pub(crate) snapshot_sent_unix_ms: Arc<AtomicU64>,
 }
 
-/// Size of the messages in which a snapshot is sent, as in etcd. Each relay on the way buffers some for a stalled
-/// client.
+/// Size of the messages in which a snapshot is sent, as in etcd. If a client stalls, each relay on the way buffers
+/// several messages.
 const SEND_BYTES: usize = 32 << 10;
 
-/// Size of the chunks in which a snapshot is read. Reading each one involves another thread.
+/// Size of the chunks in which a snapshot is read. Chunks are larger than messages, since each read is handed to
+/// another thread.
 const READ_BYTES: usize = 512 << 10;
 
-fn part(blob: Bytes, remaining_bytes: u64) -> SnapshotResponse {
+fn snapshot_part(blob: Bytes, remaining_bytes: u64) -> SnapshotResponse {
     let version = version::ETCD_VERSION.to_owned();
     SnapshotResponse {
         header: None,
@@ -78,6 +79,7 @@ impl maintenance_server::Maintenance for MaintenanceService {
             let alarms = self.writes.change_alarms(&caller, request).await?;
             (alarms, self.local.view().revision())
         };
+
         let alarms = alarms.into_iter().map(AlarmMember::from).collect();
         Ok(Response::new(AlarmResponse {
             header: Some(self.local.header(revision)),
@@ -87,9 +89,10 @@ impl maintenance_server::Maintenance for MaintenanceService {
 
     async fn status(&self, _: Request<StatusRequest>) -> Reply<StatusResponse> {
         let view = self.local.view();
-        // Bytes that count towards the quota. All of them are in use, since defragmentation would free none. Never 0,
-        // because etcdctl divides by it.
+        // Report the bytes that count towards the quota both as the size and as the size in use, since defragmentation
+        // would free none of them. The size must not be 0, because etcdctl divides by it.
         let used_bytes = view.used_bytes().max(1) as i64;
+
         let mut errors: Vec<_> = view
             .all_alarms()
             .map(|alarm| alarm_text(&alarm.into()))
@@ -98,12 +101,13 @@ impl maintenance_server::Maintenance for MaintenanceService {
         if leader.is_none() {
             errors.push(EtcdError::NoLeader.to_string());
         }
-        errors.extend(
-            self.leadership
-                .database_error()
-                .map(|error| error.kind.to_string()),
-        );
-        errors.extend(self.local.source_error().map(str::to_owned));
+        if let Some(error) = self.leadership.database_error() {
+            errors.push(error.kind.to_string());
+        }
+        if let Some(error) = self.local.source_error() {
+            errors.push(error.to_owned());
+        }
+
         Ok(Response::new(StatusResponse {
             header: Some(self.local.header(view.revision())),
             version: version::ETCD_VERSION.to_owned(),
@@ -135,6 +139,7 @@ impl maintenance_server::Maintenance for MaintenanceService {
             .hash_kv(request.into_inner().revision)
             .await
             .map_err(store_status)?;
+
         Ok(Response::new(HashKvResponse {
             // This is the hashed revision rather than a newer one, since clients compare members by it.
             header: Some(self.local.header(hash.revision)),
@@ -147,12 +152,7 @@ impl maintenance_server::Maintenance for MaintenanceService {
     type SnapshotStream = Replies<SnapshotResponse>;
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Reply<Self::SnapshotStream> {
-        let mut charge = request
-            .extensions()
-            .get::<MemoryAccount>()
-            .cloned()
-            .unwrap_or_default()
-            .for_response();
+        let mut charge = account(&request).for_response();
         let snapshot = self
             .maintenance
             .snapshot(version::STENTOR_VERSION)
@@ -162,28 +162,37 @@ impl maintenance_server::Maintenance for MaintenanceService {
             estimated_bytes = snapshot.remaining_bytes(),
             "sending a snapshot"
         );
-        // Has room for a whole chunk, so that reading the next one overlaps with sending.
-        let (parts, mut taken) = mpsc::channel(READ_BYTES / SEND_BYTES);
-        let reader = self.reads.slow_readers().register(WorkAccount::client());
+
+        // The channel has room for a whole chunk, so that reading the next chunk overlaps with sending.
+        let (parts, mut received_parts) = mpsc::channel(READ_BYTES / SEND_BYTES);
+        // A slow reader is evicted if the resources that its snapshot pins run short.
+        let reader = self
+            .reads
+            .slow_readers()
+            .register(CurrentConnection::client());
         let reading = async move {
             let sent = tokio::select! {
                 biased;
                 shortage = reader.evicted() => Err(shortage.into()),
                 sent = send_snapshot(snapshot, &parts, &reader, &mut charge) => sent,
             };
-            // The last chunk stays in the channel until the stream takes it or ends.
+            // Hand the memory charge to the stream, since the last chunk is still in the channel.
             (sent, charge)
         };
-        // The stream isn't polled while its client reads nothing, so only a separate task can drop an evicted snapshot.
-        // The task ends with the stream.
+
+        // Read in a separate task: the stream isn't polled while its client is stalled, so it couldn't drop an evicted
+        // snapshot. Dropping the stream aborts the task.
         let reading = AbortOnDropHandle::new(tokio::spawn(reading));
+
         let sent_unix_ms = self.snapshot_sent_unix_ms.clone();
         let now_unix_ms = self.local.environment.wall_unix_ms.clone();
         let chunks = try_stream! {
-            while let Some(part) = taken.recv().await {
+            while let Some(part) = received_parts.recv().await {
                 yield part;
             }
-            reading.await.map_err(|error| Status::internal(error.to_string()))?.0?;
+
+            let (sent, _) = reading.await.map_err(|error| Status::internal(error.to_string()))?;
+            sent?;
             sent_unix_ms.store(now_unix_ms(), Ordering::Relaxed);
         };
         Ok(Response::new(Box::pin(chunks)))
@@ -195,15 +204,15 @@ impl maintenance_server::Maintenance for MaintenanceService {
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Reply<MoveLeaderResponse> {
-        self.leadership
-            .move_leader(request.into_inner().target_id)
-            .await?;
+        let target = request.into_inner().target_id;
+        self.leadership.move_leader(target).await?;
+
         Ok(Response::new(MoveLeaderResponse {
             header: Some(self.local.header_without_revision()),
         }))
     }
 
-    /// Refuses every version: no earlier release can read the data of this one.
+    /// Refuses every target version, since no earlier release can read this release's data.
     async fn downgrade(&self, request: Request<DowngradeRequest>) -> Reply<DowngradeResponse> {
         let request = request.into_inner();
         if request.action() == DowngradeAction::Cancel {
@@ -213,6 +222,7 @@ impl maintenance_server::Maintenance for MaintenanceService {
                 version: version::CLUSTER_VERSION.to_owned(),
             }));
         }
+
         let numbers: Result<Vec<u32>, _> = request.version.split('.').map(str::parse).collect();
         let is_version = numbers.is_ok_and(|numbers| matches!(numbers.len(), 2 | 3));
         let error = if is_version {
@@ -224,9 +234,9 @@ impl maintenance_server::Maintenance for MaintenanceService {
     }
 }
 
-/// Reads a snapshot as fast as the client takes its parts.
+/// Reads a snapshot and sends it to `parts`, at the pace at which the client receives it.
 async fn send_snapshot(
-    mut snapshot: Snapshot,
+    mut snapshot: OutgoingSnapshot,
     parts: &mpsc::Sender<SnapshotResponse>,
     reader: &SlowReader,
     charge: &mut Charge,
@@ -245,16 +255,19 @@ async fn send_snapshot(
         snapshot = rest;
         let Some(mut chunk) = chunk else { break };
 
-        // Earlier chunks may still be in the channel.
+        // Charge for two chunks, since the previous chunk may still be in the channel.
         let bytes = 2 * chunk.len() + snapshot.buffered_bytes();
         charge.set(charge.bytes().max(bytes));
 
         while !chunk.is_empty() {
-            let place = wait_for_client(parts.reserve(), reader, &holdings)
+            let permit = wait_for_client(parts.reserve(), reader, &holdings)
                 .await
                 .map_err(|_| Status::cancelled("the client is gone"))?;
             let blob = chunk.split_to(chunk.len().min(SEND_BYTES));
-            place.send(part(blob, snapshot.remaining_bytes() + chunk.len() as u64));
+            permit.send(snapshot_part(
+                blob,
+                snapshot.remaining_bytes() + chunk.len() as u64,
+            ));
         }
     }
 
@@ -262,22 +275,23 @@ async fn send_snapshot(
     Ok(())
 }
 
-/// Waits for `room`, and reports the reader as stalled while that takes long.
+/// Waits for space in the channel to the client. After [`STALL_TIME`], reports the reader as stalled until the wait
+/// ends.
 async fn wait_for_client<F: Future>(
-    room: F,
+    reservation: F,
     reader: &SlowReader,
     holdings: &Holdings,
 ) -> F::Output {
-    let mut room = pin!(room);
-    if let Ok(room) = timeout(STALL_TIME, &mut room).await {
-        return room;
+    let mut reservation = pin!(reservation);
+    if let Ok(permit) = timeout(STALL_TIME, &mut reservation).await {
+        return permit;
     }
 
     reader.report(Holdings {
         is_stalled: true,
         ..holdings.clone()
     });
-    let room = room.await;
+    let permit = reservation.await;
     reader.report(holdings.clone());
-    room
+    permit
 }

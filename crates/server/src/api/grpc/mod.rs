@@ -49,39 +49,23 @@ use self::introspection::IntrospectionService;
 use self::lease::LeaseService;
 use self::maintenance::MaintenanceService;
 use crate::config::Config;
-use crate::ops::metrics::Metrics;
+use crate::ops::metrics::MemberMetrics;
 
 /// Returns the routes of all services, and a handle to set the status of the health service.
 pub(crate) fn routes(
     node: &Node,
     config: &Config,
-    metrics: &Metrics,
+    metrics: &MemberMetrics,
     hub: Arc<Hub>,
     coordination: Coordination,
     stop: &CancellationToken,
 ) -> (Routes, HealthReporter) {
-    let (reporter, health) = tonic_health::server::health_reporter();
-    let reflection = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(FILE_DESCRIPTORS)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-    };
-    let (Ok(v1), Ok(v1alpha)) = (reflection().build_v1(), reflection().build_v1alpha()) else {
-        unreachable!("the generated service descriptors are invalid")
-    };
-    let limit = config.max_message_bytes();
-    // The size of responses is unlimited.
-    macro_rules! limited {
-        ($server:ident, $service:expr) => {
-            $server::new($service)
-                .max_decoding_message_size(limit)
-                .max_encoding_message_size(usize::MAX)
-        };
-    }
-    let local = || node.local.clone();
-    let reads = || node.reads.clone();
-    let writes = || node.writes.clone();
-    let kv = KvService::new(local(), reads(), writes(), node.compactor.clone());
+    let kv = KvService::new(
+        node.local.clone(),
+        node.reads.clone(),
+        node.writes.clone(),
+        node.compactor.clone(),
+    );
     let watch_settings = WatchSettings {
         max_request_bytes: config.node.max_request_bytes,
         progress_interval: config.watch_progress_notify_interval,
@@ -94,38 +78,52 @@ pub(crate) fn routes(
         history_reads,
         stop.clone(),
     );
+
     let diagnostics = Diagnostics::new(node, config, metrics);
     let maintenance = MaintenanceService {
-        local: local(),
-        reads: reads(),
-        writes: writes(),
+        local: node.local.clone(),
+        reads: node.reads.clone(),
+        writes: node.writes.clone(),
         leadership: node.leadership.clone(),
         maintenance: node.maintenance.clone(),
         snapshot_sent_unix_ms: diagnostics.snapshot_sent_unix_ms.clone(),
     };
+    let introspection = IntrospectionService::new(node, hub, diagnostics);
+
     let history = HistoryService {
-        local: local(),
-        reads: reads(),
+        local: node.local.clone(),
+        reads: node.reads.clone(),
         history: node.history.clone(),
     };
-    let introspection = IntrospectionService::new(node, hub, diagnostics);
     let lease = LeaseService {
-        local: local(),
-        reads: reads(),
+        local: node.local.clone(),
+        reads: node.reads.clone(),
         leases: node.leases.clone(),
         stop: stop.clone(),
     };
     let cluster = ClusterService {
-        local: local(),
-        reads: reads(),
+        local: node.local.clone(),
+        reads: node.reads.clone(),
         membership: node.membership.clone(),
     };
     let auth = AuthService {
-        local: local(),
-        reads: reads(),
+        local: node.local.clone(),
+        reads: node.reads.clone(),
         accounts: node.accounts.clone(),
     };
-    let with_generated_stubs = Routes::new(health)
+
+    // Requests have a size limit, but responses don't.
+    let limit = config.max_message_bytes();
+    macro_rules! limited {
+        ($server:ident, $service:expr) => {
+            $server::new($service)
+                .max_decoding_message_size(limit)
+                .max_encoding_message_size(usize::MAX)
+        };
+    }
+
+    let (standard_routes, reporter) = health_and_reflection();
+    let router = standard_routes
         .add_service(limited!(IntrospectionServer, introspection))
         .add_service(limited!(HistoryServer, history))
         .add_service(limited!(LeaseServer, lease))
@@ -134,11 +132,25 @@ pub(crate) fn routes(
         .add_service(limited!(AuthServer, auth))
         .add_service(limited!(LockServer, coordination.clone()))
         .add_service(limited!(ElectionServer, coordination))
-        .add_service(v1)
-        .add_service(v1alpha);
-    let router = with_generated_stubs
         .into_axum_router()
         .merge(kv.routes())
         .merge(watch.routes());
     (Routes::from(router), reporter)
+}
+
+/// Returns the routes of gRPC's own services, and a handle to set the status of the health service.
+fn health_and_reflection() -> (Routes, HealthReporter) {
+    let (reporter, health) = tonic_health::server::health_reporter();
+    let (Ok(v1), Ok(v1alpha)) = (reflection().build_v1(), reflection().build_v1alpha()) else {
+        unreachable!("the generated service descriptors are invalid")
+    };
+
+    let routes = Routes::new(health).add_service(v1).add_service(v1alpha);
+    (routes, reporter)
+}
+
+fn reflection() -> tonic_reflection::server::Builder<'static> {
+    tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(FILE_DESCRIPTORS)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }

@@ -19,7 +19,7 @@ use stentor_node::Consistency;
 
 pub(crate) use probe::{MemberProbe, Probe};
 
-use crate::ops::metrics::{self, Metrics};
+use crate::ops::metrics::{self, MemberMetrics};
 use crate::version;
 
 const PLAIN: &str = "text/plain; charset=utf-8";
@@ -29,11 +29,11 @@ const JSON: &str = "application/json";
 #[derive(Clone)]
 struct Context {
     probe: Arc<dyn Probe>,
-    metrics: Metrics,
+    metrics: MemberMetrics,
 }
 
 /// Returns the HTTP endpoints for client and metrics ports, including those of `gateway`.
-pub(crate) fn router(probe: Arc<dyn Probe>, metrics: Metrics, gateway: Router) -> Router {
+pub(crate) fn router(probe: Arc<dyn Probe>, metrics: MemberMetrics, gateway: Router) -> Router {
     Router::new()
         .route("/health", any(health))
         .route("/livez", any(checks))
@@ -51,16 +51,16 @@ async fn health(State(context): State<Context>, method: Method, uri: Uri) -> Res
     if method != Method::GET {
         return not_allowed();
     }
-    let consistency =
-        Consistency::from_serializable(parameter(&uri, "serializable").ends_with(&["true"]));
-    match health::health(&*context.probe, &parameter(&uri, "exclude"), consistency).await {
+
+    let is_serializable = parameter_values(&uri, "serializable").ends_with(&["true"]);
+    let consistency = Consistency::from_serializable(is_serializable);
+    let excluded_alarms = parameter_values(&uri, "exclude");
+
+    match health::health(&*context.probe, &excluded_alarms, consistency).await {
         Ok(()) => {
             context.metrics.health_success.inc();
-            reply(
-                StatusCode::OK,
-                PLAIN,
-                r#"{"health":"true","reason":""}"#.into(),
-            )
+            let body = r#"{"health":"true","reason":""}"#.to_owned();
+            reply(StatusCode::OK, PLAIN, body)
         }
         Err(reason) => {
             context.metrics.health_failures.inc();
@@ -73,29 +73,20 @@ async fn health(State(context): State<Context>, method: Method, uri: Uri) -> Res
 
 /// Serves /livez and /readyz, which may be followed by the name of one check.
 async fn checks(State(context): State<Context>, method: Method, uri: Uri) -> Response {
-    let all = if uri.path().starts_with("/livez") {
-        health::LIVE
-    } else {
-        health::READY
-    };
-    let only = uri.path().split('/').nth(2);
-    let is_wanted = |check: &&health::Check| match only {
-        Some(name) => check.name() == name,
-        None => !parameter(&uri, "exclude").contains(&check.name()),
-    };
-    let wanted: Vec<_> = all.iter().filter(is_wanted).copied().collect();
-    if only.is_some() && wanted.is_empty() {
+    let Some(wanted) = wanted_checks(&uri) else {
         return not_found();
-    }
+    };
     if method != Method::GET {
         return not_allowed();
     }
+
     let (passed, lines) = health::run(&*context.probe, &wanted).await;
     if !passed {
         tracing::warn!(checks = lines.trim_end(), "readiness check failed");
         return reply(StatusCode::SERVICE_UNAVAILABLE, PLAIN, lines);
     }
-    let body = if parameter(&uri, "verbose").is_empty() {
+
+    let body = if parameter_values(&uri, "verbose").is_empty() {
         "ok\n".to_owned()
     } else {
         lines + "ok\n"
@@ -103,11 +94,32 @@ async fn checks(State(context): State<Context>, method: Method, uri: Uri) -> Res
     reply(StatusCode::OK, PLAIN, body)
 }
 
+/// Returns the checks that a request asks for, or `None` if it names an unknown check.
+fn wanted_checks(uri: &Uri) -> Option<Vec<health::HealthCheck>> {
+    let available = if uri.path().starts_with("/livez") {
+        health::LIVE
+    } else {
+        health::READY
+    };
+
+    if let Some(name) = uri.path().split('/').nth(2) {
+        let check = available.iter().find(|check| check.name() == name)?;
+        return Some(vec![*check]);
+    }
+
+    let excluded = parameter_values(uri, "exclude");
+    let wanted = available
+        .iter()
+        .filter(|check| !excluded.contains(&check.name()));
+    Some(wanted.copied().collect())
+}
+
 /// Serves /version, on all ports.
 pub(super) async fn version(method: Method) -> Response {
     if method != Method::GET {
         return not_allowed();
     }
+
     let body = format!(
         r#"{{"etcdserver":"{}","etcdcluster":"{cluster}.0","storage":"{}","stentor":"{}"}}"#,
         version::ETCD_VERSION,
@@ -128,12 +140,8 @@ async fn metrics_text(State(context): State<Context>) -> Response {
 }
 
 fn reply(status: StatusCode, kind: &'static str, body: String) -> Response {
-    (
-        status,
-        [(CONTENT_TYPE, kind), (X_CONTENT_TYPE_OPTIONS, "nosniff")],
-        body,
-    )
-        .into_response()
+    let headers = [(CONTENT_TYPE, kind), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
+    (status, headers, body).into_response()
 }
 
 fn not_found() -> Response {
@@ -141,19 +149,13 @@ fn not_found() -> Response {
 }
 
 fn not_allowed() -> Response {
-    (
-        [(ALLOW, "GET")],
-        reply(
-            StatusCode::METHOD_NOT_ALLOWED,
-            PLAIN,
-            "Method Not Allowed\n".into(),
-        ),
-    )
-        .into_response()
+    let body = "Method Not Allowed\n".to_owned();
+    let response = reply(StatusCode::METHOD_NOT_ALLOWED, PLAIN, body);
+    ([(ALLOW, "GET")], response).into_response()
 }
 
 /// Returns all values of a query parameter. Names of checks and alarms contain no characters that need escaping.
-fn parameter<'u>(uri: &'u Uri, wanted: &str) -> Vec<&'u str> {
+fn parameter_values<'u>(uri: &'u Uri, wanted: &str) -> Vec<&'u str> {
     let pairs = uri
         .query()
         .unwrap_or_default()

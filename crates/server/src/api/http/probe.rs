@@ -10,17 +10,17 @@ use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_state::AlarmKind;
 use stentor_watch::engine::{CompactedStart, Hub};
 
-use crate::ops::metrics::Metrics;
+use crate::ops::metrics::MemberMetrics;
 use crate::ops::watchers::reach::reach;
 
-/// Time without writes after which /livez fails, so that a supervisor restarts the member.
+/// How long the member may be unable to write before /livez fails, so that a supervisor restarts it.
 const UNABLE_TO_WRITE_TIME: Duration = Duration::from_secs(60);
 
 /// The state of the server that the health endpoints need.
 #[tonic::async_trait]
 pub(crate) trait Probe: Send + Sync + 'static {
-    /// Checks whether the process itself works: it has started, its workers run, and it can write or could a short
-    /// while ago. This must not depend on quorum, alarms or slow reads.
+    /// Checks whether the process itself works: it has started, its workers are running, and it hasn't been unable to
+    /// write for long. This must not depend on quorum, alarms or slow reads.
     ///
     /// # Errors
     /// Returns a description of what has stopped working.
@@ -46,7 +46,7 @@ pub(crate) trait Probe: Send + Sync + 'static {
 pub(crate) struct MemberProbe {
     pub(crate) node: Arc<Node>,
     pub(crate) hub: Arc<Hub>,
-    pub(crate) metrics: Metrics,
+    pub(crate) metrics: MemberMetrics,
     pub(crate) is_stopping: AtomicBool,
     pub(crate) compacted_start: CompactedStart,
     /// If true, /livez doesn't fail when the member can't write.
@@ -54,17 +54,30 @@ pub(crate) struct MemberProbe {
 }
 
 impl MemberProbe {
-    /// Fails if the other members contradict this one.
+    /// Fails if this member's data may differ from that of the other members.
     fn check_agreement(&self) -> Result<(), String> {
         if self.node.integrity.is_disputed() {
             return Err(Integrity::DISPUTE.1.to_owned());
         }
-        let is_current = self.node.leadership.watch().has_current_lineage();
-        if is_current {
-            Ok(())
-        } else {
-            Err("the member doesn't share a lineage with its cluster".to_owned())
+        if !self.node.leadership.watch().has_current_lineage() {
+            return Err("the member doesn't share a lineage with its cluster".to_owned());
         }
+        Ok(())
+    }
+
+    /// Fails if this member can't take writes.
+    fn check_writable(&self) -> Result<(), String> {
+        if let Some(cause) = self.node.writes.blocker() {
+            return Err(cause.to_string());
+        }
+        if let Some(error) = self.node.leadership.database_error() {
+            // Health endpoints need no login, so reveal only the kind of error. The details are in the log.
+            return Err(error.kind.to_string());
+        }
+        if self.node.local.source_error().is_some() {
+            return Err(EtcdError::NoLeader.to_string());
+        }
+        Ok(())
     }
 }
 
@@ -76,19 +89,12 @@ impl Probe for MemberProbe {
         if self.is_stopping.load(Ordering::Relaxed) {
             return Err("stopping".to_owned());
         }
-        let is_given_up = self
-            .node
-            .writes
-            .unable_to_write_for()
-            .is_some_and(|time| time >= UNABLE_TO_WRITE_TIME);
-        match self
-            .node
-            .writes
-            .blocker()
-            .filter(|_| is_given_up && !self.stays_read_only)
-        {
-            Some(cause) => Err(cause.to_string()),
-            None => Ok(()),
+
+        let outage = self.node.writes.unable_to_write_for();
+        let is_long_outage = outage.is_some_and(|time| time >= UNABLE_TO_WRITE_TIME);
+        match self.node.writes.blocker() {
+            Some(cause) if is_long_outage && !self.stays_read_only => Err(cause.to_string()),
+            _ => Ok(()),
         }
     }
 
@@ -112,23 +118,12 @@ impl Probe for MemberProbe {
         self.check_agreement()?;
         if consistency == Consistency::Linearizable {
             // Clients should use another member if this one can't write, even if it can still read.
-            if let Some(cause) = self.node.writes.blocker() {
-                return Err(cause.to_string());
-            }
-            if let Some(error) = self.node.leadership.database_error() {
-                // Anybody may ask, so the cause is only in the log.
-                return Err(error.kind.to_string());
-            }
-            if self.node.local.source_error().is_some() {
-                return Err(EtcdError::NoLeader.to_string());
-            }
+            self.check_writable()?;
         }
-        let view = self
-            .node
-            .reads
-            .read(consistency)
-            .await
-            .map_err(|e| e.to_string())?;
+
+        let view = self.node.reads.read(consistency).await;
+        let view = view.map_err(|error| error.to_string())?;
+
         // The key normally doesn't exist. Only the read itself must succeed.
         let request = RangeRequest {
             key: "health".into(),
@@ -140,6 +135,7 @@ impl Probe for MemberProbe {
 
     fn measure(&self) {
         self.node.measure();
+
         let watch = self.hub.gauges();
         self.metrics.set_watchers(&watch);
         self.metrics.measure_memory(&self.node, &watch);

@@ -66,7 +66,11 @@ impl Probe for Fake {
 
 async fn ask(fake: &Arc<Fake>, method: &str, path: &str) -> (u16, String) {
     let probe: Arc<dyn Probe> = Arc::<Fake>::clone(fake);
-    let mut router = router(probe, Metrics::new(MetricsLevel::Basic), Router::new());
+    let mut router = router(
+        probe,
+        MemberMetrics::new(MetricsLevel::Basic),
+        Router::new(),
+    );
     let request = Request::builder()
         .method(method)
         .uri(path)
@@ -117,6 +121,7 @@ async fn reports_a_healthy_server() {
             "{path}"
         );
     }
+
     let (status, body) = ask(&fake, "GET", "/version").await;
     let version: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert_eq!(status, 200);
@@ -124,6 +129,7 @@ async fn reports_a_healthy_server() {
         (&version["etcdserver"], &version["etcdcluster"]),
         (&"3.7.5".into(), &"3.7.0".into())
     );
+
     let (status, body) = ask(&fake, "GET", "/metrics").await;
     assert!(
         status == 200 && body.contains("\netcd_mvcc_put_total 0\n"),
@@ -148,6 +154,7 @@ async fn wrong_paths_and_methods() {
             "{path}"
         );
     }
+
     for path in [
         "/health",
         "/livez",
@@ -205,6 +212,7 @@ async fn every_failed_check_has_a_line() {
         ),
         (|fake| &fake.learner, "[-]non_learner failed: "),
     ];
+
     for (flag, line) in cases {
         let fake = with(|fake| flag(fake).store(true, Relaxed));
         let (status, body) = ask(&fake, "GET", "/readyz").await;
@@ -214,6 +222,7 @@ async fn every_failed_check_has_a_line() {
             1,
             "{body}"
         );
+
         let name = line.trim_start_matches("[-]").split(' ').next().unwrap();
         assert_eq!(
             ask(&fake, "GET", &format!("/readyz?exclude={name}"))
@@ -250,6 +259,7 @@ async fn health_returns_its_reason() {
             503,
         ),
     ];
+
     for (flag, path, reason, want) in cases {
         let fake = with(|fake| flag(fake).store(true, Relaxed));
         let (status, body) = ask(&fake, "GET", path).await;

@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use crate::config::args::{ETCD, variable};
-use crate::config::flags::{Effect, Flag, GATES_THAT_ACT, Kind, ONCE_EXPERIMENTAL, sections};
+use crate::config::flags::{Effect, Flag, FlagSection, ONCE_EXPERIMENTAL, ValueSyntax, sections};
+use crate::config::gates::GATES_THAT_ACT;
 
 const INTRODUCTION: &str = "\
 # Flags of the server
@@ -34,14 +35,15 @@ fn row(flag: &Flag) -> String {
         help,
         ..
     } = flag;
-    let variable = variable(name, ETCD);
-    let value = match flag.kind {
-        Kind::Bool => "boolean",
-        Kind::Int | Kind::Uint | Kind::Float => "number",
-        Kind::Duration | Kind::Millis | Kind::Seconds => "duration",
-        Kind::Size | Kind::Limit => "size",
-        Kind::Urls => "URLs",
-        Kind::Text => "text",
+
+    let variable = variable(*flag, ETCD);
+    let value = match flag.syntax {
+        ValueSyntax::Bool => "boolean",
+        ValueSyntax::Int | ValueSyntax::Uint | ValueSyntax::Float => "number",
+        ValueSyntax::Duration | ValueSyntax::Millis | ValueSyntax::Seconds => "duration",
+        ValueSyntax::Size | ValueSyntax::Limit => "size",
+        ValueSyntax::Urls => "URLs",
+        ValueSyntax::Text => "text",
     };
     let default = if default.is_empty() {
         String::new()
@@ -54,6 +56,7 @@ fn row(flag: &Flag) -> String {
         Effect::Unsafe => "**Not supported.** ",
     };
     let help = help.replace('<', "\\<");
+
     format!("| `--{name}`<br>`{variable}` | {value} | {default} | {mark}{help} |\n")
 }
 
@@ -68,7 +71,7 @@ fn list<'a>(names: impl IntoIterator<Item = &'a &'a str>) -> String {
 #[test]
 fn the_reference_is_current() {
     let mut text = INTRODUCTION.to_owned();
-    for (title, flags) in sections() {
+    for FlagSection { title, flags } in sections() {
         text += &format!("\n## {title}\n\n");
         text += "| flag and variable | value | default | meaning |\n|---|---|---|---|\n";
         text.extend(flags.iter().map(row));
@@ -79,6 +82,7 @@ fn the_reference_is_current() {
         list(GATES_THAT_ACT),
         list(ONCE_EXPERIMENTAL),
     );
+
     stentor_harness::assert_current(
         &Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/flags.md"),
         &text,

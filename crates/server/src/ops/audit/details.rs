@@ -11,12 +11,13 @@ use stentor_proto::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
     AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
     AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, AuthenticateRequest, CompactionRequest,
-    DeleteRangeRequest, DowngradeRequest, HashKvRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
-    LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberAddRequest, MemberPromoteRequest,
-    MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest,
-    TxnRequest,
+    DeleteRangeRequest, DeleteRangeResponse, DowngradeRequest, HashKvRequest, LeaseGrantRequest,
+    LeaseGrantResponse, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+    MemberAddRequest, MemberAddResponse, MemberPromoteRequest, MemberRemoveRequest,
+    MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    TxnResponse,
 };
-use stentor_proto::grpc::{Audit, Method, framing};
+use stentor_proto::grpc::{Audit, GrpcMethod, framing};
 use stentor_proto::historypb::{
     BrowseRequest, ChangesRequest, DiffRequest, RangeAtRequest, SearchRequest, VersionsRequest,
 };
@@ -24,21 +25,22 @@ use stentor_proto::introspectionpb::ReadAccessRequest;
 use stentor_proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest};
 use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
 
-use super::entry::{Entry, Outcome, ResponseStart};
-use super::line::Line;
+use super::entry::{AuditEntry, AuditOutcome};
+use super::line::AuditLine;
+use super::response::ResponseStart;
 use crate::config::AuditConfig;
 
 /// Selects what to record.
 #[derive(Debug)]
-pub(super) struct Selection {
+pub(super) struct AuditSelection {
     reads: bool,
     /// Ranges of the keys to record; none for all keys.
     prefixes: Vec<KeyInterval>,
 }
 
-impl Selection {
-    pub(super) fn new(config: &AuditConfig) -> Selection {
-        Selection {
+impl AuditSelection {
+    pub(super) fn new(config: &AuditConfig) -> AuditSelection {
+        AuditSelection {
             reads: config.reads,
             prefixes: config
                 .prefixes
@@ -49,49 +51,52 @@ impl Selection {
         }
     }
 
-    /// Returns whether calls of a method may be recorded although they are not refused.
-    pub(super) fn has_method(&self, method: &Method) -> bool {
+    /// Returns whether successful calls of a method may be recorded. Refused calls are recorded regardless.
+    pub(super) fn has_method(&self, method: &GrpcMethod) -> bool {
         method.audit == Audit::Always || (method.audit == Audit::Reads && self.reads)
     }
 
-    /// Returns the details of a call that should be recorded.
-    pub(super) fn details(&self, entry: &Entry) -> Option<Details> {
-        let response = if let Outcome::Succeeded(response) = &entry.outcome {
-            Some(response)
-        } else {
-            None
+    /// Returns the details of a call, or `None` if the call isn't selected for the log.
+    pub(super) fn details(&self, entry: &AuditEntry) -> Option<Details> {
+        let response = match &entry.outcome {
+            AuditOutcome::Succeeded(response) => Some(response),
+            AuditOutcome::Failed(..) | AuditOutcome::Interrupted => None,
         };
         let mut details = Details::of(entry.method.name, entry.request.clone(), response);
         if entry.is_refused() {
             return Some(details);
         }
-        let has_keys = !details.operations.is_empty();
-        details.operations.retain(|(access, range)| {
-            let has_prefix = self.prefixes.is_empty()
-                || self.prefixes.iter().any(|prefix| prefix.overlaps(range));
-            has_prefix && (self.reads || access.is_write())
-        });
-        let is_selected = if has_keys {
-            !details.operations.is_empty()
-        } else {
+
+        let is_selected = if details.operations.is_empty() {
             self.reads || !details.only_reads
+        } else {
+            details
+                .operations
+                .retain(|(access, range)| self.has_operation(*access, range));
+            !details.operations.is_empty()
         };
         is_selected.then_some(details)
+    }
+
+    fn has_operation(&self, access: AuditedAccess, range: &KeyInterval) -> bool {
+        let has_prefix =
+            self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| prefix.overlaps(range));
+        has_prefix && (self.reads || access.is_write())
     }
 }
 
 /// Kind of access to a range of keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Access {
+enum AuditedAccess {
     Put,
     Delete,
     Read,
     Watch,
 }
 
-impl Access {
+impl AuditedAccess {
     fn is_write(self) -> bool {
-        matches!(self, Access::Put | Access::Delete)
+        matches!(self, AuditedAccess::Put | AuditedAccess::Delete)
     }
 }
 
@@ -99,27 +104,31 @@ impl Access {
 #[derive(Debug, Default)]
 pub(super) struct Details {
     /// Accessed keys. In a transaction, those of the branch that was executed, if it is known.
-    operations: Vec<(Access, KeyInterval)>,
+    operations: Vec<(AuditedAccess, KeyInterval)>,
     /// True if the request changes nothing, although other requests of its method do.
     pub(super) only_reads: bool,
-    facts: Line<'static>,
+    /// The fields of the line other than keys, such as a lease or a user name.
+    fields: AuditLine<'static>,
 }
 
 impl Details {
-    /// Decodes a framed request. `response` is the beginning of a successful response. A request that can't be decoded
-    /// has no details: its service refuses it.
+    /// Decodes a framed request. `response` is the beginning of the response, if the call succeeded. A malformed
+    /// request has no details.
     fn of(method: &str, request: Bytes, response: Option<&ResponseStart>) -> Details {
         let mut details = Details::default();
-        if details.read(method, request, response).is_none() {
-            details = Details::default();
-            // The source of a relay may be more tolerant.
-            if response.is_some() {
-                details.facts.flag("unreadable", true);
-            }
+        if details.read(method, request, response).is_some() {
+            return details;
+        }
+
+        // Services reject malformed requests, but a relay forwards them, and its source may accept them.
+        let mut details = Details::default();
+        if response.is_some() {
+            details.fields.flag("unreadable", true);
         }
         details
     }
 
+    /// Adds the details of the first message in `request`. Returns `None` if the message is malformed.
     fn read(
         &mut self,
         method: &str,
@@ -132,137 +141,116 @@ impl Details {
                 $message::decode(message).ok()?
             };
         }
+
         match method {
-            // If several renewals have arrived together, it is unknown which one was refused.
-            "LeaseKeepAlive" if request.is_empty() => self.lease(decode!(LeaseKeepAliveRequest).id),
+            // Keys.
             "Watch" => {
+                // The entry of a watcher holds its keys as a `RangeRequest`.
                 let RangeRequest { key, range_end, .. } = decode!(RangeRequest);
-                self.range(Access::Watch, key, range_end);
+                self.range(AuditedAccess::Watch, key, range_end);
             }
             "Range" | "RangeStream" => {
-                let RangeRequest {
-                    key,
-                    range_end,
-                    revision,
-                    ..
-                } = decode!(RangeRequest);
-                self.range(Access::Read, key, range_end);
-                if revision > 0 {
-                    self.revision(revision);
+                let request = decode!(RangeRequest);
+                self.range(AuditedAccess::Read, request.key, request.range_end);
+                if request.revision > 0 {
+                    self.revision(request.revision);
                 }
             }
             "Put" => {
                 let PutRequest { key, lease, .. } = decode!(PutRequest);
-                self.key(Access::Put, key);
+                self.key(AuditedAccess::Put, key);
                 self.lease(lease);
             }
             "DeleteRange" => {
                 let DeleteRangeRequest { key, range_end, .. } = decode!(DeleteRangeRequest);
-                self.range(Access::Delete, key, range_end);
+                self.range(AuditedAccess::Delete, key, range_end);
                 if let Some(response) = response {
-                    self.facts
-                        .number("deleted", response.message().number(2).unwrap_or(0) as i64);
+                    let DeleteRangeResponse { deleted, .. } = response.decode();
+                    self.fields.number("deleted", deleted);
                 }
             }
             "Txn" => {
-                let succeeded = response.map(|response| response.message().number(2) == Some(1));
+                let succeeded = response.map(|response| response.decode::<TxnResponse>().succeeded);
                 self.txn(decode!(TxnRequest), succeeded);
                 self.only_reads = !self.operations.iter().any(|(access, _)| access.is_write());
                 if let Some(succeeded) = succeeded {
-                    self.facts.flag("succeeded", succeeded);
+                    self.fields.flag("succeeded", succeeded);
                 }
             }
             "Compact" => self.revision(decode!(CompactionRequest).revision),
             "HashKV" => self.revision(decode!(HashKvRequest).revision),
+
+            // Locks and elections.
             "Lock" => {
                 let LockRequest { name, lease } = decode!(LockRequest);
-                self.queue(Access::Put, &name);
+                self.queue(AuditedAccess::Put, &name);
                 self.lease(lease);
             }
-            "Unlock" => self.key(Access::Delete, decode!(UnlockRequest).key),
+            "Unlock" => self.key(AuditedAccess::Delete, decode!(UnlockRequest).key),
             "Campaign" => {
                 let CampaignRequest { name, lease, .. } = decode!(CampaignRequest);
-                self.queue(Access::Put, &name);
+                self.queue(AuditedAccess::Put, &name);
                 self.lease(lease);
             }
-            "Proclaim" => self.key(Access::Put, decode!(ProclaimRequest).leader?.key),
-            "Resign" => self.key(Access::Delete, decode!(ResignRequest).leader?.key),
-            "Leader" | "Observe" => self.queue(Access::Read, &decode!(LeaderRequest).name),
-            "LeaseGrant" => {
-                let LeaseGrantRequest { id, ttl } = decode!(LeaseGrantRequest);
-                // The server chooses the id if the request has none.
-                let granted = response.and_then(|response| response.message().number(2));
-                self.lease(granted.map_or(id, |id| id as i64));
-                self.facts.number("ttl", ttl);
-            }
+            "Proclaim" => self.key(AuditedAccess::Put, decode!(ProclaimRequest).leader?.key),
+            "Resign" => self.key(AuditedAccess::Delete, decode!(ResignRequest).leader?.key),
+            "Leader" | "Observe" => self.queue(AuditedAccess::Read, &decode!(LeaderRequest).name),
+
+            // Leases.
+            "LeaseGrant" => self.lease_grant(decode!(LeaseGrantRequest), response),
+            // Name the lease only if no further message follows. Among several renewals, it is unknown which one was
+            // refused.
+            "LeaseKeepAlive" if request.is_empty() => self.lease(decode!(LeaseKeepAliveRequest).id),
             "LeaseRevoke" => self.lease(decode!(LeaseRevokeRequest).id),
             "LeaseTimeToLive" => self.lease(decode!(LeaseTimeToLiveRequest).id),
-            "Versions" => self.key(Access::Read, decode!(VersionsRequest).key),
+
+            // History.
+            "Versions" => self.key(AuditedAccess::Read, decode!(VersionsRequest).key),
             "RangeAt" => {
                 let RangeAtRequest { key, range_end, .. } = decode!(RangeAtRequest);
-                self.range(Access::Read, key, range_end);
+                self.range(AuditedAccess::Read, key, range_end);
             }
             "Diff" => {
                 let DiffRequest { key, range_end, .. } = decode!(DiffRequest);
-                self.range(Access::Read, key, range_end);
+                self.range(AuditedAccess::Read, key, range_end);
             }
             "Changes" => {
                 let ChangesRequest { key, range_end, .. } = decode!(ChangesRequest);
-                self.range(Access::Read, key, range_end);
+                self.range(AuditedAccess::Read, key, range_end);
             }
             "Search" => {
                 let SearchRequest { key, range_end, .. } = decode!(SearchRequest);
-                self.range(Access::Read, key, range_end);
+                self.range(AuditedAccess::Read, key, range_end);
             }
-            "Browse" => self.operations.push((
-                Access::Read,
-                KeyInterval::prefix(decode!(BrowseRequest).prefix),
-            )),
-            "MemberAdd" => {
-                let MemberAddRequest {
-                    peer_ur_ls,
-                    is_learner,
-                } = decode!(MemberAddRequest);
-                if let Some(id) =
-                    response.and_then(|response| response.message().nested(2)?.number(1))
-                {
-                    self.facts.id("member", id);
-                }
-                self.facts.texts("peer_urls", peer_ur_ls);
-                self.facts.flag("learner", is_learner);
-            }
+            "Browse" => self.prefix(AuditedAccess::Read, decode!(BrowseRequest).prefix),
+
+            // Members and maintenance.
+            "MemberAdd" => self.member_add(decode!(MemberAddRequest), response),
             "MemberUpdate" => {
                 let MemberUpdateRequest { id, peer_ur_ls } = decode!(MemberUpdateRequest);
-                self.facts.id("member", id);
-                self.facts.texts("peer_urls", peer_ur_ls);
+                self.member(id);
+                self.fields.texts("peer_urls", peer_ur_ls);
             }
-            "MemberRemove" => self.facts.id("member", decode!(MemberRemoveRequest).id),
-            "MemberPromote" => self.facts.id("member", decode!(MemberPromoteRequest).id),
-            "MoveLeader" => self
-                .facts
-                .id("member", decode!(MoveLeaderRequest).target_id),
+            "MemberRemove" => self.member(decode!(MemberRemoveRequest).id),
+            "MemberPromote" => self.member(decode!(MemberPromoteRequest).id),
+            "MoveLeader" => self.member(decode!(MoveLeaderRequest).target_id),
             "Alarm" => {
                 let request = decode!(AlarmRequest);
                 self.only_reads = request.action() == AlarmAction::Get;
-                self.facts.text(
-                    "action",
-                    request.action().as_str_name().to_ascii_lowercase(),
-                );
-                self.facts
-                    .text("alarm", request.alarm().as_str_name().to_ascii_lowercase());
-                self.facts.id("member", request.member_id);
+                self.variant("action", request.action().as_str_name());
+                self.variant("alarm", request.alarm().as_str_name());
+                self.member(request.member_id);
             }
             "Downgrade" => {
                 let request = decode!(DowngradeRequest);
                 self.only_reads = request.action() == DowngradeAction::Validate;
-                self.facts.text(
-                    "action",
-                    request.action().as_str_name().to_ascii_lowercase(),
-                );
-                self.facts.text("version", request.version);
+                self.variant("action", request.action().as_str_name());
+                self.fields.text("version", request.version);
             }
+
+            // Users and roles.
             "Authenticate" => self.account(decode!(AuthenticateRequest).name),
-            // The call reads none of the keys that it names.
+            // This call only checks permissions, so its ranges aren't recorded as reads.
             "ReadAccess" => {
                 if let Some(account) = decode!(ReadAccessRequest).account {
                     self.account(account.name);
@@ -275,36 +263,31 @@ impl Details {
             "UserGrantRole" => {
                 let AuthUserGrantRoleRequest { user, role } = decode!(AuthUserGrantRoleRequest);
                 self.account(user);
-                self.facts.text("role", role);
+                self.fields.text("role", role);
             }
             "UserRevokeRole" => {
                 let AuthUserRevokeRoleRequest { name, role } = decode!(AuthUserRevokeRoleRequest);
                 self.account(name);
-                self.facts.text("role", role);
+                self.fields.text("role", role);
             }
-            "RoleAdd" => self.facts.text("role", decode!(AuthRoleAddRequest).name),
-            "RoleGet" => self.facts.text("role", decode!(AuthRoleGetRequest).role),
-            "RoleDelete" => self.facts.text("role", decode!(AuthRoleDeleteRequest).role),
+            "RoleAdd" => self.fields.text("role", decode!(AuthRoleAddRequest).name),
+            "RoleGet" => self.fields.text("role", decode!(AuthRoleGetRequest).role),
+            "RoleDelete" => self
+                .fields
+                .text("role", decode!(AuthRoleDeleteRequest).role),
             "RoleGrantPermission" => {
-                let AuthRoleGrantPermissionRequest { name, perm } =
-                    decode!(AuthRoleGrantPermissionRequest);
-                let permission = perm?;
-                self.facts.text("role", name);
-                let kind = permission.perm_type().as_str_name().to_ascii_lowercase();
-                self.facts.text("permission", kind);
-                self.facts.keys(
-                    "keys",
-                    &[KeyInterval::from_wire(permission.key, permission.range_end)],
-                );
+                let request = decode!(AuthRoleGrantPermissionRequest);
+                let permission = request.perm?;
+                self.fields.text("role", request.name);
+                self.variant("permission", permission.perm_type().as_str_name());
+                self.permission_keys(permission.key, permission.range_end);
             }
             "RoleRevokePermission" => {
                 let request = decode!(AuthRoleRevokePermissionRequest);
-                self.facts.text("role", request.role);
-                self.facts.keys(
-                    "keys",
-                    &[KeyInterval::from_wire(request.key, request.range_end)],
-                );
+                self.fields.text("role", request.role);
+                self.permission_keys(request.key, request.range_end);
             }
+
             // The requests of all other methods have nothing to record.
             _ => {}
         }
@@ -312,78 +295,116 @@ impl Details {
     }
 
     /// Adds the details to a line.
-    pub(super) fn describe(self, line: &mut Line<'_>) {
+    pub(super) fn describe(self, line: &mut AuditLine<'_>) {
         for (name, access) in [
-            ("put", Access::Put),
-            ("delete", Access::Delete),
-            ("read", Access::Read),
-            ("watch", Access::Watch),
+            ("put", AuditedAccess::Put),
+            ("delete", AuditedAccess::Delete),
+            ("read", AuditedAccess::Read),
+            ("watch", AuditedAccess::Watch),
         ] {
             let ranges = self.operations.iter().filter(|(found, _)| *found == access);
             line.keys(name, ranges.map(|(_, range)| range));
         }
-        line.append(self.facts);
+
+        line.append(self.fields);
     }
 
-    fn key(&mut self, access: Access, key: Bytes) {
+    fn key(&mut self, access: AuditedAccess, key: Bytes) {
         self.operations.push((access, KeyInterval::key(key)));
     }
 
-    fn range(&mut self, access: Access, key: Bytes, range_end: Bytes) {
+    fn range(&mut self, access: AuditedAccess, key: Bytes, range_end: Bytes) {
         self.operations
             .push((access, KeyInterval::from_wire(key, range_end)));
     }
 
-    /// Adds the keys of all clients that wait for a lock or an election.
-    fn queue(&mut self, access: Access, name: &[u8]) {
-        self.operations
-            .push((access, KeyInterval::prefix([name, b"/"].concat())));
+    fn prefix(&mut self, access: AuditedAccess, prefix: Bytes) {
+        self.operations.push((access, KeyInterval::prefix(prefix)));
+    }
+
+    /// Adds the prefix `NAME/`, which holds the queue of a lock or an election.
+    fn queue(&mut self, access: AuditedAccess, name: &[u8]) {
+        self.prefix(access, [name, b"/"].concat().into());
     }
 
     /// Adds the operations of a transaction. If `succeeded` is known, only the executed branch is added.
     fn txn(&mut self, request: TxnRequest, succeeded: Option<bool>) {
         for compare in request.compare {
-            self.range(Access::Read, compare.key, compare.range_end);
+            self.range(AuditedAccess::Read, compare.key, compare.range_end);
         }
-        let success = request
-            .success
-            .into_iter()
-            .filter(|_| succeeded != Some(false));
-        let failure = request
-            .failure
-            .into_iter()
-            .filter(|_| succeeded != Some(true));
-        for request in success
-            .chain(failure)
-            .filter_map(|operation| operation.request)
-        {
+
+        match succeeded {
+            Some(true) => self.branch(request.success),
+            Some(false) => self.branch(request.failure),
+            None => {
+                self.branch(request.success);
+                self.branch(request.failure);
+            }
+        }
+    }
+
+    fn branch(&mut self, operations: Vec<RequestOp>) {
+        for request in operations.into_iter().filter_map(|op| op.request) {
             match request {
                 Request::RequestRange(range) => {
-                    self.range(Access::Read, range.key, range.range_end)
+                    self.range(AuditedAccess::Read, range.key, range.range_end)
                 }
-                Request::RequestPut(put) => self.key(Access::Put, put.key),
+                Request::RequestPut(put) => self.key(AuditedAccess::Put, put.key),
                 Request::RequestDeleteRange(delete) => {
-                    self.range(Access::Delete, delete.key, delete.range_end)
+                    self.range(AuditedAccess::Delete, delete.key, delete.range_end)
                 }
                 Request::RequestTxn(nested) => self.txn(nested, None),
             }
         }
     }
 
+    fn lease_grant(&mut self, request: LeaseGrantRequest, response: Option<&ResponseStart>) {
+        // The server chooses the id if the request has none.
+        match response.map(ResponseStart::decode) {
+            Some(LeaseGrantResponse { id, .. }) if id != 0 => self.lease(id),
+            _ => self.lease(request.id),
+        }
+        self.fields.number("ttl", request.ttl);
+    }
+
+    fn member_add(&mut self, request: MemberAddRequest, response: Option<&ResponseStart>) {
+        if let Some(response) = response
+            && let Some(member) = response.decode::<MemberAddResponse>().member
+        {
+            self.member(member.id);
+        }
+        self.fields.texts("peer_urls", request.peer_ur_ls);
+        self.fields.flag("learner", request.is_learner);
+    }
+
+    fn member(&mut self, id: u64) {
+        self.fields.id("member", id);
+    }
+
+    /// Adds the value of an enum, given by its name in the protocol.
+    fn variant(&mut self, field: &'static str, name: &str) {
+        self.fields.text(field, name.to_ascii_lowercase());
+    }
+
+    fn permission_keys(&mut self, key: Bytes, range_end: Bytes) {
+        let keys = KeyInterval::from_wire(key, range_end);
+        self.fields.keys("keys", [&keys]);
+    }
+
     fn lease(&mut self, id: i64) {
         if id != 0 {
-            self.facts.id("lease", id as u64);
+            self.fields.id("lease", id as u64);
         }
     }
 
     /// Adds the revision that the request asks for.
     fn revision(&mut self, revision: i64) {
-        self.facts.number("requested_revision", revision);
+        self.fields.number("requested_revision", revision);
     }
 
     /// Adds the user that the request is about.
     fn account(&mut self, name: String) {
-        self.facts.text("account", name);
+        self.fields.text("account", name);
     }
 }
 
@@ -391,9 +412,7 @@ impl Details {
 mod tests {
     use serde_json::{Value, json};
     use stentor_proto::authpb::{Permission, permission};
-    use stentor_proto::etcdserverpb::{
-        Compare, LeaseGrantResponse, Member, MemberAddResponse, RequestOp, TxnResponse, request_op,
-    };
+    use stentor_proto::etcdserverpb::{Compare, Member, request_op};
     use stentor_proto::v3electionpb::LeaderKey;
 
     use super::*;
@@ -406,7 +425,7 @@ mod tests {
 
     fn described(method: &str, request: &impl Message, response: Option<&ResponseStart>) -> Value {
         let details = Details::of(method, framed(request).into(), response);
-        let mut line = Line::default();
+        let mut line = AuditLine::default();
         details.describe(&mut line);
         serde_json::from_slice(&line.encode()).unwrap()
     }
@@ -447,6 +466,7 @@ mod tests {
             success: vec![put("a")],
             failure: vec![put("b"), nested],
         };
+
         let puts =
             |response: Option<&ResponseStart>| described("Txn", &request, response)["put"].clone();
         let of = |succeeded| {
@@ -456,6 +476,7 @@ mod tests {
                 responses: vec![],
             })
         };
+
         assert_eq!(puts(Some(&of(true))), json!([{"key": "a"}]));
         // The result of a nested transaction is unknown.
         assert_eq!(
@@ -466,6 +487,7 @@ mod tests {
             puts(None),
             json!([{"key": "a"}, {"key": "b"}, {"key": "c"}, {"key": "d"}])
         );
+
         let read = described("Txn", &request, None)["read"].clone();
         assert_eq!(read, json!([{"key": "x"}]));
     }
@@ -484,6 +506,7 @@ mod tests {
             json!({"lease": "ab", "ttl": 5})
         );
         assert_eq!(described("LeaseGrant", &request, None), json!({"ttl": 5}));
+
         let member = Some(Member {
             id: 0xcd,
             ..Member::default()
@@ -505,6 +528,7 @@ mod tests {
     fn changes_of_accounts_name_the_account_but_not_its_password() {
         let name = "alice".to_owned();
         let password = "secret".to_owned();
+
         let add = AuthUserAddRequest {
             name: name.clone(),
             password: password.clone(),
@@ -514,6 +538,7 @@ mod tests {
             described("UserAdd", &add, None),
             json!({"account": "alice"})
         );
+
         let login = AuthenticateRequest {
             name: name.clone(),
             password: password.clone(),
@@ -522,6 +547,7 @@ mod tests {
             described("Authenticate", &login, None),
             json!({"account": "alice"})
         );
+
         let change = AuthUserChangePasswordRequest {
             name,
             password,
@@ -531,6 +557,7 @@ mod tests {
             described("UserChangePassword", &change, None),
             json!({"account": "alice"})
         );
+
         let perm = Permission {
             perm_type: permission::Type::Write.into(),
             key: "a".into(),
@@ -554,6 +581,7 @@ mod tests {
             described("Lock", &lock, None),
             json!({"put": [{"prefix": "jobs/"}], "lease": "7"})
         );
+
         let campaign = CampaignRequest {
             name: "jobs".into(),
             lease: 7,
@@ -563,6 +591,7 @@ mod tests {
             described("Campaign", &campaign, None),
             json!({"put": [{"prefix": "jobs/"}], "lease": "7"})
         );
+
         let leader = Some(LeaderKey {
             name: "jobs".into(),
             key: "jobs/7".into(),

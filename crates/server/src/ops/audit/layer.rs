@@ -17,135 +17,121 @@ use stentor_kv_watch::WatchAudit;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::grpc::{Handling, framing};
 use stentor_proto::{EtcdError, KeyInterval};
-use stentor_relay::requests::Requests;
-use stentor_transport::interrupted;
+use stentor_relay::requests::RelayLayer;
+use stentor_transport::body_error_status;
 use tonic::{Code, Status};
 
-use super::entry::{Entry, Outcome, ResponseStart};
+use super::entry::{AuditEntry, AuditOutcome};
+use super::response::ResponseStart;
 use super::{LineSync, Recorder, audited};
 
-/// Maximum size of a message that is copied. A reference to a small message would keep the buffer in memory in which it
-/// was received, which may be much larger.
-const COPIED_BYTES: usize = 16 << 10;
+/// Requests up to this size are copied into their entry. A reference would keep the whole receive buffer alive, which
+/// may be much larger.
+const MAX_COPIED_BYTES: usize = 16 << 10;
 
-/// Maximum size of the renewals of leases that a stream keeps, in case they are refused.
-const RENEWAL_BYTES: usize = 256;
+/// Maximum size of the lease renewals that a keep-alive stream retains, to name the lease if one is refused.
+const MAX_RENEWAL_BYTES: usize = 256;
 
 /// Middleware that records a call.
 pub(super) async fn record(
-    State((recorder, relay)): State<(Arc<Recorder>, Option<Requests>)>,
+    State((recorder, relay)): State<(Arc<Recorder>, Option<RelayLayer>)>,
     request: Request<Body>,
     next: Next,
 ) -> Response<Body> {
     let Some(method) = audited(request.uri().path()) else {
         return next.run(request).await;
     };
+
     let (mut parts, mut body) = request.into_parts();
-    let at_source = if let Some(relay) = &relay {
-        relay.caller(&parts.headers).await
-    } else {
-        None
+    // A relay forwards calls to another cluster, its source. Prefer the caller as the source knows it.
+    let caller_at_source = match &relay {
+        Some(relay) => relay.caller(&parts.headers).await,
+        None => None,
     };
-    let entry = Entry::new(
-        method,
-        &parts.extensions,
-        at_source.as_ref().or(parts.extensions.get()),
-    );
+    let caller = caller_at_source.as_ref().or(parts.extensions.get());
+    let entry = AuditEntry::new(method, &parts.extensions, caller);
+    // Calls of a method that isn't selected must still be observed, because refusals are always recorded.
     let is_selected = recorder.selection.has_method(method);
-    if method.relay == Handling::Watch {
+
+    // A watch call gets an entry for each of its watchers, instead of one for the call.
+    if method.relay_handling == Handling::Watch {
         let watchers = Arc::new(Watchers {
             recorder,
             call: entry,
         });
         if is_selected {
-            body = watchers.clone().pace(body);
+            // Delay each request until the audit queue has room for its entry.
+            body = watchers.clone().wait_for_room_per_request(body);
         }
         parts.extensions.insert::<Arc<dyn WatchAudit>>(watchers);
         return next.run(Request::from_parts(parts, body)).await;
     }
-    let mut call = Call {
-        entry: Some(Box::new(entry)),
-        response: ResponseStart::default(),
-        renewals: None,
-        sync: LineSync::Skipped,
-        recorder,
-    };
+
+    let mut call = UnrecordedCall::new(entry, recorder);
     let response = match call.receive(body).await {
         Ok(body) => next.run(Request::from_parts(parts, body)).await,
         Err(status) => status.into_http(),
     };
+
+    // A call that fails before its first message has its status in the headers.
     if let Some(status) = Status::from_header_map(response.headers()) {
         call.end(&status);
         return response;
     }
-    if !is_selected || method.relay == Handling::ForwardStream {
+    // These responses aren't held back. They are observed while the client reads them.
+    if !is_selected || method.relay_handling == Handling::ForwardStream {
         return response.map(|body| Body::new(body.map_frame(move |frame| call.observe(frame))));
     }
-    // The result is read here. A client that takes no data could otherwise put off its record forever.
-    let (parts, body) = response.into_parts();
-    let mut start = Vec::new();
-    let mut rest = futures::StreamExt::fuse(BodyStream::new(body));
-    while call.entry.is_some()
-        && let Some(frame) = rest.next().await
-    {
-        start.push(
-            frame
-                .map(|frame| call.observe(frame))
-                .inspect_err(|_| call.finish(Outcome::Interrupted)),
-        );
-    }
-    if let Err(status) = call.recorder.sync(call.sync).await {
-        return status.into_http();
-    }
-    Response::from_parts(
-        parts,
-        Body::new(StreamBody::new(stream::iter(start).chain(rest))),
-    )
+    // Record first, or a client could stay out of the log by never reading the response.
+    call.record_before_sending(response).await
 }
 
 /// A call that has not been recorded yet. If it is dropped, for example because the client has left, it is recorded as
 /// interrupted.
-struct Call {
+struct UnrecordedCall {
     /// `None` after the call was recorded.
-    entry: Option<Box<Entry>>,
+    entry: Option<Box<AuditEntry>>,
     response: ResponseStart,
     /// The newest messages of a stream that renews leases, which can be refused at any time.
     renewals: Option<Arc<Mutex<Bytes>>>,
-    /// Set when the call is recorded.
+    /// Whether the response must wait for the line to be on disk. Set when the call is recorded.
     sync: LineSync,
     recorder: Arc<Recorder>,
 }
 
-impl Call {
-    /// Keeps the request for the log, and returns it when the call may be served.
+impl UnrecordedCall {
+    fn new(entry: AuditEntry, recorder: Arc<Recorder>) -> UnrecordedCall {
+        UnrecordedCall {
+            entry: Some(Box::new(entry)),
+            response: ResponseStart::default(),
+            renewals: None,
+            sync: LineSync::Skipped,
+            recorder,
+        }
+    }
+
+    /// Reads the request into the entry, and waits for room in the audit queue. Returns the body to pass to the
+    /// service.
     async fn receive(&mut self, body: Body) -> Result<Body, Status> {
         let Some(entry) = &mut self.entry else {
             return Ok(body);
         };
         if entry.method.kind.client_streams() {
-            let newest = self.renewals.insert(Arc::default()).clone();
-            return Ok(Body::new(body.map_frame(move |frame| {
-                if let Some(data) = frame.data_ref() {
-                    *newest.lock() = Bytes::copy_from_slice(if data.len() <= RENEWAL_BYTES {
-                        &data[..]
-                    } else {
-                        &[]
-                    });
-                }
-                frame
-            })));
+            return Ok(self.keep_newest_renewals(body));
         }
-        // Room is reserved only for a complete request, so that a slow client can't keep it.
+
+        // Read the whole request before reserving room, so that a slow client can't tie up the queue.
         let request = body
             .collect()
             .await
-            .map_err(|error| interrupted(error.into()))?
+            .map_err(|error| body_error_status(error.into()))?
             .to_bytes();
-        entry.request = if request.len() <= COPIED_BYTES {
+        entry.request = if request.len() <= MAX_COPIED_BYTES {
             Bytes::copy_from_slice(&request)
         } else {
             request.clone()
         };
+
         if self.recorder.selection.has_method(entry.method) {
             self.recorder.admit(entry).await?;
         }
@@ -153,17 +139,58 @@ impl Call {
         Ok(request.into())
     }
 
+    /// Returns the same stream, and keeps a copy of the last messages that the service has read from it.
+    fn keep_newest_renewals(&mut self, body: Body) -> Body {
+        let newest = self.renewals.insert(Arc::default()).clone();
+        Body::new(body.map_frame(move |frame| {
+            if let Some(data) = frame.data_ref() {
+                *newest.lock() = if data.len() <= MAX_RENEWAL_BYTES {
+                    Bytes::copy_from_slice(data)
+                } else {
+                    Bytes::new()
+                };
+            }
+            frame
+        }))
+    }
+
+    /// Buffers a response until the call's outcome is known and recorded, and then returns the whole response. If the
+    /// outcome were observed as the client reads, a client could avoid being recorded by never reading.
+    async fn record_before_sending(&mut self, response: Response<Body>) -> Response<Body> {
+        let (parts, body) = response.into_parts();
+        let mut buffered_frames = Vec::new();
+        let mut remaining_frames = futures::StreamExt::fuse(BodyStream::new(body));
+        while self.entry.is_some()
+            && let Some(frame) = remaining_frames.next().await
+        {
+            match frame {
+                Ok(frame) => buffered_frames.push(Ok(self.observe(frame))),
+                Err(error) => {
+                    self.finish(AuditOutcome::Interrupted);
+                    buffered_frames.push(Err(error));
+                }
+            }
+        }
+
+        if let Err(status) = self.recorder.sync(self.sync).await {
+            return status.into_http();
+        }
+
+        let frames = stream::iter(buffered_frames).chain(remaining_frames);
+        Response::from_parts(parts, Body::new(StreamBody::new(frames)))
+    }
+
     /// Processes a frame of the response. The first message means that the call has succeeded.
     fn observe(&mut self, frame: Frame<Bytes>) -> Frame<Bytes> {
         if let Some(status) = frame.trailers_ref().and_then(Status::from_header_map) {
             self.end(&status);
-        } else if let Some(data) = frame
-            .data_ref()
-            .filter(|_| self.entry.is_some() && self.renewals.is_none())
+        } else if self.entry.is_some()
+            && self.renewals.is_none()
+            && let Some(data) = frame.data_ref()
         {
             self.response.push(data);
             if self.response.is_complete() {
-                self.finish(Outcome::Succeeded(self.response));
+                self.finish(AuditOutcome::Succeeded(self.response));
             }
         }
         frame
@@ -171,40 +198,44 @@ impl Call {
 
     /// Processes the status with which the call ends.
     fn end(&mut self, status: &Status) {
-        self.finish(if status.code() == Code::Ok {
-            Outcome::Succeeded(self.response)
-        } else {
-            Outcome::failed(status)
-        });
+        let outcome = match status.code() {
+            Code::Ok => AuditOutcome::Succeeded(self.response),
+            _ => AuditOutcome::failed(status),
+        };
+        self.finish(outcome);
     }
 
-    fn finish(&mut self, outcome: Outcome) {
-        if let Some(mut entry) = self.entry.take() {
-            if let Some(newest) = &self.renewals {
-                entry.request = newest.lock().clone();
-            }
-            entry.outcome = outcome;
-            self.sync = self.recorder.sync_for(&entry);
-            self.recorder.record(entry);
+    fn finish(&mut self, outcome: AuditOutcome) {
+        let Some(mut entry) = self.entry.take() else {
+            return;
+        };
+
+        if let Some(newest) = &self.renewals {
+            entry.request = newest.lock().clone();
         }
+        entry.outcome = outcome;
+
+        self.sync = self.recorder.sync_for(&entry);
+        self.recorder.record(entry);
     }
 }
 
-impl Drop for Call {
+impl Drop for UnrecordedCall {
     fn drop(&mut self) {
-        self.finish(Outcome::Interrupted);
+        self.finish(AuditOutcome::Interrupted);
     }
 }
 
 /// Records the watchers of a call.
 struct Watchers {
     recorder: Arc<Recorder>,
-    call: Entry,
+    call: AuditEntry,
 }
 
 impl Watchers {
-    /// Passes each request on when there is room for the entry of a watcher. The connection delivers whole messages.
-    fn pace(self: Arc<Self>, body: Body) -> Body {
+    /// Delays each request of the stream until the audit queue has room for a watcher's entry. This relies on the
+    /// transport delivering only whole messages.
+    fn wait_for_room_per_request(self: Arc<Self>, body: Body) -> Body {
         Body::from_stream(stream! {
             for await data in body.into_data_stream() {
                 match data {
@@ -214,7 +245,7 @@ impl Watchers {
                             yield admitted.map(|()| message);
                         }
                     }
-                    Err(error) => yield Err(interrupted(error.into())),
+                    Err(error) => yield Err(body_error_status(error.into())),
                 }
             }
         })
@@ -227,29 +258,32 @@ impl WatchAudit for Watchers {
             Ok(()) if range.is_empty() || !self.recorder.selection.has_method(self.call.method) => {
                 return;
             }
-            Ok(()) => Outcome::Succeeded(ResponseStart::default()),
-            Err(refusal) => Outcome::failed(&(*refusal).into()),
+            Ok(()) => AuditOutcome::Succeeded(ResponseStart::default()),
+            Err(refusal) => AuditOutcome::failed(&(*refusal).into()),
         };
-        // A copy, since the range may refer to a much larger request.
-        let (key, range_end) = range.to_wire();
-        let mut request = Vec::new();
-        // A vector takes all data.
-        let _ = framing::append(&mut request, |to| {
-            RangeRequest {
-                key,
-                range_end,
-                ..Default::default()
-            }
-            .encode(to)
-        });
-        let time = jiff::Timestamp::now();
-        let request = request.into();
-        self.recorder.record(Box::new(Entry {
-            time,
-            request,
+
+        self.recorder.record(Box::new(AuditEntry {
+            time: jiff::Timestamp::now(),
+            request: framed_range(range),
             was_served: true,
             outcome,
             ..self.call.clone()
         }));
     }
+}
+
+/// Encodes the keys of a watcher as a framed `RangeRequest`, for its entry. Encoding copies the keys, so that the entry
+/// doesn't keep a much larger request alive.
+fn framed_range(range: &KeyInterval) -> Bytes {
+    let (key, range_end) = range.to_wire();
+    let request = RangeRequest {
+        key,
+        range_end,
+        ..Default::default()
+    };
+
+    let mut framed = Vec::new();
+    // Encoding into a vector can't fail.
+    let _ = framing::append(&mut framed, |to| request.encode(to));
+    framed.into()
 }

@@ -9,13 +9,13 @@ use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use sha2::{Digest as _, Sha256};
 use stentor_proto::KeyInterval;
 
-/// Maximum length of a key or text in bytes. A longer one is cut, and ends with its [`hash`].
+/// Maximum length of a key or text in bytes. A longer one is truncated, and gets its [`hash`] appended.
 const TEXT_BYTES: usize = 1 << 10;
 
 /// A line of the log: an object of JSON with these fields, in the order in which they were added.
 #[derive(Debug, Default)]
-pub(super) struct Line<'a> {
-    fields: Vec<(&'static str, Value<'a>)>,
+pub(super) struct AuditLine<'a> {
+    fields: Vec<(&'static str, FieldValue<'a>)>,
     /// True if a key or text was too long.
     is_truncated: bool,
 }
@@ -23,18 +23,18 @@ pub(super) struct Line<'a> {
 /// Value of a field.
 #[derive(Debug, serde::Serialize)]
 #[serde(untagged)]
-enum Value<'a> {
+enum FieldValue<'a> {
     Flag(bool),
     Number(i64),
     Text(Cow<'a, str>),
     Texts(Vec<String>),
-    Keys(Vec<Keys>),
+    Keys(Vec<EscapedRange>),
 }
 
 /// A range of keys, which are [escaped](escape).
 #[derive(Debug, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Keys {
+enum EscapedRange {
     Key(String),
     Prefix(String),
     /// The keys from `from` (inclusive) to `to` (exclusive).
@@ -46,10 +46,10 @@ enum Keys {
     },
 }
 
-impl<'a> Line<'a> {
+impl<'a> AuditLine<'a> {
     /// Creates a line for something that happened at `time`.
-    pub(super) fn new(time: Timestamp) -> Line<'a> {
-        let mut line = Line {
+    pub(super) fn new(time: Timestamp) -> AuditLine<'a> {
+        let mut line = AuditLine {
             fields: Vec::with_capacity(12),
             is_truncated: false,
         };
@@ -58,24 +58,24 @@ impl<'a> Line<'a> {
     }
 
     /// Creates a line about the log itself.
-    pub(super) fn event(name: &'static str) -> Line<'a> {
-        let mut line = Line::new(Timestamp::now());
+    pub(super) fn event(name: &'static str) -> AuditLine<'a> {
+        let mut line = AuditLine::new(Timestamp::now());
         line.text("event", name);
         line
     }
 
     /// Adds all fields of another line.
-    pub(super) fn append(&mut self, other: Line<'a>) {
+    pub(super) fn append(&mut self, other: AuditLine<'a>) {
         self.fields.extend(other.fields);
         self.is_truncated |= other.is_truncated;
     }
 
     pub(super) fn flag(&mut self, name: &'static str, flag: bool) {
-        self.fields.push((name, Value::Flag(flag)));
+        self.fields.push((name, FieldValue::Flag(flag)));
     }
 
     pub(super) fn number(&mut self, name: &'static str, number: i64) {
-        self.fields.push((name, Value::Number(number)));
+        self.fields.push((name, FieldValue::Number(number)));
     }
 
     /// Adds the id of a lease or member, in the form that `etcdctl` prints. As a number, it would be too large for many
@@ -90,7 +90,7 @@ impl<'a> Line<'a> {
 
     pub(super) fn text(&mut self, name: &'static str, text: impl Into<Cow<'a, str>>) {
         let text = self.shorten(text.into());
-        self.fields.push((name, Value::Text(text)));
+        self.fields.push((name, FieldValue::Text(text)));
     }
 
     pub(super) fn texts(&mut self, name: &'static str, texts: Vec<String>) {
@@ -98,23 +98,25 @@ impl<'a> Line<'a> {
             .into_iter()
             .map(|text| self.shorten(text.into()).into_owned())
             .collect();
-        self.fields.push((name, Value::Texts(texts)));
+        self.fields.push((name, FieldValue::Texts(texts)));
     }
 
-    /// Adds each of these ranges once, unless there are none.
+    /// Adds a field with these ranges, without duplicates. Adds nothing if there are no ranges.
     pub(super) fn keys<'k>(
         &mut self,
         name: &'static str,
         ranges: impl IntoIterator<Item = &'k KeyInterval>,
     ) {
         let mut seen = HashSet::new();
-        let keys: Vec<_> = ranges
-            .into_iter()
-            .filter(|range| seen.insert(*range))
-            .map(|new| self.range(new))
-            .collect();
+        let mut keys = Vec::new();
+        for range in ranges {
+            if seen.insert(range) {
+                keys.push(self.range(range));
+            }
+        }
+
         if !keys.is_empty() {
-            self.fields.push((name, Value::Keys(keys)));
+            self.fields.push((name, FieldValue::Keys(keys)));
         }
     }
 
@@ -126,21 +128,22 @@ impl<'a> Line<'a> {
         line
     }
 
-    fn range(&mut self, range: &KeyInterval) -> Keys {
+    fn range(&mut self, range: &KeyInterval) -> EscapedRange {
         let (start, end) = range.to_wire();
         if end.is_empty() {
-            return Keys::Key(self.key(&start));
+            return EscapedRange::Key(self.key(&start));
         }
         if *range == KeyInterval::all() {
-            return Keys::Prefix(String::new());
+            return EscapedRange::Prefix(String::new());
         }
         if *range == KeyInterval::prefix(start.clone()) {
-            return Keys::Prefix(self.key(&start));
+            return EscapedRange::Prefix(self.key(&start));
         }
-        let is_open = end[..] == *b"\0";
-        Keys::Interval {
+
+        let is_unbounded = end[..] == *b"\0";
+        EscapedRange::Interval {
             from: self.key(&start),
-            to: (!is_open).then(|| self.key(&end)),
+            to: (!is_unbounded).then(|| self.key(&end)),
         }
     }
 
@@ -148,6 +151,7 @@ impl<'a> Line<'a> {
         if key.len() <= TEXT_BYTES {
             return escape(key);
         }
+
         self.is_truncated = true;
         escape(key.get(..TEXT_BYTES).unwrap_or(key)) + &hash(key)
     }
@@ -156,6 +160,7 @@ impl<'a> Line<'a> {
         if text.len() <= TEXT_BYTES {
             return text;
         }
+
         self.is_truncated = true;
         let end = (0..=TEXT_BYTES)
             .rev()
@@ -165,12 +170,12 @@ impl<'a> Line<'a> {
     }
 }
 
-impl Serialize for Line<'_> {
+impl Serialize for AuditLine<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        self.fields
-            .iter()
-            .try_for_each(|(name, value)| map.serialize_entry(name, value))?;
+        for (name, value) in &self.fields {
+            map.serialize_entry(name, value)?;
+        }
         if self.is_truncated {
             map.serialize_entry("truncated", &true)?;
         }
@@ -178,32 +183,34 @@ impl Serialize for Line<'_> {
     }
 }
 
-/// Returns the end of a key or text that was cut, which identifies the whole. No escaped key contains `%s`.
+/// Returns the suffix for a truncated key or text, which identifies the full value. It is unambiguous, since no escaped
+/// key contains `%s`.
 fn hash(whole: &[u8]) -> String {
     format!("%sha256:{:x}", Sha256::digest(whole))
 }
 
-/// Returns a key as text. As in URLs, `%` and two hexadecimal digits stand for a byte: of data that isn't UTF-8, of a
-/// control character, or of `%` itself. Different keys have different texts.
+/// Converts a key to text by percent-encoding invalid UTF-8, control characters and `%` itself. Different keys yield
+/// different texts.
 pub(super) fn escape(key: &[u8]) -> String {
     let mut text = String::with_capacity(key.len());
-    let escaped = |text: &mut String, bytes: &[u8]| {
-        for byte in bytes {
-            // Writing to a string can't fail.
-            let _ = write!(text, "%{byte:02X}");
-        }
-    };
     for chunk in key.utf8_chunks() {
         for char in chunk.valid().chars() {
             if char == '%' || char.is_control() {
-                escaped(&mut text, char.encode_utf8(&mut [0; 4]).as_bytes());
+                push_escaped(&mut text, char.encode_utf8(&mut [0; 4]).as_bytes());
             } else {
                 text.push(char);
             }
         }
-        escaped(&mut text, chunk.invalid());
+        push_escaped(&mut text, chunk.invalid());
     }
     text
+}
+
+fn push_escaped(text: &mut String, bytes: &[u8]) {
+    for byte in bytes {
+        // Writing to a string can't fail.
+        let _ = write!(text, "%{byte:02X}");
+    }
 }
 
 #[cfg(test)]
@@ -213,7 +220,7 @@ mod tests {
     use super::*;
     use crate::config::audit::unescape;
 
-    fn written(line: &Line<'_>) -> serde_json::Value {
+    fn written(line: &AuditLine<'_>) -> serde_json::Value {
         let out = line.encode();
         assert_eq!(out.iter().filter(|byte| **byte == b'\n').count(), 1);
         serde_json::from_slice(&out).unwrap()
@@ -233,6 +240,7 @@ mod tests {
             assert_eq!(escape(key), text);
             assert_eq!(unescape(text).unwrap(), key);
         }
+
         assert_eq!(unescape("a%2fb").unwrap(), b"a/b");
         for invalid in ["%", "a%2", "%zz", "%+1", "%\u{fc}"] {
             assert_eq!(unescape(invalid), None, "{invalid}");
@@ -241,7 +249,7 @@ mod tests {
 
     #[test]
     fn each_kind_of_range_has_its_form() {
-        let mut line = Line::new(Timestamp::UNIX_EPOCH);
+        let mut line = AuditLine::new(Timestamp::UNIX_EPOCH);
         let ranges = [
             KeyInterval::key("a"),
             KeyInterval::prefix("a/"),
@@ -251,6 +259,7 @@ mod tests {
         ];
         line.keys("read", &ranges);
         line.keys("put", []);
+
         let want = json!([{"key": "a"}, {"prefix": "a/"}, {"prefix": ""}, {"from": "a", "to": "c"}, {"from": "a"}]);
         assert_eq!(
             written(&line),
@@ -260,7 +269,7 @@ mod tests {
 
     #[test]
     fn long_texts_are_cut_between_characters() {
-        let mut line = Line::default();
+        let mut line = AuditLine::default();
         let long = "x".to_owned() + &"\u{fc}".repeat(TEXT_BYTES);
         line.text("x", long.as_str());
         let want = long[..TEXT_BYTES - 1].to_owned() + &hash(long.as_bytes());

@@ -5,8 +5,9 @@
 //! 1. `layer.rs` receives the request of a call, and serves it when there is room for its entry. Calls that the
 //!    interceptor of the services refuses don't get there, and are noted separately.
 //! 2. `queue.rs` shares this room between the clients, and passes the entries to the thread of the log.
-//! 3. `writer.rs`, on that thread, decodes the requests (`details.rs`), selects what to record, and writes a line of
-//!    JSON for each call (`line.rs`). Floods of calls without effect are only counted (`summary.rs`).
+//! 3. `writer.rs`, on that thread, decodes the requests (`details.rs`) and the beginnings of their responses
+//!    (`response.rs`), selects what to record, and writes a line of JSON for each call (`line.rs`). Floods of calls
+//!    without effect are only counted (`summary.rs`).
 //!
 //! If the log is required, the thread also syncs the file, and a successful call's response waits for that.
 
@@ -15,6 +16,7 @@ mod entry;
 mod layer;
 mod line;
 mod queue;
+mod response;
 mod summary;
 mod writer;
 
@@ -25,8 +27,8 @@ use std::time::{Duration, Instant};
 
 use axum::middleware;
 use stentor_node::Accounts;
-use stentor_proto::grpc::{Audit, Method, methods};
-use stentor_relay::requests::Requests;
+use stentor_proto::grpc::{Audit, GrpcMethod, methods};
+use stentor_relay::requests::RelayLayer;
 use stentor_transport::Interceptor;
 use tonic::Status;
 use tonic::service::Routes;
@@ -35,16 +37,17 @@ use crate::config::AuditConfig;
 use crate::ops::logging::LogFile;
 use crate::ops::metrics::AuditMetrics;
 
-use details::{Details, Selection};
-use entry::{Entry, Outcome};
-use queue::Queue;
-use writer::Writer;
+use details::{AuditSelection, Details};
+use entry::{AuditEntry, AuditOutcome};
+use queue::AuditQueue;
+use writer::AuditWriter;
 
 /// Maximum time for the disk to respond when the log is closed.
-const CLOSE_TIME: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Methods that are recorded like writes, but that an operator needs to deal with a full disk.
-const FOR_REPAIRS: [&str; 6] = [
+/// Methods that are recorded like writes, but still succeed if the log can't be written, since an operator needs them
+/// to deal with a full disk.
+const REPAIR_METHODS: [&str; 6] = [
     "Authenticate",
     "Alarm",
     "Compact",
@@ -67,19 +70,22 @@ impl AuditLog {
     /// Returns an error if the file can't be opened or the thread can't be started.
     pub fn open(config: &AuditConfig, metrics: &AuditMetrics) -> io::Result<AuditLog> {
         let file = LogFile::open(&config.path, config.rotation, 0o600)?;
-        let queue = Queue::new(
+
+        let queue = AuditQueue::new(
             config.is_required,
             config.stuck_time,
             metrics.dropped.clone(),
         );
         let recorder = Arc::new(Recorder {
             queue,
-            selection: Selection::new(config),
+            selection: AuditSelection::new(config),
         });
-        let writer = Writer::open(recorder.clone(), file, metrics.clone());
+
+        let writer = AuditWriter::open(recorder.clone(), file, metrics.clone());
         let thread = thread::Builder::new()
             .name("audit-log".to_owned())
             .spawn(move || writer.run())?;
+
         Ok(AuditLog {
             recorder,
             thread: Some(thread),
@@ -92,8 +98,9 @@ impl AuditLog {
         move || recorder.queue.reopen()
     }
 
-    /// Records the calls of these services. A `relay` knows the users of its source.
-    pub(crate) fn wrap(&self, routes: Routes, relay: Option<Requests>) -> Routes {
+    /// Wraps services so that their calls are recorded. On a relay, `relay` identifies the callers, who are users of
+    /// the source.
+    pub(crate) fn wrap(&self, routes: Routes, relay: Option<RelayLayer>) -> Routes {
         let layer = middleware::from_fn_with_state((self.recorder.clone(), relay), layer::record);
         Routes::from(routes.into_axum_router().layer(layer))
     }
@@ -104,11 +111,11 @@ impl AuditLog {
         interceptor.on_refusal(move |call, status| {
             if let Some(method) = audited(call.path) {
                 let user = stentor_kv_watch::user(&accounts, call);
-                let outcome = Outcome::failed(status);
-                recorder.record(Box::new(Entry {
+                let outcome = AuditOutcome::failed(status);
+                recorder.record(Box::new(AuditEntry {
                     user,
                     outcome,
-                    ..Entry::new(method, call.extensions, None)
+                    ..AuditEntry::new(method, call.extensions, None)
                 }));
             }
         })
@@ -121,10 +128,14 @@ impl Drop for AuditLog {
         let Some(thread) = self.thread.take() else {
             return;
         };
+
         let begun = Instant::now();
-        // Only the disk has a time limit. Otherwise, a client could cause a gap by filling the queue.
+        // Give up only if the disk hangs. With an overall timeout, a client could cause a gap in the log by filling the
+        // queue.
         while !thread.is_finished() {
-            if begun.elapsed() > CLOSE_TIME && self.recorder.queue.disk().is_busy_for(CLOSE_TIME) {
+            if begun.elapsed() > CLOSE_TIMEOUT
+                && self.recorder.queue.disk().is_busy_for(CLOSE_TIMEOUT)
+            {
                 tracing::warn!(
                     "the last records of the audit log may be lost, because the disk doesn't respond"
                 );
@@ -132,13 +143,14 @@ impl Drop for AuditLog {
             }
             thread::sleep(Duration::from_millis(1));
         }
+
         // A panic was reported by its hook.
         let _ = thread.join();
     }
 }
 
 /// Returns the method at `path`, unless none of its calls are recorded.
-fn audited(path: &str) -> Option<&'static Method> {
+fn audited(path: &str) -> Option<&'static GrpcMethod> {
     methods::find(path).filter(|method| method.audit != Audit::Never)
 }
 
@@ -154,10 +166,10 @@ enum LineSync {
 }
 
 impl LineSync {
-    /// Decides for a call that has a line in a required log.
-    fn of(method: &Method, details: &Details) -> LineSync {
+    /// Chooses the mode for a recorded call, given that the log is required.
+    fn of(method: &GrpcMethod, details: &Details) -> LineSync {
         let is_write = method.audit == Audit::Always && !details.only_reads;
-        if is_write && !FOR_REPAIRS.contains(&method.name) {
+        if is_write && !REPAIR_METHODS.contains(&method.name) {
             LineSync::Required
         } else {
             LineSync::Awaited
@@ -168,22 +180,18 @@ impl LineSync {
 /// Adds entries to the audit log.
 #[derive(Debug)]
 struct Recorder {
-    queue: Queue,
-    selection: Selection,
+    queue: AuditQueue,
+    selection: AuditSelection,
 }
 
 impl Recorder {
-    /// Waits until a call may be served. Cancel safe.
+    /// Waits until the queue has room for the call's entry. Cancel safe.
     ///
     /// # Errors
     /// Returns the refusal of a call that can't be recorded, if the log is required.
-    async fn admit(&self, entry: &mut Entry) -> Result<(), Status> {
+    async fn admit(&self, entry: &mut AuditEntry) -> Result<(), Status> {
         let has_room = self.queue.reserve(entry).await;
-        if self.queue.is_required
-            && (!has_room || self.queue.is_failing())
-            && let Some(details) = self.selection.details(entry)
-            && (!has_room || LineSync::of(entry.method, &details) == LineSync::Required)
-        {
+        if self.must_refuse(entry, has_room) {
             return Err(Status::unavailable(
                 "stentor: the call was refused, because this member can't write its audit log: try another member",
             ));
@@ -191,17 +199,30 @@ impl Recorder {
         Ok(())
     }
 
-    /// Returns how the response to a finished call depends on its line.
-    fn sync_for(&self, entry: &Entry) -> LineSync {
-        let has_succeeded = matches!(entry.outcome, Outcome::Succeeded(_));
+    /// Decides whether a call must be refused, because the log is required and may fail to record it.
+    fn must_refuse(&self, entry: &AuditEntry, has_room: bool) -> bool {
+        if !self.queue.is_required || (has_room && !self.queue.is_failing()) {
+            return false;
+        }
+        let Some(details) = self.selection.details(entry) else {
+            return false;
+        };
+
+        // While the disk fails, reads and the `REPAIR_METHODS` are still served if their entries fit into the queue.
+        !has_room || LineSync::of(entry.method, &details) == LineSync::Required
+    }
+
+    /// Returns whether the response to a finished call must wait until its line is on disk.
+    fn sync_for(&self, entry: &AuditEntry) -> LineSync {
+        let has_succeeded = matches!(entry.outcome, AuditOutcome::Succeeded(_));
         if !self.queue.is_required || !has_succeeded || !self.selection.has_method(entry.method) {
             return LineSync::Skipped;
         }
-        self.selection
-            .details(entry)
-            .map_or(LineSync::Skipped, |details| {
-                LineSync::of(entry.method, &details)
-            })
+
+        match self.selection.details(entry) {
+            Some(details) => LineSync::of(entry.method, &details),
+            None => LineSync::Skipped,
+        }
     }
 
     /// Waits until the response to a recorded call may be sent. Cancel safe.
@@ -212,6 +233,7 @@ impl Recorder {
         if sync == LineSync::Skipped {
             return Ok(());
         }
+
         let is_synced = self.queue.flush().await;
         if !is_synced && sync == LineSync::Required {
             return Err(Status::unavailable(
@@ -222,7 +244,7 @@ impl Recorder {
     }
 
     /// Queues an entry, unless it is certain that it won't be recorded.
-    fn record(&self, entry: Box<Entry>) {
+    fn record(&self, entry: Box<AuditEntry>) {
         if self.selection.has_method(entry.method) || entry.is_refused() {
             self.queue.push(entry);
         }

@@ -1,7 +1,8 @@
-//! The queue between the calls and the thread that writes the log, and its room.
+//! The queue between the calls and the thread that writes the log.
 //!
-//! A call reserves room before it is served, and the thread releases it when the entry has become a line. A client may
-//! use only as much as remains free for the others, so the one that holds the most waits first.
+//! The queue has a memory budget. A call reserves room in it before it is served, and the thread releases the room once
+//! it has formatted the entry. A client may hold only as much as remains free for the others, so the client that holds
+//! the most is the first to wait.
 
 use std::time::{Duration, Instant};
 
@@ -10,17 +11,17 @@ use prometheus_client::metrics::counter::Counter;
 use stentor_transport::Ledger;
 use tokio::sync::{Notify, oneshot};
 
-use super::entry::Entry;
-use super::summary::{Count, Summary};
+use super::entry::AuditEntry;
+use super::summary::{CallTally, FloodSummary};
 
-/// Room for all entries, in bytes.
-const ROOM_BYTES: usize = 64 << 20;
+/// Memory budget for all entries, in bytes.
+const BUDGET_BYTES: usize = 64 << 20;
 
-/// Part of the room that is reserved for light connections.
+/// Part of the budget that only light connections may use.
 const SPARE_BYTES: usize = 16 << 20;
 
-/// Maximum room that a light connection holds.
-const LIGHT_BYTES: usize = 64 << 10;
+/// A connection is light if its entries take at most this many bytes.
+const LIGHT_CONNECTION_BYTES: usize = 64 << 10;
 
 /// Time to collect further entries after the first one. The thread is then woken at most a hundred times per second,
 /// and writes many lines at once. It doesn't apply while a call waits for its line.
@@ -29,84 +30,97 @@ const COLLECT_TIME: Duration = Duration::from_millis(10);
 /// Interval at which the file is tried again after an error, and at which waiting calls check the disk.
 pub(super) const RETRY_TIME: Duration = Duration::from_secs(1);
 
-/// Entries for one thread, which takes all of them at once. Its two locks are never held together.
+/// A queue of entries for the writer thread, which takes all of them at once. `summary` and `state` are never locked
+/// together.
 #[derive(Debug, Default)]
-pub(super) struct Queue {
+pub(super) struct AuditQueue {
     /// True if no entry may be dropped.
     pub(super) is_required: bool,
     /// Time without progress after which calls no longer wait for the disk.
     stuck_time: Duration,
-    pub(super) summary: Mutex<Summary>,
+    pub(super) summary: Mutex<FloodSummary>,
     /// Number of dropped entries.
     dropped: Counter,
-    state: Mutex<Backlog>,
+    state: Mutex<AuditBacklog>,
     /// Wakes the thread.
     changed: Condvar,
     /// Wakes the calls that wait for room.
     released: Notify,
 }
 
-/// The entries that wait for the thread, and what decides whether more may wait.
+/// The queued entries, and the state that decides whether more may be queued.
 #[derive(Debug, Default)]
-struct Backlog {
-    waiting: Batch,
-    /// Reserved room in bytes.
+struct AuditBacklog {
+    waiting: AuditBatch,
+    /// Reserved bytes, by connection and by address.
     held: Ledger,
-    disk: Disk,
+    disk: DiskActivity,
     /// True if the thread waits for an entry, so that it has to be woken.
     is_idle: bool,
     is_closed: bool,
 }
 
-/// Next step of the thread.
+/// The work that the thread takes from the queue at once.
 #[derive(Debug, Default)]
-pub(super) struct Batch {
+pub(super) struct AuditBatch {
     #[expect(
         clippy::vec_box,
         reason = "a growing vector moves its items while the queue is locked"
     )]
-    pub(super) entries: Vec<Box<Entry>>,
-    pub(super) dropped: Option<Count>,
+    pub(super) entries: Vec<Box<AuditEntry>>,
+    pub(super) dropped: Option<CallTally>,
     /// True if the file should be opened again.
     pub(super) reopen: bool,
-    /// Calls that wait until these entries and all earlier ones are on disk. They are dropped if that fails.
+    /// Calls that wait until these entries and all earlier ones are on disk. Dropping a sender signals a failure.
     pub(super) waiters: Vec<oneshot::Sender<()>>,
+}
+
+/// When to write again after an error.
+pub(super) enum NextAttempt {
+    Now,
+    AfterReopening,
+    /// The queue is closed.
+    Never,
 }
 
 /// The state of the disk, as seen by the writing thread.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Disk {
-    /// Since when the thread has done nothing but wait for the disk. Time for decoding doesn't count, because clients
-    /// determine it.
+pub(super) struct DiskActivity {
+    /// When the thread started to wait for the disk; `None` if it isn't waiting. Time spent decoding doesn't count,
+    /// because clients control how long that takes.
     pub(super) busy_since: Option<Instant>,
     /// True if the last attempt to write has failed.
     pub(super) has_failed: bool,
 }
 
-impl Disk {
+impl DiskActivity {
     pub(super) fn is_busy_for(self, time: Duration) -> bool {
         self.busy_since.is_some_and(|since| since.elapsed() >= time)
     }
 }
 
-impl Backlog {
-    /// Returns whether the free room is at least as large as the shares of the connection and of its address together.
-    fn has_room(&self, entry: &Entry) -> bool {
-        let address = self.held.of_address(entry.client.address());
-        // A request must fit even if the limit for requests was raised.
-        let connection =
+impl AuditBacklog {
+    /// Returns whether the entry fits. The free budget must cover what the entry's connection would hold plus what its
+    /// address holds, so that no client can take the whole budget.
+    fn has_room(&self, entry: &AuditEntry) -> bool {
+        let address_bytes = self.held.of_address(entry.client.address());
+        // Cap the entry's size, so that it can fit even if --max-request-bytes was raised.
+        let connection_bytes =
             self.held.of_connection(entry.client) + entry.memory_bytes().min(SPARE_BYTES);
-        connection + address + self.held.total()
-            <= if connection <= LIGHT_BYTES {
-                ROOM_BYTES
-            } else {
-                ROOM_BYTES - SPARE_BYTES
-            }
+
+        let budget_bytes = if connection_bytes <= LIGHT_CONNECTION_BYTES {
+            BUDGET_BYTES
+        } else {
+            BUDGET_BYTES - SPARE_BYTES
+        };
+        connection_bytes + address_bytes + self.held.total() <= budget_bytes
     }
 
-    fn hold(&mut self, entry: &mut Entry) {
-        entry.room = entry.memory_bytes();
-        self.held.update(entry.client, |held, ()| held + entry.room);
+    /// Charges the entry's memory to its client.
+    fn hold(&mut self, entry: &mut AuditEntry) {
+        entry.reserved_bytes = entry.memory_bytes();
+        self.held
+            .update(entry.client, |held, ()| held + entry.reserved_bytes);
     }
 
     /// Returns whether a call or a shutdown is waiting for the writer.
@@ -114,32 +128,35 @@ impl Backlog {
         self.is_closed || !self.waiting.waiters.is_empty()
     }
 
-    /// Returns whether it is useless to wait for the thread.
+    /// Returns whether waiting for the thread is pointless, because the queue is closed or the disk has hung for
+    /// `time`.
     fn is_stuck(&self, time: Duration) -> bool {
         self.is_closed || self.disk.is_busy_for(time)
     }
 }
 
-impl Queue {
+impl AuditQueue {
     /// Creates an empty queue. `dropped` counts the entries that are lost.
-    pub(super) fn new(is_required: bool, stuck_time: Duration, dropped: Counter) -> Queue {
-        Queue {
+    pub(super) fn new(is_required: bool, stuck_time: Duration, dropped: Counter) -> AuditQueue {
+        AuditQueue {
             is_required,
             stuck_time,
             dropped,
-            ..Queue::default()
+            ..AuditQueue::default()
         }
     }
 
-    /// Waits for room, and reserves it until the entry is [pushed](Queue::push) and written. Returns false if there is
-    /// none and the disk is stuck. Cancel safe.
-    pub(super) async fn reserve(&self, entry: &mut Entry) -> bool {
+    /// Waits for room in the budget, and reserves it until the entry is [pushed](AuditQueue::push) and formatted.
+    /// Returns false if there is no room and the disk is stuck. Cancel safe.
+    pub(super) async fn reserve(&self, entry: &mut AuditEntry) -> bool {
         loop {
+            // Subscribe before checking, so that a release in between isn't missed.
             let released = self.released.notified();
             {
                 let mut state = self.state.lock();
                 let has_room = state.has_room(entry);
-                // Otherwise, the waiters for a lock could keep its owner from releasing it.
+                // An open-ended call reserves nothing. Otherwise the clients waiting for a lock could fill the queue,
+                // and block the owner's call to release it.
                 if has_room && !entry.is_open_ended() {
                     state.hold(entry);
                 }
@@ -147,35 +164,39 @@ impl Queue {
                     return has_room;
                 }
             }
+
+            // Wake up periodically, since a disk that gets stuck sends no notification.
             let _ = tokio::time::timeout(RETRY_TIME, released).await;
         }
     }
 
-    /// Adds an entry, without waiting. If there is no room, a call without effect is counted instead. Other entries
-    /// are lost only if the disk is stuck.
-    pub(super) fn push(&self, mut entry: Box<Entry>) {
-        let is_optional = entry.room == 0 && entry.has_no_effect();
-        // Saves the thread the work of a flood.
-        let is_flood = is_optional && self.summary.lock().allowance(&entry) == 0;
+    /// Adds an entry, without waiting. A call without effect is only counted in the summary if there is no room, or if
+    /// its client floods the log. Other entries are dropped only if the disk is stuck or the queue is closed.
+    pub(super) fn push(&self, mut entry: Box<AuditEntry>) {
+        let may_summarize = entry.reserved_bytes == 0 && entry.has_no_effect();
+        // Detecting a flood here saves the writer thread from decoding its requests.
+        let is_flood = may_summarize && self.summary.lock().allowance(&entry) == 0;
+
         let mut state = self.state.lock();
-        let has_room = entry.room > 0 || state.has_room(&entry);
-        if is_flood || (is_optional && !has_room) {
+        let has_room = entry.reserved_bytes > 0 || state.has_room(&entry);
+        if is_flood || (may_summarize && !has_room) {
             drop(state);
             return self.summary.lock().count(&entry);
         }
-        if state.is_closed || (!has_room && !self.is_required && state.is_stuck(self.stuck_time)) {
-            state
-                .waiting
-                .dropped
-                .get_or_insert_default()
-                .add(entry.time);
+
+        let is_lost =
+            state.is_closed || (!has_room && !self.is_required && state.is_stuck(self.stuck_time));
+        if is_lost {
+            let dropped = state.waiting.dropped.get_or_insert_default();
+            dropped.add(entry.time);
             self.dropped.inc();
         } else {
-            if entry.room == 0 {
+            if entry.reserved_bytes == 0 {
                 state.hold(&mut entry);
             }
             state.waiting.entries.push(entry);
         }
+
         if std::mem::take(&mut state.is_idle) {
             drop(state);
             self.changed.notify_all();
@@ -187,9 +208,11 @@ impl Queue {
         if self.is_failing() {
             return false;
         }
+
         let (waiter, mut written) = oneshot::channel();
         self.state.lock().waiting.waiters.push(waiter);
         self.changed.notify_all();
+
         loop {
             match tokio::time::timeout(RETRY_TIME, &mut written).await {
                 Ok(written) => return written.is_ok(),
@@ -199,18 +222,18 @@ impl Queue {
         }
     }
 
-    /// Releases the room of entries that were taken.
-    pub(super) fn release(&self, batch: Batch) {
+    /// Returns the bytes that a batch's entries reserved to the budget.
+    pub(super) fn release(&self, batch: AuditBatch) {
         for entry in batch.entries {
-            self.state
-                .lock()
+            let mut state = self.state.lock();
+            state
                 .held
-                .update(entry.client, |held, ()| held - entry.room);
+                .update(entry.client, |held, ()| held - entry.reserved_bytes);
         }
         self.released.notify_waiters();
     }
 
-    pub(super) fn disk(&self) -> Disk {
+    pub(super) fn disk(&self) -> DiskActivity {
         self.state.lock().disk
     }
 
@@ -219,7 +242,7 @@ impl Queue {
         disk.has_failed || disk.is_busy_for(self.stuck_time)
     }
 
-    pub(super) fn set_disk(&self, disk: Disk) {
+    pub(super) fn set_disk(&self, disk: DiskActivity) {
         self.state.lock().disk = disk;
     }
 
@@ -235,28 +258,37 @@ impl Queue {
         self.changed.notify_all();
     }
 
-    /// Waits up to [`RETRY_TIME`] for entries, and takes all of them. Also returns whether they are the last ones.
-    pub(super) fn take(&self) -> (Batch, bool) {
+    /// Waits up to [`RETRY_TIME`] for entries, and takes all of them. Also returns whether the queue is closed.
+    pub(super) fn take(&self) -> (AuditBatch, bool) {
         let mut state = self.state.lock();
         if state.waiting.entries.is_empty() && !state.waiting.reopen && !state.is_urgent() {
             state.is_idle = true;
             self.changed.wait_for(&mut state, RETRY_TIME);
         }
+
         if !state.is_urgent() {
             self.changed.wait_for(&mut state, COLLECT_TIME);
         }
+
         (std::mem::take(&mut state.waiting), state.is_closed)
     }
 
-    /// Waits until the file should be tried again. Returns whether to open it again, or `None` if the queue is closed.
-    pub(super) fn wait_to_retry(&self) -> Option<bool> {
+    /// Waits until the file should be tried again.
+    pub(super) fn wait_to_retry(&self) -> NextAttempt {
         let mut state = self.state.lock();
         self.changed.wait_while_for(
             &mut state,
             |state| !state.is_closed && !state.waiting.reopen,
             RETRY_TIME,
         );
-        (!state.is_closed).then(|| std::mem::take(&mut state.waiting.reopen))
+
+        if state.is_closed {
+            NextAttempt::Never
+        } else if std::mem::take(&mut state.waiting.reopen) {
+            NextAttempt::AfterReopening
+        } else {
+            NextAttempt::Now
+        }
     }
 }
 
@@ -267,13 +299,14 @@ mod tests {
     use super::*;
 
     /// Queues a put if it needn't wait. Returns whether it had room.
-    fn put(queue: &Queue, address: u8, connection: u64, bytes: usize) -> Option<bool> {
+    fn put(queue: &AuditQueue, address: u8, connection: u64, bytes: usize) -> Option<bool> {
         let request = vec![0; bytes].into();
-        let mut entry = Entry {
+        let mut entry = AuditEntry {
             request,
             was_served: true,
-            ..Entry::of_put(address, connection)
+            ..AuditEntry::of_put(address, connection)
         };
+
         let has_room = queue.reserve(&mut entry).now_or_never()?;
         queue.push(Box::new(entry));
         Some(has_room)
@@ -281,15 +314,20 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_client_that_holds_the_most_waits() {
-        let queue = Queue::default();
+        let queue = AuditQueue::default();
         let fill = |connection, bytes| while put(&queue, 1, connection, bytes).is_some() {};
+
         fill(0, 1 << 20);
         assert_eq!(put(&queue, 1, 1, 1 << 20), Some(true));
-        (1..100).for_each(|connection| fill(connection, 1 << 20));
+
+        for connection in 1..100 {
+            fill(connection, 1 << 20);
+        }
         assert_eq!(
             (put(&queue, 1, 100, 1_000), put(&queue, 2, 101, 1 << 20)),
             (Some(true), Some(true))
         );
+
         queue.release(queue.take().0);
         assert_eq!(queue.state.lock().held.total(), 0);
     }
@@ -297,9 +335,10 @@ mod tests {
     #[tokio::test]
     async fn entries_are_dropped_only_if_the_disk_is_stuck() {
         for is_required in [false, true] {
-            let queue = Queue::new(is_required, Duration::ZERO, Counter::default());
+            let queue = AuditQueue::new(is_required, Duration::ZERO, Counter::default());
             while put(&queue, 1, 1, 1 << 20).is_some() {}
-            queue.set_disk(Disk {
+
+            queue.set_disk(DiskActivity {
                 busy_since: Some(Instant::now()),
                 has_failed: false,
             });

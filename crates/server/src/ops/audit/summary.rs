@@ -1,4 +1,5 @@
-//! Limits the lines of calls without effect, which anyone can cause. Calls beyond the limit are counted.
+//! Limits the log lines for calls without effect, which anyone can make. Calls beyond the limit are only counted, and
+//! reported in summary lines.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -8,125 +9,128 @@ use jiff::Timestamp;
 use stentor_transport::code_name;
 use tonic::Code;
 
-use super::entry::Entry;
-use super::line::Line;
+use super::entry::AuditEntry;
+use super::line::AuditLine;
 
-/// Bytes that each user may cause in an hour, and all anonymous clients together.
+/// Bytes of such lines that each user may cause per hour. All anonymous clients together count as one user.
 const USER_BYTES: usize = 1 << 20;
 
 /// Bytes that the anonymous clients of one address may cause in an hour.
 const ADDRESS_BYTES: usize = 64 << 10;
 
-/// Maximum number of kinds of calls that are counted separately in a minute.
-const KINDS: usize = 16;
+/// Maximum number of patterns of calls that are counted separately in a minute.
+const MAX_PATTERNS: usize = 16;
 
-/// Address, method and result of a call.
-type Kind = (IpAddr, &'static str, Code);
+/// What the calls that are counted together have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct CallPattern {
+    address: IpAddr,
+    method: &'static str,
+    code: Code,
+}
 
 /// Name of a user; `None` for anonymous clients.
 type User = Option<Arc<str>>;
 
-/// The lines that clients have caused, and the calls that got none.
+/// The bytes of lines that clients caused in this hour, and the counts of the calls that got no line.
 #[derive(Debug, Default)]
-pub(super) struct Summary {
+pub(super) struct FloodSummary {
     by_user: HashMap<User, usize>,
     by_address: HashMap<IpAddr, usize>,
-    counts: HashMap<(User, Option<Kind>), Count>,
+    counts: HashMap<(User, Option<CallPattern>), CallTally>,
 }
 
-impl Summary {
-    /// Returns the number of bytes that the client of a call may still cause.
-    pub(super) fn allowance(&self, entry: &Entry) -> usize {
-        let of_user = USER_BYTES - self.by_user.get(&entry.user).unwrap_or(&0);
-        let of_address = ADDRESS_BYTES - self.by_address.get(&entry.client.address()).unwrap_or(&0);
+impl FloodSummary {
+    /// Returns how many more bytes of lines the call's client may cause in this hour.
+    pub(super) fn allowance(&self, entry: &AuditEntry) -> usize {
+        let user_allowance = USER_BYTES - self.by_user.get(&entry.user).unwrap_or(&0);
+        let address_allowance =
+            ADDRESS_BYTES - self.by_address.get(&entry.client.address()).unwrap_or(&0);
         if entry.user.is_some() {
-            of_user
+            user_allowance
         } else {
-            of_user.min(of_address)
+            user_allowance.min(address_allowance)
         }
     }
 
     /// Returns whether a line of this length may be written. If not, the call is counted.
-    pub(super) fn admit(&mut self, entry: &Entry, length: usize) -> bool {
+    pub(super) fn admit(&mut self, entry: &AuditEntry, length: usize) -> bool {
         let allowance = self.allowance(entry);
-        // A line that doesn't fit costs a little, so that a flood of them uses the allowance up.
-        let cost = if length <= allowance {
-            length
-        } else {
-            allowance.min(256)
-        };
+        let fits = length <= allowance;
+
+        // Charge a little even for a line that doesn't fit, so that a flood of such lines exhausts the allowance.
+        let cost = if fits { length } else { allowance.min(256) };
         *self.by_user.entry(entry.user.clone()).or_default() += cost;
         if entry.user.is_none() && cost > 0 {
             *self.by_address.entry(entry.client.address()).or_default() += cost;
         }
-        if length > allowance {
+
+        if !fits {
             self.count(entry);
         }
-        length <= allowance
+        fits
     }
 
     /// Counts a call that gets no line.
-    pub(super) fn count(&mut self, entry: &Entry) {
-        let mut key = (
-            entry.user.clone(),
-            Some((
-                entry.client.address(),
-                entry.method.path,
-                entry.outcome.code(),
-            )),
-        );
-        if self.counts.len() >= KINDS && !self.counts.contains_key(&key) {
+    pub(super) fn count(&mut self, entry: &AuditEntry) {
+        let pattern = CallPattern {
+            address: entry.client.address(),
+            method: entry.method.path,
+            code: entry.outcome.code(),
+        };
+
+        let mut key = (entry.user.clone(), Some(pattern));
+        if self.counts.len() >= MAX_PATTERNS && !self.counts.contains_key(&key) {
+            // There are too many patterns, so count the call only by its user.
             key.1 = None;
         }
         self.counts.entry(key).or_default().add(entry.time);
     }
 
-    /// Begins a new hour.
+    /// Resets all allowances for a new hour.
     pub(super) fn renew(&mut self) {
-        (self.by_user, self.by_address) = Default::default();
+        self.by_user = HashMap::new();
+        self.by_address = HashMap::new();
     }
 
-    /// Returns the lines for the calls that were counted since the last time.
-    pub(super) fn take(&mut self) -> Vec<Line<'static>> {
-        let describe = |((user, kind), count): ((User, Option<Kind>), Count)| {
+    /// Returns the summary lines for the counted calls, and resets the counts.
+    pub(super) fn take(&mut self) -> Vec<AuditLine<'static>> {
+        let mut lines = Vec::new();
+        for ((user, pattern), count) in self.counts.drain() {
             let mut line = count.line("summary");
-            user.into_iter()
-                .for_each(|user| line.text("user", user.to_string()));
-            if let Some((address, method, code)) = kind {
-                line.text("remote", address.to_string());
-                line.text("method", method);
-                line.text("result", code_name(code));
+            if let Some(user) = user {
+                line.text("user", user.to_string());
             }
-            line
-        };
-        self.counts.drain().map(describe).collect()
+            if let Some(pattern) = pattern {
+                line.text("remote", pattern.address.to_string());
+                line.text("method", pattern.method);
+                line.text("result", code_name(pattern.code));
+            }
+            lines.push(line);
+        }
+        lines
     }
 }
 
-/// A number of calls, and when they began.
+/// A number of calls, with the start times of the first and the last.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Count {
+pub(super) struct CallTally {
     pub(super) calls: i64,
     first: Timestamp,
     last: Timestamp,
 }
 
-impl Count {
+impl CallTally {
     pub(super) fn add(&mut self, time: Timestamp) {
-        let first = if self.calls == 0 {
-            time
-        } else {
-            self.first.min(time)
-        };
-        *self = Count {
-            calls: self.calls + 1,
-            first,
-            last: self.last.max(time),
-        };
+        if self.calls == 0 || time < self.first {
+            self.first = time;
+        }
+        self.last = self.last.max(time);
+        self.calls += 1;
     }
 
-    pub(super) fn line(self, event: &'static str) -> Line<'static> {
-        let mut line = Line::event(event);
+    pub(super) fn line(self, event: &'static str) -> AuditLine<'static> {
+        let mut line = AuditLine::event(event);
         line.number("count", self.calls);
         line.time("first", self.first);
         line.time("last", self.last);
@@ -140,10 +144,11 @@ mod tests {
 
     #[test]
     fn many_addresses_share_one_allowance_and_few_lines() {
-        let mut summary = Summary::default();
-        let calls =
-            (0..=u8::MAX).flat_map(|address| std::iter::repeat_n(Entry::of_put(address, 0), 100));
+        let mut summary = FloodSummary::default();
+        let calls = (0..=u8::MAX)
+            .flat_map(|address| std::iter::repeat_n(AuditEntry::of_put(address, 0), 100));
         let written = calls.filter(|entry| summary.admit(entry, 1 << 10)).count();
+
         assert_eq!(written, USER_BYTES >> 10);
         assert_eq!(
             summary
@@ -153,8 +158,9 @@ mod tests {
                 .sum::<usize>(),
             25_600 - written
         );
-        assert_eq!(summary.take().len(), KINDS + 1);
+        assert_eq!(summary.take().len(), MAX_PATTERNS + 1);
+
         summary.renew();
-        assert!(summary.admit(&Entry::of_put(0, 0), 1 << 10));
+        assert!(summary.admit(&AuditEntry::of_put(0, 0), 1 << 10));
     }
 }

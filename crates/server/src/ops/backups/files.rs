@@ -11,26 +11,28 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
+use stentor_conventions::durable;
 use stentor_mvcc::internal::Uncached;
+use stentor_mvcc::internal::snapshot_header::{BLOCK, HASH};
 use stentor_mvcc::snapshot::verify;
-use stentor_proto::durable;
-use stentor_proto::snapshot::{BLOCK, HASH};
 
 use super::Error;
 use crate::os::files::{names, unless_missing};
 
-/// Free space in bytes that snapshots leave on a file system with the member's data. With less, the compacted history
-/// would stop growing.
+/// Free space in bytes that snapshots leave on a file system that also holds the member's data. With less, the archive
+/// of compacted history would stop growing.
 pub(super) const RESERVED_BYTES: u64 = 768 << 20;
 
 /// Format of the time in file names.
-const TIME: &str = "%Y-%m-%dT%H-%M-%SZ";
+const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%SZ";
 
 /// Maximum number of characters that file names take from the name of the member.
-const MAX_NAME: usize = 128;
+const MAX_NAME_CHARS: usize = 128;
 
-/// The snapshots of one member in one lineage: `NAME-TIME-rREVISION-LINEAGE.snap`. No other file is ever deleted, so a
-/// member that starts empty by mistake can't replace the snapshots of its lost data.
+/// The snapshots of one member in one lineage: `NAME-TIME-rREVISION-LINEAGE.snap`.
+///
+/// A lineage is an unbroken sequence of writes; a restore or a new cluster begins a new one. Files of other lineages
+/// are never deleted, so a member that starts empty by mistake can't rotate out the snapshots of its lost data.
 #[derive(Clone)]
 pub(super) struct Series {
     directory: PathBuf,
@@ -48,16 +50,27 @@ struct Saved {
     path: PathBuf,
 }
 
+impl Saved {
+    /// Returns false for a link or a truncated file, which must not count as a backup. A complete snapshot consists of
+    /// whole blocks and a hash.
+    fn is_whole(&self) -> bool {
+        let metadata = self.path.symlink_metadata();
+        metadata.is_ok_and(|file| file.is_file() && file.len() % BLOCK == HASH)
+    }
+}
+
+/// Replaces a character that has no place in a file name.
+fn sanitize(c: char) -> char {
+    if c.is_ascii_alphanumeric() || "-.".contains(c) {
+        c
+    } else {
+        '_'
+    }
+}
+
 impl Series {
     pub(super) fn new(directory: &Path, name: &str, member_id: u64, lineage: u64) -> Series {
-        let plain = |c: char| {
-            if c.is_ascii_alphanumeric() || "-.".contains(c) {
-                c
-            } else {
-                '_'
-            }
-        };
-        let name: String = name.chars().take(MAX_NAME).map(plain).collect();
+        let name: String = name.chars().take(MAX_NAME_CHARS).map(sanitize).collect();
         Series {
             directory: directory.to_owned(),
             prefix: format!("{name}-"),
@@ -68,12 +81,8 @@ impl Series {
 
     fn name(&self, time: Duration, revision: i64) -> String {
         let time = Timestamp::from_second(time.as_secs() as i64).unwrap_or(Timestamp::MAX);
-        format!(
-            "{}{}-r{revision}{}",
-            self.prefix,
-            time.strftime(TIME),
-            self.suffix
-        )
+        let time = time.strftime(TIME_FORMAT);
+        format!("{}{time}-r{revision}{}", self.prefix, self.suffix)
     }
 
     fn parse(&self, name: &str) -> Option<Saved> {
@@ -81,14 +90,16 @@ impl Series {
             .strip_prefix(&self.prefix)?
             .strip_suffix(&self.suffix)?
             .split_once("-r")?;
-        let time = DateTime::strptime(TIME, time)
+
+        let time = DateTime::strptime(TIME_FORMAT, time)
             .ok()?
             .to_zoned_datetime(TimeZone::UTC)
             .ok()?
             .timestamp();
         let time = Duration::from_secs(time.as_second().try_into().ok()?);
         let revision = revision.parse().ok()?;
-        // The parsers also accept other spellings.
+
+        // The parsers accept several spellings, so check that this is exactly the name that the series would use.
         (self.name(time, revision) == name).then(|| Saved {
             revision,
             time,
@@ -96,20 +107,21 @@ impl Series {
         })
     }
 
-    fn list(&self) -> Result<Vec<Saved>, Error> {
-        let names = names(&self.directory).map_err(failed("list", &self.directory))?;
-        // A link or a truncated file must not count as a backup.
-        let is_whole = |saved: &Saved| {
-            saved
-                .path
-                .symlink_metadata()
-                .is_ok_and(|file| file.is_file() && file.len() % BLOCK == HASH)
+    /// Returns whether a file has the name of a snapshot of this member, in any lineage.
+    fn matches_any_lineage(&self, name: &str) -> bool {
+        let Some((stem, _lineage)) = name
+            .strip_suffix(".snap")
+            .and_then(|name| name.rsplit_once('-'))
+        else {
+            return false;
         };
-        Ok(names
-            .iter()
-            .filter_map(|name| self.parse(name))
-            .filter(is_whole)
-            .collect())
+        self.parse(&format!("{stem}{}", self.suffix)).is_some()
+    }
+
+    fn list(&self) -> Result<Vec<Saved>, Error> {
+        let names = names(&self.directory).map_err(file_error("list", &self.directory))?;
+        let snapshots = names.iter().filter_map(|name| self.parse(name));
+        Ok(snapshots.filter(Saved::is_whole).collect())
     }
 
     /// Returns the times of all snapshots, since 1970.
@@ -121,10 +133,10 @@ impl Series {
         remove(&self.partial)
     }
 
-    /// Gives the finished [`Partial`] its name, durably. Returns its path.
+    /// Durably renames the finished [`Partial`] to its final name, and returns that path.
     pub(super) fn commit(&self, time: Duration, revision: i64) -> Result<PathBuf, Error> {
         let path = self.directory.join(self.name(time, revision));
-        fs::rename(&self.partial, &path).map_err(failed("create", &path))?;
+        fs::rename(&self.partial, &path).map_err(file_error("create", &path))?;
         sync(&self.directory)?;
         Ok(path)
     }
@@ -135,23 +147,22 @@ impl Series {
         let mut others = self.list()?;
         others.retain(|saved| saved.path != verified);
         others.sort_by_key(|saved| Reverse((saved.revision, saved.time)));
-        // A file that can't be deleted must not protect the others.
-        others
-            .iter()
-            .skip(retention.get() - 1)
-            .map(|saved| remove(&saved.path))
-            .fold(Ok(()), Result::and)
+
+        // Continue after an error, so that one undeletable file doesn't stop the others from being deleted.
+        let mut result = Ok(());
+        for saved in others.iter().skip(retention.get() - 1) {
+            let removed = remove(&saved.path);
+            result = result.and(removed);
+        }
+        result
     }
 }
 
 /// Returns whether a directory has a snapshot of the member with this name, in any lineage.
 pub(crate) fn exist(directory: &Path, name: &str) -> io::Result<bool> {
     let series = Series::new(directory, name, 0, 0);
-    let parse = |file: &str| {
-        let (stem, _lineage) = file.strip_suffix(".snap")?.rsplit_once('-')?;
-        series.parse(&format!("{stem}{}", series.suffix))
-    };
-    Ok(names(directory)?.iter().any(|file| parse(file).is_some()))
+    let files = names(directory)?;
+    Ok(files.iter().any(|file| series.matches_any_lineage(file)))
 }
 
 /// A snapshot that is being written.
@@ -159,75 +170,85 @@ pub(super) struct Partial {
     file: File,
     path: PathBuf,
     /// True if the member's data is on the same file system.
-    is_beside_data: bool,
+    shares_disk_with_data: bool,
 }
 
 impl Partial {
-    /// Creates the file and its directory, which only the owner can read. `data` has the directories of the member's
-    /// data.
-    pub(super) fn create(series: &Series, data: &[PathBuf]) -> Result<Partial, Error> {
-        let Series {
-            directory,
-            partial: path,
-            ..
-        } = series;
+    /// Creates the file and its directory, readable only by the owner. `data_dirs` are the member's own directories.
+    pub(super) fn create(series: &Series, data_dirs: &[PathBuf]) -> Result<Partial, Error> {
+        let directory = &series.directory;
         DirBuilder::new()
             .mode(0o700)
             .recursive(true)
             .create(directory)
-            .map_err(failed("create", directory))?;
+            .map_err(file_error("create", directory))?;
+
         series.remove_partial()?;
+        let path = &series.partial;
         let file = File::options()
             .read(true)
             .write(true)
             .create_new(true)
             .mode(0o600)
             .open(path);
-        let file = file.map_err(failed("create", path))?;
-        let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
-        let is_beside_data = data.iter().any(|data| device(data) == device(directory));
+        let file = file.map_err(file_error("create", path))?;
+
+        let shares_disk_with_data = data_dirs
+            .iter()
+            .any(|data_dir| device(data_dir) == device(directory));
         Ok(Partial {
             file,
             path: path.clone(),
-            is_beside_data,
+            shares_disk_with_data,
         })
     }
 
     /// Appends a chunk of a snapshot, if there is also room for the `remaining` bytes.
     pub(super) fn append(&mut self, chunk: &[u8], remaining: u64) -> Result<(), Error> {
-        // This is checked for each chunk, because others use the disk too.
-        ensure_room(
-            free_bytes(&self.file),
-            chunk.len() as u64 + remaining,
-            self.is_beside_data,
-        )?;
+        // Check the free space for each chunk, because other processes use the disk too.
+        let needed = chunk.len() as u64 + remaining;
+        ensure_room(free_bytes(&self.file), needed, self.shares_disk_with_data)?;
+
         // Sync each chunk, because one large sync at the end could stall writes to the log.
         self.file
             .write_all(chunk)
             .and_then(|()| self.file.sync_data())
-            .map_err(failed("write", &self.path))?;
-        evict(&self.file);
+            .map_err(file_error("write", &self.path))?;
+        drop_from_page_cache(&self.file);
         Ok(())
     }
 
     /// Completes the file, and verifies it by reading it back. Returns the revision of the snapshot.
     pub(super) fn finish(self) -> Result<i64, Error> {
         let Partial { mut file, path, .. } = self;
-        file.sync_all().map_err(failed("write", &path))?;
-        evict(&file);
-        file.rewind().map_err(failed("read", &path))?;
+        file.sync_all().map_err(file_error("write", &path))?;
+        drop_from_page_cache(&file);
+
+        file.rewind().map_err(file_error("read", &path))?;
         let header =
             verify(&mut BufReader::new(Uncached::new(&file))).map_err(Error::Unverified)?;
-        evict(&file);
+        drop_from_page_cache(&file);
         Ok(header.revision)
     }
 }
 
-fn ensure_room(free: Option<u64>, needed: u64, is_beside_data: bool) -> Result<(), Error> {
-    let reserved = if is_beside_data { RESERVED_BYTES } else { 0 };
-    match free.map_or(0, |free| (needed + reserved).saturating_sub(free)) {
+fn device(path: &Path) -> Option<u64> {
+    Some(fs::metadata(path).ok()?.dev())
+}
+
+fn ensure_room(free: Option<u64>, needed: u64, shares_disk_with_data: bool) -> Result<(), Error> {
+    let Some(free) = free else {
+        return Ok(());
+    };
+
+    let reserved = if shares_disk_with_data {
+        RESERVED_BYTES
+    } else {
+        0
+    };
+    match (needed + reserved).saturating_sub(free) {
         0 => Ok(()),
-        missing if is_beside_data => Err(Error::NoSpaceBesideData { missing }),
+        missing if shares_disk_with_data => Err(Error::NoSpaceBesideData { missing }),
         missing => Err(Error::NoSpace { missing }),
     }
 }
@@ -240,9 +261,10 @@ fn free_bytes(file: &File) -> Option<u64> {
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-/// Asks the system to drop a synced file from its cache. Reads then come from the disk, and the store keeps the cache.
+/// Asks the system to drop a synced file from the page cache. Verification then reads from the disk, and the snapshot
+/// doesn't displace the store's pages.
 #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
-fn evict(file: &File) {
+fn drop_from_page_cache(file: &File) {
     // This is only a hint.
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
@@ -259,17 +281,17 @@ fn sync(directory: &Path) -> Result<(), Error> {
         {
             Ok(())
         }
-        synced => synced.map_err(failed("sync", directory)),
+        synced => synced.map_err(file_error("sync", directory)),
     }
 }
 
 fn remove(path: &Path) -> Result<(), Error> {
     unless_missing(fs::remove_file(path))
         .map(drop)
-        .map_err(failed("delete", path))
+        .map_err(file_error("delete", path))
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
+fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
     move |cause| Error::File {
         action,
         path: path.to_owned(),
@@ -296,6 +318,7 @@ mod tests {
             Default::default(),
         )
         .unwrap();
+
         let mut snapshot = store.snapshot("test").unwrap();
         let mut trailer = Trailer::default();
         let mut data: Vec<u8> = std::iter::from_fn(|| snapshot.next_chunk(1 << 20).unwrap())
@@ -303,12 +326,14 @@ mod tests {
             .collect();
         trailer.update(&data);
         data.extend(trailer.finish());
+
         for changed in [None, Some(0), Some(60), Some(data.len() - 1)] {
             let mut partial = Partial::create(&series, &[]).unwrap();
             partial.append(&data, 0).unwrap();
             if let Some(at) = changed {
                 partial.file.write_all_at(&[!data[at]], at as u64).unwrap();
             }
+
             assert_eq!(
                 partial.finish().ok(),
                 changed.is_none().then_some(1),
@@ -324,9 +349,11 @@ mod tests {
             Series::new(directory.path(), member, 1, lineage)
                 .name(Duration::from_secs(seconds), revision)
         };
+
         let verified = name("m", 2, 0, 4);
         assert_eq!(verified, "m-1970-01-01T00-00-00Z-r4-0000000000000002.snap");
         assert!(name("../m", 2, 0, 4).starts_with(".._m-"));
+
         let deleted = [name("m", 2, 4_000_000_000, 5), name("m", 2, 10, 6)];
         let kept = [
             verified.clone(),
@@ -337,6 +364,7 @@ mod tests {
             name("m", 2, 0, 1).replace("-r1", "-r01"),
             "backup.snap".to_owned(),
         ];
+
         for name in kept.iter().chain(&deleted) {
             fs::write(directory.path().join(name), [0; (BLOCK + HASH) as usize]).unwrap();
         }

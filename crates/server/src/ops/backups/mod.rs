@@ -27,7 +27,7 @@ use crate::version;
 const CHUNK_BYTES: usize = 4 << 20;
 
 /// Time after which an attempt fails if the member has not caught up with its cluster.
-const CATCH_UP_TIME: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time after which an attempt fails if a write to its file hasn't finished.
 const STALL_TIME: Duration = Duration::from_secs(30);
@@ -81,10 +81,10 @@ pub(crate) struct Scheduler {
     node: Arc<Node>,
     settings: SnapshotConfig,
     /// Directories with the data of the member.
-    data: [PathBuf; 2],
+    data_dirs: [PathBuf; 2],
     metrics: SnapshotMetrics,
     /// The last period that is known to have a snapshot.
-    done: Option<u64>,
+    last_saved_period: Option<u64>,
 }
 
 impl Scheduler {
@@ -97,22 +97,23 @@ impl Scheduler {
         Some(Scheduler {
             settings: config.snapshots.clone()?,
             node: node.clone(),
-            data: [config.data_dir.clone(), config.wal_dir.clone()],
+            data_dirs: [config.data_dir.clone(), config.wal_dir.clone()],
             metrics: metrics.clone(),
-            done: None,
+            last_saved_period: None,
         })
     }
 
     /// Never returns. Cancel safe: the next snapshot replaces an incomplete file.
     pub(crate) async fn run(mut self) {
-        self.metrics
-            .interval
-            .set(self.settings.interval.as_secs() as i64);
-        // The metric must not wait for the cluster. If this fails, so does the first attempt, which reports it.
+        let interval_seconds = self.settings.interval.as_secs() as i64;
+        self.metrics.interval.set(interval_seconds);
+        // Set the metric of the last success now, without waiting for the cluster. An error is ignored here, since the
+        // first attempt reports it.
         let _ = self.find_newest(self.now()).await;
+
         let mut retry_pause = MIN_RETRY_PAUSE;
         loop {
-            let pause = match self.attempt().await {
+            let pause = match self.save_if_due().await {
                 Ok(pause) => {
                     retry_pause = MIN_RETRY_PAUSE;
                     pause
@@ -121,29 +122,32 @@ impl Scheduler {
                     self.metrics.failures.inc();
                     warn!(%error, directory = %self.settings.directory.display(), "a scheduled snapshot has failed");
                     if matches!(error, Error::NotCurrent) {
-                        // The attempt has waited, and the next one does too.
+                        // Retry at once, since the attempt has already waited for `CATCH_UP_TIMEOUT`.
                         continue;
                     }
+
                     let pause = retry_pause.min(self.rest_of_period(self.now()));
                     retry_pause = (retry_pause * 2).min(MAX_RETRY_PAUSE);
                     pause
                 }
             };
-            // This uses the monotonic clock, so jumps of the time can't cause a burst of snapshots.
+
+            // `sleep` uses the monotonic clock, so jumps of the wall clock can't cause a burst of snapshots.
             sleep(pause).await;
         }
     }
 
     /// Takes a snapshot, unless the current period has one. Returns the time until the next period.
-    async fn attempt(&mut self) -> Result<Duration, Error> {
-        let caught_up = timeout(CATCH_UP_TIME, self.node.leadership.caught_up()).await;
+    async fn save_if_due(&mut self) -> Result<Duration, Error> {
+        let caught_up = timeout(CATCH_UP_TIMEOUT, self.node.leadership.caught_up()).await;
         caught_up.map_err(|_| Error::NotCurrent)??;
         self.ensure_trusted()?;
+
         let now = self.now();
-        if self.done.is_none() {
-            self.done = self.find_newest(now).await?.map(|time| self.period(time));
+        if self.last_saved_period.is_none() {
+            self.last_saved_period = self.find_newest(now).await?.map(|time| self.period(time));
         }
-        if self.done == Some(self.period(now)) {
+        if self.last_saved_period == Some(self.period(now)) {
             return Ok(self.rest_of_period(now));
         }
 
@@ -151,11 +155,12 @@ impl Scheduler {
         let saved = self.save(&series, now).await;
         if saved.is_err() {
             let series = series.clone();
-            // The first error is the one to report, and the next attempt removes the file too.
+            // Ignore an error here, in favour of the original one. The next attempt also removes the file.
             let _ = self.blocking(move || series.remove_partial()).await;
         }
         let saved = saved?;
-        self.done = Some(self.period(now));
+
+        self.last_saved_period = Some(self.period(now));
         self.metrics.last_success.set(now.as_secs() as i64);
         info!(path = %saved.display(), "saved a scheduled snapshot");
 
@@ -168,12 +173,13 @@ impl Scheduler {
         Ok(self.rest_of_period(self.now()))
     }
 
-    /// Fails if a snapshot of this member must not replace older ones.
+    /// Fails if this member's data may be wrong or incomplete, so that its snapshot must not displace older ones.
     fn ensure_trusted(&self) -> Result<(), Error> {
         self.node.integrity.check()?;
         if self.node.integrity.is_disputed() {
             return Err(Error::Disputed);
         }
+
         let view = self.node.view();
         if view.is_relay() {
             return Err(Error::Copy);
@@ -192,55 +198,64 @@ impl Scheduler {
     async fn find_newest(&self, now: Duration) -> Result<Option<Duration>, Error> {
         let series = self.series();
         let times = self.blocking(move || series.times()).await?;
+
         let newest = times
             .into_iter()
             .filter(|time| self.period(*time) <= self.period(now))
             .max();
-        self.metrics
-            .last_success
-            .set(newest.map_or(0, |time| time.as_secs() as i64));
+
+        let unix_seconds = newest.map_or(0, |time| time.as_secs() as i64);
+        self.metrics.last_success.set(unix_seconds);
         Ok(newest)
     }
 
     /// Writes and verifies a snapshot. Returns its path.
     async fn save(&self, series: &Series, now: Duration) -> Result<PathBuf, Error> {
         let creating = series.clone();
-        let data = self.data.clone();
+        let data_dirs = self.data_dirs.clone();
         let file = self
-            .blocking(move || Partial::create(&creating, &data))
+            .blocking(move || Partial::create(&creating, &data_dirs))
             .await?;
-        let file = self.fill(file).await?;
+
+        let file = self.write_snapshot(file).await?;
         let revision = self.blocking(move || file.finish()).await?;
+
         // Damage may have been found in the meantime.
         self.ensure_trusted()?;
         let series = series.clone();
         self.blocking(move || series.commit(now, revision)).await
     }
 
-    async fn fill(&self, mut file: Partial) -> Result<Partial, Error> {
+    /// Takes a snapshot of the store, and writes it to `file` chunk by chunk.
+    async fn write_snapshot(&self, mut file: Partial) -> Result<Partial, Error> {
         let mut snapshot = self
             .node
             .maintenance
             .snapshot(version::STENTOR_VERSION)
             .await?;
+
         loop {
-            let (rest, chunk) = snapshot.next_chunk(CHUNK_BYTES).await?;
+            let (rest_of_snapshot, chunk) = snapshot.next_chunk(CHUNK_BYTES).await?;
             let Some(chunk) = chunk else { return Ok(file) };
-            let remaining = rest.remaining_bytes();
+
+            let remaining = rest_of_snapshot.remaining_bytes();
             let mut writing =
                 pin!(self.blocking(move || file.append(&chunk, remaining).map(|()| file)));
             let Ok(written) = timeout(STALL_TIME, &mut writing).await else {
-                // Compaction waits for the snapshot. We wait for the write, so that blocked threads don't pile up.
-                drop(rest);
+                // Drop the snapshot at once, since it holds back compaction. Still wait for the write, so that further
+                // attempts don't pile up blocked threads.
+                drop(rest_of_snapshot);
                 warn!("a scheduled snapshot is stuck: its disk doesn't respond");
                 return writing.await.and(Err(Error::Stalled));
             };
+
             file = written?;
-            snapshot = rest;
+            snapshot = rest_of_snapshot;
         }
     }
 
-    /// Runs file operations. They never hold the store, so a disk that hangs doesn't keep the member from stopping.
+    /// Runs a file operation on a blocking thread. `call` must not hold the store, so that a hung disk can't keep the
+    /// member from stopping.
     async fn blocking<T: Send + 'static>(
         &self,
         call: impl FnOnce() -> Result<T, Error> + Send + 'static,
@@ -259,7 +274,7 @@ impl Scheduler {
         )
     }
 
-    /// Returns the cluster time since 1970.
+    /// Returns the wall-clock time since 1970.
     fn now(&self) -> Duration {
         Duration::from_millis((self.node.local.environment.wall_unix_ms)())
     }

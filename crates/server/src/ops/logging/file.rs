@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 
 use jiff::Timestamp;
-use stentor_proto::durable;
+use stentor_conventions::durable;
 
 use super::rotated::RotatedFiles;
 use crate::config::LogRotation;
@@ -30,8 +30,8 @@ pub(crate) struct LogFile {
 }
 
 impl LogFile {
-    /// Opens the file, and creates it with the permissions `mode` if it doesn't exist. If these give others no access,
-    /// they also lose it to an existing file.
+    /// Opens the file, and creates it with the permissions `mode` if it doesn't exist. If `mode` denies access to other
+    /// users, their access to an existing file is removed too.
     pub(crate) fn open(
         path: &Path,
         rotation: Option<LogRotation>,
@@ -66,15 +66,16 @@ impl LogFile {
     /// # Errors
     /// Returns an error if the file can't be rotated. It then continues to grow, as described for [`LogFile::write`].
     pub(crate) fn make_room(&mut self, bytes: usize) -> io::Result<()> {
-        match &self.rotated {
-            Some(rotated)
-                if self.size > 0 && self.size + bytes as u64 > rotated.rotation.max_size =>
-            {
-                self.size = 0;
-                self.rotate(rotated.clone())
-            }
-            _ => Ok(()),
+        let Some(rotated) = &self.rotated else {
+            return Ok(());
+        };
+        if self.size == 0 || self.size + bytes as u64 <= rotated.rotation.max_size {
+            return Ok(());
         }
+
+        // The size is reset even if the rotation fails, which postpones the next attempt.
+        self.size = 0;
+        self.rotate(rotated.clone())
     }
 
     /// Appends all of `lines`, or nothing.
@@ -88,20 +89,25 @@ impl LogFile {
                 Ok(count @ 1..) => written += count,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 failed => {
-                    if written > 0
-                        && let Ok(metadata) = self.file.metadata()
-                    {
-                        // Pipes and devices can't be truncated.
-                        let _ = self
-                            .file
-                            .set_len(metadata.len().saturating_sub(written as u64));
-                    }
-                    return failed.and(Err(ErrorKind::WriteZero.into()));
+                    self.remove_last(written);
+                    return Err(failed.err().unwrap_or(ErrorKind::WriteZero.into()));
                 }
             }
         }
+
         self.size += written as u64;
         Ok(())
+    }
+
+    /// Removes the bytes of an incomplete write from the end of the file, if possible.
+    fn remove_last(&self, bytes: usize) {
+        if bytes > 0
+            && let Ok(metadata) = self.file.metadata()
+        {
+            let length = metadata.len().saturating_sub(bytes as u64);
+            // Pipes and devices can't be truncated.
+            let _ = self.file.set_len(length);
+        }
     }
 
     /// Makes the appended lines survive a power failure. Does nothing for pipes and devices.
@@ -109,12 +115,14 @@ impl LogFile {
         if !self.file.metadata()?.is_file() {
             return Ok(());
         }
+
         if !std::mem::replace(&mut self.is_name_synced, true)
             && let Err(error) = durable::sync(durable::parent(&self.path))
         {
-            // The server may have access to the file alone.
+            // Only warn, since the server may have access to the file but not to its directory.
             tracing::warn!(path = %self.path.display(), %error, "can't sync the directory of a log file");
         }
+
         self.file.sync_data()
     }
 
@@ -125,13 +133,14 @@ impl LogFile {
     pub(crate) fn reopen(&mut self) -> io::Result<()> {
         let permissions = self.file.metadata()?.permissions();
         let is_new = !self.path.exists();
+
         (self.file, self.size) = open(&self.path, self.mode)?;
         self.is_name_synced = false;
+
         if is_new {
-            self.file.set_permissions(permissions)
-        } else {
-            Ok(())
+            self.file.set_permissions(permissions)?;
         }
+        Ok(())
     }
 
     fn rotate(&mut self, rotated: RotatedFiles) -> io::Result<()> {
@@ -139,6 +148,7 @@ impl LogFile {
         let backup = rotated.next(Timestamp::now());
         // If another program has moved the file, only a new one is needed.
         unless_missing(fs::rename(&self.path, &backup))?;
+
         self.file = match open(&self.path, self.mode) {
             Ok((file, _)) => file,
             Err(error) => {
@@ -149,19 +159,25 @@ impl LogFile {
         };
         self.is_name_synced = false;
         self.file.set_permissions(permissions)?;
-        // Only one cleanup runs at a time. The next one handles files that it misses.
-        if self.cleaning.as_ref().is_none_or(JoinHandle::is_finished) {
-            let clean = move || {
-                if let Err(error) = rotated.clean(Timestamp::now()) {
-                    tracing::warn!(%error, "can't remove or compress old log files");
-                }
-            };
-            self.cleaning = Some(
-                thread::Builder::new()
-                    .name("log-rotation".to_owned())
-                    .spawn(clean)?,
-            );
+
+        self.start_cleaning(rotated)
+    }
+
+    /// Removes and compresses old files on another thread.
+    fn start_cleaning(&mut self, rotated: RotatedFiles) -> io::Result<()> {
+        // Only one cleanup runs at a time. The next cleanup handles the files that the running one misses.
+        if let Some(running) = &self.cleaning
+            && !running.is_finished()
+        {
+            return Ok(());
         }
+
+        let thread = thread::Builder::new().name("log-rotation".to_owned());
+        self.cleaning = Some(thread.spawn(move || {
+            if let Err(error) = rotated.clean(Timestamp::now()) {
+                tracing::warn!(%error, "can't remove or compress old log files");
+            }
+        })?);
         Ok(())
     }
 }
@@ -169,7 +185,9 @@ impl LogFile {
 impl Drop for LogFile {
     fn drop(&mut self) {
         // No thread may outlive a server inside another program.
-        self.cleaning.take().map(JoinHandle::join);
+        if let Some(cleaning) = self.cleaning.take() {
+            let _ = cleaning.join();
+        }
     }
 }
 
@@ -186,17 +204,21 @@ fn open(path: &Path, mode: u32) -> io::Result<(File, u64)> {
             format!("can't open the log file {}: {error}", path.display()),
         )
     })?;
-    let found = file.metadata()?;
-    // The group keeps its access, which is how an operator lets a collector read the file.
-    let old = found.permissions().mode();
-    let excess = 0o006 & !mode;
-    if found.is_file()
-        && old & excess != 0
-        && let Err(error) = file.set_permissions(fs::Permissions::from_mode(old & !excess))
+
+    let metadata = file.metadata()?;
+    // Remove the access of other users that `mode` doesn't grant. The group keeps its access, which is how an operator
+    // lets a log collector read the file.
+    let old_mode = metadata.permissions().mode();
+    let denied_to_others = 0o006 & !mode;
+    if metadata.is_file()
+        && old_mode & denied_to_others != 0
+        && let Err(error) =
+            file.set_permissions(fs::Permissions::from_mode(old_mode & !denied_to_others))
     {
         tracing::warn!(path = %path.display(), %error, "can't make a log file private: other users have access to it");
     }
-    Ok((file, found.len()))
+
+    Ok((file, metadata.len()))
 }
 
 #[cfg(test)]
@@ -232,6 +254,7 @@ mod tests {
         let path = directory.path().join("test.log");
         fs::write(&path, "before\n").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+
         let mut log = LogFile::open(&path, rotation(12), 0o666).unwrap();
         for line in [
             "one\n",
@@ -242,6 +265,7 @@ mod tests {
         ] {
             log.write(line.as_bytes()).unwrap();
         }
+
         assert_eq!(
             contents(directory.path()),
             [
@@ -264,6 +288,7 @@ mod tests {
         fs::create_dir(path.parent().unwrap()).unwrap();
         let mut log = LogFile::open(&path, rotation(8), 0o666).unwrap();
         log.write(b"one two\n").unwrap();
+
         // The path no longer exists, but the file is still open.
         let moved = directory.path().join("moved");
         fs::rename(path.parent().unwrap(), &moved).unwrap();
@@ -278,11 +303,13 @@ mod tests {
         let path = directory.path().join("test.log");
         let moved = directory.path().join("moved");
         let mut log = LogFile::open(&path, None, 0o666).unwrap();
+
         log.write(b"one\n").unwrap();
         fs::rename(&path, &moved).unwrap();
         log.write(b"two\n").unwrap();
         log.reopen().unwrap();
         log.write(b"three\n").unwrap();
+
         assert_eq!(contents(directory.path()), ["one\ntwo\n", "three\n"]);
     }
 
@@ -300,6 +327,7 @@ mod tests {
             assert_eq!(fs::read(&path).unwrap(), line.repeat(written));
             return;
         }
+
         let directory = tempfile::tempdir().unwrap();
         let name = concat!(module_path!(), "::a_line_that_fits_only_in_part_is_removed");
         let ended = std::process::Command::new("sh")
@@ -309,6 +337,7 @@ mod tests {
             .env(LOG, directory.path().join("test.log"))
             .output()
             .unwrap();
+
         assert!(ended.status.success(), "{ended:?}");
         assert!(directory.path().join("test.log").exists());
     }

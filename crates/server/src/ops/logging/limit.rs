@@ -5,40 +5,40 @@ use std::time::{Duration, Instant};
 
 use tracing::callsite::Identifier;
 
-use super::record::Record;
+use super::record::LogRecord;
 
 /// Period after which the counts start again.
 pub(super) const WINDOW: Duration = Duration::from_secs(10);
-/// Maximum number of lines per period with the same message from the same place in the code.
-const SAME_MESSAGE: u32 = 10;
-/// Maximum number of lines per period from the same place in the code. Messages may contain data from clients, so a
-/// limit for each message is not enough.
-const SAME_PLACE: u32 = 100;
-/// Number of bytes per period after which a place in the code logs no more lines. There is no limit for all places
-/// together, with which a client could hide other lines.
-const PLACE_BYTES: usize = 32 << 10;
-/// Message that stands for all further messages of a place.
-const OTHERS: &str = "(several messages)";
+/// Maximum number of lines per period with the same message from the same callsite.
+const MAX_LINES_PER_MESSAGE: u32 = 10;
+/// Maximum number of lines per period from the same callsite. Messages may contain data from clients, so a limit for
+/// each message is not enough.
+const MAX_LINES_PER_CALLSITE: u32 = 100;
+/// Number of bytes per period after which a callsite logs no more lines. There is no global limit, since a client could
+/// exhaust it to suppress unrelated lines.
+const MAX_BYTES_PER_CALLSITE: usize = 32 << 10;
+/// Placeholder under which new messages are counted once their callsite is over its limits. This bounds the memory.
+const OTHER_MESSAGES: &str = "(several messages)";
 
 /// Counts the lines of the current window.
 #[derive(Debug)]
 pub(super) struct Limiter {
-    ends: Instant,
-    places: HashMap<Identifier, Place>,
+    window_end: Instant,
+    callsites: HashMap<Identifier, CallsiteCounts>,
 }
 
 #[derive(Debug, Default)]
-struct Place {
+struct CallsiteCounts {
     level: &'static str,
     caller: String,
     logged: u32,
     bytes: usize,
-    /// Counts for the messages that were logged, and for [`OTHERS`].
-    messages: HashMap<String, Count>,
+    /// Counts for the messages that were logged, and for [`OTHER_MESSAGES`].
+    messages: HashMap<String, MessageCounts>,
 }
 
 #[derive(Debug, Default)]
-struct Count {
+struct MessageCounts {
     logged: u32,
     suppressed: u64,
 }
@@ -46,30 +46,36 @@ struct Count {
 impl Limiter {
     pub(super) fn new(now: Instant) -> Limiter {
         Limiter {
-            ends: now + WINDOW,
-            places: HashMap::new(),
+            window_end: now + WINDOW,
+            callsites: HashMap::new(),
         }
     }
 
     /// Returns whether to log this line.
-    pub(super) fn admit(&mut self, place: Identifier, line: &Record) -> bool {
-        let place = self.places.entry(place).or_insert_with(|| Place {
-            level: line.level,
-            caller: line.caller.clone(),
-            ..Place::default()
-        });
-        let has_room = place.logged < SAME_PLACE && place.bytes < PLACE_BYTES;
-        let message = if has_room || place.messages.contains_key(&line.msg) {
+    pub(super) fn admit(&mut self, callsite: Identifier, line: &LogRecord) -> bool {
+        let callsite = self
+            .callsites
+            .entry(callsite)
+            .or_insert_with(|| CallsiteCounts {
+                level: line.level,
+                caller: line.caller.clone(),
+                ..CallsiteCounts::default()
+            });
+
+        let is_within_limits =
+            callsite.logged < MAX_LINES_PER_CALLSITE && callsite.bytes < MAX_BYTES_PER_CALLSITE;
+        let message = if is_within_limits || callsite.messages.contains_key(&line.msg) {
             &line.msg
         } else {
-            OTHERS
+            OTHER_MESSAGES
         };
-        let count = place.messages.entry(message.to_owned()).or_default();
-        let is_admitted = has_room && count.logged < SAME_MESSAGE;
+        let count = callsite.messages.entry(message.to_owned()).or_default();
+
+        let is_admitted = is_within_limits && count.logged < MAX_LINES_PER_MESSAGE;
         if is_admitted {
             count.logged += 1;
-            place.logged += 1;
-            place.bytes += line.json().len();
+            callsite.logged += 1;
+            callsite.bytes += line.json().len();
         } else {
             count.suppressed += 1;
         }
@@ -77,31 +83,23 @@ impl Limiter {
     }
 
     /// Starts the next period if the current one is over. Returns a line for each message that was suppressed.
-    pub(super) fn next_window(&mut self, now: Instant) -> Vec<Record> {
-        if now < self.ends {
+    pub(super) fn next_window(&mut self, now: Instant) -> Vec<LogRecord> {
+        if now < self.window_end {
             return Vec::new();
         }
-        self.ends = now + WINDOW;
+        self.window_end = now + WINDOW;
+
         let mut lines = Vec::new();
-        for (
-            _,
-            Place {
-                level,
-                caller,
-                messages,
-                ..
-            },
-        ) in self.places.drain()
-        {
-            for (message, Count { suppressed, .. }) in messages
-                .into_iter()
-                .filter(|(_, count)| count.suppressed > 0)
-            {
-                let line = Record::new(level, caller.clone(), "repeated lines were suppressed");
-                lines.push(
-                    line.with("line", message.into())
-                        .with("count", suppressed.into()),
-                );
+        for (_, callsite) in self.callsites.drain() {
+            for (message, count) in callsite.messages {
+                if count.suppressed > 0 {
+                    let caller = callsite.caller.clone();
+                    let line =
+                        LogRecord::new(callsite.level, caller, "repeated lines were suppressed")
+                            .with("line", message.into())
+                            .with("count", count.suppressed.into());
+                    lines.push(line);
+                }
             }
         }
         lines
@@ -115,26 +113,26 @@ mod tests {
     use super::*;
 
     /// Returns two places in the code.
-    fn places() -> [Identifier; 2] {
+    fn callsites() -> [Identifier; 2] {
         let one = tracing::callsite!(name: "one", kind: tracing::metadata::Kind::EVENT, fields: );
         let other =
             tracing::callsite!(name: "other", kind: tracing::metadata::Kind::EVENT, fields: );
         [one.metadata().callsite(), other.metadata().callsite()]
     }
 
-    fn line(message: &str) -> Record {
-        Record::new("warn", "tls/listener.rs:7".to_owned(), message)
+    fn line(message: &str) -> LogRecord {
+        LogRecord::new("warn", "tls/listener.rs:7".to_owned(), message)
     }
 
     /// Returns how many of these lines are logged.
     fn admitted(
         limiter: &mut Limiter,
-        place: &Identifier,
+        callsite: &Identifier,
         lines: impl IntoIterator<Item = String>,
     ) -> usize {
         lines
             .into_iter()
-            .filter(|message| limiter.admit(place.clone(), &line(message)))
+            .filter(|message| limiter.admit(callsite.clone(), &line(message)))
             .count()
     }
 
@@ -145,14 +143,16 @@ mod tests {
     #[test]
     fn suppressed_lines_are_counted_and_reported_once() {
         let now = Instant::now();
-        let [place, other] = places();
+        let [callsite, other] = callsites();
         let mut limiter = Limiter::new(now);
-        assert_eq!(admitted(&mut limiter, &place, same(500)), 10);
+
+        assert_eq!(admitted(&mut limiter, &callsite, same(500)), 10);
         assert_eq!(
-            admitted(&mut limiter, &place, ["another message".to_owned()]),
+            admitted(&mut limiter, &callsite, ["another message".to_owned()]),
             1
         );
         assert_eq!(admitted(&mut limiter, &other, same(7)), 7, "another place");
+
         assert!(limiter.next_window(now + WINDOW / 2).is_empty());
         let reports = limiter.next_window(now + WINDOW);
         let [report] = &reports[..] else {
@@ -167,9 +167,10 @@ mod tests {
             (&report["line"], &report["count"]),
             (&"refused".into(), &490.into())
         );
+
         assert!(limiter.next_window(now + WINDOW * 2).is_empty());
         assert_eq!(
-            admitted(&mut limiter, &place, same(500)),
+            admitted(&mut limiter, &callsite, same(500)),
             10,
             "in the next window"
         );
@@ -178,13 +179,14 @@ mod tests {
     #[test]
     fn client_controlled_messages_are_bounded() {
         let now = Instant::now();
-        let [place, _] = places();
+        let [callsite, _] = callsites();
         let mut limiter = Limiter::new(now);
         let messages = (0..10_000).map(|n| format!("no such key: {n}"));
         assert_eq!(
-            admitted(&mut limiter, &place, messages),
-            SAME_PLACE as usize
+            admitted(&mut limiter, &callsite, messages),
+            MAX_LINES_PER_CALLSITE as usize
         );
+
         let reports = limiter.next_window(now + WINDOW);
         assert_eq!(reports.len(), 1);
         assert!(

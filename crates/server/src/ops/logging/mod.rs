@@ -15,6 +15,7 @@ mod tests;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io;
+use std::panic::PanicHookInfo;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,8 +30,8 @@ use crate::config::LogConfig;
 pub(crate) use file::LogFile;
 use limit::Limiter;
 pub(crate) use output::DROPPED_LINES;
-use output::Output;
-use record::Record;
+use output::QueuedOutput;
+use record::LogRecord;
 
 /// Interval at which to call [`Logger::report_suppressed`].
 pub const REPORT_SUPPRESSED_EVERY: Duration = limit::WINDOW;
@@ -38,8 +39,8 @@ pub const REPORT_SUPPRESSED_EVERY: Duration = limit::WINDOW;
 /// Maximum time by which a stuck output delays the end of the process. Docker kills it 10 s after SIGTERM.
 const FLUSH_TIME: Duration = Duration::from_secs(2);
 
-/// Prefix of this project's crates. Other crates are logged from level `WARN` on.
-const OWN: &str = "stentor";
+/// Prefix of this project's crates. Other crates log only warnings and errors.
+const OWN_TARGET_PREFIX: &str = "stentor";
 
 /// Starts to write the log lines of this process to the configured outputs.
 ///
@@ -48,6 +49,7 @@ const OWN: &str = "stentor";
 pub fn init(config: &LogConfig) -> io::Result<Logger> {
     let logger = Logger::open(config)?;
     install_panic_hook(logger.clone());
+
     tracing_subscriber::registry()
         .with(logger.clone())
         .try_init()
@@ -59,54 +61,56 @@ pub fn init(config: &LogConfig) -> io::Result<Logger> {
 /// logged in one line.
 fn install_panic_hook(logger: Logger) {
     std::panic::set_hook(Box::new(move |info| {
-        let payload = info.payload();
-        let why = payload
-            .downcast_ref::<&str>()
-            .copied()
-            .or(payload.downcast_ref().map(String::as_str))
-            .unwrap_or("unknown");
-        let thread = std::thread::current()
-            .name()
-            .unwrap_or("unnamed")
-            .to_owned();
-        let caller = info
-            .location()
-            .map(|at| record::caller(at.file(), at.line()))
-            .unwrap_or_default();
-        // Never "fatal": some start scripts for etcd delete the data directory when they read that level.
-        let mut record = Record::new("panic", caller, "panic: the process ends")
-            .with("error", why.into())
-            .with("thread", thread.into());
-        let backtrace = Backtrace::capture();
-        if backtrace.status() == BacktraceStatus::Captured {
-            record = record.with("backtrace", backtrace.to_string().into());
-        }
-        logger.write(&record);
+        logger.write(&describe_panic(info));
         logger.flush();
         std::process::abort();
     }));
 }
 
+fn describe_panic(info: &PanicHookInfo<'_>) -> LogRecord {
+    let payload = info.payload();
+    let why = match payload.downcast_ref::<&str>() {
+        Some(text) => text,
+        None => payload.downcast_ref().map_or("unknown", String::as_str),
+    };
+    let caller = match info.location() {
+        Some(at) => record::caller(at.file(), at.line()),
+        None => String::new(),
+    };
+    let thread = std::thread::current();
+
+    // The level is not "fatal", since some start scripts for etcd delete the data directory when they read that.
+    let record = LogRecord::new("panic", caller, "panic: the process ends")
+        .with("error", why.into())
+        .with("thread", thread.name().unwrap_or("unnamed").into());
+
+    let backtrace = Backtrace::capture();
+    match backtrace.status() {
+        BacktraceStatus::Captured => record.with("backtrace", backtrace.to_string().into()),
+        _ => record,
+    }
+}
+
 /// Writes log lines. Clones share their state.
 #[derive(Clone, Debug)]
-pub struct Logger(Arc<Inner>);
+pub struct Logger(Arc<LoggerState>);
 
 #[derive(Debug)]
-struct Inner {
+struct LoggerState {
     level: LevelFilter,
-    outputs: Vec<Output>,
+    outputs: Vec<QueuedOutput>,
     limiter: Mutex<Limiter>,
 }
 
 impl Logger {
     fn open(config: &LogConfig) -> io::Result<Logger> {
-        let outputs = config
-            .outputs
-            .iter()
-            .map(|output| Output::open(output, config))
-            .collect::<io::Result<Vec<_>>>()?;
+        let mut outputs = Vec::new();
+        for output in &config.outputs {
+            outputs.push(QueuedOutput::open(output, config)?);
+        }
+
         let limiter = Mutex::new(Limiter::new(Instant::now()));
-        Ok(Logger(Arc::new(Inner {
+        Ok(Logger(Arc::new(LoggerState {
             level: config.level,
             outputs,
             limiter,
@@ -116,7 +120,9 @@ impl Logger {
     /// Reopens all log files, after another program has moved them. If one can't be opened, logs the error and keeps
     /// using the previous file.
     pub fn reopen(&self) {
-        self.0.outputs.iter().for_each(Output::reopen);
+        for output in &self.0.outputs {
+            output.reopen();
+        }
         tracing::info!("reopened log files");
     }
 
@@ -126,20 +132,21 @@ impl Logger {
     }
 
     fn flush_until(&self, deadline: Instant) {
-        self.0
-            .outputs
-            .iter()
-            .for_each(|output| output.flush(deadline));
+        for output in &self.0.outputs {
+            output.flush(deadline);
+        }
     }
 
     /// Logs how many repeated lines were suppressed, if the current counting period is over. New log lines also trigger
     /// this report.
     pub fn report_suppressed(&self) {
         let suppressed = self.0.limiter.lock().next_window(Instant::now());
-        suppressed.iter().for_each(|record| self.write(record));
+        for record in &suppressed {
+            self.write(record);
+        }
     }
 
-    fn write(&self, record: &Record) {
+    fn write(&self, record: &LogRecord) {
         for output in &self.0.outputs {
             output.push(record);
         }
@@ -148,12 +155,12 @@ impl Logger {
 
 impl<S: Subscriber> Layer<S> for Logger {
     fn enabled(&self, metadata: &tracing::Metadata<'_>, _: Context<'_, S>) -> bool {
-        let least = if metadata.target().starts_with(OWN) {
+        let max_level = if metadata.target().starts_with(OWN_TARGET_PREFIX) {
             self.0.level
         } else {
             self.0.level.min(LevelFilter::WARN)
         };
-        *metadata.level() <= least
+        *metadata.level() <= max_level
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
@@ -161,19 +168,17 @@ impl<S: Subscriber> Layer<S> for Logger {
     }
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let record = Record::of(event);
+        let record = LogRecord::of(event);
+
         // Debug logging is never rate-limited.
         if *event.metadata().level() <= Level::INFO {
             self.report_suppressed();
-            if !self
-                .0
-                .limiter
-                .lock()
-                .admit(event.metadata().callsite(), &record)
-            {
+            let callsite = event.metadata().callsite();
+            if !self.0.limiter.lock().admit(callsite, &record) {
                 return;
             }
         }
+
         self.write(&record);
     }
 }

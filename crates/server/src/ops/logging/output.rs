@@ -14,56 +14,57 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 
 use super::LogFile;
-use super::record::{self, Record};
+use super::record::{self, LogRecord};
 use crate::config::{LogConfig, LogFormat, LogOutput};
 
-/// Size of the lines that may wait for an output: some thousands, which is enough for the bursts of debug logging.
+/// Maximum size of the lines queued for an output. This is a few thousand lines, enough for bursts of debug logging.
 pub(super) const QUEUE_BYTES: usize = 1 << 20;
 
 /// Number of lines that this process has dropped.
 pub(crate) static DROPPED_LINES: LazyLock<Counter> = LazyLock::new(Counter::default);
 
-/// Owns the thread, which ends after the last line when this is dropped. It isn't joined, since it may be stuck.
+/// A log output with its writer thread. When this is dropped, the thread writes the remaining lines and exits. It isn't
+/// joined, since it may be stuck.
 #[derive(Debug)]
-pub(super) struct Output {
-    queue: Arc<Queue>,
+pub(super) struct QueuedOutput {
+    queue: Arc<LineQueue>,
     format: LogFormat,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
-    backlog: Mutex<Backlog>,
+struct LineQueue {
+    backlog: Mutex<LineBacklog>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Backlog {
+struct LineBacklog {
     lines: VecDeque<Box<str>>,
     /// Size of the lines, including the one that is being written.
     bytes: usize,
-    /// Number of lines that are missing before the first one.
+    /// Number of lines that were dropped from the front of `lines`, and not reported yet.
     dropped: u64,
     should_reopen: bool,
     is_closed: bool,
 }
 
-enum Sink {
+enum LogSink {
     Stderr,
     Stdout,
     File(Box<LogFile>),
 }
 
-impl Output {
-    pub(super) fn open(output: &LogOutput, config: &LogConfig) -> io::Result<Output> {
+impl QueuedOutput {
+    pub(super) fn open(output: &LogOutput, config: &LogConfig) -> io::Result<QueuedOutput> {
         let sink = match output {
-            LogOutput::Stderr => Sink::Stderr,
-            LogOutput::Stdout => Sink::Stdout,
+            LogOutput::Stderr => LogSink::Stderr,
+            LogOutput::Stdout => LogSink::Stdout,
             LogOutput::File(path) => {
-                Sink::File(Box::new(LogFile::open(path, config.rotation, 0o666)?))
+                LogSink::File(Box::new(LogFile::open(path, config.rotation, 0o666)?))
             }
         };
         let format = config.format.unwrap_or_else(|| sink.default_format());
-        let output = Output {
+        let output = QueuedOutput {
             queue: Arc::default(),
             format,
         };
@@ -76,7 +77,7 @@ impl Output {
     }
 
     /// Queues a line, and drops the oldest ones if there is no room.
-    pub(super) fn push(&self, record: &Record) {
+    pub(super) fn push(&self, record: &LogRecord) {
         let line = record.format(self.format).into_boxed_str();
         self.update(|backlog| {
             backlog.bytes += line.len();
@@ -105,28 +106,29 @@ impl Output {
         );
     }
 
-    fn update(&self, change: impl FnOnce(&mut Backlog)) {
+    fn update(&self, change: impl FnOnce(&mut LineBacklog)) {
         change(&mut self.queue.backlog.lock());
         self.queue.changed.notify_all();
     }
 }
 
-impl Drop for Output {
+impl Drop for QueuedOutput {
     fn drop(&mut self) {
         self.update(|backlog| backlog.is_closed = true);
     }
 }
 
-impl Sink {
+impl LogSink {
     fn default_format(&self) -> LogFormat {
         match self {
-            Sink::Stderr if io::stderr().is_terminal() => LogFormat::Console,
-            Sink::Stdout if io::stdout().is_terminal() => LogFormat::Console,
+            LogSink::Stderr if io::stderr().is_terminal() => LogFormat::Console,
+            LogSink::Stdout if io::stdout().is_terminal() => LogFormat::Console,
             _ => LogFormat::Json,
         }
     }
 
-    fn drain(mut self, queue: &Queue, format: LogFormat) {
+    /// Writes the lines of the queue until it is closed and empty.
+    fn drain(mut self, queue: &LineQueue, format: LogFormat) {
         let mut backlog = queue.backlog.lock();
         loop {
             queue.changed.wait_while(&mut backlog, |backlog| {
@@ -135,28 +137,29 @@ impl Sink {
             let Some(line) = backlog.lines.pop_front() else {
                 return;
             };
+
             let dropped = take(&mut backlog.dropped);
             let should_reopen = take(&mut backlog.should_reopen);
             MutexGuard::unlocked(&mut backlog, || {
-                if should_reopen
-                    && let Sink::File(file) = &mut self
-                    && let Err(error) = file.reopen()
-                {
-                    tracing::warn!(%error, "can't reopen a log file");
+                if should_reopen {
+                    self.reopen();
                 }
                 if dropped > 0 {
-                    let caller = record::caller(file!(), line!());
-                    let gap = Record::new(
-                        "warn",
-                        caller,
-                        "lines were dropped, because the log output was blocked",
-                    );
-                    self.write(&gap.with("count", dropped.into()).format(format));
+                    self.write(&describe_gap(dropped).format(format));
                 }
                 self.write(&line);
             });
+
             backlog.bytes -= line.len();
             queue.changed.notify_all();
+        }
+    }
+
+    fn reopen(&mut self) {
+        if let LogSink::File(file) = self
+            && let Err(error) = file.reopen()
+        {
+            tracing::warn!(%error, "can't reopen a log file");
         }
     }
 
@@ -164,10 +167,17 @@ impl Sink {
     /// gone.
     fn write(&mut self, line: &str) {
         let _ = match self {
-            Sink::Stderr => io::stderr().write_all(line.as_bytes()),
+            LogSink::Stderr => io::stderr().write_all(line.as_bytes()),
             // Standard output is flushed at the end of each line.
-            Sink::Stdout => io::stdout().write_all(line.as_bytes()),
-            Sink::File(file) => file.write(line.as_bytes()),
+            LogSink::Stdout => io::stdout().write_all(line.as_bytes()),
+            LogSink::File(file) => file.write(line.as_bytes()),
         };
     }
+}
+
+/// Returns the line that takes the place of `dropped` lines.
+fn describe_gap(dropped: u64) -> LogRecord {
+    let caller = record::caller(file!(), line!());
+    let message = "lines were dropped, because the log output was blocked";
+    LogRecord::new("warn", caller, message).with("count", dropped.into())
 }

@@ -19,7 +19,7 @@ const FIELD_BYTES: usize = 4 << 10;
 const TRUNCATED: &str = "... (truncated)";
 
 #[derive(Debug)]
-pub(super) struct Record {
+pub(super) struct LogRecord {
     pub(super) level: &'static str,
     ts: String,
     pub(super) caller: String,
@@ -27,12 +27,12 @@ pub(super) struct Record {
     fields: Vec<(String, Value)>,
 }
 
-impl Record {
-    pub(super) fn new(level: &'static str, caller: String, msg: &str) -> Record {
+impl LogRecord {
+    pub(super) fn new(level: &'static str, caller: String, msg: &str) -> LogRecord {
         let ts = Timestamp::now()
             .strftime("%Y-%m-%dT%H:%M:%S%.6fZ")
             .to_string();
-        Record {
+        LogRecord {
             level,
             ts,
             caller,
@@ -41,7 +41,7 @@ impl Record {
         }
     }
 
-    pub(super) fn of(event: &Event<'_>) -> Record {
+    pub(super) fn of(event: &Event<'_>) -> LogRecord {
         let metadata = event.metadata();
         let level = match *metadata.level() {
             Level::ERROR => "error",
@@ -53,12 +53,13 @@ impl Record {
             metadata.file().unwrap_or("unknown"),
             metadata.line().unwrap_or(0),
         );
-        let mut record = Record::new(level, caller, "");
+
+        let mut record = LogRecord::new(level, caller, "");
         event.record(&mut record);
         record
     }
 
-    pub(super) fn with(mut self, name: &str, value: Value) -> Record {
+    pub(super) fn with(mut self, name: &str, value: Value) -> LogRecord {
         self.add(name, value);
         self
     }
@@ -89,6 +90,7 @@ impl Record {
             Value::from(self.caller.as_str()),
             Value::from(self.msg.as_str())
         );
+
         for (name, value) in &self.fields {
             let _ = write!(out, ",{}:{value}", Value::from(name.as_str()));
         }
@@ -100,6 +102,7 @@ impl Record {
     fn console(&self) -> String {
         let msg = self.msg.replace(char::is_control, " ");
         let mut out = format!("{}\t{}\t{}\t{msg}", self.ts, self.level, self.caller);
+
         if !self.fields.is_empty() {
             let fields: Map<String, Value> = self.fields.iter().cloned().collect();
             let _ = write!(out, "\t{}", Value::Object(fields));
@@ -109,7 +112,7 @@ impl Record {
     }
 }
 
-impl Visit for Record {
+impl Visit for LogRecord {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let text = bounded(format_args!("{value:?}"));
         if field.name() == "message" {
@@ -140,22 +143,26 @@ impl Visit for Record {
     }
 }
 
-/// Formats a text, and stops at [`FIELD_BYTES`].
+/// Formats a text, and truncates it so that it takes at most [`FIELD_BYTES`] once it is escaped for JSON.
 fn bounded(text: fmt::Arguments<'_>) -> String {
     struct Bounded {
         text: String,
-        room: usize,
+        remaining_bytes: usize,
     }
 
     impl fmt::Write for Bounded {
         fn write_str(&mut self, text: &str) -> fmt::Result {
             for character in text.chars() {
-                let in_json = match character {
+                let escaped_bytes = match character {
                     '\0'..' ' => 6,
                     '"' | '\\' => 2,
                     _ => character.len_utf8(),
                 };
-                self.room = self.room.checked_sub(in_json).ok_or(fmt::Error)?;
+                // The error stops the formatting, so that a huge value is never rendered completely.
+                self.remaining_bytes = self
+                    .remaining_bytes
+                    .checked_sub(escaped_bytes)
+                    .ok_or(fmt::Error)?;
                 self.text.push(character);
             }
             Ok(())
@@ -164,7 +171,7 @@ fn bounded(text: fmt::Arguments<'_>) -> String {
 
     let mut out = Bounded {
         text: String::new(),
-        room: FIELD_BYTES - TRUNCATED.len(),
+        remaining_bytes: FIELD_BYTES - TRUNCATED.len(),
     };
     if out.write_fmt(text).is_err() {
         out.text.push_str(TRUNCATED);

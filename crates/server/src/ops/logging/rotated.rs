@@ -16,15 +16,17 @@ use jiff::{SignedDuration, Timestamp};
 use crate::config::LogRotation;
 use crate::os::files;
 
-const TIME: &str = "%Y-%m-%dT%H-%M-%S%.3f";
+const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 const GZIP: &str = ".gz";
 
 /// Rotated files of one log file.
 #[derive(Clone, Debug)]
 pub(super) struct RotatedFiles {
     directory: PathBuf,
-    /// Parts of the file name before and after the time.
-    affixes: (String, String),
+    /// The part of a file name before the time.
+    prefix: String,
+    /// The part of a file name after the time.
+    suffix: String,
     pub(super) rotation: LogRotation,
     time_zone: TimeZone,
 }
@@ -44,12 +46,11 @@ impl RotatedFiles {
             .extension()
             .map(|extension| format!(".{}", extension.display()))
             .unwrap_or_default();
+
         RotatedFiles {
-            directory: stentor_proto::durable::parent(path).to_owned(),
-            affixes: (
-                format!("{}-", path.file_stem().unwrap_or_default().display()),
-                extension,
-            ),
+            directory: stentor_conventions::durable::parent(path).to_owned(),
+            prefix: format!("{}-", path.file_stem().unwrap_or_default().display()),
+            suffix: extension,
             rotation,
             time_zone: if rotation.local_time {
                 TimeZone::system()
@@ -61,37 +62,39 @@ impl RotatedFiles {
 
     /// Returns a path that no rotated file uses yet.
     pub(super) fn next(&self, mut now: Timestamp) -> PathBuf {
-        let (before, behind) = &self.affixes;
+        let RotatedFiles { prefix, suffix, .. } = self;
         loop {
             let time = now
                 .to_zoned_datetime(self.time_zone.clone())
-                .strftime(TIME)
+                .strftime(TIME_FORMAT)
                 .to_string();
-            let path = self.directory.join(format!("{before}{time}{behind}"));
-            if !path.exists() && !compressed(&path).exists() {
+            let path = self.directory.join(format!("{prefix}{time}{suffix}"));
+            if !path.exists() && !compressed_path(&path).exists() {
                 return path;
             }
+
             now += SignedDuration::from_millis(1);
         }
     }
 
-    /// Deletes files that are too old or too many, and compresses the others if enabled.
+    /// Deletes the files that exceed the maximum age or number, and compresses the others if that is enabled.
     pub(super) fn clean(&self, now: Timestamp) -> io::Result<()> {
         let mut backups: Vec<_> = files::names(&self.directory)?
             .iter()
-            .filter_map(|name| self.read(name))
+            .filter_map(|name| self.parse_name(name))
             .collect();
         backups.sort_by_key(|backup| std::cmp::Reverse(backup.rotated_at));
-        for (newer, backup) in backups.iter().enumerate() {
+
+        for (newer_files, backup) in backups.iter().enumerate() {
             let age = now.duration_since(backup.rotated_at).unsigned_abs();
             let is_too_old = now > backup.rotated_at
                 && self.rotation.max_age.is_some_and(|max_age| age > max_age);
-            if is_too_old
-                || self
-                    .rotation
-                    .max_backups
-                    .is_some_and(|count| newer >= count)
-            {
+            let is_surplus = self
+                .rotation
+                .max_backups
+                .is_some_and(|max| newer_files >= max);
+
+            if is_too_old || is_surplus {
                 fs::remove_file(&backup.path)?;
             } else if self.rotation.compress && !backup.is_compressed {
                 compress(&backup.path)?;
@@ -101,26 +104,27 @@ impl RotatedFiles {
     }
 
     /// Returns the rotated file with this name, or `None` if the name doesn't match.
-    fn read(&self, name: &str) -> Option<RotatedFile> {
-        let (before, behind) = &self.affixes;
-        let plain = name.strip_suffix(GZIP);
-        let time = plain
+    fn parse_name(&self, name: &str) -> Option<RotatedFile> {
+        let without_gzip = name.strip_suffix(GZIP);
+        let time = without_gzip
             .unwrap_or(name)
-            .strip_prefix(before.as_str())?
-            .strip_suffix(behind.as_str())?;
-        let time = DateTime::strptime(TIME, time)
+            .strip_prefix(&self.prefix)?
+            .strip_suffix(&self.suffix)?;
+
+        let time = DateTime::strptime(TIME_FORMAT, time)
             .ok()?
             .to_zoned_datetime(self.time_zone.clone())
             .ok()?;
+
         Some(RotatedFile {
             rotated_at: time.timestamp(),
-            is_compressed: plain.is_some(),
+            is_compressed: without_gzip.is_some(),
             path: self.directory.join(name),
         })
     }
 }
 
-fn compressed(path: &Path) -> PathBuf {
+fn compressed_path(path: &Path) -> PathBuf {
     let mut path = path.as_os_str().to_owned();
     path.push(GZIP);
     path.into()
@@ -128,16 +132,18 @@ fn compressed(path: &Path) -> PathBuf {
 
 /// Replaces a file by a compressed one, which gets its final name only when it is complete.
 fn compress(path: &Path) -> io::Result<()> {
-    let done = compressed(path);
-    let unfinished = done.with_extension("gz.unfinished");
+    let final_path = compressed_path(path);
+    let unfinished = final_path.with_extension("gz.unfinished");
     let mut from = File::open(path)?;
     let to = File::create(&unfinished)?;
     to.set_permissions(from.metadata()?.permissions())?;
+
     let mut encoder = GzEncoder::new(to, Compression::default());
     io::copy(&mut from, &mut encoder)?;
-    // Otherwise a power failure could leave neither file.
+
+    // Sync before deleting the original, or a power failure could lose both files.
     encoder.finish()?.sync_all()?;
-    stentor_proto::durable::rename(&unfinished, &done)?;
+    stentor_conventions::durable::rename(&unfinished, &final_path)?;
     fs::remove_file(path)
 }
 
@@ -163,6 +169,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let backups = RotatedFiles::new(&directory.path().join("a.log"), rotation);
         let first: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
+
         for day in 0..5 {
             fs::write(
                 backups.next(first + SignedDuration::from_secs(day * DAY)),
@@ -178,22 +185,25 @@ mod tests {
         ] {
             fs::write(directory.path().join(other), "other").unwrap();
         }
+
         backups
             .clean(first + SignedDuration::from_secs(5 * DAY + 1))
             .unwrap();
+
         let mut names = Vec::new();
         for entry in fs::read_dir(directory.path()).unwrap() {
             let path = entry.unwrap().path();
             let is_other = fs::read(&path).unwrap() == b"other";
-            names.extend(
-                (!is_other).then(|| path.file_name().unwrap().to_str().unwrap().to_owned()),
-            );
+            if !is_other {
+                names.push(path.file_name().unwrap().to_str().unwrap().to_owned());
+            }
         }
         assert_eq!(
             fs::read_dir(directory.path()).unwrap().count(),
             names.len() + 4,
             "a file that is no backup is gone"
         );
+
         names.sort();
         (directory, names)
     }
@@ -202,6 +212,7 @@ mod tests {
     fn old_files_are_removed_by_age_and_number() {
         let names = |rotation| left(rotation).1;
         assert_eq!(names(KEEP_ALL).len(), 5);
+
         let newest = [
             "a-2026-01-04T00-00-00.000.log",
             "a-2026-01-05T00-00-00.000.log",
@@ -213,6 +224,7 @@ mod tests {
             }),
             newest
         );
+
         let days = |days| Some(Duration::from_secs(days * DAY as u64));
         assert_eq!(
             names(LogRotation {
@@ -239,6 +251,7 @@ mod tests {
             ..KEEP_ALL
         });
         assert_eq!(names, ["a-2026-01-05T00-00-00.000.log.gz"]);
+
         let mut text = String::new();
         let file = File::open(directory.path().join(&names[0])).unwrap();
         flate2::read::GzDecoder::new(file)
@@ -257,18 +270,17 @@ mod tests {
             "log-2026-01-02T15-04-06.000",
             "log-2026-01-02T15-04-06.001",
         ];
+
         for name in names {
             let next = backups.next(now);
             assert_eq!(next, directory.path().join(name));
-            fs::write(
-                if name == names[1] {
-                    compressed(&next)
-                } else {
-                    next
-                },
-                "",
-            )
-            .unwrap();
+
+            let path = if name == names[1] {
+                compressed_path(&next)
+            } else {
+                next
+            };
+            fs::write(path, "").unwrap();
         }
     }
 }

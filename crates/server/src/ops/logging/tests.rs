@@ -40,12 +40,14 @@ fn a_line_is_one_json_object() {
         tracing::warn!(error = &error as &dyn std::error::Error, "two\nlines");
         tracing::debug!("not this");
     });
+
     assert_eq!(lines.len(), 2, "{lines:?}");
     assert!(
         lines[0].starts_with("{\"level\":\"info\",\"ts\":\""),
         "{}",
         lines[0]
     );
+
     let first: serde_json::Value = serde_json::from_str(&lines[0]).unwrap();
     assert_eq!(first["msg"], "ready to\tserve");
     assert_eq!(
@@ -56,6 +58,7 @@ fn a_line_is_one_json_object() {
         (&first["who"], &first["level"], &first["level_"]),
         (&"me".into(), &"info".into(), &"x".into())
     );
+
     let caller = first["caller"].as_str().unwrap();
     assert!(caller.starts_with("logging/tests.rs:"), "{caller}");
     let ts = first["ts"].as_str().unwrap();
@@ -63,6 +66,7 @@ fn a_line_is_one_json_object() {
         ts.len() == 27 && ts.ends_with('Z') && &ts[10..11] == "T",
         "{ts}"
     );
+
     let second: serde_json::Value = serde_json::from_str(&lines[1]).unwrap();
     assert_eq!(
         (&second["msg"], &second["level"]),
@@ -120,6 +124,7 @@ fn logging_survives_a_full_disk() {
 #[test]
 fn a_blocked_output_keeps_the_newest_lines_and_counts_the_others() {
     const LINES: usize = 3 * output::QUEUE_BYTES / 1000;
+
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("pipe");
     assert!(
@@ -134,14 +139,18 @@ fn a_blocked_output_keeps_the_newest_lines_and_counts_the_others() {
         .write(true)
         .open(&path)
         .unwrap();
+
     let logger = Logger::open(&LogConfig {
         level: LevelFilter::DEBUG,
         ..config(path)
     })
     .unwrap();
     tracing::subscriber::with_default(tracing_subscriber::registry().with(logger), || {
-        (0..LINES).for_each(|n| tracing::debug!(n, "{:1000}", ""));
+        for n in 0..LINES {
+            tracing::debug!(n, "{:1000}", "");
+        }
     });
+
     let mut lines = io::BufReader::new(pipe).lines();
     let mut next = 0;
     while next < LINES as u64 {
@@ -212,6 +221,7 @@ fn panics_are_logged_in_one_line() {
             .join();
         unreachable!("the process has ended");
     }
+
     let log = tempfile::NamedTempFile::new().unwrap();
     let name = concat!(module_path!(), "::panics_are_logged_in_one_line");
     let (_, name) = name.split_once("::").unwrap();
@@ -225,6 +235,7 @@ fn panics_are_logged_in_one_line() {
         "by a signal: {:?}",
         ended.status
     );
+
     let text = std::fs::read_to_string(log.path()).unwrap();
     assert_eq!(text.lines().count(), 1, "{text}");
     let line: serde_json::Value = serde_json::from_str(&text).unwrap();

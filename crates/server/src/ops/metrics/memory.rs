@@ -7,10 +7,10 @@ use stentor_node::Node;
 use stentor_transport::metrics::Register as _;
 use stentor_watch::engine::Gauges;
 
-use super::{Metrics, process};
+use super::{MemberMetrics, process};
 
-/// Typical memory in bytes of what no budget counts, from the benchmarks `idle-connections`, `idle-streams` and
-/// `idle-keys`.
+/// Estimated memory in bytes of a connection, a stream and a watcher, which no budget tracks. Measured by the
+/// benchmarks `idle-connections`, `idle-streams` and `idle-keys`.
 const CONNECTION_BYTES: u64 = 31_000;
 const STREAM_BYTES: u64 = 6_000;
 const WATCHER_BYTES: u64 = 200;
@@ -32,35 +32,29 @@ impl MemoryMetrics {
     }
 }
 
-impl Metrics {
-    /// Measures the part `index`. This visits each of its nodes.
-    pub(crate) fn measure_index(&self, view: &stentor_state::View) {
-        self.memory
-            .part("index")
-            .set((view.index().memory_bytes() + view.tombstone_memory_bytes()) as i64);
+impl MemberMetrics {
+    /// Measures the memory of the key index, which visits each of its nodes.
+    pub(crate) fn measure_index(&self, view: &stentor_state::StateView) {
+        let bytes = view.index().memory_bytes() + view.tombstone_memory_bytes();
+        self.memory.part("index").set(bytes as i64);
     }
 
-    /// Measures the other parts of the memory.
+    /// Updates all parts except for `index`. Resident memory that no part explains is reported as `other`.
     pub(crate) fn measure_memory(&self, node: &Node, watch: &Gauges) {
+        let engine_bytes = node.store().sizes().map_or(0, |sizes| sizes.memory);
+        let connection_bytes = self.transport.connections() * CONNECTION_BYTES;
+        let watcher_bytes = watch.streams * STREAM_BYTES + watch.watchers() * WATCHER_BYTES;
         let parts = [
             ("index", self.memory.part("index").get() as u64),
             ("cache", node.store().cache_bytes()),
-            (
-                "engine",
-                node.store().sizes().map_or(0, |sizes| sizes.memory),
-            ),
+            ("engine", engine_bytes),
             ("events", watch.bytes),
             ("reads", node.reads.admission().in_flight_bytes()),
             ("buffers", self.transport.buffer_bytes()),
-            (
-                "connections",
-                self.transport.connections() * CONNECTION_BYTES,
-            ),
-            (
-                "watchers",
-                watch.streams * STREAM_BYTES + watch.watchers() * WATCHER_BYTES,
-            ),
+            ("connections", connection_bytes),
+            ("watchers", watcher_bytes),
         ];
+
         let mut other = process::memory_bytes("RssAnon:").unwrap_or_default() as u64;
         for (part, bytes) in parts {
             self.memory.part(part).set(bytes as i64);

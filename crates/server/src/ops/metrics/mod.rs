@@ -18,7 +18,7 @@ use prometheus_client::registry::Registry;
 use stentor_kv_watch::ClientMetrics;
 use stentor_proto::grpc::methods::METHODS;
 use stentor_relay::RelayMetrics;
-use stentor_transport::metrics::Register as _;
+use stentor_transport::metrics::{Register as _, TimedCalls, TransportMetrics};
 
 pub use audit::AuditMetrics;
 pub use prefixes::PrefixMetrics;
@@ -32,25 +32,25 @@ use crate::version;
 
 /// The metrics of the server. Clones share them. Access a metric by dereferencing: `metrics.node.mvcc.put.inc()`.
 #[derive(Clone, Debug)]
-pub struct Metrics(Arc<Handles>);
+pub struct MemberMetrics(Arc<MetricGroups>);
 
-impl Deref for Metrics {
-    type Target = Handles;
+impl Deref for MemberMetrics {
+    type Target = MetricGroups;
 
-    fn deref(&self) -> &Handles {
+    fn deref(&self) -> &MetricGroups {
         &self.0
     }
 }
 
 /// The metrics, grouped by the layer that maintains them.
 #[derive(Debug)]
-pub struct Handles {
+pub struct MetricGroups {
     registry: Registry,
     memory: memory::MemoryMetrics,
     /// Replication, storage and leases.
-    pub node: stentor_node::Metrics,
+    pub node: stentor_node::NodeMetrics,
     /// Connections and calls.
-    pub transport: Arc<stentor_transport::Metrics>,
+    pub transport: Arc<TransportMetrics>,
     /// Metrics of watchers: `stentor_watch_`, and the ones of etcd.
     pub watch: WatchMetrics,
     /// Requests by client version.
@@ -69,29 +69,30 @@ pub struct Handles {
     pub health_failures: Counter,
 }
 
-impl Metrics {
+impl MemberMetrics {
     /// Creates metrics, all at zero.
-    pub fn new(level: MetricsLevel) -> Metrics {
+    pub fn new(level: MetricsLevel) -> MemberMetrics {
         let mut registry = Registry::default();
-        versions(&mut registry);
+        register_versions(&mut registry);
         registry.register_collector(Box::new(process::ProcessCollector));
         registry.register(
             "stentor_log_dropped_lines",
             "Number of log lines dropped because an output was blocked",
             logging::DROPPED_LINES.clone(),
         );
+
         let methods: Vec<_> = METHODS
             .iter()
             .map(|method| (method.service, method.name, method.kind))
             .collect();
-        let measures_streams = level == MetricsLevel::Extensive;
-        Metrics(Arc::new(Handles {
-            node: stentor_node::Metrics::new(&mut registry),
-            transport: Arc::new(stentor_transport::Metrics::new(
-                &mut registry,
-                &methods,
-                measures_streams,
-            )),
+        let timed = match level {
+            MetricsLevel::Basic => TimedCalls::Unary,
+            MetricsLevel::Extensive => TimedCalls::UnaryAndStreams,
+        };
+
+        MemberMetrics(Arc::new(MetricGroups {
+            node: stentor_node::NodeMetrics::new(&mut registry),
+            transport: Arc::new(TransportMetrics::new(&mut registry, &methods, timed)),
             watch: WatchMetrics::new(&mut registry),
             clients: Arc::new(ClientMetrics::new(&mut registry)),
             memory: memory::MemoryMetrics::new(&mut registry),
@@ -117,7 +118,7 @@ impl Metrics {
     }
 }
 
-fn versions(registry: &mut Registry) {
+fn register_versions(registry: &mut Registry) {
     for (name, help, label, text) in [
         (
             "etcd_server_version",
@@ -159,7 +160,7 @@ mod tests {
 
     #[test]
     fn metric_names_match_the_dashboards() {
-        let text = Metrics::new(MetricsLevel::Basic).text();
+        let text = MemberMetrics::new(MetricsLevel::Basic).text();
         for name in [
             "etcd_server_has_leader",
             "etcd_server_is_leader",
@@ -219,6 +220,7 @@ mod tests {
                 "{name} is missing in\n{text}"
             );
         }
+
         assert_eq!(
             lines(&text, "etcd_server_version"),
             ["etcd_server_version{server_version=\"3.7.5\"} 1"]
@@ -227,6 +229,7 @@ mod tests {
             lines(&text, "etcd_cluster_version"),
             ["etcd_cluster_version{cluster_version=\"3.7\"} 1"]
         );
+
         let measured = |text| {
             let of_watch = |line: &&str| line.contains("grpc_service=\"etcdserverpb.Watch\"");
             lines(text, "grpc_server_handling_seconds_count")
@@ -235,7 +238,8 @@ mod tests {
         };
         let (streams, unary) = measured(&text);
         assert!(streams.is_empty() && !unary.is_empty());
-        let text = Metrics::new(MetricsLevel::Extensive).text();
+
+        let text = MemberMetrics::new(MetricsLevel::Extensive).text();
         let (streams, unary) = measured(&text);
         assert!(streams.len() == 1 && !unary.is_empty());
         for method in ["Put", "Unlock", "Lock", "Campaign"] {
@@ -248,11 +252,12 @@ mod tests {
 
     #[test]
     fn peer_metrics_are_separate_and_absent_without_peers() {
-        let metrics = Metrics::new(MetricsLevel::Basic);
+        let metrics = MemberMetrics::new(MetricsLevel::Basic);
         assert!(
             !metrics.text().contains("etcd_network_peer_"),
             "as with etcd's cluster of one"
         );
+
         let network = &metrics.node.network;
         network
             .peer_sent_bytes
@@ -270,6 +275,7 @@ mod tests {
             .peer_round_trip_time
             .get_or_create(&[("To", "ab".to_owned())])
             .observe(0.01);
+
         let text = metrics.text();
         for line in [
             "etcd_network_peer_sent_bytes_total{To=\"ab\"} 2",
@@ -286,10 +292,11 @@ mod tests {
 
     #[test]
     fn updating_a_handle_changes_the_output() {
-        let metrics = Metrics::new(MetricsLevel::Basic);
+        let metrics = MemberMetrics::new(MetricsLevel::Basic);
         metrics.clone().node.mvcc.put.inc_by(3);
         metrics.node.mvcc.keys.set(2);
         metrics.node.server.set_id(0xab);
+
         let text = metrics.text();
         assert_eq!(
             lines(&text, "etcd_mvcc_put_total"),
@@ -299,6 +306,7 @@ mod tests {
             lines(&text, "etcd_debugging_mvcc_keys_total"),
             ["etcd_debugging_mvcc_keys_total 2"]
         );
+
         metrics.watch.events.inc_by(5);
         metrics.watch.canceled_by_compaction.inc();
         let text = metrics.text();
@@ -333,8 +341,9 @@ mod tests {
 
     #[test]
     fn metrics_use_the_prometheus_text_format() {
-        let text = Metrics::new(MetricsLevel::Extensive).text();
+        let text = MemberMetrics::new(MetricsLevel::Extensive).text();
         assert!(!text.contains("# EOF") && !text.contains("# UNIT"));
+
         let mut families = std::collections::HashMap::new();
         for line in text.lines() {
             if let Some(rest) = line.strip_prefix("# TYPE ") {
@@ -353,6 +362,7 @@ mod tests {
                 assert!(known, "no TYPE for {line}");
             }
         }
+
         assert!(families.len() > 50);
     }
 }

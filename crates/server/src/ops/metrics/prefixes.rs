@@ -9,13 +9,13 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use stentor_mvcc::history::Usage;
+use stentor_mvcc::history::KeyspaceUsage;
 
 /// Maximum number of bytes of a prefix in a label.
 const LABEL_BYTES: usize = 256;
 
 /// Name, help text and value of each metric.
-type Gauge = (&'static str, &'static str, fn(&Usage) -> f64);
+type Gauge = (&'static str, &'static str, fn(&KeyspaceUsage) -> f64);
 
 const GAUGES: [Gauge; 6] = [
     (
@@ -52,7 +52,7 @@ const GAUGES: [Gauge; 6] = [
 
 /// Metrics of prefixes, which are missing unless `--prefix-metrics` is set. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct PrefixMetrics(Arc<Mutex<Vec<Usage>>>);
+pub struct PrefixMetrics(Arc<Mutex<Vec<KeyspaceUsage>>>);
 
 impl PrefixMetrics {
     pub(super) fn new(registry: &mut Registry) -> PrefixMetrics {
@@ -62,7 +62,7 @@ impl PrefixMetrics {
     }
 
     /// Replaces all prefixes. Very long ones are left out.
-    pub(crate) fn set(&self, mut prefixes: Vec<Usage>) {
+    pub(crate) fn set(&self, mut prefixes: Vec<KeyspaceUsage>) {
         prefixes.retain(|usage| usage.key.len() <= LABEL_BYTES);
         *self.0.lock() = prefixes;
     }
@@ -71,11 +71,15 @@ impl PrefixMetrics {
 impl Collector for PrefixMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let prefixes = self.0.lock();
-        for (name, help, value) in GAUGES.into_iter().filter(|_| !prefixes.is_empty()) {
+        if prefixes.is_empty() {
+            return Ok(());
+        }
+
+        for (name, help, value) in GAUGES {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             for usage in prefixes.iter() {
-                ConstGauge::new(value(usage))
-                    .encode(family.encode_family(&[("prefix", label(&usage.key))])?)?;
+                let labels = [("prefix", label(&usage.key))];
+                ConstGauge::new(value(usage)).encode(family.encode_family(&labels)?)?;
             }
         }
         Ok(())
@@ -84,15 +88,13 @@ impl Collector for PrefixMetrics {
 
 /// Percent-encodes the bytes that would have a meaning in the text format, or aren't printable ASCII.
 fn label(prefix: &[u8]) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_graphic() && !br##""\%{}#"##.contains(&byte);
-    prefix
-        .iter()
-        .map(|&byte| {
-            if is_plain(byte) {
-                char::from(byte).to_string()
-            } else {
-                format!("%{byte:02X}")
-            }
-        })
-        .collect()
+    let mut label = String::new();
+    for &byte in prefix {
+        if byte.is_ascii_graphic() && !br##""\%{}#"##.contains(&byte) {
+            label.push(char::from(byte));
+        } else {
+            label += &format!("%{byte:02X}");
+        }
+    }
+    label
 }

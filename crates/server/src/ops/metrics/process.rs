@@ -26,13 +26,15 @@ impl Collector for ProcessCollector {
                 ConstCounter::new(seconds),
             )?;
         }
+
         let help = "Number of violated internal invariants. Each one is a bug in Stentor; the log has details";
         encode(
             &mut encoder,
             "stentor_violated_invariants",
             help,
-            ConstCounter::new(stentor_proto::invariants::violations()),
+            ConstCounter::new(stentor_conventions::invariants::violations()),
         )?;
+
         // Metrics are served on the runtime of their member.
         let tasks = Handle::try_current().map_or(0, |runtime| runtime.metrics().num_alive_tasks());
         encode(
@@ -41,8 +43,9 @@ impl Collector for ProcessCollector {
             "Number of asynchronous tasks",
             ConstGauge::new(tasks as i64),
         )?;
-        let open = open_files();
-        let most = number("/proc/self/limits", "Max open files");
+
+        let open_fds = open_files();
+        let max_fds = read_number("/proc/self/limits", "Max open files");
         for (name, help, value) in [
             (
                 "process_resident_memory_bytes",
@@ -54,21 +57,25 @@ impl Collector for ProcessCollector {
                 "Virtual memory size in bytes",
                 memory_bytes("VmSize:"),
             ),
-            ("process_open_fds", "Number of open file descriptors", open),
+            (
+                "process_open_fds",
+                "Number of open file descriptors",
+                open_fds,
+            ),
             (
                 "process_max_fds",
                 "Maximum number of open file descriptors",
-                most,
+                max_fds,
             ),
             (
                 "os_fd_used",
                 "Same as process_open_fds, under etcd's name",
-                open,
+                open_fds,
             ),
             (
                 "os_fd_limit",
                 "Same as process_max_fds, under etcd's name",
-                most,
+                max_fds,
             ),
             (
                 "process_start_time_seconds",
@@ -97,8 +104,8 @@ fn encode(
 /// program, may contain spaces, so fields are counted after it.
 fn stat_field(number: usize) -> Option<f64> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
-    let (_, behind_name) = stat.rsplit_once(')')?;
-    behind_name
+    let (_, after_name) = stat.rsplit_once(')')?;
+    after_name
         .split_whitespace()
         .nth(number.checked_sub(3)?)?
         .parse()
@@ -107,35 +114,30 @@ fn stat_field(number: usize) -> Option<f64> {
 
 /// Returns a size in /proc/self/status.
 pub(super) fn memory_bytes(name: &str) -> Option<f64> {
-    Some(number("/proc/self/status", name)? * 1024.0)
+    Some(read_number("/proc/self/status", name)? * 1024.0)
 }
 
 fn cpu_seconds() -> Option<f64> {
-    Some((stat_field(14)? + stat_field(15)?) / TICKS_PER_SECOND)
+    let user_ticks = stat_field(14)?;
+    let system_ticks = stat_field(15)?;
+    Some((user_ticks + system_ticks) / TICKS_PER_SECOND)
 }
 
 fn start_seconds() -> Option<f64> {
-    Some(number("/proc/stat", "btime ")? + stat_field(22)? / TICKS_PER_SECOND)
+    let boot_seconds = read_number("/proc/stat", "btime ")?;
+    let ticks_after_boot = stat_field(22)?;
+    Some(boot_seconds + ticks_after_boot / TICKS_PER_SECOND)
 }
 
 /// Returns the number that follows `name` at the beginning of a line of a file.
-fn number(file: &str, name: &str) -> Option<f64> {
-    fs::read_to_string(file)
-        .ok()?
-        .lines()
-        .find_map(|line| line.strip_prefix(name))?
-        .split_whitespace()
-        .next()?
-        .parse()
-        .ok()
+fn read_number(file: &str, name: &str) -> Option<f64> {
+    let text = fs::read_to_string(file).ok()?;
+    let rest = text.lines().find_map(|line| line.strip_prefix(name))?;
+    rest.split_whitespace().next()?.parse().ok()
 }
 
 fn open_files() -> Option<f64> {
+    let descriptors = fs::read_dir("/proc/self/fd").ok()?.count();
     // Reading the directory opens one descriptor, which is not counted.
-    Some(
-        fs::read_dir("/proc/self/fd")
-            .ok()?
-            .count()
-            .saturating_sub(1) as f64,
-    )
+    Some(descriptors.saturating_sub(1) as f64)
 }

@@ -11,7 +11,7 @@ use stentor_proto::introspectionpb::WatchReach;
 use stentor_transport::metrics::Register as _;
 use stentor_watch::engine::{Gauges, Hub};
 
-use super::Metrics;
+use super::MemberMetrics;
 
 /// Buckets of the lag in seconds, from normal delivery to a stalled client.
 const LAG_BUCKETS: [f64; 12] = [
@@ -31,13 +31,13 @@ pub struct WatchMetrics {
     pub canceled_by_client: Counter,
     /// Watchers cancelled because the history that they need was compacted.
     pub canceled_by_compaction: Counter,
-    /// Watchers that compaction has overtaken, and that had missed nothing.
+    /// Watchers that continued from a compacted revision because their keys hadn't changed since.
     pub survived_quiet: Counter,
-    /// Those whose events compaction had kept.
+    /// Watchers that continued from a compacted revision because compaction had kept all their events.
     pub survived_kept: Counter,
-    /// Those whose events were in the archive.
+    /// Watchers that continued from a compacted revision with events from the archive.
     pub survived_archive: Counter,
-    /// Those that have received net changes.
+    /// Watchers that continued from a compacted revision with net changes instead of all events.
     pub survived_net_changes: Counter,
     /// Size of the tombstones that compaction has kept.
     pub tombstone_bytes: Gauge,
@@ -67,7 +67,8 @@ impl WatchMetrics {
     pub(super) fn new(registry: &mut Registry) -> WatchMetrics {
         let watchers: Family<_, _> = registry.add(
             "stentor_watch_watchers",
-            "Number of watchers by state: synced, unsynced or blocked",
+            "Number of watchers by state: synced (up to date), unsynced (catching up from history) or blocked (the \
+             client isn't reading)",
         );
         let canceled: Family<_, _> = registry.add(
             "stentor_watch_canceled",
@@ -75,23 +76,24 @@ impl WatchMetrics {
         );
         let changes: Family<_, _> = registry.add(
             "stentor_watch_history_changes",
-            "Number of changes that watchers have read to catch up, by way: lookup or scan",
+            "Number of changes that watchers read to catch up, by read strategy: lookup (in the key index) or scan",
         );
         let survived: Family<_, _> = registry.add(
             "stentor_watch_survived_compaction",
-            "Number of watchers that continued from a compacted revision: quiet, kept, archive or net_changes",
+            "Number of watchers that continued from a compacted revision, by reason: quiet (their keys hadn't \
+             changed), kept (compaction had kept all their events), archive (their events were in the history \
+             archive) or net_changes (they got only the last change of each key)",
         );
-        let by = |name| survived.get_or_create_owned(&[("by", name)]);
         let oldest: Family<_, _> = registry.add(
             "stentor_watch_oldest_revision",
-            "Oldest revision at which a watcher can start, by reach: events, net_changes or far_from_deletes",
+            "Oldest revision at which a watcher can start, by what it gets: events (all events), net_changes (the last \
+             change of each key) or far_from_deletes (net changes, but only if no key in or near its range was deleted)",
         );
-        let reach = |name| oldest.get_or_create_owned(&[("reach", name)]);
-        let state = |name| watchers.get_or_create_owned(&[("state", name)]);
-        let reason = |name| canceled.get_or_create_owned(&[("reason", name)]);
-        let way = |name| changes.get_or_create_owned(&[("way", name)]);
+
+        // These two are registered again below, under etcd's names.
         let events = registry.add("stentor_watch_events", "Number of events sent to watchers");
         let streams = registry.add("stentor_watch_streams", "Number of open watch streams");
+
         WatchMetrics {
             events: registry.add_with(events, "etcd_debugging_mvcc_events", "Number of events sent to watchers"),
             streams: registry.add_with(
@@ -101,29 +103,31 @@ impl WatchMetrics {
             ),
             watchers: registry.add("etcd_debugging_mvcc_watcher_total", "Number of watchers"),
             behind: registry.add("etcd_debugging_mvcc_slow_watcher_total", "Number of unsynced or blocked watchers"),
-            synced: state("synced"),
-            unsynced: state("unsynced"),
+            synced: watchers.get_or_create_owned(&[("state", "synced")]),
+            unsynced: watchers.get_or_create_owned(&[("state", "unsynced")]),
             // There is no event queue; every blocked watcher has at least one undelivered event.
             blocked: registry.add_with(
-                state("blocked"),
+                watchers.get_or_create_owned(&[("state", "blocked")]),
                 "etcd_debugging_mvcc_pending_events_total",
                 "Number of watchers with pending events that their client doesn't read",
             ),
-            canceled_by_client: reason("client"),
-            canceled_by_compaction: reason("compaction"),
-            survived_quiet: by("quiet"),
-            survived_kept: by("kept"),
-            survived_archive: by("archive"),
-            survived_net_changes: by("net_changes"),
+
+            canceled_by_client: canceled.get_or_create_owned(&[("reason", "client")]),
+            canceled_by_compaction: canceled.get_or_create_owned(&[("reason", "compaction")]),
+            survived_quiet: survived.get_or_create_owned(&[("by", "quiet")]),
+            survived_kept: survived.get_or_create_owned(&[("by", "kept")]),
+            survived_archive: survived.get_or_create_owned(&[("by", "archive")]),
+            survived_net_changes: survived.get_or_create_owned(&[("by", "net_changes")]),
             tombstone_bytes: registry.add(
                 "stentor_watch_tombstone_bytes",
                 "Bytes of the tombstones that tell a watcher which keys were deleted in compacted revisions",
             ),
-            oldest_with_events: reach("events"),
-            oldest_with_net_changes: reach("net_changes"),
-            oldest_far_from_deletes: reach("far_from_deletes"),
-            looked_up: way("lookup"),
-            scanned: way("scan"),
+            oldest_with_events: oldest.get_or_create_owned(&[("reach", "events")]),
+            oldest_with_net_changes: oldest.get_or_create_owned(&[("reach", "net_changes")]),
+            oldest_far_from_deletes: oldest.get_or_create_owned(&[("reach", "far_from_deletes")]),
+            looked_up: changes.get_or_create_owned(&[("way", "lookup")]),
+            scanned: changes.get_or_create_owned(&[("way", "scan")]),
+
             sent_bytes: registry.add("stentor_watch_sent_bytes", "Number of bytes of events sent to watchers"),
             slow_watchers: registry.add(
                 "stentor_watch_slow_watchers",
@@ -162,7 +166,7 @@ impl WatchMetrics {
     }
 }
 
-impl Metrics {
+impl MemberMetrics {
     /// Sets the numbers of watchers, under Stentor's and etcd's names.
     pub(crate) fn set_watchers(&self, gauges: &Gauges) {
         let metrics = &self.watch;
@@ -184,25 +188,27 @@ impl Metrics {
         metrics.tombstone_bytes.set(tombstone_bytes as i64);
     }
 
-    /// Updates the counters from the totals since the start.
+    /// Copies the hub's totals into the counters.
     pub(crate) fn count_watching(&self, hub: &Hub) {
         let metrics = &self.watch;
         let survived = hub.survived_compaction();
+        let sent = hub.sent();
+        let canceled = hub.canceled();
+        let changes_read = hub.changes_read();
+
         for (counter, total) in [
-            (&metrics.events, hub.sent().events),
-            (&metrics.sent_bytes, hub.sent().bytes),
-            (&metrics.canceled_by_client, hub.canceled().by_client),
-            (
-                &metrics.canceled_by_compaction,
-                hub.canceled().by_compaction,
-            ),
+            (&metrics.events, sent.events),
+            (&metrics.sent_bytes, sent.bytes),
+            (&metrics.canceled_by_client, canceled.by_client),
+            (&metrics.canceled_by_compaction, canceled.by_compaction),
             (&metrics.survived_quiet, survived.quiet),
             (&metrics.survived_kept, survived.kept),
             (&metrics.survived_archive, survived.archive),
             (&metrics.survived_net_changes, survived.net_changes),
-            (&metrics.looked_up, hub.changes_read().looked_up),
-            (&metrics.scanned, hub.changes_read().scanned),
+            (&metrics.looked_up, changes_read.looked_up),
+            (&metrics.scanned, changes_read.scanned),
         ] {
+            // `fetch_max` keeps a counter from going backwards if two updates race.
             counter.inner().fetch_max(total, Ordering::Relaxed);
         }
     }

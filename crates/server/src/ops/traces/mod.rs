@@ -34,7 +34,7 @@ const BATCH_SPANS: usize = 1_024;
 const BATCH_PAUSE: Duration = Duration::from_millis(100);
 
 /// Maximum time for one batch. This is OTLP's default.
-const EXPORT_TIME: Duration = Duration::from_secs(10);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum time by which the last spans delay a shutdown.
 const STOP_TIME: Duration = Duration::from_millis(500);
@@ -59,7 +59,7 @@ pub(crate) fn start(
         .ok()?;
 
     let (sender, spans) = mpsc::channel(QUEUED_SPANS);
-    let queue = Arc::new(Queue {
+    let queue = Arc::new(SpanQueue {
         sender,
         dropped: AtomicU64::new(0),
     });
@@ -75,7 +75,7 @@ pub(crate) fn start(
 
 fn exporter(config: &TraceConfig) -> Result<SpanExporter, SetupError> {
     let channel = Endpoint::from_shared(config.url.clone())?
-        .connect_timeout(EXPORT_TIME)
+        .connect_timeout(EXPORT_TIMEOUT)
         .connect_lazy();
     let mut exporter = SpanExporter::builder()
         .with_tonic()
@@ -95,13 +95,13 @@ fn exporter(config: &TraceConfig) -> Result<SpanExporter, SetupError> {
 
 /// The spans that wait for the collector.
 #[derive(Debug)]
-struct Queue {
+struct SpanQueue {
     sender: mpsc::Sender<SpanData>,
     /// Number of lost spans that weren't logged yet.
     dropped: AtomicU64,
 }
 
-impl Queue {
+impl SpanQueue {
     /// Adds all of the spans or none, since a call with missing steps would mislead.
     fn push(&self, spans: Vec<SpanData>) {
         let Ok(permits) = self.sender.try_reserve_many(spans.len()) else {
@@ -117,7 +117,7 @@ impl Queue {
 struct ExportTask {
     exporter: SpanExporter,
     spans: mpsc::Receiver<SpanData>,
-    queue: Arc<Queue>,
+    queue: Arc<SpanQueue>,
     /// True if the last export failed. An outage is logged once.
     is_failing: bool,
 }
@@ -154,7 +154,7 @@ impl ExportTask {
 
     async fn export(&mut self, batch: Vec<SpanData>) {
         let count = batch.len() as u64;
-        let error = match timeout(EXPORT_TIME, self.exporter.export(batch)).await {
+        let error = match timeout(EXPORT_TIMEOUT, self.exporter.export(batch)).await {
             Ok(Ok(())) => return self.report_losses(),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "the collector doesn't respond".to_owned(),
@@ -169,6 +169,7 @@ impl ExportTask {
         }
     }
 
+    /// After a successful export, logs the end of an outage or the number of dropped spans, if any.
     fn report_losses(&mut self) {
         let dropped_spans = self.queue.dropped.swap(0, Relaxed);
         if std::mem::take(&mut self.is_failing) {

@@ -14,25 +14,34 @@ use opentelemetry::{Context, InstrumentationScope, KeyValue};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{IdGenerator as _, RandomIdGenerator, SpanData};
 use stentor_transport::code_name;
-use stentor_transport::timeline::{CallReport, Step, Trace, Tracer};
+use stentor_transport::timeline::{CallReport, CallStep, Trace, Tracer};
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::Queue;
+use super::SpanQueue;
 
-/// Longer metadata is ignored, since each span has a copy. W3C Trace Context asks for this much.
+/// Maximum size of a trace context header; longer ones are ignored, since each span holds a copy. W3C Trace Context
+/// asks for support of this size.
 const MAX_CONTEXT_BYTES: usize = 512;
 
 /// Follows the client's decision to trace a call, as etcd does, and otherwise chooses at random.
 #[derive(Debug)]
 pub(super) struct CallSampler {
     ratio: f64,
-    queue: Arc<Queue>,
+    queue: Arc<SpanQueue>,
 }
 
 impl CallSampler {
-    pub(super) fn new(ratio: f64, queue: Arc<Queue>) -> CallSampler {
+    pub(super) fn new(ratio: f64, queue: Arc<SpanQueue>) -> CallSampler {
         CallSampler { ratio, queue }
+    }
+
+    fn is_sampled(&self, parent: &SpanContext) -> bool {
+        if parent.is_valid() {
+            parent.is_sampled()
+        } else {
+            rand::random::<f64>() < self.ratio
+        }
     }
 }
 
@@ -42,12 +51,15 @@ impl Tracer for CallSampler {
         let mut metadata = Metadata(metadata);
         let received = propagator.extract_with_context(&Context::new(), &metadata);
         let parent = received.span().span_context().clone();
+        if !self.is_sampled(&parent) {
+            return None;
+        }
 
         let ids = RandomIdGenerator::default();
         let trace_id = if parent.is_valid() {
-            parent.is_sampled().then(|| parent.trace_id())?
+            parent.trace_id()
         } else {
-            (rand::random::<f64>() < self.ratio).then(|| ids.new_trace_id())?
+            ids.new_trace_id()
         };
         let context = SpanContext::new(
             trace_id,
@@ -57,6 +69,7 @@ impl Tracer for CallSampler {
             parent.trace_state().clone(),
         );
 
+        // Put this span into the metadata, so that it becomes the parent if the call is forwarded.
         let forwarded = Context::new().with_remote_span_context(context.clone());
         propagator.inject_context(&forwarded, &mut metadata);
         Some(Arc::new(SampledCall {
@@ -94,7 +107,7 @@ struct SampledCall {
     context: SpanContext,
     /// The client's span. It is invalid if the trace starts here.
     parent: SpanId,
-    queue: Arc<Queue>,
+    queue: Arc<SpanQueue>,
 }
 
 impl SampledCall {
@@ -137,8 +150,8 @@ impl Trace for SampledCall {
         let clocks = Clocks::now();
         let mut spans = Vec::with_capacity(call.steps.len() + 1);
         for (step, time) in call.steps {
-            // Viewers show the gaps between children as the call's own time.
-            if *step != Step::Other {
+            // `Other` needs no span, since trace viewers show the gaps between children as the call's own time.
+            if *step != CallStep::Other {
                 spans.push(self.child(step.name(), clocks.wall_time(time)));
             }
         }
@@ -235,7 +248,7 @@ mod tests {
     fn hostile_clients_fill_only_a_bounded_queue() {
         let (sender, mut spans) = tokio::sync::mpsc::channel(1);
         let dropped = Default::default();
-        let sampler = CallSampler::new(0.0, Arc::new(Queue { sender, dropped }));
+        let sampler = CallSampler::new(0.0, Arc::new(SpanQueue { sender, dropped }));
 
         let mut metadata = HeaderMap::new();
         let parent = format!("00-{}-{}-01", "1".repeat(32), "2".repeat(16));

@@ -5,18 +5,18 @@ use stentor_watch::engine::{StoreRevisions, StreamReport, WatcherReport};
 
 /// Lag of a watcher, or of the slowest watcher of a stream, relative to the store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Lag {
+pub(crate) struct WatcherLag {
     /// Number of revisions that the watcher has not processed yet. Most of them may not match its range.
     pub(crate) revisions: u64,
     /// Milliseconds since the oldest undelivered event was committed; 0 if there is none.
     pub(crate) ms: u64,
 }
 
-impl Lag {
+impl WatcherLag {
     /// Returns the larger value for each field.
     #[must_use]
-    pub(crate) fn max(self, other: Lag) -> Lag {
-        Lag {
+    pub(crate) fn max(self, other: WatcherLag) -> WatcherLag {
+        WatcherLag {
             revisions: self.revisions.max(other.revisions),
             ms: self.ms.max(other.ms),
         }
@@ -40,24 +40,25 @@ impl Now {
         }
     }
 
-    fn lag(self, cursor: Revision, behind_since_unix_ms: Option<u64>) -> Lag {
+    /// Computes the lag of a watcher whose next revision to process is `cursor`.
+    fn lag(self, cursor: Revision, behind_since_unix_ms: Option<u64>) -> WatcherLag {
         let revisions = self.revision.next().get().saturating_sub(cursor.get());
-        Lag {
+        WatcherLag {
             revisions: u64::try_from(revisions).unwrap_or(0),
             ms: behind_since_unix_ms.map_or(0, |since| self.unix_ms.saturating_sub(since)),
         }
     }
 
     /// Returns the lag of the stream's slowest watcher.
-    pub(super) fn of_stream(self, report: &StreamReport) -> Lag {
+    pub(super) fn of_stream(self, report: &StreamReport) -> WatcherLag {
         if report.watchers == 0 {
-            Lag::default()
+            WatcherLag::default()
         } else {
             self.lag(report.cursor, report.behind_since_unix_ms)
         }
     }
 
-    pub(super) fn of_watcher(self, report: &WatcherReport) -> Lag {
+    pub(super) fn of_watcher(self, report: &WatcherReport) -> WatcherLag {
         self.lag(report.cursor, report.behind_since_unix_ms)
     }
 }

@@ -7,22 +7,27 @@ use stentor_proto::Revision;
 use stentor_proto::introspectionpb::WatchReach;
 use stentor_watch::engine::CompactedStart;
 
-/// Returns the oldest start revision for each outcome. Doesn't block.
+/// Returns the oldest revisions at which a watcher can start: to get all events, to get net changes, and to get net
+/// changes provided that no key near its range was deleted. Doesn't block.
 pub(crate) fn reach(view: &View, history: &History, start: CompactedStart) -> WatchReach {
     let compacted = view.compacted().unwrap_or_default().max(Revision::FIRST);
     let known = view.reach();
-    let floor = match start {
-        CompactedStart::Accept => known.floor.min(compacted),
+    let oldest_start = match start {
+        CompactedStart::Accept => known.oldest_known_revision.min(compacted),
         CompactedStart::Cancel => compacted,
     };
 
-    let events = match history.archive().map(|archive| archive.revisions()) {
-        Some(Archived::Revisions(archived)) => archived.start.clamp(floor, compacted),
+    // Below the compacted revision, only the archive has all events.
+    let oldest_with_events = match history.archive().map(|archive| archive.revisions()) {
+        Some(Archived::Revisions(archived)) => archived.start.clamp(oldest_start, compacted),
         _ => compacted,
     };
     WatchReach {
-        events: events.get(),
-        net_changes: known.tombstones.clamp(floor, events).get(),
-        far_from_deletes: floor.get(),
+        events: oldest_with_events.get(),
+        net_changes: known
+            .tombstones
+            .clamp(oldest_start, oldest_with_events)
+            .get(),
+        far_from_deletes: oldest_start.get(),
     }
 }

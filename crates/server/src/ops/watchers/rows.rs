@@ -4,7 +4,7 @@ use stentor_kv_watch::StreamLabel;
 use stentor_proto::introspectionpb as pb;
 use stentor_watch::engine::{StreamReport, WatcherReport, WatcherState};
 
-use super::lag::Lag;
+use super::lag::WatcherLag;
 use crate::ops::row_limits::beginning;
 
 pub(super) fn state(state: WatcherState) -> pb::WatcherState {
@@ -17,7 +17,7 @@ pub(super) fn state(state: WatcherState) -> pb::WatcherState {
 
 pub(super) fn watcher(
     report: &WatcherReport,
-    lag: Lag,
+    lag: WatcherLag,
     stream_id: u64,
     member_id: u64,
 ) -> pb::Watcher {
@@ -41,13 +41,19 @@ pub(super) fn watcher(
     }
 }
 
-/// `matching` is the number of its watchers that match the filters, if they were counted.
-pub(super) fn stream(report: &StreamReport, lag: Lag, matching: u64, member_id: u64) -> pb::Stream {
+/// Returns the row of a stream. `matching` is the number of its watchers that match the filters, if they were counted.
+pub(super) fn stream(
+    report: &StreamReport,
+    lag: WatcherLag,
+    matching: u64,
+    member_id: u64,
+) -> pb::Stream {
     let label = report
         .label
         .as_deref()
         .map(StreamLabel::parse)
         .unwrap_or_default();
+
     pb::Stream {
         id: report.id,
         peer: label.peer_text(),

@@ -8,16 +8,16 @@ use stentor_watch::engine::{Gauges, WatcherReport};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::{info, warn};
 
-use super::lag::{Lag, Now};
-use super::slow::{Change, SlowPeriod, SlowWatchers, StreamIdentity};
-use super::streams::{OpenStream as _, Streams, state_name};
-use crate::ops::metrics::Metrics;
+use super::lag::{Now, WatcherLag};
+use super::slow::{SlowPeriod, SlowWatchers, SlownessChange, StreamIdentity};
+use super::streams::{MonitoredStream as _, Streams, state_name};
+use crate::ops::metrics::MemberMetrics;
 
 /// Interval between two samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of log lines of each kind per sample. When a network fails, thousands of streams stall at once.
-const LINES: usize = 10;
+const MAX_LINES_PER_KIND: usize = 10;
 
 /// Maximum number of characters of a range in the log.
 const RANGE_CHARS: usize = 128;
@@ -25,7 +25,7 @@ const RANGE_CHARS: usize = 128;
 /// Monitors the watchers of a member.
 pub(crate) struct Sampler<S> {
     streams: Arc<S>,
-    metrics: Metrics,
+    metrics: MemberMetrics,
     environment: Environment,
     begun: Instant,
     /// State for detecting slow watchers, or `None` if this is disabled.
@@ -37,7 +37,7 @@ impl<S: Streams> Sampler<S> {
     pub(crate) fn new(
         streams: Arc<S>,
         slow_after: Duration,
-        metrics: Metrics,
+        metrics: MemberMetrics,
         environment: Environment,
     ) -> Self {
         let slow = (!slow_after.is_zero()).then(|| SlowWatchers::new(slow_after));
@@ -60,13 +60,14 @@ impl<S: Streams> Sampler<S> {
         }
     }
 
-    /// Takes one sample.
+    /// Visits all streams once, updates the lag metrics, and logs the streams that became slow or recovered.
     fn sample(&mut self) {
         self.streams.begin_sample();
         let now = Now::at(self.streams.revisions(), (self.environment.wall_unix_ms)());
         let now_ms = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let mut slow = self.slow.as_mut().map(|slow| slow.sample(now, now_ms));
-        let mut slowest = Lag::default();
+
+        let mut slow_sample = self.slow.as_mut().map(|slow| slow.sample(now, now_ms));
+        let mut slowest = WatcherLag::default();
         let mut gauges = Gauges {
             bytes: self.streams.held_bytes(),
             ..Gauges::default()
@@ -75,67 +76,75 @@ impl<S: Streams> Sampler<S> {
         for stream in self.streams.streams() {
             let report = stream.report();
             gauges.add(&report);
+
             let lag = now.of_stream(&report);
             slowest = slowest.max(lag);
             if report.watchers > 0 {
                 metrics.observe_stream(lag.ms);
             }
-            if let Some(slow) = &mut slow {
-                slow.add_stream(&stream, &report);
+            if let Some(slow_sample) = &mut slow_sample {
+                slow_sample.add_stream(&stream, &report);
             }
         }
-        let (count, changes) = slow.map_or_else(Default::default, super::slow::Sample::end);
-        metrics
-            .slow_watchers
-            .set(i64::try_from(count).unwrap_or(i64::MAX));
+
+        let (slow_count, changes) = slow_sample.map(|sample| sample.end()).unwrap_or_default();
+        let slow_count = i64::try_from(slow_count).unwrap_or(i64::MAX);
+        metrics.slow_watchers.set(slow_count);
         metrics.set_slowest(slowest.revisions, slowest.ms);
         self.metrics.set_watchers(&gauges);
         self.streams.count(&self.metrics);
+
         log_changes(changes);
     }
 }
 
-/// Logs changes: the first ones of each kind individually, and the number of the others.
-fn log_changes(changes: Vec<Change>) {
-    let mut slow = 0;
-    let mut over = 0;
+/// Logs up to [`MAX_LINES_PER_KIND`] slow streams and as many recovered ones, and only the number of the rest.
+fn log_changes(changes: Vec<SlownessChange>) {
+    let mut slow_streams = 0;
+    let mut recovered_streams = 0;
+
     for change in changes {
-        let count_of_kind = if matches!(change, Change::Slow { .. }) {
-            &mut slow
+        let count_of_kind = if matches!(change, SlownessChange::Slow { .. }) {
+            &mut slow_streams
         } else {
-            &mut over
+            &mut recovered_streams
         };
         *count_of_kind += 1;
-        if *count_of_kind > LINES {
+        if *count_of_kind > MAX_LINES_PER_KIND {
             continue;
         }
+
         match change {
-            Change::Slow {
+            SlownessChange::Slow {
                 stream,
                 count,
                 worst,
                 lag,
             } => log_slow(&stream, count, &worst, lag),
-            Change::Recovered { stream, period } => {
+            SlownessChange::Recovered { stream, period } => {
                 log_recovered(&stream, &period, "slow watchers have caught up")
             }
-            Change::Ended { stream, period } => {
+            SlownessChange::Ended { stream, period } => {
                 log_recovered(&stream, &period, "a stream with slow watchers has ended")
             }
         }
     }
-    if slow > LINES {
-        warn!(streams = slow - LINES, "watchers of more streams are slow");
+
+    if slow_streams > MAX_LINES_PER_KIND {
+        warn!(
+            streams = slow_streams - MAX_LINES_PER_KIND,
+            "watchers of more streams are slow"
+        );
     }
-    if over > LINES {
+    if recovered_streams > MAX_LINES_PER_KIND {
         info!(
-            streams = over - LINES,
+            streams = recovered_streams - MAX_LINES_PER_KIND,
             "slow watchers of more streams have caught up, or their streams have ended"
         );
     }
 }
 
-fn log_slow(stream: &StreamIdentity, count: u64, worst: &WatcherReport, lag: Lag) {
+fn log_slow(stream: &StreamIdentity, count: u64, worst: &WatcherReport, lag: WatcherLag) {
     warn!(
         stream = stream.id,
         remote = stream.label.peer_text(),
@@ -151,7 +160,7 @@ fn log_slow(stream: &StreamIdentity, count: u64, worst: &WatcherReport, lag: Lag
     );
 }
 
-fn log_recovered(stream: &StreamIdentity, period: &SlowPeriod, what: &'static str) {
+fn log_recovered(stream: &StreamIdentity, period: &SlowPeriod, message: &'static str) {
     info!(
         stream = stream.id,
         remote = stream.label.peer_text(),
@@ -161,7 +170,7 @@ fn log_recovered(stream: &StreamIdentity, period: &SlowPeriod, what: &'static st
         slow_for_ms = period.lasted_ms,
         worst_lag_ms = period.lag.ms,
         worst_lag_revisions = period.lag.revisions,
-        "{what}"
+        "{message}"
     );
 }
 

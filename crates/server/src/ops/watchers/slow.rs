@@ -1,8 +1,9 @@
 //! Detects when watchers become slow, and when they recover.
 //!
-//! A watcher is slow if two times exceed the limit. The first one is the time since its oldest undelivered event was
-//! committed: a watcher that is busy but keeps up is not slow. The second one is the time for which it has been
-//! observed with a lag: a watcher that has just started to replay old history is not slow either.
+//! A watcher is slow if both of these exceed the limit:
+//!
+//! - Its lag: the age of its oldest undelivered event. So a busy watcher that keeps up isn't slow.
+//! - The time for which it has been lagging. So a watcher that just started to replay old history isn't slow.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,19 +11,19 @@ use std::time::Duration;
 use stentor_kv_watch::StreamLabel;
 use stentor_watch::engine::{StreamReport, WatcherReport};
 
-use super::lag::{Lag, Now};
-use super::streams::OpenStream;
+use super::lag::{Now, WatcherLag};
+use super::streams::MonitoredStream;
 
-/// Maximum number of watchers per stream that are tracked individually. Beyond it, only the stream's totals are used.
+/// Maximum number of watchers per stream that are tracked individually. Further watchers are assumed to have been
+/// lagging for as long as their stream.
 const MAX_TRACKED: usize = 64;
 
-/// Divisor of the limit. The watchers of a stream are examined individually only if the lag of the stream exceeds this
-/// part of the limit.
+/// Streams and watchers are tracked once their lag exceeds the limit divided by this number.
 const LAG_DIVISOR: u64 = 10;
 
 /// Change to report for a stream.
 #[derive(Clone, Debug)]
-pub(super) enum Change {
+pub(super) enum SlownessChange {
     /// Some watchers of the stream became slow.
     Slow {
         stream: StreamIdentity,
@@ -30,7 +31,7 @@ pub(super) enum Change {
         count: u64,
         /// Watcher that has been behind for the longest time.
         worst: WatcherReport,
-        lag: Lag,
+        lag: WatcherLag,
     },
     /// No watcher of the stream is slow any more.
     Recovered {
@@ -61,11 +62,11 @@ pub(super) struct SlowPeriod {
     /// Maximum number of watchers that were slow at the same time.
     pub(super) count: u64,
     /// Maximum time and number of revisions by which a watcher was behind.
-    pub(super) lag: Lag,
+    pub(super) lag: WatcherLag,
 }
 
 impl SlowPeriod {
-    fn extend(&mut self, count: u64, lag: Lag, now_ms: u64) {
+    fn extend(&mut self, count: u64, lag: WatcherLag, now_ms: u64) {
         self.lasted_ms = now_ms - self.begun_ms;
         self.count = self.count.max(count);
         self.lag = self.lag.max(lag);
@@ -76,35 +77,38 @@ impl SlowPeriod {
 #[derive(Debug)]
 pub(super) struct SlowWatchers {
     limit_ms: u64,
-    late: HashMap<u64, LaggingStream>,
+    /// The tracked streams, by id.
+    lagging: HashMap<u64, LaggingStream>,
+    /// Number of the current sample.
     samples: u64,
 }
 
 /// A stream that has had a lag for some time.
 #[derive(Debug)]
 struct LaggingStream {
-    known: StreamIdentity,
+    identity: StreamIdentity,
     /// Time at which the lag was first observed, in milliseconds of the monotonic clock.
     since_ms: u64,
     /// Number of the last sample in which the stream had a lag.
     sample: u64,
-    watchers: HashMap<i64, Seen>,
+    watchers: HashMap<i64, LaggingWatcher>,
+    /// Set while the stream has slow watchers.
     period: Option<SlowPeriod>,
 }
 
 /// Watcher with a lag: when it was first observed, and in which sample it was observed last.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct LaggingWatcher {
     since_ms: u64,
     sample: u64,
 }
 
 /// Slow watchers of a stream in one sample.
 #[derive(Debug, Default)]
-struct Found {
+struct SlowTally {
     count: u64,
     worst: Option<WatcherReport>,
-    lag: Lag,
+    lag: WatcherLag,
 }
 
 impl SlowWatchers {
@@ -113,7 +117,7 @@ impl SlowWatchers {
         let limit_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
         SlowWatchers {
             limit_ms,
-            late: HashMap::new(),
+            lagging: HashMap::new(),
             samples: 0,
         }
     }
@@ -132,10 +136,11 @@ impl SlowWatchers {
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.late.is_empty()
+        self.lagging.is_empty()
     }
 
-    fn late_ms(&self) -> u64 {
+    /// Returns the lag above which a stream or a watcher is tracked.
+    fn tracking_threshold_ms(&self) -> u64 {
         self.limit_ms / LAG_DIVISOR
     }
 }
@@ -146,83 +151,98 @@ pub(super) struct Sample<'s> {
     now: Now,
     now_ms: u64,
     count: u64,
-    changes: Vec<Change>,
+    changes: Vec<SlownessChange>,
 }
 
 impl Sample<'_> {
-    /// Adds a stream to the sample. Its watchers are visited only if one of them has had a lag for some time.
-    pub(super) fn add_stream(&mut self, stream: &impl OpenStream, report: &StreamReport) {
-        if self.now.of_stream(report).ms <= self.slow.late_ms() {
-            if let Some(late) = self.slow.late.remove(&report.id)
-                && let Some(period) = late.period
-            {
-                self.changes.push(Change::Recovered {
-                    stream: late.known,
-                    period,
-                });
-            }
+    /// Adds a stream to the sample. Its watchers are visited only if its lag exceeds the tracking threshold.
+    pub(super) fn add_stream(&mut self, stream: &impl MonitoredStream, report: &StreamReport) {
+        let lag = self.now.of_stream(report);
+        if lag.ms <= self.slow.tracking_threshold_ms() {
+            self.forget_stream(report.id);
             return;
         }
+
         let limit_ms = self.slow.limit_ms;
-        let late_ms = self.slow.late_ms();
+        let tracking_threshold_ms = self.slow.tracking_threshold_ms();
         let sample = self.slow.samples;
-        let late = self
+        let lagging = self
             .slow
-            .late
+            .lagging
             .entry(report.id)
             .or_insert_with(|| LaggingStream::new(report, self.now_ms));
-        late.sample = sample;
-        // A period ends at half the limit, so that a lag close to the limit doesn't start and end it repeatedly.
-        let slow_ms = if late.period.is_some() {
+        lagging.sample = sample;
+
+        // A slow stream recovers only at half the limit, so that a lag near the limit doesn't make it flap.
+        let slow_threshold_ms = if lagging.period.is_some() {
             limit_ms / 2
         } else {
             limit_ms
         };
 
-        // A stalled stream may have a million watchers. Once it was reported, its totals are enough.
-        let lag = self.now.of_stream(report);
-        if let Some(period) = &mut late.period
+        // A stalled stream may have a million watchers. If it was already reported and all its lagging watchers are
+        // blocked (`victims`), use its totals instead of visiting them.
+        if let Some(period) = &mut lagging.period
             && report.unsynced == 0
-            && lag.ms > slow_ms
+            && lag.ms > slow_threshold_ms
         {
             period.extend(report.victims, lag, self.now_ms);
             self.count += report.victims;
             return;
         }
 
-        let mut found = Found::default();
+        let mut tally = SlowTally::default();
         stream.watchers(&mut |watcher| {
             let lag = self.now.of_watcher(&watcher);
-            if lag.ms <= late_ms {
+            if lag.ms <= tracking_threshold_ms {
                 return;
             }
-            let late_for_ms = self.now_ms - late.seen(watcher.id, self.now_ms);
-            if lag.ms > slow_ms && late_for_ms >= limit_ms - late_ms {
-                found.add(watcher, lag);
+
+            // Tracking starts only at the threshold, so that much of the limit has already passed by then.
+            let tracked_for_ms = self.now_ms - lagging.track_watcher(watcher.id, self.now_ms);
+            if lag.ms > slow_threshold_ms && tracked_for_ms >= limit_ms - tracking_threshold_ms {
+                tally.add(watcher, lag);
             }
         });
-        late.watchers.retain(|_, seen| seen.sample == sample);
-        self.count += found.count;
-        self.changes.extend(late.update(found, self.now_ms));
+        // Forget the watchers that caught up or were cancelled.
+        lagging.watchers.retain(|_, seen| seen.sample == sample);
+
+        self.count += tally.count;
+        self.changes.extend(lagging.update(tally, self.now_ms));
+    }
+
+    /// Stops tracking a stream that has caught up, and reports that if it was slow.
+    fn forget_stream(&mut self, id: u64) {
+        if let Some(lagging) = self.slow.lagging.remove(&id)
+            && let Some(period) = lagging.period
+        {
+            let stream = lagging.identity;
+            self.changes
+                .push(SlownessChange::Recovered { stream, period });
+        }
     }
 
     /// Ends the sample, after every open stream was added. Returns the number of slow watchers, and what has changed.
-    pub(super) fn end(mut self) -> (u64, Vec<Change>) {
+    pub(super) fn end(mut self) -> (u64, Vec<SlownessChange>) {
         let sample = self.slow.samples;
-        let gone = self.slow.late.extract_if(|_, late| late.sample != sample);
-        self.changes.extend(gone.filter_map(|(_, late)| {
-            Some(Change::Ended {
-                stream: late.known,
-                period: late.period?,
-            })
-        }));
+        let ended_streams = self
+            .slow
+            .lagging
+            .extract_if(|_, lagging| lagging.sample != sample);
+        for (_, lagging) in ended_streams {
+            if let Some(period) = lagging.period {
+                let stream = lagging.identity;
+                self.changes.push(SlownessChange::Ended { stream, period });
+            }
+        }
+
         (self.count, self.changes)
     }
 }
 
 impl LaggingStream {
     fn new(report: &StreamReport, now_ms: u64) -> LaggingStream {
-        let known = StreamIdentity {
+        let identity = StreamIdentity {
             id: report.id,
             label: report
                 .label
@@ -230,8 +250,9 @@ impl LaggingStream {
                 .map(StreamLabel::parse)
                 .unwrap_or_default(),
         };
+
         LaggingStream {
-            known,
+            identity,
             since_ms: now_ms,
             sample: 0,
             watchers: HashMap::new(),
@@ -239,8 +260,8 @@ impl LaggingStream {
         }
     }
 
-    /// Records that a watcher has a lag, and returns the time since when it does.
-    fn seen(&mut self, id: i64, now_ms: u64) -> u64 {
+    /// Records that a watcher is lagging in this sample, and returns the time at which it was first seen lagging.
+    fn track_watcher(&mut self, id: i64, now_ms: u64) -> u64 {
         if let Some(seen) = self.watchers.get_mut(&id) {
             seen.sample = self.sample;
             return seen.since_ms;
@@ -248,9 +269,10 @@ impl LaggingStream {
         if self.watchers.len() >= MAX_TRACKED {
             return self.since_ms;
         }
+
         self.watchers.insert(
             id,
-            Seen {
+            LaggingWatcher {
                 since_ms: now_ms,
                 sample: self.sample,
             },
@@ -258,9 +280,10 @@ impl LaggingStream {
         now_ms
     }
 
-    /// Derives the change to report from the slow watchers found.
-    fn update(&mut self, Found { count, worst, lag }: Found, now_ms: u64) -> Option<Change> {
-        let stream = self.known.clone();
+    /// Starts, extends or ends the stream's slow period, and returns the change to report, if any.
+    fn update(&mut self, tally: SlowTally, now_ms: u64) -> Option<SlownessChange> {
+        let SlowTally { count, worst, lag } = tally;
+        let stream = self.identity.clone();
         match (worst, &mut self.period) {
             (Some(worst), None) => {
                 self.period = Some(SlowPeriod {
@@ -269,7 +292,7 @@ impl LaggingStream {
                     count,
                     lag,
                 });
-                Some(Change::Slow {
+                Some(SlownessChange::Slow {
                     stream,
                     count,
                     worst,
@@ -283,13 +306,13 @@ impl LaggingStream {
             (None, _) => self
                 .period
                 .take()
-                .map(|period| Change::Recovered { stream, period }),
+                .map(|period| SlownessChange::Recovered { stream, period }),
         }
     }
 }
 
-impl Found {
-    fn add(&mut self, watcher: WatcherReport, lag: Lag) {
+impl SlowTally {
+    fn add(&mut self, watcher: WatcherReport, lag: WatcherLag) {
         self.count += 1;
         if self.worst.is_none() || lag.ms > self.lag.ms {
             self.worst = Some(watcher);

@@ -2,7 +2,7 @@
 
 use stentor_watch::engine::{Hub, StoreRevisions, StreamReport, WatcherReport, WatcherState};
 
-use crate::ops::metrics::Metrics;
+use crate::ops::metrics::MemberMetrics;
 
 /// Returns the name of a state for log lines and reports.
 pub(crate) fn state_name(state: WatcherState) -> &'static str {
@@ -16,9 +16,9 @@ pub(crate) fn state_name(state: WatcherState) -> &'static str {
 /// The open streams of a member. Implemented by the hub, and by tests.
 pub(crate) trait Streams: Send + Sync {
     /// Type of a stream.
-    type Stream: OpenStream;
+    type Stream: MonitoredStream;
 
-    /// Marks the passing of time; see [`Hub::begin_sample`].
+    /// Starts a new sample; see [`Hub::begin_sample`].
     fn begin_sample(&self) {}
 
     /// Returns the current state of the store.
@@ -30,12 +30,12 @@ pub(crate) trait Streams: Send + Sync {
     /// Returns all open streams.
     fn streams(&self) -> Vec<Self::Stream>;
 
-    /// Updates the counters of what all streams have done, including closed ones.
-    fn count(&self, _metrics: &Metrics) {}
+    /// Updates the counters that cover all streams, including closed ones.
+    fn count(&self, _metrics: &MemberMetrics) {}
 }
 
 /// A stream that can be monitored.
-pub(crate) trait OpenStream {
+pub(crate) trait MonitoredStream {
     /// Returns the totals of the stream.
     fn report(&self) -> StreamReport;
 
@@ -44,7 +44,7 @@ pub(crate) trait OpenStream {
 }
 
 impl Streams for Hub {
-    type Stream = stentor_watch::engine::OpenStream;
+    type Stream = stentor_watch::engine::WatchStreamHandle;
 
     fn begin_sample(&self) {
         Hub::begin_sample(self);
@@ -62,17 +62,17 @@ impl Streams for Hub {
         Hub::streams(self)
     }
 
-    fn count(&self, metrics: &Metrics) {
+    fn count(&self, metrics: &MemberMetrics) {
         metrics.count_watching(self);
     }
 }
 
-impl OpenStream for stentor_watch::engine::OpenStream {
+impl MonitoredStream for stentor_watch::engine::WatchStreamHandle {
     fn report(&self) -> StreamReport {
-        stentor_watch::engine::OpenStream::report(self)
+        stentor_watch::engine::WatchStreamHandle::report(self)
     }
 
     fn watchers(&self, visit: &mut dyn FnMut(WatcherReport)) {
-        stentor_watch::engine::OpenStream::watchers(self, visit);
+        stentor_watch::engine::WatchStreamHandle::watchers(self, visit);
     }
 }

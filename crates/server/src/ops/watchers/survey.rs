@@ -1,4 +1,5 @@
-//! Finds the slowest watchers, of which there may be any number, and merges the surveys of several members.
+//! Takes a *survey*: a list of the slowest watchers or streams, with totals. Also merges the surveys of several
+//! members.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,9 +10,9 @@ use stentor_proto::{KeyInterval, Revision};
 use stentor_watch::engine::{StreamReport, WatcherReport};
 use tonic::Status;
 
-use super::lag::{Lag, Now};
+use super::lag::{Now, WatcherLag};
 use super::rows;
-use super::streams::{OpenStream as _, Streams};
+use super::streams::{MonitoredStream, Streams};
 use crate::ops::row_limits::Rows;
 
 /// Number of watchers or streams in a response.
@@ -25,6 +26,9 @@ const STATES: [WatcherState; 3] = [
     WatcherState::Unsynced,
     WatcherState::Blocked,
 ];
+
+/// A sort key that puts the largest lag first.
+type LagRank = Reverse<(u64, u64)>;
 
 /// A validated request for a survey.
 #[derive(Clone, Debug)]
@@ -43,26 +47,34 @@ pub(crate) struct Query {
 impl Query {
     /// Fails if the request names an unknown state.
     pub(crate) fn new(request: &WatchersRequest) -> Result<Query, Status> {
-        let known = |&state: &i32| {
-            let found = STATES.into_iter().find(|known| *known as i32 == state);
-            found.ok_or_else(|| Status::invalid_argument(format!("unknown watcher state {state}")))
-        };
-        let states: BTreeSet<_> = request.states.iter().map(known).collect::<Result<_, _>>()?;
+        let mut states = BTreeSet::new();
+        for &number in &request.states {
+            let Some(state) = STATES.into_iter().find(|state| *state as i32 == number) else {
+                return Err(Status::invalid_argument(format!(
+                    "unknown watcher state {number}"
+                )));
+            };
+            states.insert(state);
+        }
+        if states.is_empty() {
+            states = STATES.into();
+        }
+
+        let prefix = &request.key_prefix;
         Ok(Query {
-            keys: (!request.key_prefix.is_empty())
-                .then(|| KeyInterval::prefix(request.key_prefix.clone())),
-            states: if states.is_empty() {
-                STATES.into()
-            } else {
-                states
-            },
+            keys: (!prefix.is_empty()).then(|| KeyInterval::prefix(prefix.clone())),
+            states,
             order: request.order(),
             limit: ROWS.limit(request.limit),
             streams_only: request.streams_only,
         })
     }
 
-    fn admits(&self, watcher: &WatcherReport) -> bool {
+    fn has_filter(&self) -> bool {
+        self.keys.is_some() || self.states.len() < STATES.len()
+    }
+
+    fn matches(&self, watcher: &WatcherReport) -> bool {
         self.states.contains(&rows::state(watcher.state))
             && self
                 .keys
@@ -81,36 +93,112 @@ impl Query {
             .sum()
     }
 
-    /// Returns a sort key that puts the largest lag first.
-    fn rank(&self, Lag { revisions, ms }: Lag) -> Reverse<(u64, u64)> {
+    fn rank(&self, WatcherLag { revisions, ms }: WatcherLag) -> LagRank {
         match self.order {
             Order::LagRevisions => Reverse((revisions, ms)),
             Order::LagTime => Reverse((ms, revisions)),
         }
     }
 
-    /// Sorts the rows, and keeps the first `limit` ones.
+    /// Sorts the rows, slowest first, and keeps the first `limit`. A list of watchers also keeps their streams.
     pub(crate) fn keep_slowest(&self, response: &mut WatchersResponse, limit: usize) {
-        let rank = |revisions, ms| self.rank(Lag { revisions, ms });
+        let WatchersResponse {
+            streams, watchers, ..
+        } = response;
         if self.streams_only {
-            response
-                .streams
-                .sort_by_cached_key(|stream| rank(stream.lag_revisions, stream.lag_ms));
-            response.streams.truncate(limit);
-        } else {
-            response
-                .watchers
-                .sort_by_cached_key(|watcher| rank(watcher.lag_revisions, watcher.lag_ms));
-            response.watchers.truncate(limit);
-            let listed: BTreeSet<_> = response
-                .watchers
-                .iter()
-                .map(|row| (row.member_id, row.stream_id))
-                .collect();
-            response
-                .streams
-                .retain(|stream| listed.contains(&(stream.member_id, stream.id)));
+            streams.sort_by_cached_key(|row| self.rank_row(row.lag_revisions, row.lag_ms));
+            streams.truncate(limit);
+            return;
         }
+
+        watchers.sort_by_cached_key(|row| self.rank_row(row.lag_revisions, row.lag_ms));
+        watchers.truncate(limit);
+
+        let listed_streams: BTreeSet<_> = watchers
+            .iter()
+            .map(|row| (row.member_id, row.stream_id))
+            .collect();
+        streams.retain(|stream| listed_streams.contains(&(stream.member_id, stream.id)));
+    }
+
+    fn rank_row(&self, revisions: u64, ms: u64) -> LagRank {
+        self.rank(WatcherLag { revisions, ms })
+    }
+}
+
+/// The position of a watcher in a response. The fields are compared in order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct WatcherRank {
+    lag: LagRank,
+    stream_id: u64,
+    watch_id: i64,
+}
+
+/// The slowest watchers that a survey has found so far: at most as many as its query asks for.
+struct SlowestWatchers<'q> {
+    query: &'q Query,
+    now: Now,
+    by_rank: BTreeMap<WatcherRank, WatcherReport>,
+}
+
+impl SlowestWatchers<'_> {
+    /// Adds those watchers of a stream that are among the slowest. Returns how many of its watchers match the query.
+    fn add_stream(&mut self, stream: &impl MonitoredStream, report: &StreamReport) -> u64 {
+        let in_selected_states = self.query.count(report);
+        if in_selected_states == 0 {
+            return 0;
+        }
+        // A key filter needs a visit to every watcher, since a stream's totals don't tell which keys it watches.
+        if self.query.keys.is_some() {
+            return self.visit(stream, report.id);
+        }
+
+        // No watcher lags more than its stream. Skip the visit if even that lag wouldn't make the list.
+        let best_possible_rank = WatcherRank {
+            lag: self.query.rank(self.now.of_stream(report)),
+            stream_id: report.id,
+            watch_id: i64::MIN,
+        };
+        if self.would_list(best_possible_rank) {
+            self.visit(stream, report.id);
+        }
+        in_selected_states
+    }
+
+    /// Looks at each watcher of a stream, and returns how many match the query.
+    fn visit(&mut self, stream: &impl MonitoredStream, stream_id: u64) -> u64 {
+        let mut matching = 0;
+        stream.watchers(&mut |watcher| {
+            if self.query.matches(&watcher) {
+                matching += 1;
+                self.add_watcher(watcher, stream_id);
+            }
+        });
+        matching
+    }
+
+    fn add_watcher(&mut self, watcher: WatcherReport, stream_id: u64) {
+        let rank = WatcherRank {
+            lag: self.query.rank(self.now.of_watcher(&watcher)),
+            stream_id,
+            watch_id: watcher.id,
+        };
+        if !self.would_list(rank) {
+            return;
+        }
+
+        if self.by_rank.len() == self.query.limit {
+            self.by_rank.pop_last();
+        }
+        self.by_rank.insert(rank, watcher);
+    }
+
+    /// Returns whether a watcher of this rank makes the list: the list isn't full, or its last watcher lags less.
+    fn would_list(&self, rank: WatcherRank) -> bool {
+        if self.query.streams_only {
+            return false;
+        }
+        self.by_rank.len() < self.query.limit || self.by_rank.keys().next_back() > Some(&rank)
     }
 }
 
@@ -124,108 +212,87 @@ pub(crate) fn survey(
     now_unix_ms: u64,
     member_id: u64,
 ) -> (WatchersResponse, Revision) {
-    let tip = streams.revisions();
-    let now = Now::at(tip, now_unix_ms);
+    let store_revisions = streams.revisions();
+    let now = Now::at(store_revisions, now_unix_ms);
     let mut response = WatchersResponse {
         now_unix_ms,
         ..WatchersResponse::default()
     };
     let totals = response.totals.insert(Totals {
         held_bytes: streams.held_bytes(),
-        compact_revision: tip.compacted.map_or(-1, Revision::get),
+        compact_revision: store_revisions.compacted.map_or(-1, Revision::get),
         ..Totals::default()
     });
-    let has_filter = query.keys.is_some() || query.states.len() < STATES.len();
+
     let mut sampled: Vec<_> = streams
         .streams()
         .into_iter()
         .map(|stream| (stream.report(), stream))
         .collect();
-    // The slowest streams come first, so that their watchers rule out those of most others.
+    // Visit the slowest streams first. They fill the list, so that most other streams can be skipped.
     sampled.sort_by_key(|(report, _)| (query.rank(now.of_stream(report)), report.id));
 
-    // Watchers by rank, stream id and watcher id.
-    let mut slowest = BTreeMap::new();
-    let would_list = |slowest: &BTreeMap<_, _>, place| {
-        !query.streams_only
-            && (slowest.len() < query.limit || slowest.keys().next_back() > Some(&place))
+    let mut slowest = SlowestWatchers {
+        query,
+        now,
+        by_rank: BTreeMap::new(),
     };
     for (report, stream) in &sampled {
         let lag = now.of_stream(report);
-        let mut matching = query.count(report);
-        if matching > 0
-            && (query.keys.is_some()
-                || would_list(&slowest, (query.rank(lag), report.id, i64::MIN)))
-        {
-            let mut admitted = 0;
-            stream.watchers(&mut |watcher| {
-                if !query.admits(&watcher) {
-                    return;
-                }
-                admitted += 1;
-                let place = (query.rank(now.of_watcher(&watcher)), report.id, watcher.id);
-                if would_list(&slowest, place) {
-                    if slowest.len() == query.limit {
-                        slowest.pop_last();
-                    }
-                    slowest.insert(place, watcher);
-                }
-            });
-            if query.keys.is_some() {
-                matching = admitted;
-            }
+        let matching = slowest.add_stream(stream, report);
+        add_to_totals(totals, report, lag, matching);
+
+        let is_selected = matching > 0 || !query.has_filter();
+        if query.streams_only && is_selected && response.streams.len() < query.limit {
+            let row = rows::stream(report, lag, matching, member_id);
+            response.streams.push(row);
         }
-        if query.streams_only
-            && response.streams.len() < query.limit
-            && (matching > 0 || !has_filter)
-        {
-            response
-                .streams
-                .push(rows::stream(report, lag, matching, member_id));
-        }
-        totals.streams += 1;
-        totals.synced += report.synced;
-        totals.unsynced += report.unsynced;
-        totals.blocked += report.victims;
-        totals.matching += matching;
-        totals.slowest_lag_revisions = totals.slowest_lag_revisions.max(lag.revisions);
-        totals.slowest_lag_ms = totals.slowest_lag_ms.max(lag.ms);
     }
 
-    let mut listed = BTreeSet::new();
-    for ((_, stream_id, _), watcher) in slowest {
-        response.watchers.push(rows::watcher(
-            &watcher,
-            now.of_watcher(&watcher),
-            stream_id,
-            member_id,
-        ));
-        listed.insert(stream_id);
+    let mut listed_streams = BTreeSet::new();
+    for (WatcherRank { stream_id, .. }, watcher) in slowest.by_rank {
+        let row = rows::watcher(&watcher, now.of_watcher(&watcher), stream_id, member_id);
+        response.watchers.push(row);
+        listed_streams.insert(stream_id);
     }
-    sampled.retain(|(report, _)| listed.contains(&report.id));
+
+    // The row of a watcher doesn't name its client, so its stream is listed too.
+    sampled.retain(|(report, _)| listed_streams.contains(&report.id));
     sampled.sort_by_key(|(report, _)| report.id);
-    response.streams.extend(
-        sampled
-            .iter()
-            .map(|(report, _)| rows::stream(report, now.of_stream(report), 0, member_id)),
-    );
-    (response, tip.revision)
+    for (report, _) in &sampled {
+        let row = rows::stream(report, now.of_stream(report), 0, member_id);
+        response.streams.push(row);
+    }
+    (response, store_revisions.revision)
+}
+
+fn add_to_totals(totals: &mut Totals, stream: &StreamReport, lag: WatcherLag, matching: u64) {
+    totals.streams += 1;
+    totals.synced += stream.synced;
+    totals.unsynced += stream.unsynced;
+    totals.blocked += stream.victims;
+    totals.matching += matching;
+    totals.slowest_lag_revisions = totals.slowest_lag_revisions.max(lag.revisions);
+    totals.slowest_lag_ms = totals.slowest_lag_ms.max(lag.ms);
 }
 
 /// Adds the totals and the rows of another member. Call [`Query::keep_slowest`] afterwards.
-pub(crate) fn merge(all: &mut WatchersResponse, other: WatchersResponse) {
-    let totals = all.totals.get_or_insert_default();
-    let more = other.totals.unwrap_or_default();
-    totals.streams += more.streams;
-    totals.synced += more.synced;
-    totals.unsynced += more.unsynced;
-    totals.blocked += more.blocked;
-    totals.matching += more.matching;
-    totals.held_bytes += more.held_bytes;
-    totals.slowest_lag_revisions = totals.slowest_lag_revisions.max(more.slowest_lag_revisions);
-    totals.slowest_lag_ms = totals.slowest_lag_ms.max(more.slowest_lag_ms);
-    all.watchers.extend(other.watchers);
-    all.streams.extend(other.streams);
+pub(crate) fn merge(merged: &mut WatchersResponse, other: WatchersResponse) {
+    let totals = merged.totals.get_or_insert_default();
+    let other_totals = other.totals.unwrap_or_default();
+    totals.streams += other_totals.streams;
+    totals.synced += other_totals.synced;
+    totals.unsynced += other_totals.unsynced;
+    totals.blocked += other_totals.blocked;
+    totals.matching += other_totals.matching;
+    totals.held_bytes += other_totals.held_bytes;
+    totals.slowest_lag_revisions = totals
+        .slowest_lag_revisions
+        .max(other_totals.slowest_lag_revisions);
+    totals.slowest_lag_ms = totals.slowest_lag_ms.max(other_totals.slowest_lag_ms);
+
+    merged.watchers.extend(other.watchers);
+    merged.streams.extend(other.streams);
 }
 
 #[cfg(test)]
@@ -243,6 +310,7 @@ mod tests {
             .limit
         };
         assert_eq!([rows(0), rows(7), rows(u32::MAX)], [100, 7, 10_000]);
+
         let asked = Query::new(&WatchersRequest {
             states: vec![3],
             key_prefix: "a".into(),
@@ -251,8 +319,10 @@ mod tests {
         .unwrap();
         assert_eq!(asked.states, [WatcherState::Blocked].into());
         assert_eq!(asked.keys, Some(KeyInterval::prefix("a")));
+
         let all = Query::new(&WatchersRequest::default()).unwrap();
         assert_eq!((all.states, all.keys), (STATES.into(), None));
+
         for unknown in [0, 9] {
             let refused = Query::new(&WatchersRequest {
                 states: vec![unknown],

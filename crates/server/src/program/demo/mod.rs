@@ -41,13 +41,15 @@ pub(super) fn run(listen: Option<SocketAddr>) -> Result<(), BoxError> {
         format: Some(LogFormat::Console),
         ..LogConfig::default()
     })?;
+
     let usual = SocketAddr::from((Ipv4Addr::LOCALHOST, USUAL_PORT));
     let is_port_taken = listen.is_none() && TcpListener::bind(usual).is_err();
-    let address = listen.unwrap_or(if is_port_taken {
-        (Ipv4Addr::LOCALHOST, 0).into()
-    } else {
-        usual
-    });
+    let address = match listen {
+        Some(address) => address,
+        None if is_port_taken => (Ipv4Addr::LOCALHOST, 0).into(),
+        None => usual,
+    };
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(3)
         .enable_all()
@@ -67,6 +69,7 @@ fn config(address: SocketAddr) -> Result<Config, BoxError> {
         is_in_memory: true,
         ..Embedding::default()
     };
+
     let (mut config, _) = embedding.load(None, |_, _| false)?;
     config.node.records_users = true;
     Ok(config)
@@ -75,17 +78,19 @@ fn config(address: SocketAddr) -> Result<Config, BoxError> {
 async fn serve(config: Config, is_port_taken: bool) -> Result<(), BoxError> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+
     let disks = Disks::new();
     let environment = Environment::system();
     let mistake = actors::write_past(&disks, (environment.wall_unix_ms)())?;
     let server = Server::spawn_task(config, Host::default(), disks, environment);
     server.ready().await?;
-    let (node, url) = server
-        .node()
-        .zip(server.client_urls().pop())
-        .ok_or("the server has stopped")?;
+
+    let (Some(node), Some(url)) = (server.node(), server.client_urls().pop()) else {
+        return Err("the server has stopped".into());
+    };
     actors::add_accounts(&node).await?;
     print(&instructions(&url, mistake, is_port_taken));
+
     let watchers: Vec<_> = actors::WATCHERS
         .iter()
         .map(|watcher| watcher.keep_watching(&url))
@@ -108,6 +113,7 @@ fn instructions(url: &str, mistake: Revision, is_port_taken: bool) -> String {
         ),
         false => String::new(),
     };
+
     format!(
         "This is an imaginary shop, in memory until Ctrl-C. Nothing is saved.
 Its orders have been failing for four minutes. What changed, who did it, and how do you undo it?

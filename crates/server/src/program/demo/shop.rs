@@ -13,7 +13,7 @@ const MINUTE: u64 = 60;
 
 /// The second at which the server starts. Earlier ones are its past.
 pub(super) const START: u64 = 75 * MINUTE;
-/// The second of the bad change, which is the last write in it.
+/// The second in which the bad change is made, as that second's last write.
 pub(super) const MISTAKE: u64 = START - 4 * MINUTE;
 
 /// The key that the bad change breaks.
@@ -38,16 +38,48 @@ pub(super) const INSTANCES: [(&str, u8); 8] = [
     ("payments", 3),
     ("search", 1),
 ];
-/// Indexes of the instances that campaign in the election.
-const CANDIDATES: [usize; 3] = [0, 2, 7];
-/// Indexes of the instances that take turns with the lock.
-const LOCKERS: [usize; 3] = [4, 5, 6];
+
+const ELECTION: TurnQueue = TurnQueue {
+    prefix: "/elections/scheduler",
+    instances: [0, 2, 7],
+    period: 5 * MINUTE,
+    value: name,
+};
+
+const LOCK: TurnQueue = TurnQueue {
+    prefix: "/locks/invoices",
+    instances: [4, 5, 6],
+    period: 20,
+    value: |_| String::new(),
+};
+
+/// An addition to the list of features in the settings of the checkout.
+const GIFT_WRAP: &str = r#","gift-wrap""#;
 
 /// A write and its user.
-pub(super) type Write = (&'static str, Op);
+pub(super) type ShopWrite = (&'static str, Op);
 
 /// Returns the writes of a second. While the checkout `is_broken`, orders fail.
-pub(super) fn writes(second: u64, is_broken: bool) -> Vec<Write> {
+pub(super) fn writes(second: u64, is_broken: bool) -> Vec<ShopWrite> {
+    let ops = program_ops(second, is_broken);
+    let mut writes: Vec<ShopWrite> = ops.into_iter().map(|op| (PROGRAM, op)).collect();
+
+    if second.is_multiple_of(MINUTE) {
+        let rollout = format!(r#"{{"enabled":true,"percent":{}}}"#, second / MINUTE % 100);
+        writes.push(("deploy-bot", Op::Put(put("/flags/one-click", &rollout))));
+    }
+    if second == 0 {
+        for request in first_deployment() {
+            writes.push(("deploy-bot", Op::Put(request)));
+        }
+    }
+
+    writes.extend(edit(second));
+    writes
+}
+
+/// Returns the writes of the shop's programs in a second.
+fn program_ops(second: u64, is_broken: bool) -> Vec<Op> {
     let mut ops = Vec::new();
     if second == 0 {
         for instance in 0..INSTANCES.len() {
@@ -55,36 +87,14 @@ pub(super) fn writes(second: u64, is_broken: bool) -> Vec<Write> {
         }
     }
     if second.is_multiple_of(3) {
-        ops.push(registration(
-            (second / 3) as usize % INSTANCES.len(),
-            second,
-        ));
+        let instance = (second / 3) as usize % INSTANCES.len();
+        ops.push(registration(instance, second));
     }
+
     ops.extend(order(second, is_broken));
-    ops.extend(queue(
-        "/elections/scheduler",
-        CANDIDATES,
-        second,
-        5 * MINUTE,
-        &name,
-    ));
-    ops.extend(queue("/locks/invoices", LOCKERS, second, 20, &|_| {
-        String::new()
-    }));
-    let mut writes: Vec<Write> = ops.into_iter().map(|op| (PROGRAM, op)).collect();
-    if second.is_multiple_of(MINUTE) {
-        let rollout = format!(r#"{{"enabled":true,"percent":{}}}"#, second / MINUTE % 100);
-        writes.push(("deploy-bot", Op::Put(put("/flags/one-click", &rollout))));
-    }
-    if second == 0 {
-        writes.extend(
-            first_deployment()
-                .into_iter()
-                .map(|request| ("deploy-bot", Op::Put(request))),
-        );
-    }
-    writes.extend(edit(second));
-    writes
+    ops.extend(ELECTION.ops(second));
+    ops.extend(LOCK.ops(second));
+    ops
 }
 
 /// Returns whether these settings of the checkout make orders fail.
@@ -114,6 +124,7 @@ fn first_deployment() -> Vec<PutRequest> {
         put(RANKING, &ranking(2)),
         put("/flags/gift-cards", r#"{"enabled":false}"#),
     ];
+
     for number in 1..=300 {
         let material = ["Oak", "Walnut", "Steel", "Linen", "Wool"][number % 5];
         let kind = ["chair", "lamp", "shelf", "sofa", "stool", "bench", "bed"][number % 7];
@@ -126,32 +137,37 @@ fn first_deployment() -> Vec<PutRequest> {
     puts
 }
 
-/// Returns the change of the configuration in a second, if there is one.
-fn edit(second: u64) -> Option<Write> {
-    const GIFT_WRAP: &str = r#","gift-wrap""#;
+/// Returns the bad change.
+fn mistake() -> Op {
+    let requests = [
+        Request::RequestPut(put(CHECKOUT, &checkout(6, "replica", 20, GIFT_WRAP))),
+        Request::RequestDeleteRange(delete(RATE_LIMIT)),
+        Request::RequestPut(put("/config/checkout/debug", "true")),
+    ];
+    let success = requests
+        .map(|request| RequestOp {
+            request: Some(request),
+        })
+        .into();
+
+    Op::Txn(TxnRequest {
+        success,
+        ..TxnRequest::default()
+    })
+}
+
+/// Returns the manual edit of the configuration in this second, if there is one.
+fn edit(second: u64) -> Option<ShopWrite> {
     if second == MISTAKE {
-        let requests = [
-            Request::RequestPut(put(CHECKOUT, &checkout(6, "replica", 20, GIFT_WRAP))),
-            Request::RequestDeleteRange(delete(RATE_LIMIT)),
-            Request::RequestPut(put("/config/checkout/debug", "true")),
-        ];
-        let success = requests
-            .map(|request| RequestOp {
-                request: Some(request),
-            })
-            .into();
-        return Some((
-            "bob",
-            Op::Txn(TxnRequest {
-                success,
-                ..TxnRequest::default()
-            }),
-        ));
+        return Some(("bob", mistake()));
     }
-    let ago = START
-        .checked_sub(second)
-        .filter(|ago| ago.is_multiple_of(MINUTE))?;
-    let (user, request) = match ago / MINUTE {
+
+    let seconds_before_start = START.checked_sub(second)?;
+    if !seconds_before_start.is_multiple_of(MINUTE) {
+        return None;
+    }
+
+    let (user, request) = match seconds_before_start / MINUTE {
         50 => ("alice", put(CHECKOUT, &checkout(6, "primary", 2000, ""))),
         35 => ("carol", put(RANKING, &ranking(3))),
         20 => (
@@ -193,23 +209,18 @@ fn ranking(name: u8) -> String {
 /// An order is placed every four seconds, is paid soon after, and is removed after a minute.
 fn order(second: u64, is_broken: bool) -> Option<Op> {
     let number = 48_200 + second / 4;
-    let with = |status: &str| {
-        let value = format!(
-            r#"{{"items":{},"total":"{}.90","status":{status}}}"#,
-            1 + number % 5,
-            19 + number % 83
-        );
-        Op::Put(put(&format!("/orders/{number}"), &value))
+    let status = match second % 4 {
+        0 => r#""placed""#,
+        1 if is_broken => r#""failed","error":"checkout: the database timed out""#,
+        1 => r#""paid""#,
+        2 => return Some(Op::DeleteRange(delete(&format!("/orders/{}", number - 15)))),
+        _ => return None,
     };
-    match second % 4 {
-        0 => Some(with(r#""placed""#)),
-        1 if is_broken => Some(with(
-            r#""failed","error":"checkout: the database timed out""#,
-        )),
-        1 => Some(with(r#""paid""#)),
-        2 => Some(Op::DeleteRange(delete(&format!("/orders/{}", number - 15)))),
-        _ => None,
-    }
+
+    let items = 1 + number % 5;
+    let total = 19 + number % 83;
+    let value = format!(r#"{{"items":{items},"total":"{total}.90","status":{status}}}"#);
+    Some(Op::Put(put(&format!("/orders/{number}"), &value)))
 }
 
 fn registration(instance: usize, second: u64) -> Op {
@@ -219,34 +230,48 @@ fn registration(instance: usize, second: u64) -> Op {
         11 + instance,
         second * 37 % 241
     );
+
     Op::Put(PutRequest {
         lease: lease(instance).id,
         ..put(&key, &value)
     })
 }
 
-/// Returns the writes to the queue of a lock or an election. Once in a `period`, the first instance goes to its end.
-fn queue(
-    prefix: &str,
+/// The queue of a lock or an election, in which instances take turns.
+struct TurnQueue {
+    prefix: &'static str,
+    /// Indexes into [`INSTANCES`].
     instances: [usize; 3],
-    second: u64,
+    /// Seconds after which the first instance goes to the end of the queue.
     period: u64,
-    value: &dyn Fn(usize) -> String,
-) -> Vec<Op> {
-    let key = |instance| format!("{prefix}/{:x}", lease(instance).id);
-    let join = |instance| {
+    /// Returns the value that an instance writes.
+    value: fn(usize) -> String,
+}
+
+impl TurnQueue {
+    /// Returns the writes to the queue in a second.
+    fn ops(&self, second: u64) -> Vec<Op> {
+        if second == 0 {
+            return self.instances.map(|instance| self.join(instance)).into();
+        }
+        if second % self.period != self.period - 1 {
+            return Vec::new();
+        }
+
+        let turn = (second / self.period) as usize;
+        let first = self.instances[turn % self.instances.len()];
+        vec![Op::DeleteRange(delete(&self.key(first))), self.join(first)]
+    }
+
+    fn join(&self, instance: usize) -> Op {
         Op::Put(PutRequest {
             lease: lease(instance).id,
-            ..put(&key(instance), &value(instance))
+            ..put(&self.key(instance), &(self.value)(instance))
         })
-    };
-    if second == 0 {
-        instances.map(join).into()
-    } else if second % period == period - 1 {
-        let first = instances[(second / period) as usize % instances.len()];
-        vec![Op::DeleteRange(delete(&key(first))), join(first)]
-    } else {
-        Vec::new()
+    }
+
+    fn key(&self, instance: usize) -> String {
+        format!("{}/{:x}", self.prefix, lease(instance).id)
     }
 }
 
@@ -273,14 +298,14 @@ fn delete(key: &str) -> DeleteRangeRequest {
 #[cfg(test)]
 mod tests {
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-    use stentor_state::Store;
+    use stentor_state::StateStore;
 
     use super::*;
     use crate::program::demo::{KEPT_HOURS, QUOTA_MIB};
 
     #[test]
     fn the_shop_has_bounded_keys_and_never_fills_the_quota() {
-        let store = Store::open(
+        let store = StateStore::open(
             MemoryEngine::open(&Disk::new()).unwrap(),
             Default::default(),
         )
@@ -291,9 +316,11 @@ mod tests {
             }
             (store.view().keys(), store.view().used_bytes())
         };
+
         let (keys, bytes) = run(0..20 * MINUTE);
         let (later_keys, later_bytes) = run(20 * MINUTE..40 * MINUTE);
         assert_eq!(later_keys, keys);
+
         // The first compaction has the past to remove, and later ones come once an hour.
         let kept_minutes = START / MINUTE + (KEPT_HOURS + 1) * 60;
         assert!(bytes + (later_bytes - bytes) * kept_minutes / 20 < (QUOTA_MIB << 20) / 2);

@@ -27,19 +27,19 @@ async fn add_again(server: &mut Server, to: &Server) {
             is_learner: true,
         })
         .await;
-    let members = added.unwrap().into_inner().members.into_iter();
-    let entries = members.map(|m| {
-        format!(
-            "{}={}",
-            if m.name.is_empty() {
-                &peer.name
-            } else {
-                &m.name
-            },
-            m.peer_ur_ls[0]
-        )
-    });
-    peer.cluster = entries.collect::<Vec<_>>().join(",");
+
+    let mut entries = Vec::new();
+    for member in added.unwrap().into_inner().members {
+        // The new member has no name in the list until it has started.
+        let name = if member.name.is_empty() {
+            &peer.name
+        } else {
+            &member.name
+        };
+        entries.push(format!("{name}={}", member.peer_ur_ls[0]));
+    }
+    peer.cluster = entries.join(",");
+
     server
         .flags
         .push("--initial-cluster-state=existing".to_owned());
@@ -65,9 +65,9 @@ async fn repairs_can_be_turned_off_and_are_not_repeated_for_ever() {
     assert!(set_aside(member).is_empty());
 
     let earlier = [1, 2, 3].map(|day| member.data_dir().join(format!("damaged.2020-01-0{day}")));
-    earlier
-        .iter()
-        .for_each(|folder| fs::create_dir(folder).unwrap());
+    for folder in &earlier {
+        fs::create_dir(folder).unwrap();
+    }
     says(
         &refusal(member).await,
         &format!("delete {}", earlier[0].display()),
@@ -103,6 +103,7 @@ async fn a_removed_member_is_not_repaired() {
     let [removed, other, _] = &mut three[..] else {
         unreachable!()
     };
+
     let mut cluster = ClusterClient::new(connect(other));
     let members = cluster
         .member_list(MemberListRequest::default())
@@ -115,6 +116,7 @@ async fn a_removed_member_is_not_repaired() {
         .find(|member| member.name == "m0")
         .unwrap()
         .id;
+
     stop(removed).await;
     retry(async || cluster.member_remove(MemberRemoveRequest { id }).await).await;
     Part::Log.damage(&removed.data_dir(), Harm::Delete);
@@ -123,6 +125,7 @@ async fn a_removed_member_is_not_repaired() {
         "If this member was removed, add it again",
     );
     assert!(set_aside(removed).is_empty());
+
     add_again(removed, other).await;
     written.is_served_by(removed).await;
 }
@@ -150,7 +153,8 @@ async fn one_of_two_members_cannot_be_repaired() {
 async fn the_directory_of_another_cluster_is_never_replaced() {
     let mut three = start_three();
     let mut stranger = start(&[]);
-    let (written, foreign) = (Written::to(&three[0]).await, Written::to(&stranger).await);
+    let written = Written::to(&three[0]).await;
+    let foreign = Written::to(&stranger).await;
     stop(&mut stranger).await;
     let member = &mut three[0];
     member.set_data_dir(stranger.data_dir());
@@ -236,16 +240,19 @@ async fn each_start_checks_earlier_damage_again() {
 async fn a_data_directory_looks_like_one_of_etcd_but_etcd_does_not_start_on_it() {
     let mut server = start(&[]);
     let written = Written::to(&server).await;
-    // k0s looks for the first, and RKE2 for the second.
+
+    // k0s looks for the database, and RKE2 for the WAL directory.
     let [database, wal] = ["member/snap/db", "member/wal"].map(|name| server.data_dir().join(name));
     assert!(database.exists() && !database.is_dir() && wal.is_dir());
-    // A start restores them.
+
+    // A start restores both.
     fs::remove_file(&database).unwrap();
     fs::write(&database, "").unwrap();
     fs::remove_dir_all(&wal).unwrap();
     server.restart().unwrap();
     assert!(wal.is_dir());
     stop(&mut server).await;
+
     for release in Release::all_or_skip() {
         let mut etcd = Server::new(&release.etcd, &[]).unwrap();
         etcd.set_data_dir(server.data_dir());
@@ -263,6 +270,7 @@ async fn a_data_directory_looks_like_one_of_etcd_but_etcd_does_not_start_on_it()
             );
         }
     }
+
     server.spawn().unwrap();
     written.is_served_by(&mut server).await;
 }

@@ -26,9 +26,9 @@ fn lose_data(server: &mut Server) {
 
 /// Starts these members, and checks that they wait without creating a file.
 fn start_in_vain(servers: &mut [Server]) {
-    servers
-        .iter_mut()
-        .for_each(|server| server.spawn().unwrap());
+    for server in servers.iter_mut() {
+        server.spawn().unwrap();
+    }
     for server in servers {
         server.wait_for_log(WAITING).unwrap();
         assert!(http_get(server.port, "/livez").starts_with("HTTP/1.1 200"));
@@ -46,13 +46,15 @@ async fn empty_members_wait_for_the_one_that_may_have_data() {
     let mut three = unstarted(3);
     start_in_vain(&mut three[..2]);
     three[2].spawn().unwrap();
-    three
-        .iter_mut()
-        .for_each(|server| server.wait_for_log(READY).unwrap());
+    for server in &mut three {
+        server.wait_for_log(READY).unwrap();
+    }
     let written = Written::to(&three[0]).await;
 
     lose_data(&mut three[2]);
-    three.iter_mut().for_each(Server::kill);
+    for server in &mut three {
+        server.kill();
+    }
     start_in_vain(&mut three[2..]);
     Server::start_all(&mut three[..2]).unwrap();
     three[2].wait_for_log(READY).unwrap();
@@ -60,7 +62,9 @@ async fn empty_members_wait_for_the_one_that_may_have_data() {
 
     // With `new`, these two would serve an empty store.
     three[2].kill();
-    three[..2].iter_mut().for_each(lose_data);
+    for server in &mut three[..2] {
+        lose_data(server);
+    }
     start_in_vain(&mut three[..2]);
     three[2].spawn().unwrap();
     for server in &mut three[..2] {
@@ -70,11 +74,11 @@ async fn empty_members_wait_for_the_one_that_may_have_data() {
 }
 
 #[tokio::test]
-async fn a_late_member_gets_a_floor_without_counting_as_repaired() {
+async fn a_late_member_gets_a_min_vote_position_without_counting_as_repaired() {
     let mut three = unstarted(3);
-    three[..2]
-        .iter_mut()
-        .for_each(|server| server.flags.retain(|flag| flag != AUTO));
+    for server in &mut three[..2] {
+        server.flags.retain(|flag| flag != AUTO);
+    }
     Server::start_all(&mut three[..2]).unwrap();
     let written = Written::to(&three[0]).await;
     three[2].restart().unwrap();
@@ -99,6 +103,7 @@ async fn a_member_waits_until_it_is_added() {
         first.cluster = format!("{}={}", first.name, first.url);
         three[0].restart().unwrap();
         let written = Written::to(&three[0]).await;
+
         start_in_vain(&mut three[1..2]);
         let peer_ur_ls = vec![three[1].peer.as_ref().unwrap().url.clone()];
         let mut cluster = ClusterClient::new(connect(&three[0]));
@@ -109,18 +114,11 @@ async fn a_member_waits_until_it_is_added() {
             })
             .await
             .unwrap();
+
         three[1].wait_for_log(READY).unwrap();
         written.is_served_by(&mut three[1]).await;
-        assert_eq!(
-            cluster
-                .member_list(MemberListRequest::default())
-                .await
-                .unwrap()
-                .into_inner()
-                .members
-                .len(),
-            2
-        );
+        let list = cluster.member_list(MemberListRequest::default()).await;
+        assert_eq!(list.unwrap().get_ref().members.len(), 2);
     }
 }
 
@@ -137,7 +135,9 @@ async fn the_snapshots_of_one_member_prevent_an_empty_cluster() {
         assert!(Instant::now() < due, "{}", three[1].log_tail());
         sleep(POLL_INTERVAL).await;
     }
-    three.iter_mut().for_each(lose_data);
+    for server in &mut three {
+        lose_data(server);
+    }
     start_in_vain(&mut three);
     assert_eq!(three[1].logged("has scheduled snapshots but no data"), 1);
 

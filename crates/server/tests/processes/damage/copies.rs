@@ -39,6 +39,7 @@ async fn take_outdated_copy(three: &mut [Server], member: usize, written: &mut W
             .unwrap()
             .connect_lazy(),
     );
+
     three[member].restart().unwrap();
     let name = three[member].peer.clone().unwrap().name;
     let known = async {
@@ -70,6 +71,7 @@ async fn with_abandoned_history() -> (Vec<Server>, Written) {
     let leader = three.leader(&[0, 1, 2]).await.unwrap();
     let mut three = std::mem::take(&mut three.servers);
     three.swap(leader, 2);
+
     three[2].kill();
     take_copy(&mut three[1]);
     three[1].restart().unwrap();
@@ -77,6 +79,7 @@ async fn with_abandoned_history() -> (Vec<Server>, Written) {
     for _ in 0..50 {
         lost.put(&three[0], 0).await;
     }
+
     stop(&mut three[0]).await;
     put_back(&mut three[1]);
     Server::start_all(&mut three[1..]).unwrap();
@@ -95,15 +98,18 @@ async fn a_member_that_is_ahead_in_an_abandoned_history_never_serves_it() {
     );
 }
 
+/// Returns the report of `stentorctl doctor`.
+fn doctor(server: &Server) -> String {
+    let output = ctl_command(stentorctl())
+        .args(["--endpoints", &server.endpoint(), "doctor"])
+        .output();
+    String::from_utf8(output.unwrap().stdout).unwrap()
+}
+
 #[tokio::test]
 async fn lost_writes_are_reported_until_they_are_removed_and_can_be_read() {
     let (mut three, mut written) = with_abandoned_history().await;
-    let doctor = |server: &Server| {
-        let output = ctl_command(stentorctl())
-            .args(["--endpoints", &server.endpoint(), "doctor"])
-            .output();
-        String::from_utf8(output.unwrap().stdout).unwrap()
-    };
+
     for _ in 0..2 {
         three[0].restart().unwrap();
         assert!(set_aside(&three[0]).is_empty(), "nothing is damaged");
@@ -124,23 +130,17 @@ async fn lost_writes_are_reported_until_they_are_removed_and_can_be_read() {
     .remove(0);
     let mut rescue = unstarted(&[]);
     replace(&rescue.data_dir(), &folder);
-    salvage(
-        &rescue,
-        &format!(
-            "stentor salvage --data-dir {} --force",
-            rescue.data_dir().display()
-        ),
-    )
-    .unwrap();
+    let command = format!(
+        "stentor salvage --data-dir {} --force",
+        rescue.data_dir().display()
+    );
+    salvage(&rescue, &command).unwrap();
+
     rescue.restart().unwrap();
+    let rescued = Written::read(&mut rescue).await.unwrap().unwrap();
     assert!(
-        Written::read(&mut rescue)
-            .await
-            .unwrap()
-            .unwrap()
-            .revision()
-            >= 61,
-        "it has all sixty writes"
+        rescued.revision() >= 61,
+        "the folder must have all sixty writes"
     );
     written.put(&three[0], 0).await;
     written.is_served_by(&mut three[0]).await;
@@ -158,7 +158,9 @@ async fn lost_writes_are_reported_until_they_are_removed_and_can_be_read() {
 async fn an_abandoned_history_does_not_win_by_a_truncated_log() {
     let (mut three, written) = with_abandoned_history().await;
     files::truncate_log(&three[0].data_dir());
-    three[1..].iter_mut().for_each(Server::kill);
+    for server in &mut three[1..] {
+        server.kill();
+    }
     Server::start_all(&mut three).unwrap();
     written.is_served_by(&mut three[0]).await;
 }
@@ -184,18 +186,21 @@ async fn a_peer_that_was_killed_still_reveals_an_older_copy() {
     let mut three = start_three();
     let mut written = Written::to(&three[0]).await;
     take_outdated_copy(&mut three, 1, &mut written).await;
-    // The peer has its knowledge among the committed entries that it must replay.
+
+    // The entry that tells the peer how far member 1 had come is among the committed entries that it must replay.
     for key in 0..100 {
         written.put(&three[2], key).await;
     }
     three[2].kill();
     written.put(&three[0], 0).await;
     three[0].kill();
+
     put_back(&mut three[1]);
     three[1].spawn().unwrap();
     three[1].wait_for_log("standing for election").unwrap();
     three[2].spawn().unwrap();
     three[1].wait_for_log(OUTDATED).unwrap();
+
     three[0].spawn().unwrap();
     for server in &mut three {
         server.wait_for_log(READY).unwrap();
@@ -211,13 +216,17 @@ async fn a_current_an_older_and_an_empty_volume_serve_the_newest_log() {
         let mut written = Written::to(&three[0]).await;
         take_outdated_copy(&mut three, 0, &mut written).await;
         written.put(&three[1], 0).await;
-        three.iter_mut().for_each(Server::kill);
+
+        for server in &mut three {
+            server.kill();
+        }
         put_back(&mut three[0]);
         std::fs::remove_dir_all(three[2].data_dir()).unwrap();
-        three[..2]
-            .iter_mut()
-            .for_each(|server| server.spawn().unwrap());
+        for server in &mut three[..2] {
+            server.spawn().unwrap();
+        }
         three[0].wait_for_log(OUTDATED).unwrap();
+
         three[2]
             .flags
             .push(format!("--initial-cluster-state={state}"));
@@ -226,6 +235,7 @@ async fn a_current_an_older_and_an_empty_volume_serve_the_newest_log() {
             server.wait_for_log(READY).unwrap();
             written.is_served_by(server).await;
         }
+
         assert!(
             written.put(&three[0], 0).await > 1_000_000,
             "the two others may have acknowledged more"
@@ -242,7 +252,9 @@ async fn the_newest_of_three_copies_begins_a_new_lineage() {
     take_outdated_copy(&mut three, 1, &mut written).await;
     take_copy(&mut three[2]);
     let lost = written.clone().put(&three[0], 0).await;
-    three.iter_mut().for_each(put_back);
+    for server in &mut three {
+        put_back(server);
+    }
     Server::start_all(&mut three).unwrap();
     for server in &mut three {
         written.is_served_by(server).await;

@@ -109,17 +109,19 @@ pub(super) fn truncate_log(data_dir: &Path) {
     let engine = RocksDbEngine::open(store(data_dir), &Options::replayed()).unwrap();
     let applied = stentor_mvcc::applied_position(&engine).unwrap().unwrap();
     let old = Part::Segment.find(data_dir);
+
     let disk =
         Arc::new(SystemDisk::new(data_dir.join("member/log"), data_dir.join("member")).unwrap());
     let mut log = Log::open(
         disk,
-        log::Options {
+        log::LogOptions {
             segment_bytes: 4 << 10,
             ..Default::default()
         },
     )
     .unwrap()
     .unwrap();
+
     let entries = log
         .entries(applied.index + 1, log.last().index + 1, u64::MAX)
         .unwrap_or_default();
@@ -127,9 +129,11 @@ pub(super) fn truncate_log(data_dir: &Path) {
         commit: applied.index,
         ..log.hard_state()
     };
+
     while Part::Segment.find(data_dir) == old {
         log.append(Some(state), &[], Durability::Buffered).unwrap();
     }
+
     log.reset(applied, state).unwrap();
     assert!(!old[0].exists());
     log.append(Some(state), &entries, Durability::Synced)
@@ -164,17 +168,38 @@ fn part_of_store(name: &str) -> Part {
     }
 }
 
+fn files_of_part(store: &Path, part: Part) -> Vec<PathBuf> {
+    named(store, |name| part_of_store(name) == part)
+}
+
+/// Keeps only the largest file.
+fn largest(files: Vec<PathBuf>) -> Vec<PathBuf> {
+    let largest = files
+        .into_iter()
+        .max_by_key(|file| file.metadata().unwrap().len());
+    Vec::from_iter(largest)
+}
+
+/// Returns whether a table belongs to the column family `meta`.
+fn is_record_table(table: &Path) -> bool {
+    // The family is a property of the table. The property's key ends with "name", and its value follows.
+    fs::read(table)
+        .unwrap()
+        .windows(8)
+        .any(|text| text == b"namemeta")
+}
+
+fn name_without_digits(path: &Path) -> String {
+    path.file_name()
+        .unwrap()
+        .to_str()
+        .unwrap()
+        .replace(|c: char| c.is_ascii_digit(), "")
+}
+
 impl Part {
     /// Returns the paths of this part in a data directory. There must be some.
     pub(super) fn find(self, data_dir: &Path) -> Vec<PathBuf> {
-        let in_store = |store: &Path, part| named(store, |name| part_of_store(name) == part);
-        let largest = |files: Vec<PathBuf>| {
-            Vec::from_iter(
-                files
-                    .into_iter()
-                    .max_by_key(|f| f.metadata().unwrap().len()),
-            )
-        };
         let paths = match self {
             Part::Member => vec![data_dir.join("member/identity")],
             Part::Segment => Vec::from_iter(
@@ -182,27 +207,20 @@ impl Part {
             ),
             Part::EndNote => vec![data_dir.join("member/log.end")],
             Part::Log => vec![data_dir.join("member/log")],
-            Part::Table => largest(in_store(&store(data_dir), Part::Table)),
+            Part::Table => largest(files_of_part(&store(data_dir), Part::Table)),
             Part::RecordTable => {
-                // This is the end of the property with the name of its family.
-                let has_records = |table: &PathBuf| {
-                    fs::read(table)
-                        .unwrap()
-                        .windows(8)
-                        .any(|text| text == b"namemeta")
-                };
-                Vec::from_iter(
-                    in_store(&store(data_dir), Part::Table)
-                        .into_iter()
-                        .rfind(has_records),
-                )
+                let tables = files_of_part(&store(data_dir), Part::Table);
+                Vec::from_iter(tables.into_iter().rfind(|table| is_record_table(table)))
             }
             Part::Present => vec![data_dir.join("member/store.present")],
             Part::Store => vec![store(data_dir)],
-            Part::ArchiveTable => largest(in_store(&data_dir.join("member/history"), Part::Table)),
+            Part::ArchiveTable => {
+                largest(files_of_part(&data_dir.join("member/history"), Part::Table))
+            }
             Part::Archive => vec![data_dir.join("member/history")],
-            _ => in_store(&store(data_dir), self),
+            _ => files_of_part(&store(data_dir), self),
         };
+
         assert!(
             !paths.is_empty() && paths.iter().all(|path| path.exists()),
             "no {self:?} in {}",
@@ -214,33 +232,27 @@ impl Part {
     /// Replaces this part by that of another data directory. Files keep their names.
     pub(super) fn replace(self, data_dir: &Path, from: &Path) {
         let sources = self.find(from);
-        // Files with numbers in their names are matched by the rest.
-        let kind = |path: &Path| {
-            path.file_name()
-                .unwrap()
-                .to_str()
-                .unwrap()
-                .replace(|c: char| c.is_ascii_digit(), "")
-        };
         for path in self.find(data_dir) {
             match &sources[..] {
                 [source] if path.is_dir() => super::replace(&path, source),
                 [source] => drop(fs::copy(source, &path).unwrap()),
-                _ => sources
-                    .iter()
-                    .filter(|source| kind(source) == kind(&path))
-                    .for_each(|source| {
-                        fs::copy(source, &path).unwrap();
-                    }),
+                _ => {
+                    // The numbers in the names of the files differ between data directories.
+                    for source in &sources {
+                        if name_without_digits(source) == name_without_digits(&path) {
+                            fs::copy(source, &path).unwrap();
+                        }
+                    }
+                }
             }
         }
     }
 
     /// Applies a kind of damage that needs no other data directory.
     pub(super) fn damage(self, data_dir: &Path, harm: Harm) {
-        self.find(data_dir)
-            .iter()
-            .for_each(|path| damage(path, harm));
+        for path in &self.find(data_dir) {
+            damage(path, harm);
+        }
     }
 }
 
@@ -252,20 +264,22 @@ fn damage(path: &Path, harm: Harm) {
         } else {
             harm
         };
-        named(path, |_| true)
-            .iter()
-            .for_each(|file| damage(file, for_files));
+        for file in &named(path, |_| true) {
+            damage(file, for_files);
+        }
         if harm == Harm::Delete {
             fs::remove_dir(path).unwrap();
         }
         return;
     }
+
     if harm == Harm::Delete {
         return fs::remove_file(path).unwrap();
     }
     if harm == Harm::Unreadable {
         return crate::preload::make_unreadable(path);
     }
+
     let mut bytes = fs::read(path).unwrap();
     // Damage at the end of a file is the hardest to tell from a crash. The log has zeros after its end.
     let used = bytes
@@ -273,6 +287,7 @@ fn damage(path: &Path, harm: Harm) {
         .rposition(|byte| *byte != 0)
         .map_or(0, |last| last + 1);
     let last_sector = used.saturating_sub(1) / 512 * 512;
+
     match harm {
         _ if used == 0 => {}
         // The end of a table is read when it is opened, but its first block only when that is needed.
@@ -282,11 +297,8 @@ fn damage(path: &Path, harm: Harm) {
             bytes[used - if (used - 20) % 512 < 504 { 20 } else { 28 }] ^= 1;
         }
         Harm::Flip => bytes[used.saturating_sub(3)] ^= 1,
-        Harm::Cut => bytes.truncate(if last_sector > 0 {
-            last_sector
-        } else {
-            used / 2
-        }),
+        Harm::Cut if last_sector > 0 => bytes.truncate(last_sector),
+        Harm::Cut => bytes.truncate(used / 2),
         Harm::Zero => bytes[last_sector..].fill(0),
         _ => unreachable!("{harm:?} needs another data directory"),
     }

@@ -70,6 +70,7 @@ impl Written {
     async fn put_value(&mut self, server: &Server, key: usize, value: String) -> i64 {
         let key = format!("k{key}");
         let due = Instant::now() + TIMEOUT;
+
         loop {
             match KvClient::new(connect(server))
                 .put(put(&key, value.clone()))
@@ -113,23 +114,20 @@ impl Written {
         let due = Instant::now() + TIMEOUT;
         while server.exit_status()?.is_none() {
             let mut kv = KvClient::new(connect(server));
-            if let Ok(Ok(response)) = timeout(
-                TIMEOUT,
-                kv.range(RangeRequest {
-                    serializable: true,
-                    ..prefixed("k")
-                }),
-            )
-            .await
-            {
-                let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-                let pairs = response.into_inner().kvs.into_iter();
-                return Ok(Some(Written(
-                    pairs
-                        .map(|kv| (text(&kv.key), (text(&kv.value), kv.mod_revision)))
-                        .collect(),
-                )));
+            let request = RangeRequest {
+                serializable: true,
+                ..prefixed("k")
+            };
+            if let Ok(Ok(response)) = timeout(TIMEOUT, kv.range(request)).await {
+                let mut found = Written::default();
+                for pair in response.into_inner().kvs {
+                    let key = String::from_utf8_lossy(&pair.key).into_owned();
+                    let value = String::from_utf8_lossy(&pair.value).into_owned();
+                    found.0.insert(key, (value, pair.mod_revision));
+                }
+                return Ok(Some(found));
             }
+
             ensure!(Instant::now() < due, "it neither serves nor ends");
             sleep(POLL_INTERVAL).await;
         }
@@ -213,6 +211,7 @@ fn salvage(server: &Server, advice: &str) -> Result<String> {
     else {
         bail!("the advice doesn't name the command: {advice}");
     };
+
     let mut shell = Command::new("sh");
     shell.envs(
         server
@@ -225,6 +224,7 @@ fn salvage(server: &Server, advice: &str) -> Result<String> {
         .arg(format!("\"$0\" salvage {arguments} --accept-auth-off"))
         .arg(stentor())
         .output()?;
+
     ensure!(
         output.status.success(),
         "{}",

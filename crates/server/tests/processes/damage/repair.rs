@@ -26,7 +26,9 @@ async fn a_repair_waits_for_an_intact_majority_and_touches_nothing_until_then() 
     let mut three = start_three();
     three[2].kill();
     let written = Written::to(&three[0]).await;
-    three.iter_mut().for_each(Server::kill);
+    for server in &mut three {
+        server.kill();
+    }
     Part::Segment.damage(&three[0].data_dir(), Harm::Flip);
     let segment = Part::Segment.find(&three[0].data_dir()).remove(0);
     let before = fs::read(&segment).unwrap();
@@ -37,6 +39,7 @@ async fn a_repair_waits_for_an_intact_majority_and_touches_nothing_until_then() 
         .push("--experimental-wait-cluster-ready-timeout=1s".to_owned());
     three[0].spawn().unwrap();
     three[0].wait_for_log(WAITING).unwrap();
+
     assert!(http_get(three[0].port, "/livez").starts_with("HTTP/1.1 200"));
     let ready = http_get(three[0].port, "/readyz");
     assert!(
@@ -52,6 +55,7 @@ async fn a_repair_waits_for_an_intact_majority_and_touches_nothing_until_then() 
             .code(),
         Code::Unavailable
     );
+
     stop(&mut three[0]).await;
     assert!(
         set_aside(&three[0]).is_empty()
@@ -72,6 +76,7 @@ async fn a_repair_waits_for_an_intact_majority_and_touches_nothing_until_then() 
         fs::read(folder.join("member/log").join(segment.file_name().unwrap())).unwrap(),
         before
     );
+
     // The repaired member counts again.
     three[1].kill();
     written.clone().put(&three[0], 0).await;
@@ -84,12 +89,14 @@ async fn a_lost_directory_or_that_of_another_member_is_replaced() {
     stop(&mut three[1]).await;
     replace(&three[1].path("copy"), &three[1].data_dir());
     three[1].restart().unwrap();
+
     for (state, is_copied) in [("new", false), ("existing", false), ("new", true)] {
         three[0].kill();
         fs::remove_dir_all(three[0].data_dir()).unwrap();
         if is_copied {
             replace(&three[0].data_dir(), &three[1].path("copy"));
         }
+
         three[0]
             .flags
             .push(format!("--initial-cluster-state={state}"));
@@ -105,12 +112,14 @@ async fn a_repair_needs_no_initial_cluster_and_moves_a_log_on_another_file_syste
     let Ok(other_disk) = tempfile::tempdir_in("/dev/shm") else {
         return skip("there is no /dev/shm");
     };
+
     let mut three = Server::new_cluster(stentor(), 3, &QUICK).unwrap();
     three[0]
         .flags
         .push(format!("--wal-dir={}", other_disk.path().display()));
     Server::start_all(&mut three).unwrap();
     let written = Written::to(&three[0]).await;
+
     three[0].kill();
     let Peer {
         name, listen_url, ..
@@ -120,20 +129,19 @@ async fn a_repair_needs_no_initial_cluster_and_moves_a_log_on_another_file_syste
         format!("--listen-peer-urls={listen_url}"),
     ]);
     Part::Member.damage(&three[0].data_dir(), Harm::Flip);
+
     three[0].spawn().unwrap();
     written.is_served_by(&mut three[0]).await;
+
     let folder = set_aside(&three[0]).remove(0);
     let places = [
         folder.join("member/log"),
         other_disk.path().join(folder.file_name().unwrap()),
     ];
-    assert_eq!(
-        places
-            .iter()
-            .flat_map(|place| named(place, |name| name.ends_with(".log")))
-            .count(),
-        1
-    );
+    let segments = places
+        .iter()
+        .flat_map(|place| named(place, |name| name.ends_with(".log")));
+    assert_eq!(segments.count(), 1);
 }
 
 #[tokio::test]
@@ -141,21 +149,32 @@ async fn members_that_wait_for_a_repair_read_their_files_again() {
     if !preload::WORKS {
         return skip("there is no LD_PRELOAD");
     }
+
     let mut three = start_three();
     preload::add_to(&mut three);
     let mut written = Written::to(&three[0]).await;
     for part in [Part::Segment, Part::Member] {
-        three.iter_mut().for_each(Server::kill);
+        for server in &mut three {
+            server.kill();
+        }
         let files: Vec<_> = three[..2]
             .iter()
             .flat_map(|member| part.find(&member.data_dir()))
             .collect();
-        files.iter().for_each(|file| preload::make_unreadable(file));
-        three.iter_mut().for_each(|member| member.spawn().unwrap());
-        three[..2]
-            .iter_mut()
-            .for_each(|member| member.wait_for_log("can't rejoin").unwrap());
-        files.iter().for_each(|file| preload::make_readable(file));
+        for file in &files {
+            preload::make_unreadable(file);
+        }
+
+        for member in &mut three {
+            member.spawn().unwrap();
+        }
+        for member in &mut three[..2] {
+            member.wait_for_log("can't rejoin").unwrap();
+        }
+
+        for file in &files {
+            preload::make_readable(file);
+        }
         for member in &mut three {
             member.wait_for_log(READY).unwrap();
             written.put(member, 0).await;
@@ -170,6 +189,7 @@ async fn a_repair_without_room_waits_until_the_old_store_is_moved_away() {
         Ok(flags) => flags,
         Err(error) => return skip(&error.to_string()),
     };
+
     for part in [Part::Current, Part::Segment] {
         let mut three = start_three();
         let value = Alphanumeric.sample_string(&mut StdRng::seed_from_u64(1), 1 << 20);
@@ -183,6 +203,7 @@ async fn a_repair_without_room_waits_until_the_old_store_is_moved_away() {
         for key in 0..24 {
             written.put(&three[0], key).await;
         }
+
         stop(&mut three[0]).await;
         let data = three[0].data_dir();
         truncate_log(&data);
@@ -197,7 +218,8 @@ async fn a_repair_without_room_waits_until_the_old_store_is_moved_away() {
             .chain(flags)
             .map(ToString::to_string)
             .collect();
-        let (data, mount) = (data.display(), mount.display());
+        let data = data.display();
+        let mount = mount.display();
         let size = format!("$(($(du -sm --apparent-size '{data}' | cut -f1) + 16))m");
         let commands = format!(
             "mount -t tmpfs -o size={size} stentor '{mount}' && cp -a '{data}' '{mount}/data'"

@@ -70,7 +70,9 @@ async fn follow_runbooks(program: &Path, restorer: &Path) {
     let mut kv = KvClient::new(connect(&three[0]));
     retry(async || kv.delete_range(eleven.clone()).await).await;
 
-    three.iter_mut().for_each(Server::kill);
+    for server in &mut three {
+        server.kill();
+    }
     for server in &three {
         copy(&server.member_dir(), &server.path("copy"));
         fs::remove_dir_all(server.member_dir()).unwrap();

@@ -9,12 +9,10 @@ use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use stentor_proto::etcdserverpb::{
-    CompactionRequest, DefragmentRequest, HashKvRequest, RangeRequest,
-};
+use stentor_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, HashKvRequest};
 use stentor_proto::historypb::Moment;
 use stentor_proto::historypb::moment::At;
-use stentor_state::Store;
+use stentor_state::StateStore;
 use tokio::time::sleep;
 
 use super::files::{self, Harm, Part};
@@ -23,7 +21,7 @@ use super::{
     start_three, stentor,
 };
 use crate::harness::history::value_at;
-use crate::harness::{TIMEOUT, get, refused, status};
+use crate::harness::{TIMEOUT, get_at, refused, status};
 use crate::{preload, start, stop, unstarted};
 
 /// Writes ten keys twice and a last one, from revision 2 on. Returns all values in that order.
@@ -37,24 +35,26 @@ async fn write_twice(server: &Server) -> (Written, Vec<String>) {
 }
 
 /// Damages these revisions on a single node, and salvages it. Returns the report, and the keys that are not as written.
-async fn salvaged(revisions: &[usize], prepare: fn(&Store)) -> (String, Vec<String>) {
+async fn salvaged(revisions: &[usize], prepare: fn(&StateStore)) -> (String, Vec<String>) {
     let mut server = unstarted(&[]);
     server.set_data_dir(server.path("the node's data"));
     server.restart().unwrap();
     let (written, values) = write_twice(&server).await;
     stop(&mut server).await;
+
     files::truncate_log(&server.data_dir());
     let engine =
         RocksDbEngine::open(files::store(&server.data_dir()), &Options::replayed()).unwrap();
-    prepare(&Store::open_shared(Arc::new(engine), Default::default()).unwrap());
-    revisions
-        .iter()
-        .for_each(|revision| files::flip_value(&server.data_dir(), &values[revision - 2]));
+    prepare(&StateStore::open_shared(Arc::new(engine), Default::default()).unwrap());
+    for revision in revisions {
+        files::flip_value(&server.data_dir(), &values[revision - 2]);
+    }
 
     let advice = refusal(&mut server).await;
     let report = salvage(&server, &advice).unwrap();
     server.restart().unwrap();
     server.wait_for_log(SCRUBBED).unwrap();
+
     let found = Written::read(&mut server).await.unwrap().unwrap();
     assert!(
         found
@@ -63,23 +63,20 @@ async fn salvaged(revisions: &[usize], prepare: fn(&Store)) -> (String, Vec<Stri
             .all(|(value, revision)| *value == values[*revision as usize - 2]),
         "{found:?}"
     );
-    let old = RangeRequest {
-        revision: written.revision(),
-        ..get("k0")
-    };
+
+    let old = get_at("k0", written.revision());
     refused(
         KvClient::new(connect(&server)).range(old).await,
         EtcdError::Compacted,
     );
-    (
-        report,
-        written
-            .0
-            .into_iter()
-            .filter(|(key, pair)| found.0.get(key) != Some(pair))
-            .map(|(key, _)| key)
-            .collect(),
-    )
+
+    let lost_keys = written
+        .0
+        .into_iter()
+        .filter(|(key, pair)| found.0.get(key) != Some(pair))
+        .map(|(key, _)| key)
+        .collect();
+    (report, lost_keys)
 }
 
 /// Returns the rest of the lines with this beginning.
@@ -136,6 +133,7 @@ async fn one_intact_store_heals_the_cluster() {
     for member in &three {
         value_at(connect(member), "k0", None).await.unwrap();
     }
+
     for member in &mut three {
         stop(member).await;
         files::truncate_log(&member.data_dir());
@@ -143,6 +141,7 @@ async fn one_intact_store_heals_the_cluster() {
     for member in 0..2 {
         files::flip_value(&three[member].data_dir(), &values[member]);
     }
+
     Server::start_all(&mut three).unwrap();
     for member in &mut three {
         written.put(member, 0).await;
@@ -160,10 +159,12 @@ async fn a_leader_that_cannot_read_a_table_repairs_itself() {
     if !preload::WORKS {
         return skip("there is no LD_PRELOAD");
     }
+
     let mut three = Server::new_cluster(stentor(), 3, &QUICK).unwrap();
     preload::add_to(&mut three);
     Server::start_all(&mut three).unwrap();
     let (mut written, _) = write_twice(&three[0]).await;
+
     let mut leader = 0;
     for (number, member) in three.iter().enumerate() {
         let status = status(connect(member)).await;
@@ -172,6 +173,7 @@ async fn a_leader_that_cannot_read_a_table_repairs_itself() {
         }
     }
     let leader = &mut three[leader];
+
     let mut maintenance = MaintenanceClient::new(connect(leader));
     maintenance.defragment(DefragmentRequest {}).await.unwrap();
     Part::Table.damage(&leader.data_dir(), Harm::Unreadable);
@@ -180,6 +182,7 @@ async fn a_leader_that_cannot_read_a_table_repairs_itself() {
         .hash_kv(HashKvRequest::default())
         .await
         .unwrap_err();
+
     let due = Instant::now() + TIMEOUT;
     while set_aside(leader).is_empty() {
         assert!(Instant::now() < due, "{}", leader.log_tail());
@@ -195,6 +198,7 @@ async fn a_cluster_recovers_from_passing_read_errors_on_all_members() {
     if !preload::WORKS {
         return skip("there is no LD_PRELOAD");
     }
+
     let mut three = Server::new_cluster(stentor(), 3, &QUICK).unwrap();
     preload::add_to(&mut three);
     Server::start_all(&mut three).unwrap();
@@ -206,24 +210,26 @@ async fn a_cluster_recovers_from_passing_read_errors_on_all_members() {
             .await
             .unwrap();
     }
-    three
-        .iter()
-        .for_each(|member| Part::Table.damage(&member.data_dir(), Harm::Unreadable));
+
+    for member in &three {
+        Part::Table.damage(&member.data_dir(), Harm::Unreadable);
+    }
     // The others find their damage when they try to send their stores.
     MaintenanceClient::new(connect(&three[0]))
         .hash_kv(HashKvRequest::default())
         .await
         .unwrap_err();
-    three
-        .iter_mut()
-        .for_each(|member| member.wait_for_log("repairing this member").unwrap());
+    for member in &mut three {
+        member.wait_for_log("repairing this member").unwrap();
+    }
+
     for member in &three {
         let tables = files::named(&files::store(&member.data_dir()), |name| {
             name.ends_with(".sst")
         });
-        tables
-            .iter()
-            .for_each(|table| preload::make_readable(table));
+        for table in &tables {
+            preload::make_readable(table);
+        }
     }
     for member in &mut three {
         written.put(member, 0).await;
@@ -238,6 +244,7 @@ async fn the_archive_of_an_abandoned_history_is_not_read() {
     let data = server.data_dir();
     let backup = server.path("backup");
     replace(&backup, &data);
+
     for history in ["abandoned", "current"] {
         server.restart().unwrap();
         let mut written = Written::default();
@@ -253,6 +260,7 @@ async fn the_archive_of_an_abandoned_history_is_not_read() {
             })
             .await
             .unwrap();
+
         let at = Some(Moment {
             at: Some(At::Revision(5)),
         });
@@ -260,9 +268,10 @@ async fn the_archive_of_an_abandoned_history_is_not_read() {
             value_at(connect(&server), "k0", at).await.unwrap(),
             format!("{history} 5")
         );
+
         stop(&mut server).await;
-        [Part::Log, Part::EndNote, Part::Store]
-            .iter()
-            .for_each(|part| part.replace(&data, &backup));
+        for part in [Part::Log, Part::EndNote, Part::Store] {
+            part.replace(&data, &backup);
+        }
     }
 }

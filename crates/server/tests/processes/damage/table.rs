@@ -19,7 +19,7 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_proto::historypb::Moment;
 use stentor_proto::historypb::moment::At;
-use stentor_state::Store;
+use stentor_state::StateStore;
 use tokio::time::sleep;
 
 use super::files::{self, HARMS, Harm, PARTS, Part};
@@ -79,20 +79,30 @@ struct Subject {
     archived: (i64, String),
 }
 
+/// Data directories whose files can take the place of a member's own.
+struct ForeignDirectories {
+    /// Empty for a cluster of one member.
+    other_member: PathBuf,
+    other_cluster: PathBuf,
+}
+
 impl Subject {
     async fn start(lane: Lane) -> Subject {
         let mut servers = Server::new_cluster(stentor(), lane.members, &FLAGS).unwrap();
         preload::add_to(&mut servers);
         Server::start_all(&mut servers).unwrap();
+
         let mut written = Written::default();
         for key in 10..KEYS {
             written.put_block(&servers[0], key).await;
         }
+
         for server in &mut servers {
             assert!(server.stop().await.unwrap().success());
             files::truncate_log(&server.data_dir());
         }
         Server::start_all(&mut servers).unwrap();
+
         let values = written.0.values().cloned().collect();
         let mut subject = Subject {
             lane,
@@ -116,6 +126,7 @@ impl Subject {
     async fn write(&mut self) {
         let channel = connect(&self.servers[0]);
         let due = Instant::now() + TIMEOUT;
+
         // A new archive may begin only after the first of these compactions.
         loop {
             let old = self.put(0).await;
@@ -130,6 +141,7 @@ impl Subject {
                 .compact(compaction)
                 .await
                 .is_ok();
+
             for member in 0..self.lane.members {
                 is_archived &= self.read_archive(member).await.is_some();
             }
@@ -142,6 +154,7 @@ impl Subject {
                 self.servers[0].log_tail()
             );
         }
+
         for server in &self.servers[..self.lane.damaged] {
             MaintenanceClient::new(connect(server))
                 .defragment(DefragmentRequest {})
@@ -151,6 +164,7 @@ impl Subject {
         for key in 2..10 {
             self.put(key).await;
         }
+
         // After a linearizable read, a member has all writes.
         for server in &self.servers {
             while value_at(connect(server), "k0", None).await.is_err() {
@@ -184,7 +198,7 @@ impl Subject {
         files::rename_store(&server.data_dir(), store_number);
         let engine =
             RocksDbEngine::open(files::store(&server.data_dir()), &Options::replayed()).unwrap();
-        Store::open_shared(Arc::new(engine), Default::default())
+        StateStore::open_shared(Arc::new(engine), Default::default())
             .unwrap()
             .mvcc()
             .checkpoint_index()
@@ -193,8 +207,8 @@ impl Subject {
         server.path(name)
     }
 
-    /// Tests one cell. `from` has the data directories of another member and of another cluster.
-    async fn test(&mut self, part: Part, harm: Harm, from: &[PathBuf; 2]) -> Result<Outcome> {
+    /// Tests one cell.
+    async fn test(&mut self, part: Part, harm: Harm, from: &ForeignDirectories) -> Result<Outcome> {
         let damaged = 0..self.lane.damaged;
         if harm == Harm::Older || matches!(part, Part::IndexCheckpoint | Part::Present) {
             self.write().await;
@@ -204,27 +218,31 @@ impl Subject {
                 self.servers[member].restart()?;
             }
         }
+
         self.write().await;
         for server in &mut self.servers[damaged.clone()] {
-            match self.lane.is_killed {
-                true => server.kill(),
-                false => ensure!(
+            if self.lane.is_killed {
+                server.kill();
+            } else {
+                ensure!(
                     server.stop().await?.success(),
                     "it has not stopped in order"
-                ),
+                );
             }
+
             let data_dir = server.data_dir();
             replace(&server.path("intact"), &data_dir);
             match harm {
                 Harm::Older => part.replace(&data_dir, &server.path("older")),
-                Harm::OtherMember => part.replace(&data_dir, &from[0]),
-                Harm::OtherCluster => part.replace(&data_dir, &from[1]),
+                Harm::OtherMember => part.replace(&data_dir, &from.other_member),
+                Harm::OtherCluster => part.replace(&data_dir, &from.other_cluster),
                 _ => part.damage(&data_dir, harm),
             }
         }
-        self.servers[damaged.clone()]
-            .iter_mut()
-            .try_for_each(Server::spawn)?;
+
+        for server in &mut self.servers[damaged.clone()] {
+            server.spawn()?;
+        }
         if self.lane.damaged > 1 && self.lacks_majority().await? {
             ensure!(
                 Written::read(&mut self.servers[2]).await?.as_ref() == Some(&self.written),
@@ -232,13 +250,16 @@ impl Subject {
             );
             return Ok(Outcome::Waits);
         }
+
         let mut outcome = Outcome::Serves;
         for member in damaged {
-            match self.serves(member).await? {
-                true => outcome = outcome.max(reaction(&self.servers[member])),
-                false if self.lane.members == 1 => return self.follow_advice().await,
-                false => bail!("it has ended"),
+            if !self.serves(member).await? {
+                if self.lane.members == 1 {
+                    return self.follow_advice().await;
+                }
+                bail!("it has ended");
             }
+            outcome = outcome.max(reaction(&self.servers[member]));
         }
         if self.lane.members > 1 {
             self.put(2).await;
@@ -265,20 +286,13 @@ impl Subject {
     /// Checks every response of a member, until it has shown all of its data. Returns false if it ends before.
     async fn serves(&mut self, member: usize) -> Result<bool> {
         let due = Instant::now() + TIMEOUT;
-        let hash = async |server: &Server, revision| {
-            let response = MaintenanceClient::new(connect(server))
-                .hash_kv(HashKvRequest { revision })
-                .await;
-            response
-                .ok()
-                .map(|response| (response.get_ref().hash, response.get_ref().compact_revision))
-        };
         while let Some(found) = Written::read(&mut self.servers[member]).await? {
             ensure!(
                 found == self.written,
                 "it serves {found:?} instead of {:?}",
                 self.written
             );
+
             // The archive is no backup: it may be lost, but must not be wrong.
             let old = self.read_archive(member).await;
             ensure!(
@@ -286,11 +300,11 @@ impl Subject {
                 "it has {old:?} instead of {:?}",
                 self.archived
             );
+
             let revision = self.written.revision();
             let is_scrubbed = self.servers[member].logged(SCRUBBED) > 0;
-            if let Some(own) = hash(&self.servers[member], revision)
-                .await
-                .filter(|_| is_scrubbed)
+            if let Some(own) = hash(&self.servers[member], revision).await
+                && is_scrubbed
             {
                 for other in &self.servers[self.lane.damaged..] {
                     let theirs = hash(other, revision).await;
@@ -301,6 +315,7 @@ impl Subject {
                 }
                 return Ok(true);
             }
+
             ensure!(
                 Instant::now() < due,
                 "it can't read its history, but keeps running"
@@ -315,12 +330,14 @@ impl Subject {
         let server = &mut self.servers[0];
         let advice = failure(server).await?;
         ensure!(set_aside(server).is_empty(), "it has moved its only copy");
+
         let report = match salvage(server, &advice) {
             Err(error) if error.to_string().contains("Restore a backup") => {
                 return Ok(Outcome::Exits(0));
             }
             report => report?,
         };
+
         server.spawn()?;
         let found = Written::read(server)
             .await?
@@ -329,6 +346,7 @@ impl Subject {
             found.0.values().all(|pair| self.values.contains(pair)),
             "it has invented some of {found:?}: {report}"
         );
+
         let lost: Vec<_> = self
             .written
             .0
@@ -341,6 +359,7 @@ impl Subject {
                 || (!found.0.contains_key(*key) && report.contains("revisions may be missing"));
             ensure!(is_reported, "the loss of {key} is not reported: {report}");
         }
+
         // This checks that no revision is used again.
         self.written.clone().put(server, 0).await;
         Ok(Outcome::Exits(KEYS - lost.len()))
@@ -362,11 +381,20 @@ impl Subject {
                 fs::remove_dir_all(server.data_dir()).unwrap();
                 server.restart().unwrap();
             }
-            set_aside(server)
-                .iter()
-                .for_each(|folder| fs::remove_dir_all(folder).unwrap());
+            for folder in &set_aside(server) {
+                fs::remove_dir_all(folder).unwrap();
+            }
         }
     }
+}
+
+/// Returns the hash of a member's history and its compacted revision, or `None` if the call fails.
+async fn hash(server: &Server, revision: i64) -> Option<(u32, i64)> {
+    let response = MaintenanceClient::new(connect(server))
+        .hash_kv(HashKvRequest { revision })
+        .await;
+    let response = response.ok()?.into_inner();
+    Some((response.hash, response.compact_revision))
 }
 
 /// Returns what a member has done in order to serve.
@@ -395,22 +423,30 @@ fn cells(lane: Lane) -> Vec<(usize, usize)> {
     )
 }
 
+/// Starts the cluster of a lane, and copies the data directory of its third member, if it has one.
+async fn start_lane(lane: Lane, other_cluster: &Path) -> (Subject, ForeignDirectories) {
+    let mut subject = Subject::start(lane).await;
+
+    let mut foreign = ForeignDirectories {
+        other_member: PathBuf::new(),
+        other_cluster: other_cluster.to_path_buf(),
+    };
+    if lane.members > 1 {
+        foreign.other_member = subject.preserve(2, "copy", 20).await;
+        subject.servers[2].restart().unwrap();
+    }
+    (subject, foreign)
+}
+
 /// Tests the cells of a lane. Returns their outcomes, and a report of those that have failed.
 async fn run(lane: Lane, other_cluster: &Path) -> (Outcomes, String) {
-    let start = async || {
-        let mut subject = Subject::start(lane).await;
-        let mut from = [PathBuf::new(), other_cluster.to_path_buf()];
-        if lane.members > 1 {
-            from[0] = subject.preserve(2, "copy", 20).await;
-            subject.servers[2].restart().unwrap();
-        }
-        (subject, from)
-    };
-    let (mut subject, mut from) = start().await;
+    let (mut subject, mut from) = start_lane(lane, other_cluster).await;
     let mut outcomes = Outcomes::new();
     let mut report = String::new();
+
     for (row, column) in cells(lane) {
-        let (part, harm) = (PARTS[row].0, HARMS[column].0);
+        let part = PARTS[row].0;
+        let harm = HARMS[column].0;
         let outcome = subject.test(part, harm, &from).await;
         println!("{lane:?}, {part:?}, {harm:?}: {outcome:?}");
         match outcome {
@@ -425,7 +461,7 @@ async fn run(lane: Lane, other_cluster: &Path) -> (Outcomes, String) {
                     subject.servers[0].log_tail()
                 )
                 .unwrap();
-                (subject, from) = start().await;
+                (subject, from) = start_lane(lane, other_cluster).await;
             }
         }
     }
@@ -441,6 +477,7 @@ async fn no_damage_leads_to_a_wrong_response() {
     })
     .await;
     let other_cluster = &stranger.preserve(0, "copy", 30).await;
+
     let mut outcomes = Outcomes::new();
     let mut report = String::new();
     std::thread::scope(|scope| {
@@ -456,16 +493,12 @@ async fn no_damage_leads_to_a_wrong_response() {
                 .enable_all()
                 .build()
                 .unwrap();
-            scope.spawn(move || {
-                runtime.block_on(run(
-                    Lane {
-                        members,
-                        damaged,
-                        is_killed,
-                    },
-                    other_cluster,
-                ))
-            })
+            let lane = Lane {
+                members,
+                damaged,
+                is_killed,
+            };
+            scope.spawn(move || runtime.block_on(run(lane, other_cluster)))
         });
         for (more, failures) in lanes.into_iter().map(|lane| lane.join().unwrap()) {
             outcomes.extend(more);
@@ -473,6 +506,7 @@ async fn no_damage_leads_to_a_wrong_response() {
         }
     });
     assert!(report.is_empty(), "{report}");
+
     if quick_or_full(false, true) {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/damage.md");
         let text = fs::read_to_string(&path).unwrap();
@@ -483,47 +517,45 @@ async fn no_damage_leads_to_a_wrong_response() {
     }
 }
 
-fn table(title: &str, members: usize, damaged: usize, outcomes: &Outcomes) -> String {
-    let word = |outcome: &Outcome| match outcome {
+/// Returns the text for an outcome in a cell of the documented tables.
+fn describe(outcome: &Outcome) -> String {
+    match outcome {
         Outcome::Serves => "up".to_owned(),
         Outcome::ReplacesStore => "up, new store".to_owned(),
         Outcome::Rejoins => "up, rejoins".to_owned(),
         Outcome::Waits => format!("down, {KEYS}"),
         Outcome::Exits(saved) => format!("down, {saved}"),
-    };
+    }
+}
+
+fn table(title: &str, members: usize, damaged: usize, outcomes: &Outcomes) -> String {
     let head = HARMS.map(|(_, name)| name).join(" | ");
     let mut text = format!(
         "\n## {title}\n\n| file | {head} |\n|---|{}\n",
         "---|".repeat(HARMS.len())
     );
+
     for (row, (_, name)) in PARTS.iter().enumerate() {
         write!(text, "| {name} |").unwrap();
         for column in 0..HARMS.len() {
-            let outcome = |is_killed| {
-                outcomes
-                    .get(&(
-                        row,
-                        column,
-                        Lane {
-                            members,
-                            damaged,
-                            is_killed,
-                        },
-                    ))
-                    .map(word)
-            };
-            let mut words = Vec::from_iter([false, true].into_iter().filter_map(outcome));
-            words.dedup();
-            write!(
-                text,
-                " {} |",
-                if words.is_empty() {
-                    "-".to_owned()
-                } else {
-                    words.join(" / ")
+            let mut words = Vec::new();
+            for is_killed in [false, true] {
+                let lane = Lane {
+                    members,
+                    damaged,
+                    is_killed,
+                };
+                if let Some(outcome) = outcomes.get(&(row, column, lane)) {
+                    words.push(describe(outcome));
                 }
-            )
-            .unwrap();
+            }
+            words.dedup();
+
+            if words.is_empty() {
+                text.push_str(" - |");
+            } else {
+                write!(text, " {} |", words.join(" / ")).unwrap();
+            }
         }
         text.push('\n');
     }

@@ -18,6 +18,7 @@ async fn watch_and_discard(address: String) {
         .initial_window_size(1 << 30)
         .initial_connection_window_size(1 << 30);
     let (mut client, connection) = builder.handshake::<_, bytes::Bytes>(socket).await.unwrap();
+
     let mut creates = Vec::new();
     for n in 0..50_000 {
         let create = WatchCreateRequest {
@@ -30,12 +31,14 @@ async fn watch_and_discard(address: String) {
         };
         framing::append(&mut creates, |to| request.encode(to)).unwrap();
     }
+
     let request = http::Request::post("http://x/etcdserverpb.Watch/Watch")
         .header("content-type", "application/grpc");
     let (response, mut requests) = client
         .send_request(request.body(()).unwrap(), false)
         .unwrap();
     requests.send_data(creates.into(), false).unwrap();
+
     let reading = async {
         let mut body = response.await.unwrap().into_body();
         while let Some(Ok(bytes)) = body.data().await {

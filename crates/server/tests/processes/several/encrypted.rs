@@ -61,12 +61,12 @@ async fn cluster_with_certificates_of_an_authority() {
         ]
     });
     let flags: Vec<_> = flags.iter().flatten().map(String::as_str).collect();
+
     let known = client(&authority.pem, Some(&authority.sign("client", &[])), b"h2");
     let mut three = with_encrypted_peers(&flags);
-    three
-        .servers
-        .iter_mut()
-        .for_each(|server| server.https = true);
+    for server in &mut three.servers {
+        server.https = true;
+    }
     three.connect = Box::new(move |server| channel(server.port, known.clone()));
     survives_a_kill(three.start().unwrap()).await;
 }
@@ -92,13 +92,14 @@ async fn cluster_with_a_directory_of_certificates() {
         .sign("stentor-member", &["127.0.0.1"])
         .write(folder.path(), "tls");
     let user = client(&authority.pem, Some(&authority.sign("root", &[])), b"h2");
+
     let mut three = with_encrypted_peers(&[&format!("--cert-dir={}", folder.path().display())]);
-    three
-        .servers
-        .iter_mut()
-        .for_each(|server| server.https = true);
+    for server in &mut three.servers {
+        server.https = true;
+    }
     let known = user.clone();
     three.connect = Box::new(move |server| channel(server.port, known.clone()));
+
     let mut three = three.start().unwrap();
     put_until_done(&mut three.kv(0), "k", "v").await;
     // Scripts for etcd wait for this line.
@@ -106,16 +107,9 @@ async fn cluster_with_a_directory_of_certificates() {
         .wait_for_log("established TCP streaming connection with remote peer")
         .unwrap();
 
-    let peer_port = three[0]
-        .peer
-        .as_ref()
-        .unwrap()
-        .listen_url
-        .rsplit_once(':')
-        .unwrap()
-        .1
-        .parse()
-        .unwrap();
+    let peer_url = &three[0].peer.as_ref().unwrap().listen_url;
+    let (_, peer_port) = peer_url.rsplit_once(':').unwrap();
+    let peer_port = peer_port.parse().unwrap();
     KvClient::new(channel(peer_port, user))
         .range(prefixed("k"))
         .await
@@ -130,6 +124,7 @@ async fn members_share_a_certificate_with_a_wildcard() {
     if !preload::WORKS {
         return stentor_harness::skip("there is no LD_PRELOAD");
     }
+
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new();
     let files = authority
@@ -143,6 +138,7 @@ async fn members_share_a_certificate_with_a_wildcard() {
             authority.write(folder.path(), "ca").display()
         ),
     ]);
+
     preload::add_to(&mut cluster.servers);
     let mut named = Vec::new();
     for peer in cluster
@@ -156,6 +152,7 @@ async fn members_share_a_certificate_with_a_wildcard() {
         named.push(format!("{}={}", peer.name, peer.url));
         peer.cluster = named.join(",");
     }
+
     cluster[0].restart().unwrap();
     let peer_ur_ls = vec![cluster[1].peer.clone().unwrap().url];
     ClusterClient::new(cluster.channel(0))
@@ -165,6 +162,7 @@ async fn members_share_a_certificate_with_a_wildcard() {
         })
         .await
         .unwrap();
+
     cluster[1]
         .flags
         .push("--initial-cluster-state=existing".to_owned());

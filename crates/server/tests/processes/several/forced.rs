@@ -46,20 +46,16 @@ async fn add_voter(alone: &Server) -> Server {
         peer_ur_ls: vec![url.clone()],
         is_learner: true,
     };
-    let id = cluster
-        .member_add(add)
-        .await
-        .unwrap()
-        .into_inner()
-        .member
-        .unwrap()
-        .id;
+    let added = cluster.member_add(add).await.unwrap().into_inner();
+    let id = added.member.unwrap().id;
+
     let mut new = unstarted(&["--initial-cluster-state=existing"]);
     new.peer = Some(Peer {
         cluster: format!("{}={},new={url}", old.name, old.peer_ur_ls[0]),
         ..Peer::alone("new", &url)
     });
     new.restart().unwrap();
+
     retry(async || cluster.member_promote(MemberPromoteRequest { id }).await).await;
     new
 }
@@ -73,26 +69,23 @@ async fn a_copied_data_directory_can_become_a_new_cluster() {
     three.converge().await.unwrap();
     let before = three.kv(1).range(prefixed("k")).await.unwrap().into_inner();
     let id = before.header.unwrap().member_id;
-    let mut bumped = None;
+
     three[1].kill();
     three[1].flags = vec!["--force-new-cluster".to_owned()];
     assert!(
         three[1].restart().is_err(),
         "the other two are still running"
     );
+    let log = three[1].log();
     assert!(
-        three[1]
-            .log()
-            .contains("would split a cluster that is running"),
-        "{}",
-        three[1].log()
+        log.contains("would split a cluster that is running"),
+        "{log}"
     );
-    assert!(
-        three[1].log().contains("STENTOR_FORCE_NEW_CLUSTER"),
-        "{}",
-        three[1].log()
-    );
-    three.servers.iter_mut().for_each(Server::kill);
+    assert!(log.contains("STENTOR_FORCE_NEW_CLUSTER"), "{log}");
+
+    for server in &mut three.servers {
+        server.kill();
+    }
     let alone = &mut three[1];
     assert!(
         Command::new("cp")
@@ -105,27 +98,21 @@ async fn a_copied_data_directory_can_become_a_new_cluster() {
     );
     alone.set_data_dir(alone.path("copy"));
 
+    let mut bumped = None;
     // The flag is needed only for one start. Its effect persists without it.
     for flag in [Some("--force-new-cluster"), None] {
         alone.flags = flag.into_iter().map(str::to_owned).collect();
         alone.restart().unwrap();
-        assert_eq!(
-            kv(alone)
-                .await
-                .range(prefixed("k"))
-                .await
-                .unwrap()
-                .into_inner()
-                .kvs,
-            before.kvs,
-            "{flag:?}"
-        );
+        let found = kv(alone).await.range(prefixed("k")).await.unwrap();
+        assert_eq!(found.get_ref().kvs, before.kvs, "{flag:?}");
+
         // The other members may have had more revisions.
         let compacted = hash(alone, 0).await.compact_revision;
         assert!(
             compacted > revision(before.header) && compacted == *bumped.get_or_insert(compacted),
             "{flag:?}"
         );
+
         assert_eq!(
             members(alone)
                 .await
@@ -140,39 +127,15 @@ async fn a_copied_data_directory_can_become_a_new_cluster() {
             .put(put("alone", format!("{flag:?}")))
             .await
             .unwrap();
-        if flag.is_some() {
-            continue;
-        }
-        let new = add_voter(alone).await;
-        // The new voter learns of its promotion slightly later than the leader.
-        put_until_done(&mut kv(&new).await, "grown", "v").await;
-        assert_eq!(
-            kv(&new)
-                .await
-                .range(prefixed("k"))
-                .await
-                .unwrap()
-                .into_inner()
-                .count,
-            KEYS as i64
-        );
-        assert_eq!(
-            kv(alone)
-                .await
-                .range(get("grown"))
-                .await
-                .unwrap()
-                .into_inner()
-                .count,
-            1
-        );
-        assert_eq!(
-            members(&new)
-                .await
-                .iter()
-                .filter(|member| !member.is_learner)
-                .count(),
-            2
-        );
     }
+
+    let new = add_voter(alone).await;
+    // The new voter learns of its promotion slightly later than the leader.
+    put_until_done(&mut kv(&new).await, "grown", "v").await;
+    let copied = kv(&new).await.range(prefixed("k")).await.unwrap();
+    assert_eq!(copied.get_ref().count, KEYS as i64);
+    let grown = kv(alone).await.range(get("grown")).await.unwrap();
+    assert_eq!(grown.get_ref().count, 1);
+    let all = members(&new).await;
+    assert_eq!(all.iter().filter(|member| !member.is_learner).count(), 2);
 }

@@ -109,11 +109,17 @@ async fn no_stream_ends_while_the_disks_of_all_members_are_frozen() {
     let leader = three.leader(ALL).await.unwrap();
 
     // Each put lasts until the server's time limit, which renewals have too.
-    three.servers.iter().for_each(preload::freeze);
+    for server in &three.servers {
+        preload::freeze(server);
+    }
     three.put(leader, "k", "v").await.unwrap_err();
-    streams.iter().for_each(Streams::renew);
+    for of_member in &streams {
+        of_member.renew();
+    }
     three.put(leader, "k", "v").await.unwrap_err();
-    three.servers.iter().for_each(preload::thaw);
+    for server in &three.servers {
+        preload::thaw(server);
+    }
 
     put_until_done(&mut three.kv(leader), "watched", "v").await;
     for streams in &mut streams {

@@ -10,13 +10,13 @@ use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
-    MemberAddRequest, MemberListRequest, RangeRequest, WatchCreateRequest, WatchRequest,
+    MemberAddRequest, MemberListRequest, WatchCreateRequest, WatchRequest,
 };
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
 use super::{put_until_done, start_three, until_logged};
-use crate::harness::{TIMEOUT, get, put, revision};
+use crate::harness::{TIMEOUT, get, put, revision, serializable};
 use crate::{channel, kv, start, stentor};
 
 const REFUSED: &str = "not serving clients, because";
@@ -48,7 +48,7 @@ fn restore(server: &mut Server, file: &Path, names_members: bool) {
         "--data-dir",
         data_dir.to_str().unwrap(),
     ];
-    if let Some(Peer { name, cluster, .. }) = server.peer.as_ref().filter(|_| names_members) {
+    if names_members && let Some(Peer { name, cluster, .. }) = &server.peer {
         arguments.extend(["--name", name, "--initial-cluster", cluster]);
     }
     snapshot(server, &arguments);
@@ -118,7 +118,7 @@ async fn one_restored_member_stays_out_of_the_live_cluster() {
     put_until_done(&mut three.kv(2), "k", "swapped").await;
     assert_eq!(three[1].logged(READY), 0);
 
-    // Without the other members in its flags, it is a cluster of its own, which disturbs neither side.
+    // Without the other members in its flags, the restored member forms its own cluster, which disturbs neither side.
     let usual = three[1].peer.clone().unwrap();
     three[1].peer = Some(Peer::alone(&usual.name, &usual.url));
     restore(&mut three[1], &backup, false);
@@ -140,6 +140,19 @@ async fn one_restored_member_stays_out_of_the_live_cluster() {
     assert_all_have(&mut three, "swapped").await;
 }
 
+async fn knows_all_client_urls(three: &Processes, member: usize) -> bool {
+    let mut client = ClusterClient::new(three.channel(member));
+    let list = client
+        .member_list(MemberListRequest { linearizable: true })
+        .await;
+    list.is_ok_and(|list| {
+        list.into_inner()
+            .members
+            .iter()
+            .all(|member| !member.client_ur_ls.is_empty())
+    })
+}
+
 /// The second time, the restored members have the same ids as the running ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_can_be_restored_member_by_member_twice() {
@@ -147,45 +160,32 @@ async fn a_backup_can_be_restored_member_by_member_twice() {
     put_until_done(&mut three.kv(0), "k", "saved").await;
     let backup = save(&three[0], "backup");
     let original = ids(&three, 0).await;
+
     for _ in 0..2 {
         put_until_done(&mut three.kv(0), "k", "unwanted").await;
         let seen = assert_all_have(&mut three, "unwanted").await;
         for member in 0..3 {
-            let has_announced = async || {
-                let mut client = ClusterClient::new(three.channel(member));
-                let list = client
-                    .member_list(MemberListRequest { linearizable: true })
-                    .await;
-                list.is_ok_and(|list| {
-                    list.into_inner()
-                        .members
-                        .iter()
-                        .all(|member| !member.client_ur_ls.is_empty())
-                })
-            };
-            timeout(TIMEOUT, async { while !has_announced().await {} })
-                .await
-                .unwrap();
+            timeout(TIMEOUT, async {
+                while !knows_all_client_urls(&three, member).await {}
+            })
+            .await
+            .unwrap();
         }
+
         restore(&mut three[0], &backup, false);
         assert_refused(&three[0]).await;
         restore(&mut three[1], &backup, true);
         // The last old member no longer serves its clients.
         until_logged(&three[2], REFUSED, 1).await;
-        three
-            .kv(2)
-            .range(RangeRequest {
-                serializable: true,
-                ..get("k")
-            })
-            .await
-            .unwrap_err();
+        three.kv(2).range(serializable("k")).await.unwrap_err();
+
         restore(&mut three[2], &backup, false);
         assert!(assert_all_have(&mut three, "saved").await > seen);
         let restored = ids(&three, 0).await;
         assert!(restored.0 != original.0 && restored.1 != original.1);
     }
-    // A member of the restored cluster that starts empty must not take it for a new one.
+
+    // A member that starts empty must not mistake the restored cluster for a new cluster.
     erase(&mut three[2]);
     three.spawn(2).unwrap();
     assert_all_have(&mut three, "saved").await;
@@ -199,7 +199,9 @@ async fn a_member_of_an_earlier_cluster_with_the_same_flags_is_refused() {
     let earlier = three[0].data_dir();
     let later = three[0].path("later");
     three[0].set_data_dir(later);
-    three.servers[1..].iter_mut().for_each(erase);
+    for server in &mut three.servers[1..] {
+        erase(server);
+    }
     let mut three = three.start().unwrap();
     put_until_done(&mut three.kv(1), "k", "later").await;
     three[0].set_data_dir(earlier);
@@ -216,19 +218,14 @@ async fn watchers_notice_every_restore() {
         kv(&server).await.put(put("k", day)).await.unwrap();
         backups.push(save(&server, day));
     }
+
     // The third backup has the revisions of a restored cluster.
     for backup in [1, 2, 2, 0] {
-        let seen = revision(
-            kv(&server)
-                .await
-                .put(put("k", "lost"))
-                .await
-                .unwrap()
-                .into_inner()
-                .header,
-        );
+        let lost = kv(&server).await.put(put("k", "lost")).await.unwrap();
+        let seen = revision(lost.into_inner().header);
         restore(&mut server, &backups[backup], false);
         server.wait_for_log(READY).unwrap();
+
         let create = WatchCreateRequest {
             key: "k".into(),
             start_revision: seen + 1,
@@ -251,6 +248,7 @@ async fn watchers_notice_every_restore() {
                 .next(),
         )
         .await;
+
         let (value, revision) = read(&server).await;
         assert_eq!(canceled.unwrap().unwrap().compact_revision, revision);
         assert_eq!(value, if backup == 0 { "monday" } else { "tuesday" });
@@ -274,9 +272,11 @@ async fn a_voter_that_is_added_after_a_restore_joins_with_auto() {
         .map(|peer| Peer::alone(&peer.name, &peer.url));
     two[0].restart().unwrap();
     put_until_done(&mut kv(&two[0]).await, "k", "saved").await;
+
     let backup = save(&two[0], "backup");
     restore(&mut two[0], &backup, false);
     two[0].wait_for_log(READY).unwrap();
+
     let add = MemberAddRequest {
         peer_ur_ls: vec![two[1].peer.clone().unwrap().url],
         is_learner: false,

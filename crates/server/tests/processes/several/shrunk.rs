@@ -15,6 +15,7 @@ async fn the_last_member_survives_a_kill_right_after_the_removal() {
     let mut three = start_three(&[]);
     put_until_done(&mut three.kv(0), "k", "v").await;
     let leader = three.leader(ALL).await.unwrap();
+
     let mut cluster = ClusterClient::new(three.channel(leader));
     for other in three.others(leader) {
         let id = three.status(other).await.unwrap().header.unwrap().member_id;
@@ -27,16 +28,9 @@ async fn the_last_member_survives_a_kill_right_after_the_removal() {
             three[removed].logged("the member has been permanently removed from the cluster") > 0
         );
     }
+
     three[leader].restart().unwrap();
     put_until_done(&mut three.kv(leader), "alone", "v").await;
-    assert_eq!(
-        three
-            .kv(leader)
-            .range(get("k"))
-            .await
-            .unwrap()
-            .into_inner()
-            .count,
-        1
-    );
+    let found = three.kv(leader).range(get("k")).await.unwrap();
+    assert_eq!(found.get_ref().count, 1);
 }

@@ -1,7 +1,7 @@
 //! Slow links and disks. Both work below the system calls, so they treat programs in any language alike.
 //!
-//! A [`Link`] is a tun device that holds each packet, so TCP's windows and slow start apply. Unlike netem, it is part of
-//! nearly every kernel. [`Disks`] hold each sync with seccomp. Unlike strace, they can tell a write with `O_DSYNC` from
+//! A [`SlowLink`] is a tun device that holds each packet, so TCP's windows and slow start apply. Unlike netem, it is part of
+//! nearly every kernel. [`SlowDisks`] hold each sync with seccomp. Unlike strace, they can tell a write with `O_DSYNC` from
 //! one into the page cache. Neither limits the bandwidth, and no packet or sync waits for another.
 //!
 //! Both need calls that safe Rust lacks, and the bindings of seccomp would make every build of the workspace depend
@@ -66,11 +66,11 @@ fn run(command: &mut Command) -> Result<()> {
 }
 
 /// The compiled `delay.c`, in a temporary directory.
-pub(crate) struct Program(TempDir);
+pub(crate) struct DelayProgram(TempDir);
 
-impl Program {
-    pub(crate) fn compile() -> Result<Program> {
-        let program = Program(tempfile::tempdir()?);
+impl DelayProgram {
+    pub(crate) fn compile() -> Result<DelayProgram> {
+        let program = DelayProgram(tempfile::tempdir()?);
         // PostgreSQL may run as another user.
         fs::set_permissions(program.0.path(), Permissions::from_mode(0o755))?;
 
@@ -87,13 +87,13 @@ impl Program {
 }
 
 /// A second address for all ports of 127.0.0.1, which is a round trip away. It ends with the thread that opened it.
-pub(crate) struct Link {
+pub(crate) struct SlowLink {
     address: Ipv4Addr,
     process: Child,
 }
 
-impl Link {
-    pub(crate) fn open(program: &Program, round_trip: Duration) -> Result<Link> {
+impl SlowLink {
+    pub(crate) fn open(program: &DelayProgram, round_trip: Duration) -> Result<SlowLink> {
         // Linux remembers the speed of the path to an address, so each link gets a new one.
         static NEXT: AtomicU8 = AtomicU8::new(1);
 
@@ -109,7 +109,7 @@ impl Link {
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot start the program that delays packets")?;
-        let mut link = Link { address, process };
+        let mut link = SlowLink { address, process };
         let mut output = link.process.stdout.take().context("no output")?;
         output
             .read_exact(&mut [0])
@@ -158,7 +158,7 @@ impl Link {
     }
 }
 
-impl Drop for Link {
+impl Drop for SlowLink {
     fn drop(&mut self) {
         // Both fail only if the process has already ended. The device and its route end with it.
         let _ = self.process.kill();
@@ -167,11 +167,11 @@ impl Drop for Link {
 }
 
 /// A delay for `fsync`, `fdatasync`, and `pwrite` with `O_DSYNC`. It is zero at first, so that servers start quickly.
-pub(crate) struct Disks(Program);
+pub(crate) struct SlowDisks(DelayProgram);
 
-impl Disks {
-    pub(crate) fn new(program: Program) -> Result<Disks> {
-        let disks = Disks(program);
+impl SlowDisks {
+    pub(crate) fn new(program: DelayProgram) -> Result<SlowDisks> {
+        let disks = SlowDisks(program);
         let wrapper = disks.wrapper();
         run(Command::new(&wrapper[0]).args(&wrapper[1..]).arg("true"))
             .context("this machine can't delay syncs")?;

@@ -7,8 +7,8 @@ use anyhow::{Result, ensure};
 use stentor_harness::process::Server;
 use stentor_proto::etcdserverpb::PutRequest;
 
-use super::{Disks, Link, Program};
-use crate::database::Database;
+use super::{DelayProgram, SlowDisks, SlowLink};
+use crate::database::{BenchDatabase, Frontend};
 use crate::load::connection::Call;
 use crate::target::{QUOTA, Target};
 
@@ -41,9 +41,9 @@ pub(crate) enum Layout {
 
 impl Delays {
     pub(crate) async fn start(self, binary: &Path, is_stentor: bool) -> Result<Target> {
-        let program = Program::compile()?;
-        let link = Link::open(&program, self.round_trip)?;
-        let disks = Disks::new(program)?;
+        let program = DelayProgram::compile()?;
+        let link = SlowLink::open(&program, self.round_trip)?;
+        let disks = SlowDisks::new(program)?;
 
         let flags: &[&str] = match self.layout {
             Layout::ShortLog => &[
@@ -54,6 +54,7 @@ impl Delays {
             Layout::Small if is_stentor => &[QUOTA, "--memory-bytes=512MiB"],
             _ => &[QUOTA],
         };
+
         let mut target = match self.layout {
             Layout::Cluster | Layout::ShortLog => {
                 start_cluster(binary, flags, &link, &disks).await?
@@ -64,7 +65,8 @@ impl Delays {
                 Target::of_servers(vec![server])?.behind(&link)
             }
             Layout::Postgres => {
-                Target::of_database(Database::start(binary, false)?.behind(&link, &disks)?)?
+                let database = BenchDatabase::start(binary, Frontend::Stentor)?;
+                Target::of_database(database.behind(&link, &disks)?)?
             }
         };
 
@@ -83,8 +85,8 @@ impl Delays {
 async fn start_cluster(
     binary: &Path,
     flags: &[&str],
-    link: &Link,
-    disks: &Disks,
+    link: &SlowLink,
+    disks: &SlowDisks,
 ) -> Result<Target> {
     let mut servers = Server::new_cluster(binary, 3, flags)?;
     for server in &mut servers {

@@ -14,7 +14,8 @@ use tokio::task::JoinSet;
 
 use super::connection::{Call, Connection, Endpoint, Protocol, Refused};
 use super::latency::{Latency, now};
-use super::work::{Check, Turn, Work};
+use super::scan::UnaryResponse;
+use super::work::{CallTurn, Check, Work};
 use super::{TIMEOUT, block_on};
 
 /// Maximum number of concurrent calls in an open loop. Further calls wait, which counts as latency.
@@ -105,15 +106,18 @@ impl Done {
     }
 }
 
-struct Load {
+struct LoadPlan {
     work: Work,
     pace: Pace,
     until: Until,
 }
 
+/// A load, and the channel for its result.
+type QueuedLoad = (LoadPlan, oneshot::Sender<Result<Done>>);
+
 /// Connected clients. Their thread ends when this is dropped.
 pub(crate) struct Clients {
-    loads: mpsc::UnboundedSender<(Load, oneshot::Sender<Result<Done>>)>,
+    loads: mpsc::UnboundedSender<QueuedLoad>,
 }
 
 impl Clients {
@@ -129,23 +133,22 @@ impl Clients {
         protocol: Protocol,
     ) -> Result<Clients> {
         let endpoints = endpoints.to_vec();
-        let (loads, mut incoming) =
-            mpsc::unbounded_channel::<(Load, oneshot::Sender<Result<Done>>)>();
+        let (loads, incoming) = mpsc::unbounded_channel();
         let (connected, is_connected) = oneshot::channel();
-        let serve = async move || {
-            let connections = Connection::open_many(&endpoints, connections, protocol).await?;
-            connected.send(()).ok();
-            while let Some((load, mut done)) = incoming.recv().await {
-                tokio::select! {
-                    result = Run::complete(&connections, count, load) => drop(done.send(result)),
-                    () = done.closed() => {}
-                }
-            }
-            Ok(())
-        };
+
         let thread = thread::Builder::new()
             .name("clients".into())
-            .spawn(move || block_on(serve()))?;
+            .spawn(move || {
+                block_on(async move {
+                    let connections =
+                        Connection::open_many(&endpoints, connections, protocol).await?;
+                    connected.send(()).ok();
+                    run_loads(&connections, count, incoming).await;
+                    Ok(())
+                })
+            })?;
+
+        // A thread that fails to connect drops the sender, and returns the error.
         if is_connected.await.is_err() {
             thread.join().ok().context("the clients have panicked")??;
         }
@@ -161,18 +164,15 @@ impl Clients {
         pace: Pace,
         until: Until,
     ) -> impl Future<Output = Result<Done>> + use<> {
+        let load = LoadPlan {
+            work: work.clone(),
+            pace,
+            until,
+        };
         let (done, is_done) = oneshot::channel();
+
         // If the thread has ended, dropping `done` notifies the caller.
-        self.loads
-            .send((
-                Load {
-                    work: work.clone(),
-                    pace,
-                    until,
-                },
-                done,
-            ))
-            .ok();
+        self.loads.send((load, done)).ok();
         async { is_done.await.context("the clients have ended")? }
     }
 
@@ -193,6 +193,20 @@ impl Clients {
         let other = other.await;
         stop.store(true, Ordering::Relaxed);
         Ok((load.await?, other?))
+    }
+}
+
+/// Runs one load after another. A load is cancelled when nobody waits for its result any more.
+async fn run_loads(
+    connections: &[Connection],
+    clients: usize,
+    mut incoming: mpsc::UnboundedReceiver<QueuedLoad>,
+) {
+    while let Some((load, mut done)) = incoming.recv().await {
+        tokio::select! {
+            result = RunningLoad::complete(connections, clients, load) => drop(done.send(result)),
+            () = done.closed() => {}
+        }
     }
 }
 
@@ -243,8 +257,8 @@ impl Writers {
 }
 
 /// State shared by the clients of a load.
-struct Run {
-    load: Load,
+struct RunningLoad {
+    load: LoadPlan,
     start: u64,
     next: Cell<u64>,
     /// Time at which the latest turn was completed.
@@ -252,40 +266,27 @@ struct Run {
     done: RefCell<Done>,
 }
 
-impl Run {
-    async fn complete(connections: &[Connection], clients: usize, load: Load) -> Result<Done> {
+impl RunningLoad {
+    async fn complete(connections: &[Connection], clients: usize, load: LoadPlan) -> Result<Done> {
         let Work { method, token, .. } = &load.work;
-        let call =
-            |connection: &Connection| Ok(connection.method(method)?.with_token(token.clone()));
-        let calls: Vec<Call> = connections.iter().map(call).collect::<Result<_>>()?;
-        let run = Rc::new(Run {
+        let mut calls = Vec::new();
+        for connection in connections {
+            calls.push(connection.method(method)?.with_token(token.clone()));
+        }
+
+        let run = Rc::new(RunningLoad {
             load,
             start: now(),
             next: Cell::new(0),
             last_end: Cell::new(now()),
             done: RefCell::default(),
         });
-        let mut tasks = JoinSet::new();
-        let all = async {
-            match run.load.pace {
-                Pace::Closed => {
-                    for call in calls.iter().cycle().take(clients) {
-                        tasks.spawn_local(Rc::clone(&run).closed(call.clone()));
-                    }
-                }
-                Pace::Open(rate) => run.open(&calls, rate, 1, &mut tasks).await?,
-                Pace::Bursts(rate) => run.open(&calls, rate, 1_000_000, &mut tasks).await?,
-            }
-            while let Some(ended) = tasks.join_next().await {
-                ended??;
-            }
-            Ok(())
-        };
-        let result: Result<()> = tokio::select! {
-            result = all => result,
+        let result = tokio::select! {
+            result = run.take_all_turns(&calls, clients) => result,
             result = run.stalled() => result,
         };
         result.context(run.load.work.method)?;
+
         run.end_pause(now());
         Ok(Done {
             elapsed: Duration::from_nanos(now() - run.start),
@@ -293,40 +294,61 @@ impl Run {
         })
     }
 
-    async fn closed(self: Rc<Run>, call: Call) -> Result<()> {
+    /// Spawns the tasks that make the calls, and waits for all of them.
+    async fn take_all_turns(self: &Rc<RunningLoad>, calls: &[Call], clients: usize) -> Result<()> {
+        let mut tasks = JoinSet::new();
+        match self.load.pace {
+            Pace::Closed => {
+                for call in calls.iter().cycle().take(clients) {
+                    tasks.spawn_local(Rc::clone(self).closed_loop(call.clone()));
+                }
+            }
+            Pace::Open(rate) => self.open_loop(calls, rate, 1, &mut tasks).await?,
+            Pace::Bursts(rate) => self.open_loop(calls, rate, 1_000_000, &mut tasks).await?,
+        }
+
+        while let Some(ended) = tasks.join_next().await {
+            ended??;
+        }
+        Ok(())
+    }
+
+    /// Takes one turn after another, until the load ends.
+    async fn closed_loop(self: Rc<RunningLoad>, call: Call) -> Result<()> {
         loop {
-            let turn = Turn {
+            let turn = CallTurn {
                 number: self.next.get(),
                 start: now(),
             };
-            if self
-                .load
-                .until
-                .is_reached(turn.number, turn.start - self.start)
-            {
+            let elapsed_nanos = turn.start - self.start;
+            if self.load.until.is_reached(turn.number, elapsed_nanos) {
                 return Ok(());
             }
+
             self.next.set(turn.number + 1);
             self.turn(&call, turn).await?;
         }
     }
 
     /// Spawns a task for each turn when it is due.
-    async fn open(
-        self: &Rc<Run>,
+    async fn open_loop(
+        self: &Rc<RunningLoad>,
         calls: &[Call],
         rate: f64,
-        tick: u64,
+        tick_nanos: u64,
         tasks: &mut JoinSet<Result<()>>,
     ) -> Result<()> {
         let (send, mut due) = mpsc::unbounded_channel();
         let until = self.load.until.clone();
         // The timers of the operating system are more precise than tokio's.
-        let keep_schedule =
-            move || schedule(now(), rate, tick, &until, |turn| send.send(turn).is_ok());
         thread::Builder::new()
             .name("schedule".into())
-            .spawn(keep_schedule)?;
+            .spawn(move || {
+                schedule(now(), rate, tick_nanos, &until, |turn| {
+                    send.send(turn).is_ok()
+                })
+            })?;
+
         let room = Arc::new(Semaphore::new(IN_FLIGHT));
         for call in calls.iter().cycle() {
             let Some(turn) = due.recv().await else { break };
@@ -334,6 +356,7 @@ impl Run {
             if room.available_permits() == 0 && self.load.until.is_stopped() {
                 break;
             }
+
             let permit = Arc::clone(&room).acquire_owned().await?;
             let run = Rc::clone(self);
             let call = call.clone();
@@ -342,6 +365,7 @@ impl Run {
                 run.done.borrow_mut().late.record(turn.start, now());
                 run.turn(&call, turn).await
             });
+
             while let Some(ended) = tasks.try_join_next() {
                 ended??;
             }
@@ -349,34 +373,37 @@ impl Run {
         Ok(())
     }
 
-    async fn turn(&self, call: &Call, turn: Turn) -> Result<()> {
+    async fn turn(&self, call: &Call, turn: CallTurn) -> Result<()> {
         let Work { request, check, .. } = &self.load.work;
         for attempt in 1..=ATTEMPTS {
             let response = match call.scan(request(turn)).await {
-                Err(error)
-                    if error
-                        .downcast_ref::<Refused>()
-                        .is_some_and(Refused::is_busy) =>
-                {
+                Err(error) if error.downcast_ref().is_some_and(Refused::is_busy) => {
                     self.done.borrow_mut().refused += 1;
                     break;
                 }
                 response => response?,
             };
             let end = now();
-            let check = check(turn, &response);
-            if check != Check::Conflict || attempt == ATTEMPTS {
-                self.end_pause(end);
-                let mut done = self.done.borrow_mut();
-                done.latency.record(turn.start, end);
-                done.calls += 1;
-                done.wrong += u64::from(check != Check::Right);
-                done.pairs += response.pairs;
-                done.revision = done.revision.max(response.revision);
+
+            let result = check(turn, &response);
+            if result != Check::Conflict || attempt == ATTEMPTS {
+                self.record(turn, end, &response, result);
                 break;
             }
         }
         Ok(())
+    }
+
+    /// Counts a turn whose last response has arrived at time `end`.
+    fn record(&self, turn: CallTurn, end: u64, response: &UnaryResponse, check: Check) {
+        self.end_pause(end);
+
+        let mut done = self.done.borrow_mut();
+        done.latency.record(turn.start, end);
+        done.calls += 1;
+        done.wrong += u64::from(check != Check::Right);
+        done.pairs += response.pairs;
+        done.revision = done.revision.max(response.revision);
     }
 
     fn end_pause(&self, end: u64) {
@@ -400,7 +427,13 @@ impl Run {
 
 /// Calls `send` with each turn at its due time, or as soon as possible afterwards. Ends early if `send` returns false.
 /// Turns are due at multiples of `tick` nanoseconds.
-fn schedule(start: u64, rate: f64, tick: u64, until: &Until, mut send: impl FnMut(Turn) -> bool) {
+fn schedule(
+    start: u64,
+    rate: f64,
+    tick: u64,
+    until: &Until,
+    mut send: impl FnMut(CallTurn) -> bool,
+) {
     for number in 0.. {
         // Computed from the start, so that rounding errors don't accumulate.
         let offset = (number as f64 * 1e9 / rate) as u64 / tick * tick;
@@ -408,7 +441,7 @@ fn schedule(start: u64, rate: f64, tick: u64, until: &Until, mut send: impl FnMu
             return;
         }
         thread::sleep(Duration::from_nanos((start + offset).saturating_sub(now())));
-        if !send(Turn {
+        if !send(CallTurn {
             number,
             start: start + offset,
         }) {
@@ -425,6 +458,7 @@ mod tests {
     fn a_stall_neither_skips_nor_shifts_turns() {
         let mut due = Vec::new();
         let start = now();
+
         schedule(
             start,
             1e6,
@@ -438,6 +472,7 @@ mod tests {
                 true
             },
         );
+
         assert_eq!(
             due,
             (0..100).map(|number| number * 1_000).collect::<Vec<_>>()

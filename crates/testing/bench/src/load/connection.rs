@@ -36,6 +36,17 @@ pub(crate) struct Endpoint {
     pub(crate) token: Option<HeaderValue>,
 }
 
+impl Endpoint {
+    /// Returns an endpoint without TLS and authentication.
+    pub(crate) fn plain(address: SocketAddr) -> Endpoint {
+        Endpoint {
+            address,
+            tls: None,
+            token: None,
+        }
+    }
+}
+
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Protocol {
     /// gRPC with windows so large that flow control never limits a measurement.
@@ -48,6 +59,17 @@ pub(crate) enum Protocol {
     GrpcWithSmallWindows,
     /// The JSON gateway over HTTP/1.1, with one request at a time.
     Json,
+}
+
+impl Protocol {
+    /// Returns the name that a TLS handshake announces.
+    fn alpn(self) -> &'static str {
+        if self == Protocol::Json {
+            "http/1.1"
+        } else {
+            "h2"
+        }
+    }
 }
 
 /// A connection, bound to the thread that opened it.
@@ -74,19 +96,20 @@ impl Requests {
             spawn_local(connection);
             return Ok(Requests::Json(Rc::new(Mutex::new(requests))));
         }
-        let (stream, connection) = if protocol == Protocol::GrpcWithSmallWindows {
+
+        let (stream_window, connection_window) = if protocol == Protocol::GrpcWithSmallWindows {
             (65_535, 65_535)
         } else {
             (16 << 20, 256 << 20)
         };
         let mut builder = h2::client::Builder::new();
         builder
-            .initial_window_size(stream)
-            .initial_connection_window_size(connection);
-        builder
+            .initial_window_size(stream_window)
+            .initial_connection_window_size(connection_window)
             .max_concurrent_streams(0)
             .enable_push(false)
             .initial_max_send_streams(usize::MAX >> 1);
+
         let (requests, connection) = builder.handshake(socket).await?;
         spawn_local(connection);
         Ok(Requests::Grpc(requests))
@@ -105,11 +128,12 @@ fn batched(mut socket: TcpStream) -> DuplexStream {
 
 impl Connection {
     pub(crate) async fn open(endpoint: &Endpoint, protocol: Protocol) -> Result<Connection> {
-        let failed = || format!("cannot connect to {}", endpoint.address);
-        let socket = TcpStream::connect(endpoint.address)
+        let address = endpoint.address;
+        let socket = TcpStream::connect(address)
             .await
-            .with_context(failed)?;
+            .with_context(|| format!("cannot connect to {address}"))?;
         socket.set_nodelay(true)?;
+
         let requests = match &endpoint.tls {
             None if protocol == Protocol::GrpcBatched => {
                 Requests::start(batched(socket), protocol).await?
@@ -119,18 +143,15 @@ impl Connection {
             }
             None => Requests::start(socket, protocol).await?,
             Some(config) => {
-                let alpn = if protocol == Protocol::Json {
-                    "http/1.1"
-                } else {
-                    "h2"
-                };
-                let connector = TlsConnector::from(Arc::clone(config));
-                let socket = connector
-                    .with_alpn(vec![alpn.into()])
-                    .connect(endpoint.address.ip().into(), socket);
-                Requests::start(socket.await.with_context(failed)?, protocol).await?
+                let socket = TlsConnector::from(Arc::clone(config))
+                    .with_alpn(vec![protocol.alpn().into()])
+                    .connect(address.ip().into(), socket)
+                    .await
+                    .with_context(|| format!("cannot connect to {address}"))?;
+                Requests::start(socket, protocol).await?
             }
         };
+
         Ok(Connection {
             requests,
             endpoint: endpoint.clone(),
@@ -157,6 +178,7 @@ impl Connection {
             tls,
             token,
         } = &self.endpoint;
+
         let mut headers = HeaderMap::new();
         let uri = if let Requests::Json(_) = self.requests {
             headers.insert(header::HOST, HeaderValue::from_str(&address.to_string())?);
@@ -167,17 +189,16 @@ impl Connection {
                 HeaderValue::from_static("application/grpc"),
             );
             headers.insert(header::TE, HeaderValue::from_static("trailers"));
-            format!(
-                "{}://{address}/etcdserverpb.{name}",
-                if tls.is_some() { "https" } else { "http" }
-            )
+            let scheme = if tls.is_some() { "https" } else { "http" };
+            format!("{scheme}://{address}/etcdserverpb.{name}")
         };
-        Ok(Call {
+
+        let call = Call {
             requests: self.requests.clone(),
             uri: uri.parse()?,
             headers,
-        }
-        .with_token(token.clone()))
+        };
+        Ok(call.with_token(token.clone()))
     }
 }
 
@@ -285,14 +306,30 @@ impl Call {
     async fn unary<T>(&self, request: Bytes, read: impl Fn(&[u8]) -> Result<T>) -> Result<T> {
         let mut frames = Frames::default();
         let mut response = None;
-        let mut each = |message: &[u8]| read(message).map(|read| response = Some(read));
-        self.receive(request, |bytes| frames.push(bytes, &mut each))
-            .await?;
+        self.receive(request, |bytes| {
+            frames.push(bytes, |message| {
+                response = Some(read(message)?);
+                Ok(())
+            })
+        })
+        .await?;
+
         response.context("a response without a message")
     }
 
+    /// Sends an encoded request, and returns the size of the response without keeping it.
+    pub(crate) async fn count_bytes(&self, request: Bytes) -> Result<usize> {
+        let mut total = 0;
+        self.receive(request, |bytes| {
+            total += bytes.len();
+            Ok(())
+        })
+        .await?;
+        Ok(total)
+    }
+
     /// Sends an encoded request and passes the response to `read` in pieces of any size.
-    pub(crate) async fn receive(
+    async fn receive(
         &self,
         request: Bytes,
         mut read: impl FnMut(&[u8]) -> Result<()>,
@@ -323,13 +360,8 @@ impl Body {
     /// Returns the next bytes, or `None` if the call has ended successfully.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
         let Some(bytes) = self.0.data().await.transpose()? else {
-            check(
-                &self
-                    .0
-                    .trailers()
-                    .await?
-                    .context("a response without a status")?,
-            )?;
+            let trailers = self.0.trailers().await?;
+            check(&trailers.context("a response without a status")?)?;
             return Ok(None);
         };
         self.0.flow_control().release_capacity(bytes.len())?;
@@ -338,19 +370,21 @@ impl Body {
 }
 
 fn check(trailers: &HeaderMap) -> Result<(), Refused> {
-    let text = |name| {
-        trailers
-            .get(name)
-            .and_then(|value| value.to_str().ok())
-            .unwrap_or_default()
-    };
-    match text("grpc-status") {
+    match header_text(trailers, "grpc-status") {
         "0" => Ok(()),
         status => Err(Refused {
             status: status.to_owned(),
-            message: text("grpc-message").to_owned(),
+            message: header_text(trailers, "grpc-message").to_owned(),
         }),
     }
+}
+
+/// Returns the value of a header, or an empty string if it is missing or not ASCII.
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
+    headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
 }
 
 /// A gRPC status other than OK.
@@ -383,15 +417,16 @@ pub(crate) fn framed(message: &impl Message) -> Bytes {
 mod tests {
     use super::*;
 
+    fn is_busy(status: &str, message: &str) -> bool {
+        Refused {
+            status: status.into(),
+            message: message.into(),
+        }
+        .is_busy()
+    }
+
     #[test]
     fn busy_servers_are_distinguished_from_broken_ones() {
-        let is_busy = |status: &str, message: &str| {
-            Refused {
-                status: status.into(),
-                message: message.into(),
-            }
-            .is_busy()
-        };
         assert!(
             is_busy("8", "")
                 && is_busy("14", "no leader")

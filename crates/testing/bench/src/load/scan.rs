@@ -16,22 +16,29 @@ impl Frames {
         mut bytes: &[u8],
         mut each: impl FnMut(&[u8]) -> Result<()>,
     ) -> Result<()> {
-        // Copies no more than the incomplete message lacks.
+        // Complete the pending message first. Copy only the bytes that it lacks, and read the others in place.
         while !self.begun.is_empty() && !bytes.is_empty() {
-            let length = self
-                .begun
-                .first_chunk()
-                .map_or(0, |&[_, a, b, c, d]| u32::from_be_bytes([a, b, c, d]));
-            let (lacking, rest) =
-                bytes.split_at(bytes.len().min(5 + length as usize - self.begun.len()));
+            let (lacking, rest) = bytes.split_at(bytes.len().min(self.lacking_bytes()));
             self.begun.extend_from_slice(lacking);
             bytes = rest;
             if split(&self.begun, &mut each)?.is_empty() {
                 self.begun.clear();
             }
         }
-        self.begun.extend_from_slice(split(bytes, each)?);
+
+        let incomplete = split(bytes, each)?;
+        self.begun.extend_from_slice(incomplete);
         Ok(())
+    }
+
+    /// Returns the number of bytes up to the end of the pending message, or of its prefix if that is incomplete.
+    #[inline]
+    fn lacking_bytes(&self) -> usize {
+        let length = match self.begun.first_chunk() {
+            Some(&[_, a, b, c, d]) => u32::from_be_bytes([a, b, c, d]),
+            None => 0,
+        };
+        5 + length as usize - self.begun.len()
     }
 }
 
@@ -64,6 +71,7 @@ fn field<'a>(message: &mut &'a [u8]) -> Result<Option<(u64, Value<'a>)>> {
     if message.is_empty() {
         return Ok(None);
     }
+
     let tag = varint(message)?;
     let value = match tag & 7 {
         0 => Number(varint(message)?.cast_signed()),
@@ -111,7 +119,7 @@ fn number_at(mut message: &[u8], path: &[u64]) -> Result<i64> {
 
 /// A `WatchResponse`.
 #[derive(Default)]
-pub(crate) struct Response<'a> {
+pub(crate) struct ScannedResponse<'a> {
     pub(crate) revision: i64,
     pub(crate) watch_id: i64,
     pub(crate) created: bool,
@@ -121,7 +129,7 @@ pub(crate) struct Response<'a> {
 }
 
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct Event {
+pub(crate) struct ScannedEvent {
     pub(crate) deleted: bool,
     pub(crate) mod_revision: i64,
     /// The time of the put, from the first bytes of the value; 0 if it is too short.
@@ -129,9 +137,9 @@ pub(crate) struct Event {
     pub(crate) has_prev: bool,
 }
 
-impl<'a> Response<'a> {
-    pub(crate) fn read(mut message: &'a [u8]) -> Result<Response<'a>> {
-        let mut response = Response::default();
+impl<'a> ScannedResponse<'a> {
+    pub(crate) fn read(mut message: &'a [u8]) -> Result<ScannedResponse<'a>> {
+        let mut response = ScannedResponse::default();
         loop {
             let from_here = message;
             match field(&mut message)? {
@@ -142,7 +150,7 @@ impl<'a> Response<'a> {
                 Some((4, Number(canceled))) => response.canceled = canceled != 0,
                 // Both servers encode the fields in order, and this is the last one.
                 Some((11, _)) => {
-                    return Ok(Response {
+                    return Ok(ScannedResponse {
                         events: from_here,
                         ..response
                     });
@@ -156,10 +164,10 @@ impl<'a> Response<'a> {
         !self.events.is_empty()
     }
 
-    pub(crate) fn next_event(&mut self) -> Result<Option<Event>> {
+    pub(crate) fn next_event(&mut self) -> Result<Option<ScannedEvent>> {
         while let Some(found) = field(&mut self.events)? {
             if let (11, Bytes(event)) = found {
-                return Event::read(event).map(Some);
+                return ScannedEvent::read(event).map(Some);
             }
         }
         Ok(None)
@@ -170,11 +178,11 @@ impl<'a> Response<'a> {
 #[derive(Default)]
 pub(crate) struct LastEvents {
     bytes: Vec<u8>,
-    events: Vec<Event>,
+    events: Vec<ScannedEvent>,
 }
 
 impl LastEvents {
-    pub(crate) fn of(&mut self, mut response: Response<'_>) -> Result<&[Event]> {
+    pub(crate) fn of(&mut self, mut response: ScannedResponse<'_>) -> Result<&[ScannedEvent]> {
         if self.bytes != response.events {
             response.events.clone_into(&mut self.bytes);
             self.events.clear();
@@ -186,9 +194,9 @@ impl LastEvents {
     }
 }
 
-impl Event {
-    fn read(mut message: &[u8]) -> Result<Event> {
-        let mut event = Event::default();
+impl ScannedEvent {
+    fn read(mut message: &[u8]) -> Result<ScannedEvent> {
+        let mut event = ScannedEvent::default();
         while let Some(found) = field(&mut message)? {
             match found {
                 (1, Number(kind)) => event.deleted = kind == 1,

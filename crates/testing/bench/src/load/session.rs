@@ -26,7 +26,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 pub(crate) struct Session {
     call: Call,
     request: Bytes,
-    stream: Option<Renewals>,
+    stream: Option<SessionRenewals>,
     next_request: Instant,
     /// Time from a response to the next renewal.
     pause: Duration,
@@ -85,7 +85,7 @@ impl Session {
     async fn try_renew(&mut self) -> Result<i64> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
-            None => Renewals::open(&self.call).await?,
+            None => SessionRenewals::open(&self.call).await?,
         };
 
         let ttl = loop {
@@ -111,15 +111,15 @@ impl Session {
 }
 
 /// A call of `LeaseKeepAlive`.
-struct Renewals {
+struct SessionRenewals {
     requests: SendStream<Bytes>,
     /// Times of the requests that have no response yet.
     sent: VecDeque<u64>,
     ttls: LocalBoxStream<'static, Result<i64>>,
 }
 
-impl Renewals {
-    async fn open(call: &Call) -> Result<Renewals> {
+impl SessionRenewals {
+    async fn open(call: &Call) -> Result<SessionRenewals> {
         let (response, requests) = call.open().await?;
         let ttls = try_stream! {
             let mut body = Body::accept(response).await?;
@@ -130,7 +130,7 @@ impl Renewals {
                 }
             }
         };
-        Ok(Renewals {
+        Ok(SessionRenewals {
             requests,
             sent: VecDeque::new(),
             ttls: Box::pin(ttls),

@@ -38,44 +38,36 @@ impl Administrator {
     ) -> Result<()> {
         self.call("Auth/RoleAdd", AuthRoleAddRequest { name: name.into() })
             .await?;
+
         for (key, range_end) in ranges {
             let perm = Some(Permission {
                 perm_type: Type::Readwrite.into(),
                 key,
                 range_end,
             });
-            self.call(
-                "Auth/RoleGrantPermission",
-                AuthRoleGrantPermissionRequest {
-                    name: name.into(),
-                    perm,
-                },
-            )
-            .await?;
+            let grant = AuthRoleGrantPermissionRequest {
+                name: name.into(),
+                perm,
+            };
+            self.call("Auth/RoleGrantPermission", grant).await?;
         }
         Ok(())
     }
 
     /// Adds a user with a role.
     pub(crate) async fn add_user(&self, name: &str, role: &str) -> Result<()> {
-        let password = PASSWORD.into();
-        self.call(
-            "Auth/UserAdd",
-            AuthUserAddRequest {
-                name: name.into(),
-                password,
-                ..Default::default()
-            },
-        )
-        .await?;
-        self.call(
-            "Auth/UserGrantRole",
-            AuthUserGrantRoleRequest {
-                user: name.into(),
-                role: role.into(),
-            },
-        )
-        .await
+        let add = AuthUserAddRequest {
+            name: name.into(),
+            password: PASSWORD.into(),
+            ..Default::default()
+        };
+        self.call("Auth/UserAdd", add).await?;
+
+        let grant = AuthUserGrantRoleRequest {
+            user: name.into(),
+            role: role.into(),
+        };
+        self.call("Auth/UserGrantRole", grant).await
     }
 
     /// Enables authentication, and returns a token of this user.

@@ -23,7 +23,7 @@ use super::TIMEOUT;
 use super::connection::{Body, Call, Connection, Endpoint, Protocol, framed};
 use super::keys::{Keys, after_prefix};
 use super::latency::{Latency, now};
-use super::scan::{Frames, LastEvents, Response};
+use super::scan::{Frames, LastEvents, ScannedResponse};
 
 /// Size in bytes of the pieces in which create requests are sent.
 const PIECE_BYTES: usize = 60_000;
@@ -80,15 +80,15 @@ impl Distinct {
 
 /// Counts of events.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Delivery {
+pub(crate) struct EventCounts {
     pub(crate) expected: u64,
     pub(crate) received: u64,
     /// Events whose revision is not above the previous event or progress notification of their watcher.
     pub(crate) disordered: u64,
 }
 
-impl Delivery {
-    pub(crate) fn add(&mut self, other: Delivery) {
+impl EventCounts {
+    pub(crate) fn add(&mut self, other: EventCounts) {
         self.expected += other.expected;
         self.received += other.received;
         self.disordered += other.disordered;
@@ -97,13 +97,13 @@ impl Delivery {
 
 /// Observations of a set of streams.
 #[derive(Default)]
-pub(crate) struct Seen {
+pub(crate) struct WatchObservations {
     created: u64,
     last: LastEvents,
     /// Watchers that the server has cancelled. Each also fails its stream, unless `allows_compacted` is set.
     pub(crate) canceled: u64,
     allows_compacted: bool,
-    pub(crate) events: Delivery,
+    pub(crate) events: EventCounts,
     /// Events that included the previous key-value pair.
     pub(crate) with_prev: u64,
     /// Whether `latency` is measured.
@@ -119,13 +119,13 @@ pub(crate) struct Seen {
 }
 
 /// A set of watch streams that are counted together. Dropping it closes them.
-pub(crate) struct Streams {
-    seen: Rc<RefCell<Seen>>,
-    streams: Vec<Stream>,
+pub(crate) struct WatchStreams {
+    seen: Rc<RefCell<WatchObservations>>,
+    streams: Vec<CheckedStream>,
     connections: Vec<Connection>,
 }
 
-struct Stream {
+struct CheckedStream {
     sender: SendStream<Bytes>,
     state: Rc<StreamState>,
     reader: JoinHandle<()>,
@@ -148,27 +148,57 @@ struct StreamState {
     resumed: Notify,
 }
 
-impl Drop for Stream {
+impl CheckedStream {
+    /// Opens a stream without watchers, and spawns the task that reads it.
+    async fn open(
+        connection: &Connection,
+        seen: Rc<RefCell<WatchObservations>>,
+    ) -> Result<CheckedStream> {
+        let (response, sender) = connection.method("Watch/Watch")?.open().await?;
+        let state = Rc::new(StreamState::default());
+
+        let reader_state = Rc::clone(&state);
+        let reader = tokio::task::spawn_local(async move {
+            if let Err(error) = reader_state.read(response, &seen).await {
+                seen.borrow_mut().failure.get_or_insert(error);
+            }
+        });
+
+        Ok(CheckedStream {
+            sender,
+            state,
+            reader,
+        })
+    }
+
+    /// Returns the highest revision that any of its watchers has reached.
+    fn position(&self) -> i64 {
+        let revisions = self.state.watchers.borrow();
+        revisions.iter().copied().max().unwrap_or(0)
+    }
+}
+
+impl Drop for CheckedStream {
     fn drop(&mut self) {
         self.reader.abort();
         self.sender.send_reset(h2::Reason::CANCEL);
     }
 }
 
-impl Streams {
+impl WatchStreams {
     /// Opens connections, spread over the endpoints, and streams without watchers, spread over the connections.
     pub(crate) async fn open(
         endpoints: &[Endpoint],
         connections: usize,
         streams: usize,
-    ) -> Result<Streams> {
+    ) -> Result<WatchStreams> {
         // The buffers of a whole fleet would take gigabytes.
         let protocol = if connections <= 100 {
             Protocol::GrpcBuffered
         } else {
             Protocol::Grpc
         };
-        Streams::open_with(endpoints, connections, streams, protocol).await
+        WatchStreams::open_with(endpoints, connections, streams, protocol).await
     }
 
     pub(crate) async fn open_with(
@@ -176,9 +206,9 @@ impl Streams {
         connections: usize,
         streams: usize,
         protocol: Protocol,
-    ) -> Result<Streams> {
+    ) -> Result<WatchStreams> {
         let connections = Connection::open_many(endpoints, connections, protocol).await?;
-        let mut set = Streams {
+        let mut set = WatchStreams {
             seen: Rc::default(),
             streams: Vec::new(),
             connections,
@@ -188,10 +218,13 @@ impl Streams {
     }
 
     /// Opens connections with one stream each, a few at a time. Thousands of handshakes at once could time out.
-    pub(crate) async fn open_gradually(endpoints: &[Endpoint], count: usize) -> Result<Streams> {
+    pub(crate) async fn open_gradually(
+        endpoints: &[Endpoint],
+        count: usize,
+    ) -> Result<WatchStreams> {
         const TOGETHER: usize = 100;
 
-        let mut set = Streams::open(endpoints, 0, 0).await?;
+        let mut set = WatchStreams::open(endpoints, 0, 0).await?;
         while set.streams.len() < count {
             let more = TOGETHER.min(count - set.streams.len());
             let connections = Connection::open_many(endpoints, more, Protocol::Grpc).await?;
@@ -203,27 +236,10 @@ impl Streams {
 
     /// Opens more streams.
     pub(crate) async fn add(&mut self, count: usize) -> Result<()> {
-        for connection in self
-            .connections
-            .iter()
-            .cycle()
-            .skip(self.streams.len())
-            .take(count)
-        {
-            let (response, sender) = connection.method("Watch/Watch")?.open().await?;
-            let state = Rc::new(StreamState::default());
-            let seen = Rc::clone(&self.seen);
-            let its_state = Rc::clone(&state);
-            let reader = tokio::task::spawn_local(async move {
-                if let Err(error) = its_state.read(response, &seen).await {
-                    seen.borrow_mut().failure.get_or_insert(error);
-                }
-            });
-            self.streams.push(Stream {
-                sender,
-                state,
-                reader,
-            });
+        let connections = self.connections.iter().cycle().skip(self.streams.len());
+        for connection in connections.take(count) {
+            let stream = CheckedStream::open(connection, Rc::clone(&self.seen)).await?;
+            self.streams.push(stream);
         }
         Ok(())
     }
@@ -236,13 +252,12 @@ impl Streams {
     ) -> Result<()> {
         let streams = self.streams.len();
         let wanted = self.seen().created + count as u64;
+
         let mut numbers = 0..;
         for (index, stream) in self.streams.iter_mut().enumerate() {
+            let share = count / streams + usize::from(index < count % streams);
             let mut bytes = BytesMut::new();
-            for number in numbers
-                .by_ref()
-                .take(count / streams + usize::from(index < count % streams))
-            {
+            for number in numbers.by_ref().take(share) {
                 bytes.extend_from_slice(&request(RequestUnion::CreateRequest(watch(number))));
                 if bytes.len() > PIECE_BYTES {
                     send(&mut stream.sender, bytes.split().freeze()).await?;
@@ -250,6 +265,7 @@ impl Streams {
             }
             send(&mut stream.sender, bytes.freeze()).await?;
         }
+
         self.wait("watchers", wanted, |seen| seen.created).await
     }
 
@@ -277,9 +293,15 @@ impl Streams {
     }
 
     /// Waits until a count reaches `wanted`. Fails if a stream has failed, or the count stalls.
-    async fn wait(&self, what: &str, wanted: u64, count: fn(&Seen) -> u64) -> Result<()> {
+    async fn wait(
+        &self,
+        what: &str,
+        wanted: u64,
+        count: fn(&WatchObservations) -> u64,
+    ) -> Result<()> {
         let mut last = 0;
         let mut since = Instant::now();
+
         loop {
             let count = count(&self.seen());
             if let Some(failure) = &self.seen().failure {
@@ -288,6 +310,7 @@ impl Streams {
             if count >= wanted {
                 return Ok(());
             }
+
             if count > last {
                 last = count;
                 since = Instant::now();
@@ -316,17 +339,18 @@ impl Streams {
 
     /// Waits some seconds for the responses to all progress requests. Returns the number of missing ones.
     pub(crate) async fn lost_progress_requests(&self) -> u64 {
-        let count = || {
-            self.streams
-                .iter()
-                .map(|stream| stream.state.progress_requests.borrow().len() as u64)
-                .sum()
-        };
         let start = Instant::now();
-        while count() > 0 && start.elapsed() < PROGRESS_TIMEOUT {
+        while self.pending_progress_requests() > 0 && start.elapsed() < PROGRESS_TIMEOUT {
             sleep(POLL_INTERVAL).await;
         }
-        count()
+        self.pending_progress_requests()
+    }
+
+    fn pending_progress_requests(&self) -> u64 {
+        self.streams
+            .iter()
+            .map(|stream| stream.state.progress_requests.borrow().len() as u64)
+            .sum()
     }
 
     /// Stops or resumes reading on every stream.
@@ -339,9 +363,9 @@ impl Streams {
 
     /// Limits how many events each stream reads per second. The server has to keep the rest.
     pub(crate) fn pace(&self, events_per_second: Option<f64>) {
-        self.streams
-            .iter()
-            .for_each(|stream| stream.state.pace.set(events_per_second));
+        for stream in &self.streams {
+            stream.state.pace.set(events_per_second);
+        }
     }
 
     /// Measures the latency of events from now on, and forgets that of earlier ones.
@@ -353,17 +377,11 @@ impl Streams {
 
     /// Returns the highest revision that every stream has reached.
     pub(crate) fn position(&self) -> i64 {
-        let position = |stream: &Stream| {
-            stream
-                .state
-                .watchers
-                .borrow()
-                .iter()
-                .copied()
-                .max()
-                .unwrap_or(0)
-        };
-        self.streams.iter().map(position).min().unwrap_or(0)
+        self.streams
+            .iter()
+            .map(CheckedStream::position)
+            .min()
+            .unwrap_or(0)
     }
 
     /// Prepares calls of a method on the first connection.
@@ -375,7 +393,7 @@ impl Streams {
     }
 
     /// Returns the observations so far. They must be dropped before the next `await`.
-    pub(crate) fn seen(&self) -> Ref<'_, Seen> {
+    pub(crate) fn seen(&self) -> Ref<'_, WatchObservations> {
         self.seen.borrow()
     }
 }
@@ -400,24 +418,29 @@ async fn send(stream: &mut SendStream<Bytes>, mut bytes: Bytes) -> Result<()> {
 
 impl StreamState {
     /// Reads the stream until it fails.
-    async fn read(&self, response: ResponseFuture, seen: &RefCell<Seen>) -> Result<()> {
+    async fn read(
+        &self,
+        response: ResponseFuture,
+        seen: &RefCell<WatchObservations>,
+    ) -> Result<()> {
         let mut body = Body::accept(response).await?;
         let mut frames = Frames::default();
         let start = Instant::now();
         let mut events = 0;
+
         loop {
             while self.paused.get() {
                 self.resumed.notified().await;
             }
-            while self
-                .pace
-                .get()
-                .is_some_and(|pace| events as f64 > start.elapsed().as_secs_f64() * pace)
+            while let Some(pace) = self.pace.get()
+                && events as f64 > start.elapsed().as_secs_f64() * pace
             {
                 sleep(POLL_INTERVAL).await;
             }
+
             let bytes = body.next().await?.context("a watch stream ended")?;
             let now = now();
+
             let mut seen = seen.borrow_mut();
             let before = seen.events.received;
             frames.push(&bytes, |message| self.check(message, now, &mut seen))?;
@@ -426,62 +449,95 @@ impl StreamState {
     }
 
     /// Checks and counts a response that has arrived at time `now`.
-    fn check(&self, message: &[u8], now: u64, seen: &mut Seen) -> Result<()> {
-        let response = Response::read(message)?;
-        let id = response.watch_id;
-        let mut watchers = self.watchers.borrow_mut();
-        seen.canceled += u64::from(response.canceled && self.canceled.borrow_mut().insert(id));
-        if response.canceled
-            && seen.allows_compacted
-            && WatchResponse::decode(message)?.compact_revision > 0
-        {
-            return Ok(());
+    fn check(&self, message: &[u8], now: u64, seen: &mut WatchObservations) -> Result<()> {
+        let response = ScannedResponse::read(message)?;
+
+        if response.canceled {
+            self.check_canceled(response.watch_id, message, seen)
+        } else if response.created {
+            self.check_created(response.watch_id, seen)
+        } else if response.watch_id == -1 && !response.has_events() {
+            self.record_progress(response.revision, now, seen);
+            Ok(())
+        } else {
+            self.check_events(response, now, seen)
         }
+    }
+
+    /// Counts a cancelled watcher. Fails unless its history is compacted and the row allows that.
+    fn check_canceled(&self, id: i64, message: &[u8], seen: &mut WatchObservations) -> Result<()> {
+        if self.canceled.borrow_mut().insert(id) {
+            seen.canceled += 1;
+        }
+
+        let response = WatchResponse::decode(message)?;
         ensure!(
-            !response.canceled,
-            "a watcher was cancelled: {:?}",
-            WatchResponse::decode(message)?
+            seen.allows_compacted && response.compact_revision > 0,
+            "a watcher was cancelled: {response:?}"
         );
-        if response.created && watchers.is_empty() {
+        Ok(())
+    }
+
+    /// Adds a watcher, which must have the next id.
+    fn check_created(&self, id: i64, seen: &mut WatchObservations) -> Result<()> {
+        let mut watchers = self.watchers.borrow_mut();
+        if watchers.is_empty() {
             self.first_id.set(id);
         }
-        let index = usize::try_from(id - self.first_id.get()).ok();
-        if response.created {
-            ensure!(
-                index == Some(watchers.len()),
-                "a new watcher has id {id}, after {} others",
-                watchers.len()
-            );
-            watchers.push(0);
-            seen.created += 1;
-            return Ok(());
+        ensure!(
+            self.index_of(id) == Some(watchers.len()),
+            "a new watcher has id {id}, after {} others",
+            watchers.len()
+        );
+
+        watchers.push(0);
+        seen.created += 1;
+        Ok(())
+    }
+
+    /// Returns the index in `watchers` that belongs to an id.
+    fn index_of(&self, id: i64) -> Option<usize> {
+        usize::try_from(id - self.first_id.get()).ok()
+    }
+
+    /// Handles a progress notification for the whole stream, which completes all pending progress requests.
+    fn record_progress(&self, revision: i64, now: u64, seen: &mut WatchObservations) {
+        for sent in self.progress_requests.borrow_mut().drain(..) {
+            seen.progress.record(sent, now);
         }
-        if id == -1 && !response.has_events() {
-            self.progress_requests
-                .borrow_mut()
-                .drain(..)
-                .for_each(|sent| seen.progress.record(sent, now));
-            watchers
-                .iter_mut()
-                .for_each(|last| *last = response.revision.max(*last));
-            return Ok(());
+        for last in self.watchers.borrow_mut().iter_mut() {
+            *last = revision.max(*last);
         }
-        let last = index.and_then(|index| watchers.get_mut(index));
-        let last =
-            last.with_context(|| format!("a response for watcher {id}, which doesn't exist"))?;
+    }
+
+    /// Counts the events of one watcher, and checks their order. A response without events reports its progress.
+    fn check_events(
+        &self,
+        response: ScannedResponse<'_>,
+        now: u64,
+        seen: &mut WatchObservations,
+    ) -> Result<()> {
+        let id = response.watch_id;
+        let mut watchers = self.watchers.borrow_mut();
+        let Some(last) = self.index_of(id).and_then(|index| watchers.get_mut(index)) else {
+            bail!("a response for watcher {id}, which doesn't exist");
+        };
         if !response.has_events() {
             *last = response.revision.max(*last);
         }
+
         let mut deletion = None;
         for event in seen.last.of(response)? {
             seen.last_event = now;
             seen.events.received += 1;
             seen.with_prev += u64::from(event.has_prev);
+
             // No watcher sees several puts in one revision, but the end of a lease deletes all its keys.
             let is_joint = event.deleted && deletion == Some(event.mod_revision);
             seen.events.disordered += u64::from(event.mod_revision <= *last && !is_joint);
             *last = event.mod_revision;
             deletion = event.deleted.then_some(event.mod_revision);
+
             if seen.timed && !event.deleted {
                 seen.latency.record(event.timestamp, now);
             }

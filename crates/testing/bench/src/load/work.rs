@@ -21,17 +21,14 @@ pub(crate) const PUTS_PER_FILL: u64 = 100;
 
 /// Text for the values. It compresses about as well as Kubernetes objects: repeated words with random identifiers.
 pub(crate) static TEXT: LazyLock<String> = LazyLock::new(|| {
-    let word = |number: u64| {
-        let letter = |n: u64| char::from(b'a' + (pseudo_random(number * 16 + n) % 26) as u8);
-        (0..4 + number % 12).map(letter).collect::<String>()
-    };
     let words: Vec<String> = (0..64).map(word).collect();
+
     let mut text = String::new();
     for random in (0..).map(pseudo_random) {
-        text += &words
-            .get((random % 80) as usize)
-            .cloned()
-            .unwrap_or_else(|| format!("{random:016x}"));
+        match words.get((random % 80) as usize) {
+            Some(word) => text += word,
+            None => text += &format!("{random:016x}"),
+        }
         text.push(' ');
         if text.len() > 1 << 20 {
             break;
@@ -40,9 +37,16 @@ pub(crate) static TEXT: LazyLock<String> = LazyLock::new(|| {
     text
 });
 
+/// Returns the word with this number: 4 to 15 pseudo-random letters.
+fn word(number: u64) -> String {
+    (0..4 + number % 12)
+        .map(|position| char::from(b'a' + (pseudo_random(number * 16 + position) % 26) as u8))
+        .collect()
+}
+
 /// A client's turn to call the server.
 #[derive(Clone, Copy)]
-pub(crate) struct Turn {
+pub(crate) struct CallTurn {
     /// Sequence number within the load.
     pub(crate) number: u64,
     /// Time at which it started, or was due in an open loop ([`super::latency::now`]).
@@ -64,7 +68,7 @@ impl From<bool> for Check {
     }
 }
 
-type Checker = dyn Fn(Turn, &UnaryResponse) -> Check + Send + Sync;
+type ResponseCheck = dyn Fn(CallTurn, &UnaryResponse) -> Check + Send + Sync;
 
 /// A kind of call.
 #[derive(Clone)]
@@ -72,15 +76,15 @@ pub(crate) struct Work {
     pub(crate) method: &'static str,
     /// Token of the calling user.
     pub(crate) token: Option<HeaderValue>,
-    pub(crate) request: Arc<dyn Fn(Turn) -> Bytes + Send + Sync>,
-    pub(crate) check: Arc<Checker>,
+    pub(crate) request: Arc<dyn Fn(CallTurn) -> Bytes + Send + Sync>,
+    pub(crate) check: Arc<ResponseCheck>,
 }
 
 impl Work {
     /// Calls a gRPC method. Every response with a revision is right.
     pub(crate) fn new<M: Message>(
         method: &'static str,
-        request: impl Fn(Turn) -> M + Send + Sync + 'static,
+        request: impl Fn(CallTurn) -> M + Send + Sync + 'static,
     ) -> Work {
         let request = Arc::new(move |turn| framed(&request(turn)));
         Work {
@@ -93,7 +97,7 @@ impl Work {
 
     pub(crate) fn checked<C: Into<Check>>(
         self,
-        check: impl Fn(Turn, &UnaryResponse) -> C + Send + Sync + 'static,
+        check: impl Fn(CallTurn, &UnaryResponse) -> C + Send + Sync + 'static,
     ) -> Work {
         Work {
             check: Arc::new(move |turn, response| check(turn, response).into()),
@@ -159,14 +163,9 @@ impl Work {
     pub(crate) fn json_puts(keys: &Keys) -> Work {
         let grpc = Work::random_puts(keys, VALUE_SIZE);
         let keys = keys.clone();
-        let request = move |turn: Turn| {
-            let put = put(keys.get(pseudo_random(turn.number)), VALUE_SIZE, turn);
-            let [key, value] = [put.key, put.value].map(|bytes| BASE64_STANDARD.encode(bytes));
-            Bytes::from(format!(r#"{{"key":"{key}","value":"{value}"}}"#))
-        };
         Work {
             method: "/v3/kv/put",
-            request: Arc::new(request),
+            request: Arc::new(move |turn| json_put(&keys, turn)),
             ..grpc
         }
     }
@@ -181,30 +180,19 @@ impl Work {
         order: impl Fn(u64) -> u64 + Send + Sync + 'static,
     ) -> Work {
         let keys = keys.clone();
-        let request = move |turn: Turn| {
+        Work::new("KV/Txn", move |turn| {
             let first = turn.number * PUTS_PER_FILL;
-            let put = |index| RequestOp {
-                request: Some(Request::RequestPut(put(
-                    keys.get(order(index)),
-                    VALUE_SIZE,
-                    turn,
-                ))),
-            };
-            let success = (first..keys.count().min(first + PUTS_PER_FILL))
-                .map(put)
-                .collect();
-            TxnRequest {
-                success,
-                ..Default::default()
-            }
-        };
-        Work::new("KV/Txn", request).checked(|_, response| response.succeeded)
+            let end = keys.count().min(first + PUTS_PER_FILL);
+            let puts = (first..end).map(|index| put(keys.get(order(index)), VALUE_SIZE, turn));
+            transaction(puts.map(Request::RequestPut))
+        })
+        .checked(|_, response| response.succeeded)
     }
 
     /// Reads ranges. `range` returns the request of a turn, and `count` how many keys it must find, if that is known.
     pub(crate) fn ranges(
-        range: impl Fn(Turn) -> RangeRequest + Clone + Send + Sync + 'static,
-        count: impl Fn(Turn) -> Option<u64> + Send + Sync + 'static,
+        range: impl Fn(CallTurn) -> RangeRequest + Clone + Send + Sync + 'static,
+        count: impl Fn(CallTurn) -> Option<u64> + Send + Sync + 'static,
     ) -> Work {
         Work::new("KV/Range", range.clone()).checked(move |turn, response| {
             let pairs = match range(turn) {
@@ -223,9 +211,8 @@ impl Work {
     /// Reads random existing keys.
     pub(crate) fn gets(keys: &Keys) -> Work {
         let keys = keys.clone();
-        let key = move |turn: Turn| keys.get(pseudo_random(turn.number));
         Work::new("KV/Range", move |turn| RangeRequest {
-            key: key(turn),
+            key: keys.get(pseudo_random(turn.number)),
             ..Default::default()
         })
         .checked(|_, response| (response.pairs, response.count) == (1, 1))
@@ -233,14 +220,16 @@ impl Work {
 
     /// Reads pages of 1,000 keys that start at random keys.
     pub(crate) fn pages(keys: &Keys) -> Work {
-        let (keys, count) = (keys.clone(), keys.count());
-        let first = move |turn: Turn| pseudo_random(turn.number) % count;
-        let page = move |turn| RangeRequest {
-            key: keys.get(first(turn)),
-            limit: 1_000,
-            ..keys.all()
-        };
-        Work::ranges(page, move |turn| Some(count - first(turn)))
+        let count = keys.count();
+        let keys = keys.clone();
+        Work::ranges(
+            move |turn| RangeRequest {
+                key: keys.get(pseudo_random(turn.number) % count),
+                limit: 1_000,
+                ..keys.all()
+            },
+            move |turn| Some(count - pseudo_random(turn.number) % count),
+        )
     }
 
     /// Repeats a request whose range has `count` keys.
@@ -249,8 +238,26 @@ impl Work {
     }
 }
 
+/// Returns a transaction that runs these requests unconditionally.
+pub(crate) fn transaction(requests: impl Iterator<Item = Request>) -> TxnRequest {
+    let operations = requests.map(|request| RequestOp {
+        request: Some(request),
+    });
+    TxnRequest {
+        success: operations.collect(),
+        ..Default::default()
+    }
+}
+
+/// Returns a put of a random key, encoded for the JSON gateway.
+fn json_put(keys: &Keys, turn: CallTurn) -> Bytes {
+    let put = put(keys.get(pseudo_random(turn.number)), VALUE_SIZE, turn);
+    let [key, value] = [put.key, put.value].map(|bytes| BASE64_STANDARD.encode(bytes));
+    Bytes::from(format!(r#"{{"key":"{key}","value":"{value}"}}"#))
+}
+
 /// Returns a put of [`TEXT`] that differs for each key and turn.
-pub(crate) fn put(key: Bytes, value_size: usize, turn: Turn) -> PutRequest {
+pub(crate) fn put(key: Bytes, value_size: usize, turn: CallTurn) -> PutRequest {
     let random = key.iter().fold(turn.number, |hash, byte| {
         hash.wrapping_mul(31) ^ u64::from(*byte)
     });
@@ -279,7 +286,7 @@ pub(crate) fn value(content: &[u8], size: usize, random: usize, now: u64) -> Byt
 mod tests {
     use super::*;
 
-    const TURN: Turn = Turn {
+    const TURN: CallTurn = CallTurn {
         number: 10,
         start: 0x0102_0304_0506_0708,
     };
@@ -308,41 +315,33 @@ mod tests {
         );
     }
 
+    fn check(work: &Work, pairs: u64, count: u64) -> Check {
+        let response = UnaryResponse {
+            revision: 7,
+            pairs,
+            count,
+            ..UnaryResponse::default()
+        };
+        (work.check)(TURN, &response)
+    }
+
     #[test]
     fn incomplete_reads_are_wrong() {
         let left = 1_050 - pseudo_random(TURN.number) % 1_050;
+        let counting = RangeRequest {
+            count_only: true,
+            ..keys().all()
+        };
+
         for (work, pairs, count) in [
             (Work::gets(&keys()), 1, 1),
             (Work::pages(&keys()), left.min(1_000), left),
             (Work::range(keys().all(), 1_050), 1_050, 1_050),
-            (
-                Work::range(
-                    RangeRequest {
-                        count_only: true,
-                        ..keys().all()
-                    },
-                    1_050,
-                ),
-                0,
-                1_050,
-            ),
+            (Work::range(counting, 1_050), 0, 1_050),
         ] {
-            let check = |pairs, count| {
-                (work.check)(
-                    TURN,
-                    &UnaryResponse {
-                        revision: 7,
-                        pairs,
-                        count,
-                        ..UnaryResponse::default()
-                    },
-                )
-            };
-            assert_eq!(check(pairs, count), Check::Right);
-            assert_eq!(
-                [check(pairs + 1, count), check(pairs, count - 1)],
-                [Check::Wrong; 2]
-            );
+            assert_eq!(check(&work, pairs, count), Check::Right);
+            assert_eq!(check(&work, pairs + 1, count), Check::Wrong);
+            assert_eq!(check(&work, pairs, count - 1), Check::Wrong);
         }
     }
 }

@@ -21,8 +21,9 @@ pub(super) async fn logins(target: &Target, size: Size) -> Result<Figures> {
     for n in 0..users {
         administrator.add_user(&format!("user{n}"), "root").await?;
     }
-    let puts = Work::random_puts(&Keys::new("auth/", 1_000), VALUE_SIZE)
-        .with_token(administrator.enable("root").await?);
+    let token = administrator.enable("root").await?;
+
+    let puts = Work::random_puts(&Keys::new("auth/", 1_000), VALUE_SIZE).with_token(token);
     let writers = Clients::connect(target.endpoints(), 16).await?;
     let pace = Pace::Open(size.or_tiny(500.0, 200.0));
     writers
@@ -45,6 +46,7 @@ pub(super) async fn logins(target: &Target, size: Size) -> Result<Figures> {
         name: format!("user{}", turn.number % users),
         password: PASSWORD.to_owned(),
     });
+
     let logins = async {
         clients
             .start(&login, Pace::Closed, Until::Count(count as u64))

@@ -35,12 +35,14 @@ async fn measure(
     clients
         .start(&work, pace, Until::Elapsed(size.warm_up()))
         .await?;
+
     let load = async {
         clients
             .start(&work, pace, Until::Elapsed(size.phase()))
             .await
     };
     let (done, used) = target.measure(load).await?;
+
     let mut figures = Figures::default();
     figures.push(rate, Unit::PerSecond, done.rate());
     figures.percentiles(call, &done.latency);
@@ -67,42 +69,24 @@ fn put_keys(size: Size) -> Keys {
 
 pub(super) async fn put(target: &Target, size: Size, clients: usize) -> Result<Figures> {
     let clients = Clients::connect(target.endpoints(), clients).await?;
-    measure(
-        target,
-        size,
-        "put",
-        clients,
-        Work::random_puts(&put_keys(size), VALUE_SIZE),
-    )
-    .await
+    let work = Work::random_puts(&put_keys(size), VALUE_SIZE);
+    measure(target, size, "put", clients, work).await
 }
 
 /// Puts by clients with a connection each.
 pub(super) async fn put_connections(target: &Target, size: Size) -> Result<Figures> {
     let count = size.or_tiny(1_000, 20);
     let clients = Clients::connect_with(target.endpoints(), count, count, Protocol::Grpc).await?;
-    measure(
-        target,
-        size,
-        "put",
-        clients,
-        Work::random_puts(&put_keys(size), VALUE_SIZE),
-    )
-    .await
+    let work = Work::random_puts(&put_keys(size), VALUE_SIZE);
+    measure(target, size, "put", clients, work).await
 }
 
 /// Puts through the JSON gateway. HTTP/1.1 needs a connection for each client.
 pub(super) async fn put_gateway(target: &Target, size: Size) -> Result<Figures> {
     let count = size.or_tiny(100, 5);
     let clients = Clients::connect_with(target.endpoints(), count, count, Protocol::Json).await?;
-    measure(
-        target,
-        size,
-        "put",
-        clients,
-        Work::json_puts(&put_keys(size)),
-    )
-    .await
+    let work = Work::json_puts(&put_keys(size));
+    measure(target, size, "put", clients, work).await
 }
 
 /// Returns compare-and-swaps of `count` objects of 1 KiB in turn, and their keys. Creates the objects.
@@ -155,51 +139,41 @@ async fn read_many(
 ) -> Result<Figures> {
     let keys = Keys::new("many/", size.pick(1_500, 100_000, 1_000_000));
     fill(target, size, &keys).await?;
-    measure(
-        target,
-        size,
-        call,
-        Clients::connect(target.endpoints(), 1).await?,
-        work(&keys),
-    )
-    .await
+    let clients = Clients::connect(target.endpoints(), 1).await?;
+    measure(target, size, call, clients, work(&keys)).await
 }
 
 /// Lists all keys in one response: first after a restart, then again and again while one in 1,000 keys changes.
 pub(super) async fn list(target: &mut Target, size: Size) -> Result<Figures> {
     let keys = Keys::new("list/", size.pick(500, 50_000, 300_000));
     fill(target, size, &keys).await?;
+
     // etcd 3.5.0 to 3.5.2 lose writes when they are killed before their periodic commit.
     tokio::time::sleep(Duration::from_millis(300)).await;
     target.restart()?;
     target.idle_for(size.rest()).await?;
+
     let clients = Clients::connect_with(target.endpoints(), 8, 8, Protocol::Grpc).await?;
-    let list = Work::range(
-        RangeRequest {
-            key: keys.get(0),
-            limit: i64::MAX,
-            ..keys.all()
-        },
-        keys.count(),
-    );
+    let all = RangeRequest {
+        key: keys.get(0),
+        limit: i64::MAX,
+        ..keys.all()
+    };
+    let list = Work::range(all, keys.count());
     let puts = Work::random_puts(&keys, VALUE_SIZE);
+    let changed_keys = keys.count().div_ceil(1_000);
+
     let lists = async {
         let mut costs = Vec::new();
         for _ in 0..size.pick(2, 6, 21) {
-            costs.push(
-                target
-                    .measure(clients.run(&list, Until::Count(1)))
-                    .await?
-                    .1
-                    .per(keys.count()),
-            );
-            clients
-                .run(&puts, Until::Count(keys.count().div_ceil(1_000)))
-                .await?;
+            let (_, used) = target.measure(clients.run(&list, Until::Count(1))).await?;
+            costs.push(used.per(keys.count()));
+            clients.run(&puts, Until::Count(changed_keys)).await?;
         }
         Ok(costs)
     };
     let (mut costs, used) = target.measure(lists).await?;
+
     let mut figures = Figures::default();
     figures.push(FIRST_LIST, Unit::Micros, costs.remove(0));
     figures.push(REPEATED_LISTS, Unit::Micros, median(costs));
@@ -215,6 +189,7 @@ pub(super) async fn first_list(target: &Target, size: Size) -> Result<Figures> {
     clients
         .run(&Work::scattered_puts(&keys), Until::Count(keys.count()))
         .await?;
+
     let list = Work::range(keys.all(), keys.count());
     let mut figures = Figures::default();
     for (name, cost) in [
@@ -230,6 +205,7 @@ pub(super) async fn first_list(target: &Target, size: Size) -> Result<Figures> {
             used.elapsed.as_secs_f64() * 1e6,
         );
     }
+
     figures.push("keys", Unit::Count, keys.count() as f64);
     figures.push("server RSS", Unit::Bytes, target.resident()?);
     Ok(figures)
@@ -243,6 +219,7 @@ pub(super) async fn restart(target: &mut Target, size: Size) -> Result<Figures> 
         key: keys.get(keys.count() / 2),
         ..Default::default()
     });
+
     let mut times = Vec::new();
     let mut lost = 0;
     for _ in 0..size.pick(1, 3, 5) {
@@ -251,11 +228,11 @@ pub(super) async fn restart(target: &mut Target, size: Size) -> Result<Figures> 
         let range = Call::connect(target.endpoint(), "KV/Range").await?;
         range.scan(get.clone()).await?;
         times.push(start.elapsed().as_secs_f64() * 1e6);
-        lost = lost.max(
-            keys.count()
-                .saturating_sub(range.scan(framed(&counting(&keys))).await?.count),
-        );
+
+        let found = range.scan(framed(&counting(&keys))).await?.count;
+        lost = lost.max(keys.count().saturating_sub(found));
     }
+
     let mut figures = Figures::default();
     figures.push(RESTART_TIME, Unit::Micros, median(times));
     // Measure both servers equally long after their first read, since they release memory needed only for the start.

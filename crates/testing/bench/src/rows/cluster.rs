@@ -31,36 +31,39 @@ pub(super) async fn get(target: &mut Target, size: Size) -> Result<Figures> {
 pub(super) async fn failover(target: &mut Target, size: Size) -> Result<Figures> {
     let mut times = Vec::new();
     for _ in 0..size.pick(1, 5, 15) {
-        target.lead_first().await?;
-        let mut survivors = Vec::new();
-        for endpoint in &target.endpoints()[1..] {
-            survivors.push(Call::connect(endpoint, "KV/Put").await?);
-        }
-        target.kill()?;
-        let start = Instant::now();
-        timeout(TIMEOUT, first_write(&survivors))
-            .await
-            .context("no write was accepted")?;
-        times.push(start.elapsed().as_secs_f64() * 1e6);
-        target.restart()?;
-        // The restarted member has caught up once it accepts a put.
-        for endpoint in target.endpoints() {
-            write(Call::connect(endpoint, "KV/Put").await?).await?;
-        }
+        times.push(fail_over_once(target).await?.as_secs_f64() * 1e6);
     }
+    let fastest = times.iter().copied().fold(f64::INFINITY, f64::min);
+    let slowest = times.iter().copied().fold(0.0, f64::max);
+
     let mut figures = Figures::default();
-    figures.push(FAILOVER, Unit::Micros, median(times.clone()));
-    figures.push(
-        "the fastest",
-        Unit::Micros,
-        times.iter().copied().fold(f64::INFINITY, f64::min),
-    );
-    figures.push(
-        "the slowest",
-        Unit::Micros,
-        times.iter().copied().fold(0.0, f64::max),
-    );
+    figures.push(FAILOVER, Unit::Micros, median(times));
+    figures.push("the fastest", Unit::Micros, fastest);
+    figures.push("the slowest", Unit::Micros, slowest);
     Ok(figures)
+}
+
+/// Kills the leader, and restarts it once another member has accepted a write. Returns the time until that write.
+async fn fail_over_once(target: &mut Target) -> Result<Duration> {
+    target.lead_first().await?;
+    let mut survivors = Vec::new();
+    for endpoint in &target.endpoints()[1..] {
+        survivors.push(Call::connect(endpoint, "KV/Put").await?);
+    }
+
+    target.kill()?;
+    let start = Instant::now();
+    timeout(TIMEOUT, first_write(&survivors))
+        .await
+        .context("no write was accepted")?;
+    let outage = start.elapsed();
+
+    target.restart()?;
+    // The restarted member has caught up once it accepts a put.
+    for endpoint in target.endpoints() {
+        write(Call::connect(endpoint, "KV/Put").await?).await?;
+    }
+    Ok(outage)
 }
 
 async fn write(put: Call) -> Result<()> {

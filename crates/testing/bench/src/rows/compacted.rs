@@ -8,8 +8,8 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
-    WatchRequest, WatchResponse,
+    CompactionRequest, DeleteRangeRequest, RangeRequest, WatchCreateRequest, WatchRequest,
+    WatchResponse,
 };
 use tokio::time::timeout;
 
@@ -19,8 +19,8 @@ use crate::load::TIMEOUT;
 use crate::load::clients::{Clients, Until};
 use crate::load::connection::{Body, Call, framed};
 use crate::load::scan::Frames;
-use crate::load::watchers::{Streams, watch_key, watch_prefix};
-use crate::load::work::{Turn, VALUE_SIZE, Work, put};
+use crate::load::watchers::{WatchStreams, watch_key, watch_prefix};
+use crate::load::work::{CallTurn, VALUE_SIZE, Work, put, transaction};
 use crate::target::Target;
 
 pub(super) const RESUMED: &str = "share of the quiet agents that resume";
@@ -36,42 +36,36 @@ const COMPACTIONS: u64 = 10;
 const BUSY_SHARE: u64 = 10;
 
 #[derive(Clone, Copy)]
-enum Change {
+enum KeyWrite {
     Put,
     Delete,
 }
 
+impl KeyWrite {
+    fn request(self, key: &str, turn: CallTurn) -> Request {
+        let key = key.to_owned().into();
+        match self {
+            KeyWrite::Put => Request::RequestPut(put(key, VALUE_SIZE, turn)),
+            KeyWrite::Delete => Request::RequestDeleteRange(DeleteRangeRequest {
+                key,
+                ..Default::default()
+            }),
+        }
+    }
+}
+
 /// Changes keys in transactions of up to 100. Returns the last revision.
-async fn write(target: &Target, change: Change, keys: &[String]) -> Result<i64> {
+async fn write(target: &Target, change: KeyWrite, keys: &[String]) -> Result<i64> {
     let transactions: Vec<_> = keys.chunks(100).map(<[_]>::to_vec).collect();
     let count = transactions.len() as u64;
-    let request = move |turn: Turn| {
-        let requests = transactions[turn.number as usize]
-            .iter()
-            .map(|key| key.clone().into())
-            .map(|key| match change {
-                Change::Put => Request::RequestPut(put(key, VALUE_SIZE, turn)),
-                Change::Delete => Request::RequestDeleteRange(DeleteRangeRequest {
-                    key,
-                    ..Default::default()
-                }),
-            });
-        let success = requests
-            .map(|request| RequestOp {
-                request: Some(request),
-            })
-            .collect();
-        TxnRequest {
-            success,
-            ..Default::default()
-        }
-    };
+    let work = Work::new("KV/Txn", move |turn| {
+        let keys = &transactions[turn.number as usize];
+        transaction(keys.iter().map(|key| change.request(key, turn)))
+    });
+
     let clients = Clients::connect(target.endpoints(), 8).await?;
-    Ok(clients
-        .run(&Work::new("KV/Txn", request), Until::Count(count))
-        .await?
-        .all_right()?
-        .revision)
+    let done = clients.run(&work, Until::Count(count)).await?;
+    Ok(done.revision)
 }
 
 /// Compacts an idle server. Returns its CPU time in microseconds.
@@ -92,9 +86,9 @@ async fn compact(target: &Target, revision: i64, size: Size) -> Result<f64> {
 
 /// Creates and deletes keys, and compacts that history. Returns the CPU time of the compaction in microseconds.
 async fn churn(target: &Target, keys: &[String], size: Size) -> Result<f64> {
-    write(target, Change::Put, keys).await?;
-    write(target, Change::Delete, keys).await?;
-    let revision = write(target, Change::Put, &["/other".to_owned()]).await?;
+    write(target, KeyWrite::Put, keys).await?;
+    write(target, KeyWrite::Delete, keys).await?;
+    let revision = write(target, KeyWrite::Put, &["/other".to_owned()]).await?;
     compact(target, revision, size).await
 }
 
@@ -126,54 +120,57 @@ pub(super) async fn fleet(target: &mut Target, size: Size) -> Result<Figures> {
     let configurations: Vec<_> = (0..agents)
         .map(|agent| format!("/task/{agent}/config"))
         .collect();
-    let start_revision = write(target, Change::Put, &configurations).await? + 1;
+    let start_revision = write(target, KeyWrite::Put, &configurations).await? + 1;
+
     let mut compacting = 0.0;
     for round in 0..COMPACTIONS {
         let tasks = busy.iter().map(|agent| format!("/task/{agent}/{round}"));
         let keys: Vec<_> = tasks
             .chain((round * churn..(round + 1) * churn).map(elsewhere))
             .collect();
-        write(target, Change::Put, &keys).await?;
-        let revision = write(target, Change::Delete, &keys).await?;
+        write(target, KeyWrite::Put, &keys).await?;
+        let revision = write(target, KeyWrite::Delete, &keys).await?;
         compacting += compact(target, revision, size).await? / COMPACTIONS as f64;
     }
-    target.roll().await?;
-    write(target, Change::Put, &configurations).await?;
 
-    let resumed = async |agents: &[u64]| {
-        let prefix = |n| format!("/task/{}/", agents[n as usize]).into();
-        let watch = |n| WatchCreateRequest {
-            start_revision,
-            ..watch_prefix(prefix(n))
-        };
-        Streams::open(target.endpoints(), 30, 30)
-            .await?
-            .count_resumed(agents.len() as u64, watch)
-            .await
-    };
+    target.roll().await?;
+    write(target, KeyWrite::Put, &configurations).await?;
+
+    let quiet_resumed = resume(target, &quiet, start_revision).await?;
+    let busy_resumed = resume(target, &busy, start_revision).await?;
+
     let mut figures = Figures::default();
-    figures.ratio(RESUMED, resumed(&quiet).await? as f64, quiet.len() as f64);
+    figures.ratio(RESUMED, quiet_resumed as f64, quiet.len() as f64);
     figures.exactly(
         "agents that resume although they missed a change",
-        resumed(&busy).await?,
+        busy_resumed,
         0,
     );
     figures.push("server CPU per compaction", Unit::Micros, compacting);
+
     // Other servers lack these metrics.
     if let Ok(bytes) = target.metric("stentor_watch_tombstone_bytes").await {
         figures.push("tombstones", Unit::Bytes, bytes);
-        figures.push(
-            READS,
-            Unit::Count,
-            target.metric("stentor_watch_history_changes_total").await?,
-        );
+        let reads = target.metric("stentor_watch_history_changes_total").await?;
+        figures.push(READS, Unit::Count, reads);
     }
     Ok(figures)
 }
 
+/// Lets agents watch their tasks from a compacted revision. Returns how many of them aren't cancelled.
+async fn resume(target: &Target, agents: &[u64], start_revision: i64) -> Result<u64> {
+    let streams = WatchStreams::open(target.endpoints(), 30, 30).await?;
+    streams
+        .count_resumed(agents.len() as u64, |index| WatchCreateRequest {
+            start_revision,
+            ..watch_prefix(format!("/task/{}/", agents[index as usize]).into())
+        })
+        .await
+}
+
 /// What a quiet agent watches.
 #[derive(Clone, Copy)]
-enum Shape {
+enum WatchScope {
     /// Its tasks, while a hundred other agents finish theirs.
     Tasks,
     /// The prefix of its job, while other jobs are deleted.
@@ -182,31 +179,35 @@ enum Shape {
     JobKey,
 }
 
-impl Shape {
-    const ALL: [Shape; 3] = [Shape::Tasks, Shape::JobPrefix, Shape::JobKey];
+impl WatchScope {
+    const ALL: [WatchScope; 3] = [WatchScope::Tasks, WatchScope::JobPrefix, WatchScope::JobKey];
 
     fn watched(self, id: &str) -> String {
         match self {
-            Shape::Tasks => format!("/task/{id}/"),
-            Shape::JobPrefix => format!("/jobs/{id}/"),
-            Shape::JobKey => format!("/jobs/{id}"),
+            WatchScope::Tasks => format!("/task/{id}/"),
+            WatchScope::JobPrefix => format!("/jobs/{id}/"),
+            WatchScope::JobKey => format!("/jobs/{id}"),
         }
     }
 
     fn watch(self, agent: u64) -> WatchCreateRequest {
         let watched = self.watched(&uuid(agent)).into();
         match self {
-            Shape::JobKey => watch_key(watched),
-            Shape::Tasks | Shape::JobPrefix => watch_prefix(watched),
+            WatchScope::JobKey => watch_key(watched),
+            WatchScope::Tasks | WatchScope::JobPrefix => watch_prefix(watched),
         }
     }
 
-    /// Puts one key in the range of each agent. Returns the last revision.
-    async fn notify(self, target: &Target, agents: u64) -> Result<i64> {
-        let keys: Vec<_> = (0..agents)
-            .map(|agent| self.watched(&uuid(agent)))
-            .collect();
-        write(target, Change::Put, &keys).await
+    /// Puts one key in the range of each agent, for every scope. Returns the last revision.
+    async fn notify_all(target: &Target, agents: u64) -> Result<i64> {
+        let mut revision = 0;
+        for scope in WatchScope::ALL {
+            let keys: Vec<_> = (0..agents)
+                .map(|agent| scope.watched(&uuid(agent)))
+                .collect();
+            revision = write(target, KeyWrite::Put, &keys).await?;
+        }
+        Ok(revision)
     }
 }
 
@@ -230,11 +231,7 @@ pub(super) async fn amid_deletes(target: &mut Target, size: Size) -> Result<Figu
     let mut deletes = 0;
     let mut compacting = 0.0;
 
-    let mut start_revision = 0;
-    for shape in Shape::ALL {
-        start_revision = shape.notify(target, agents).await? + 1;
-    }
-
+    let mut start_revision = WatchScope::notify_all(target, agents).await? + 1;
     for (store, rounds, per_round) in [
         ("new", size.or_tiny(5, 1), 10 * agents),
         ("aged", 1, 2 * agents),
@@ -245,22 +242,19 @@ pub(super) async fn amid_deletes(target: &mut Target, size: Size) -> Result<Figu
             deletes += per_round;
         }
 
-        let mut newest = 0;
-        for shape in Shape::ALL {
-            newest = shape.notify(target, agents).await?;
-        }
+        let newest = WatchScope::notify_all(target, agents).await?;
         target.idle_for(size.rest()).await?;
 
-        for shape in Shape::ALL {
-            let watch = |agent| WatchCreateRequest {
+        for scope in WatchScope::ALL {
+            let streams = WatchStreams::open(target.endpoints(), 30, 30).await?;
+            let watchers = streams.count_resumed(agents, |agent| WatchCreateRequest {
                 start_revision,
-                ..shape.watch(agent)
-            };
-            let streams = Streams::open(target.endpoints(), 30, 30).await?;
-            let (resumed, used) = target.measure(streams.count_resumed(agents, watch)).await?;
+                ..scope.watch(agent)
+            });
+            let (resumed, used) = target.measure(watchers).await?;
             target.idle_for(size.rest().min(SHORT_REST)).await?;
 
-            let name = format!("{} in the {store} store", shape.watched("UUID"));
+            let name = format!("{} in the {store} store", scope.watched("UUID"));
             figures.ratio(&format!("resumed, {name}"), resumed as f64, agents as f64);
             figures.push(
                 format!("server CPU, {name}"),
@@ -294,11 +288,11 @@ pub(super) async fn net_changes(target: &mut Target, size: Size) -> Result<Figur
         .map(|n| format!("/jobs/{}", uuid(n)))
         .collect();
     let (old, live) = keys.split_at(count as usize);
-    write(target, Change::Put, &keys).await?;
-    let start_revision = write(target, Change::Delete, old).await? + 1;
+    write(target, KeyWrite::Put, &keys).await?;
+    let start_revision = write(target, KeyWrite::Delete, old).await? + 1;
 
     // A single compaction is the worst case, since old and new tombstones then share a file.
-    write(target, Change::Put, &live[..CHANGED]).await?;
+    write(target, KeyWrite::Put, &live[..CHANGED]).await?;
     churn(target, &live[CHANGED..2 * CHANGED], size).await?;
     target.idle_for(size.rest()).await?;
 
@@ -323,12 +317,7 @@ pub(super) async fn net_changes(target: &mut Target, size: Size) -> Result<Figur
         range_end: watch.range_end,
         ..Default::default()
     };
-    let mut list_bytes = 0;
-    let list = call.receive(framed(&range), |piece| {
-        list_bytes += piece.len();
-        Ok(())
-    });
-    let (_, list) = target.measure(list).await?;
+    let (list_bytes, list) = target.measure(call.count_bytes(framed(&range))).await?;
 
     let mut figures = Figures::default();
     figures.push("server CPU per gap", Unit::Micros, gaps.per(WATCHERS));

@@ -9,7 +9,7 @@ use crate::figures::{Figures, Unit};
 use crate::load::clients::{Clients, Pace, Until};
 use crate::load::keys::Keys;
 use crate::load::session::{Session, TTL};
-use crate::load::watchers::{Streams, watch_all};
+use crate::load::watchers::{WatchStreams, watch_all};
 use crate::load::work::{VALUE_SIZE, Work};
 use crate::target::Target;
 
@@ -74,7 +74,7 @@ pub(super) async fn latencies(target: &mut Target, size: Size, at: At) -> Result
     let keys = Keys::new("delays/", 1_000);
     let writers = writers(target, 1, &keys, Pace::Open(150.0)).await?;
     writers.run(Until::Elapsed(size.warm_up())).await?;
-    let mut streams = Streams::open(&target.endpoints()[..1], 1, 1).await?;
+    let mut streams = WatchStreams::open(&target.endpoints()[..1], 1, 1).await?;
     streams.create(1, |_| watch_all(&keys, 0)).await?;
 
     let ((done, used), mut figures) =

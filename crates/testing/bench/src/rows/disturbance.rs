@@ -10,11 +10,11 @@ use tokio::time::{sleep, timeout};
 
 use super::{SHORT_REST, Size, history, history_keys, writers};
 use crate::figures::{Figures, Unit, median};
-use crate::load::clients::{Pace, Until};
+use crate::load::clients::{Pace, Until, Writers};
 use crate::load::connection::{Call, Protocol};
 use crate::load::keys::Keys;
 use crate::load::latency::Latency;
-use crate::load::watchers::{Delivery, Distinct, Streams, watch_all};
+use crate::load::watchers::{Distinct, EventCounts, WatchStreams, watch_all};
 use crate::target::Target;
 
 pub(super) const COMPACTING: &str = "put p99, compacting / without";
@@ -25,29 +25,26 @@ pub(super) async fn compaction(target: &Target, size: Size) -> Result<Figures> {
     let phase = size.long_phase(30);
     let revisions = size.pick(500, 30_000, 1_000_000);
     let revision = history(target, size, 64, revisions).await?;
-    let writers = writers(
-        target,
-        16,
-        &Keys::new("present/", 1_000),
-        Pace::Open(size.or_tiny(500.0, 200.0)),
-    )
-    .await?;
+
+    let pace = Pace::Open(size.or_tiny(500.0, 200.0));
+    let writers = writers(target, 16, &Keys::new("present/", 1_000), pace).await?;
     writers.run(Until::Elapsed(size.warm_up())).await?;
     let without = writers.run(Until::Elapsed(phase)).await?;
+
     let compact = Call::connect(target.endpoint(), "KV/Compact").await?;
+    let request = CompactionRequest {
+        revision,
+        physical: true,
+    };
     let compacting = async {
         let start = Instant::now();
-        compact
-            .send::<()>(&CompactionRequest {
-                revision,
-                physical: true,
-            })
-            .await?;
+        compact.send::<()>(&request).await?;
         let took = start.elapsed();
         sleep(phase.saturating_sub(took)).await;
         Ok(took)
     };
     let ((with, took), used) = target.measure(writers.during(compacting)).await?;
+
     let mut figures = Figures::default();
     figures.ratio(
         COMPACTING,
@@ -62,6 +59,75 @@ pub(super) async fn compaction(target: &Target, size: Size) -> Result<Figures> {
     Ok(figures)
 }
 
+/// Watchers that match no put. Their number changes between the four steps of a measurement.
+struct IdleWatchers<'a> {
+    keys: &'a Keys,
+    kind: Distinct,
+    /// Number of watchers at each step.
+    counts: [usize; 4],
+    /// Each layer has the watchers that one step adds to the previous one.
+    layers: Vec<WatchStreams>,
+}
+
+/// The cost of a put at one step in microseconds, for each round.
+#[derive(Default)]
+struct PutCosts {
+    cpu: Vec<f64>,
+    p50: Vec<f64>,
+}
+
+impl IdleWatchers<'_> {
+    /// Creates or closes watchers until there are as many as this step needs.
+    async fn go_to_step(&mut self, target: &Target, step: usize) -> Result<()> {
+        self.layers.truncate(step);
+        while self.layers.len() < step {
+            let existing = self.counts[self.layers.len()];
+            let wanted = self.counts[self.layers.len() + 1];
+
+            let mut layer = WatchStreams::open(target.endpoints(), 1, 20).await?;
+            layer
+                .create(wanted - existing, |index| {
+                    self.kind.watch(self.keys, existing as u64 + index)
+                })
+                .await?;
+            self.layers.push(layer);
+        }
+        Ok(())
+    }
+
+    /// Measures puts at each step. Any event that a watcher receives is added to `delivery`.
+    async fn measure_puts(
+        mut self,
+        target: &Target,
+        size: Size,
+        writers: &Writers,
+        delivery: &mut EventCounts,
+    ) -> Result<[PutCosts; 4]> {
+        let puts = size.pick(50, 2_000, 10_000);
+        let mut costs: [PutCosts; 4] = Default::default();
+        let mut steps = [0, 1, 2, 3];
+
+        for _ in 0..size.pick(1, 3, 9) {
+            for step in steps {
+                self.go_to_step(target, step).await?;
+                // Don't measure opening or closing a million watchers.
+                target.idle_for(SHORT_REST).await?;
+
+                let (done, used) = target.measure(writers.run(Until::Count(puts))).await?;
+                costs[step].cpu.push(used.per(done.calls));
+                costs[step].p50.push(done.latency.micros(50.0));
+                for layer in &self.layers {
+                    delivery.add(layer.seen().events);
+                }
+            }
+
+            self.layers.clear();
+            steps.reverse();
+        }
+        Ok(costs)
+    }
+}
+
 /// Measures CPU time per put for growing numbers of watchers that match no put, first of keys, then of ranges.
 pub(super) async fn non_matching(target: &Target, size: Size) -> Result<Figures> {
     let most = size.pick(1_000, 20_000, 1_000_000);
@@ -71,44 +137,21 @@ pub(super) async fn non_matching(target: &Target, size: Size) -> Result<Figures>
     writers
         .run(Until::Count(size.pick(100, 5_000, 40_000)))
         .await?;
+
     let mut figures = Figures::default();
-    let mut delivery = Delivery::default();
+    let mut delivery = EventCounts::default();
     for (name, kind) in [("keys", Distinct::Keys), ("ranges", Distinct::Ranges)] {
-        let mut costs = counts.map(|_| Vec::new());
-        for round in 0..size.pick(1, 3, 9) {
-            // Each layer adds the difference to the next number of watchers.
-            let mut layers: Vec<Streams> = Vec::new();
-            for step in if round % 2 == 0 {
-                [0, 1, 2, 3]
-            } else {
-                [3, 2, 1, 0]
-            } {
-                layers.truncate(step);
-                while layers.len() < step {
-                    let below = counts[layers.len()];
-                    let count = counts[layers.len() + 1];
-                    let mut layer = Streams::open(target.endpoints(), 1, 20).await?;
-                    layer
-                        .create(count - below, |index| {
-                            kind.watch(&keys, below as u64 + index)
-                        })
-                        .await?;
-                    layers.push(layer);
-                }
-                // Don't measure opening or closing a million watchers.
-                target.idle_for(SHORT_REST).await?;
-                let (done, used) = target
-                    .measure(writers.run(Until::Count(size.pick(50, 2_000, 10_000))))
-                    .await?;
-                costs[step].push((used.per(done.calls), done.latency.micros(50.0)));
-                layers
-                    .iter()
-                    .for_each(|layer| delivery.add(layer.seen().events));
-            }
-        }
-        let cpu = costs
-            .each_ref()
-            .map(|costs| median(costs.iter().map(|(cpu, _)| *cpu)));
+        let watchers = IdleWatchers {
+            keys: &keys,
+            kind,
+            counts,
+            layers: Vec::new(),
+        };
+        let costs = watchers
+            .measure_puts(target, size, &writers, &mut delivery)
+            .await?;
+
+        let cpu = costs.each_ref().map(|costs| median(costs.cpu.clone()));
         figures.ratio(&format!("CPU per put, most {name} / none"), cpu[3], cpu[0]);
         for (step, count) in counts.into_iter().enumerate() {
             figures.push(
@@ -116,10 +159,11 @@ pub(super) async fn non_matching(target: &Target, size: Size) -> Result<Figures>
                 Unit::Micros,
                 cpu[step],
             );
-            let p50 = median(costs[step].iter().map(|(_, p50)| *p50));
+            let p50 = median(costs[step].p50.clone());
             figures.push(format!("put p50, {count} {name}"), Unit::Micros, p50);
         }
     }
+
     figures.push("server RSS", Unit::Bytes, target.resident()?);
     figures.delivery(delivery);
     Ok(figures)
@@ -129,34 +173,34 @@ pub(super) async fn non_matching(target: &Target, size: Size) -> Result<Figures>
 /// client's pace, or as fast as possible, which takes a CPU of its own.
 pub(super) async fn behind(target: &Target, size: Size) -> Result<Figures> {
     let revisions: u64 = size.pick(500, 20_000, 500_000);
-    let watch = watch_all(
-        &history_keys(),
-        history(target, size, 32, revisions).await? - revisions.cast_signed() + 1,
-    );
+    let newest = history(target, size, 32, revisions).await?;
+    let watch = watch_all(&history_keys(), newest - revisions.cast_signed() + 1);
     let writers = writers(target, 1, &Keys::new("present/", 1_000), Pace::Closed).await?;
     writers.run(Until::Elapsed(size.warm_up())).await?;
+
     let mut none = Latency::default();
-    let mut fast = Reader::default();
-    let mut paced = Reader {
+    let mut fast = HistoryReplayer::default();
+    let mut paced = HistoryReplayer {
         pace: Some(100_000.0),
-        ..Reader::default()
+        ..HistoryReplayer::default()
     };
     for round in 0..size.pick(1, 2, 8) {
         let mut order = [None, Some(&mut paced), Some(&mut fast)];
         order.rotate_left(round % 3);
         for reader in order {
             if let Some(reader) = reader {
-                let (done, ()) = writers
-                    .during(reader.replay(target, size.phase(), &watch, revisions))
-                    .await?;
+                let replays = reader.replay(target, size.phase(), &watch, revisions);
+                let (done, ()) = writers.during(replays).await?;
                 reader.puts.add(&done.latency);
             } else {
-                none.add(&writers.run(Until::Elapsed(size.phase())).await?.latency);
+                let done = writers.run(Until::Elapsed(size.phase())).await?;
+                none.add(&done.latency);
             }
         }
     }
+
     let mut figures = Figures::default();
-    let mut delivery = Delivery::default();
+    let mut delivery = EventCounts::default();
     figures.latency("put, no reader", &none);
     for (name, reader) in [("reader of 100,000/s", paced), ("fastest reader", fast)] {
         figures.ratio(
@@ -172,24 +216,25 @@ pub(super) async fn behind(target: &Target, size: Size) -> Result<Figures> {
         );
         delivery.add(reader.delivery);
     }
+
     figures.push("server RSS", Unit::Bytes, target.resident()?);
     figures.delivery(delivery);
     Ok(figures)
 }
 
 #[derive(Default)]
-struct Reader {
+struct HistoryReplayer {
     /// Maximum events per second.
     pace: Option<f64>,
     events: u64,
     seconds: f64,
     /// Events of completed replays, and the disorder of all.
-    delivery: Delivery,
+    delivery: EventCounts,
     /// Latency of puts while it reads.
     puts: Latency,
 }
 
-impl Reader {
+impl HistoryReplayer {
     /// Replays history repeatedly until the time is over. The last replay remains incomplete.
     async fn replay(
         &mut self,
@@ -205,22 +250,24 @@ impl Reader {
         } else {
             Protocol::Grpc
         };
+
         while start.elapsed() < time {
-            let mut streams = Streams::open_with(target.endpoints(), 1, 1, protocol).await?;
+            let mut streams = WatchStreams::open_with(target.endpoints(), 1, 1, protocol).await?;
             streams.pace(self.pace);
             streams.create(1, |_| watch.clone()).await?;
-            let completed =
-                timeout(time.saturating_sub(start.elapsed()), streams.expect(length)).await;
+            let remaining = time.saturating_sub(start.elapsed());
+            let completed = timeout(remaining, streams.expect(length)).await;
+
             let events = streams.seen().events;
             self.events += events.received;
-            self.delivery.add(match completed {
-                Ok(result) => result.map(|()| events)?,
-                Err(_) => Delivery {
-                    disordered: events.disordered,
-                    ..Delivery::default()
-                },
-            });
+            match completed {
+                Ok(Ok(())) => self.delivery.add(events),
+                Ok(Err(error)) => return Err(error),
+                // The time is over, so the missing events don't count as lost.
+                Err(_) => self.delivery.disordered += events.disordered,
+            }
         }
+
         self.seconds += start.elapsed().as_secs_f64();
         Ok(())
     }

@@ -10,7 +10,7 @@ use super::{Size, deliver, pace, writers};
 use crate::figures::{Figures, Unit};
 use crate::load::clients::{Clients, Pace, Until, Writers};
 use crate::load::keys::{Keys, shuffled};
-use crate::load::watchers::{Streams, watch_all, watch_key, watch_prefix};
+use crate::load::watchers::{WatchStreams, watch_all, watch_key, watch_prefix};
 use crate::load::work::{PUTS_PER_FILL, Work};
 use crate::target::Target;
 
@@ -26,37 +26,25 @@ struct Layout {
 
 pub(super) async fn fanout_key(target: &Target, size: Size) -> Result<Figures> {
     let streams = size.or_tiny(10, 2);
-    fanout(
-        target,
-        size,
-        Layout {
-            watchers: size.or_tiny(1_000, 20),
-            streams,
-            connections: streams,
-        },
-        1,
-        size.phase(),
-    )
-    .await
+    let layout = Layout {
+        watchers: size.or_tiny(1_000, 20),
+        streams,
+        connections: streams,
+    };
+    fanout(target, size, layout, 1, size.phase()).await
 }
 
 pub(super) async fn fanout_range(target: &Target, size: Size, time: Duration) -> Result<Figures> {
     if size != Size::Tiny {
         target.yield_to_generator()?;
     }
-    let (watchers, streams, connections) = size.or_tiny((10_000, 100, 10), (50, 5, 2));
-    fanout(
-        target,
-        size,
-        Layout {
-            watchers,
-            streams,
-            connections,
-        },
-        100,
-        time,
-    )
-    .await
+
+    let layout = Layout {
+        watchers: size.or_tiny(10_000, 50),
+        streams: size.or_tiny(100, 5),
+        connections: size.or_tiny(10, 2),
+    };
+    fanout(target, size, layout, 100, time).await
 }
 
 /// Measures connections with `streams` each, of one watcher each.
@@ -67,18 +55,12 @@ pub(super) async fn fanout_streams(
     streams: usize,
 ) -> Result<Figures> {
     let streams = size.or_tiny(streams, 5) * connections;
-    fanout(
-        target,
-        size,
-        Layout {
-            watchers: streams,
-            streams,
-            connections,
-        },
-        1,
-        size.phase(),
-    )
-    .await
+    let layout = Layout {
+        watchers: streams,
+        streams,
+        connections,
+    };
+    fanout(target, size, layout, 1, size.phase()).await
 }
 
 /// Measures one writer whose puts match every watcher: of a single key, or of a range of several `keys`.
@@ -95,19 +77,16 @@ async fn fanout(
     } else {
         watch_all(&keys, 0)
     };
+
     let writers = writers(target, 1, &keys, pace(target, "puts per second")).await?;
     writers.run(Until::Elapsed(size.warm_up())).await?;
-    let mut streams = Streams::open(target.endpoints(), layout.connections, layout.streams).await?;
+
+    let mut streams =
+        WatchStreams::open(target.endpoints(), layout.connections, layout.streams).await?;
     streams.create(layout.watchers, |_| watch.clone()).await?;
-    cost_of_events(
-        target,
-        size,
-        &writers,
-        &streams,
-        layout.watchers as u64,
-        time,
-    )
-    .await
+
+    let events_per_put = layout.watchers as u64;
+    cost_of_events(target, size, &writers, &streams, events_per_put, time).await
 }
 
 /// Measures 500 watchers of previous values on one stream, and 400 puts of 4 KB per second. Each put matches 20
@@ -115,37 +94,38 @@ async fn fanout(
 pub(super) async fn prev_kv(target: &Target, size: Size) -> Result<Figures> {
     const WATCHERS: u64 = 500;
     const MATCHING: u64 = 20;
+
     let keys = Keys::new("prev/", WATCHERS / MATCHING);
     let pace = Pace::Open(size.or_tiny(400.0, 200.0));
     let writers = Writers::connect(target.endpoints(), 4, Work::puts(&keys, 4_096), pace).await?;
     writers.run(Until::Count(keys.count())).await?;
-    let mut streams = Streams::open(target.endpoints(), 1, 1).await?;
-    let watch = |index: u64| {
-        let watch = if index.is_multiple_of(2) {
-            watch_key
-        } else {
-            watch_prefix
-        };
-        WatchCreateRequest {
-            prev_kv: true,
-            ..watch(keys.get(index / MATCHING))
-        }
-    };
-    streams.create(WATCHERS as usize, watch).await?;
+
+    let mut streams = WatchStreams::open(target.endpoints(), 1, 1).await?;
+    streams
+        .create(WATCHERS as usize, |index| {
+            let key = keys.get(index / MATCHING);
+            let watch = if index.is_multiple_of(2) {
+                watch_key(key)
+            } else {
+                watch_prefix(key)
+            };
+            WatchCreateRequest {
+                prev_kv: true,
+                ..watch
+            }
+        })
+        .await?;
+
     let mut figures =
         cost_of_events(target, size, &writers, &streams, MATCHING, size.phase()).await?;
-    let seen = streams.seen();
-    figures.exactly(
-        "events without previous value",
-        seen.events.received - seen.with_prev,
-        0,
-    );
+    figures.previous_values(&streams.seen());
     Ok(figures)
 }
 
 /// Measures the deletion of a range that is scattered over the history, under three watchers of previous values.
 pub(super) async fn large_delete(target: &Target, size: Size) -> Result<Figures> {
     const WATCHERS: usize = 3;
+
     let keys = Keys::new("delete/", size.pick(2_000, 200_000, 1_000_000));
     let deleted = keys.count() / 20;
     let order = shuffled(0..keys.count());
@@ -155,13 +135,15 @@ pub(super) async fn large_delete(target: &Target, size: Size) -> Result<Figures>
         .run(&fill, Until::Count(keys.count() / PUTS_PER_FILL))
         .await?;
     target.idle_for(size.rest()).await?;
-    let mut streams = Streams::open(target.endpoints(), WATCHERS, WATCHERS).await?;
+
+    let mut streams = WatchStreams::open(target.endpoints(), WATCHERS, WATCHERS).await?;
     streams
         .create(WATCHERS, |_| WatchCreateRequest {
             prev_kv: true,
             ..watch_all(&keys, 0)
         })
         .await?;
+
     let delete = async {
         let request = DeleteRangeRequest {
             key: keys.get(0),
@@ -172,6 +154,7 @@ pub(super) async fn large_delete(target: &Target, size: Size) -> Result<Figures>
         streams.expect(deleted * WATCHERS as u64).await
     };
     let ((), used) = target.measure(delete).await?;
+
     let mut figures = Figures::default();
     figures.push(DELETE_CPU, Unit::Micros, used.per(1));
     figures.push(
@@ -180,13 +163,8 @@ pub(super) async fn large_delete(target: &Target, size: Size) -> Result<Figures>
         used.elapsed.as_secs_f64(),
     );
     figures.usage(&used);
-    let seen = streams.seen();
-    figures.exactly(
-        "events without previous value",
-        seen.events.received - seen.with_prev,
-        0,
-    );
-    figures.delivery(seen.events);
+    figures.previous_values(&streams.seen());
+    figures.delivery(streams.seen().events);
     Ok(figures)
 }
 
@@ -195,20 +173,15 @@ async fn cost_of_events(
     target: &Target,
     size: Size,
     writers: &Writers,
-    streams: &Streams,
+    streams: &WatchStreams,
     fanout: u64,
     time: Duration,
 ) -> Result<Figures> {
-    deliver(
-        target,
-        writers,
-        Until::Elapsed(size.warm_up()),
-        streams,
-        fanout,
-    )
-    .await?;
+    let warm_up = Until::Elapsed(size.warm_up());
+    deliver(target, writers, warm_up, streams, fanout).await?;
     let (done, used) = deliver(target, writers, Until::Elapsed(time), streams, fanout).await?;
     let events = done.calls * fanout;
+
     let mut figures = Figures::default();
     figures.push(CPU, Unit::Micros, used.per(events));
     figures.push(
@@ -226,31 +199,25 @@ async fn cost_of_events(
 /// Lets clients with a stream and a watcher each request progress every 100 ms during full write load, which
 /// occasionally matches their watchers.
 pub(super) async fn progress(target: &Target, size: Size) -> Result<Figures> {
-    let (clients, connections) = size.or_tiny((100, 10), (5, 2));
+    let clients = size.or_tiny(100, 5);
+    let connections = size.or_tiny(10, 2);
     let keys = Keys::new("progress/", 1_000);
     let writers = writers(target, 32, &keys, pace(target, "puts per second")).await?;
-    let mut streams = Streams::open(target.endpoints(), connections, clients).await?;
+
+    let mut streams = WatchStreams::open(target.endpoints(), connections, clients).await?;
     streams
         .create(clients, |index| watch_key(keys.get(index)))
         .await?;
     streams.time_events();
+
     let load = async {
-        let requests = async {
-            let end = Instant::now() + size.phase() * 2;
-            let mut ticks = interval(Duration::from_millis(100) / clients as u32);
-            let mut sent = 0;
-            loop {
-                ticks.tick().await;
-                if Instant::now() >= end {
-                    return Ok(sent);
-                }
-                streams.request_progress(sent)?;
-                sent += 1;
-            }
-        };
+        let period = Duration::from_millis(100) / clients as u32;
+        let requests = request_progress(&mut streams, period, size.phase() * 2);
         let (done, sent) = writers.during(requests).await?;
         // The last responses arrive after writing has stopped, at the latest.
         let lost = streams.lost_progress_requests().await;
+
+        // The keys are put in order, and the first ones have one watcher each.
         let rounds = done.calls / keys.count();
         let rest = done.calls % keys.count();
         streams
@@ -259,6 +226,7 @@ pub(super) async fn progress(target: &Target, size: Size) -> Result<Figures> {
         Ok((done, sent, lost))
     };
     let ((done, sent, lost), used) = target.measure(load).await?;
+
     let mut figures = Figures::default();
     figures.latency("progress", &streams.seen().progress);
     figures.puts(&done);
@@ -268,4 +236,24 @@ pub(super) async fn progress(target: &Target, size: Size) -> Result<Figures> {
     figures.usage(&used);
     figures.delivery(streams.seen().events);
     Ok(figures)
+}
+
+/// Requests progress on one stream after another, until the time is over. Returns the number of requests.
+async fn request_progress(
+    streams: &mut WatchStreams,
+    period: Duration,
+    time: Duration,
+) -> Result<usize> {
+    let end = Instant::now() + time;
+    let mut ticks = interval(period);
+    let mut sent = 0;
+
+    loop {
+        ticks.tick().await;
+        if Instant::now() >= end {
+            return Ok(sent);
+        }
+        streams.request_progress(sent)?;
+        sent += 1;
+    }
 }

@@ -11,7 +11,7 @@ use crate::figures::{Figures, Unit};
 use crate::load::clients::{Clients, Done, Pace, Until};
 use crate::load::keys::Keys;
 use crate::load::latency::Latency;
-use crate::load::watchers::{Streams, watch_all};
+use crate::load::watchers::{WatchStreams, watch_all};
 use crate::load::work::Work;
 use crate::target::{Target, Used};
 
@@ -27,7 +27,7 @@ const MAX_RATE: f64 = 325.0;
 /// The rate that every server gets first. Doubling it leads to [`MAX_RATE`].
 const FIRST_RATE: f64 = MAX_RATE / 64.0;
 
-/// The [load](Phase::generator_load) from which the generator counts as saturated.
+/// The [load](FleetPhase::generator_load) from which the generator counts as saturated.
 const SATURATED: f64 = 0.8;
 
 fn agents(size: Size) -> usize {
@@ -39,7 +39,7 @@ struct Fleet<'a> {
     /// The servers to which the agents are connected.
     serving: &'a Target,
     agents: u64,
-    streams: Streams,
+    streams: WatchStreams,
     writer: Clients,
     puts: Work,
     /// The last revision that every agent has received.
@@ -47,7 +47,7 @@ struct Fleet<'a> {
 }
 
 /// The result of offering one rate of puts.
-struct Phase {
+struct FleetPhase {
     rate: f64,
     puts: Done,
     latency: Latency,
@@ -56,7 +56,7 @@ struct Phase {
     generator_load: f64,
 }
 
-impl Phase {
+impl FleetPhase {
     fn is_on_time(&self, size: Size) -> bool {
         self.puts.refused == 0 && self.latency.micros(99.0) < size.or_tiny(1e6, f64::INFINITY)
     }
@@ -66,7 +66,7 @@ impl<'a> Fleet<'a> {
     /// Connects the agents to `serving` and the writer to `source`, and sends each agent an event.
     async fn connect(source: &Target, serving: &'a Target, agents: usize) -> Result<Fleet<'a>> {
         let keys = Keys::new("fleet/", 1_000);
-        let mut streams = Streams::open_gradually(serving.endpoints(), agents).await?;
+        let mut streams = WatchStreams::open_gradually(serving.endpoints(), agents).await?;
         streams.create(agents, |_| watch_all(&keys, 0)).await?;
 
         let header = source.status(0).await?.header.context("no header")?;
@@ -94,7 +94,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// Puts keys at a fixed rate, and waits until every agent has all events.
-    async fn offer(&self, rate: f64, time: Duration) -> Result<Phase> {
+    async fn offer(&self, rate: f64, time: Duration) -> Result<FleetPhase> {
         self.streams.time_events();
         let delivery = async {
             let until = Until::Elapsed(time);
@@ -116,7 +116,7 @@ impl<'a> Fleet<'a> {
         let (puts, used) = self.serving.measure(delivery).await?;
         let busy = busy_time_of_thread()?.saturating_sub(before);
 
-        Ok(Phase {
+        Ok(FleetPhase {
             rate,
             puts,
             latency: self.streams.seen().latency.clone(),
@@ -125,12 +125,12 @@ impl<'a> Fleet<'a> {
         })
     }
 
-    fn cpu_per_event(&self, phase: &Phase) -> f64 {
+    fn cpu_per_event(&self, phase: &FleetPhase) -> f64 {
         phase.used.per(phase.puts.calls * self.agents)
     }
 
     /// Continues from a first phase to the highest rate at which events are on time, and adds its figures.
-    async fn search(&self, mut phase: Phase, size: Size, figures: &mut Figures) -> Result<()> {
+    async fn search(&self, mut phase: FleetPhase, size: Size, figures: &mut Figures) -> Result<()> {
         let mut reached = None;
         let mut missed = None;
         loop {
@@ -248,7 +248,7 @@ impl SourceCost {
         source: &Target,
         fleet: &Fleet<'_>,
         size: Size,
-    ) -> Result<(SourceCost, Phase)> {
+    ) -> Result<(SourceCost, FleetPhase)> {
         const SENT: &str = "etcd_network_client_grpc_sent_bytes_total";
 
         let before = source.metric(SENT).await?;

@@ -34,7 +34,7 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 /// Time between the deletions of two pods. With 10,000 pods, the average lifetime is 83 minutes.
 const DELETION_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum wait for one object. The first deployment may have to wait for all others.
-const PATIENCE: Duration = Duration::from_secs(1_200);
+const OBJECT_TIMEOUT: Duration = Duration::from_secs(1_200);
 
 /// A program of the control plane, which is killed when this is dropped.
 struct Component {
@@ -63,26 +63,26 @@ impl ControlPlane {
     async fn start(target: &Target) -> Result<ControlPlane> {
         let programs =
             std::env::var_os(PROGRAMS).with_context(|| format!("{PROGRAMS} is not set"))?;
-        let directory = target
-            .certificates
-            .as_ref()
-            .context("this row needs TLS")?
-            .directory()
-            .to_owned();
+        let certificates = target.certificates.as_ref().context("this row needs TLS")?;
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
         let api_server = Endpoint {
             address,
             ..target.endpoint().clone()
         };
-        let programs = fs::canonicalize(programs)?;
+
         let mut plane = ControlPlane {
-            programs,
-            directory,
+            programs: fs::canonicalize(programs)?,
+            directory: certificates.directory().to_owned(),
             api_server,
             components: Vec::new(),
         };
         plane.write_settings()?;
+        plane.start_api_server(target.endpoint().address).await?;
+        plane.start_controllers().await?;
+        Ok(plane)
+    }
 
+    async fn start_api_server(&mut self, store: SocketAddr) -> Result<()> {
         // With a compaction every minute instead of every five, the measured minute gets its share of that work.
         let flags = format!(
             "--etcd-servers=https://{store} --etcd-compaction-interval=1m \
@@ -92,30 +92,33 @@ impl ControlPlane {
              --tls-cert-file=server.crt --tls-private-key-file=server.key --client-ca-file=authority.crt \
              --service-account-key-file=server.crt --service-account-signing-key-file=server.key \
              --service-account-issuer=bench --audit-policy-file=audit-policy --audit-log-path=-",
-            store = target.endpoint().address,
-            port = address.port(),
+            port = self.api_server.address.port(),
         );
-        plane.spawn("kube-apiserver", &flags)?;
-        plane.until("/api/v1/namespaces/default", |_| true).await?;
+        self.spawn("kube-apiserver", &flags)?;
+
+        self.until_exists("/api/v1/namespaces/default").await
+    }
+
+    /// Starts the scheduler, the controller manager and KWOK.
+    async fn start_controllers(&mut self) -> Result<()> {
         // The default limits of 20 and 50 requests per second would set the pace, instead of the machine.
         let flags =
             "--kubeconfig=kubeconfig --secure-port=0 --leader-elect=false --kube-api-qps=500";
-        plane.spawn("kube-scheduler", flags)?;
+        self.spawn("kube-scheduler", flags)?;
+
         // While all pods start at once, KWOK may be late with the leases of nodes.
         // The default directory for plugins would be created in /usr.
         let flags =
             format!("{flags} --node-monitor-grace-period=1h --flex-volume-plugin-dir=plugins");
-        plane.spawn("kube-controller-manager", &flags)?;
+        self.spawn("kube-controller-manager", &flags)?;
+
         // Like a kubelet, KWOK renews a node's lease after a quarter of these 40 seconds.
         let flags = "--kubeconfig=kubeconfig --config=stages.yaml --manage-all-nodes --cidr=10.0.0.0/16 \
                      --node-lease-duration-seconds=40 --v=warn";
-        plane.spawn("kwok", flags)?;
-        plane
-            .until("/api/v1/namespaces/default/serviceaccounts/default", |_| {
-                true
-            })
-            .await?;
-        Ok(plane)
+        self.spawn("kwok", flags)?;
+
+        self.until_exists("/api/v1/namespaces/default/serviceaccounts/default")
+            .await
     }
 
     fn write_settings(&self) -> Result<()> {
@@ -126,15 +129,17 @@ impl ControlPlane {
             "clusters": [{"name": "bench", "cluster": {"server": server, "certificate-authority": "authority.crt"}}],
             "users": [{"name": "bench", "user": {"client-certificate": "client.crt", "client-key": "client.key"}}],
         });
+        fs::write(self.directory.join("kubeconfig"), kubeconfig.to_string())?;
+
         let audit_policy = json!({
             "apiVersion": "audit.k8s.io/v1", "kind": "Policy", "omitStages": ["RequestReceived"],
             "rules": [{"level": "Metadata", "verbs": ["create", "update", "patch", "delete"]}],
         });
-        fs::write(self.directory.join("kubeconfig"), kubeconfig.to_string())?;
         fs::write(
             self.directory.join("audit-policy"),
             audit_policy.to_string(),
         )?;
+
         // By default, all nodes report their status together every ten minutes. That burst could hit the measurement of
         // one server and miss the other. Random delays of up to ten minutes spread the reports, at a kubelet's rate.
         let stages = fs::read_to_string(self.programs.join("stages.yaml"))?;
@@ -159,6 +164,7 @@ impl ControlPlane {
         command.stdin(Stdio::null());
         command.stdout(File::create(self.directory.join(format!("{name}.out")))?);
         command.stderr(File::create(self.directory.join(format!("{name}.log")))?);
+
         let child = command
             .spawn()
             .with_context(|| format!("cannot start {name}"))?;
@@ -166,29 +172,38 @@ impl ControlPlane {
         Ok(())
     }
 
+    async fn until_exists(&mut self, path: &str) -> Result<()> {
+        self.until(path, |_| true).await
+    }
+
     /// Polls an object until it exists and is as wanted.
     async fn until(&mut self, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + OBJECT_TIMEOUT;
         loop {
             let object = self.request(Method::GET, path, &Value::Null).await;
             if object.as_ref().is_ok_and(&is_wanted) {
                 return Ok(());
             }
-            for Component { name, child } in &mut self.components {
-                if let Some(status) = child.try_wait()? {
-                    let log = fs::read_to_string(self.directory.join(format!("{name}.log")))?;
-                    bail!(
-                        "{name} has ended with {status}: {}",
-                        log.lines().last().unwrap_or_default()
-                    );
-                }
-            }
+
+            self.check_components()?;
             ensure!(
                 Instant::now() < deadline,
-                "{path} is not ready after {PATIENCE:?}: {object:?}"
+                "{path} is not ready after {OBJECT_TIMEOUT:?}: {object:?}"
             );
             sleep(Duration::from_millis(200)).await;
         }
+    }
+
+    /// Fails if a component has ended.
+    fn check_components(&mut self) -> Result<()> {
+        for Component { name, child } in &mut self.components {
+            if let Some(status) = child.try_wait()? {
+                let log = fs::read_to_string(self.directory.join(format!("{name}.log")))?;
+                let last_line = log.lines().last().unwrap_or_default();
+                bail!("{name} has ended with {status}: {last_line}");
+            }
+        }
+        Ok(())
     }
 
     async fn request(&self, method: Method, path: &str, object: &Value) -> Result<Value> {
@@ -210,6 +225,7 @@ impl ControlPlane {
             });
             self.request(Method::POST, NODES, &node).await?;
         }
+
         for number in 0..count {
             // A node is tainted until it is ready.
             self.until(&format!("{NODES}/node-{number}"), |node| {
@@ -254,8 +270,6 @@ impl ControlPlane {
     }
 
     async fn until_available(&mut self, deployments: u32) -> Result<()> {
-        let is_available =
-            |object: &Value| object["status"]["availableReplicas"] == object["spec"]["replicas"];
         for number in 0..deployments {
             self.until(&format!("{DEPLOYMENTS}/app-{number}"), is_available)
                 .await?;
@@ -266,6 +280,10 @@ impl ControlPlane {
     fn api_server_cpu(&self) -> Result<Cpu> {
         Cpu::of(self.components[0].child.id())
     }
+}
+
+fn is_available(deployment: &Value) -> bool {
+    deployment["status"]["availableReplicas"] == deployment["spec"]["replicas"]
 }
 
 fn name_of(pod: &Value) -> Result<&str> {
@@ -293,7 +311,7 @@ fn deployment(number: u32, replicas: u32) -> Value {
 
 /// The writes that the API server has received in a period.
 #[derive(Default)]
-struct Writes {
+struct AuditedWrites {
     latency: Latency,
     /// Number of responses with a 5xx status.
     failed: u64,
@@ -301,28 +319,37 @@ struct Writes {
     renewals: u32,
 }
 
-fn audited(log: &Path, period: &Range<Timestamp>) -> Result<Writes> {
-    let mut writes = Writes::default();
+impl AuditedWrites {
+    fn add_figures(&self, figures: &mut Figures, period: Duration) {
+        let rate = self.latency.count() as f64 / period.as_secs_f64();
+        figures.push("writes per second", Unit::PerSecond, rate);
+
+        // On a machine that keeps up, this is about a tenth of the number of nodes.
+        let renewal_rate = f64::from(self.renewals) / period.as_secs_f64();
+        figures.push("lease renewals per second", Unit::PerSecond, renewal_rate);
+
+        figures.percentiles("write", &self.latency);
+        figures.exactly("failed writes", self.failed, 0);
+    }
+}
+
+fn timestamp(field: &Value) -> Result<Timestamp> {
+    Ok(field.as_str().unwrap_or_default().parse()?)
+}
+
+fn audited(log: &Path, period: &Range<Timestamp>) -> Result<AuditedWrites> {
+    let mut writes = AuditedWrites::default();
     for line in BufReader::new(File::open(log)?).lines() {
         let event: Value = serde_json::from_str(&line?)?;
-        let time = |field| {
-            event[field]
-                .as_str()
-                .unwrap_or_default()
-                .parse::<Timestamp>()
-        };
-        let received = time("requestReceivedTimestamp")?;
-        if period.contains(&received) {
-            writes.latency.record(
-                0,
-                time("stageTimestamp")?
-                    .duration_since(received)
-                    .as_nanos()
-                    .try_into()?,
-            );
-            writes.failed += u64::from(event["responseStatus"]["code"].as_u64() >= Some(500));
-            writes.renewals += u32::from(event["objectRef"]["resource"] == "leases");
+        let received = timestamp(&event["requestReceivedTimestamp"])?;
+        if !period.contains(&received) {
+            continue;
         }
+
+        let latency = timestamp(&event["stageTimestamp"])?.duration_since(received);
+        writes.latency.record(0, latency.as_nanos().try_into()?);
+        writes.failed += u64::from(event["responseStatus"]["code"].as_u64() >= Some(500));
+        writes.renewals += u32::from(event["objectRef"]["resource"] == "leases");
     }
     Ok(writes)
 }
@@ -341,32 +368,26 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
     let ((), starting) = target
         .measure(plane.add_deployments(deployments, replicas))
         .await?;
-    let list = plane
-        .request(
-            Method::GET,
-            &format!("{PODS}?limit={}", warm_up + measured),
-            &Value::Null,
-        )
-        .await?;
+
+    let path = format!("{PODS}?limit={}", warm_up + measured);
+    let list = plane.request(Method::GET, &path, &Value::Null).await?;
     let pods = list["items"]
         .as_array()
         .and_then(|pods| pods.split_at_checked(warm_up));
     let (first_pods, measured_pods) = pods.context("pods are missing")?;
     plane.catch_up(&first_pods[0]).await?;
     plane.delete(&first_pods[1..]).await?;
+
     let start = Timestamp::now();
     let api_server_before = plane.api_server_cpu()?;
     let ((), used) = target.measure(plane.delete(measured_pods)).await?;
     let api_server_cpu = plane.api_server_cpu()?.since(&api_server_before);
     let period = start..Timestamp::now();
+
     plane.until_available(deployments).await?;
     let audit_log = plane.directory.join("kube-apiserver.out");
     drop(plane);
-    let Writes {
-        latency,
-        failed,
-        renewals,
-    } = audited(&audit_log, &period)?;
+    let writes = audited(&audit_log, &period)?;
 
     let mut figures = Figures::default();
     figures.push(
@@ -385,18 +406,6 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
         api_server_cpu.as_secs_f64(),
         used.elapsed.as_secs_f64(),
     );
-    figures.push(
-        "writes per second",
-        Unit::PerSecond,
-        latency.count() as f64 / used.elapsed.as_secs_f64(),
-    );
-    // On a machine that keeps up, this is about a tenth of the number of nodes.
-    figures.push(
-        "lease renewals per second",
-        Unit::PerSecond,
-        f64::from(renewals) / used.elapsed.as_secs_f64(),
-    );
-    figures.percentiles("write", &latency);
-    figures.exactly("failed writes", failed, 0);
+    writes.add_figures(&mut figures, used.elapsed);
     Ok(figures)
 }

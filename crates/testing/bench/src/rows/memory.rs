@@ -8,12 +8,12 @@ use tokio::task::JoinSet;
 
 use super::{Size, deliver, fill, settled, writers};
 use crate::figures::{Figures, Unit};
-use crate::load::clients::{Pace, Until, Writers};
+use crate::load::clients::{Done, Pace, Until, Writers};
 use crate::load::connection::{Call, Protocol, framed};
 use crate::load::keys::Keys;
-use crate::load::watchers::{Distinct, Streams, watch_all, watch_key};
+use crate::load::watchers::{Distinct, WatchStreams, watch_all, watch_key};
 use crate::load::work::{VALUE_SIZE, Work};
-use crate::target::Target;
+use crate::target::{Target, Used};
 
 pub(super) const WATCHER: &str = "RSS per watcher";
 pub(super) const MILLION: &str = "RSS of 1,000,000 watchers";
@@ -27,9 +27,9 @@ pub(super) const GROWTH: &str = "server RSS, peak above idle";
 pub(super) const SLOWDOWN: &str = "put p99, beside lists / alone";
 
 /// Opens streams that have delivered events, to exclude one-time costs. Also returns the server's memory with them.
-async fn warm_streams(target: &Target, size: Size, count: usize) -> Result<(Streams, f64)> {
+async fn warm_streams(target: &Target, size: Size, count: usize) -> Result<(WatchStreams, f64)> {
     let keys = Keys::new("warm/", 1);
-    let mut streams = Streams::open(target.endpoints(), size.or_tiny(10, 2), count).await?;
+    let mut streams = WatchStreams::open(target.endpoints(), size.or_tiny(10, 2), count).await?;
     streams.create(count, |_| watch_key(keys.get(0))).await?;
     writers(target, 1, &keys, Pace::Closed)
         .await?
@@ -45,7 +45,7 @@ fn idle(
     things: &str,
     count: usize,
     [before, after]: [f64; 2],
-    streams: &Streams,
+    streams: &WatchStreams,
 ) -> Figures {
     let mut figures = Figures::default();
     figures.push(name, Unit::Bytes, (after - before) / count as f64);
@@ -57,21 +57,20 @@ fn idle(
 
 pub(super) async fn watchers(target: &Target, size: Size, kind: Distinct) -> Result<Figures> {
     // etcd needs gigabytes and minutes for a million.
-    let count = size.pick(
-        1_000,
-        50_000,
-        if target.is_stentor {
-            1_000_000
-        } else {
-            200_000
-        },
-    );
+    let full_count = if target.is_stentor {
+        1_000_000
+    } else {
+        200_000
+    };
+    let count = size.pick(1_000, 50_000, full_count);
     let keys = Keys::new("idle/", count as u64);
+
     let (mut streams, before) = warm_streams(target, size, size.or_tiny(100, 5)).await?;
     let ((), used) = target
         .measure(streams.create(count, |index| kind.watch(&keys, index)))
         .await?;
     let after = settled(target, size).await?;
+
     let mut figures = idle(WATCHER, "watchers", count, [before, after], &streams);
     if count == 1_000_000 {
         figures.push(MILLION, Unit::Bytes, after - before);
@@ -92,10 +91,11 @@ pub(super) async fn watchers(target: &Target, size: Size, kind: Distinct) -> Res
 /// Unlike [`watchers`], creates equally many on every server, and doesn't wait for free memory to be returned.
 pub(super) async fn new_watchers(target: &Target, size: Size) -> Result<Figures> {
     let keys = Keys::new("idle/", size.or_tiny(200_000, 1_000));
-    let mut streams = Streams::open(target.endpoints(), 10, 100).await?;
+    let mut streams = WatchStreams::open(target.endpoints(), 10, 100).await?;
     let ((), used) = target
         .measure(streams.create(keys.count() as usize, |index| watch_key(keys.get(index))))
         .await?;
+
     let mut figures = Figures::default();
     figures.push(
         "server CPU per watcher",
@@ -112,17 +112,14 @@ pub(super) async fn streams(target: &Target, size: Size) -> Result<Figures> {
     let count = size.pick(50, 2_000, 10_000);
     let keys = Keys::new("idle/", count as u64);
     let (mut streams, before) = warm_streams(target, size, warm).await?;
+
     streams.add(count).await?;
     streams
         .create(warm + count, |index| watch_key(keys.get(index)))
         .await?;
-    Ok(idle(
-        STREAM,
-        "streams",
-        count,
-        [before, settled(target, size).await?],
-        &streams,
-    ))
+    let after = settled(target, size).await?;
+
+    Ok(idle(STREAM, "streams", count, [before, after], &streams))
 }
 
 /// Connections with one idle watcher each.
@@ -130,7 +127,8 @@ pub(super) async fn connections(target: &Target, size: Size) -> Result<Figures> 
     let count = size.or_tiny(1_000, 20);
     let keys = Keys::new("idle/", count as u64);
     let (_warm, before) = warm_streams(target, size, size.or_tiny(10, 2)).await?;
-    let mut streams = Streams::open_with(
+
+    let mut streams = WatchStreams::open_with(
         target.endpoints(),
         count,
         count,
@@ -140,81 +138,100 @@ pub(super) async fn connections(target: &Target, size: Size) -> Result<Figures> 
     streams
         .create(count, |index| watch_key(keys.get(index)))
         .await?;
+    let after = settled(target, size).await?;
+
     Ok(idle(
         CONNECTION,
         "connections",
         count,
-        [before, settled(target, size).await?],
+        [before, after],
         &streams,
     ))
+}
+
+/// Puts for watchers that keep reading: the load beside which slow streams are measured.
+struct HealthyLoad<'a> {
+    target: &'a Target,
+    size: Size,
+    writers: Writers,
+    /// Number of puts in each phase.
+    puts: u64,
+    streams: WatchStreams,
+    watchers: u64,
+}
+
+impl<'a> HealthyLoad<'a> {
+    async fn connect(target: &'a Target, size: Size, keys: &Keys) -> Result<HealthyLoad<'a>> {
+        let work = Work::puts(keys, 1_024);
+        let writers = Writers::connect(target.endpoints(), 8, work, Pace::Closed).await?;
+
+        let watchers = size.or_tiny(10, 2);
+        let mut streams = WatchStreams::open(target.endpoints(), watchers, watchers).await?;
+        streams.create(watchers, |_| watch_all(keys, 0)).await?;
+
+        Ok(HealthyLoad {
+            target,
+            size,
+            writers,
+            puts: size.pick(200, 4_000, 100_000),
+            streams,
+            watchers: watchers as u64,
+        })
+    }
+
+    async fn write(&self) -> Result<(Done, Used)> {
+        let until = Until::Count(self.puts);
+        deliver(
+            self.target,
+            &self.writers,
+            until,
+            &self.streams,
+            self.watchers,
+        )
+        .await
+    }
+
+    /// Adds the figures of a phase with this name. Returns the bytes by which the server's memory has grown.
+    async fn measure_growth(&self, name: &str, figures: &mut Figures) -> Result<f64> {
+        self.target.idle_for(self.size.rest()).await?;
+        let before = self.target.resident()?;
+        let (done, used) = self.write().await?;
+
+        let cpu = used.per(done.calls);
+        figures.latency(&format!("event {name}"), &self.streams.seen().latency);
+        figures.latency(&format!("put {name}"), &done.latency);
+        figures.push(format!("server CPU per put {name}"), Unit::Micros, cpu);
+        Ok(used.resident - before)
+    }
 }
 
 /// Writes without, then with streams that don't read, each on its own connection. At the end these resume, and must
 /// receive everything.
 pub(super) async fn slow_streams(target: &Target, size: Size) -> Result<Figures> {
     let slow_count = size.pick(3, 100, 400);
-    let healthy_count = size.or_tiny(10, 2);
     let keys = Keys::new("slow/", 1_000);
-    let puts = size.pick(200, 4_000, 100_000);
-    let writers = Writers::connect(
-        target.endpoints(),
-        8,
-        Work::puts(&keys, 1_024),
-        Pace::Closed,
-    )
-    .await?;
-    let mut healthy = Streams::open(target.endpoints(), healthy_count, healthy_count).await?;
-    healthy
-        .create(healthy_count, |_| watch_all(&keys, 0))
-        .await?;
-    let write = || {
-        deliver(
-            target,
-            &writers,
-            Until::Count(puts),
-            &healthy,
-            healthy_count as u64,
-        )
-    };
+    let healthy = HealthyLoad::connect(target, size, &keys).await?;
     // Any load fills buffers and caches at first.
     for _ in 0..3 {
-        write().await?;
+        healthy.write().await?;
     }
+
     let mut figures = Figures::default();
-    let mut growth = async |name: &str| {
-        target.idle_for(size.rest()).await?;
-        let before = target.resident()?;
-        let (done, used) = write().await?;
-        figures.latency(&format!("event {name}"), &healthy.seen().latency);
-        figures.latency(&format!("put {name}"), &done.latency);
-        figures.push(
-            format!("server CPU per put {name}"),
-            Unit::Micros,
-            used.per(done.calls),
-        );
-        anyhow::Ok(used.resident - before)
-    };
-    let mut slow = Streams::open_with(
-        target.endpoints(),
-        slow_count,
-        0,
-        Protocol::GrpcWithSmallWindows,
-    )
-    .await?;
-    let alone = growth("alone").await?;
+    let protocol = Protocol::GrpcWithSmallWindows;
+    let mut slow = WatchStreams::open_with(target.endpoints(), slow_count, 0, protocol).await?;
+    let alone = healthy.measure_growth("alone", &mut figures).await?;
+
     slow.add(slow_count).await?;
     slow.create(slow_count, |_| watch_all(&keys, 0)).await?;
     slow.pause(true);
-    let beside = growth("beside slow").await?;
-    figures.push(
-        SLOW_STREAM,
-        Unit::Bytes,
-        ((beside - alone) / slow_count as f64).max(0.0),
-    );
+    let beside = healthy.measure_growth("beside slow", &mut figures).await?;
+    let held = ((beside - alone) / slow_count as f64).max(0.0);
+    figures.push(SLOW_STREAM, Unit::Bytes, held);
     figures.push("server RSS", Unit::Bytes, target.resident()?);
+
     slow.pause(false);
-    slow.expect(puts * slow_count as u64).await?;
-    let mut delivery = healthy.seen().events;
+    slow.expect(healthy.puts * slow_count as u64).await?;
+    let mut delivery = healthy.streams.seen().events;
     delivery.add(slow.seen().events);
     figures.delivery(delivery);
     Ok(figures)
@@ -262,20 +279,17 @@ pub(super) fn with_peak<T>(
 /// the history of the last period.
 pub(super) async fn steady_writes(target: &Target, size: Size) -> Result<Figures> {
     let keys = Keys::new("steady/", size.or_tiny(20_000, 50));
-    let writers = Writers::connect(
-        target.endpoints(),
-        16,
-        Work::puts(&keys, 2_048),
-        Pace::Open(2_000.0),
-    )
-    .await?;
-    let mut streams = Streams::open(target.endpoints(), 1, 1).await?;
+    let work = Work::puts(&keys, 2_048);
+    let writers = Writers::connect(target.endpoints(), 16, work, Pace::Open(2_000.0)).await?;
+
+    let mut streams = WatchStreams::open(target.endpoints(), 1, 1).await?;
     streams
         .create(1, |_| WatchCreateRequest {
             prev_kv: true,
             ..watch_all(&keys, 0)
         })
         .await?;
+
     let compact = streams.call("KV/Compact")?;
     let periods = async {
         let mut compactable = None;
@@ -283,17 +297,17 @@ pub(super) async fn steady_writes(target: &Target, size: Size) -> Result<Figures
             let done = writers.run(Until::Count(keys.count())).await?;
             streams.expect(done.calls).await?;
             if let Some(revision) = compactable.replace(done.revision) {
-                compact
-                    .send::<()>(&CompactionRequest {
-                        revision,
-                        physical: true,
-                    })
-                    .await?;
+                let request = CompactionRequest {
+                    revision,
+                    physical: true,
+                };
+                compact.send::<()>(&request).await?;
             }
         }
         Ok(())
     };
     let (((), peak), used) = target.measure(with_peak(target, periods)).await?;
+
     let mut figures = Figures::default();
     figures.push(PEAK, Unit::Bytes, peak);
     figures.usage(&used);
@@ -309,32 +323,14 @@ pub(super) async fn concurrent_lists(target: &Target, size: Size) -> Result<Figu
     for _ in 0..size.or_tiny(100, 3) {
         calls.push(Call::connect(target.endpoint(), "KV/Range").await?);
     }
+
     let writers = writers(target, 16, &Keys::new("present/", 1_000), Pace::Open(500.0)).await?;
     let alone = writers.run(Until::Elapsed(size.settle())).await?;
     let idle = target.resident()?;
-    let lists = async {
-        let mut lists = JoinSet::new();
-        for call in calls {
-            let request = framed(&keys.all());
-            // Only count the bytes: the responses would need more memory than the server.
-            lists.spawn_local(async move {
-                let mut total = 0;
-                let count = |bytes: &[u8]| {
-                    total += bytes.len();
-                    Ok(())
-                };
-                call.receive(request, count).await.map(|()| total)
-            });
-        }
-        lists
-            .join_all()
-            .await
-            .into_iter()
-            .collect::<Result<Vec<usize>>>()
-    };
-    let ((beside, (sizes, peak)), used) = target
-        .measure(writers.during(with_peak(target, lists)))
-        .await?;
+
+    let lists = with_peak(target, list_concurrently(calls, &keys));
+    let ((beside, (sizes, peak)), used) = target.measure(writers.during(lists)).await?;
+
     let mut figures = Figures::default();
     figures.push(GROWTH, Unit::Bytes, (peak - idle).max(0.0));
     figures.ratio(
@@ -351,11 +347,20 @@ pub(super) async fn concurrent_lists(target: &Target, size: Size) -> Result<Figu
         used.elapsed.as_secs_f64() * 1e6,
     );
     figures.usage(&used);
-    let least = keys.count() as usize * (keys.get(0).len() + VALUE_SIZE);
-    figures.exactly(
-        "wrong responses",
-        sizes.iter().filter(|size| **size < least).count() as u64,
-        0,
-    );
+
+    let min_bytes = keys.count() as usize * (keys.get(0).len() + VALUE_SIZE);
+    let too_short = sizes.iter().filter(|&&bytes| bytes < min_bytes).count();
+    figures.exactly("wrong responses", too_short as u64, 0);
     Ok(figures)
+}
+
+/// Lists the keys with all calls at once. Returns the bytes of each response.
+async fn list_concurrently(calls: Vec<Call>, keys: &Keys) -> Result<Vec<usize>> {
+    let mut lists = JoinSet::new();
+    for call in calls {
+        let request = framed(&keys.all());
+        // Only count the bytes: the responses would need more memory than the server.
+        lists.spawn_local(async move { call.count_bytes(request).await });
+    }
+    lists.join_all().await.into_iter().collect()
 }

@@ -27,13 +27,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use crate::driver::{Benchmark, Outcome};
+use crate::driver::{Benchmark, RowOutcome};
 use crate::figures::Figures;
 use crate::goals::Goal;
 use crate::load::clients::{Clients, Done, Pace, Until, Writers};
 use crate::load::connection::Protocol;
 use crate::load::keys::Keys;
-use crate::load::watchers::Streams;
+use crate::load::watchers::WatchStreams;
 use crate::load::work::{PUTS_PER_FILL, VALUE_SIZE, Work};
 use crate::report::{Table, cells};
 use crate::size::Size;
@@ -110,20 +110,23 @@ impl Benchmark for Row {
         let limit = Duration::from_secs(60 * size.pick(2, 4, 70));
         let figures = tokio::time::timeout(limit, (self.measure)(target, size)).await;
         let mut figures = figures.with_context(|| format!("not finished after {limit:?}"))??;
+
         if !target.is_accounted() {
-            let is_of_process = |name: &str| {
-                ["server CPU", "CPU per", "RSS"]
-                    .iter()
-                    .any(|part| name.contains(part))
-            };
             figures.0.retain(|figure| !is_of_process(&figure.name));
         }
         Ok(figures)
     }
 }
 
+/// Returns whether the figure with this name can be measured only if the server's process is known.
+fn is_of_process(name: &str) -> bool {
+    ["server CPU", "CPU per", "RSS"]
+        .iter()
+        .any(|part| name.contains(part))
+}
+
 /// Lists the goals of some rows, and whether they are reached.
-pub(crate) fn goals(outcomes: &[Outcome], size: Size) -> Result<Table> {
+pub(crate) fn goals(outcomes: &[RowOutcome], size: Size) -> Result<Table> {
     let mut table = Table::new(&["row", "figure", "server", "peer", "ratio", "goal", ""]);
     for outcome in outcomes {
         let row = Row::named(&outcome.row)?;
@@ -134,15 +137,12 @@ pub(crate) fn goals(outcomes: &[Outcome], size: Size) -> Result<Table> {
                 Some(false) => "not at this size",
                 None => "not measured",
             };
-            let goal_cells = [goal.1.describe(row.peer_name()), status.to_owned()];
-            table.0.push(
-                [
-                    &[outcome.row.clone()][..],
-                    &cells(outcome, goal.0),
-                    &goal_cells,
-                ]
-                .concat(),
-            );
+
+            let mut line = vec![outcome.row.clone()];
+            line.extend(cells(outcome, goal.0));
+            line.push(goal.1.describe(row.peer_name()));
+            line.push(status.to_owned());
+            table.0.push(line);
         }
     }
     Ok(table)
@@ -196,7 +196,7 @@ async fn deliver(
     target: &Target,
     writers: &Writers,
     until: Until,
-    streams: &Streams,
+    streams: &WatchStreams,
     fanout: u64,
 ) -> Result<(Done, Used)> {
     streams.time_events();

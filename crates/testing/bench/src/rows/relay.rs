@@ -9,7 +9,7 @@ use crate::figures::{Figures, Unit};
 use crate::load::clients::{Pace, Until, Writers};
 use crate::load::keys::Keys;
 use crate::load::latency::Latency;
-use crate::load::watchers::{Delivery, Streams, watch_all, watch_key};
+use crate::load::watchers::{EventCounts, WatchStreams, watch_all, watch_key};
 use crate::target::Target;
 
 pub(super) const SHARE: &str = "source CPU for watchers, relayed over direct";
@@ -23,11 +23,11 @@ struct Puts<'a> {
     keys: Keys,
     writers: Writers,
     rate: f64,
-    delivery: Delivery,
+    delivery: EventCounts,
 }
 
 /// Result of a measured phase. CPU times are in microseconds per put.
-struct Phase {
+struct RelayPhase {
     source_cpu: f64,
     serving_cpu: f64,
     latency: Latency,
@@ -43,13 +43,18 @@ impl<'a> Puts<'a> {
             keys,
             writers,
             rate,
-            delivery: Delivery::default(),
+            delivery: EventCounts::default(),
         })
     }
 
+    /// Ends a load after the number of puts that are due within this time.
+    fn until(&self, time: Duration) -> Until {
+        Until::Count((time.as_secs_f64() * self.rate).ceil() as u64)
+    }
+
     /// Measures with this number of watchers at `serving`.
-    async fn measure(&mut self, serving: &Target, watchers: usize) -> Result<Phase> {
-        let mut streams = Streams::open(
+    async fn measure(&mut self, serving: &Target, watchers: usize) -> Result<RelayPhase> {
+        let mut streams = WatchStreams::open(
             serving.endpoints(),
             watchers.clamp(1, 10),
             watchers.clamp(1, 100),
@@ -58,19 +63,20 @@ impl<'a> Puts<'a> {
         streams
             .create(watchers, |_| watch_all(&self.keys, 0))
             .await?;
-        let write = |time: Duration| {
-            let puts = Until::Count((time.as_secs_f64() * self.rate).ceil() as u64);
-            deliver(serving, &self.writers, puts, &streams, watchers as u64)
-        };
-        write(self.size.warm_up()).await?;
-        let ((done, at_serving), at_source) = self.source.measure(write(self.size.phase())).await?;
+
+        let fanout = watchers as u64;
+        let warm_up = self.until(self.size.warm_up());
+        deliver(serving, &self.writers, warm_up, &streams, fanout).await?;
+
+        let until = self.until(self.size.phase());
+        let load = deliver(serving, &self.writers, until, &streams, fanout);
+        let ((done, at_serving), at_source) = self.source.measure(load).await?;
+
         let seen = streams.seen();
         self.delivery.add(seen.events);
-        let source_cpu = at_source.per(done.calls);
-        let serving_cpu = at_serving.per(done.calls);
-        Ok(Phase {
-            source_cpu,
-            serving_cpu,
+        Ok(RelayPhase {
+            source_cpu: at_source.per(done.calls),
+            serving_cpu: at_serving.per(done.calls),
             latency: seen.latency.clone(),
         })
     }
@@ -88,9 +94,11 @@ pub(super) async fn cost(source: &Target, size: Size) -> Result<Figures> {
     let watchers = size.or_tiny(10_000, 20);
     // The rate is so low that each event needs a response of its own.
     let mut puts = Puts::connect(source, size, 10.0).await?;
+
     let alone = puts.measure(source, 0).await?.source_cpu;
     let relayed = puts.measure(&source.start_relay()?, watchers).await?;
     let direct = puts.measure(source, watchers).await?.source_cpu;
+
     let mut figures = Figures::default();
     figures.ratio(
         SHARE,
@@ -118,6 +126,7 @@ pub(super) async fn latency(source: &Target, size: Size) -> Result<Figures> {
     let mut puts = Puts::connect(source, size, 200.0).await?;
     let direct = puts.measure(source, 1).await?;
     let relayed = puts.measure(&source.start_relay()?, 1).await?;
+
     let mut figures = Figures::default();
     figures.latency("direct event", &direct.latency);
     figures.latency("relayed event", &relayed.latency);
@@ -135,24 +144,25 @@ pub(super) async fn memory(source: &Target, size: Size) -> Result<Figures> {
     let keys = Keys::new("relay/", size.pick(100, 10_000, 100_000));
     let watchers = 10 * keys.count();
     let relay = source.start_relay()?;
-    let mut streams = Streams::open(relay.endpoints(), 10, 100).await?;
+    let mut streams = WatchStreams::open(relay.endpoints(), 10, 100).await?;
     let empty = relay.resident()?;
+
     streams
         .create(watchers as usize, |index| watch_key(keys.get(index)))
         .await?;
     let idle = settled(&relay, size).await?;
+
     fill(source, size, &keys).await?;
     streams.expect(watchers).await?;
+    let filled = settled(&relay, size).await?;
+
+    // The goal applies only to the full number of watchers.
+    let name = match size {
+        Size::Full => MEMORY,
+        Size::Tiny | Size::Quick => "relay RSS",
+    };
     let mut figures = Figures::default();
-    figures.push(
-        if size == Size::Full {
-            MEMORY
-        } else {
-            "relay RSS"
-        },
-        Unit::Bytes,
-        settled(&relay, size).await?,
-    );
+    figures.push(name, Unit::Bytes, filled);
     figures.push("relay RSS, empty", Unit::Bytes, empty);
     figures.push(
         "RSS per idle watcher",

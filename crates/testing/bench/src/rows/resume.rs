@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use anyhow::Result;
 use bytes::Bytes;
+use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{RequestOp, TxnRequest, WatchCreateRequest};
 
 use super::cluster::first_write;
 use super::{SHORT_REST, Size};
@@ -14,8 +14,8 @@ use crate::load::clients::{Clients, Pace, Until};
 use crate::load::connection::{Call, Endpoint};
 use crate::load::keys::Keys;
 use crate::load::latency::now;
-use crate::load::watchers::{Delivery, Streams, watch_all, watch_prefix};
-use crate::load::work::{PUTS_PER_FILL, Turn, VALUE_SIZE, Work, put};
+use crate::load::watchers::{EventCounts, WatchStreams, watch_all, watch_prefix};
+use crate::load::work::{PUTS_PER_FILL, VALUE_SIZE, Work, put, transaction};
 use crate::target::Target;
 
 pub(super) const SPREAD: &str = "server CPU, 500 agents from spread revisions";
@@ -38,26 +38,22 @@ async fn write(
     key: impl Fn(u64) -> Bytes + Send + Sync + 'static,
 ) -> Result<i64> {
     let transactions = (numbers.end - numbers.start) / together;
-    let request = move |turn: Turn| {
+    let work = Work::new("KV/Txn", move |turn| {
         let first = numbers.start + turn.number * together;
-        let put = |number| RequestOp {
-            request: Some(Request::RequestPut(put(key(number), 1_024, turn))),
-        };
-        TxnRequest {
-            success: (first..first + together).map(put).collect(),
-            ..Default::default()
-        }
-    };
+        let puts = (first..first + together).map(|number| put(key(number), 1_024, turn));
+        transaction(puts.map(Request::RequestPut))
+    });
+
     let clients = Clients::connect(target.endpoints(), 8).await?;
-    Ok(clients
-        .run(&Work::new("KV/Txn", request), Until::Count(transactions))
-        .await?
-        .revision)
+    let done = clients.run(&work, Until::Count(transactions)).await?;
+    Ok(done.revision)
 }
 
 async fn write_elsewhere(target: &Target, numbers: Range<u64>) -> Result<i64> {
-    let key = |number| format!("other/{}/{number}", number % BUSY_PREFIXES).into();
-    write(target, numbers, PUTS_PER_FILL, key).await
+    write(target, numbers, PUTS_PER_FILL, |number| {
+        format!("other/{}/{number}", number % BUSY_PREFIXES).into()
+    })
+    .await
 }
 
 /// Puts one key for each agent. Returns the last revision.
@@ -84,13 +80,13 @@ fn resume(prefix: Bytes, start_revision: i64) -> WatchCreateRequest {
 async fn cpu(
     target: &Target,
     watchers: u64,
-    watch: impl Fn(u64) -> WatchCreateRequest,
     events: u64,
-) -> Result<(f64, Delivery)> {
+    watch: impl Fn(u64) -> WatchCreateRequest,
+) -> Result<(f64, EventCounts)> {
     target.idle_for(SHORT_REST).await?;
     let work = async {
         let mut streams =
-            Streams::open(target.endpoints(), watchers as usize, watchers as usize).await?;
+            WatchStreams::open(target.endpoints(), watchers as usize, watchers as usize).await?;
         streams.create(watchers as usize, watch).await?;
         streams.expect(events).await?;
         Ok(streams)
@@ -110,26 +106,22 @@ pub(super) async fn cost(target: &Target, size: Size) -> Result<Figures> {
     let count = size.or_tiny(500, 10);
     let agents = Keys::new("task/", count);
     assign(target.endpoints(), &agents).await?;
-    let watch = |agent| {
-        resume(
-            agents.get(agent),
-            first + (last - first) * agent as i64 / count as i64,
-        )
-    };
-    let (micros, mut delivery) = cpu(target, count, watch, count).await?;
+    let (micros, mut delivery) = cpu(target, count, count, |agent| {
+        let start_revision = first + (last - first) * agent as i64 / count as i64;
+        resume(agents.get(agent), start_revision)
+    })
+    .await?;
     figures.push(SPREAD, Unit::Micros, micros);
 
     // The index helps least if every change concerns somebody.
     let count = size.or_tiny(BUSY_PREFIXES, 20);
     let events = count * changes / BUSY_PREFIXES;
-    let (micros, busy) = cpu(
-        target,
-        count,
-        |agent| resume(format!("other/{agent}/").into(), first),
-        events,
-    )
+    let (micros, busy) = cpu(target, count, events, |agent| {
+        resume(format!("other/{agent}/").into(), first)
+    })
     .await?;
     figures.push(BUSY, Unit::Micros, micros / events as f64);
+
     delivery.add(busy);
     figures.delivery(delivery);
     Ok(figures)
@@ -141,19 +133,27 @@ pub(super) async fn one_range(target: &Target, size: Size) -> Result<Figures> {
     let watchers: u64 = size.or_tiny(500, 10);
     let [shared, inside, outside] =
         ["shared/", "shared/", "beside/"].map(|prefix| Keys::new(prefix, changes));
-    let key = move |number: u64| {
+
+    // Each revision has ten changes, one of which is in the watched range.
+    let last = write(target, 0..changes, 10, move |number| {
         if number.is_multiple_of(10) {
             inside.get(number)
         } else {
             outside.get(number)
         }
-    };
-    let last = write(target, 0..changes, 10, key).await?;
+    })
+    .await?;
     target.idle_for(size.rest()).await?;
-    let missed = |watcher: u64| (watcher + 1) * (changes / 10) / watchers;
-    let events = (0..watchers).map(missed).sum();
-    let watch = |watcher| watch_all(&shared, last + 1 - missed(watcher).cast_signed());
-    let (micros, delivery) = cpu(target, watchers, watch, events).await?;
+
+    let missed: Vec<u64> = (1..=watchers)
+        .map(|rank| rank * (changes / 10) / watchers)
+        .collect();
+    let events = missed.iter().sum();
+    let (micros, delivery) = cpu(target, watchers, events, |watcher| {
+        watch_all(&shared, last + 1 - missed[watcher as usize].cast_signed())
+    })
+    .await?;
+
     let mut figures = Figures::default();
     figures.push(ONE_RANGE, Unit::Micros, micros / events as f64);
     figures.delivery(delivery);
@@ -167,21 +167,12 @@ pub(super) async fn fleet(target: &mut Target, size: Size) -> Result<Figures> {
     assign(target.endpoints(), &agents).await?;
     write_elsewhere(target, 0..100 * agents.count()).await?;
     target.idle_for(size.rest()).await?;
-    let endpoints = if target.endpoints().len() == 1 {
-        target.restart()?;
-        target.endpoints()
-    } else {
-        target.lead_first().await?;
-        target.kill()?;
-        &target.endpoints()[1..]
-    };
-    for endpoint in endpoints {
-        first_write(&[Call::connect(endpoint, "KV/Put").await?]).await;
-    }
+    let endpoints = crash(target).await?;
+
     let start = now();
     let reconnect = async {
         let count = agents.count() as usize;
-        let mut streams = Streams::open(endpoints, count, count).await?;
+        let mut streams = WatchStreams::open(endpoints, count, count).await?;
         streams
             .create(count, |agent| resume(agents.get(agent), FIRST))
             .await?;
@@ -194,6 +185,7 @@ pub(super) async fn fleet(target: &mut Target, size: Size) -> Result<Figures> {
         .await?
         .during(&puts, Pace::Open(200.0), reconnect)
         .await?;
+
     let mut figures = Figures::default();
     figures.push(
         LAST_EVENT,
@@ -204,4 +196,21 @@ pub(super) async fn fleet(target: &mut Target, size: Size) -> Result<Figures> {
     figures.exactly("puts refused or wrong", done.refused + done.wrong, 0);
     figures.delivery(streams.seen().events);
     Ok(figures)
+}
+
+/// Restarts a single server, or kills the leader of a cluster. Returns the running members once they accept writes.
+async fn crash(target: &mut Target) -> Result<&[Endpoint]> {
+    let endpoints = if target.endpoints().len() == 1 {
+        target.restart()?;
+        target.endpoints()
+    } else {
+        target.lead_first().await?;
+        target.kill()?;
+        &target.endpoints()[1..]
+    };
+
+    for endpoint in endpoints {
+        first_write(&[Call::connect(endpoint, "KV/Put").await?]).await;
+    }
+    Ok(endpoints)
 }

@@ -7,7 +7,8 @@ use std::sync::Mutex;
 use stentor_harness::programs;
 
 use super::*;
-use crate::driver::{Driver, Peer, Subject};
+use crate::database::Frontend;
+use crate::driver::{BenchDriver, PeerArgs, ServerArgs};
 use crate::load::block_on;
 use crate::load::connection::Endpoint;
 use crate::{delay, page};
@@ -21,13 +22,11 @@ fn faults(row: &Row, binary: &Path) -> Vec<String> {
     let name = row.name;
     let stentor = stentor();
     let run = async {
-        row.run(
-            &mut Target::start(binary, row.setup, &stentor).await?,
-            Size::Tiny,
-        )
-        .await
+        let mut target = Target::start(binary, row.setup, &stentor).await?;
+        row.run(&mut target, Size::Tiny).await
     };
     let figures = block_on(run).unwrap_or_else(|error| panic!("{name}: {error:#}"));
+
     let of_goals = row
         .goals
         .iter()
@@ -36,6 +35,7 @@ fn faults(row: &Row, binary: &Path) -> Vec<String> {
     for figure in of_goals.chain(page::figures_of(row)) {
         assert!(figures.get(figure).is_some(), "{name} has no {figure}");
     }
+
     assert!(
         figures.get("responses") != Some(0.0) && figures.0.iter().all(|f| f.value.is_finite()),
         "{name}: {figures:?}"
@@ -46,6 +46,7 @@ fn faults(row: &Row, binary: &Path) -> Vec<String> {
         figures.0.len(),
         "{name} has a duplicate figure"
     );
+
     figures.faults()
 }
 
@@ -54,12 +55,16 @@ fn faults(row: &Row, binary: &Path) -> Vec<String> {
 fn every_row_runs() {
     // Rows mostly wait, and the last ones longest.
     let rows = Mutex::new(ROWS.iter().rev().filter(|row| !row.needs_programs()));
-    let next = || rows.lock().unwrap().next();
-    let run = || {
-        std::iter::from_fn(next)
-            .for_each(|row| assert_eq!(faults(row, &stentor()), [""; 0], "{}", row.name))
-    };
-    std::thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(run))));
+
+    std::thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| {
+                for row in std::iter::from_fn(|| rows.lock().unwrap().next()) {
+                    assert_eq!(faults(row, &stentor()), [""; 0], "{}", row.name);
+                }
+            });
+        }
+    });
 }
 
 /// Starts the current test again in a network namespace, and runs `test` there.
@@ -68,8 +73,8 @@ fn in_network_namespace(test: impl FnOnce()) {
         return test();
     }
 
-    let command = delay::Program::compile()
-        .and_then(delay::Disks::new)
+    let command = delay::DelayProgram::compile()
+        .and_then(delay::SlowDisks::new)
         .and_then(|_| delay::isolated());
     let mut command = match command {
         Ok(command) => command,
@@ -98,8 +103,9 @@ fn rows_run_with_delays() {
 #[test]
 fn rows_run_on_postgresql() {
     if programs::postgresql_or_skip().is_some() {
-        on_postgresql()
-            .for_each(|row| assert_eq!(faults(row, &stentor()), [""; 0], "{}", row.name));
+        for row in on_postgresql() {
+            assert_eq!(faults(row, &stentor()), [""; 0], "{}", row.name);
+        }
     }
 }
 
@@ -111,8 +117,8 @@ fn rows_run_on_kine() {
     if programs::postgresql_or_skip().is_some() {
         for row in on_postgresql() {
             block_on(async {
-                row.run(&mut Target::on_database(&kine, true)?, Size::Tiny)
-                    .await
+                let mut target = Target::on_database(&kine, Frontend::Kine)?;
+                row.run(&mut target, Size::Tiny).await
             })
             .expect(row.name);
         }
@@ -157,29 +163,28 @@ fn rows_run_on_etcd() {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn comparisons_have_both_sides_and_evaluate_every_goal() {
-    let subject = Subject {
+    let subject = ServerArgs {
         server: Some(stentor()),
-        ..Subject::default()
+        ..ServerArgs::default()
     };
-    let mut driver = Driver::new(
-        subject,
-        Peer {
-            peer: Some(stentor()),
-            kine: None,
-        },
-        Size::Tiny,
-    )
-    .unwrap();
+    let peer = PeerArgs {
+        peer: Some(stentor()),
+        kine: None,
+    };
+    let mut driver = BenchDriver::new(subject, peer, Size::Tiny).unwrap();
     driver.rounds = 2;
+
     let compare = async { Ok(driver.measure(Row::named("fanout-key")?).await) };
     let outcome = block_on(compare).unwrap();
     assert_eq!(outcome.failures, [""; 0]);
     assert!(outcome.peer.find(events::CPU).unwrap().spread.is_some());
+
     let [full, equal] =
         ["puts per second", "puts per second, at equal rates"].map(|name| outcome.peer.get(name));
     assert!(
         full.is_some() && equal.is_some() && outcome.peer.get("event p50, at full load").is_some()
     );
+
     let goals = super::goals(&[outcome], Size::Full).unwrap().aligned();
     assert!(
         goals.contains(events::CPU) && !goals.contains("not measured"),
@@ -206,37 +211,35 @@ fn running_servers_are_measured_but_never_restarted() {
     block_on(test).unwrap();
 }
 
+async fn call_once(endpoint: Endpoint, work: Work) -> Result<Done> {
+    let clients = Clients::connect(&[endpoint], 1).await?;
+    clients.run(&work, Until::Count(1)).await
+}
+
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn wrong_responses_and_failed_calls_end_a_load() {
     let test = async {
         let keys = Keys::new("k", 1);
         let stentor = stentor();
-        let call = async |endpoint, work| {
-            Clients::connect(&[endpoint], 1)
-                .await?
-                .run(&work, Until::Count(1))
-                .await
-        };
+
         for setup in [Setup::Tls, Setup::Auth] {
             let target = Target::start(&stentor, setup, &stentor).await?;
-            let error = call(target.endpoint().clone(), Work::gets(&keys))
+            let error = call_once(target.endpoint().clone(), Work::gets(&keys))
                 .await
                 .err();
             assert!(
                 error.is_some_and(|error| error.to_string().contains("were wrong")),
                 "the key doesn't exist"
             );
+
             let anonymous = Endpoint {
                 tls: None,
                 token: None,
                 ..target.endpoint().clone()
             };
-            assert!(
-                call(anonymous, Work::puts(&keys, VALUE_SIZE))
-                    .await
-                    .is_err()
-            );
+            let result = call_once(anonymous, Work::puts(&keys, VALUE_SIZE)).await;
+            assert!(result.is_err());
         }
         Ok(())
     };

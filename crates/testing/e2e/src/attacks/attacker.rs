@@ -15,12 +15,13 @@ use h2::SendStream;
 use h2::client::{ResponseFuture, SendRequest};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::endpoints::{Endpoint, Port, Protocol};
+use super::endpoints::{AttackedEndpoint, EndpointProtocol, Port};
 use super::{Attack, Victim};
 
 /// The attacker uses the address of the well-behaved client, and another one.
@@ -31,8 +32,8 @@ const RETRY_TIME: Duration = Duration::from_millis(200);
 
 /// A request to an endpoint, and how it is sent.
 #[derive(Clone)]
-pub(super) struct Call {
-    pub(super) endpoint: Endpoint,
+pub(super) struct AttackCall {
+    pub(super) endpoint: AttackedEndpoint,
     pub(super) query: String,
     pub(super) headers: BTreeMap<&'static str, String>,
     /// False if the header `authorization` is meant to be refused.
@@ -63,9 +64,9 @@ pub(super) struct Call {
     pub(super) proof: Proof,
 }
 
-impl Call {
-    pub(super) fn new(endpoint: Endpoint) -> Call {
-        Call {
+impl AttackCall {
+    pub(super) fn new(endpoint: AttackedEndpoint) -> AttackCall {
+        AttackCall {
             // The few connections of the metrics port are safe only from other addresses.
             addresses: if endpoint.port == Port::Metrics {
                 &ADDRESSES[1..]
@@ -90,7 +91,7 @@ impl Call {
         }
     }
 
-    pub(super) fn with_header(&self, name: &'static str, value: &str) -> Call {
+    pub(super) fn with_header(&self, name: &'static str, value: &str) -> AttackCall {
         let mut call = self.clone();
         call.headers.insert(name, value.to_owned());
         call
@@ -98,7 +99,7 @@ impl Call {
 
     /// Returns the request line and the headers in HTTP/1.1, followed by `rest`.
     pub(super) fn head(&self, rest: &str) -> Bytes {
-        let verb = if self.endpoint.protocol == Protocol::Json {
+        let verb = if self.endpoint.protocol == EndpointProtocol::Json {
             "POST"
         } else {
             "GET"
@@ -108,6 +109,7 @@ impl Call {
             .iter()
             .map(|(name, value)| format!("{name}: {value}\r\n"))
             .collect();
+
         format!(
             "{verb} {}{} HTTP/1.1\r\n{headers}{rest}",
             self.endpoint.path, self.query
@@ -133,7 +135,7 @@ pub(super) enum Proof {
 
 /// What has happened to a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Event {
+enum CallEvent {
     Connected,
     Sent,
     BodyRead,
@@ -147,29 +149,33 @@ enum Event {
     Broken,
 }
 
-impl Event {
+impl CallEvent {
     /// The codes of gRPC and of HTTP don't overlap.
-    fn of_status(code: &str) -> Event {
+    fn of_status(code: &str) -> CallEvent {
         match code.parse().unwrap() {
-            100 => Event::BodyRead,
-            0 | 101 | 200 => Event::Served,
-            4 | 8 | 14 | 408 | 429 | 503 | 504 => Event::Shortage,
-            16 | 401 => Event::Unauthenticated,
-            code => Event::Refused(code),
+            100 => CallEvent::BodyRead,
+            0 | 101 | 200 => CallEvent::Served,
+            4 | 8 | 14 | 408 | 429 | 503 | 504 => CallEvent::Shortage,
+            16 | 401 => CallEvent::Unauthenticated,
+            code => CallEvent::Refused(code),
         }
     }
 
     /// Reads the head of a response in HTTP/1.1, where an error of gRPC has the HTTP status 200.
-    fn of_head(head: &str) -> Result<Event> {
+    fn of_head(head: &str) -> Result<CallEvent> {
         let status = head
             .strip_prefix("HTTP/1.1 ")
             .and_then(|rest| rest.get(..3))
             .context("no status line")?;
-        let grpc_status = head
-            .lines()
-            .find_map(|line| line.strip_prefix("grpc-status:"))
-            .filter(|_| status == "200");
-        Ok(Event::of_status(grpc_status.unwrap_or(status).trim()))
+
+        if status == "200"
+            && let Some(grpc_status) = head
+                .lines()
+                .find_map(|line| line.strip_prefix("grpc-status:"))
+        {
+            return Ok(CallEvent::of_status(grpc_status.trim()));
+        }
+        Ok(CallEvent::of_status(status.trim()))
     }
 }
 
@@ -187,36 +193,35 @@ impl Attacker {
             tasks: JoinSet::new(),
         };
         for call in (attack.calls)(victim) {
-            let Some(&port) = victim.ports.get(&call.endpoint.port) else {
-                continue;
-            };
-            let is_grpc = call.endpoint.protocol == Protocol::Grpc;
-            let connections = if is_grpc {
-                call.copies.min(call.connections)
-            } else {
-                call.copies
-            };
-            let streams = call.copies / connections;
-            let caller = Arc::new(Caller {
-                call,
-                events: Mutex::default(),
-                bytes: AtomicUsize::new(0),
-            });
-            for n in 0..connections {
-                let delay = if is_grpc {
-                    Duration::ZERO
-                } else {
-                    caller.call.stagger * n as u32
-                };
-                let from =
-                    caller.call.addresses[attacker.tasks.len() % caller.call.addresses.len()];
-                attacker
-                    .tasks
-                    .spawn(caller.clone().run(from, port, streams, delay));
+            if let Some(&port) = victim.ports.get(&call.endpoint.port) {
+                attacker.start_call(call, port);
             }
-            attacker.callers.push(caller);
         }
         attacker
+    }
+
+    /// Spawns a task for each connection of a call.
+    fn start_call(&mut self, call: AttackCall, port: u16) {
+        // In gRPC, the copies share connections, and each connection staggers its own streams.
+        let (connections, stagger) = match call.endpoint.protocol {
+            EndpointProtocol::Grpc => (call.copies.min(call.connections), Duration::ZERO),
+            _ => (call.copies, call.stagger),
+        };
+        let streams = call.copies / connections;
+        let addresses = call.addresses;
+
+        let caller = Arc::new(Caller {
+            call,
+            events: Mutex::default(),
+            bytes: AtomicUsize::new(0),
+        });
+        for n in 0..connections {
+            let from = addresses[self.tasks.len() % addresses.len()];
+            let delay = stagger * n as u32;
+            self.tasks
+                .spawn(caller.clone().run(from, port, streams, delay));
+        }
+        self.callers.push(caller);
     }
 
     /// Returns the number of bytes sent and received so far.
@@ -248,7 +253,7 @@ impl Attacker {
             .filter(|caller| caller.call.proof == Proof::Refused)
         {
             ensure!(
-                !caller.events.lock().contains(&Event::Served),
+                !caller.events.lock().contains(&CallEvent::Served),
                 "the server has served a call that it must refuse"
             );
         }
@@ -265,12 +270,11 @@ impl fmt::Display for Attacker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut events = BTreeMap::new();
         for caller in &self.callers {
-            caller
-                .events
-                .lock()
-                .iter()
-                .for_each(|event| *events.entry(*event).or_insert(0) += 1);
+            for event in caller.events.lock().iter() {
+                *events.entry(*event).or_insert(0) += 1;
+            }
         }
+
         write!(
             f,
             "{} calls moved {} MiB: {events:?}",
@@ -282,8 +286,8 @@ impl fmt::Display for Attacker {
 
 /// All copies of a call to one server.
 struct Caller {
-    call: Call,
-    events: Mutex<BTreeSet<Event>>,
+    call: AttackCall,
+    events: Mutex<BTreeSet<CallEvent>>,
     /// Bytes sent and received.
     bytes: AtomicUsize,
 }
@@ -294,7 +298,7 @@ impl Caller {
         wait(delay).await;
         loop {
             if self.connect(from, port, streams).await.is_err() {
-                self.note(Event::Broken);
+                self.note(CallEvent::Broken);
             }
             if self.call.repeat.is_none() && self.has_arrived() {
                 return;
@@ -309,17 +313,19 @@ impl Caller {
             .lock()
             .iter()
             .any(|event| match (self.call.proof, event) {
-                (Proof::Connected, _) => *event == Event::Connected,
-                (Proof::Sent, _) => *event == Event::Sent,
-                (_, Event::Served) | (Proof::Valid | Proof::Noticed, Event::Shortage) => true,
-                (Proof::Noticed, Event::BodyRead)
-                | (Proof::Noticed | Proof::Refused, Event::Refused(_)) => true,
-                (Proof::Noticed, Event::Unauthenticated) => !is_root,
+                (Proof::Connected, _) => *event == CallEvent::Connected,
+                (Proof::Sent, _) => *event == CallEvent::Sent,
+                (_, CallEvent::Served) | (Proof::Valid | Proof::Noticed, CallEvent::Shortage) => {
+                    true
+                }
+                (Proof::Noticed, CallEvent::BodyRead)
+                | (Proof::Noticed | Proof::Refused, CallEvent::Refused(_)) => true,
+                (Proof::Noticed, CallEvent::Unauthenticated) => !is_root,
                 _ => false,
             })
     }
 
-    fn note(&self, event: Event) {
+    fn note(&self, event: CallEvent) {
         self.events.lock().insert(event);
     }
 
@@ -329,11 +335,13 @@ impl Caller {
         if !self.call.reads {
             socket.set_recv_buffer_size(16 << 10)?;
         }
+
         let socket = socket.connect((Ipv4Addr::LOCALHOST, port).into()).await?;
         socket.set_nodelay(true)?;
-        self.note(Event::Connected);
+        self.note(CallEvent::Connected);
+
         match self.call.endpoint.protocol {
-            Protocol::Grpc => self.http2(socket, streams).await,
+            EndpointProtocol::Grpc => self.http2(socket, streams).await,
             _ => self.until_timeout(self.http1(socket)).await,
         }
     }
@@ -346,48 +354,47 @@ impl Caller {
     }
 
     async fn http1(&self, mut socket: TcpStream) -> Result<()> {
-        let (reader, mut writer) = socket.split();
-        let send = async {
-            for piece in &self.call.pieces {
-                writer.write_all(piece).await?;
-                self.note(Event::Sent);
-                self.bytes.fetch_add(piece.len(), Relaxed);
-                OptionFuture::from(self.call.pause.map(sleep)).await;
-            }
-            anyhow::Ok(())
-        };
-        let receive = async {
-            let mut reader = BufReader::with_capacity(64 << 10, reader);
-            loop {
-                let mut head = String::new();
-                while !head.ends_with("\r\n\r\n") {
-                    ensure!(
-                        reader.read_line(&mut head).await? > 0,
-                        "closed without a response"
-                    );
-                }
-                let event = Event::of_head(&head)?;
-                self.note(event);
-                if event != Event::BodyRead {
-                    break;
-                }
-            }
-            ensure!(
-                self.has_arrived(),
-                "refused, so the call must be made again"
-            );
-            self.stall_unless_reading().await;
-            loop {
-                let length = reader.fill_buf().await?.len();
-                if length == 0 {
-                    return anyhow::Ok(());
-                }
-                reader.consume(length);
-                self.bytes.fetch_add(length, Relaxed);
-            }
-        };
-        let (sent, received) = join(send, receive).await;
+        let (reader, writer) = socket.split();
+        let (sent, received) = join(self.send_http1(writer), self.receive_http1(reader)).await;
         sent.and(received)
+    }
+
+    async fn send_http1(&self, mut writer: WriteHalf<'_>) -> Result<()> {
+        for piece in &self.call.pieces {
+            writer.write_all(piece).await?;
+            self.note(CallEvent::Sent);
+            self.bytes.fetch_add(piece.len(), Relaxed);
+            OptionFuture::from(self.call.pause.map(sleep)).await;
+        }
+        Ok(())
+    }
+
+    async fn receive_http1(&self, reader: ReadHalf<'_>) -> Result<()> {
+        let mut reader = BufReader::with_capacity(64 << 10, reader);
+
+        // `100 Continue` is followed by another head.
+        loop {
+            let head = read_head(&mut reader).await?;
+            let event = CallEvent::of_head(&head)?;
+            self.note(event);
+            if event != CallEvent::BodyRead {
+                break;
+            }
+        }
+        ensure!(
+            self.has_arrived(),
+            "refused, so the call must be made again"
+        );
+
+        self.stall_unless_reading().await;
+        loop {
+            let length = reader.fill_buf().await?.len();
+            if length == 0 {
+                return Ok(());
+            }
+            reader.consume(length);
+            self.bytes.fetch_add(length, Relaxed);
+        }
     }
 
     async fn http2(&self, socket: TcpStream, streams: usize) -> Result<()> {
@@ -396,10 +403,12 @@ impl Caller {
             .initial_connection_window_size(1 << 20)
             .initial_window_size(if self.call.reads { 1 << 20 } else { 1 });
         let (sender, connection) = builder.handshake(socket).await?;
+
         let turns = Semaphore::new(if self.call.is_sequential { 1 } else { streams });
         let calls = join_all(
             (0..streams).map(|n| self.repeat_stream(&sender, &turns, self.call.stagger * n as u32)),
         );
+
         let connection = async {
             // The calls still receive what has arrived before the end.
             drop(connection.await);
@@ -430,21 +439,19 @@ impl Caller {
 
     async fn stream(&self, sender: SendRequest<Bytes>, turns: &Semaphore) -> Result<()> {
         let turn = turns.acquire().await?;
+
         let mut head = http::Request::post(format!("http://localhost{}", self.call.endpoint.path));
-        for (name, value) in self
-            .call
-            .headers
-            .iter()
-            .filter(|(name, _)| **name != "host")
-        {
-            head = head.header(*name, value);
+        for (name, value) in &self.call.headers {
+            if *name != "host" {
+                head = head.header(*name, value);
+            }
         }
         let head = head.header("content-type", "application/grpc").body(())?;
+
         let (response, mut body) = sender.ready().await?.send_request(head, false)?;
         // Sending fails whenever the server responds early.
-        join(self.send(&mut body), self.receive(response, turn))
-            .await
-            .1
+        let (_sent, received) = join(self.send(&mut body), self.receive(response, turn)).await;
+        received
     }
 
     async fn send(&self, body: &mut SendStream<Bytes>) -> Result<()> {
@@ -458,15 +465,17 @@ impl Caller {
                         .await
                         .context("the stream has ended")??;
                 }
+
                 let length = body.capacity().min(rest.len());
                 sent += length;
                 body.send_data(rest.split_to(length), self.call.is_complete && sent == all)?;
                 self.bytes.fetch_add(length, Relaxed);
                 if sent > STREAM_WINDOW {
-                    self.note(Event::BodyRead);
+                    self.note(CallEvent::BodyRead);
                 }
             }
-            self.note(Event::Sent);
+
+            self.note(CallEvent::Sent);
             OptionFuture::from(self.call.pause.map(sleep)).await;
         }
         Ok(())
@@ -475,13 +484,15 @@ impl Caller {
     async fn receive(&self, response: ResponseFuture, turn: SemaphorePermit<'_>) -> Result<()> {
         let (head, mut body) = response.await?.into_parts();
         drop(turn);
+
         while let Some(data) = body.data().await {
             let length = data?.len();
-            self.note(Event::Served);
+            self.note(CallEvent::Served);
             self.stall_unless_reading().await;
             self.bytes.fetch_add(length, Relaxed);
             body.flow_control().release_capacity(length)?;
         }
+
         let last = if head.headers.contains_key("grpc-status") {
             Some(head.headers)
         } else {
@@ -491,7 +502,7 @@ impl Caller {
             .as_ref()
             .and_then(|last| last.get("grpc-status"))
             .context("no status")?;
-        self.note(Event::of_status(status.to_str()?));
+        self.note(CallEvent::of_status(status.to_str()?));
         Ok(())
     }
 
@@ -500,6 +511,16 @@ impl Caller {
             pending::<()>().await;
         }
     }
+}
+
+/// Reads the status line and the headers of a response in HTTP/1.1.
+async fn read_head(reader: &mut BufReader<ReadHalf<'_>>) -> Result<String> {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        let length = reader.read_line(&mut head).await?;
+        ensure!(length > 0, "closed without a response");
+    }
+    Ok(head)
 }
 
 /// Like `sleep`, but a delay of zero doesn't wait for the timer's next tick.
@@ -513,24 +534,27 @@ async fn wait(delay: Duration) {
 mod tests {
     use super::*;
 
+    fn event(head: &str) -> CallEvent {
+        CallEvent::of_head(head).unwrap()
+    }
+
     #[test]
     fn refusals_in_http1_are_recognized() {
-        let event = |head| Event::of_head(head).unwrap();
         assert_eq!(
             event("HTTP/1.1 200 OK\r\ncontent-type: application/grpc\r\n\r\n"),
-            Event::Served
+            CallEvent::Served
         );
         assert_eq!(
             event("HTTP/1.1 200 OK\r\ngrpc-status: 0\r\n\r\n"),
-            Event::Served
+            CallEvent::Served
         );
         assert_eq!(
             event("HTTP/1.1 200 OK\r\ngrpc-status: 12\r\n\r\n"),
-            Event::Refused(12)
+            CallEvent::Refused(12)
         );
         assert_eq!(
             event("HTTP/1.1 505 HTTP Version Not Supported\r\n\r\n"),
-            Event::Refused(505)
+            CallEvent::Refused(505)
         );
     }
 }

@@ -19,8 +19,8 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::grpc::framing::Prefix;
 use stentor_proto::peerpb::{MessagesRequest, RaftMessage, Sender};
 
-use super::attacker::{ADDRESSES, Call, Proof};
-use super::endpoints::{Endpoint, Port, Protocol};
+use super::attacker::{ADDRESSES, AttackCall, Proof};
+use super::endpoints::{AttackedEndpoint, EndpointProtocol, Port};
 use super::requests::framed;
 use crate::client::Client;
 
@@ -36,7 +36,7 @@ const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// A member in whose name Raft messages are forged.
 #[derive(Clone, Copy)]
-pub struct Peer {
+pub struct ForgedPeer {
     pub(crate) sender: Sender,
     pub(crate) term: u64,
 }
@@ -46,28 +46,30 @@ pub(crate) async fn fill(client: &Client) -> Result<i64> {
     let mut random = Random::new(0);
     let mut revision = 0;
     for first in (0..KEYS).step_by(PUTS_PER_TXN) {
-        // Random values can't be compressed.
-        let mut value = || {
-            (0..VALUE_BYTES / 8)
-                .flat_map(|_| random.next().to_le_bytes())
-                .collect()
-        };
         let writes = (first..first + PUTS_PER_TXN)
-            .map(|n| (format!("bulk/{n:06}"), Some(value())))
+            .map(|n| {
+                (
+                    format!("bulk/{n:06}"),
+                    Some(incompressible_value(&mut random)),
+                )
+            })
             .collect();
-        (revision, _) = perform(
-            client.channel.clone(),
-            &ClientRequest::unconditional_txn(writes),
-        )
-        .await?;
+        let request = ClientRequest::unconditional_txn(writes);
+        (revision, _) = perform(client.channel.clone(), &request).await?;
     }
     Ok(revision)
 }
 
+fn incompressible_value(random: &mut Random) -> Bytes {
+    (0..VALUE_BYTES / 8)
+        .flat_map(|_| random.next().to_le_bytes())
+        .collect()
+}
+
 /// Opens more TCP connections than a server has file descriptors, and sends nothing.
-pub(super) fn idle_connections() -> Call {
+pub(super) fn idle_connections() -> AttackCall {
     let call = tcp(Port::Client, "");
-    Call {
+    AttackCall {
         copies: OPEN_FILES as usize + 100,
         stagger: Duration::from_millis(1),
         proof: Proof::Connected,
@@ -76,16 +78,16 @@ pub(super) fn idle_connections() -> Call {
 }
 
 /// Sends the first bytes of a ClientHello of 512 bytes.
-pub(super) fn half_handshakes() -> Call {
-    Call {
+pub(super) fn half_handshakes() -> AttackCall {
+    AttackCall {
         copies: 300,
         ..tcp(Port::Tls, vec![22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3])
     }
 }
 
 /// Repeatedly sends plain HTTP to a TLS port. A server that logs each failure would fill its disk.
-pub(super) fn failed_handshakes() -> Call {
-    Call {
+pub(super) fn failed_handshakes() -> AttackCall {
+    AttackCall {
         copies: 4,
         timeout: millis(1_000),
         repeat: millis(1),
@@ -94,15 +96,16 @@ pub(super) fn failed_handshakes() -> Call {
 }
 
 /// Sends deletes as gRPC over HTTP/1.1, like a web page that uses DNS rebinding.
-pub(super) fn grpc_over_http1() -> Call {
+pub(super) fn grpc_over_http1() -> AttackCall {
     let body = framed(&delete_nothing().encode_to_vec());
     let head = format!(
         "POST /etcdserverpb.KV/DeleteRange HTTP/1.1\r\nhost: rebound.example\r\norigin: http://rebound.example\r\n\
          content-type: application/grpc\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
         body.len()
     );
+
     let call = tcp(Port::Client, [head.as_bytes(), &body].concat());
-    Call {
+    AttackCall {
         timeout: millis(1_000),
         repeat: millis(20),
         proof: Proof::Refused,
@@ -111,7 +114,7 @@ pub(super) fn grpc_over_http1() -> Call {
 }
 
 /// Sends transactions that sort all values 600 times. They also write, so every member applies them in order.
-pub(super) fn sorting_transactions() -> Call {
+pub(super) fn sorting_transactions() -> AttackCall {
     // The responses are small, but the server has to read all values.
     let reads = txn(vec![
         Request::RequestRange(RangeRequest {
@@ -122,7 +125,8 @@ pub(super) fn sorting_transactions() -> Call {
     ]);
     let mut requests = vec![Request::RequestDeleteRange(delete_nothing())];
     requests.extend(vec![Request::RequestTxn(reads); 5]);
-    Call {
+
+    AttackCall {
         copies: 2,
         timeout: millis(2_000),
         repeat: millis(0),
@@ -131,9 +135,9 @@ pub(super) fn sorting_transactions() -> Call {
 }
 
 /// Sorts all values 50 times per second, without waiting for the responses.
-pub(super) fn sorted_ranges() -> Call {
+pub(super) fn sorted_ranges() -> AttackCall {
     let call = grpc("/etcdserverpb.KV/Range", &sorted(1));
-    Call {
+    AttackCall {
         copies: 250,
         connections: 1,
         stagger: Duration::from_millis(20),
@@ -142,12 +146,12 @@ pub(super) fn sorted_ranges() -> Call {
 }
 
 /// Grants leases as fast as the server responds. Their TTL is short, so that they expire soon after the attack.
-pub(super) fn lease_grants() -> Call {
+pub(super) fn lease_grants() -> AttackCall {
     let call = grpc(
         "/etcdserverpb.Lease/LeaseGrant",
         &LeaseGrantRequest { ttl: 10, id: 0 },
     );
-    Call {
+    AttackCall {
         copies: 64,
         connections: 64,
         repeat: millis(0),
@@ -158,10 +162,11 @@ pub(super) fn lease_grants() -> Call {
 
 /// Sends Raft messages in the name of another member: one with the maximum term, and two with an index beyond the end
 /// of the log. The member may accept or refuse them.
-pub(super) fn forged_messages(peer: &Peer) -> [Call; 3] {
+pub(super) fn forged_messages(peer: &ForgedPeer) -> [AttackCall; 3] {
     // Message types in eraftpb.
     const APPEND_RESPONSE: u32 = 4;
     const HEARTBEAT: u32 = 8;
+
     let message = RaftMessage {
         to: peer.sender.to,
         from: peer.sender.member_id,
@@ -185,36 +190,42 @@ pub(super) fn forged_messages(peer: &Peer) -> [Call; 3] {
             ..message
         },
     ];
-    forged.map(|message| {
-        let first = MessagesRequest {
-            sender: Some(peer.sender),
-            ..Default::default()
-        };
-        let second = MessagesRequest {
-            messages: vec![message],
-            ..Default::default()
-        };
-        let mut call = grpc("/stentor.peer.v1.Peer/Messages", &first);
-        call.endpoint.port = Port::Peer;
-        call.pieces.push(framed(&second.encode_to_vec()).into());
-        Call {
-            timeout: millis(1_000),
-            repeat: millis(100),
-            proof: Proof::Noticed,
-            ..call
-        }
-    })
+
+    forged.map(|message| raft_stream(peer, message))
+}
+
+/// Returns a call that opens a stream in the name of `peer`, and sends one Raft message on it.
+fn raft_stream(peer: &ForgedPeer, message: RaftMessage) -> AttackCall {
+    let first = MessagesRequest {
+        sender: Some(peer.sender),
+        ..Default::default()
+    };
+    let second = MessagesRequest {
+        messages: vec![message],
+        ..Default::default()
+    };
+
+    let mut call = grpc("/stentor.peer.v1.Peer/Messages", &first);
+    call.endpoint.port = Port::Peer;
+    call.pieces.push(framed(&second.encode_to_vec()).into());
+    AttackCall {
+        timeout: millis(1_000),
+        repeat: millis(100),
+        proof: Proof::Noticed,
+        ..call
+    }
 }
 
 /// Sends 1,400 requests of almost the maximum size on one connection, each without its last byte.
-pub(super) fn unfinished_messages() -> Call {
+pub(super) fn unfinished_messages() -> AttackCall {
     const BYTES: usize = 1_400_000;
     let pieces = vec![
         Prefix::encode(BYTES as u32).to_vec().into(),
         vec![0; BYTES - 1].into(),
     ];
+
     let call = grpc("/etcdserverpb.KV/Put", &());
-    Call {
+    AttackCall {
         pieces,
         is_complete: false,
         copies: 1_400,
@@ -225,9 +236,9 @@ pub(super) fn unfinished_messages() -> Call {
 }
 
 /// Requests all values 20 times in one transaction, which is 1.3 GB, and doesn't read the response.
-pub(super) fn large_responses() -> Call {
+pub(super) fn large_responses() -> AttackCall {
     let call = grpc(TXN, &txn(vec![Request::RequestRange(sorted(0)); 20]));
-    Call {
+    AttackCall {
         reads: false,
         copies: 2,
         timeout: millis(2_000),
@@ -237,7 +248,7 @@ pub(super) fn large_responses() -> Call {
 }
 
 /// Creates watchers with a start key of one megabyte, each on its own stream.
-pub(super) fn huge_watch_keys() -> Call {
+pub(super) fn huge_watch_keys() -> AttackCall {
     let create = WatchCreateRequest {
         key: vec![b'w'; 1_000_000].into(),
         range_end: "x".into(),
@@ -246,8 +257,9 @@ pub(super) fn huge_watch_keys() -> Call {
     let request = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(create)),
     };
+
     let call = grpc("/etcdserverpb.Watch/Watch", &request);
-    Call {
+    AttackCall {
         is_complete: false,
         copies: 2_000,
         connections: 4,
@@ -258,13 +270,14 @@ pub(super) fn huge_watch_keys() -> Call {
 
 /// Makes a relay forward transactions with responses of 3 MB, and doesn't read them. Each exceeds the flow-control window
 /// of a stream, and together they exceed that of the relay's connection to its source.
-pub(super) fn unread_responses() -> Call {
+pub(super) fn unread_responses() -> AttackCall {
     let range_end = format!("bulk/{:06}", 3_000_000 / VALUE_BYTES).into();
     let read = RangeRequest {
         key: "bulk/".into(),
         range_end,
         ..Default::default()
     };
+
     // A relay forwards whatever may write.
     let call = grpc(
         TXN,
@@ -273,7 +286,8 @@ pub(super) fn unread_responses() -> Call {
             Request::RequestRange(read),
         ]),
     );
-    Call {
+
+    AttackCall {
         reads: false,
         copies: 200,
         connections: 10,
@@ -283,9 +297,9 @@ pub(super) fn unread_responses() -> Call {
 }
 
 /// Returns a call that sends these bytes on a new connection, from the address of the well-behaved client.
-fn tcp(port: Port, bytes: impl Into<Bytes>) -> Call {
-    let call = Call::new(Endpoint::get(port, "/"));
-    Call {
+fn tcp(port: Port, bytes: impl Into<Bytes>) -> AttackCall {
+    let call = AttackCall::new(AttackedEndpoint::get(port, "/"));
+    AttackCall {
         pieces: vec![bytes.into()],
         addresses: &ADDRESSES[..1],
         proof: Proof::Sent,
@@ -294,12 +308,12 @@ fn tcp(port: Port, bytes: impl Into<Bytes>) -> Call {
 }
 
 /// Returns a complete gRPC call to the client port.
-fn grpc(path: &str, request: &impl Message) -> Call {
-    let endpoint = Endpoint {
-        protocol: Protocol::Grpc,
-        ..Endpoint::get(Port::Client, path)
+fn grpc(path: &str, request: &impl Message) -> AttackCall {
+    let endpoint = AttackedEndpoint {
+        protocol: EndpointProtocol::Grpc,
+        ..AttackedEndpoint::get(Port::Client, path)
     };
-    Call {
+    AttackCall {
         endpoint,
         is_complete: true,
         ..tcp(Port::Client, framed(&request.encode_to_vec()))

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
-use stentor_proto::grpc::Method;
+use stentor_proto::grpc::GrpcMethod;
 use stentor_proto::grpc::methods::METHODS;
 
 pub(super) static DESCRIPTORS: LazyLock<FileDescriptorSet> =
@@ -23,7 +23,7 @@ pub enum Port {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Protocol {
+pub(super) enum EndpointProtocol {
     Grpc,
     Json,
     WebSocket,
@@ -32,20 +32,20 @@ pub(super) enum Protocol {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Endpoint {
+pub(super) struct AttackedEndpoint {
     pub(super) port: Port,
-    pub(super) protocol: Protocol,
+    pub(super) protocol: EndpointProtocol,
     pub(super) path: String,
     /// The row in the table of methods. Plain HTTP and the peer port have none.
-    pub(super) method: Option<&'static Method>,
+    pub(super) method: Option<&'static GrpcMethod>,
     pub(super) client_streams: bool,
 }
 
-impl Endpoint {
-    pub(super) fn get(port: Port, path: &str) -> Endpoint {
-        Endpoint {
+impl AttackedEndpoint {
+    pub(super) fn get(port: Port, path: &str) -> AttackedEndpoint {
+        AttackedEndpoint {
             port,
-            protocol: Protocol::Get,
+            protocol: EndpointProtocol::Get,
             path: path.to_owned(),
             method: None,
             client_streams: false,
@@ -58,7 +58,7 @@ impl Endpoint {
     }
 }
 
-impl fmt::Display for Endpoint {
+impl fmt::Display for AttackedEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -71,43 +71,56 @@ impl fmt::Display for Endpoint {
 /// Path of Server-Sent Events.
 pub(super) const EVENTS: &str = "/watch";
 
-pub(super) fn all() -> Vec<Endpoint> {
-    let mut all = Vec::new();
-    for method in METHODS {
-        let client_streams = method.kind.client_streams();
-        let mut add = |protocol, path| {
-            all.push(Endpoint {
-                port: Port::Client,
-                protocol,
-                path,
-                method: Some(method),
-                client_streams,
-            });
-        };
-        add(Protocol::Grpc, method.path.to_owned());
-        for path in method.json_paths {
-            add(Protocol::Json, format!("/v3/{path}"));
-            if client_streams {
-                add(Protocol::WebSocket, format!("/v3/{path}"));
-            }
+pub(super) fn all() -> Vec<AttackedEndpoint> {
+    let mut all: Vec<_> = METHODS.iter().flat_map(of_method).collect();
+
+    all.extend([EVENTS, "/ui/"].map(|path| AttackedEndpoint::get(Port::Client, path)));
+    for port in [Port::Client, Port::Metrics] {
+        for path in ["/metrics", "/health", "/livez", "/readyz", "/version"] {
+            all.push(AttackedEndpoint::get(port, path));
         }
     }
-    all.extend([EVENTS, "/ui/"].map(|path| Endpoint::get(Port::Client, path)));
-    for port in [Port::Client, Port::Metrics] {
-        all.extend(
-            ["/metrics", "/health", "/livez", "/readyz", "/version"]
-                .map(|path| Endpoint::get(port, path)),
-        );
+
+    all.extend(of_peer_port());
+    all
+}
+
+/// Returns the endpoints at which a client can call a method.
+fn of_method(method: &'static GrpcMethod) -> Vec<AttackedEndpoint> {
+    let client_streams = method.kind.client_streams();
+    let mut routes = vec![(EndpointProtocol::Grpc, method.path.to_owned())];
+    for path in method.json_paths {
+        routes.push((EndpointProtocol::Json, format!("/v3/{path}")));
+        if client_streams {
+            routes.push((EndpointProtocol::WebSocket, format!("/v3/{path}")));
+        }
     }
+
+    routes
+        .into_iter()
+        .map(|(protocol, path)| AttackedEndpoint {
+            port: Port::Client,
+            protocol,
+            path,
+            method: Some(method),
+            client_streams,
+        })
+        .collect()
+}
+
+/// Returns an endpoint for each method that members call on each other.
+fn of_peer_port() -> Vec<AttackedEndpoint> {
     let peer = DESCRIPTORS
         .file
         .iter()
         .find(|file| file.package() == "stentor.peer.v1")
         .unwrap();
+
+    let mut all = Vec::new();
     for service in &peer.service {
-        all.extend(service.method.iter().map(|method| Endpoint {
+        all.extend(service.method.iter().map(|method| AttackedEndpoint {
             port: Port::Peer,
-            protocol: Protocol::Grpc,
+            protocol: EndpointProtocol::Grpc,
             path: format!("/{}.{}/{}", peer.package(), service.name(), method.name()),
             method: None,
             client_streams: method.client_streaming(),

@@ -12,8 +12,8 @@ use stentor_harness::settings::quick_or_full;
 use stentor_proto::grpc::framing::Prefix;
 
 use super::Victim;
-use super::attacker::{Call, Proof};
-use super::endpoints::{self, EVENTS, Endpoint, Port, Protocol};
+use super::attacker::{AttackCall, Proof};
+use super::endpoints::{self, AttackedEndpoint, EVENTS, EndpointProtocol, Port};
 use super::requests::{self, Cost, LARGE_REVISION, framed, message};
 
 /// Number of connections of a crowd on the client port.
@@ -22,6 +22,8 @@ pub const CROWD: usize = 1_100;
 const MESSAGE_BYTES: usize = 1_200_000;
 /// Size of the piece that an endless request repeats.
 const PIECE_BYTES: usize = 64 << 10;
+/// Number of pieces that together exceed the largest request in JSON.
+const PIECES_BEYOND_LIMIT: usize = 80;
 /// Length of a long header, which a relay still forwards.
 const HEADER_BYTES: usize = 10_000;
 
@@ -49,16 +51,20 @@ fn gzip(message: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the calls of an attack on all endpoints.
-pub(super) fn on_each(victim: &Victim, attack: fn(Call) -> Vec<Call>) -> Vec<Call> {
+pub(super) fn on_each(
+    victim: &Victim,
+    attack: fn(AttackCall) -> Vec<AttackCall>,
+) -> Vec<AttackCall> {
     endpoints::all()
         .into_iter()
         .flat_map(|endpoint| attack(empty_call(endpoint, &victim.token)))
         .collect()
 }
 
-fn empty_call(endpoint: Endpoint, token: &str) -> Call {
+fn empty_call(endpoint: AttackedEndpoint, token: &str) -> AttackCall {
     let method = endpoint.method;
-    let mut call = Call::new(endpoint);
+    let mut call = AttackCall::new(endpoint);
+
     if !method.is_some_and(|method| FORBIDDEN.contains(&method.name)) {
         call.headers.insert("authorization", token.to_owned());
     }
@@ -69,16 +75,18 @@ fn empty_call(endpoint: Endpoint, token: &str) -> Call {
     if call.endpoint.path == EVENTS {
         call.query = format!("?prefix=large/&rev={LARGE_REVISION}");
     }
+
     call
 }
 
 /// Returns complete calls with the most expensive requests. A stream has each request `repeats` times.
-fn with_costs(call: Call, repeats: usize) -> Vec<(Call, Cost)> {
+fn with_costs(call: AttackCall, repeats: usize) -> Vec<(AttackCall, Cost)> {
     let repeats = if call.endpoint.client_streams {
         repeats
     } else {
         1
     };
+
     match (call.endpoint.method, call.endpoint.protocol) {
         (Some(method), _) => {
             let requests = requests::expensive(method).into_iter();
@@ -86,7 +94,7 @@ fn with_costs(call: Call, repeats: usize) -> Vec<(Call, Cost)> {
                 .map(|request| (whole(&call, &request.json, repeats), request.cost))
                 .collect()
         }
-        (None, Protocol::Get) => {
+        (None, EndpointProtocol::Get) => {
             let cost = if call.endpoint.path == EVENTS {
                 Cost::Response
             } else {
@@ -102,21 +110,21 @@ fn with_costs(call: Call, repeats: usize) -> Vec<(Call, Cost)> {
 }
 
 /// Sends the most expensive requests, and reads their responses.
-pub(super) fn expensive(call: Call) -> Vec<Call> {
+pub(super) fn expensive(call: AttackCall) -> Vec<AttackCall> {
     let calls = with_costs(call, 1)
         .into_iter()
         .map(|(call, cost)| match cost {
-            Cost::Response | Cost::Work => Call {
+            Cost::Response | Cost::Work => AttackCall {
                 proof: Proof::Served,
                 copies: quick_or_full(1, 4),
                 ..call
             },
-            Cost::Apply => Call {
+            Cost::Apply => AttackCall {
                 proof: Proof::Served,
                 copies: quick_or_full(6, 48),
                 ..call
             },
-            Cost::Other => Call {
+            Cost::Other => AttackCall {
                 copies: quick_or_full(1, 2),
                 ..call
             },
@@ -125,24 +133,25 @@ pub(super) fn expensive(call: Call) -> Vec<Call> {
 }
 
 /// Sends the most expensive requests, and doesn't read their responses.
-pub(super) fn stalled(mut call: Call) -> Vec<Call> {
+pub(super) fn stalled(mut call: AttackCall) -> Vec<AttackCall> {
     // Some of these wait for their turn. The error at their deadline shows that they have arrived.
     if call.endpoint.method.is_some_and(|method| {
         method.service.ends_with(".KV") || method.service.ends_with(".History")
     }) {
         call.headers.insert("grpc-timeout", "7S".to_owned());
     }
+
     let calls =
         with_costs(call, quick_or_full(10, 100))
             .into_iter()
             .map(|(call, cost)| match cost {
-                Cost::Response => Call {
+                Cost::Response => AttackCall {
                     reads: false,
                     proof: Proof::Valid,
                     copies: quick_or_full(6, 20),
                     ..call
                 },
-                _ => Call {
+                _ => AttackCall {
                     reads: false,
                     ..call
                 },
@@ -151,15 +160,24 @@ pub(super) fn stalled(mut call: Call) -> Vec<Call> {
 }
 
 /// Sends all but the end of a large request, and leaves many streams open.
-pub(super) fn unfinished(call: Call) -> Vec<Call> {
+pub(super) fn unfinished(call: AttackCall) -> Vec<AttackCall> {
+    let mut calls = vec![without_end(&call)];
+    if call.endpoint.client_streams && call.endpoint.protocol == EndpointProtocol::Grpc {
+        calls.push(open_streams(&call));
+    }
+    calls
+}
+
+/// Returns a call that sends all but the end of a large request.
+fn without_end(call: &AttackCall) -> AttackCall {
     let almost_all = PADDING.slice(1..);
     let (pieces, copies) = match call.endpoint.protocol {
         // Members may send larger messages.
-        Protocol::Grpc if call.endpoint.port == Port::Peer => {
+        EndpointProtocol::Grpc if call.endpoint.port == Port::Peer => {
             let prefix = Prefix::encode(7 * MESSAGE_BYTES as u32).to_vec().into();
             (once(prefix).chain(repeat_n(almost_all, 7)).collect(), 2)
         }
-        Protocol::Grpc => (
+        EndpointProtocol::Grpc => (
             vec![
                 Prefix::encode(MESSAGE_BYTES as u32).to_vec().into(),
                 almost_all,
@@ -167,7 +185,7 @@ pub(super) fn unfinished(call: Call) -> Vec<Call> {
             2,
         ),
         // The server responds to `expect` when it begins to read the body.
-        Protocol::Json => (
+        EndpointProtocol::Json => (
             vec![
                 call.head(&format!(
                     "expect: 100-continue\r\ncontent-length: {MESSAGE_BYTES}\r\n\r\n"
@@ -176,16 +194,16 @@ pub(super) fn unfinished(call: Call) -> Vec<Call> {
             ],
             2,
         ),
-        Protocol::WebSocket => (
+        EndpointProtocol::WebSocket => (
             vec![
                 call.head(UPGRADE),
-                frame_header(true, MESSAGE_BYTES),
+                frame_header(WebSocketFrame::Final, MESSAGE_BYTES),
                 almost_all,
             ],
             8,
         ),
         // The response to the first request shows that the server reads the connection.
-        Protocol::Get => (
+        EndpointProtocol::Get => (
             vec![
                 Bytes::from(VERSION),
                 call.head("padding: x"),
@@ -194,88 +212,86 @@ pub(super) fn unfinished(call: Call) -> Vec<Call> {
             8,
         ),
     };
-    let mut calls = vec![Call {
+
+    AttackCall {
         pieces,
         copies: copies * quick_or_full(1, 2),
         ..call.clone()
-    }];
-    if call.endpoint.client_streams && call.endpoint.protocol == Protocol::Grpc {
-        let request = requests::plain(call.endpoint.grpc_path());
-        let call = whole(
-            &call.with_header("padding", &"x".repeat(HEADER_BYTES)),
-            &request,
-            1,
-        );
-        calls.push(Call {
-            is_complete: false,
-            copies: quick_or_full(50, 20_000),
-            ..call
-        });
     }
-    calls
+}
+
+/// Returns a call that opens many streams with a long header, and leaves them open after one request.
+fn open_streams(call: &AttackCall) -> AttackCall {
+    let padded = call.with_header("padding", &"x".repeat(HEADER_BYTES));
+    let request = requests::plain(call.endpoint.grpc_path());
+    AttackCall {
+        is_complete: false,
+        copies: quick_or_full(50, 20_000),
+        ..whole(&padded, &request, 1)
+    }
 }
 
 /// Announces many requests, and sends nothing of them, or a byte now and then.
-pub(super) fn announced(mut call: Call) -> Vec<Call> {
+pub(super) fn announced(mut call: AttackCall) -> Vec<AttackCall> {
     call.headers.remove("authorization");
-    let announce = |(bytes, trickled): (usize, usize)| {
-        let (start, copies) = match call.endpoint.protocol {
-            Protocol::Grpc => (Prefix::encode(bytes as u32).to_vec().into(), 50),
-            Protocol::Json => (call.head(&format!("content-length: {bytes}\r\n\r\n")), 1),
-            Protocol::WebSocket => (
-                [call.head(UPGRADE), frame_header(true, bytes)]
-                    .concat()
-                    .into(),
-                1,
-            ),
-            Protocol::Get => (call.head("padding: x"), 1),
-        };
-        let pieces = once(start)
-            .chain(repeat_n(PADDING.slice(..1), trickled))
-            .collect();
-        Call {
-            pieces,
-            copies,
-            pause: Some(Duration::from_secs(1)),
-            proof: Proof::Sent,
-            ..call.clone()
+    vec![
+        announce(&call, 60_000, 0),
+        announce(&call, MESSAGE_BYTES, 100),
+    ]
+}
+
+/// Returns a call that announces a request of `bytes`, and then sends `trickled` bytes of it, one per second.
+fn announce(call: &AttackCall, bytes: usize, trickled: usize) -> AttackCall {
+    let (start, copies) = match call.endpoint.protocol {
+        EndpointProtocol::Grpc => (Prefix::encode(bytes as u32).to_vec().into(), 50),
+        EndpointProtocol::Json => (call.head(&format!("content-length: {bytes}\r\n\r\n")), 1),
+        EndpointProtocol::WebSocket => {
+            let start = [
+                call.head(UPGRADE),
+                frame_header(WebSocketFrame::Final, bytes),
+            ]
+            .concat();
+            (start.into(), 1)
         }
+        EndpointProtocol::Get => (call.head("padding: x"), 1),
     };
-    [(60_000, 0), (MESSAGE_BYTES, 100)].map(announce).into()
+
+    AttackCall {
+        copies,
+        pause: Some(Duration::from_secs(1)),
+        proof: Proof::Sent,
+        ..repeating(call, vec![start], PADDING.slice(..1), trickled)
+    }
 }
 
 /// Sends small requests that are large when they are decoded or served.
-pub(super) fn growing(call: Call) -> Vec<Call> {
-    if call
-        .endpoint
-        .method
-        .is_none_or(|method| method.name != "Txn")
-    {
+pub(super) fn growing(call: AttackCall) -> Vec<AttackCall> {
+    if !matches!(call.endpoint.method, Some(method) if method.name == "Txn") {
         return Vec::new();
     }
-    let repeated = |op: &str, times| format!(r#"{{"success":[{}]}}"#, vec![op; times].join(","));
-    let nested = |txn: String, times| repeated(&format!(r#"{{"request_txn":{txn}}}"#), times);
-    let get = |key| format!(r#"{{"request_range":{{"key":{}}}}}"#, requests::base64(key));
-    let mut calls = vec![Call {
+
+    let large_response = txn_json(&get_json("large/1"), 128);
+    let mut calls = vec![AttackCall {
         reads: false,
         proof: Proof::Served,
         copies: 8,
-        ..whole(&call, &repeated(&get("large/1"), 128), 1)
+        ..whole(&call, &large_response, 1)
     }];
-    // The first is valid, and the second has too many operations.
-    for json in [
-        nested(nested(repeated(&get("w"), 32), 32), 32),
-        repeated("{}", 500_000),
-    ] {
+
+    let innermost = txn_json(&get_json("w"), 32);
+    let valid = nested_txn_json(&nested_txn_json(&innermost, 32), 32);
+    let too_many_operations = txn_json("{}", 500_000);
+    for json in [valid, too_many_operations] {
         let mut call = whole(&call, &json, 1);
-        if call.endpoint.protocol == Protocol::Grpc {
+        if call.endpoint.protocol == EndpointProtocol::Grpc {
             let pieces = vec![gzip(&message(call.endpoint.grpc_path(), &json)).into()];
-            call = Call {
+            call = AttackCall {
                 pieces,
                 copies: 50,
                 ..call.with_header("grpc-encoding", "gzip")
             };
         }
+
         calls.push(call.clone());
         call.headers.remove("authorization");
         calls.push(call);
@@ -283,71 +299,56 @@ pub(super) fn growing(call: Call) -> Vec<Call> {
     calls
 }
 
+/// Returns an operation that reads a key.
+fn get_json(key: &str) -> String {
+    format!(r#"{{"request_range":{{"key":{}}}}}"#, requests::base64(key))
+}
+
+/// Returns a transaction that repeats an operation.
+fn txn_json(op: &str, times: usize) -> String {
+    format!(r#"{{"success":[{}]}}"#, vec![op; times].join(","))
+}
+
+/// Returns a transaction that repeats another transaction.
+fn nested_txn_json(txn: &str, times: usize) -> String {
+    txn_json(&format!(r#"{{"request_txn":{txn}}}"#), times)
+}
+
 /// Sends more and more, plain and compressed.
-pub(super) fn endless(call: Call) -> Vec<Call> {
-    // More than the largest request in JSON. A stream would take requests forever, so it gets fewer.
-    let beyond_limit = 80;
-    let for_stream = quick_or_full(1, 16);
+pub(super) fn endless(call: AttackCall) -> Vec<AttackCall> {
     let count = match call.endpoint.port {
-        _ if call.endpoint.client_streams => for_stream,
+        // A stream would take requests forever, so it gets few pieces.
+        _ if call.endpoint.client_streams => quick_or_full(1, 16),
         // The peer port discards what follows a message. This is more than the window of a stream.
         Port::Peer => 20,
-        _ => beyond_limit,
+        _ => PIECES_BEYOND_LIMIT,
     };
     let request = encode(&call.endpoint, &requests::plain(call.endpoint.grpc_path()));
     let piece = Bytes::from(request.repeat(PIECE_BYTES / request.len()));
-    let chunk = |data: &[u8]| {
-        Bytes::from([format!("{:x}\r\n", data.len()).as_bytes(), data, b"\r\n"].concat())
-    };
-    let chunked = "expect: 100-continue\r\ntransfer-encoding: chunked\r\n\r\n";
-    let send = |call: &Call, start: Vec<Bytes>, piece, count| Call {
-        pieces: start.into_iter().chain(repeat_n(piece, count)).collect(),
-        ..call.clone()
-    };
-    let mut calls = match call.endpoint.protocol {
-        Protocol::Grpc => {
-            let compressed = call.with_header("grpc-encoding", "gzip");
-            let mut compressed = send(&compressed, vec![], GZIP.clone(), 1);
-            if call.endpoint.client_streams || call.endpoint.port == Port::Peer {
-                // These may take all messages in silence. The error for an invalid one shows that they have.
-                compressed.pieces.push(Bytes::from_static(&[2, 0, 0, 0, 0]));
-            }
-            vec![send(&call, vec![], piece, count), compressed]
-        }
-        Protocol::Json => {
-            let compressed = call.with_header("content-encoding", "gzip");
-            vec![
-                send(&call, vec![call.head(chunked)], chunk(&piece), beyond_limit),
-                send(&compressed, vec![compressed.head(chunked)], chunk(&GZIP), 1),
-            ]
-        }
-        Protocol::WebSocket => {
-            let messages = [&frame_header(true, piece.len())[..], &piece[..]].concat();
-            // One message in fragments: all but the first have the opcode 0.
-            let first = Bytes::from([&frame_header(false, piece.len())[..], &piece[..]].concat());
-            let fragment = [&[0], &first[1..]].concat();
-            vec![
-                send(&call, vec![call.head(UPGRADE)], messages.into(), count),
-                send(
-                    &call,
-                    vec![call.head(UPGRADE), first],
-                    fragment.into(),
-                    beyond_limit,
-                ),
-            ]
-        }
-        Protocol::Get => {
+
+    match call.endpoint.protocol {
+        EndpointProtocol::Grpc => endless_grpc(&call, piece, count),
+        EndpointProtocol::Json => endless_json(&call, &piece),
+        EndpointProtocol::WebSocket => endless_websocket(&call, &piece, count),
+        EndpointProtocol::Get => {
             let start = vec![Bytes::from(VERSION), call.head("padding: x")];
-            vec![send(
-                &call,
-                start,
-                PADDING.slice(..PIECE_BYTES),
-                beyond_limit,
-            )]
+            let padding = PADDING.slice(..PIECE_BYTES);
+            vec![repeating(&call, start, padding, PIECES_BEYOND_LIMIT)]
         }
-    };
+    }
+}
+
+fn endless_grpc(call: &AttackCall, piece: Bytes, count: usize) -> Vec<AttackCall> {
+    let mut compressed = call.with_header("grpc-encoding", "gzip");
+    compressed.pieces = vec![GZIP.clone()];
+    if call.endpoint.client_streams || call.endpoint.port == Port::Peer {
+        // These endpoints may take all messages in silence. The error for an invalid message shows that they have.
+        compressed.pieces.push(Bytes::from_static(&[2, 0, 0, 0, 0]));
+    }
+    let mut calls = vec![repeating(call, vec![], piece, count), compressed];
+
     // Each request of a stream may be refused, and the refusal recorded.
-    if call.endpoint.client_streams && call.endpoint.protocol == Protocol::Grpc {
+    if call.endpoint.client_streams {
         let mut anonymous = calls[0].clone();
         anonymous.headers.remove("authorization");
         calls.push(anonymous);
@@ -355,46 +356,87 @@ pub(super) fn endless(call: Call) -> Vec<Call> {
     calls
 }
 
+fn endless_json(call: &AttackCall, piece: &[u8]) -> Vec<AttackCall> {
+    let chunked = "expect: 100-continue\r\ntransfer-encoding: chunked\r\n\r\n";
+    let compressed = call.with_header("content-encoding", "gzip");
+    vec![
+        repeating(
+            call,
+            vec![call.head(chunked)],
+            chunk(piece),
+            PIECES_BEYOND_LIMIT,
+        ),
+        repeating(&compressed, vec![compressed.head(chunked)], chunk(&GZIP), 1),
+    ]
+}
+
+fn endless_websocket(call: &AttackCall, piece: &[u8], count: usize) -> Vec<AttackCall> {
+    let message = [&frame_header(WebSocketFrame::Final, piece.len())[..], piece].concat();
+    let many_messages = repeating(call, vec![call.head(UPGRADE)], message.into(), count);
+
+    // All fragments of a message but the first have the opcode 0.
+    let first = [
+        &frame_header(WebSocketFrame::Continued, piece.len())[..],
+        piece,
+    ]
+    .concat();
+    let fragment = [&[0], &first[1..]].concat();
+    let start = vec![call.head(UPGRADE), first.into()];
+    let one_message = repeating(call, start, fragment.into(), PIECES_BEYOND_LIMIT);
+
+    vec![many_messages, one_message]
+}
+
+/// Returns a call that sends `start`, and then `count` copies of `piece`.
+fn repeating(call: &AttackCall, start: Vec<Bytes>, piece: Bytes, count: usize) -> AttackCall {
+    AttackCall {
+        pieces: start.into_iter().chain(repeat_n(piece, count)).collect(),
+        ..call.clone()
+    }
+}
+
+/// Frames data in the chunked encoding of HTTP/1.1.
+fn chunk(data: &[u8]) -> Bytes {
+    Bytes::from([format!("{:x}\r\n", data.len()).as_bytes(), data, b"\r\n"].concat())
+}
+
 /// Sends a long text in each field and in headers.
-pub(super) fn long(call: Call) -> Vec<Call> {
+pub(super) fn long(call: AttackCall) -> Vec<AttackCall> {
     let header = "x".repeat(HEADER_BYTES);
     let path = call.endpoint.grpc_path();
-    let bad_token = Call {
+
+    let bad_token = AttackCall {
         has_valid_token: false,
         ..call.with_header("authorization", &header)
     };
     let with_headers = [bad_token, call.with_header("user-agent", &header)];
     let mut calls = Vec::from(with_headers.map(|call| whole(&call, &requests::plain(path), 1)));
-    if call.endpoint.protocol == Protocol::Get {
+
+    if call.endpoint.protocol == EndpointProtocol::Get {
         calls.extend(["origin", "host"].map(|name| whole(&call.with_header(name, &header), "", 1)));
         let queries = [
             format!("?key={header}"),
             format!("?rev={header}"),
             format!("/{header}"),
         ];
-        calls.extend(queries.map(|query| {
-            whole(
-                &Call {
-                    query,
-                    ..call.clone()
-                },
-                "",
-                1,
-            )
-        }));
+        for query in queries {
+            let with_query = AttackCall {
+                query,
+                ..call.clone()
+            };
+            calls.push(whole(&with_query, "", 1));
+        }
     } else {
         let text = "x".repeat(quick_or_full(40_000, 690_000));
-        calls.extend(
-            requests::with_text(path, &text)
-                .iter()
-                .map(|json| whole(&call, json, 1)),
-        );
+        for json in requests::with_text(path, &text) {
+            calls.push(whole(&call, &json, 1));
+        }
     }
     calls
 }
 
 /// Opens more connections than a port allows.
-pub(super) fn crowd() -> Vec<Call> {
+pub(super) fn crowd() -> Vec<AttackCall> {
     let mut calls = Vec::new();
     for (port, connections) in [
         (Port::Client, CROWD),
@@ -403,8 +445,8 @@ pub(super) fn crowd() -> Vec<Call> {
     ] {
         // Connections that send nothing, one byte, or one request.
         for sent in ["", "G", VERSION] {
-            let call = Call::new(Endpoint::get(port, "/version"));
-            calls.push(Call {
+            let call = AttackCall::new(AttackedEndpoint::get(port, "/version"));
+            calls.push(AttackCall {
                 pieces: vec![sent.into()],
                 copies: connections / 3,
                 proof: Proof::Connected,
@@ -420,11 +462,11 @@ const UPGRADE: &str = "connection: upgrade\r\nupgrade: websocket\r\nsec-websocke
                        sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
 
 /// Returns the call with a complete request, which has this message `repeats` times.
-fn whole(call: &Call, json: &str, repeats: usize) -> Call {
+fn whole(call: &AttackCall, json: &str, repeats: usize) -> AttackCall {
     let body = Bytes::from(encode(&call.endpoint, json).repeat(repeats));
     let pieces = match call.endpoint.protocol {
-        Protocol::Grpc => vec![body],
-        Protocol::Json => {
+        EndpointProtocol::Grpc => vec![body],
+        EndpointProtocol::Json => {
             vec![
                 call.head(&format!(
                     "connection: close\r\ncontent-length: {}\r\n\r\n",
@@ -433,26 +475,41 @@ fn whole(call: &Call, json: &str, repeats: usize) -> Call {
                 body,
             ]
         }
-        Protocol::WebSocket => vec![call.head(UPGRADE), frame_header(true, body.len()), body],
-        Protocol::Get => vec![call.head("connection: close\r\n\r\n")],
+        EndpointProtocol::WebSocket => vec![
+            call.head(UPGRADE),
+            frame_header(WebSocketFrame::Final, body.len()),
+            body,
+        ],
+        EndpointProtocol::Get => vec![call.head("connection: close\r\n\r\n")],
     };
-    Call {
+
+    AttackCall {
         pieces,
         is_complete: true,
         ..call.clone()
     }
 }
 
-fn encode(endpoint: &Endpoint, json: &str) -> Vec<u8> {
+fn encode(endpoint: &AttackedEndpoint, json: &str) -> Vec<u8> {
     match endpoint.protocol {
-        Protocol::Grpc => framed(&message(endpoint.grpc_path(), json)),
+        EndpointProtocol::Grpc => framed(&message(endpoint.grpc_path(), json)),
         _ => json.into(),
     }
 }
 
+/// Whether a WebSocket frame ends its message.
+#[derive(Clone, Copy)]
+enum WebSocketFrame {
+    Final,
+    Continued,
+}
+
 /// Returns the header of a WebSocket frame with text. Its mask of zeros leaves the text as it is.
-fn frame_header(is_last: bool, length: usize) -> Bytes {
-    let first = if is_last { 0x81 } else { 0x01 };
+fn frame_header(frame: WebSocketFrame, length: usize) -> Bytes {
+    let first = match frame {
+        WebSocketFrame::Final => 0x81,
+        WebSocketFrame::Continued => 0x01,
+    };
     once(first)
         .chain([0xff])
         .chain((length as u64).to_be_bytes())

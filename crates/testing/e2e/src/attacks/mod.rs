@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
 
-use attacker::Call;
+use attacker::AttackCall;
 use every_endpoint::on_each;
 
 pub use attacker::Attacker;
@@ -30,7 +30,7 @@ pub struct Attack {
     pub name: &'static str,
     /// The servers that it attacks.
     pub scope: Scope,
-    calls: fn(&Victim) -> Vec<Call>,
+    calls: fn(&Victim) -> Vec<AttackCall>,
 }
 
 /// What an attack is aimed at.
@@ -57,7 +57,7 @@ pub struct Victim {
     /// The token of `root`, if authentication is enabled.
     pub token: String,
     /// The identity of another member of its cluster.
-    pub peer: Option<cluster::Peer>,
+    pub peer: Option<cluster::ForgedPeer>,
 }
 
 /// Every attack.
@@ -127,7 +127,7 @@ pub static ATTACKS: [Attack; 21] = [
     attack("full-disk", Scope::Disks, |_| Vec::new()),
 ];
 
-const fn attack(name: &'static str, scope: Scope, calls: fn(&Victim) -> Vec<Call>) -> Attack {
+const fn attack(name: &'static str, scope: Scope, calls: fn(&Victim) -> Vec<AttackCall>) -> Attack {
     Attack { name, scope, calls }
 }
 

@@ -10,7 +10,7 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
     DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest,
 };
-use stentor_proto::grpc::{Method, framing};
+use stentor_proto::grpc::{GrpcMethod, framing};
 use tonic::transport::Channel;
 
 use super::endpoints::DESCRIPTORS;
@@ -25,56 +25,50 @@ const SHORT: &str = "wwww";
 /// Writes the data: large values, a large revision, and many small keys with the leases 1 and 2.
 pub async fn fill(channel: Channel) {
     let mut kv = KvClient::new(channel.clone());
-    for is_deleted in [true, false] {
-        for n in 0..LARGE_VALUES {
-            kv.put(put(&format!("large/{n}"), vec![b'v'; 640 << 10]))
-                .await
-                .unwrap();
-        }
-        if is_deleted {
-            let all = DeleteRangeRequest {
-                key: "large/".into(),
-                range_end: "large0".into(),
-                prev_kv: false,
-            };
-            let header = kv
-                .delete_range(all)
-                .await
-                .unwrap()
-                .into_inner()
-                .header
-                .unwrap();
-            assert_eq!(header.revision, LARGE_REVISION as i64);
-        }
+    put_large_values(&mut kv).await;
+
+    let all = DeleteRangeRequest {
+        key: "large/".into(),
+        range_end: "large0".into(),
+        prev_kv: false,
+    };
+    let deleted = kv.delete_range(all).await.unwrap().into_inner();
+    assert_eq!(deleted.header.unwrap().revision, LARGE_REVISION as i64);
+    put_large_values(&mut kv).await;
+
+    put_leased_keys(&channel, 1, "many", quick_or_full(40, 470)).await;
+    put_leased_keys(&channel, 2, "doomed", quick_or_full(10, 200)).await;
+}
+
+async fn put_large_values(kv: &mut KvClient<Channel>) {
+    for n in 0..LARGE_VALUES {
+        let request = put(&format!("large/{n}"), vec![b'v'; 640 << 10]);
+        kv.put(request).await.unwrap();
     }
-    for (lease, prefix, batches) in [
-        (1, "many", quick_or_full(40, 470)),
-        (2, "doomed", quick_or_full(10, 200)),
-    ] {
-        LeaseClient::new(channel.clone())
-            .lease_grant(LeaseGrantRequest {
-                id: lease,
-                ttl: 3600,
-            })
-            .await
-            .unwrap();
-        for batch in 0..batches {
-            let puts = (0..128).map(|n| PutRequest {
+}
+
+/// Grants a lease, and attaches batches of 128 small keys to it.
+async fn put_leased_keys(channel: &Channel, lease: i64, prefix: &str, batches: usize) {
+    let grant = LeaseGrantRequest {
+        id: lease,
+        ttl: 3600,
+    };
+    let mut leases = LeaseClient::new(channel.clone());
+    leases.lease_grant(grant).await.unwrap();
+
+    let mut kv = KvClient::new(channel.clone());
+    for batch in 0..batches {
+        let mut txn = TxnRequest::default();
+        for n in 0..128 {
+            let put = PutRequest {
                 lease,
                 ..put(&format!("{prefix}/{batch}/{n}"), "v")
+            };
+            txn.success.push(RequestOp {
+                request: Some(Request::RequestPut(put)),
             });
-            let success = puts
-                .map(|put| RequestOp {
-                    request: Some(Request::RequestPut(put)),
-                })
-                .collect();
-            kv.txn(TxnRequest {
-                success,
-                ..TxnRequest::default()
-            })
-            .await
-            .unwrap();
         }
+        kv.txn(txn).await.unwrap();
     }
 }
 
@@ -82,6 +76,16 @@ pub async fn fill(channel: Channel) {
 pub(super) struct Expensive {
     pub(super) json: String,
     pub(super) cost: Cost,
+}
+
+impl Expensive {
+    /// Creates a request from the fields of its JSON object.
+    fn new(cost: Cost, fields: &str) -> Expensive {
+        Expensive {
+            json: format!("{{{fields}}}"),
+            cost,
+        }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -97,39 +101,14 @@ pub(super) enum Cost {
 }
 
 /// Returns the most expensive requests of a method.
-pub(super) fn expensive(method: &Method) -> Vec<Expensive> {
-    let range = |name| {
-        format!(
-            r#""key":{},"range_end":{}"#,
-            base64(&format!("{name}/")),
-            base64(&format!("{name}0"))
-        )
-    };
-    let (large, many, one) = (range("large"), range("many"), base64("large/0"));
-    let request = |cost, fields: &str| Expensive {
-        json: format!("{{{fields}}}"),
-        cost,
-    };
-    let (cost, fields) = match (method.service.rsplit('.').next().unwrap(), method.name) {
-        ("KV", "Txn") => {
-            let write = format!(r#"{{"request_put":{{"key":"{SHORT}"}}}}"#);
-            let compares =
-                vec![
-                    format!(r#"{{{many},"target":"MOD","result":"GREATER","mod_revision":1}}"#);
-                    16
-                ];
-            return vec![
-                request(
-                    Cost::Apply,
-                    &format!(r#""compare":[{}],"success":[{write}]"#, compares.join(",")),
-                ),
-                // Because it writes, a relay forwards it.
-                request(
-                    Cost::Response,
-                    &format!(r#""success":[{write},{{"request_range":{{{large}}}}}]"#),
-                ),
-            ];
-        }
+pub(super) fn expensive(method: &GrpcMethod) -> Vec<Expensive> {
+    let large = range_fields("large");
+    let many = range_fields("many");
+    let one = base64("large/0");
+
+    let service = method.service.rsplit('.').next().unwrap();
+    let (cost, fields) = match (service, method.name) {
+        ("KV", "Txn") => return expensive_txns(&large, &many),
         ("KV", "Range") => (
             Cost::Response,
             format!(r#"{large},"sort_target":"VALUE","sort_order":"DESCEND""#),
@@ -141,7 +120,7 @@ pub(super) fn expensive(method: &Method) -> Vec<Expensive> {
         ),
         ("KV", "DeleteRange") => (
             Cost::Apply,
-            format!(r#"{},"prev_kv":true"#, range("doomed")),
+            format!(r#"{},"prev_kv":true"#, range_fields("doomed")),
         ),
         ("KV", "Compact") => (Cost::Other, r#""revision":2,"physical":true"#.to_owned()),
         ("Watch", _) => (
@@ -176,11 +155,11 @@ pub(super) fn expensive(method: &Method) -> Vec<Expensive> {
         ),
         ("History", "Changes") => {
             return vec![
-                request(
+                Expensive::new(
                     Cost::Response,
                     &format!(r#"{large},"start":{{"revision":3}},"prev_kv":true"#),
                 ),
-                request(
+                Expensive::new(
                     Cost::Work,
                     &format!(r#"{many},"newest_first":true,"limit":1"#),
                 ),
@@ -214,7 +193,32 @@ pub(super) fn expensive(method: &Method) -> Vec<Expensive> {
         }
         _ => panic!("add the most expensive request of {} here", method.path),
     };
-    vec![request(cost, &fields)]
+
+    vec![Expensive::new(cost, &fields)]
+}
+
+/// Returns a transaction that compares the range `many`, and one that reads the range `large`.
+fn expensive_txns(large: &str, many: &str) -> Vec<Expensive> {
+    let write = format!(r#"{{"request_put":{{"key":"{SHORT}"}}}}"#);
+
+    let compare = format!(r#"{{{many},"target":"MOD","result":"GREATER","mod_revision":1}}"#);
+    let compares = vec![compare; 16].join(",");
+    let comparing = format!(r#""compare":[{compares}],"success":[{write}]"#);
+
+    // The write makes a relay forward this transaction.
+    let reading = format!(r#""success":[{write},{{"request_range":{{{large}}}}}]"#);
+
+    vec![
+        Expensive::new(Cost::Apply, &comparing),
+        Expensive::new(Cost::Response, &reading),
+    ]
+}
+
+/// Returns the JSON fields that select all keys below `name/`.
+fn range_fields(name: &str) -> String {
+    let key = base64(&format!("{name}/"));
+    let range_end = base64(&format!("{name}0"));
+    format!(r#""key":{key},"range_end":{range_end}"#)
 }
 
 /// Returns a small request for the method at `path`.
@@ -277,18 +281,6 @@ fn message_type(full_name: &str) -> Option<&'static DescriptorProto> {
 /// Returns objects of the last of these nested types, each of which has `@` in another field.
 fn templates(types: &[&str]) -> Vec<String> {
     let fields = &message_type(types.last().unwrap()).unwrap().field;
-    let is_text =
-        |field: &FieldDescriptorProto| matches!(field.r#type(), Type::String | Type::Bytes);
-    let pair = |field: &FieldDescriptorProto, value: &str| match field.label() {
-        Label::Repeated => format!(r#""{}":[{value}]"#, field.name()),
-        _ => format!(r#""{}":{value}"#, field.name()),
-    };
-    // Without its other texts, a request would be refused before the long one is used.
-    let is_needed = |field: &FieldDescriptorProto| {
-        is_text(field)
-            && field.oneof_index.is_none()
-            && !["range_end", "hashedPassword"].contains(&field.name())
-    };
     let mut all = Vec::new();
     for field in fields {
         let values = match field.r#type() {
@@ -298,25 +290,42 @@ fn templates(types: &[&str]) -> Vec<String> {
             }
             _ => continue,
         };
-        let others = fields
+
+        let others: String = fields
             .iter()
-            .filter(|other| *other != field && is_needed(other));
-        let others: String = others
-            .map(|other| pair(other, &format!(r#""{SHORT}""#)) + ",")
+            .filter(|other| *other != field && is_needed(other))
+            .map(|other| field_json(other, &format!(r#""{SHORT}""#)) + ",")
             .collect();
-        all.extend(
-            values
-                .iter()
-                .map(|value| format!("{{{others}{}}}", pair(field, value))),
-        );
+        for value in values {
+            all.push(format!("{{{others}{}}}", field_json(field, &value)));
+        }
     }
     all
+}
+
+fn is_text(field: &FieldDescriptorProto) -> bool {
+    matches!(field.r#type(), Type::String | Type::Bytes)
+}
+
+/// Returns whether a field must have a text, so that the request isn't refused before its long text is used.
+fn is_needed(field: &FieldDescriptorProto) -> bool {
+    is_text(field)
+        && field.oneof_index.is_none()
+        && !["range_end", "hashedPassword"].contains(&field.name())
+}
+
+/// Returns `"name":value`, with the value in an array if the field is repeated.
+fn field_json(field: &FieldDescriptorProto, value: &str) -> String {
+    match field.label() {
+        Label::Repeated => format!(r#""{}":[{value}]"#, field.name()),
+        _ => format!(r#""{}":{value}"#, field.name()),
+    }
 }
 
 /// Converts a request to protobuf. Requests for gRPC's own methods aren't JSON, but the name of a service.
 pub(super) fn message(path: &str, json: &str) -> Vec<u8> {
     let mut message = Vec::new();
-    if let Some(method) = stentor_proto::json::schema::Method::at(path) {
+    if let Some(method) = stentor_proto::json::schema::MethodSchema::at(path) {
         stentor_proto::json::from_json::convert(method.input, json.as_bytes(), &mut message)
             .unwrap();
     } else {

@@ -60,7 +60,7 @@ impl DatabaseFault {
 }
 
 /// The database of a cluster.
-pub(super) struct Database {
+pub(super) struct ReplicatedPostgres {
     postgres: Arc<Mutex<Postgres>>,
     /// The addresses of both servers, in the order of each member's links.
     addresses: Vec<String>,
@@ -68,24 +68,26 @@ pub(super) struct Database {
     links: Vec<Vec<Proxy>>,
 }
 
-impl Database {
-    pub(super) fn start(programs: &Path, server: &Path) -> Result<Database> {
+impl ReplicatedPostgres {
+    pub(super) fn start(programs: &Path, server: &Path) -> Result<ReplicatedPostgres> {
         let postgres = Postgres::start_with_standby(programs, &SETTINGS)?;
         create_journal(server, &postgres.url(), "default")?;
+
         let addresses = postgres.addresses();
-        let links_of_member = |_| {
-            addresses
-                .iter()
-                .map(|address| Proxy::start(address))
-                .collect()
-        };
-        let links = (0..MEMBERS).map(links_of_member).collect::<Result<_>>()?;
-        let database = Database {
+        let mut links = Vec::new();
+        for _ in 0..MEMBERS {
+            let proxies = addresses.iter().map(|address| Proxy::start(address));
+            links.push(proxies.collect::<Result<_>>()?);
+        }
+
+        let database = ReplicatedPostgres {
             postgres: Arc::new(Mutex::new(postgres)),
             addresses,
             links,
         };
-        (0..MEMBERS).for_each(|member| database.heal(member));
+        for member in 0..MEMBERS {
+            database.heal(member);
+        }
         Ok(database)
     }
 
@@ -101,7 +103,9 @@ impl Database {
 
     /// Sets the mode of a member's links to both servers.
     pub(super) fn set_links(&self, member: usize, mode: Mode) {
-        self.links[member].iter().for_each(|link| link.set(mode));
+        for link in &self.links[member] {
+            link.set(mode);
+        }
     }
 
     /// Ends the faults of a member's links.
@@ -171,11 +175,7 @@ impl Database {
             DatabaseFault::LoseStandby => {
                 self.with(cut_standby_off).await?;
                 // In a long run, members give up several calls in this time.
-                let until = Instant::now() + 4 * lasts;
-                while Instant::now() < until {
-                    self.check_sessions().await?;
-                    sleep(POLL_INTERVAL).await;
-                }
+                self.check_sessions_for(4 * lasts).await?;
                 self.with(Postgres::resume_replication).await
             }
             DatabaseFault::Failover => {
@@ -185,17 +185,8 @@ impl Database {
             }
             DatabaseFault::CancelWaits => {
                 self.with(cut_standby_off).await?;
-                let until = Instant::now() + lasts;
-                loop {
-                    self.with(|postgres| {
-                        postgres.sql(&format!("SELECT pg_cancel_backend(pid) {WAITING}"))
-                    })
-                    .await?;
-                    sleep(POLL_INTERVAL).await;
-                    if Instant::now() >= until {
-                        return self.with(fail_over).await;
-                    }
-                }
+                self.cancel_waits_for(lasts).await?;
+                self.with(fail_over).await
             }
             DatabaseFault::ExposeWaiting => {
                 self.with(cut_standby_off).await?;
@@ -204,6 +195,28 @@ impl Database {
                 self.with(fail_over).await
             }
             DatabaseFault::Depose => self.depose(lasts, member, load).await,
+        }
+    }
+
+    async fn check_sessions_for(&self, duration: Duration) -> Result<()> {
+        let until = Instant::now() + duration;
+        while Instant::now() < until {
+            self.check_sessions().await?;
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Keeps cancelling the waits of commits for the standby, at least once.
+    async fn cancel_waits_for(&self, duration: Duration) -> Result<()> {
+        let until = Instant::now() + duration;
+        loop {
+            self.with(|postgres| postgres.sql(&format!("SELECT pg_cancel_backend(pid) {WAITING}")))
+                .await?;
+            sleep(POLL_INTERVAL).await;
+            if Instant::now() >= until {
+                return Ok(());
+            }
         }
     }
 
@@ -216,11 +229,13 @@ impl Database {
                 .and_then(|()| postgres.set_synchronous(false))
         })
         .await?;
+
         former.set(Mode::Down);
         load.put_until_acknowledged(member, "/deposed")
             .await
             .context("the new primary")?;
         sleep(lasts).await;
+
         self.with(Postgres::rebuild_standby).await?;
         self.heal(member);
         Ok(())

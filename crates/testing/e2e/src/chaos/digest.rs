@@ -17,6 +17,7 @@ fn value(value: &mut Bytes) {
         *value = Bytes::copy_from_slice(value);
         return;
     }
+
     let mut crc = flate2::Crc::new();
     crc.update(value);
     *value = [
@@ -32,10 +33,11 @@ pub(super) fn request(request: &ClientRequest) -> ClientRequest {
     let mut request = request.clone();
     match &mut request {
         ClientRequest::Put { value: put, .. } => value(put),
-        ClientRequest::Txn { writes, .. } => writes
-            .iter_mut()
-            .filter_map(|(_, put)| put.as_mut())
-            .for_each(value),
+        ClientRequest::Txn { writes, .. } => {
+            for put in writes.iter_mut().filter_map(|(_, put)| put.as_mut()) {
+                value(put);
+            }
+        }
         ClientRequest::Delete(_) | ClientRequest::Read { .. } | ClientRequest::Revoke(_) => {}
     }
     request
@@ -48,7 +50,9 @@ pub(super) fn response(response: &mut ClientResponse) {
 }
 
 pub(super) fn pairs(pairs: &mut Pairs) {
-    pairs.values_mut().for_each(|pair| value(&mut pair.value));
+    for pair in pairs.values_mut() {
+        value(&mut pair.value);
+    }
 }
 
 pub(super) fn events(events: &mut [Event]) {
@@ -66,12 +70,13 @@ pub(super) fn events(events: &mut [Event]) {
 mod tests {
     use super::*;
 
+    fn digest(mut bytes: Bytes) -> Bytes {
+        value(&mut bytes);
+        bytes
+    }
+
     #[test]
     fn a_digest_has_the_number_and_shows_any_change() {
-        let digest = |mut bytes: Bytes| {
-            value(&mut bytes);
-            bytes
-        };
         let large = stentor_checks::workload::value(7, 4_000);
         assert!(
             digest(large.clone()).starts_with(b"7.") && digest(large.clone()).len() < SMALL_BYTES

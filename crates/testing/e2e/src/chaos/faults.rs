@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Error, Result, ensure};
 use rand::Rng;
 use rand::rngs::StdRng;
 use stentor_harness::cluster::Cluster as _;
@@ -10,8 +10,8 @@ use stentor_harness::network::{Mode, Proxy};
 use stentor_harness::process::Signal;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::database::DatabaseFault;
-use super::load::Load;
+use super::database::{DatabaseFault, ReplicatedPostgres};
+use super::load::ChaosLoad;
 use super::testbed::{MEMBERS, POLL_INTERVAL, TIMEOUT, Testbed, until};
 
 /// Delay of each packet on a slow link.
@@ -20,6 +20,8 @@ pub(super) const SLOW_LINK: Mode = Mode::Slow(Duration::from_millis(40));
 const WRITES_TO_FULL_DISK: usize = 3;
 /// Time within which the others must write again after a member on PostgreSQL is lost.
 const RESUME_TIME: Duration = Duration::from_secs(10);
+/// Key of the append that [`ClusterFault::Vanish`] interrupts.
+const VANISHED_KEY: &str = "/vanished";
 
 /// Target of a fault.
 #[derive(Clone, Copy, Debug)]
@@ -37,9 +39,28 @@ pub(super) struct Targets {
     pub(super) other: usize,
 }
 
+impl Targets {
+    /// Returns the member that a fault of a single member hits.
+    fn one(self, target: FaultTarget) -> usize {
+        match target {
+            FaultTarget::Leader => self.leader,
+            _ => self.other,
+        }
+    }
+
+    /// Returns all members that a fault hits.
+    fn all(self, target: FaultTarget) -> Vec<usize> {
+        match target {
+            FaultTarget::Leader | FaultTarget::Other => vec![self.one(target)],
+            FaultTarget::Two => vec![self.leader, self.other],
+            FaultTarget::All => (0..MEMBERS).collect(),
+        }
+    }
+}
+
 /// Fault to inject.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Fault {
+pub(super) enum ClusterFault {
     /// SIGKILL.
     Kill(FaultTarget),
     /// SIGSTOP, and SIGCONT later.
@@ -73,88 +94,90 @@ pub(super) enum Fault {
 }
 
 /// Every kind of fault of a cluster that uses Raft.
-pub(super) const FAULTS: [Fault; 20] = [
-    Fault::Kill(FaultTarget::Leader),
-    Fault::Kill(FaultTarget::Other),
-    Fault::Kill(FaultTarget::Two),
-    Fault::Kill(FaultTarget::All),
-    Fault::Pause(FaultTarget::Leader),
-    Fault::Pause(FaultTarget::Other),
-    Fault::Stop,
-    Fault::OneWay(Mode::Down),
-    Fault::OneWay(Mode::Held),
-    Fault::OneWay(SLOW_LINK),
-    Fault::DisconnectPair,
-    Fault::DropOutgoing(FaultTarget::Leader),
-    Fault::DropOutgoing(FaultTarget::Other),
-    Fault::DropIncoming(FaultTarget::Leader),
-    Fault::DropIncoming(FaultTarget::Other),
-    Fault::Isolate(FaultTarget::Leader),
-    Fault::Isolate(FaultTarget::Other),
-    Fault::DisconnectAll,
-    Fault::FullDisk(FaultTarget::Leader),
-    Fault::FullDisk(FaultTarget::Other),
+pub(super) const FAULTS: [ClusterFault; 20] = [
+    ClusterFault::Kill(FaultTarget::Leader),
+    ClusterFault::Kill(FaultTarget::Other),
+    ClusterFault::Kill(FaultTarget::Two),
+    ClusterFault::Kill(FaultTarget::All),
+    ClusterFault::Pause(FaultTarget::Leader),
+    ClusterFault::Pause(FaultTarget::Other),
+    ClusterFault::Stop,
+    ClusterFault::OneWay(Mode::Down),
+    ClusterFault::OneWay(Mode::Held),
+    ClusterFault::OneWay(SLOW_LINK),
+    ClusterFault::DisconnectPair,
+    ClusterFault::DropOutgoing(FaultTarget::Leader),
+    ClusterFault::DropOutgoing(FaultTarget::Other),
+    ClusterFault::DropIncoming(FaultTarget::Leader),
+    ClusterFault::DropIncoming(FaultTarget::Other),
+    ClusterFault::Isolate(FaultTarget::Leader),
+    ClusterFault::Isolate(FaultTarget::Other),
+    ClusterFault::DisconnectAll,
+    ClusterFault::FullDisk(FaultTarget::Leader),
+    ClusterFault::FullDisk(FaultTarget::Other),
 ];
 
 /// Every kind of fault of a cluster on PostgreSQL.
-pub(super) const JOURNAL_FAULTS: [Fault; 22] = [
-    Fault::Kill(FaultTarget::Leader),
-    Fault::Kill(FaultTarget::Other),
-    Fault::Kill(FaultTarget::All),
-    Fault::Pause(FaultTarget::Leader),
-    Fault::Pause(FaultTarget::Other),
-    Fault::Stop,
-    Fault::Wipe(FaultTarget::Other),
-    Fault::Wipe(FaultTarget::All),
-    Fault::CutOff(FaultTarget::Leader, Mode::Down),
-    Fault::CutOff(FaultTarget::Leader, Mode::Held),
-    Fault::CutOff(FaultTarget::Other, Mode::Held),
-    Fault::CutOff(FaultTarget::All, Mode::Down),
-    Fault::CutAnywhere,
+pub(super) const JOURNAL_FAULTS: [ClusterFault; 22] = [
+    ClusterFault::Kill(FaultTarget::Leader),
+    ClusterFault::Kill(FaultTarget::Other),
+    ClusterFault::Kill(FaultTarget::All),
+    ClusterFault::Pause(FaultTarget::Leader),
+    ClusterFault::Pause(FaultTarget::Other),
+    ClusterFault::Stop,
+    ClusterFault::Wipe(FaultTarget::Other),
+    ClusterFault::Wipe(FaultTarget::All),
+    ClusterFault::CutOff(FaultTarget::Leader, Mode::Down),
+    ClusterFault::CutOff(FaultTarget::Leader, Mode::Held),
+    ClusterFault::CutOff(FaultTarget::Other, Mode::Held),
+    ClusterFault::CutOff(FaultTarget::All, Mode::Down),
+    ClusterFault::CutAnywhere,
     // The size of the message `Sync`, before which the append has run but isn't committed.
-    Fault::Vanish(5),
-    Fault::Vanish(300),
-    Fault::Database(DatabaseFault::LoseStandby),
-    Fault::Database(DatabaseFault::Kill),
-    Fault::Database(DatabaseFault::Pause),
-    Fault::Database(DatabaseFault::Failover),
-    Fault::Database(DatabaseFault::CancelWaits),
-    Fault::Database(DatabaseFault::ExposeWaiting),
-    Fault::Database(DatabaseFault::Depose),
+    ClusterFault::Vanish(5),
+    ClusterFault::Vanish(300),
+    ClusterFault::Database(DatabaseFault::LoseStandby),
+    ClusterFault::Database(DatabaseFault::Kill),
+    ClusterFault::Database(DatabaseFault::Pause),
+    ClusterFault::Database(DatabaseFault::Failover),
+    ClusterFault::Database(DatabaseFault::CancelWaits),
+    ClusterFault::Database(DatabaseFault::ExposeWaiting),
+    ClusterFault::Database(DatabaseFault::Depose),
 ];
 
-impl Fault {
+impl ClusterFault {
     pub(super) fn name(self) -> &'static str {
         match self {
-            Fault::Kill(FaultTarget::Leader) => "kills of the leader",
-            Fault::Kill(FaultTarget::Other) => "kills of a follower",
-            Fault::Kill(FaultTarget::Two) => "kills of two",
-            Fault::Kill(FaultTarget::All) => "kills of all",
-            Fault::Pause(FaultTarget::Leader) => "pauses of the leader",
-            Fault::Pause(_) => "pauses of a follower",
-            Fault::Stop => "graceful stops of the leader",
-            Fault::OneWay(Mode::Down) => "one direction of a link cut",
-            Fault::OneWay(Mode::Held) => "one direction of a link stalled",
-            Fault::OneWay(_) => "one direction of a link slow",
-            Fault::DisconnectPair => "leader and a follower disconnected",
-            Fault::DropOutgoing(FaultTarget::Leader) => "messages from the leader lost",
-            Fault::DropOutgoing(_) => "messages from a follower lost",
-            Fault::DropIncoming(FaultTarget::Leader) => "messages to the leader lost",
-            Fault::DropIncoming(_) => "messages to a follower lost",
-            Fault::Isolate(FaultTarget::Leader) => "leader isolated",
-            Fault::Isolate(_) => "follower isolated",
-            Fault::DisconnectAll => "all members disconnected",
-            Fault::FullDisk(FaultTarget::Leader) => "full disks of the leader",
-            Fault::FullDisk(_) => "full disks of a follower",
-            Fault::Wipe(FaultTarget::All) => "disks of all deleted",
-            Fault::Wipe(_) => "disk of a follower deleted",
-            Fault::CutOff(FaultTarget::All, _) => "all cut off from the database",
-            Fault::CutOff(FaultTarget::Leader, Mode::Down) => "leader cut off from the database",
-            Fault::CutOff(FaultTarget::Leader, _) => "links of the leader stalled",
-            Fault::CutOff(..) => "links of a follower stalled",
-            Fault::CutAnywhere => "series of cuts at random bytes",
-            Fault::Vanish(_) => "members lost within an append",
-            Fault::Database(fault) => fault.name(),
+            ClusterFault::Kill(FaultTarget::Leader) => "kills of the leader",
+            ClusterFault::Kill(FaultTarget::Other) => "kills of a follower",
+            ClusterFault::Kill(FaultTarget::Two) => "kills of two",
+            ClusterFault::Kill(FaultTarget::All) => "kills of all",
+            ClusterFault::Pause(FaultTarget::Leader) => "pauses of the leader",
+            ClusterFault::Pause(_) => "pauses of a follower",
+            ClusterFault::Stop => "graceful stops of the leader",
+            ClusterFault::OneWay(Mode::Down) => "one direction of a link cut",
+            ClusterFault::OneWay(Mode::Held) => "one direction of a link stalled",
+            ClusterFault::OneWay(_) => "one direction of a link slow",
+            ClusterFault::DisconnectPair => "leader and a follower disconnected",
+            ClusterFault::DropOutgoing(FaultTarget::Leader) => "messages from the leader lost",
+            ClusterFault::DropOutgoing(_) => "messages from a follower lost",
+            ClusterFault::DropIncoming(FaultTarget::Leader) => "messages to the leader lost",
+            ClusterFault::DropIncoming(_) => "messages to a follower lost",
+            ClusterFault::Isolate(FaultTarget::Leader) => "leader isolated",
+            ClusterFault::Isolate(_) => "follower isolated",
+            ClusterFault::DisconnectAll => "all members disconnected",
+            ClusterFault::FullDisk(FaultTarget::Leader) => "full disks of the leader",
+            ClusterFault::FullDisk(_) => "full disks of a follower",
+            ClusterFault::Wipe(FaultTarget::All) => "disks of all deleted",
+            ClusterFault::Wipe(_) => "disk of a follower deleted",
+            ClusterFault::CutOff(FaultTarget::All, _) => "all cut off from the database",
+            ClusterFault::CutOff(FaultTarget::Leader, Mode::Down) => {
+                "leader cut off from the database"
+            }
+            ClusterFault::CutOff(FaultTarget::Leader, _) => "links of the leader stalled",
+            ClusterFault::CutOff(..) => "links of a follower stalled",
+            ClusterFault::CutAnywhere => "series of cuts at random bytes",
+            ClusterFault::Vanish(_) => "members lost within an append",
+            ClusterFault::Database(fault) => fault.name(),
         }
     }
 }
@@ -162,8 +185,8 @@ impl Fault {
 /// Injects a fault for some time, then ends it.
 pub(super) async fn inject(
     testbed: &mut Testbed,
-    load: &Load,
-    fault: Fault,
+    load: &ChaosLoad,
+    fault: ClusterFault,
     lasts: Duration,
     rng: &mut StdRng,
 ) -> Result<()> {
@@ -175,111 +198,111 @@ pub(super) async fn inject(
 /// Like [`inject`], for the caller's choice of members.
 pub(super) async fn inject_at(
     testbed: &mut Testbed,
-    load: &Load,
-    fault: Fault,
-    Targets { leader, other }: Targets,
+    load: &ChaosLoad,
+    fault: ClusterFault,
+    targets: Targets,
     lasts: Duration,
     rng: &mut StdRng,
 ) -> Result<()> {
-    let pick = |target| {
-        if matches!(target, FaultTarget::Leader) {
-            leader
-        } else {
-            other
-        }
-    };
-    let pick_all = |target| match target {
-        FaultTarget::Leader | FaultTarget::Other => vec![pick(target)],
-        FaultTarget::Two => vec![leader, other],
-        FaultTarget::All => (0..MEMBERS).collect(),
-    };
     match fault {
-        Fault::Kill(target) | Fault::Wipe(target) => {
-            let target = pick_all(target);
-            target.iter().for_each(|n| testbed.processes[*n].kill());
-            if matches!(fault, Fault::Wipe(_)) {
-                target
-                    .iter()
-                    .try_for_each(|n| std::fs::remove_dir_all(testbed.processes[*n].data_dir()))?;
-            }
-            sleep(lasts).await;
-            target
-                .iter()
-                .try_for_each(|n| testbed.processes.spawn(*n))?;
+        ClusterFault::Kill(target) | ClusterFault::Wipe(target) => {
+            kill(testbed, fault, &targets.all(target), lasts).await
         }
-        Fault::Pause(target) => {
-            let member = &testbed.processes[pick(target)];
-            member.signal(Signal::STOP)?;
-            sleep(lasts).await;
-            member.signal(Signal::CONT)?;
+        ClusterFault::Pause(target) => pause(testbed, targets.one(target), lasts).await,
+        ClusterFault::Stop => restart_gracefully(testbed, targets.leader).await,
+        ClusterFault::FullDisk(target) => fill_disk(testbed, load, targets.one(target)).await,
+        ClusterFault::CutOff(target, mode) => {
+            cut_off(testbed.database()?, &targets.all(target), mode, lasts).await;
+            Ok(())
         }
-        Fault::Stop => {
-            let status = testbed.processes[leader].stop().await?;
-            ensure!(
-                status.success(),
-                "m{leader} has ended with {status} after SIGTERM"
-            );
-            testbed.processes.spawn(leader)?;
+        ClusterFault::CutAnywhere => cut_anywhere(testbed.database()?, lasts, rng).await,
+        ClusterFault::Vanish(most) => {
+            let member = rng.random_range(0..MEMBERS);
+            let lost_bytes = rng.random_range(1..=most);
+            vanish(testbed, load, member, lost_bytes).await
         }
-        Fault::FullDisk(target) => fill_disk(testbed, load, pick(target)).await?,
-        Fault::CutOff(target, mode) => {
+        ClusterFault::Database(fault) => {
             let database = testbed.database()?;
-            let target = pick_all(target);
-            target.iter().for_each(|n| database.set_links(*n, mode));
-            sleep(lasts).await;
-            target.iter().for_each(|n| database.heal(*n));
+            let member = rng.random_range(0..MEMBERS);
+            database.inject(fault, lasts, member, &load.shared).await
         }
-        Fault::CutAnywhere => {
-            let database = testbed.database()?;
-            let end = Instant::now() + lasts;
-            while Instant::now() < end {
-                let link = database.link(rng.random_range(0..MEMBERS)).await?;
-                match rng.random_ratio(1, 4) {
-                    true => link.sever("", rng.random_range(1..200)),
-                    false => link.cut_after(rng.random_range(1..2_000)),
-                }
-                until_cut(link).await?;
-                database.check_sessions().await?;
-            }
+        ClusterFault::OneWay(_)
+        | ClusterFault::DisconnectPair
+        | ClusterFault::DropOutgoing(_)
+        | ClusterFault::DropIncoming(_)
+        | ClusterFault::Isolate(_)
+        | ClusterFault::DisconnectAll => disrupt_links(testbed, fault, targets, lasts, rng).await,
+    }
+}
+
+/// Kills members, and starts them again later. [`ClusterFault::Wipe`] also deletes their data.
+async fn kill(
+    testbed: &mut Testbed,
+    fault: ClusterFault,
+    members: &[usize],
+    lasts: Duration,
+) -> Result<()> {
+    for &member in members {
+        testbed.processes[member].kill();
+    }
+    if matches!(fault, ClusterFault::Wipe(_)) {
+        for &member in members {
+            std::fs::remove_dir_all(testbed.processes[member].data_dir())?;
         }
-        Fault::Vanish(most) => {
-            vanish(
-                testbed,
-                load,
-                rng.random_range(0..MEMBERS),
-                rng.random_range(1..=most),
-            )
-            .await?
+    }
+
+    sleep(lasts).await;
+    for &member in members {
+        testbed.processes.spawn(member)?;
+    }
+    Ok(())
+}
+
+async fn pause(testbed: &Testbed, member: usize, lasts: Duration) -> Result<()> {
+    let server = &testbed.processes[member];
+    server.signal(Signal::STOP)?;
+    sleep(lasts).await;
+    server.signal(Signal::CONT)
+}
+
+async fn restart_gracefully(testbed: &mut Testbed, member: usize) -> Result<()> {
+    let status = testbed.processes[member].stop().await?;
+    ensure!(
+        status.success(),
+        "m{member} has ended with {status} after SIGTERM"
+    );
+    testbed.processes.spawn(member)
+}
+
+/// Sets the mode of the members' links to the database for some time.
+async fn cut_off(database: &ReplicatedPostgres, members: &[usize], mode: Mode, lasts: Duration) {
+    for &member in members {
+        database.set_links(member, mode);
+    }
+
+    sleep(lasts).await;
+    for &member in members {
+        database.heal(member);
+    }
+}
+
+/// Cuts one connection to the database after another, each at a random byte.
+async fn cut_anywhere(
+    database: &ReplicatedPostgres,
+    lasts: Duration,
+    rng: &mut StdRng,
+) -> Result<()> {
+    let end = Instant::now() + lasts;
+    while Instant::now() < end {
+        let link = database.link(rng.random_range(0..MEMBERS)).await?;
+        if rng.random_ratio(1, 4) {
+            link.sever("", rng.random_range(1..200));
+        } else {
+            link.cut_after(rng.random_range(1..2_000));
         }
-        Fault::Database(fault) => {
-            testbed
-                .database()?
-                .inject(fault, lasts, rng.random_range(0..MEMBERS), &load.shared)
-                .await?;
-        }
-        Fault::OneWay(_)
-        | Fault::DisconnectPair
-        | Fault::DropOutgoing(_)
-        | Fault::DropIncoming(_)
-        | Fault::Isolate(_)
-        | Fault::DisconnectAll => {
-            let network = testbed.processes.network();
-            let before = network.disruptions();
-            let between = if rng.random() {
-                (leader, other)
-            } else {
-                (other, leader)
-            };
-            for (from, to, mode) in directions(fault, between, pick) {
-                network.link(from, to).set(mode);
-            }
-            sleep(lasts).await;
-            // The faults other than `OneWay` must have an effect.
-            let is_done =
-                async || matches!(fault, Fault::OneWay(_)) || network.disruptions() > before;
-            until("the fault to affect a message", is_done).await?;
-            network.heal();
-        }
+
+        until_cut(link).await?;
+        database.check_sessions().await?;
     }
     Ok(())
 }
@@ -291,59 +314,101 @@ async fn until_cut(link: &Proxy) -> Result<()> {
 /// Kills a member whose append lacks its last bytes. Each of the others must soon write again.
 async fn vanish(
     testbed: &mut Testbed,
-    load: &Load,
+    load: &ChaosLoad,
     target: usize,
     lost_bytes: usize,
 ) -> Result<()> {
-    const KEY: &str = "/vanished";
-    let write = |member| load.shared.put_until_acknowledged(member, KEY);
     let link = testbed.database()?.link(target).await?;
-    link.sever(KEY, lost_bytes);
+    link.sever(VANISHED_KEY, lost_bytes);
     tokio::select! {
         cut = until_cut(link) => cut?,
-        error = async { loop { if let Err(error) = write(target).await { break error } } } => return Err(error),
+        error = keep_writing(load, target) => return Err(error),
     }
     testbed.processes[target].kill();
-    let writes =
-        async { tokio::try_join!(write((target + 1) % MEMBERS), write((target + 2) % MEMBERS)) };
-    let resumed = timeout(RESUME_TIME, writes).await;
+
+    let others = [(target + 1) % MEMBERS, (target + 2) % MEMBERS];
+    let [first, second] =
+        others.map(|member| load.shared.put_until_acknowledged(member, VANISHED_KEY));
+    let resumed = timeout(RESUME_TIME, async { tokio::try_join!(first, second) }).await;
     resumed.with_context(|| {
         format!("writes haven't resumed {RESUME_TIME:?} after the loss of m{target}")
     })??;
+
     testbed.processes.spawn(target)
 }
 
-/// Returns the affected directions of links: sender, receiver and mode.
+/// Writes [`VANISHED_KEY`] through a member, until the member accepts no more writes.
+async fn keep_writing(load: &ChaosLoad, member: usize) -> Error {
+    loop {
+        let put = load.shared.put_until_acknowledged(member, VANISHED_KEY);
+        if let Err(error) = put.await {
+            return error;
+        }
+    }
+}
+
+/// Injects a fault of the links between the members for some time.
+async fn disrupt_links(
+    testbed: &Testbed,
+    fault: ClusterFault,
+    targets: Targets,
+    lasts: Duration,
+    rng: &mut StdRng,
+) -> Result<()> {
+    let network = testbed.processes.network();
+    let before = network.disruptions();
+
+    let chosen = if rng.random() {
+        (targets.leader, targets.other)
+    } else {
+        (targets.other, targets.leader)
+    };
+    let mode = match fault {
+        ClusterFault::OneWay(mode) => mode,
+        _ => Mode::Down,
+    };
+    for (from, to) in directions(fault, chosen, targets) {
+        network.link(from, to).set(mode);
+    }
+
+    sleep(lasts).await;
+    if !matches!(fault, ClusterFault::OneWay(_)) {
+        until("the fault to affect a message", async || {
+            network.disruptions() > before
+        })
+        .await?;
+    }
+
+    network.heal();
+    Ok(())
+}
+
+/// Returns the directions of links that a fault affects, as sender and receiver. A fault of a single link hits `chosen`.
 fn directions(
-    fault: Fault,
-    (from, to): (usize, usize),
-    pick: impl Fn(FaultTarget) -> usize,
-) -> Vec<(usize, usize, Mode)> {
+    fault: ClusterFault,
+    chosen: (usize, usize),
+    targets: Targets,
+) -> Vec<(usize, usize)> {
     let all = (0..MEMBERS)
         .flat_map(|from| (0..MEMBERS).map(move |to| (from, to)))
         .filter(|(from, to)| from != to);
-    let is_affected = |link: &(usize, usize)| match fault {
-        Fault::OneWay(_) => *link == (from, to),
-        Fault::DisconnectPair => *link == (from, to) || *link == (to, from),
-        Fault::DropOutgoing(target) => link.0 == pick(target),
-        Fault::DropIncoming(target) => link.1 == pick(target),
-        Fault::Isolate(target) => [link.0, link.1].contains(&pick(target)),
+
+    let affected = all.filter(|&(from, to)| match fault {
+        ClusterFault::OneWay(_) => (from, to) == chosen,
+        ClusterFault::DisconnectPair => (from, to) == chosen || (to, from) == chosen,
+        ClusterFault::DropOutgoing(target) => from == targets.one(target),
+        ClusterFault::DropIncoming(target) => to == targets.one(target),
+        ClusterFault::Isolate(target) => [from, to].contains(&targets.one(target)),
         _ => true,
-    };
-    let mode = if let Fault::OneWay(mode) = fault {
-        mode
-    } else {
-        Mode::Down
-    };
-    all.filter(is_affected)
-        .map(|(from, to)| (from, to, mode))
-        .collect()
+    });
+    affected.collect()
 }
 
 /// Fills a disk. The member must report this and acknowledge no writes, while the others continue. Once there is space
 /// again, it must accept writes without a restart.
-async fn fill_disk(testbed: &mut Testbed, load: &Load, target: usize) -> Result<()> {
+async fn fill_disk(testbed: &mut Testbed, load: &ChaosLoad, target: usize) -> Result<()> {
     const KEY: &str = "/full";
+
     let reports_before = testbed.full_disk_reports(target);
     let deadline = Instant::now() + TIMEOUT;
     while testbed.full_disk_reports(target) == reports_before {
@@ -355,6 +420,7 @@ async fn fill_disk(testbed: &mut Testbed, load: &Load, target: usize) -> Result<
         testbed.members[target].disk()?.fill()?;
         sleep(POLL_INTERVAL).await;
     }
+
     for _ in 0..WRITES_TO_FULL_DISK {
         // The member may have freed some space since the last call.
         testbed.members[target].disk()?.fill()?;
@@ -364,10 +430,12 @@ async fn fill_disk(testbed: &mut Testbed, load: &Load, target: usize) -> Result<
             "the member has acknowledged a write although its disk is full"
         );
     }
+
     load.shared
         .put_until_acknowledged((target + 1) % MEMBERS, KEY)
         .await
         .context("beside a full disk")?;
+
     testbed.members[target].disk()?.free()?;
     let recovered = load.shared.put_until_acknowledged(target, KEY).await;
     testbed.is_alive(target)?;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use stentor_checks::history::{ClientRequest, LeaseLife};
 use stentor_checks::perform;
 use stentor_checks::random::Random;
@@ -20,12 +20,21 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(300);
 /// Key attached to the renewed lease.
 const RENEWED_KEY: &str = "/l/kept";
 
+/// What the response to a renewal says about the lease.
+enum RenewalOutcome {
+    Renewed,
+    /// The lease is gone, and was allowed to be.
+    Expired,
+    /// The lease is gone before its time. The text describes the violation.
+    ExpiredEarly(String),
+}
+
 /// Uses one lease after another.
 pub(super) async fn use_leases(shared: Arc<Shared>, number: u64, mut random: Random) -> Result<()> {
     while !shared.is_over() {
         // If a call failed, stop renewing. The lease then expires, possibly before it was used.
         if let Ok(Some(error)) = hold(&shared, &format!("l{number}"), &mut random).await {
-            anyhow::bail!(error);
+            bail!(error);
         }
         sleep(random.millis(0, 1_000)).await;
     }
@@ -37,23 +46,20 @@ async fn hold(shared: &Shared, name: &str, random: &mut Random) -> Result<Option
     let (id, ttl) = grant(shared, shared.client(random), random.between(1, 4) as i64).await?;
     for _ in 0..random.between(1, 2) {
         let key = leased_key(random);
-        shared
-            .operate(&shared.client(random), name, |value| ClientRequest::Put {
-                key,
-                value,
-                lease: id,
-            })
-            .await?;
+        attach(shared, &shared.client(random), name, key, id).await?;
     }
+
     for _ in 0..random.below(6) {
         sleep(ttl.mul_f64(0.2) + random.millis(0, ttl.as_millis() as u64 / 3)).await;
         match renew(shared, shared.client(random), id).await {
-            Ok(Ok(())) => {}
-            Ok(Err(wrong)) => return Ok(wrong),
+            Ok(RenewalOutcome::Renewed) => {}
+            Ok(RenewalOutcome::Expired) => return Ok(None),
+            Ok(RenewalOutcome::ExpiredEarly(violation)) => return Ok(Some(violation)),
             // This member failed; another one may succeed.
             Err(_) => {}
         }
     }
+
     if random.one_in(3) {
         shared
             .operate(&shared.client(random), name, |_| ClientRequest::Revoke(id))
@@ -65,6 +71,7 @@ async fn hold(shared: &Shared, name: &str, random: &mut Random) -> Result<Option
 async fn grant(shared: &Shared, client: Client, ttl: i64) -> Result<(i64, Duration), Status> {
     let renewed_at = shared.now();
     let granted = in_time(perform::grant(client.calls(), ttl)).await?;
+
     let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
     shared.lock().history.leases.insert(
         granted.id,
@@ -77,26 +84,44 @@ async fn grant(shared: &Shared, client: Client, ttl: i64) -> Result<(i64, Durati
     Ok((granted.id, ttl))
 }
 
-/// Renews a lease. If it no longer exists, returns an error, with a violation if it had not expired.
-async fn renew(
+/// Puts a key with a lease, on behalf of the program `name`.
+async fn attach(
     shared: &Shared,
-    client: Client,
-    id: i64,
-) -> Result<Result<(), Option<String>>, Status> {
+    client: &Client,
+    name: &str,
+    key: String,
+    lease: i64,
+) -> Result<(), Status> {
+    shared
+        .operate(client, name, |value| ClientRequest::Put {
+            key,
+            value,
+            lease,
+        })
+        .await
+}
+
+/// Renews a lease, and records when the renewal was sent.
+async fn renew(shared: &Shared, client: Client, id: i64) -> Result<RenewalOutcome, Status> {
     let renewed_at = shared.now();
     let renewed = in_time(perform::renew(client.calls(), id)).await?;
     let now = shared.now();
+
     let mut state = shared.lock();
     let Some(life) = state.history.leases.get_mut(&id) else {
-        return Ok(Err(None));
+        return Ok(RenewalOutcome::Expired);
     };
     if renewed.ttl <= 0 {
-        return Ok(Err(expired_early(id, *life, now)));
+        return Ok(match expired_early(id, *life, now) {
+            Some(violation) => RenewalOutcome::ExpiredEarly(violation),
+            None => RenewalOutcome::Expired,
+        });
     }
+
     life.renewed_at = life.renewed_at.max(renewed_at);
     drop(state);
     count(&shared.reached.renewals);
-    Ok(Ok(()))
+    Ok(RenewalOutcome::Renewed)
 }
 
 /// Returns a violation if a lease ended too early.
@@ -112,28 +137,25 @@ pub(super) async fn keep_lease_alive(shared: Arc<Shared>, mut random: Random) ->
     while !shared.is_over() || kept.is_none() {
         let client = shared.client(&mut random);
         kept = match kept {
-            None => match grant(&shared, client.clone(), shared.settings.renewed_ttl).await {
-                Ok((id, _)) => {
-                    let put = |value| ClientRequest::Put {
-                        key: RENEWED_KEY.to_owned(),
-                        value,
-                        lease: id,
-                    };
-                    // Without a response the key may be attached.
-                    let _ = shared.operate(&client, "kept", put).await;
-                    Some(id)
-                }
-                Err(_) => None,
-            },
+            None => grant_renewed_lease(&shared, &client).await.ok(),
             Some(id) => match renew(&shared, client, id).await {
-                Ok(Err(Some(wrong))) => anyhow::bail!(wrong),
-                Ok(Err(None)) => None,
-                _ => Some(id),
+                Ok(RenewalOutcome::ExpiredEarly(violation)) => bail!(violation),
+                Ok(RenewalOutcome::Expired) => None,
+                Ok(RenewalOutcome::Renewed) | Err(_) => Some(id),
             },
         };
         sleep(RENEWAL_INTERVAL).await;
     }
     Ok(())
+}
+
+/// Grants the lease that is kept alive, and attaches [`RENEWED_KEY`]. Returns its id.
+async fn grant_renewed_lease(shared: &Shared, client: &Client) -> Result<i64, Status> {
+    let (id, _) = grant(shared, client.clone(), shared.settings.renewed_ttl).await?;
+
+    // The key may be attached even without a response.
+    let _ = attach(shared, client, "kept", RENEWED_KEY.to_owned(), id).await;
+    Ok(id)
 }
 
 /// Waits until all leases that are no longer renewed have expired, each after its full time.
@@ -143,45 +165,44 @@ pub(super) async fn check_other_leases_expire(shared: &Shared) -> Result<()> {
         let mut client = client.clone();
         loop {
             let requested_at = shared.now();
-            let leases = client
-                .lease
-                .lease_leases(LeaseLeasesRequest {})
-                .await?
-                .into_inner()
-                .leases;
-            let lives = shared.lock().history.leases.clone();
-            for (id, life) in lives
-                .iter()
-                .filter(|(_, life)| requested_at < life.renewed_at + life.ttl)
-            {
-                let to_live = LeaseTimeToLiveRequest {
-                    id: *id,
-                    keys: false,
-                };
-                let left = client
-                    .lease
-                    .lease_time_to_live(to_live)
-                    .await?
-                    .into_inner()
-                    .ttl;
-                // The remaining time is in whole seconds, so it is 0 during the last second.
-                let wrong = (left < 0)
-                    .then(|| expired_early(*id, *life, shared.now()))
-                    .flatten();
-                ensure!(
-                    wrong.is_none() || was_revoked(shared, *id),
-                    "{}",
-                    wrong.unwrap_or_default()
-                );
-            }
+            let response = client.lease.lease_leases(LeaseLeasesRequest {}).await?;
+            let leases = response.into_inner().leases;
+            check_none_expired_early(shared, &mut client, requested_at).await?;
             if leases.is_empty() {
                 break;
             }
+
             ensure!(
                 Instant::now() < deadline,
                 "these leases have not expired, although no client renews them: {leases:?}"
             );
             sleep(Duration::from_millis(100)).await;
+        }
+    }
+    Ok(())
+}
+
+/// Checks the leases whose TTL had not passed at the time `at`.
+async fn check_none_expired_early(
+    shared: &Shared,
+    client: &mut Client,
+    at: Duration,
+) -> Result<()> {
+    let lives = shared.lock().history.leases.clone();
+    for (id, life) in lives {
+        if at >= life.renewed_at + life.ttl {
+            continue;
+        }
+
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        let response = client.lease.lease_time_to_live(request).await?.into_inner();
+
+        // The remaining time is in whole seconds, so it is 0 during the last second.
+        if response.ttl < 0
+            && let Some(violation) = expired_early(id, life, shared.now())
+            && !was_revoked(shared, id)
+        {
+            bail!(violation);
         }
     }
     Ok(())

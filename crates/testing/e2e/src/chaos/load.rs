@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use super::testbed::{POLL_INTERVAL, TIMEOUT};
-use super::watches::{self, Record};
+use super::watches::{self, RecordedWatch};
 use super::{digest, leases, members};
 use crate::client::Client;
 
@@ -39,9 +39,9 @@ pub(super) struct Shared {
     pub(super) members: Vec<Client>,
     /// True if the programs call relays, whose source may be etcd.
     has_relays: bool,
-    pub(super) settings: Settings,
+    pub(super) settings: LoadSettings,
     pub(super) state: Mutex<Observations>,
-    pub(super) reached: Reached,
+    pub(super) reached: LoadCounters,
     /// The next revision expected by each member's watcher.
     pub(super) next: Vec<AtomicI64>,
     over: AtomicBool,
@@ -53,12 +53,12 @@ pub(super) struct Shared {
 pub(super) struct Observations {
     pub(super) log: Log,
     pub(super) history: History,
-    pub(super) records: Vec<Record>,
+    pub(super) records: Vec<RecordedWatch>,
 }
 
 /// Situations reached by the load.
 #[derive(Default)]
-pub(super) struct Reached {
+pub(super) struct LoadCounters {
     pub(super) failed_calls: AtomicU64,
     pub(super) reads: AtomicU64,
     pub(super) serializable_reads: AtomicU64,
@@ -72,6 +72,21 @@ pub(super) struct Reached {
     pub(super) progress_notifications: AtomicU64,
 }
 
+impl LoadCounters {
+    /// Returns the counter for a request that got this response.
+    fn counter(&self, request: &ClientRequest, response: &ClientResponse) -> &AtomicU64 {
+        match request {
+            ClientRequest::Read {
+                serializable: true, ..
+            } => &self.serializable_reads,
+            ClientRequest::Read { .. } => &self.reads,
+            ClientRequest::Revoke(_) => &self.revocations,
+            _ if matches!(response, ClientResponse::Txn(Err(_))) => &self.refused_txns,
+            _ => &self.writes,
+        }
+    }
+}
+
 /// Increments a counter.
 pub(super) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
@@ -79,7 +94,7 @@ pub(super) fn count(counter: &AtomicU64) {
 
 /// What differs between the tests that use the load.
 #[derive(Clone, Copy)]
-pub(super) struct Settings {
+pub(super) struct LoadSettings {
     pub(super) compaction: Compaction,
     /// TTL in seconds of the lease that is kept alive. The end of the load waits for it.
     pub(super) renewed_ttl: i64,
@@ -87,10 +102,10 @@ pub(super) struct Settings {
     pub(super) max_pause_ms: u64,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
+impl Default for LoadSettings {
+    fn default() -> LoadSettings {
         // The TTL is longer than most faults.
-        Settings {
+        LoadSettings {
             compaction: Compaction::ByLoad,
             renewed_ttl: 20,
             max_pause_ms: 25,
@@ -107,7 +122,7 @@ pub(super) enum Compaction {
 }
 
 /// The running load. Dropping it aborts all tasks.
-pub(super) struct Load {
+pub(super) struct ChaosLoad {
     pub(super) shared: Arc<Shared>,
     tasks: JoinSet<Result<()>>,
     /// Tasks that continue until they have received all events.
@@ -116,8 +131,8 @@ pub(super) struct Load {
 }
 
 /// Starts the load on a store that `log` describes.
-pub(super) fn start(members: &[Client], log: Log, seed: u64) -> Load {
-    start_with(&[], members, log, Settings::default(), seed)
+pub(super) fn start(members: &[Client], log: Log, seed: u64) -> ChaosLoad {
+    start_with(&[], members, log, LoadSettings::default(), seed)
 }
 
 /// Like [`start`], but the programs call relays of the cluster, if there are any.
@@ -125,9 +140,9 @@ pub(super) fn start_with(
     relays: &[Client],
     members: &[Client],
     log: Log,
-    settings: Settings,
+    settings: LoadSettings,
     seed: u64,
-) -> Load {
+) -> ChaosLoad {
     let has_relays = !relays.is_empty();
     let mut random = Random::new(seed);
     let shared = Arc::new(Shared {
@@ -143,10 +158,11 @@ pub(super) fn start_with(
             log,
             ..Observations::default()
         }),
-        reached: Reached::default(),
+        reached: LoadCounters::default(),
         over: AtomicBool::new(false),
         begun: Instant::now(),
     });
+
     let mut tasks = JoinSet::new();
     for n in 0..PROGRAMS {
         tasks.spawn(program(shared.clone(), n, random.fork()));
@@ -155,6 +171,7 @@ pub(super) fn start_with(
         tasks.spawn(leases::use_leases(shared.clone(), n, random.fork()));
     }
     tasks.spawn(leases::keep_lease_alive(shared.clone(), random.fork()));
+
     let mut watchers = JoinSet::new();
     for member in 0..members.len() {
         watchers.spawn(members::watch(shared.clone(), member));
@@ -162,11 +179,13 @@ pub(super) fn start_with(
     for n in 0..WATCHES {
         watchers.spawn(watches::run(shared.clone(), n, random.fork()));
     }
+
     let mut compacter = JoinSet::new();
     if let Compaction::ByLoad = settings.compaction {
         compacter.spawn(compact(shared.clone(), random.fork()));
     }
-    Load {
+
+    ChaosLoad {
         shared,
         tasks,
         watchers,
@@ -174,7 +193,7 @@ pub(super) fn start_with(
     }
 }
 
-impl Load {
+impl ChaosLoad {
     /// Returns an error if a task has found a violation.
     pub(super) async fn check(&mut self) -> Result<()> {
         while let Some(ended) = self.watchers.try_join_next() {
@@ -214,6 +233,7 @@ impl Load {
         for client in &self.shared.clients {
             newest = newest.max(client.revision().await?);
         }
+
         let deadline = Instant::now() + TIMEOUT;
         loop {
             self.check().await?;
@@ -222,6 +242,7 @@ impl Load {
                 self.watchers.shutdown().await;
                 return Ok(self.shared);
             }
+
             ensure!(
                 Instant::now() < deadline,
                 "the newest revision is {newest}, but {}",
@@ -263,12 +284,9 @@ impl Shared {
         let (at, request) = {
             let mut state = self.lock();
             let request = build(format!("{}.", state.history.operations.len()).into());
-            (
-                state
-                    .history
-                    .record_request(name.to_owned(), digest::request(&request)),
-                request,
-            )
+            let recorded = digest::request(&request);
+            let at = state.history.record_request(name.to_owned(), recorded);
+            (at, request)
         };
         self.perform(client, at, &request).await
     }
@@ -304,18 +322,8 @@ impl Shared {
     ) -> Result<(), Status> {
         let result = in_time(perform(client.calls(), request)).await;
         let (revision, mut response) = result.inspect_err(|_| count(&self.reached.failed_calls))?;
-        count(match (request, &response) {
-            (
-                ClientRequest::Read {
-                    serializable: true, ..
-                },
-                _,
-            ) => &self.reached.serializable_reads,
-            (ClientRequest::Read { .. }, _) => &self.reached.reads,
-            (ClientRequest::Revoke(_), _) => &self.reached.revocations,
-            (_, ClientResponse::Txn(Err(_))) => &self.reached.refused_txns,
-            _ => &self.reached.writes,
-        });
+
+        count(self.reached.counter(request, &response));
         digest::response(&mut response);
         self.lock().history.record_response(at, revision, response);
         Ok(())
@@ -326,6 +334,7 @@ impl Shared {
         let Compaction::ByClock(retention) = self.settings.compaction else {
             return Ok(());
         };
+
         let log = &mut self.lock().log;
         let age = log
             .first_seen(revision)
@@ -335,6 +344,7 @@ impl Shared {
             age >= retention / 2,
             "revision {revision} was compacted after {age:?} instead of {retention:?}"
         );
+
         log.compactions.insert(revision);
         Ok(())
     }
@@ -349,37 +359,43 @@ impl Shared {
             .min()
             .unwrap_or_default();
         let log = &self.lock().log;
-        // In the events of the compacted revision itself, etcd omits previous values, and old versions omit deletions.
-        let is_safe = |revision: &i64| {
-            !self.has_relays
-                || log
-                    .at(*revision)
-                    .iter()
-                    .all(|change| change.before.is_none())
-        };
+
         (1..=log.revision.min(next - kept))
             .rev()
-            .find(is_safe)
+            .find(|&revision| !self.has_relays || only_creates(log, revision))
             .unwrap_or(0)
     }
 
     /// Returns the watchers that have not received everything up to a revision.
     fn missing(&self, newest: i64) -> Vec<String> {
-        let behind = |(n, next): (usize, &AtomicI64)| {
+        let mut behind = Vec::new();
+        for (n, next) in self.next.iter().enumerate() {
             let next = next.load(Ordering::SeqCst);
-            (next <= newest)
-                .then(|| format!("the watcher of member {n} is waiting for revision {next}"))
-        };
-        let mut missing: Vec<_> = self.next.iter().enumerate().filter_map(behind).collect();
-        if missing.is_empty() {
-            // The log is complete only now.
-            let state = self.lock();
-            let running = state.records.iter().filter(|record| !record.is_dropped);
-            missing
-                .extend(running.filter_map(|record| record.ledger.check(&state.log, true).err()));
+            if next <= newest {
+                behind.push(format!(
+                    "the watcher of member {n} is waiting for revision {next}"
+                ));
+            }
         }
-        missing
+        if !behind.is_empty() {
+            return behind;
+        }
+
+        // The log is complete only now.
+        let state = self.lock();
+        let running = state.records.iter().filter(|record| !record.is_dropped);
+        running
+            .filter_map(|record| record.ledger.check(&state.log, true).err())
+            .collect()
     }
+}
+
+/// Returns whether a revision only creates keys, so that a compaction by etcd leaves its events complete. In the events
+/// of the compacted revision, etcd omits previous values, and old versions omit deletions.
+fn only_creates(log: &Log, revision: i64) -> bool {
+    log.at(revision)
+        .iter()
+        .all(|change| change.before.is_none())
 }
 
 /// Returns the result of a call if it arrives in time.
@@ -395,13 +411,11 @@ async fn program(shared: Arc<Shared>, number: u64, mut random: Random) -> Result
         let (at, request) = {
             let mut state = shared.lock();
             let request = workload.next(&state.log, state.history.operations.len());
-            (
-                state
-                    .history
-                    .record_request(format!("p{number}"), request.clone()),
-                request,
-            )
+            let name = format!("p{number}");
+            let at = state.history.record_request(name, request.clone());
+            (at, request)
         };
+
         // The write may have taken effect even without a response.
         let _ = shared
             .perform(&shared.client(&mut random), at, &request)
@@ -416,19 +430,20 @@ async fn compact(shared: Arc<Shared>, mut random: Random) {
     loop {
         sleep(COMPACT_EVERY).await;
         let revision = shared.compactable(UNCOMPACTED_REVISIONS);
-        if revision > 0 {
-            let request = CompactionRequest {
-                revision,
-                physical: false,
-            };
-            // The compaction may take effect later even without a response.
-            shared.lock().log.compactions.insert(request.revision);
-            if in_time(shared.client(&mut random).kv.compact(request))
-                .await
-                .is_ok()
-            {
-                count(&shared.reached.compactions);
-            }
+        if revision <= 0 {
+            continue;
+        }
+
+        // The compaction may take effect later even without a response.
+        shared.lock().log.compactions.insert(revision);
+
+        let request = CompactionRequest {
+            revision,
+            physical: false,
+        };
+        let mut client = shared.client(&mut random);
+        if in_time(client.kv.compact(request)).await.is_ok() {
+            count(&shared.reached.compactions);
         }
     }
 }

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::digest;
 use super::load::{Compaction, Shared, count};
-use crate::watch;
+use crate::watch::{self, WithoutLeader};
 
 /// Watches everything on a member, starting with the first revision.
 pub(super) async fn watch(shared: Arc<Shared>, member: usize) -> Result<()> {
@@ -26,9 +26,11 @@ pub(super) async fn watch(shared: Arc<Shared>, member: usize) -> Result<()> {
 async fn watch_once(shared: &Shared, member: usize) -> Result<()> {
     let next = &shared.next[member];
     let create = watch::all_keys(next.load(Ordering::SeqCst));
-    let Ok(mut stream) = watch::open(&shared.members[member], create, false).await else {
+    let client = &shared.members[member];
+    let Ok(mut stream) = watch::open(client, create, WithoutLeader::Wait).await else {
         return Ok(());
     };
+
     while let Ok(Some(mut response)) = stream.message().await {
         if response.compact_revision != 0
             && matches!(shared.settings.compaction, Compaction::ByClock(_))
@@ -45,6 +47,7 @@ async fn watch_once(shared: &Shared, member: usize) -> Result<()> {
             );
             return Ok(());
         }
+
         digest::events(&mut response.events);
         let now = shared.now();
         let mut state = shared.lock();

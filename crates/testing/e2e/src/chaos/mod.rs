@@ -30,11 +30,11 @@ use stentor_checks::log::Log;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
-use crate::client::Client;
 use crate::report::Report;
-use faults::{FAULTS, Fault, JOURNAL_FAULTS};
-use parts::{Part, parts};
-use testbed::{Setup, Testbed};
+use faults::{ClusterFault, FAULTS, JOURNAL_FAULTS};
+use load::ChaosLoad;
+use parts::{RunPart, parts};
+use testbed::{Testbed, TestbedSetup};
 
 pub use disk::enter_mount_namespace;
 
@@ -42,7 +42,7 @@ pub use disk::enter_mount_namespace;
 const MAX_ROUNDS: usize = 20;
 
 /// Short times and a short log, so that faults have their effects soon.
-const SETUP: Setup = Setup {
+const SETUP: TestbedSetup = TestbedSetup {
     flags: &[
         "--heartbeat-interval=29",
         "--election-timeout=271",
@@ -83,7 +83,7 @@ impl Options {
 /// Acknowledged data is lost, members disagree or don't recover, or a situation was never reached. The error contains
 /// the seed and the path of the saved data and logs.
 pub async fn run(options: &Options) -> Result<()> {
-    for Part { seconds, seed } in parts(options.seconds, options.seed) {
+    for RunPart { seconds, seed } in parts(options.seconds, options.seed) {
         println!("seed {seed}, {seconds} seconds:");
         let part = Options {
             seconds,
@@ -111,6 +111,7 @@ async fn unless_interrupted<T>(run: impl Future<Output = Result<T>>) -> Result<T
 async fn run_part(options: &Options) -> Result<Report> {
     let directory = tempfile::tempdir().context("cannot create a directory")?;
     let mut testbed = Testbed::new(options, &SETUP, directory.path())?;
+
     // In a short run, a member must need a snapshot after a brief fault.
     let kept_entries = if options.is_short() { 10 } else { 100 };
     for server in &mut testbed.processes.servers {
@@ -118,13 +119,13 @@ async fn run_part(options: &Options) -> Result<Report> {
             .flags
             .push(format!("--snapshot-count={}", 2 * kept_entries));
         // Only Raft has this flag.
-        server.flags.extend(
-            testbed
-                .database
-                .is_none()
-                .then(|| format!("--snapshot-catchup-entries={kept_entries}")),
-        );
+        if testbed.database.is_none() {
+            server
+                .flags
+                .push(format!("--snapshot-catchup-entries={kept_entries}"));
+        }
     }
+
     run_on(&mut testbed, options).await.map_err(|error| {
         testbed.keep(directory.path());
         let place = directory.keep();
@@ -140,19 +141,9 @@ async fn run_on(testbed: &mut Testbed, options: &Options) -> Result<Report> {
     let mut rng = StdRng::seed_from_u64(options.seed);
     let mut report = Report::default();
     testbed.start().await?;
-    let clients: Vec<Client> = testbed
-        .members
-        .iter()
-        .map(|member| member.client.clone())
-        .collect();
-    let mut load = load::start(&clients, Log::new(), rng.random());
-    let is_possible = |fault: &Fault| options.own_mounts || !matches!(fault, Fault::FullDisk(_));
-    let faults: &[Fault] = if testbed.database.is_some() {
-        &JOURNAL_FAULTS
-    } else {
-        &FAULTS
-    };
-    let faults: Vec<_> = faults.iter().copied().filter(is_possible).collect();
+    let mut load = load::start(&testbed.clients(), Log::new(), rng.random());
+    let faults = possible_faults(testbed, options);
+
     let until = Instant::now() + Duration::from_secs(options.seconds);
     for round in 0.. {
         // Milliseconds. If brief faults miss an effect, the next round has long ones.
@@ -163,6 +154,7 @@ async fn run_on(testbed: &mut Testbed, options: &Options) -> Result<Report> {
         };
         let mut shuffled = faults.clone();
         shuffled.shuffle(&mut rng);
+
         for fault in shuffled {
             if round > 0
                 && Instant::now() >= until
@@ -170,24 +162,14 @@ async fn run_on(testbed: &mut Testbed, options: &Options) -> Result<Report> {
             {
                 return ending::check(testbed, load, report).await;
             }
+
             let lasts = Duration::from_millis(rng.random_range(lasts.clone()));
-            faults::inject(testbed, &load, fault, lasts, &mut rng)
-                .await
-                .with_context(|| format!("{fault:?}"))?;
-            testbed
-                .wait_until_healthy()
-                .await
-                .with_context(|| format!("after {fault:?}"))?;
-            if let Some(database) = &testbed.database {
-                database
-                    .check_sessions()
-                    .await
-                    .with_context(|| format!("after {fault:?}"))?;
-            }
+            inject_and_recover(testbed, &load, fault, lasts, &mut rng).await?;
             report.add(fault.name(), 1);
             load.check().await?;
             sleep(Duration::from_millis(rng.random_range(rest.clone()))).await;
         }
+
         let missing = ending::missing(&load.shared, testbed)?;
         ensure!(
             missing.is_empty() || round < MAX_ROUNDS,
@@ -196,4 +178,41 @@ async fn run_on(testbed: &mut Testbed, options: &Options) -> Result<Report> {
         );
     }
     bail!("no rounds")
+}
+
+/// Returns the faults that can be injected into this cluster.
+fn possible_faults(testbed: &Testbed, options: &Options) -> Vec<ClusterFault> {
+    let mut faults = match testbed.database {
+        Some(_) => JOURNAL_FAULTS.to_vec(),
+        None => FAULTS.to_vec(),
+    };
+    if !options.own_mounts {
+        faults.retain(|fault| !matches!(fault, ClusterFault::FullDisk(_)));
+    }
+    faults
+}
+
+/// Injects a fault for some time, and waits until the cluster is healthy again.
+async fn inject_and_recover(
+    testbed: &mut Testbed,
+    load: &ChaosLoad,
+    fault: ClusterFault,
+    lasts: Duration,
+    rng: &mut StdRng,
+) -> Result<()> {
+    faults::inject(testbed, load, fault, lasts, rng)
+        .await
+        .with_context(|| format!("{fault:?}"))?;
+
+    testbed
+        .wait_until_healthy()
+        .await
+        .with_context(|| format!("after {fault:?}"))?;
+    if let Some(database) = &testbed.database {
+        database
+            .check_sessions()
+            .await
+            .with_context(|| format!("after {fault:?}"))?;
+    }
+    Ok(())
 }

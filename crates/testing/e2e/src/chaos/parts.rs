@@ -6,33 +6,34 @@ const MAX_PART_SECONDS: u64 = 3_600;
 
 /// A part, which can be repeated independently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Part {
+pub(super) struct RunPart {
     pub(super) seconds: u64,
     pub(super) seed: u64,
 }
 
 /// Returns as few parts as possible, of about equal length. The first one has the seed of the run, and each further one
 /// the next seed.
-pub(super) fn parts(seconds: u64, seed: u64) -> impl Iterator<Item = Part> {
+pub(super) fn parts(seconds: u64, seed: u64) -> impl Iterator<Item = RunPart> {
     let count = seconds.div_ceil(MAX_PART_SECONDS);
-    let part = move |n| Part {
+    (0..count).map(move |n| RunPart {
         seconds: seconds / count + u64::from(n < seconds % count),
         seed: seed.wrapping_add(n),
-    };
-    (0..count).map(part)
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Returns the duration and the seed of each part of a run with the seed 7.
+    fn all(seconds: u64) -> Vec<(u64, u64)> {
+        parts(seconds, 7)
+            .map(|part| (part.seconds, part.seed))
+            .collect()
+    }
+
     #[test]
     fn long_runs_are_divided_evenly() {
-        let all = |seconds| {
-            parts(seconds, 7)
-                .map(|part| (part.seconds, part.seed))
-                .collect::<Vec<_>>()
-        };
         assert_eq!(all(1), [(1, 7)]);
         assert_eq!(all(3_600), [(3_600, 7)]);
         assert_eq!(all(3_601), [(1_801, 7), (1_800, 8)]);
@@ -53,13 +54,15 @@ mod tests {
                     .all(|part| (1..=MAX_PART_SECONDS).contains(&part.seconds)),
                 "{parts:?}"
             );
+
             let seeds: std::collections::BTreeSet<_> = parts.iter().map(|part| part.seed).collect();
             assert_eq!(seeds.len(), parts.len());
         }
+
         // Parts are computed lazily.
         assert_eq!(
             parts(u64::MAX, 1).nth(1_000),
-            Some(Part {
+            Some(RunPart {
                 seconds: 3_600,
                 seed: 1_001
             })

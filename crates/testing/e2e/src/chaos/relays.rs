@@ -13,7 +13,7 @@ use stentor_harness::process::Server;
 use stentor_harness::programs::Version;
 use stentor_proto::etcdserverpb::CompactionRequest;
 
-use super::load::{self, Load, Settings, Shared, in_time};
+use super::load::{self, ChaosLoad, LoadSettings, Shared, in_time};
 use super::testbed::{MEMBERS, Metrics, is_serving, until};
 use super::{MAX_ROUNDS, ending};
 use crate::client::Client;
@@ -32,7 +32,7 @@ const REVISIONS_BETWEEN_FAULTS: i64 = 100;
 const SURVIVES_KILLS: (u16, u16, u16) = (3, 5, 5);
 
 #[derive(Clone, Copy, Debug)]
-enum Fault {
+enum RelayFault {
     KillRelay(usize),
     KillMember,
     /// Disconnects a relay from its source.
@@ -41,27 +41,27 @@ enum Fault {
     CompactPast(usize),
 }
 
-const FAULTS: [Fault; 9] = [
-    Fault::KillRelay(ON_DISK),
-    Fault::Partition(SECOND_LEVEL, Mode::Down),
-    Fault::KillRelay(WITH_PREFIX),
-    Fault::KillMember,
-    Fault::CompactPast(ON_DISK),
-    Fault::Partition(ON_DISK, Mode::Held),
-    Fault::CompactPast(WITH_PREFIX),
-    Fault::KillRelay(SECOND_LEVEL),
-    Fault::Partition(WITH_PREFIX, Mode::Down),
+const FAULTS: [RelayFault; 9] = [
+    RelayFault::KillRelay(ON_DISK),
+    RelayFault::Partition(SECOND_LEVEL, Mode::Down),
+    RelayFault::KillRelay(WITH_PREFIX),
+    RelayFault::KillMember,
+    RelayFault::CompactPast(ON_DISK),
+    RelayFault::Partition(ON_DISK, Mode::Held),
+    RelayFault::CompactPast(WITH_PREFIX),
+    RelayFault::KillRelay(SECOND_LEVEL),
+    RelayFault::Partition(WITH_PREFIX, Mode::Down),
 ];
 
 /// A relay with a proxy for each endpoint of its source.
-struct Relay {
+struct ProxiedRelay {
     server: Server,
     links: Vec<Proxy>,
 }
 
-struct Run {
+struct RelayChaosRun {
     members: Vec<Server>,
-    relays: Vec<Relay>,
+    relays: Vec<ProxiedRelay>,
     version: Version,
     random: Random,
     report: Report,
@@ -76,17 +76,19 @@ struct Run {
 pub async fn run(stentor: &Path, source: &Path, rounds: usize, seed: u64) -> Result<Report> {
     let members = Server::start_cluster(source, MEMBERS, &[])?;
     let cluster: Vec<_> = members.iter().map(Server::endpoint).collect();
-    let on_disk = Relay::start(stentor, &cluster, &[])?;
+
+    let on_disk = ProxiedRelay::start(stentor, &cluster, &[])?;
     let in_memory = ["--data-dir=", "--auto-compaction-retention=1s"];
-    let second_level = Relay::start(stentor, &[on_disk.server.endpoint()], &in_memory)?;
+    let second_level = ProxiedRelay::start(stentor, &[on_disk.server.endpoint()], &in_memory)?;
     let relays = vec![
         on_disk,
         second_level,
-        Relay::start(stentor, &cluster, &["--prefix=/a/"])?,
+        ProxiedRelay::start(stentor, &cluster, &["--prefix=/a/"])?,
     ];
+
     let version = Version::of(source)?;
     let random = Random::new(seed);
-    let mut run = Run {
+    let mut run = RelayChaosRun {
         members,
         relays,
         version,
@@ -94,6 +96,7 @@ pub async fn run(stentor: &Path, source: &Path, rounds: usize, seed: u64) -> Res
         report: Report::default(),
         warm_restarts: 0,
     };
+
     run.check(rounds).await.with_context(|| {
         let logs: Vec<_> = run
             .relays
@@ -108,27 +111,28 @@ pub async fn run(stentor: &Path, source: &Path, rounds: usize, seed: u64) -> Res
     Ok(run.report)
 }
 
-impl Run {
+impl RelayChaosRun {
     async fn check(&mut self, rounds: usize) -> Result<()> {
-        let client = |server: &Server| Client::lazy(&server.endpoint());
         let members = self
             .members
             .iter()
-            .map(client)
+            .map(|member| Client::lazy(&member.endpoint()))
             .collect::<Result<Vec<_>>>()?;
         let clients = self
             .relays
             .iter()
-            .map(|relay| client(&relay.server))
+            .map(|relay| Client::lazy(&relay.server.endpoint()))
             .collect::<Result<Vec<_>>>()?;
+
         let mut load = load::start_with(
             &clients,
             &members,
             Log::new(),
-            Settings::default(),
+            LoadSettings::default(),
             self.random.next(),
         );
         self.inject_all(&mut load, rounds).await?;
+
         let shared = load.finish().await?;
         self.recover(&shared).await?;
         ending::check_observations(&shared, &mut self.report)?;
@@ -137,15 +141,14 @@ impl Run {
                 .await
                 .with_context(|| format!("relay {n}"))?;
         }
-        ending::load_effects(&shared)
-            .into_iter()
-            .for_each(|(name, count)| self.report.add(name, count as usize));
+
+        ending::report_load_effects(&shared, &mut self.report);
         self.report
             .add("restarts without a new list", self.warm_restarts);
         Ok(())
     }
 
-    async fn inject_all(&mut self, load: &mut Load, rounds: usize) -> Result<()> {
+    async fn inject_all(&mut self, load: &mut ChaosLoad, rounds: usize) -> Result<()> {
         for round in 1..=rounds + MAX_ROUNDS {
             for fault in FAULTS {
                 writes(&load.shared, REVISIONS_BETWEEN_FAULTS).await?;
@@ -154,6 +157,7 @@ impl Run {
                     .with_context(|| format!("{fault:?}"))?;
                 load.check().await?;
             }
+
             let has_all_effects = ending::load_effects(&load.shared)
                 .iter()
                 .all(|(_, count)| *count > 0);
@@ -169,70 +173,78 @@ impl Run {
     }
 
     /// Injects a fault, ends it, and waits until all servers have recovered.
-    async fn inject(&mut self, fault: Fault, shared: &Shared) -> Result<()> {
+    async fn inject(&mut self, fault: RelayFault, shared: &Shared) -> Result<()> {
         match fault {
-            Fault::KillRelay(n) => {
-                let position = self.relays[n].revision().await?;
-                self.relays[n].server.kill();
-                writes(shared, REVISIONS_PER_FAULT).await?;
-                self.relays[n].server.spawn()?;
-                self.recover(shared).await?;
-                if n != SECOND_LEVEL && shared.lock().log.compacted() <= position {
-                    ensure!(
-                        self.relays[n].lists().await? == 0,
-                        "the relay had a copy, but has listed all keys"
-                    );
-                    self.warm_restarts += 1;
-                }
-                self.report.add("killed relays", 1);
-            }
-            Fault::KillMember => {
-                let member = &mut self.members[self.random.below(MEMBERS as u64) as usize];
-                match self.version.is_etcd_before(SURVIVES_KILLS) {
-                    true => member.stop().await.map(drop)?,
-                    false => member.kill(),
-                }
-                writes(shared, REVISIONS_PER_FAULT).await?;
-                member.spawn()?;
-                self.recover(shared).await?;
-                self.report.add("restarted members", 1);
-            }
-            Fault::Partition(n, mode) => {
-                self.relays[n].set_links(mode);
-                writes(shared, REVISIONS_PER_FAULT).await?;
-                self.relays[n].set_links(Mode::Open);
-                self.recover(shared).await?;
-                self.report.add("partitions", 1);
-            }
-            Fault::CompactPast(n) => {
-                self.relays[n].set_links(Mode::Down);
-                // The relay may still apply changes that it has received, but none beyond this revision.
-                let position = shared.members[0].revision().await? + REVISIONS_PER_FAULT;
-                until("a compaction", async || {
-                    let revision = shared.compactable(0);
-                    if revision <= position {
-                        return false;
-                    }
-                    shared.lock().log.compactions.insert(revision);
-                    let request = CompactionRequest {
-                        revision,
-                        physical: true,
-                    };
-                    let compacted = in_time(shared.members[0].kv.clone().compact(request)).await;
-                    compacted
-                        .inspect(|_| load::count(&shared.reached.compactions))
-                        .is_ok()
-                })
-                .await?;
-                self.relays[n].set_links(Mode::Open);
-                self.recover(shared).await?;
-                ensure!(
-                    self.relays[n].lists().await? > 0,
-                    "the relay has missed changes, but has not listed again"
-                );
-                self.report.add("compactions past a relay", 1);
-            }
+            RelayFault::KillRelay(n) => self.kill_relay(n, shared).await,
+            RelayFault::KillMember => self.kill_member(shared).await,
+            RelayFault::Partition(n, mode) => self.partition(n, mode, shared).await,
+            RelayFault::CompactPast(n) => self.compact_past(n, shared).await,
         }
+    }
+
+    /// Kills and restarts a relay. A copy on disk must be continued, unless the source was compacted past it.
+    async fn kill_relay(&mut self, n: usize, shared: &Shared) -> Result<()> {
+        let position = self.relays[n].revision().await?;
+        self.relays[n].server.kill();
+        writes(shared, REVISIONS_PER_FAULT).await?;
+
+        self.relays[n].server.spawn()?;
+        self.recover(shared).await?;
+        if n != SECOND_LEVEL && shared.lock().log.compacted() <= position {
+            ensure!(
+                self.relays[n].lists().await? == 0,
+                "the relay had a copy, but has listed all keys"
+            );
+            self.warm_restarts += 1;
+        }
+
+        self.report.add("killed relays", 1);
+        Ok(())
+    }
+
+    async fn kill_member(&mut self, shared: &Shared) -> Result<()> {
+        let member = &mut self.members[self.random.below(MEMBERS as u64) as usize];
+        if self.version.is_etcd_before(SURVIVES_KILLS) {
+            member.stop().await?;
+        } else {
+            member.kill();
+        }
+        writes(shared, REVISIONS_PER_FAULT).await?;
+
+        member.spawn()?;
+        self.recover(shared).await?;
+        self.report.add("restarted members", 1);
+        Ok(())
+    }
+
+    async fn partition(&mut self, n: usize, mode: Mode, shared: &Shared) -> Result<()> {
+        self.relays[n].set_links(mode);
+        writes(shared, REVISIONS_PER_FAULT).await?;
+
+        self.relays[n].set_links(Mode::Open);
+        self.recover(shared).await?;
+        self.report.add("partitions", 1);
+        Ok(())
+    }
+
+    /// Compacts changes that a disconnected relay has missed. The relay must then list all keys.
+    async fn compact_past(&mut self, n: usize, shared: &Shared) -> Result<()> {
+        self.relays[n].set_links(Mode::Down);
+        // The relay may still apply changes that it has received, but none beyond this revision.
+        let position = shared.members[0].revision().await? + REVISIONS_PER_FAULT;
+        until("a compaction", async || {
+            try_compact_above(shared, position).await
+        })
+        .await?;
+
+        self.relays[n].set_links(Mode::Open);
+        self.recover(shared).await?;
+        ensure!(
+            self.relays[n].lists().await? > 0,
+            "the relay has missed changes, but has not listed again"
+        );
+
+        self.report.add("compactions past a relay", 1);
         Ok(())
     }
 
@@ -252,8 +264,8 @@ impl Run {
     }
 }
 
-impl Relay {
-    fn start(stentor: &Path, source: &[String], flags: &[&str]) -> Result<Relay> {
+impl ProxiedRelay {
+    fn start(stentor: &Path, source: &[String], flags: &[&str]) -> Result<ProxiedRelay> {
         let links = source
             .iter()
             .map(|endpoint| Proxy::start(endpoint))
@@ -265,11 +277,13 @@ impl Relay {
             .join(",");
         let flags = [flags, &["--watch-progress-notify-interval=300ms"]].concat();
         let server = Server::start_relay(stentor, &source, &flags)?;
-        Ok(Relay { server, links })
+        Ok(ProxiedRelay { server, links })
     }
 
     fn set_links(&self, mode: Mode) {
-        self.links.iter().for_each(|link| link.set(mode));
+        for link in &self.links {
+            link.set(mode);
+        }
     }
 
     async fn revision(&self) -> Result<i64> {
@@ -285,6 +299,26 @@ impl Relay {
         let value = Metrics::fetch(&self.server.address()).await?.get(name);
         Ok(value.with_context(|| format!("no metric {name}"))? as i64)
     }
+}
+
+/// Compacts the cluster at a revision above `position`, if one can be compacted. Returns whether that has succeeded.
+async fn try_compact_above(shared: &Shared, position: i64) -> bool {
+    let revision = shared.compactable(0);
+    if revision <= position {
+        return false;
+    }
+
+    shared.lock().log.compactions.insert(revision);
+    let request = CompactionRequest {
+        revision,
+        physical: true,
+    };
+    let compacted = in_time(shared.members[0].kv.clone().compact(request)).await;
+
+    if compacted.is_ok() {
+        load::count(&shared.reached.compactions);
+    }
+    compacted.is_ok()
 }
 
 /// Waits until the cluster has some more revisions.

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Options;
-use super::database::Database;
+use super::database::ReplicatedPostgres;
 use super::disk::Disk;
 use crate::client::Client;
 
@@ -28,7 +28,7 @@ const STOPPED_MESSAGES: [&str; 2] = ["can't write to the log", "can't apply writ
 const FULL_DISK_MESSAGES: [&str; 3] = ["no space left", "no room on the disk", "No space left"];
 
 /// Options for starting members.
-pub(super) struct Setup {
+pub(super) struct TestbedSetup {
     /// Flags in addition to names, addresses and directories.
     pub(super) flags: &'static [&'static str],
     /// Serves clients with TLS on an additional port, with a generated certificate.
@@ -39,7 +39,7 @@ pub(super) struct Setup {
     pub(super) disk_size: &'static str,
 }
 
-impl Setup {
+impl TestbedSetup {
     /// Sets the limits and the ports of a server. Returns its client URL with TLS, if that is enabled.
     pub(super) fn apply(&self, server: &mut Server) -> Option<String> {
         server.wrapper = ENDS_WITH_PARENT.map(String::from).into();
@@ -49,9 +49,11 @@ impl Setup {
                 .wrapper
                 .extend(["prlimit".to_owned(), format!("--nofile={limit}")]);
         }
-        let url = self
-            .has_tls
-            .then(|| format!("https://127.0.0.1:{}", free_port()))?;
+
+        if !self.has_tls {
+            return None;
+        }
+        let url = format!("https://127.0.0.1:{}", free_port());
         let flag = format!("--listen-client-urls={},{url}", server.endpoint());
         server.flags.extend([flag, "--auto-tls".to_owned()]);
         Some(url)
@@ -59,7 +61,7 @@ impl Setup {
 }
 
 /// A member of the cluster.
-pub(super) struct Member {
+pub(super) struct TestbedMember {
     pub(super) name: String,
     pub(super) client: Client,
     /// Client URL: `http://HOST:PORT`.
@@ -75,54 +77,41 @@ pub(super) struct Member {
 pub(super) struct Testbed {
     /// Dropped first, before their disks.
     pub(super) processes: Processes,
-    pub(super) members: Vec<Member>,
+    pub(super) members: Vec<TestbedMember>,
     /// Missing if the members use Raft.
-    pub(super) database: Option<Database>,
+    pub(super) database: Option<ReplicatedPostgres>,
     /// Observed leaders by term.
     pub(super) leaders: BTreeMap<u64, u64>,
 }
 
 impl Testbed {
     /// Creates the cluster with data in `directory`, without starting it.
-    pub(super) fn new(options: &Options, setup: &Setup, directory: &Path) -> Result<Testbed> {
+    pub(super) fn new(
+        options: &Options,
+        setup: &TestbedSetup,
+        directory: &Path,
+    ) -> Result<Testbed> {
         let mut processes = Processes::new(&options.server, MEMBERS, setup.flags)?;
-        let database = options
-            .postgres
-            .as_deref()
-            .map(|programs| Database::start(programs, &options.server))
-            .transpose()?;
+        let database = match &options.postgres {
+            Some(programs) => Some(ReplicatedPostgres::start(programs, &options.server)?),
+            None => None,
+        };
         if database.is_none() {
             processes = processes.with_network()?;
         }
+
         let mut members = Vec::new();
         for (member, server) in processes.servers.iter_mut().enumerate() {
-            let peer = server.peer.clone().context("no peer URL")?;
-            let endpoint = server.endpoint();
-            let at = directory.join(&peer.name);
-            let disk = options
-                .own_mounts
-                .then(|| Disk::mount(&at, setup.disk_size))
-                .transpose()?
-                .map(Arc::new);
-            server.set_data_dir(at.join("data"));
-            let tls_endpoint = setup.apply(server);
+            members.push(TestbedMember::new(server, options, setup, directory)?);
             if let Some(database) = &database {
                 server.use_journal(&database.url(member));
             }
-            let client = Client::lazy(&endpoint)?;
-            members.push(Member {
-                name: peer.name,
-                client,
-                endpoint,
-                tls_endpoint,
-                peer_endpoint: peer.listen_url,
-                disk,
-            });
         }
         processes.tokens = members
             .iter()
             .map(|member| member.client.token.clone())
             .collect();
+
         Ok(Testbed {
             processes,
             members,
@@ -131,17 +120,36 @@ impl Testbed {
         })
     }
 
+    /// Returns a client of each member.
+    pub(super) fn clients(&self) -> Vec<Client> {
+        self.members
+            .iter()
+            .map(|member| member.client.clone())
+            .collect()
+    }
+
+    /// Returns the client URL of each member.
+    pub(super) fn endpoints(&self) -> Vec<String> {
+        self.members
+            .iter()
+            .map(|member| member.endpoint.clone())
+            .collect()
+    }
+
     /// Starts all members, and waits until they are healthy.
     pub(super) async fn start(&mut self) -> Result<()> {
-        (0..MEMBERS).try_for_each(|member| self.processes.spawn(member))?;
+        for member in 0..MEMBERS {
+            self.processes.spawn(member)?;
+        }
         self.wait_until_healthy().await
     }
 
     /// Stops all members, and copies the logs and data that would otherwise be deleted at the end of the run.
     pub(super) fn keep(&mut self, directory: &Path) {
-        self.database
-            .iter()
-            .for_each(|database| database.keep_logs(directory));
+        if let Some(database) = &self.database {
+            database.keep_logs(directory);
+        }
+
         for (member, server) in self.members.iter().zip(&mut self.processes.servers) {
             server.kill();
             // Best effort: this must not hide the actual failure.
@@ -182,7 +190,7 @@ impl Testbed {
         Ok(leader)
     }
 
-    pub(super) fn database(&self) -> Result<&Database> {
+    pub(super) fn database(&self) -> Result<&ReplicatedPostgres> {
         self.database
             .as_ref()
             .context("the cluster has no database")
@@ -210,15 +218,47 @@ impl Testbed {
 
     /// Returns how often a member has logged that its disk is full, since its latest start.
     pub(super) fn full_disk_reports(&self, member: usize) -> usize {
-        let halts = |line: &&str| {
-            STOPPED_MESSAGES.iter().any(|halt| line.contains(halt))
-                && FULL_DISK_MESSAGES.iter().any(|no| line.contains(no))
-        };
-        self.processes[member].log().lines().filter(halts).count()
+        let log = self.processes[member].log();
+        log.lines().filter(|line| reports_full_disk(line)).count()
     }
 }
 
-impl Member {
+/// Returns whether a log line says that the member has stopped writing because its disk is full.
+fn reports_full_disk(line: &str) -> bool {
+    STOPPED_MESSAGES.iter().any(|text| line.contains(text))
+        && FULL_DISK_MESSAGES.iter().any(|text| line.contains(text))
+}
+
+impl TestbedMember {
+    /// Gives a server its place in `directory`, on a private disk if possible, and applies the setup to it.
+    fn new(
+        server: &mut Server,
+        options: &Options,
+        setup: &TestbedSetup,
+        directory: &Path,
+    ) -> Result<TestbedMember> {
+        let peer = server.peer.clone().context("no peer URL")?;
+        let endpoint = server.endpoint();
+
+        let place = directory.join(&peer.name);
+        let disk = if options.own_mounts {
+            Some(Arc::new(Disk::mount(&place, setup.disk_size)?))
+        } else {
+            None
+        };
+        server.set_data_dir(place.join("data"));
+        let tls_endpoint = setup.apply(server);
+
+        Ok(TestbedMember {
+            name: peer.name,
+            client: Client::lazy(&endpoint)?,
+            endpoint,
+            tls_endpoint,
+            peer_endpoint: peer.listen_url,
+            disk,
+        })
+    }
+
     /// Returns the disk of the member.
     pub(super) fn disk(&self) -> Result<&Arc<Disk>> {
         self.disk.as_ref().context("the member has no private disk")
@@ -227,10 +267,8 @@ impl Member {
 
 /// Returns the physical memory used by a server, in bytes.
 pub(super) fn memory(server: &Server) -> Result<u64> {
-    Ok(process_status(
-        server.pid().context("the process is not running")?,
-        "VmRSS:",
-    )? << 10)
+    let process = server.pid().context("the process is not running")?;
+    Ok(process_status(process, "VmRSS:")? << 10)
 }
 
 /// Returns a number from the status of a process in /proc.

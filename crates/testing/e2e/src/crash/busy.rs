@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use stentor_proto::etcdserverpb::DefragmentRequest;
+use stentor_proto::etcdserverpb::{CompactionRequest, DefragmentRequest};
 use tokio::task::JoinSet;
 use tonic::Status;
 
@@ -40,10 +40,16 @@ impl KillDuring {
 /// An operation that is repeated until the server is gone.
 pub(super) struct RepeatedOperation(JoinSet<Result<(), FailedCall>>);
 
+/// Whether a call is the repeated operation itself, or prepares it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CallPurpose {
+    Preparation,
+    Operation,
+}
+
 /// The last call of a caller, which got no response.
 struct FailedCall {
-    /// True during the operation itself, false during its preparation.
-    operation: bool,
+    purpose: CallPurpose,
     begun: Instant,
     ended: Instant,
     status: Status,
@@ -81,7 +87,7 @@ impl RepeatedOperation {
                 "a call failed before the kill: {}",
                 last.status
             );
-            was_busy |= last.operation && last.begun < killed;
+            was_busy |= last.purpose == CallPurpose::Operation && last.begun < killed;
         }
         Ok(was_busy)
     }
@@ -89,12 +95,12 @@ impl RepeatedOperation {
 
 /// Makes a call. Returns the response, or the reason for the caller's end.
 async fn call<T>(
-    operation: bool,
+    purpose: CallPurpose,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, FailedCall> {
     let begun = Instant::now();
     call.await.map_err(|status| FailedCall {
-        operation,
+        purpose,
         begun,
         ended: Instant::now(),
         status,
@@ -111,14 +117,20 @@ async fn compact(
         let revision = next.fetch_add(1, Ordering::SeqCst);
         // Writers continue, so this revision will exist, unless the server is killed first.
         while revision > shared.revision() {
-            call(false, client.revision()).await?;
+            call(CallPurpose::Preparation, client.revision()).await?;
         }
-        call(true, shared.compact(&mut client, revision, true)).await?;
+
+        let request = CompactionRequest {
+            revision,
+            physical: true,
+        };
+        call(CallPurpose::Operation, shared.compact(&mut client, request)).await?;
     }
 }
 
 async fn defragment(mut client: Client) -> Result<(), FailedCall> {
     loop {
-        call(true, client.maintenance.defragment(DefragmentRequest {})).await?;
+        let defragment = client.maintenance.defragment(DefragmentRequest {});
+        call(CallPurpose::Operation, defragment).await?;
     }
 }

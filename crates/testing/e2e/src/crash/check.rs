@@ -1,11 +1,12 @@
 //! Compares a restarted server with what its clients have observed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use anyhow::{Context, Error, Result, ensure};
 use stentor_checks::history::{Checked, History, Pairs};
 use stentor_checks::keys::Keys;
 use stentor_checks::ledger::revision_of;
+use stentor_checks::log::Log;
 use stentor_proto::etcdserverpb::{HashKvRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest};
 
 use super::load::Observations;
@@ -31,6 +32,32 @@ pub(super) async fn round(
         (log.revision - base) as usize,
     );
 
+    let compacted = replay_history(client, log, revision, report).await?;
+    for at in [compacted.max(1), revision] {
+        let (_, pairs) = client.read(&Keys::All, at).await?;
+        log.check_pairs(at, &pairs)
+            .map_err(Error::msg)
+            .context("the index doesn't match the history")?;
+    }
+
+    let history = std::mem::take(&mut observed.history);
+    observed.history.known = revision;
+    responses(&history, &log.since(base), report)?;
+
+    hashes(client, &mut observed.hashes, report).await?;
+    let found = leases(client, &observed.leases, log.pairs()).await?;
+    report.add("leases found", found);
+    Ok(())
+}
+
+/// Compares the server's history up to `revision` with the log, and adds the events that the log lacks. Returns the
+/// compacted revision.
+async fn replay_history(
+    client: &Client,
+    log: &mut Log,
+    revision: i64,
+    report: &mut Report,
+) -> Result<i64> {
     // A compaction may have happened just before the kill, so only the server knows its revision.
     let mut replay = watch::replay(client, 1, revision).await?;
     let compacted = replay
@@ -42,6 +69,7 @@ pub(super) async fn round(
         "compacted {compacted} after {}",
         log.compacted()
     );
+
     if compacted > 0 {
         replay = watch::replay(client, compacted + 1, revision).await?;
         ensure!(
@@ -49,6 +77,7 @@ pub(super) async fn round(
             "a watch above the compacted revision was cancelled"
         );
     }
+
     let events = replay.all().flat_map(|seen| &seen.events);
     let unseen: Vec<_> = events
         .filter(|event| revision_of(event) > log.revision)
@@ -57,27 +86,18 @@ pub(super) async fn round(
     log.publish_events(&unseen)
         .map_err(Error::msg)
         .context("history")?;
+
     replay
         .check(log, true)
         .map_err(Error::msg)
         .context("the history differs from the events before the kill")?;
     report.add("events of history checked", replay.events());
+    Ok(compacted)
+}
 
-    for at in [compacted.max(1), revision] {
-        let (_, pairs) = client.read(&Keys::All, at).await?;
-        log.check_pairs(at, &pairs)
-            .map_err(Error::msg)
-            .context("the index doesn't match the history")?;
-    }
-
-    let history = std::mem::replace(
-        &mut observed.history,
-        History {
-            known: revision,
-            ..History::default()
-        },
-    );
-    let Checked { wrong, expiries } = history.check(&log.since(base));
+/// Checks the responses of a round against the changes of that round.
+fn responses(history: &History, log: &Log, report: &mut Report) -> Result<()> {
+    let Checked { wrong, expiries } = history.check(log);
     ensure!(
         wrong.is_empty(),
         "the responses don't match the history:\n{}",
@@ -87,22 +107,26 @@ pub(super) async fn round(
         expiries == 0,
         "the keys of a lease were deleted, although no client has revoked it"
     );
-    for operation in history
-        .operations
-        .iter()
-        .filter(|operation| !operation.request.is_read())
-    {
-        report.add(
-            if operation.response.is_some() {
-                "acknowledged writes"
-            } else {
-                "unacknowledged writes"
-            },
-            1,
-        );
-    }
 
-    for (revision, hash) in observed.hashes.drain(..) {
+    for operation in &history.operations {
+        if operation.request.is_read() {
+            continue;
+        }
+        match operation.response {
+            Some(_) => report.add("acknowledged writes", 1),
+            None => report.add("unacknowledged writes", 1),
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the server still computes the hashes that it returned before the kill, and forgets them.
+async fn hashes(
+    client: &mut Client,
+    before: &mut VecDeque<(i64, u32)>,
+    report: &mut Report,
+) -> Result<()> {
+    for (revision, hash) in before.drain(..) {
         // The revision may have been compacted since.
         let Ok(response) = client.maintenance.hash_kv(HashKvRequest { revision }).await else {
             continue;
@@ -113,10 +137,6 @@ pub(super) async fn round(
         );
         report.add("hashes compared", 1);
     }
-    report.add(
-        "leases found",
-        leases(client, &observed.leases, log.pairs()).await?,
-    );
     Ok(())
 }
 
@@ -130,10 +150,12 @@ async fn leases(client: &mut Client, granted: &BTreeSet<i64>, pairs: &Pairs) -> 
     let found: BTreeSet<i64> = response.leases.iter().map(|lease| lease.id).collect();
     let lost = granted.difference(&found).next();
     ensure!(lost.is_none(), "lease {lost:?} was lost");
+
     let mut keys: BTreeMap<i64, BTreeSet<&[u8]>> = BTreeMap::new();
     for (key, pair) in pairs.iter().filter(|(_, pair)| pair.lease != 0) {
         keys.entry(pair.lease).or_default().insert(key.as_bytes());
     }
+
     for (id, keys) in keys {
         let lease = client
             .lease

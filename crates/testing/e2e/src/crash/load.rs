@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
 use crate::client::Client;
-use crate::watch::{self, Stream};
+use crate::watch::{self, SingleWatchStream, WithoutLeader};
 
 const PROGRAMS: u64 = 5;
 /// TTL in seconds; no lease expires during the test.
@@ -42,7 +42,7 @@ pub(crate) struct Observations {
 pub(crate) struct Shared(Arc<Mutex<Observations>>);
 
 /// The running load.
-pub(crate) struct Load {
+pub(crate) struct CrashLoad {
     pub(crate) shared: Shared,
     /// Revision at which the round began.
     pub(super) base: i64,
@@ -66,30 +66,35 @@ pub(super) async fn fill(client: &Client) -> Result<Observations> {
     Ok(observed)
 }
 
-impl Load {
+impl CrashLoad {
     /// Starts the load.
-    pub(crate) async fn start(endpoint: &str, observed: Observations, seed: u64) -> Result<Load> {
+    pub(crate) async fn start(
+        endpoint: &str,
+        observed: Observations,
+        seed: u64,
+    ) -> Result<CrashLoad> {
         let base = observed.log.revision;
         let shared = Shared(Arc::new(Mutex::new(observed)));
         let mut tasks = JoinSet::new();
+
         let create = watch::all_keys(base + 1);
         let mut ledger = Ledger::default();
         ledger.requested(create.clone());
-        let stream = watch::open(&Client::connect(endpoint).await?, create, false).await?;
+        let client = Client::connect(endpoint).await?;
+        let stream = watch::open(&client, create, WithoutLeader::Wait).await?;
         tasks.spawn(shared.clone().record_events(stream, ledger));
+
         let mut random = Random::new(seed);
         for _ in 0..PROGRAMS {
-            let program = shared
-                .clone()
-                .run_program(Client::connect(endpoint).await?, random.fork());
+            let client = Client::connect(endpoint).await?;
+            let program = shared.clone().run_program(client, random.fork());
             tasks.spawn(until_killed(program));
         }
-        tasks.spawn(until_killed(
-            shared
-                .clone()
-                .compact_and_hash(Client::connect(endpoint).await?),
-        ));
-        Ok(Load {
+
+        let client = Client::connect(endpoint).await?;
+        tasks.spawn(until_killed(shared.clone().compact_and_hash(client)));
+
+        Ok(CrashLoad {
             shared,
             base,
             tasks,
@@ -98,11 +103,9 @@ impl Load {
 
     /// Collects everything sent and received. The server must have ended.
     pub(super) async fn finish(self) -> Result<Observations> {
-        self.tasks
-            .join_all()
-            .await
-            .into_iter()
-            .collect::<Result<()>>()?;
+        for ended in self.tasks.join_all().await {
+            ended?;
+        }
         Ok(std::mem::take(&mut self.shared.0.lock()))
     }
 }
@@ -123,18 +126,16 @@ impl Shared {
     pub(crate) async fn compact(
         &self,
         client: &mut Client,
-        revision: i64,
-        physical: bool,
+        request: CompactionRequest,
     ) -> Result<(), Status> {
-        match client
-            .kv
-            .compact(CompactionRequest { revision, physical })
-            .await
+        // `OutOfRange` means that another task has compacted a later revision.
+        if let Err(status) = client.kv.compact(request).await
+            && status.code() != Code::OutOfRange
         {
-            // `OutOfRange` means that another task has compacted a later revision.
-            Err(status) if status.code() != Code::OutOfRange => return Err(status),
-            _ => self.0.lock().log.compactions.insert(revision),
-        };
+            return Err(status);
+        }
+
+        self.0.lock().log.compactions.insert(request.revision);
         Ok(())
     }
 
@@ -151,6 +152,7 @@ impl Shared {
                 held = grant(client.channel.clone(), TTL).await?.id;
                 self.0.lock().leases.insert(held);
             }
+
             let lease = if random.one_in(3) { held } else { 0 };
             self.operate(&client, |seen| {
                 workload
@@ -169,13 +171,12 @@ impl Shared {
         let (at, request) = {
             let mut observed = self.0.lock();
             let request = draw(&observed);
-            (
-                observed
-                    .history
-                    .record_request("load".to_owned(), request.clone()),
-                request,
-            )
+            let at = observed
+                .history
+                .record_request("load".to_owned(), request.clone());
+            (at, request)
         };
+
         let (revision, response) = perform(client.channel.clone(), &request).await?;
         self.0
             .lock()
@@ -190,8 +191,13 @@ impl Shared {
             let revision = self.revision();
             if revision > compacted + 600 {
                 compacted = revision - 200;
-                self.compact(&mut client, compacted, false).await?;
+                let request = CompactionRequest {
+                    revision: compacted,
+                    physical: false,
+                };
+                self.compact(&mut client, request).await?;
             }
+
             let hash = match client.maintenance.hash_kv(HashKvRequest { revision }).await {
                 Err(status) if status.code() == Code::OutOfRange => continue,
                 response => response?.into_inner().hash,
@@ -203,7 +209,7 @@ impl Shared {
     }
 
     /// Adds the events of a watcher of all keys to the log, until the server is killed.
-    async fn record_events(self, mut stream: Stream, mut ledger: Ledger) -> Result<()> {
+    async fn record_events(self, mut stream: SingleWatchStream, mut ledger: Ledger) -> Result<()> {
         while let Ok(Some(response)) = stream.message().await {
             ensure!(
                 !response.canceled,

@@ -18,7 +18,7 @@ use stentor_harness::process::Server;
 use crate::client::Client;
 use crate::report::Report;
 use busy::{KillDuring, RepeatedOperation};
-use load::{Load, Observations};
+use load::{CrashLoad, Observations};
 
 /// Maximum number of attempts per round. An attempt is repeated if the server completed the operation just before it was
 /// killed.
@@ -42,27 +42,28 @@ pub async fn run(options: &Options) -> Result<Report> {
     let mut server = Server::start(&options.server, &[])?;
     let mut report = Report::default();
     let mut observed = prepare(&server).await?;
+
     for round in 0..options.rounds {
         let during = match round % 3 {
             0 => KillDuring::Load,
             1 => KillDuring::Compaction,
             _ => KillDuring::Defragment,
         };
+
         for attempt in 0..ATTEMPTS {
-            let context = || {
-                format!(
-                    "seed {}, round {round}, attempt {attempt}, killed during {during:?}",
-                    options.seed
-                )
-            };
-            let load = Load::start(&server.endpoint(), observed, random.next()).await?;
+            let context = format!(
+                "seed {}, round {round}, attempt {attempt}, killed during {during:?}",
+                options.seed
+            );
+            let load = CrashLoad::start(&server.endpoint(), observed, random.next()).await?;
             let was_busy = kill(&mut server, &load, during, &mut random)
                 .await
-                .with_context(context)?;
+                .with_context(|| context.clone())?;
             report.add("kills", 1);
             observed = restart_and_check(&mut server, load, &mut report)
                 .await
-                .with_context(context)?;
+                .context(context)?;
+
             let Some(situation) = during.reached() else {
                 break;
             };
@@ -79,7 +80,7 @@ pub async fn run(options: &Options) -> Result<Report> {
 /// Kills the server at a random moment. Returns whether the operation was in progress then.
 async fn kill(
     server: &mut Server,
-    load: &Load,
+    load: &CrashLoad,
     during: KillDuring,
     random: &mut Random,
 ) -> Result<bool> {
@@ -87,6 +88,7 @@ async fn kill(
     let first_compaction = load.shared.revision() - random.between(10, 60) as i64;
     let busy = RepeatedOperation::start(&server.endpoint(), &load.shared, during, first_compaction)
         .await?;
+
     tokio::time::sleep(random.millis(0, 40)).await;
     let killed = Instant::now();
     server.kill();
@@ -104,18 +106,14 @@ pub(crate) async fn prepare(server: &Server) -> Result<Observations> {
 /// Restarts a server that has ended under the load, and checks it. Returns the observations for the next round.
 pub(crate) async fn restart_and_check(
     server: &mut Server,
-    load: Load,
+    load: CrashLoad,
     report: &mut Report,
 ) -> Result<Observations> {
     let base = load.base;
     let mut observed = load.finish().await?;
     server.restart()?;
-    check::round(
-        &mut Client::connect(&server.endpoint()).await?,
-        &mut observed,
-        base,
-        report,
-    )
-    .await?;
+
+    let mut client = Client::connect(&server.endpoint()).await?;
+    check::round(&mut client, &mut observed, base, report).await?;
     Ok(observed)
 }

@@ -18,19 +18,19 @@ pub(crate) const ROOT: &str = "root";
 pub(crate) struct Accounts {
     /// True while authentication is enabled.
     pub(crate) enabled: bool,
-    users: BTreeMap<String, User>,
+    users: BTreeMap<String, KnownUser>,
     roles: BTreeMap<String, Vec<Permission>>,
-    logins: Vec<Login>,
+    logins: Vec<KnownLogin>,
 }
 
 #[derive(Default)]
-struct User {
+struct KnownUser {
     /// `None` if the user can't log in.
     password: Option<String>,
     roles: BTreeSet<String>,
 }
 
-struct Login {
+struct KnownLogin {
     user: String,
     /// True while the token is accepted for new calls and watchers.
     is_valid: bool,
@@ -42,7 +42,7 @@ impl Accounts {
     /// Updates the state after a response.
     pub(crate) fn learn(&mut self, request: &AuthRequest, succeeded: bool) {
         if let AuthRequest::Authenticate(login) = request {
-            self.logins.push(Login {
+            self.logins.push(KnownLogin {
                 user: login.name.clone(),
                 is_valid: succeeded,
                 has_user: succeeded,
@@ -51,6 +51,7 @@ impl Accounts {
         if !succeeded {
             return;
         }
+
         match request.clone() {
             AuthRequest::Enable => self.enabled = true,
             AuthRequest::Disable => {
@@ -60,13 +61,8 @@ impl Accounts {
             AuthRequest::UserAdd(user) => {
                 let has_password = !user.options.is_some_and(|options| options.no_password);
                 let password = has_password.then_some(user.password);
-                self.users.insert(
-                    user.name,
-                    User {
-                        password,
-                        roles: BTreeSet::new(),
-                    },
-                );
+                let roles = BTreeSet::new();
+                self.users.insert(user.name, KnownUser { password, roles });
             }
             AuthRequest::UserDelete(user) => {
                 self.users.remove(&user.name);
@@ -76,35 +72,29 @@ impl Accounts {
                 self.end_logins(|name| name == user.name);
             }
             AuthRequest::UserChangePassword(user) => {
-                if let Some(password) = self
-                    .users
-                    .get_mut(&user.name)
-                    .and_then(|user| user.password.as_mut())
+                if let Some(known) = self.users.get_mut(&user.name)
+                    && let Some(password) = &mut known.password
                 {
                     *password = user.password;
                 }
                 self.end_logins(|name| name == user.name);
             }
             AuthRequest::UserGrantRole(grant) => {
-                self.users
-                    .entry(grant.user)
-                    .or_default()
-                    .roles
-                    .insert(grant.role);
+                let user = self.users.entry(grant.user).or_default();
+                user.roles.insert(grant.role);
             }
             AuthRequest::UserRevokeRole(revoke) => {
-                self.users
-                    .entry(revoke.name)
-                    .or_default()
-                    .roles
-                    .remove(&revoke.role);
+                let user = self.users.entry(revoke.name).or_default();
+                user.roles.remove(&revoke.role);
             }
-            AuthRequest::RoleAdd(role) => drop(self.roles.insert(role.name, Vec::new())),
+            AuthRequest::RoleAdd(role) => {
+                self.roles.insert(role.name, Vec::new());
+            }
             AuthRequest::RoleDelete(role) => {
                 self.roles.remove(&role.role);
-                self.users
-                    .values_mut()
-                    .for_each(|user| user.roles.retain(|name| *name != role.role));
+                for user in self.users.values_mut() {
+                    user.roles.remove(&role.role);
+                }
             }
             AuthRequest::RoleGrantPermission(grant) => {
                 let Some(new) = grant.perm else { return };
@@ -122,10 +112,11 @@ impl Accounts {
     }
 
     fn end_logins(&mut self, of: impl Fn(&str) -> bool) {
-        self.logins
-            .iter_mut()
-            .filter(|login| of(&login.user))
-            .for_each(|login| login.is_valid = false);
+        for login in &mut self.logins {
+            if of(&login.user) {
+                login.is_valid = false;
+            }
+        }
     }
 
     /// Returns whether there are users.
@@ -175,11 +166,9 @@ impl Accounts {
 
     /// Returns a user that could log in, but has no valid login.
     pub(crate) fn logged_out(&self) -> Option<String> {
-        let is_logged_out =
-            |(name, user): &(&String, &User)| user.password.is_some() && self.login(name).is_none();
         self.users
             .iter()
-            .find(is_logged_out)
+            .find(|(name, user)| user.password.is_some() && self.login(name).is_none())
             .map(|(name, _)| name.clone())
     }
 
@@ -233,6 +222,7 @@ impl Accounts {
         if !self.enabled || self.is_administrator(user) {
             return true;
         }
+
         let (first, end) = bounds(key, range_end);
         let roles = self
             .users
@@ -245,6 +235,7 @@ impl Accounts {
             .map(|permission| bounds(&permission.key, &permission.range_end))
             .collect();
         readable.sort_unstable();
+
         // Join permissions that overlap or touch.
         let mut covered = first;
         for (from, to) in readable {
@@ -286,35 +277,33 @@ mod tests {
         end: &'static str,
     ) -> bool {
         let mut accounts = Accounts::default();
-        let name = || "u".to_owned();
+        let user = AuthUserAddRequest {
+            name: "u".into(),
+            ..Default::default()
+        };
+        let role = AuthRoleAddRequest { name: "u".into() };
+        let grant = AuthUserGrantRoleRequest {
+            user: "u".into(),
+            role: "u".into(),
+        };
         accounts.learn(&AuthRequest::Enable, true);
-        accounts.learn(
-            &AuthRequest::UserAdd(AuthUserAddRequest {
-                name: name(),
-                ..Default::default()
-            }),
-            true,
-        );
-        accounts.learn(
-            &AuthRequest::RoleAdd(AuthRoleAddRequest { name: name() }),
-            true,
-        );
-        accounts.learn(
-            &AuthRequest::UserGrantRole(AuthUserGrantRoleRequest {
-                user: name(),
-                role: name(),
-            }),
-            true,
-        );
+        accounts.learn(&AuthRequest::UserAdd(user), true);
+        accounts.learn(&AuthRequest::RoleAdd(role), true);
+        accounts.learn(&AuthRequest::UserGrantRole(grant), true);
+
         for (key, range_end) in permissions {
             let perm = Some(Permission {
                 key: (*key).into(),
                 range_end: (*range_end).into(),
                 perm_type: 0,
             });
-            let grant = AuthRoleGrantPermissionRequest { name: name(), perm };
+            let grant = AuthRoleGrantPermissionRequest {
+                name: "u".into(),
+                perm,
+            };
             accounts.learn(&AuthRequest::RoleGrantPermission(grant), true);
         }
+
         accounts.may_read("u", &key.into(), &end.into())
     }
 

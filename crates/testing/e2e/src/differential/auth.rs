@@ -54,7 +54,7 @@ pub(crate) enum AuthContent {
     Nothing,
     /// State of authentication: enabled or not, and the revision of users and roles.
     Status(bool, u64),
-    /// A token. [`Side`](super::side::Side) keeps it, and replaces it by a fixed text.
+    /// A token. [`ComparedServer`](super::side::ComparedServer) keeps it, and replaces it by a fixed text.
     Token(String),
     /// Names of users or roles.
     Names(Vec<String>),
@@ -105,6 +105,7 @@ impl AuthRequest {
         by: &MetadataMap,
     ) -> Result<AuthResponse, Status> {
         use AuthContent::{Names, Nothing, Permissions, Token};
+
         let (header, content) = match self {
             AuthRequest::Enable => {
                 let response = auth
@@ -134,10 +135,10 @@ impl AuthRequest {
                 let response = auth.authenticate(with(by, request)).await?.into_inner();
                 (response.header, Token(response.token))
             }
-            AuthRequest::UserAdd(request) => (
-                auth.user_add(with(by, request)).await?.into_inner().header,
-                Nothing,
-            ),
+            AuthRequest::UserAdd(request) => {
+                let response = auth.user_add(with(by, request)).await?;
+                (response.into_inner().header, Nothing)
+            }
             AuthRequest::UserGet(request) => {
                 let response = auth.user_get(with(by, request)).await?.into_inner();
                 (response.header, Names(response.roles))
@@ -149,38 +150,26 @@ impl AuthRequest {
                     .into_inner();
                 (response.header, Names(response.users))
             }
-            AuthRequest::UserDelete(request) => (
-                auth.user_delete(with(by, request))
-                    .await?
-                    .into_inner()
-                    .header,
-                Nothing,
-            ),
-            AuthRequest::UserChangePassword(request) => (
-                auth.user_change_password(with(by, request))
-                    .await?
-                    .into_inner()
-                    .header,
-                Nothing,
-            ),
-            AuthRequest::UserGrantRole(request) => (
-                auth.user_grant_role(with(by, request))
-                    .await?
-                    .into_inner()
-                    .header,
-                Nothing,
-            ),
-            AuthRequest::UserRevokeRole(request) => (
-                auth.user_revoke_role(with(by, request))
-                    .await?
-                    .into_inner()
-                    .header,
-                Nothing,
-            ),
-            AuthRequest::RoleAdd(request) => (
-                auth.role_add(with(by, request)).await?.into_inner().header,
-                Nothing,
-            ),
+            AuthRequest::UserDelete(request) => {
+                let response = auth.user_delete(with(by, request)).await?;
+                (response.into_inner().header, Nothing)
+            }
+            AuthRequest::UserChangePassword(request) => {
+                let response = auth.user_change_password(with(by, request)).await?;
+                (response.into_inner().header, Nothing)
+            }
+            AuthRequest::UserGrantRole(request) => {
+                let response = auth.user_grant_role(with(by, request)).await?;
+                (response.into_inner().header, Nothing)
+            }
+            AuthRequest::UserRevokeRole(request) => {
+                let response = auth.user_revoke_role(with(by, request)).await?;
+                (response.into_inner().header, Nothing)
+            }
+            AuthRequest::RoleAdd(request) => {
+                let response = auth.role_add(with(by, request)).await?;
+                (response.into_inner().header, Nothing)
+            }
             AuthRequest::RoleGet(request) => {
                 let response = auth.role_get(with(by, request)).await?.into_inner();
                 (response.header, Permissions(response.perm))
@@ -192,28 +181,20 @@ impl AuthRequest {
                     .into_inner();
                 (response.header, Names(response.roles))
             }
-            AuthRequest::RoleDelete(request) => (
-                auth.role_delete(with(by, request))
-                    .await?
-                    .into_inner()
-                    .header,
-                Nothing,
-            ),
-            AuthRequest::RoleGrantPermission(request) => (
-                auth.role_grant_permission(with(by, request))
-                    .await?
-                    .into_inner()
-                    .header,
-                Nothing,
-            ),
-            AuthRequest::RoleRevokePermission(request) => (
-                auth.role_revoke_permission(with(by, request))
-                    .await?
-                    .into_inner()
-                    .header,
-                Nothing,
-            ),
+            AuthRequest::RoleDelete(request) => {
+                let response = auth.role_delete(with(by, request)).await?;
+                (response.into_inner().header, Nothing)
+            }
+            AuthRequest::RoleGrantPermission(request) => {
+                let response = auth.role_grant_permission(with(by, request)).await?;
+                (response.into_inner().header, Nothing)
+            }
+            AuthRequest::RoleRevokePermission(request) => {
+                let response = auth.role_revoke_permission(with(by, request)).await?;
+                (response.into_inner().header, Nothing)
+            }
         };
+
         Ok(AuthResponse { header, content })
     }
 }

@@ -6,7 +6,8 @@ use std::fmt;
 use stentor_proto::EtcdError;
 
 use super::request::Request;
-use super::response::Response;
+use super::response::ComparedResponse;
+use crate::stream::Confirmation;
 
 /// Number of requests after which everything must have been reached.
 const MIN_REQUESTS: u64 = 3000;
@@ -24,45 +25,45 @@ impl Coverage {
     }
 
     /// Counts a request and the reference server's response.
-    pub(crate) fn count(&mut self, request: &Request, response: &Response) {
+    pub(crate) fn count(&mut self, request: &Request, response: &ComparedResponse) {
         self.add(format!("request {}", request.kind()));
+
         match response {
-            Response::Failed { text, .. } if text.starts_with("grpc: received message larger") => {
+            ComparedResponse::Failed { text, .. }
+                if text.starts_with("grpc: received message larger") =>
+            {
                 self.add("error grpc: received message larger");
             }
-            Response::Failed { text, .. } => self.add(format!("error {text}")),
-            Response::Range(range) | Response::RangeStream(range) if range.more => {
+            ComparedResponse::Failed { text, .. } => self.add(format!("error {text}")),
+            ComparedResponse::Range(range) | ComparedResponse::RangeStream(range) if range.more => {
                 self.add("range more")
             }
-            Response::Txn(txn) => self.add(if txn.succeeded {
-                "txn succeeded"
-            } else {
-                "txn failed"
-            }),
-            Response::TimeToLive(lease) if !lease.keys.is_empty() => self.add("lease with keys"),
-            Response::TimeToLive(lease) if lease.ttl == -1 => self.add("lease missing"),
-            Response::KeepAlive(lease) => self.add(if lease.ttl > 0 {
-                "lease renewed"
-            } else {
-                "lease not renewed"
-            }),
-            Response::Watch(responses) => {
+            ComparedResponse::Txn(txn) if txn.succeeded => self.add("txn succeeded"),
+            ComparedResponse::Txn(_) => self.add("txn failed"),
+            ComparedResponse::TimeToLive(lease) if !lease.keys.is_empty() => {
+                self.add("lease with keys")
+            }
+            ComparedResponse::TimeToLive(lease) if lease.ttl == -1 => self.add("lease missing"),
+            ComparedResponse::KeepAlive(lease) if lease.ttl > 0 => self.add("lease renewed"),
+            ComparedResponse::KeepAlive(_) => self.add("lease not renewed"),
+            ComparedResponse::Watch(responses) => {
                 for response in responses {
-                    self.add(
-                        match (
-                            response.created,
-                            response.canceled,
-                            response.compact_revision > 0,
-                        ) {
-                            (true, false, _) => "watch created".into(),
-                            (true, true, _) => format!("watch refused {}", response.cancel_reason),
-                            (_, _, true) => "watch compacted".into(),
-                            _ => "watch canceled".to_owned(),
-                        },
-                    );
+                    self.count_confirmation(response);
                 }
             }
             _ => {}
+        }
+    }
+
+    fn count_confirmation(&mut self, response: &Confirmation) {
+        if response.created && response.canceled {
+            self.add(format!("watch refused {}", response.cancel_reason));
+        } else if response.created {
+            self.add("watch created");
+        } else if response.compact_revision > 0 {
+            self.add("watch compacted");
+        } else {
+            self.add("watch canceled");
         }
     }
 
@@ -95,9 +96,7 @@ impl Coverage {
 
     /// Returns required situations that were not reached, unless there were too few requests to reach them.
     pub fn missing(&self) -> Vec<String> {
-        let left_out =
-            |what: &String| self.0.contains_key(OLD_ETCD) && not_sent_to_old().contains(what);
-        let (min_requests, required) = if self.0.contains_key(WITH_AUTH) {
+        let (min_requests, mut required) = if self.0.contains_key(WITH_AUTH) {
             (MIN_REQUESTS_WITH_AUTH, required_with_auth())
         } else {
             (MIN_REQUESTS, required())
@@ -105,10 +104,12 @@ impl Coverage {
         if self.requests() < min_requests {
             return Vec::new();
         }
+
+        if self.0.contains_key(OLD_ETCD) {
+            required.retain(|what| !not_sent_to_old().contains(what));
+        }
+        required.retain(|what| !self.0.contains_key(what));
         required
-            .into_iter()
-            .filter(|what| !self.0.contains_key(what) && !left_out(what))
-            .collect()
     }
 }
 
@@ -168,6 +169,7 @@ fn required() -> Vec<String> {
         "watcher with filters",
         "watcher in the future",
     ];
+
     let errors = [
         EtcdError::EmptyKey,
         EtcdError::KeyNotFound,
@@ -183,6 +185,7 @@ fn required() -> Vec<String> {
         EtcdError::LeaseTTLTooLarge,
         EtcdError::RequestTooLarge,
     ];
+
     let errors = errors.iter().map(|error| format!("error {error}"));
     let refused = format!("watch refused {}", EtcdError::Compacted);
     REACHED
@@ -258,6 +261,7 @@ fn required_with_auth() -> Vec<String> {
         EtcdError::InvalidAuthToken,
         EtcdError::InvalidAuthMgmt,
     ];
+
     let errors = errors.iter().map(|error| format!("error {error}"));
     let permitted = BY_PERMISSION.iter().map(|kind| format!("{kind} permitted"));
     let refused = BY_PERMISSION

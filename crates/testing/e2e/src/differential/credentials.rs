@@ -50,15 +50,14 @@ impl Tokens {
             ),
             Credentials::Forged(token) => (Header::Token, token),
         };
+
         let (field, value) = match header {
             Header::Token => ("token", token.to_owned()),
             Header::Authorization => ("authorization", token.to_owned()),
             Header::Bearer => ("authorization", format!("Bearer {token}")),
         };
-        metadata.insert(
-            field,
-            AsciiMetadataValue::try_from(value).context("invalid token")?,
-        );
+        let value = AsciiMetadataValue::try_from(value).context("invalid token")?;
+        metadata.insert(field, value);
         Ok(metadata)
     }
 }

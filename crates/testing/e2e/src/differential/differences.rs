@@ -10,7 +10,7 @@ use stentor_proto::mvccpb::event::EventType;
 use super::auth::AuthRequest;
 use super::normalize::for_ranges;
 use super::request::Request;
-use super::response::Response;
+use super::response::ComparedResponse;
 use crate::stream::revision_of;
 
 /// etcd's error for a login of a user without a password.
@@ -51,11 +51,11 @@ pub(crate) enum Between {
 #[derive(Clone, Copy)]
 pub(crate) enum Pattern {
     /// Normalizes two responses to a request: the reference's, then the other's.
-    Response(fn(&Request, &mut Response, &mut Response)),
+    Response(fn(&Request, &mut ComparedResponse, &mut ComparedResponse)),
     /// Returns whether the difference explains the missing part of an event.
-    Part(fn(&Replay<'_>, &Event) -> bool),
+    Part(fn(&ExpectedEvent<'_>, &Event) -> bool),
     /// Returns whether the difference explains that an event is missing.
-    Missing(fn(&Replay<'_>) -> bool),
+    Missing(fn(&ExpectedEvent<'_>) -> bool),
     /// Requested progress notifications of this server are unreliable.
     Progress,
     /// A progress notification requested before a watcher was created may arrive afterwards.
@@ -67,7 +67,7 @@ pub(crate) enum Pattern {
 }
 
 /// An event that a watcher should receive.
-pub(crate) struct Replay<'a> {
+pub(crate) struct ExpectedEvent<'a> {
     /// Expected event.
     pub(crate) expected: &'a Event,
     /// True if the same revision changes the key again.
@@ -104,36 +104,41 @@ impl KnownDifference {
 /// etcd 3.6 and later serves HashKV from cached results of its last compactions if possible. At a compacted revision,
 /// the response then contains the previous compacted revision. After a compaction at revision 0, a request for the
 /// current revision returns the hash of revision 0. The cache may include revisions that were compacted since.
-fn hash_cached(request: &Request, left: &mut Response, right: &mut Response) {
+fn hash_cached(request: &Request, left: &mut ComparedResponse, right: &mut ComparedResponse) {
     let Request::HashKv(revision) = request else {
         return;
     };
-    if let (Response::Failed { text, .. }, Response::HashKv(hash))
-    | (Response::HashKv(hash), Response::Failed { text, .. }) = (&*left, &*right)
+
+    if let (ComparedResponse::Failed { text, .. }, ComparedResponse::HashKv(hash))
+    | (ComparedResponse::HashKv(hash), ComparedResponse::Failed { text, .. }) = (&*left, &*right)
         && text == EtcdError::Compacted.text()
         && hash.hash_revision == *revision
         && hash.compact_revision <= *revision
     {
         left.clone_from(right);
     }
-    let (Response::HashKv(left), Response::HashKv(right)) = (left, right) else {
+
+    let (ComparedResponse::HashKv(left), ComparedResponse::HashKv(right)) = (left, right) else {
         return;
     };
     if *revision == 0 && (left.hash_revision == 0 || right.hash_revision == 0) {
         left.hash_revision = right.hash_revision;
         left.compact_revision = right.compact_revision;
     }
-    let at_compacted =
-        |response: &HashKvResponse| response.compact_revision == response.hash_revision;
     if left.hash_revision == right.hash_revision && (at_compacted(left) || at_compacted(right)) {
         left.compact_revision = right.compact_revision;
     }
 }
 
+/// Returns whether a hash is that of the compacted revision.
+fn at_compacted(response: &HashKvResponse) -> bool {
+    response.compact_revision == response.hash_revision
+}
+
 /// Returns the known difference that explains a missing part of an event.
 pub(crate) fn part_missing(
     server: Version,
-    replay: &Replay<'_>,
+    replay: &ExpectedEvent<'_>,
     got: &Event,
 ) -> Option<&'static KnownDifference> {
     let mut excuses = KNOWN.iter().filter(|known| known.applies_to(server));
@@ -141,7 +146,10 @@ pub(crate) fn part_missing(
 }
 
 /// Returns the known difference that permits this server to omit an event.
-pub(crate) fn may_miss(server: Version, replay: &Replay<'_>) -> Option<&'static KnownDifference> {
+pub(crate) fn may_miss(
+    server: Version,
+    replay: &ExpectedEvent<'_>,
+) -> Option<&'static KnownDifference> {
     let mut excuses = KNOWN.iter().filter(|known| known.applies_to(server));
     excuses.find(|known| matches!(known.pattern, Pattern::Missing(explains) if explains(replay)))
 }
@@ -169,7 +177,7 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         reason: "The call is new in etcd 3.7. Clients use Range instead.",
         pattern: Pattern::Response(|request, older, newer| {
             if matches!(request, Request::RangeStream(_))
-                && matches!(older, Response::Failed { code: 12, .. })
+                && matches!(older, ComparedResponse::Failed { code: 12, .. })
             {
                 older.clone_from(newer);
             }
@@ -199,7 +207,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         what: "The response to HashKV has no hash_revision.",
         reason: "The field is new in etcd 3.6.",
         pattern: Pattern::Response(|_, older, newer| {
-            if let (Response::HashKv(older), Response::HashKv(newer)) = (older, newer)
+            if let (ComparedResponse::HashKv(older), ComparedResponse::HashKv(newer)) =
+                (older, newer)
                 && older.hash_revision == 0
             {
                 older.hash_revision = newer.hash_revision;
@@ -234,7 +243,7 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         pattern: Pattern::Response(|request, etcd, stentor| {
             let is_sorted =
                 matches!(request, Request::RangeStream(range) if range.sort_target != 0);
-            if is_sorted && matches!(stentor, Response::Failed { code: 12, .. }) {
+            if is_sorted && matches!(stentor, ComparedResponse::Failed { code: 12, .. }) {
                 etcd.clone_from(stentor);
             }
         }),
@@ -246,7 +255,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
                etcd.",
         reason: "Tools that don't know hash_revision, which is new in etcd 3.6, use the header to compare members.",
         pattern: Pattern::Response(|_, etcd, stentor| {
-            if let (Response::HashKv(etcd), Response::HashKv(stentor)) = (etcd, stentor)
+            if let (ComparedResponse::HashKv(etcd), ComparedResponse::HashKv(stentor)) =
+                (etcd, stentor)
                 && stentor.header.map(|header| header.revision) == Some(stentor.hash_revision)
             {
                 etcd.header = stentor.header;
@@ -260,8 +270,11 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
                negative number; in Stentor, it is the hashed revision.",
         reason: "Hashes can only be compared if their revision is known.",
         pattern: Pattern::Response(|request, etcd, stentor| {
-            if let (Request::HashKv(..0), Response::HashKv(etcd), Response::HashKv(stentor)) =
-                (request, etcd, stentor)
+            if let (
+                Request::HashKv(..0),
+                ComparedResponse::HashKv(etcd),
+                ComparedResponse::HashKv(stentor),
+            ) = (request, etcd, stentor)
                 && etcd.hash_revision < 0
             {
                 etcd.hash_revision = stentor.hash_revision;
@@ -319,8 +332,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         reason: "Clients identify errors by their text. The code tells generic tools which kind of error it is.",
         pattern: Pattern::Response(|_, etcd, stentor| {
             let (
-                Response::Failed { code, text },
-                Response::Failed {
+                ComparedResponse::Failed { code, text },
+                ComparedResponse::Failed {
                     code: newer,
                     text: same,
                 },
@@ -344,7 +357,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
             let unknown =
                 matches!(request, Request::Range(range) if !(0..=2).contains(&range.sort_order));
             let invalid = EtcdError::InvalidSortOption.text();
-            if unknown && matches!(newer, Response::Failed { text, .. } if text == invalid) {
+            if unknown && matches!(newer, ComparedResponse::Failed { text, .. } if text == invalid)
+            {
                 older.clone_from(newer);
             }
         }),
@@ -362,8 +376,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
             );
             if let (
                 Request::Txn(_),
-                Response::Failed { text: old, .. },
-                Response::Failed { text: new, .. },
+                ComparedResponse::Failed { text: old, .. },
+                ComparedResponse::Failed { text: new, .. },
             ) = (request, &*older, &*newer)
                 && (&old[..], &new[..]) == texts
             {
@@ -385,8 +399,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
             let of_range = [EtcdError::Compacted.text(), EtcdError::FutureRev.text()];
             if let (
                 Request::Txn(_),
-                Response::Failed { text: old, .. },
-                Response::Failed { text: new, .. },
+                ComparedResponse::Failed { text: old, .. },
+                ComparedResponse::Failed { text: new, .. },
             ) = (request, &*older, &*newer)
                 && of_put.contains(&&old[..])
                 && of_range.contains(&&new[..])
@@ -441,8 +455,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         reason: "The error must not tell who exists.",
         pattern: Pattern::Response(|request, etcd, stentor| {
             if matches!(request, Request::Auth(AuthRequest::Authenticate(_)))
-                && matches!(etcd, Response::Failed { text, .. } if text == LOGIN_WITHOUT_PASSWORD)
-                && matches!(stentor, Response::Failed { text, .. } if text == EtcdError::AuthFailed.text())
+                && matches!(etcd, ComparedResponse::Failed { text, .. } if text == LOGIN_WITHOUT_PASSWORD)
+                && matches!(stentor, ComparedResponse::Failed { text, .. } if text == EtcdError::AuthFailed.text())
             {
                 etcd.clone_from(stentor);
             }
@@ -491,7 +505,7 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         pattern: Pattern::Response(|request, etcd, stentor| {
             let refusals = [EtcdError::InvalidAuthToken, EtcdError::UserEmpty];
             if matches!(request, Request::Txn(txn) if *txn == TxnRequest::default())
-                && matches!(stentor, Response::Failed { text, .. } if refusals.iter().any(|error| text == error.text()))
+                && matches!(stentor, ComparedResponse::Failed { text, .. } if refusals.iter().any(|error| text == error.text()))
             {
                 etcd.clone_from(stentor);
             }
@@ -504,8 +518,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
                about the permission in Stentor. Above 4 KiB, a missing user also comes before any other error.",
         reason: "Stentor checks permissions before it proposes a write.",
         pattern: Pattern::Response(|request, etcd, stentor| {
-            fn is(response: &Response, error: EtcdError) -> bool {
-                matches!(response, Response::Failed { text, .. } if text == error.text())
+            fn is(response: &ComparedResponse, error: EtcdError) -> bool {
+                matches!(response, ComparedResponse::Failed { text, .. } if text == error.text())
             }
             let has_no_user =
                 is(stentor, EtcdError::InvalidAuthToken) || is(stentor, EtcdError::UserEmpty);
@@ -516,7 +530,7 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
                 _ => 0,
             };
             if is(etcd, EtcdError::RequestTooLarge) && is_refused
-                || matches!(etcd, Response::Failed { .. }) && has_no_user && bytes > 4 << 10
+                || matches!(etcd, ComparedResponse::Failed { .. }) && has_no_user && bytes > 4 << 10
             {
                 etcd.clone_from(stentor);
             }

@@ -84,92 +84,81 @@ impl ManagementCall {
             cluster,
             ..
         } = client;
-        let alarm = |action: AlarmAction| {
-            let alarm = if action == AlarmAction::Get {
-                AlarmType::None
-            } else {
-                AlarmType::Nospace
-            };
-            with(
-                by,
-                AlarmRequest {
-                    action: action.into(),
-                    member_id: 0,
-                    alarm: alarm.into(),
-                },
-            )
-        };
         let peer_ur_ls = vec!["http://127.0.0.1:1".to_owned()];
+
         match self {
-            ManagementCall::Status => maintenance
-                .status(with(by, StatusRequest {}))
-                .await
-                .map(drop),
-            ManagementCall::MemberList => cluster
-                .member_list(with(by, MemberListRequest { linearizable: true }))
-                .await
-                .map(drop),
+            ManagementCall::Status => {
+                maintenance.status(with(by, StatusRequest {})).await?;
+            }
+            ManagementCall::MemberList => {
+                let request = MemberListRequest { linearizable: true };
+                cluster.member_list(with(by, request)).await?;
+            }
             ManagementCall::ListAlarms => {
-                maintenance.alarm(alarm(AlarmAction::Get)).await.map(drop)
+                let request = alarm(AlarmAction::Get, AlarmType::None);
+                maintenance.alarm(with(by, request)).await?;
             }
-            ManagementCall::DisarmAlarms => maintenance
-                .alarm(alarm(AlarmAction::Deactivate))
-                .await
-                .map(drop),
-            ManagementCall::ActivateAlarm => maintenance
-                .alarm(alarm(AlarmAction::Activate))
-                .await
-                .map(drop),
-            ManagementCall::Defragment => maintenance
-                .defragment(with(by, DefragmentRequest {}))
-                .await
-                .map(drop),
-            ManagementCall::Hash => maintenance.hash(with(by, HashRequest {})).await.map(drop),
+            ManagementCall::DisarmAlarms => {
+                let request = alarm(AlarmAction::Deactivate, AlarmType::Nospace);
+                maintenance.alarm(with(by, request)).await?;
+            }
+            ManagementCall::ActivateAlarm => {
+                let request = alarm(AlarmAction::Activate, AlarmType::Nospace);
+                maintenance.alarm(with(by, request)).await?;
+            }
+            ManagementCall::Defragment => {
+                maintenance
+                    .defragment(with(by, DefragmentRequest {}))
+                    .await?;
+            }
+            ManagementCall::Hash => {
+                maintenance.hash(with(by, HashRequest {})).await?;
+            }
             ManagementCall::Snapshot => {
-                let mut snapshot = maintenance
-                    .snapshot(with(by, SnapshotRequest {}))
-                    .await?
-                    .into_inner();
+                let request = with(by, SnapshotRequest {});
+                let mut snapshot = maintenance.snapshot(request).await?.into_inner();
                 while snapshot.message().await?.is_some() {}
-                Ok(())
             }
-            ManagementCall::MoveLeader => maintenance
-                .move_leader(with(by, MoveLeaderRequest { target_id: 1 }))
-                .await
-                .map(drop),
-            // Not a version, so that the request changes nothing.
-            ManagementCall::Downgrade => maintenance
-                .downgrade(with(
-                    by,
-                    DowngradeRequest {
-                        action: 0,
-                        version: "none".into(),
-                    },
-                ))
-                .await
-                .map(drop),
-            ManagementCall::MemberAdd => cluster
-                .member_add(with(
-                    by,
-                    MemberAddRequest {
-                        peer_ur_ls,
-                        is_learner: true,
-                    },
-                ))
-                .await
-                .map(drop),
-            ManagementCall::MemberRemove => cluster
-                .member_remove(with(by, MemberRemoveRequest { id: 1 }))
-                .await
-                .map(drop),
-            ManagementCall::MemberUpdate => cluster
-                .member_update(with(by, MemberUpdateRequest { id: 1, peer_ur_ls }))
-                .await
-                .map(drop),
-            ManagementCall::MemberPromote => cluster
-                .member_promote(with(by, MemberPromoteRequest { id: 1 }))
-                .await
-                .map(drop),
+            ManagementCall::MoveLeader => {
+                let request = MoveLeaderRequest { target_id: 1 };
+                maintenance.move_leader(with(by, request)).await?;
+            }
+            ManagementCall::Downgrade => {
+                // The version is invalid, so that the request changes nothing.
+                let request = DowngradeRequest {
+                    action: 0,
+                    version: "none".into(),
+                };
+                maintenance.downgrade(with(by, request)).await?;
+            }
+            ManagementCall::MemberAdd => {
+                let request = MemberAddRequest {
+                    peer_ur_ls,
+                    is_learner: true,
+                };
+                cluster.member_add(with(by, request)).await?;
+            }
+            ManagementCall::MemberRemove => {
+                let request = MemberRemoveRequest { id: 1 };
+                cluster.member_remove(with(by, request)).await?;
+            }
+            ManagementCall::MemberUpdate => {
+                let request = MemberUpdateRequest { id: 1, peer_ur_ls };
+                cluster.member_update(with(by, request)).await?;
+            }
+            ManagementCall::MemberPromote => {
+                let request = MemberPromoteRequest { id: 1 };
+                cluster.member_promote(with(by, request)).await?;
+            }
         }
+        Ok(())
+    }
+}
+
+fn alarm(action: AlarmAction, alarm: AlarmType) -> AlarmRequest {
+    AlarmRequest {
+        action: action.into(),
+        member_id: 0,
+        alarm: alarm.into(),
     }
 }

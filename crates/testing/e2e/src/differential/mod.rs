@@ -23,5 +23,5 @@ mod watcher;
 
 pub use coverage::Coverage;
 pub use document::{document, document_matches};
-pub use report::Difference;
-pub use run::{Options, Report, run};
+pub use report::FoundDifference;
+pub use run::{DifferentialReport, Options, run};

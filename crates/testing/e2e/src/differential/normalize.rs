@@ -9,7 +9,7 @@ use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnRe
 use stentor_proto::mvccpb::KeyValue;
 
 use super::request::Request;
-use super::response::Response;
+use super::response::ComparedResponse;
 
 /// Maximum difference of remaining TTLs in seconds.
 const TTL_TOLERANCE: i64 = 3;
@@ -22,9 +22,13 @@ const LENGTH_TOLERANCE: u64 = 16;
 const TOO_LARGE: &str = "grpc: received message larger than max (";
 
 /// Normalizes two responses to `request`.
-pub(crate) fn normalize(request: &Request, left: &mut Response, right: &mut Response) {
+pub(crate) fn normalize(
+    request: &Request,
+    left: &mut ComparedResponse,
+    right: &mut ComparedResponse,
+) {
     match (left, right) {
-        (Response::TimeToLive(left), Response::TimeToLive(right)) => {
+        (ComparedResponse::TimeToLive(left), ComparedResponse::TimeToLive(right)) => {
             if left.ttl >= 0
                 && right.ttl >= 0
                 && left.ttl.abs_diff(right.ttl) <= TTL_TOLERANCE as u64
@@ -32,46 +36,50 @@ pub(crate) fn normalize(request: &Request, left: &mut Response, right: &mut Resp
                 right.ttl = left.ttl;
             }
         }
-        (Response::Failed { text: left, .. }, Response::Failed { text: right, .. }) => {
-            normalize_lengths(left, right)
-        }
+        (
+            ComparedResponse::Failed { text: left, .. },
+            ComparedResponse::Failed { text: right, .. },
+        ) => normalize_lengths(left, right),
         (left, right) => for_ranges(request, left, right, &mut normalize_ties),
     }
 }
 
 /// Makes the lengths in two such errors equal if they are close.
 fn normalize_lengths(left: &str, right: &mut String) {
-    let length = |text: &str| {
-        let (length, limit) = text.strip_prefix(TOO_LARGE)?.split_once(' ')?;
-        Some((length.parse::<u64>().ok()?, limit.to_owned()))
-    };
-    let (Some(of_left), Some(of_right)) = (length(left), length(right)) else {
-        return;
-    };
-    if of_left.1 == of_right.1 && of_left.0.abs_diff(of_right.0) <= LENGTH_TOLERANCE {
+    if let Some((left_length, left_limit)) = length_and_limit(left)
+        && let Some((right_length, right_limit)) = length_and_limit(right)
+        && left_limit == right_limit
+        && left_length.abs_diff(right_length) <= LENGTH_TOLERANCE
+    {
         left.clone_into(right);
     }
+}
+
+/// Splits an error that begins with [`TOO_LARGE`] into the length of the message and the text about the limit.
+fn length_and_limit(error: &str) -> Option<(u64, &str)> {
+    let (length, limit) = error.strip_prefix(TOO_LARGE)?.split_once(' ')?;
+    Some((length.parse().ok()?, limit))
 }
 
 /// Calls `visit` with every range of the request and both results, including those in transactions.
 pub(crate) fn for_ranges(
     request: &Request,
-    left: &mut Response,
-    right: &mut Response,
+    left: &mut ComparedResponse,
+    right: &mut ComparedResponse,
     visit: &mut impl FnMut(&RangeRequest, &mut RangeResponse, &mut RangeResponse),
 ) {
     match (request, left, right) {
-        (Request::Range(range), Response::Range(left), Response::Range(right)) => {
+        (Request::Range(range), ComparedResponse::Range(left), ComparedResponse::Range(right)) => {
             visit(range, left, right)
         }
         (
             Request::RangeStream(range),
-            Response::RangeStream(left),
-            Response::RangeStream(right),
+            ComparedResponse::RangeStream(left),
+            ComparedResponse::RangeStream(right),
         ) => {
             visit(range, left, right);
         }
-        (Request::Txn(txn), Response::Txn(left), Response::Txn(right)) => {
+        (Request::Txn(txn), ComparedResponse::Txn(left), ComparedResponse::Txn(right)) => {
             in_txn(txn, left, right, visit)
         }
         _ => {}
@@ -87,11 +95,13 @@ fn in_txn(
     if left.succeeded != right.succeeded {
         return;
     }
+
     let ops = if left.succeeded {
         &txn.success
     } else {
         &txn.failure
     };
+
     for ((op, left), right) in ops
         .iter()
         .zip(&mut left.responses)
@@ -132,26 +142,31 @@ fn normalize_ties(range: &RangeRequest, left: &mut RangeResponse, right: &mut Ra
     if left.kvs == right.kvs || left.kvs.len() != right.kvs.len() {
         return;
     }
-    let key = |pair: &KeyValue| sorted_by(range.sort_target, pair);
-    if left.kvs.iter().any(|pair| key(pair).is_none())
-        || left.kvs.iter().map(key).ne(right.kvs.iter().map(key))
-    {
-        return;
+
+    let target = range.sort_target;
+    for (left, right) in left.kvs.iter().zip(&right.kvs) {
+        let sort_key = sorted_by(target, left);
+        if sort_key.is_none() || sort_key != sorted_by(target, right) {
+            return;
+        }
     }
+
     // If sorted by value without returning values, all pairs look equal.
     let descending = range.sort_order == SortOrder::Descend as i32;
     for pairs in [&mut left.kvs, &mut right.kvs] {
         pairs.sort_by(|a, b| {
-            let order = key(a).cmp(&key(b));
-            (if descending { order.reverse() } else { order }).then_with(|| a.key.cmp(&b.key))
+            let order = sorted_by(target, a).cmp(&sorted_by(target, b));
+            let order = if descending { order.reverse() } else { order };
+            order.then_with(|| a.key.cmp(&b.key))
         });
     }
+
     if left.more && right.more {
-        let last = left.kvs.last().map(key);
+        let last = left.kvs.last().and_then(|pair| sorted_by(target, pair));
         let cut = left
             .kvs
             .iter()
-            .position(|pair| Some(key(pair)) == last)
+            .position(|pair| sorted_by(target, pair) == last)
             .unwrap_or(0);
         for (left, right) in left.kvs.iter().zip(&mut right.kvs).skip(cut) {
             right.clone_from(left);
@@ -177,26 +192,24 @@ mod tests {
             sort_order: SortOrder::Ascend as i32,
             ..RangeRequest::default()
         };
-        let response = |kvs: &[KeyValue]| {
-            Response::Range(RangeResponse {
+        let [mut left, mut right] = [left, right].map(|kvs| {
+            ComparedResponse::Range(RangeResponse {
                 kvs: kvs.to_vec(),
                 more,
                 ..Default::default()
             })
-        };
-        let mut left = response(left);
-        let mut right = response(right);
+        });
+
         normalize(&Request::Range(range), &mut left, &mut right);
         left == right
     }
 
     fn refused_alike(left: &str, right: &str) -> bool {
-        let response = |text: &str| Response::Failed {
+        let [mut left, mut right] = [left, right].map(|text| ComparedResponse::Failed {
             code: 8,
             text: format!("{TOO_LARGE}{text}"),
-        };
-        let mut left = response(left);
-        let mut right = response(right);
+        });
+
         normalize(
             &Request::Range(RangeRequest::default()),
             &mut left,

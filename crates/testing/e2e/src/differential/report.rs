@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::fmt::Debug;
+use std::ops::Range;
 
 /// Maximum number of lines of a response.
 const MAX_LINES: usize = 60;
@@ -11,7 +12,7 @@ const MAX_LINE_BYTES: usize = 300;
 /// The first difference between two servers.
 #[derive(Clone, Debug)]
 #[allow(missing_docs)]
-pub struct Difference {
+pub struct FoundDifference {
     pub seed: u64,
     /// Number of the request in its run, starting at 1.
     pub number: u64,
@@ -20,7 +21,7 @@ pub struct Difference {
     pub how_to_replay: String,
 }
 
-impl fmt::Display for Difference {
+impl fmt::Display for FoundDifference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
@@ -42,34 +43,31 @@ pub(crate) fn compare_debug(
 ) -> String {
     let left = format!("{left:#?}");
     let right = format!("{right:#?}");
-    let (left, right): (Vec<_>, Vec<_>) = (left.lines().collect(), right.lines().collect());
-    let same = left.iter().zip(&right).take_while(|(l, r)| l == r).count();
-    let tail = left
-        .iter()
-        .rev()
-        .zip(right.iter().rev())
-        .take_while(|(l, r)| l == r)
-        .count();
-    let mut text = String::new();
-    for (name, lines, other) in [
-        (names[0], &left, right.len()),
-        (names[1], &right, left.len()),
-    ] {
-        let end = lines.len() - tail.min(lines.len().min(other).saturating_sub(same));
-        text.push_str(&format!(
-            "  {name} ({} lines, marked from line {}):\n",
-            lines.len(),
-            same + 1
-        ));
-        let context = lines
-            .iter()
-            .enumerate()
-            .skip(same.saturating_sub(8))
-            .take(MAX_LINES);
-        for (at, line) in context.take_while(|(at, _)| *at < end + 3) {
-            let mark = if at >= same && at < end { '>' } else { ' ' };
-            text.push_str(&format!("  {mark} {}\n", shortened(line)));
-        }
+    let left: Vec<_> = left.lines().collect();
+    let right: Vec<_> = right.lines().collect();
+
+    let head = left.iter().zip(&right).take_while(|(l, r)| l == r).count();
+    let from_end = left[head..].iter().rev().zip(right[head..].iter().rev());
+    let tail = from_end.take_while(|(l, r)| l == r).count();
+
+    let left = excerpt(names[0], &left, head..left.len() - tail);
+    let right = excerpt(names[1], &right, head..right.len() - tail);
+    left + &right
+}
+
+/// Formats the `marked` lines of a value, with a few lines around them.
+fn excerpt(name: &dyn fmt::Display, lines: &[&str], marked: Range<usize>) -> String {
+    let mut text = format!(
+        "  {name} ({} lines, marked from line {}):\n",
+        lines.len(),
+        marked.start + 1
+    );
+
+    let first = marked.start.saturating_sub(8);
+    let end = (marked.end + 3).min(first + MAX_LINES);
+    for (at, line) in lines.iter().enumerate().take(end).skip(first) {
+        let mark = if marked.contains(&at) { '>' } else { ' ' };
+        text.push_str(&format!("  {mark} {}\n", shortened(line)));
     }
     text
 }

@@ -17,7 +17,7 @@ use crate::stream::Confirmation;
 /// Response of one server to a request.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs)]
-pub(crate) enum Response {
+pub(crate) enum ComparedResponse {
     Range(RangeResponse),
     /// Combined chunks: the pairs of every chunk, with header, count and `more` of the last one.
     RangeStream(RangeResponse),
@@ -86,55 +86,54 @@ impl LeaseIds {
 
     /// Replaces the lease ids of an event.
     pub(crate) fn share_event(&self, event: &mut Event) {
-        event
-            .kv
-            .iter_mut()
-            .chain(&mut event.prev_kv)
-            .for_each(|pair| self.share_pair(pair));
+        for pair in event.kv.iter_mut().chain(&mut event.prev_kv) {
+            self.share_pair(pair);
+        }
     }
 }
 
-impl Response {
+impl ComparedResponse {
     /// Returns the normalized response.
-    pub(crate) fn shared(mut self, leases: &LeaseIds) -> Response {
+    pub(crate) fn shared(mut self, leases: &LeaseIds) -> ComparedResponse {
         match &mut self {
-            Response::Range(range) | Response::RangeStream(range) => share_range(range, leases),
-            Response::Put(put) => share_put(put, leases),
-            Response::DeleteRange(delete) => share_delete(delete, leases),
-            Response::Txn(txn) => share_txn(txn, leases),
-            Response::Compact(response) => blank(&mut response.header),
-            Response::Grant(response) => {
+            ComparedResponse::Range(range) | ComparedResponse::RangeStream(range) => {
+                share_range(range, leases)
+            }
+            ComparedResponse::Put(put) => share_put(put, leases),
+            ComparedResponse::DeleteRange(delete) => share_delete(delete, leases),
+            ComparedResponse::Txn(txn) => share_txn(txn, leases),
+            ComparedResponse::Compact(response) => blank(&mut response.header),
+            ComparedResponse::Grant(response) => {
                 blank(&mut response.header);
                 response.id = leases.to_shared(response.id);
             }
-            Response::Revoke(response) => blank(&mut response.header),
-            Response::TimeToLive(response) => {
+            ComparedResponse::Revoke(response) => blank(&mut response.header),
+            ComparedResponse::TimeToLive(response) => {
                 blank(&mut response.header);
                 response.id = leases.to_shared(response.id);
                 response.keys.sort();
             }
-            Response::Leases(response) => {
+            ComparedResponse::Leases(response) => {
                 blank(&mut response.header);
-                response
-                    .leases
-                    .iter_mut()
-                    .for_each(|lease| lease.id = leases.to_shared(lease.id));
+                for lease in &mut response.leases {
+                    lease.id = leases.to_shared(lease.id);
+                }
                 response.leases.sort_by_key(|lease| lease.id);
             }
-            Response::KeepAlive(response) => {
+            ComparedResponse::KeepAlive(response) => {
                 blank(&mut response.header);
                 response.id = leases.to_shared(response.id);
             }
             // The hash itself depends on the implementation.
-            Response::HashKv(response) => {
+            ComparedResponse::HashKv(response) => {
                 blank(&mut response.header);
                 response.hash = 0;
             }
-            Response::Auth(response) => blank(&mut response.header),
-            Response::Expired(_)
-            | Response::Watch(_)
-            | Response::Managed
-            | Response::Failed { .. } => {}
+            ComparedResponse::Auth(response) => blank(&mut response.header),
+            ComparedResponse::Expired(_)
+            | ComparedResponse::Watch(_)
+            | ComparedResponse::Managed
+            | ComparedResponse::Failed { .. } => {}
         }
         self
     }
@@ -142,23 +141,25 @@ impl Response {
     /// Returns the revision in the header, if the response has one.
     pub(crate) fn revision(&self) -> Option<i64> {
         let header = match self {
-            Response::Range(response) | Response::RangeStream(response) => response.header,
-            Response::Put(response) => response.header,
-            Response::DeleteRange(response) => response.header,
-            Response::Txn(response) => response.header,
-            Response::Compact(response) => response.header,
-            Response::Grant(response) => response.header,
-            Response::Revoke(response) => response.header,
-            Response::TimeToLive(response) => response.header,
-            Response::Leases(response) => response.header,
-            Response::KeepAlive(response) => response.header,
-            Response::Auth(response) => response.header,
-            Response::Expired(revision) => return Some(*revision),
+            ComparedResponse::Range(response) | ComparedResponse::RangeStream(response) => {
+                response.header
+            }
+            ComparedResponse::Put(response) => response.header,
+            ComparedResponse::DeleteRange(response) => response.header,
+            ComparedResponse::Txn(response) => response.header,
+            ComparedResponse::Compact(response) => response.header,
+            ComparedResponse::Grant(response) => response.header,
+            ComparedResponse::Revoke(response) => response.header,
+            ComparedResponse::TimeToLive(response) => response.header,
+            ComparedResponse::Leases(response) => response.header,
+            ComparedResponse::KeepAlive(response) => response.header,
+            ComparedResponse::Auth(response) => response.header,
+            ComparedResponse::Expired(revision) => return Some(*revision),
             // The header contains the hashed revision.
-            Response::HashKv(_)
-            | Response::Watch(_)
-            | Response::Managed
-            | Response::Failed { .. } => None,
+            ComparedResponse::HashKv(_)
+            | ComparedResponse::Watch(_)
+            | ComparedResponse::Managed
+            | ComparedResponse::Failed { .. } => None,
         };
         header.map(|header| header.revision)
     }
@@ -174,7 +175,9 @@ fn blank(header: &mut Option<ResponseHeader>) {
 }
 
 fn share_pairs(pairs: &mut [KeyValue], leases: &LeaseIds) {
-    pairs.iter_mut().for_each(|pair| leases.share_pair(pair));
+    for pair in pairs {
+        leases.share_pair(pair);
+    }
 }
 
 fn share_range(range: &mut RangeResponse, leases: &LeaseIds) {
@@ -184,9 +187,9 @@ fn share_range(range: &mut RangeResponse, leases: &LeaseIds) {
 
 fn share_put(put: &mut PutResponse, leases: &LeaseIds) {
     blank(&mut put.header);
-    put.prev_kv
-        .iter_mut()
-        .for_each(|pair| leases.share_pair(pair));
+    if let Some(pair) = &mut put.prev_kv {
+        leases.share_pair(pair);
+    }
 }
 
 fn share_delete(delete: &mut DeleteRangeResponse, leases: &LeaseIds) {

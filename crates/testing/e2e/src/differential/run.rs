@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use stentor_harness::process::Postgres;
 use stentor_harness::programs::Version;
+use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
 
@@ -15,15 +16,15 @@ use super::auth::AuthRequest;
 use super::coverage::{Coverage, OLD_ETCD, WITH_AUTH};
 use super::credentials::Credentials;
 use super::differences::{
-    KNOWN, Pattern, late_progress, may_miss, part_missing, progress_unreliable,
+    KNOWN, KnownDifference, Pattern, late_progress, may_miss, part_missing, progress_unreliable,
 };
 use super::generate::Generator;
 use super::normalize::normalize;
-use super::report::{Difference, compare_debug};
+use super::report::{FoundDifference, compare_debug};
 use super::request::Request;
-use super::response::Response;
-use super::side::{STREAMS, Side};
-use super::watcher::Watcher;
+use super::response::ComparedResponse;
+use super::side::{ComparedServer, STREAMS};
+use super::watcher::WatcherModel;
 use crate::stream::revision_of;
 
 /// Number of requests between comparisons of all watchers.
@@ -56,9 +57,9 @@ pub struct Options {
 /// Result of a run.
 #[derive(Debug)]
 #[allow(missing_docs)]
-pub struct Report {
+pub struct DifferentialReport {
     pub coverage: Coverage,
-    pub differences: Vec<Difference>,
+    pub differences: Vec<FoundDifference>,
     /// True if the machine stalled for so long that clocks may explain a difference.
     pub stalled: bool,
 }
@@ -67,45 +68,25 @@ pub struct Report {
 ///
 /// # Errors
 /// A server fails to start. Later problems are reported as differences.
-pub async fn run(options: &Options) -> Result<Report> {
-    let versions = (
-        Version::of(&options.reference)?,
-        Version::of(&options.subject)?,
-    );
+pub async fn run(options: &Options) -> Result<DifferentialReport> {
+    let reference_version = Version::of(&options.reference)?;
+    let subject_version = Version::of(&options.subject)?;
     let flags = if options.auth { AUTH_FLAGS } else { &[] };
-    let reference = Side::start(&options.reference, versions.0, flags, None)
+    let reference = ComparedServer::start(&options.reference, reference_version, flags, None)
         .await
         .context("the reference")?;
-    let postgres = options
-        .postgres
-        .as_deref()
-        .map(|programs| Postgres::start(programs, &[]))
-        .transpose()?;
-    let journal = postgres.as_ref().map(Postgres::url);
-    let subject = Side::start(&options.subject, versions.1, flags, journal.as_deref())
-        .await
-        .context("the server under test")?;
-    let old_etcd = versions.0.is_etcd_before((3, 7, 0));
-    let mut coverage = Coverage::default();
-    if old_etcd {
-        coverage.add(OLD_ETCD);
-    }
-    if options.auth {
-        coverage.add(WITH_AUTH);
-    }
-    let mut run = Run {
-        sides: [reference, subject],
-        generator: Generator::new(options.seed, old_etcd),
-        history: Vec::new(),
-        observed_from: (1, 0),
-        watchers: Vec::new(),
-        coverage,
-        differences: Vec::new(),
-        stalled: false,
-        number: 0,
-        current: String::new(),
-        options: options.clone(),
+
+    let postgres = match &options.postgres {
+        Some(programs) => Some(Postgres::start(programs, &[])?),
+        None => None,
     };
+    let journal = postgres.as_ref().map(Postgres::url);
+    let subject =
+        ComparedServer::start(&options.subject, subject_version, flags, journal.as_deref())
+            .await
+            .context("the server under test")?;
+
+    let mut run = DifferentialRun::new(options, reference, subject);
     if let Err(error) = run.all().await {
         let logs = run
             .sides
@@ -114,30 +95,60 @@ pub async fn run(options: &Options) -> Result<Report> {
         let logs = logs.collect::<Vec<_>>().join("\n");
         run.differ(format!("{error:#}\n{logs}"));
     }
-    Ok(Report {
+
+    Ok(DifferentialReport {
         coverage: run.coverage,
         differences: run.differences,
         stalled: run.stalled,
     })
 }
 
-struct Run {
-    sides: [Side; 2],
+struct DifferentialRun {
+    sides: [ComparedServer; 2],
     generator: Generator,
     /// Events that both observers have received, in order.
     history: Vec<Event>,
     /// Revision and length of the history when the observers' streams were opened.
     observed_from: (i64, usize),
-    watchers: Vec<Watcher>,
+    watchers: Vec<WatcherModel>,
     coverage: Coverage,
-    differences: Vec<Difference>,
+    differences: Vec<FoundDifference>,
     stalled: bool,
     number: u64,
     current: String,
     options: Options,
 }
 
-impl Run {
+impl DifferentialRun {
+    fn new(
+        options: &Options,
+        reference: ComparedServer,
+        subject: ComparedServer,
+    ) -> DifferentialRun {
+        let old_etcd = reference.version.is_etcd_before((3, 7, 0));
+        let mut coverage = Coverage::default();
+        if old_etcd {
+            coverage.add(OLD_ETCD);
+        }
+        if options.auth {
+            coverage.add(WITH_AUTH);
+        }
+
+        DifferentialRun {
+            sides: [reference, subject],
+            generator: Generator::new(options.seed, old_etcd),
+            history: Vec::new(),
+            observed_from: (1, 0),
+            watchers: Vec::new(),
+            coverage,
+            differences: Vec::new(),
+            stalled: false,
+            number: 0,
+            current: String::new(),
+            options: options.clone(),
+        }
+    }
+
     async fn all(&mut self) -> Result<()> {
         while self.number < self.options.requests && !self.is_over() {
             self.number += 1;
@@ -147,22 +158,27 @@ impl Run {
                 (Credentials::Missing, self.generator.request())
             };
             self.current = format!("{request:?}, credentials {by:?}");
+
             let begun = Instant::now();
             let done = self.one(by, &mut request).await;
             self.stalled |= begun.elapsed() > STALL_TIME && !matches!(request, Request::Expire(_));
             done?;
         }
+
         if self.is_over() {
             return Ok(());
         }
+        self.finish().await
+    }
+
+    /// Writes once more, and checks that every watcher has exactly its events.
+    async fn finish(&mut self) -> Result<()> {
         self.current = "the end of the run".into();
         self.log_in().await?;
-        self.step(
-            self.generator.world.accounts.administrator(),
-            &Generator::last_put(),
-        )
-        .await?;
+        let by = self.generator.world.accounts.administrator();
+        self.step(by, &Generator::last_put()).await?;
         self.barrier().await?;
+
         for stream in 0..STREAMS {
             self.await_progress(stream).await?;
         }
@@ -194,8 +210,9 @@ impl Run {
             self.number,
             reference.display()
         );
+
         let request = self.current.clone();
-        self.differences.push(Difference {
+        self.differences.push(FoundDifference {
             seed: *seed,
             number: self.number,
             request,
@@ -235,6 +252,7 @@ impl Run {
         if self.options.trace {
             println!("{} {request:?}, credentials {by:?}", self.number);
         }
+
         let [reference, subject] = &mut self.sides;
         let (left, right) =
             tokio::join!(reference.execute(by, request), subject.execute(by, request));
@@ -243,36 +261,29 @@ impl Run {
         if self.options.trace {
             println!("    {left:?}");
         }
+
         self.coverage.count(request, &left);
         self.check_permission(by, request, &left);
         if let Some(what) = self.compare(request, &left, &right) {
             self.differ(what);
         }
+
         let was_enabled = self.generator.world.accounts.enabled;
         self.generator
             .learn(by, request, &left, &self.sides[0].streams);
-        let revision = self.generator.world.revision;
-        let compacted = self.generator.world.compacted;
-        self.sides
-            .iter_mut()
-            .for_each(|side| side.compacted = compacted);
+        for side in &mut self.sides {
+            side.compacted = self.generator.world.compacted;
+        }
+
         match (request, &left) {
-            (Request::Watch(stream, create), Response::Watch(responses)) => {
+            (Request::Watch(stream, create), ComparedResponse::Watch(responses)) => {
                 if let [response] = &responses[..]
                     && !response.canceled
                 {
-                    let watcher = Watcher::new(
-                        *stream,
-                        response.watch_id,
-                        create.clone(),
-                        revision,
-                        compacted,
-                    );
-                    self.count_watcher(&watcher, !create.filters.is_empty(), revision);
-                    self.watchers.push(watcher);
+                    self.add_watcher(*stream, response.watch_id, create);
                 }
             }
-            (Request::Cancel(stream, id), Response::Watch(_)) => {
+            (Request::Cancel(stream, id), ComparedResponse::Watch(_)) => {
                 self.watchers
                     .retain(|watcher| watcher.stream != *stream || watcher.id != *id);
             }
@@ -280,10 +291,10 @@ impl Run {
             (Request::Reopen(stream), _) => {
                 self.watchers.retain(|watcher| watcher.stream != *stream);
             }
-            (Request::Auth(AuthRequest::Enable), Response::Auth(_)) if !was_enabled => {
+            (Request::Auth(AuthRequest::Enable), ComparedResponse::Auth(_)) if !was_enabled => {
                 self.reconnect().await?
             }
-            (Request::Auth(auth), Response::Auth(_)) if auth.is_change() => {
+            (Request::Auth(auth), ComparedResponse::Auth(_)) if auth.is_change() => {
                 self.reopen_without_user().await?;
                 self.end_revoked().await?;
                 self.renew_login().await?;
@@ -293,20 +304,32 @@ impl Run {
         Ok(())
     }
 
-    fn count_watcher(&mut self, watcher: &Watcher, filtered: bool, revision: i64) {
-        if filtered {
+    /// Starts to expect events for a watcher that the reference server has just created.
+    fn add_watcher(&mut self, stream: usize, id: i64, create: &WatchCreateRequest) {
+        let revision = self.generator.world.revision;
+        let compacted = self.generator.world.compacted;
+        let watcher = WatcherModel::new(stream, id, create.clone(), revision, compacted);
+
+        if !create.filters.is_empty() {
             self.coverage.add("watcher with filters");
         }
         if watcher.start > revision + 1 {
             self.coverage.add("watcher in the future");
         }
+        self.watchers.push(watcher);
     }
 
     /// Returns the unexpected difference between two responses.
-    fn compare(&mut self, request: &Request, left: &Response, right: &Response) -> Option<String> {
+    fn compare(
+        &mut self,
+        request: &Request,
+        left: &ComparedResponse,
+        right: &ComparedResponse,
+    ) -> Option<String> {
         let mut left = left.clone();
         let mut right = right.clone();
         normalize(request, &mut left, &mut right);
+
         let reference = self.sides[0].version;
         let subject = self.sides[1].version;
         for known in KNOWN
@@ -322,6 +345,7 @@ impl Run {
                 self.coverage.add(format!("difference {}", known.id));
             }
         }
+
         normalize(request, &mut left, &mut right);
         (left != right).then(|| compare_debug([&reference, &subject], &left, &right))
     }
@@ -329,6 +353,7 @@ impl Run {
     /// Waits until all expected events have arrived, and compares them.
     async fn barrier(&mut self) -> Result<()> {
         self.compare_histories().await?;
+
         let mut wrong = Vec::new();
         for watcher in &mut self.watchers {
             watcher.extend(&self.history, &mut self.coverage);
@@ -338,23 +363,24 @@ impl Run {
                         .await_events(watcher.id, revision, count)
                         .await?;
                 }
-                let excused = check_events(watcher, at, side, &mut wrong);
-                excused
-                    .into_iter()
-                    .for_each(|id| self.coverage.add(format!("difference {id}")));
+                for id in check_events(watcher, at, side, &mut wrong) {
+                    self.coverage.add(format!("difference {id}"));
+                }
             }
+
             let last = watcher.expected.last().map_or(0, revision_of);
             watcher.behind &= last + 1 < self.generator.world.revision;
         }
+
         for side in &mut self.sides {
             check_progress(&self.watchers, side, &mut self.coverage, &mut wrong);
-            let broken = side
-                .streams
-                .iter()
-                .chain([&side.observer])
-                .flat_map(|stream| stream.violations().to_vec());
-            wrong.extend(broken.map(|violation| format!("{}: {violation}", side.version)));
+            for stream in side.streams.iter().chain([&side.observer]) {
+                for violation in stream.violations() {
+                    wrong.push(format!("{}: {violation}", side.version));
+                }
+            }
         }
+
         if let Some(what) = wrong.into_iter().next() {
             self.differ(what);
         }
@@ -363,59 +389,51 @@ impl Run {
 
     /// Compares the observers' new events, up to the current revision.
     async fn compare_histories(&mut self) -> Result<()> {
-        let revision = self.generator.world.revision;
-        let opened_at = self.observed_from.0;
-        let known = self.history.len() - self.observed_from.1;
-        let mut seen = Vec::new();
-        for side in &mut self.sides {
-            if revision > opened_at {
-                side.observer
-                    .await_revision(0, revision)
-                    .await
-                    .with_context(|| format!("{}", side.version))?;
-            }
-            let mut events = side
-                .observer
-                .events(0)
-                .get(known..)
-                .unwrap_or_default()
-                .to_vec();
-            events
-                .iter_mut()
-                .for_each(|event| side.leases.share_event(event));
-            seen.push(events);
-        }
-        let [left, right] = &seen[..] else {
-            return Ok(());
-        };
+        let left = self.new_events(0).await?;
+        let right = self.new_events(1).await?;
         if left != right {
-            let versions: [&dyn std::fmt::Display; 2] =
-                [&self.sides[0].version, &self.sides[1].version];
-            let what = compare_debug(versions, left, right);
+            let [reference, subject] = &self.sides;
+            let what = compare_debug([&reference.version, &subject.version], &left, &right);
             self.differ(format!("events of a watcher of all keys:\n{what}"));
         }
-        for (at, event) in left.iter().enumerate() {
-            let key = |event: &Event| {
-                event
-                    .kv
-                    .as_ref()
-                    .map(|kv| (kv.key.clone(), kv.mod_revision))
-            };
-            let Some(again) = left
-                .iter()
-                .skip(at + 1)
-                .find(|later| key(later) == key(event))
-            else {
+
+        self.record_keys_changed_twice(&left);
+        self.history.extend(left);
+        Ok(())
+    }
+
+    /// Waits until the observer of a side has the current revision. Returns its events that the history lacks.
+    async fn new_events(&mut self, side: usize) -> Result<Vec<Event>> {
+        let side = &mut self.sides[side];
+        let revision = self.generator.world.revision;
+        let (opened_at, history_at_open) = self.observed_from;
+        if revision > opened_at {
+            side.observer
+                .await_revision(0, revision)
+                .await
+                .with_context(|| format!("{}", side.version))?;
+        }
+
+        let known = self.history.len() - history_at_open;
+        let events = side.observer.events(0).iter().skip(known);
+        Ok(events.map(|event| side.normalized(event)).collect())
+    }
+
+    /// Counts the keys that change twice in a revision, and records the revisions at which etcd must not be compacted.
+    fn record_keys_changed_twice(&mut self, events: &[Event]) {
+        for (at, event) in events.iter().enumerate() {
+            let change = key_and_revision(event);
+            let mut later = events.iter().skip(at + 1);
+            let Some(again) = later.find(|later| key_and_revision(later) == change) else {
                 continue;
             };
+
             self.coverage
                 .add("event of a key changed twice in a revision");
             if again.r#type == EventType::Put as i32 {
                 self.generator.world.fragile.insert(revision_of(event));
             }
         }
-        self.history.extend_from_slice(left);
-        Ok(())
     }
 
     /// Waits for watchers that are catching up. Otherwise a compaction could overtake them on one server only.
@@ -429,13 +447,14 @@ impl Run {
                 self.await_progress(stream).await?;
             }
         }
-        let left: Vec<_> = self
+
+        let still_behind: Vec<_> = self
             .watchers
             .iter()
             .filter(|w| w.behind)
             .map(|w| (w.stream, w.id))
             .collect();
-        for (stream, id) in left {
+        for (stream, id) in still_behind {
             self.step_boxed(Credentials::Missing, &Request::Cancel(stream, id))
                 .await?;
         }
@@ -458,6 +477,7 @@ impl Run {
         if watchers.peek().is_none() || watchers.any(|watcher| watcher.waits(revision)) {
             return Ok(());
         }
+
         let mut trusted = true;
         for side in &mut self.sides {
             if let Some(known) = progress_unreliable(side.version) {
@@ -470,89 +490,127 @@ impl Run {
             notification.with_context(|| format!("{}, stream {stream}", side.version))?;
             self.coverage.add("watch note");
         }
+
         if trusted {
-            let caught_up = self
-                .watchers
-                .iter_mut()
-                .filter(|watcher| watcher.stream == stream);
-            caught_up.for_each(|watcher| watcher.behind = false);
+            for watcher in &mut self.watchers {
+                if watcher.stream == stream {
+                    watcher.behind = false;
+                }
+            }
         }
         Ok(())
     }
 }
 
+fn key_and_revision(event: &Event) -> Option<(&[u8], i64)> {
+    let pair = event.kv.as_ref()?;
+    Some((&pair.key, pair.mod_revision))
+}
+
+/// How the next received event of a watcher relates to the next expected one.
+enum EventMatch {
+    Equal,
+    /// The event was omitted earlier, and has this position among the omitted events.
+    Late(usize),
+    /// The event lacks a part, which this difference explains.
+    Incomplete(&'static KnownDifference),
+    /// The expected event is missing, which this difference explains.
+    Omitted(&'static KnownDifference),
+    Wrong,
+}
+
+/// Compares a received event with the expected event at the index `due`. `omitted` has the indexes of the expected
+/// events that may still arrive late.
+fn match_event(
+    watcher: &WatcherModel,
+    side: &ComparedServer,
+    due: usize,
+    omitted: &[usize],
+    received: Option<&Event>,
+) -> EventMatch {
+    if watcher.expected.get(due) == received {
+        return EventMatch::Equal;
+    }
+    let mut omitted = omitted.iter().map(|at| watcher.expected.get(*at));
+    if let Some(position) = omitted.position(|event| event == received) {
+        return EventMatch::Late(position);
+    }
+
+    let Some(replay) = watcher.replay(due, side.compacted) else {
+        return EventMatch::Wrong;
+    };
+    if let Some(received) = received
+        && let Some(known) = part_missing(side.version, &replay, received)
+    {
+        return EventMatch::Incomplete(known);
+    }
+    match may_miss(side.version, &replay) {
+        Some(known) => EventMatch::Omitted(known),
+        None => EventMatch::Wrong,
+    }
+}
+
 /// Compares new events of a server with the expected ones. Returns the differences that excuse deviations.
 fn check_events(
-    watcher: &mut Watcher,
+    watcher: &mut WatcherModel,
     at: usize,
-    side: &Side,
+    side: &ComparedServer,
     wrong: &mut Vec<String>,
 ) -> Vec<&'static str> {
     let mut excused = Vec::new();
     let got = side.streams[watcher.stream].events(watcher.id);
     let (mut due, mut came) = watcher.checked[at];
-    let mut late = std::mem::take(&mut watcher.excused[at]);
+    let mut omitted = std::mem::take(&mut watcher.excused[at]);
+
     while due < watcher.expected.len() || came < got.len() {
-        let event = got.get(came).map(|event| {
-            let mut event = event.clone();
-            side.leases.share_event(&mut event);
-            event
-        });
-        let replay = watcher.replay(due, side.compacted);
-        if event.as_ref() == replay.as_ref().map(|replay| replay.expected) {
-            due += 1;
-            came += 1;
-            late.clear();
-            continue;
-        }
-        if let Some(found) = late
-            .iter()
-            .position(|excused| watcher.expected.get(*excused) == event.as_ref())
-        {
-            came += 1;
-            late.drain(..=found);
-            continue;
-        }
-        let part = replay
-            .as_ref()
-            .zip(event.as_ref())
-            .and_then(|(replay, got)| part_missing(side.version, replay, got));
-        let all = replay
-            .as_ref()
-            .and_then(|replay| may_miss(side.version, replay));
-        if let Some(known) = part.or(all) {
-            excused.push(known.id);
-            if part.is_none() {
-                late.push(due);
+        let event = got.get(came).map(|event| side.normalized(event));
+        match match_event(watcher, side, due, &omitted, event.as_ref()) {
+            EventMatch::Equal => {
+                omitted.clear();
+                due += 1;
+                came += 1;
             }
-            due += 1;
-            came += usize::from(part.is_some());
-            continue;
+            EventMatch::Late(position) => {
+                omitted.drain(..=position);
+                came += 1;
+            }
+            EventMatch::Incomplete(known) => {
+                excused.push(known.id);
+                due += 1;
+                came += 1;
+            }
+            EventMatch::Omitted(known) => {
+                excused.push(known.id);
+                omitted.push(due);
+                due += 1;
+            }
+            EventMatch::Wrong => {
+                let names: [&dyn std::fmt::Display; 2] = [&"due", &side.version];
+                let what = compare_debug(names, &watcher.expected.get(due), &event.as_ref());
+                wrong.push(format!(
+                    "{}, event {due} of {} expected events:\n{what}",
+                    watcher.show(),
+                    watcher.expected.len()
+                ));
+                due = watcher.expected.len();
+                came = got.len();
+            }
         }
-        let names: [&dyn std::fmt::Display; 2] = [&"due", &side.version];
-        let what = compare_debug(names, &watcher.expected.get(due), &event.as_ref());
-        wrong.push(format!(
-            "{}, event {due} of {} expected events:\n{what}",
-            watcher.show(),
-            watcher.expected.len()
-        ));
-        due = watcher.expected.len();
-        came = got.len();
-        break;
     }
+
     watcher.checked[at] = (due, came);
-    watcher.excused[at] = late;
+    watcher.excused[at] = omitted;
     excused
 }
 
 /// Checks that every event up to a progress notification's revision has arrived before it.
 fn check_progress(
-    watchers: &[Watcher],
-    side: &mut Side,
+    watchers: &[WatcherModel],
+    side: &mut ComparedServer,
     coverage: &mut Coverage,
     wrong: &mut Vec<String>,
 ) {
-    let excuse = progress_unreliable(side.version);
+    let unreliable = progress_unreliable(side.version);
     for (number, stream) in side.streams.iter_mut().enumerate() {
         stream.drain();
         for notification in stream.take_notifications() {
@@ -561,16 +619,21 @@ fn check_progress(
                 else {
                     continue;
                 };
+
                 let due = watcher.due_by(notification.revision, side.version, side.compacted);
                 // Stentor also responds at the revision just before the start.
-                if seen >= due
-                    && !watcher.waits(notification.revision + i64::from(side.version.stentor))
-                {
+                let is_before_start =
+                    watcher.waits(notification.revision + i64::from(side.version.stentor));
+                if seen >= due && !is_before_start {
                     continue;
                 }
-                let late = late_progress(side.version)
-                    .filter(|_| seen >= due && notification.revision <= watcher.created_at);
-                match excuse.or(late) {
+
+                let may_be_late = seen >= due && notification.revision <= watcher.created_at;
+                let excuse = match unreliable {
+                    None if may_be_late => late_progress(side.version),
+                    known => known,
+                };
+                match excuse {
                     Some(known) => coverage.add(format!("difference {}", known.id)),
                     None => wrong.push(format!(
                         "{}: a progress notification for revision {} after {seen} of {due} expected events: {}",

@@ -15,6 +15,7 @@ use stentor_proto::etcdserverpb::{
     LeaseLeasesRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
     TxnRequest, WatchCreateRequest,
 };
+use stentor_proto::mvccpb::Event;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -24,7 +25,7 @@ use tonic::{Extensions, Status};
 use super::auth::{AuthContent, AuthRequest};
 use super::credentials::{Credentials, Tokens};
 use super::request::Request;
-use super::response::{LeaseIds, Response};
+use super::response::{ComparedResponse, LeaseIds};
 use crate::client::Client;
 use crate::stream::{Stream, TIMEOUT, spawn_call};
 use crate::watch::all_keys;
@@ -37,7 +38,7 @@ const EXPIRING: [&[u8]; 2] = [b"b", b"expiring"];
 pub(crate) const STREAMS: usize = 3;
 
 /// A running server with its connections.
-pub(crate) struct Side {
+pub(crate) struct ComparedServer {
     /// Version of the server.
     pub(crate) version: Version,
     /// The revision compacted by the run.
@@ -51,16 +52,16 @@ pub(crate) struct Side {
     tokens: Tokens,
     client: Client,
     /// Keep-alive stream, with the credentials that it was opened with.
-    keep_alive: Option<(Credentials, KeepAlive)>,
+    keep_alive: Option<(Credentials, KeepAliveCall)>,
     server: Server,
 }
 
-struct KeepAlive {
+struct KeepAliveCall {
     requests: mpsc::Sender<LeaseKeepAliveRequest>,
     responses: mpsc::UnboundedReceiver<Result<LeaseKeepAliveResponse, Status>>,
 }
 
-impl Side {
+impl ComparedServer {
     /// Starts a server with these additional flags, on a journal if there is a URL, and opens all connections.
     ///
     /// # Errors
@@ -70,34 +71,29 @@ impl Side {
         version: Version,
         flags: &[&str],
         journal: Option<&str>,
-    ) -> Result<Side> {
+    ) -> Result<ComparedServer> {
         if let Some(url) = journal {
             create_journal(binary, url, "default")?;
         }
+
         // Durability is not tested here.
-        let server = Server::start_with(
-            binary,
-            &[&["--unsafe-no-fsync"], flags].concat(),
-            |server| {
-                // See the difference `watch-survives`.
-                server.set_variable("STENTOR_WATCH_SURVIVES_COMPACTION", Some("false"));
-                if let Some(url) = journal {
-                    server.use_journal(url);
-                }
-            },
-        )?;
+        let flags = [&["--unsafe-no-fsync"], flags].concat();
+        let server = Server::start_with(binary, &flags, |server| {
+            // See the difference `watch-survives`.
+            server.set_variable("STENTOR_WATCH_SURVIVES_COMPACTION", Some("false"));
+            if let Some(url) = journal {
+                server.use_journal(url);
+            }
+        })?;
+
         let client = Client::connect(&server.endpoint()).await?;
-        let observer = Stream::open(&client);
-        let streams = (0..STREAMS).map(|_| Stream::open(&client)).collect();
-        let leases = LeaseIds::default();
-        let tokens = Tokens::default();
-        let mut side = Side {
+        let mut side = ComparedServer {
             version,
             compacted: 0,
-            observer,
-            streams,
-            leases,
-            tokens,
+            observer: Stream::open(&client),
+            streams: (0..STREAMS).map(|_| Stream::open(&client)).collect(),
+            leases: LeaseIds::default(),
+            tokens: Tokens::default(),
             client,
             keep_alive: None,
             server,
@@ -122,6 +118,7 @@ impl Side {
                 ..all_keys(start_revision)
             })
             .await?;
+
         let created = self.observer.confirmation().await?;
         if created.canceled || created.watch_id != 0 {
             bail!(
@@ -130,6 +127,13 @@ impl Side {
             );
         }
         Ok(())
+    }
+
+    /// Returns an event of this server with the lease ids that both sides have in common.
+    pub(crate) fn normalized(&self, event: &Event) -> Event {
+        let mut event = event.clone();
+        self.leases.share_event(&mut event);
+        event
     }
 
     /// Returns the end of the server's log.
@@ -145,13 +149,14 @@ impl Side {
         &mut self,
         credentials: Credentials,
         request: &Request,
-    ) -> Result<Response> {
+    ) -> Result<ComparedResponse> {
         let to_send = request.with_leases(|id| self.leases.to_server(id));
         let sent = timeout(TIMEOUT * 2, self.send(credentials, to_send)).await;
         let response = sent.map_err(|_| anyhow!("no response")).flatten();
         let response =
             response.with_context(|| format!("{}, request {request:?}", self.version))?;
-        if let (Request::Grant(grant), Response::Grant(response)) = (request, &response)
+
+        if let (Request::Grant(grant), ComparedResponse::Grant(response)) = (request, &response)
             && grant.id == 0
         {
             self.leases.chose(response.id);
@@ -159,7 +164,11 @@ impl Side {
         Ok(response.shared(&self.leases))
     }
 
-    async fn send(&mut self, credentials: Credentials, request: Request) -> Result<Response> {
+    async fn send(
+        &mut self,
+        credentials: Credentials,
+        request: Request,
+    ) -> Result<ComparedResponse> {
         let by = &self.tokens.metadata(credentials)?;
         let Client {
             kv,
@@ -167,79 +176,79 @@ impl Side {
             maintenance,
             ..
         } = &mut self.client;
+
         Ok(match request {
-            Request::Range(range) => unary(kv.range(with(by, range)), Response::Range).await,
+            Request::Range(range) => {
+                unary(kv.range(with(by, range)), ComparedResponse::Range).await
+            }
             Request::RangeStream(range) => self
                 .range_stream(with(by, range))
                 .await
                 .unwrap_or_else(|s| failed(&s)),
-            Request::Put(put) => unary(kv.put(with(by, put)), Response::Put).await,
+            Request::Put(put) => unary(kv.put(with(by, put)), ComparedResponse::Put).await,
             Request::DeleteRange(delete) => {
-                unary(kv.delete_range(with(by, delete)), Response::DeleteRange).await
-            }
-            Request::Txn(txn) => unary(kv.txn(with(by, txn)), Response::Txn).await,
-            Request::Compact(compact) => {
-                unary(kv.compact(with(by, compact)), Response::Compact).await
-            }
-            Request::Grant(grant) => {
-                unary(lease.lease_grant(with(by, grant)), Response::Grant).await
-            }
-            Request::Revoke(id) => {
                 unary(
-                    lease.lease_revoke(with(by, LeaseRevokeRequest { id })),
-                    Response::Revoke,
+                    kv.delete_range(with(by, delete)),
+                    ComparedResponse::DeleteRange,
                 )
                 .await
             }
+            Request::Txn(txn) => unary(kv.txn(with(by, txn)), ComparedResponse::Txn).await,
+            Request::Compact(compact) => {
+                unary(kv.compact(with(by, compact)), ComparedResponse::Compact).await
+            }
+            Request::Grant(grant) => {
+                unary(lease.lease_grant(with(by, grant)), ComparedResponse::Grant).await
+            }
+            Request::Revoke(id) => {
+                let request = with(by, LeaseRevokeRequest { id });
+                unary(lease.lease_revoke(request), ComparedResponse::Revoke).await
+            }
             Request::TimeToLive(time_to_live) => {
+                let request = with(by, time_to_live);
                 unary(
-                    lease.lease_time_to_live(with(by, time_to_live)),
-                    Response::TimeToLive,
+                    lease.lease_time_to_live(request),
+                    ComparedResponse::TimeToLive,
                 )
                 .await
             }
             Request::Leases => {
-                unary(
-                    lease.lease_leases(with(by, LeaseLeasesRequest {})),
-                    Response::Leases,
-                )
-                .await
+                let request = with(by, LeaseLeasesRequest {});
+                unary(lease.lease_leases(request), ComparedResponse::Leases).await
             }
             Request::HashKv(revision) => {
-                unary(
-                    maintenance.hash_kv(with(by, HashKvRequest { revision })),
-                    Response::HashKv,
-                )
-                .await
+                let request = with(by, HashKvRequest { revision });
+                unary(maintenance.hash_kv(request), ComparedResponse::HashKv).await
             }
             Request::KeepAlive(id) => self.renew(credentials, id).await?,
-            Request::Expire(id) => Response::Expired(self.expire(by, id).await?),
+            Request::Expire(id) => ComparedResponse::Expired(self.expire(by, id).await?),
             Request::Watch(stream, create) => self.watch(stream, create).await?,
             Request::Cancel(stream, id) => self.cancel(stream, id).await?,
             Request::Progress(stream) => {
                 self.stream(stream)?.progress().await?;
-                Response::Watch(Vec::new())
+                ComparedResponse::Watch(Vec::new())
             }
             Request::Nothing(stream) => {
                 self.stream(stream)?.send_empty().await?;
-                Response::Watch(Vec::new())
+                ComparedResponse::Watch(Vec::new())
             }
             Request::Reopen(stream) => {
                 let new = Stream::open_with(&self.client, by.clone());
                 *self.stream(stream)? = new;
-                Response::Watch(Vec::new())
+                ComparedResponse::Watch(Vec::new())
             }
             Request::Auth(request) => self.auth(by, request).await,
             Request::Manage(call) => match call.send(&mut self.client, by).await {
-                Ok(()) => Response::Managed,
+                Ok(()) => ComparedResponse::Managed,
                 Err(status) => failed(&status),
             },
         })
     }
 
-    async fn auth(&mut self, by: &MetadataMap, request: AuthRequest) -> Response {
+    async fn auth(&mut self, by: &MetadataMap, request: AuthRequest) -> ComparedResponse {
         let is_login = matches!(request, AuthRequest::Authenticate(_));
         let mut response = request.send(&mut self.client.auth, by).await;
+
         let mut token = String::new();
         if let Ok(response) = &mut response
             && let AuthContent::Token(issued) = &mut response.content
@@ -250,22 +259,24 @@ impl Side {
         if is_login {
             self.tokens.add(token);
         }
-        response.map_or_else(|status| failed(&status), Response::Auth)
+
+        response.map_or_else(|status| failed(&status), ComparedResponse::Auth)
     }
 
     async fn range_stream(
         &mut self,
         range: tonic::Request<RangeRequest>,
-    ) -> Result<Response, Status> {
+    ) -> Result<ComparedResponse, Status> {
         let mut stream = self.client.kv.range_stream(range).await?.into_inner();
         let mut joined = RangeResponse::default();
         while let Some(chunk) = stream.message().await? {
             if joined.header.is_some() {
-                return Ok(Response::Failed {
+                return Ok(ComparedResponse::Failed {
                     code: -1,
                     text: "a chunk after the one with the header".into(),
                 });
             }
+
             let chunk = chunk.range_response.unwrap_or_default();
             joined.kvs.extend(chunk.kvs);
             joined = RangeResponse {
@@ -273,26 +284,22 @@ impl Side {
                 ..chunk
             };
         }
-        Ok(Response::RangeStream(joined))
+        Ok(ComparedResponse::RangeStream(joined))
     }
 
     /// Grants a lease with the minimum TTL, attaches keys, and waits until they are gone.
     async fn expire(&mut self, by: &MetadataMap, id: i64) -> Result<i64> {
         let deadline = Instant::now() + TIMEOUT;
-        self.client
-            .lease
-            .lease_grant(with(by, LeaseGrantRequest { ttl: 1, id }))
-            .await?;
+        let grant = LeaseGrantRequest { ttl: 1, id };
+        self.client.lease.lease_grant(with(by, grant)).await?;
         while let Err(status) = self.client.kv.txn(with(by, expiring(id))).await {
             // On a stalled machine the lease may have expired before it had keys, which leaves no trace.
             if status.message() != EtcdError::LeaseNotFound.text() || Instant::now() >= deadline {
                 return Err(status.into());
             }
-            self.client
-                .lease
-                .lease_grant(with(by, LeaseGrantRequest { ttl: 1, id }))
-                .await?;
+            self.client.lease.lease_grant(with(by, grant)).await?;
         }
+
         loop {
             let range = RangeRequest {
                 key: Bytes::from_static(EXPIRING[1]),
@@ -302,6 +309,7 @@ impl Side {
             if response.count == 0 {
                 return Ok(response.header.unwrap_or_default().revision);
             }
+
             if Instant::now() >= deadline {
                 bail!("lease {id} has not expired");
             }
@@ -309,20 +317,24 @@ impl Side {
         }
     }
 
-    async fn renew(&mut self, credentials: Credentials, id: i64) -> Result<Response> {
+    async fn renew(&mut self, credentials: Credentials, id: i64) -> Result<ComparedResponse> {
         let mut stream = match self.keep_alive.take() {
             Some((opened_by, stream)) if opened_by == credentials => stream,
-            _ => KeepAlive::open(&self.client, self.tokens.metadata(credentials)?),
+            _ => KeepAliveCall::open(&self.client, self.tokens.metadata(credentials)?),
         };
         let response = stream.renew(id).await?;
         // An error ends the stream.
-        if !matches!(response, Response::Failed { .. }) {
+        if !matches!(response, ComparedResponse::Failed { .. }) {
             self.keep_alive = Some((credentials, stream));
         }
         Ok(response)
     }
 
-    async fn watch(&mut self, stream: usize, create: WatchCreateRequest) -> Result<Response> {
+    async fn watch(
+        &mut self,
+        stream: usize,
+        create: WatchCreateRequest,
+    ) -> Result<ComparedResponse> {
         let told_later = (1..self.compacted).contains(&create.start_revision);
         let stream = self.stream(stream)?;
         stream.create(create).await?;
@@ -330,10 +342,10 @@ impl Side {
         if told_later && responses.iter().all(|response| !response.canceled) {
             responses.push(stream.confirmation().await?);
         }
-        Ok(Response::Watch(responses))
+        Ok(ComparedResponse::Watch(responses))
     }
 
-    async fn cancel(&mut self, stream: usize, id: i64) -> Result<Response> {
+    async fn cancel(&mut self, stream: usize, id: i64) -> Result<ComparedResponse> {
         let stream = self.stream(stream)?;
         let live = stream.is_live(id);
         stream.cancel(id).await?;
@@ -342,7 +354,7 @@ impl Side {
         } else {
             Vec::new()
         };
-        Ok(Response::Watch(responses))
+        Ok(ComparedResponse::Watch(responses))
     }
 
     fn stream(&mut self, stream: usize) -> Result<&mut Stream> {
@@ -372,18 +384,18 @@ fn expiring(lease: i64) -> TxnRequest {
     }
 }
 
-impl KeepAlive {
-    fn open(client: &Client, metadata: MetadataMap) -> KeepAlive {
+impl KeepAliveCall {
+    fn open(client: &Client, metadata: MetadataMap) -> KeepAliveCall {
         let (requests, to_send) = mpsc::channel(16);
         let mut client = client.lease.clone();
         let request = with(&metadata, ReceiverStream::new(to_send));
-        KeepAlive {
+        KeepAliveCall {
             requests,
             responses: spawn_call(async move { client.lease_keep_alive(request).await }),
         }
     }
 
-    async fn renew(&mut self, id: i64) -> Result<Response> {
+    async fn renew(&mut self, id: i64) -> Result<ComparedResponse> {
         let sent = self.requests.send(LeaseKeepAliveRequest { id }).await;
         sent.map_err(|_| anyhow!("the keep-alive stream has ended"))?;
         match self
@@ -392,7 +404,7 @@ impl KeepAlive {
             .await
             .context("the keep-alive stream ended without an error")?
         {
-            Ok(response) => Ok(Response::KeepAlive(response)),
+            Ok(response) => Ok(ComparedResponse::KeepAlive(response)),
             Err(status) => Ok(failed(&status)),
         }
     }
@@ -405,16 +417,16 @@ pub(super) fn with<T>(metadata: &MetadataMap, message: T) -> tonic::Request<T> {
 
 async fn unary<T>(
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
-    wrap: impl FnOnce(T) -> Response,
-) -> Response {
+    wrap: impl FnOnce(T) -> ComparedResponse,
+) -> ComparedResponse {
     match call.await {
         Ok(response) => wrap(response.into_inner()),
         Err(status) => failed(&status),
     }
 }
 
-fn failed(status: &Status) -> Response {
-    Response::Failed {
+fn failed(status: &Status) -> ComparedResponse {
+    ComparedResponse::Failed {
         code: i32::from(status.code()),
         text: status.message().to_owned(),
     }

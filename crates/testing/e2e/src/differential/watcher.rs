@@ -7,10 +7,10 @@ use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::mvccpb::Event;
 
 use super::coverage::Coverage;
-use super::differences::{Replay, may_miss};
+use super::differences::{ExpectedEvent, may_miss};
 
 /// An active watcher of a run.
-pub(crate) struct Watcher {
+pub(crate) struct WatcherModel {
     /// Index of its stream.
     pub(crate) stream: usize,
     /// Id of the watcher on the stream.
@@ -36,7 +36,7 @@ pub(crate) struct Watcher {
     covered: usize,
 }
 
-impl Watcher {
+impl WatcherModel {
     /// Creates a watcher with this id at this revision of the store.
     pub(crate) fn new(
         stream: usize,
@@ -44,7 +44,7 @@ impl Watcher {
         mut create: WatchCreateRequest,
         revision: i64,
         compacted: i64,
-    ) -> Watcher {
+    ) -> WatcherModel {
         // An empty key means a single zero byte.
         if create.key.is_empty() {
             create.key = Bytes::from_static(b"\0");
@@ -54,7 +54,8 @@ impl Watcher {
         } else {
             create.start_revision
         };
-        Watcher {
+
+        WatcherModel {
             stream,
             id,
             start,
@@ -87,6 +88,7 @@ impl Watcher {
                 let key = event.kv.as_ref().map(|pair| &pair.key);
                 self.changed_again
                     .push(later.any(|later| later.kv.as_ref().map(|pair| &pair.key) == key));
+
                 let mut event = event.clone();
                 if !self.create.prev_kv {
                     event.prev_kv = None;
@@ -124,10 +126,10 @@ impl Watcher {
     }
 
     /// Returns an expected event for a server that has compacted this far.
-    pub(crate) fn replay(&self, at: usize, compacted: i64) -> Option<Replay<'_>> {
+    pub(crate) fn replay(&self, at: usize, compacted: i64) -> Option<ExpectedEvent<'_>> {
         let expected = self.expected.get(at)?;
         let changed_again = self.changed_again.get(at).copied().unwrap_or_default();
-        Some(Replay {
+        Some(ExpectedEvent {
             expected,
             changed_again,
             compacted_at_create: self.compacted_at_create,
@@ -143,23 +145,20 @@ impl Watcher {
         compacted: i64,
     ) -> Option<(i64, usize)> {
         let (due, _) = self.checked[side];
-        let is_certain = |at: &usize| {
-            self.replay(*at, compacted)
-                .is_some_and(|replay| may_miss(server, &replay).is_none())
-        };
-        let certain = || {
-            (due..self.expected.len())
-                .rev()
-                .filter(is_certain)
-                .filter_map(|at| self.expected.get(at))
-        };
-        let last = revision_of(certain().next()?);
-        Some((
-            last,
-            certain()
-                .take_while(|event| revision_of(event) == last)
-                .count(),
-        ))
+        let mut certain = (due..self.expected.len())
+            .rev()
+            .filter(|&at| !self.may_be_omitted(at, server, compacted))
+            .map(|at| revision_of(&self.expected[at]));
+
+        let last = certain.next()?;
+        let others = certain.take_while(|&revision| revision == last).count();
+        Some((last, 1 + others))
+    }
+
+    /// Returns whether a known difference permits this server to omit the expected event with this index.
+    fn may_be_omitted(&self, at: usize, server: Version, compacted: i64) -> bool {
+        self.replay(at, compacted)
+            .is_some_and(|replay| may_miss(server, &replay).is_some())
     }
 
     /// Returns the minimum number of events at or below a revision that this server must have sent, given its compacted
@@ -168,11 +167,9 @@ impl Watcher {
         let due = self
             .expected
             .partition_point(|event| revision_of(event) <= revision);
-        let may_miss = |at: &usize| {
-            self.replay(*at, compacted)
-                .is_some_and(|replay| may_miss(server, &replay).is_some())
-        };
-        due - (0..due).filter(may_miss).count()
+        (0..due)
+            .filter(|&at| !self.may_be_omitted(at, server, compacted))
+            .count()
     }
 
     /// Returns the requested key and range end.

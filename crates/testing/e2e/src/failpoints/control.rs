@@ -54,12 +54,14 @@ impl Control {
             .with_context(|| format!("cannot connect to the failpoints at {}", self.0))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
+
         let head = format!(
             "{method} /{name} HTTP/1.1\r\nHost: {}\r\nContent-Length: {}\r\n\r\n",
             self.0,
             body.len()
         );
         stream.write_all(&[head.as_bytes(), body.as_bytes()].concat())?;
+
         let mut response = String::new();
         stream
             .read_to_string(&mut response)
@@ -67,6 +69,7 @@ impl Control {
         let Some((head, body)) = response.split_once("\r\n\r\n") else {
             bail!("invalid response: {response}")
         };
+
         let success = if method == "GET" { "200" } else { "204" };
         ensure!(
             head.split(' ').nth(1) == Some(success),

@@ -40,6 +40,7 @@ pub(super) async fn run(options: &Options, points: &[String], report: &mut Repor
         controls,
         written: 0,
     };
+
     for point in points {
         let reached = match work_for(point) {
             Work::Lag => trial.crash_during_snapshot(point).await,
@@ -53,6 +54,7 @@ pub(super) async fn run(options: &Options, points: &[String], report: &mut Repor
         report.add("crashes at a failpoint", 1);
         report.add("crashes in a cluster of three", 1);
     }
+
     trial
         .slow_follower(report)
         .await
@@ -86,6 +88,7 @@ impl Trial {
             self.cluster[follower]
                 .set_variable("GOFAIL_FAILPOINTS", Some(&format!("{point}=panic")));
             self.cluster[follower].spawn()?;
+
             // The member has either ended or caught up, if the log of the others still contained the missing entries.
             if !self.catches_up(follower).await? {
                 break;
@@ -95,6 +98,7 @@ impl Trial {
                 "the member has caught up from the log, without a snapshot"
             );
         }
+
         check_end(point, &mut self.cluster[follower]).await?;
         self.cluster[follower].set_variable("GOFAIL_FAILPOINTS", None);
         self.cluster[follower].restart()?;
@@ -149,6 +153,7 @@ impl Trial {
         };
         // This read is linearizable, so it waits for the member to catch up.
         let pairs = self.cluster.kv(member).range(range).await?.into_inner().kvs;
+
         for (found, (key, value)) in pairs.iter().zip((0..self.written).map(pair)) {
             ensure!(
                 found.key == key && found.value == value,
@@ -177,9 +182,8 @@ impl Trial {
                     continue;
                 };
                 if status.leader != 0
-                    && status
-                        .header
-                        .is_some_and(|header| header.member_id == status.leader)
+                    && let Some(header) = status.header
+                    && header.member_id == status.leader
                 {
                     return Ok(n);
                 }

@@ -78,9 +78,11 @@ pub async fn run(options: &Options) -> Result<Report> {
 async fn check_end(point: &str, server: &mut Server) -> Result<()> {
     let status = server.ended().await?;
     let log = server.log_tail();
-    let reports_failpoint =
-        |line: &str| line.contains("a failpoint ends the process") && line.contains(point);
-    let ended_there = status.signal() == Some(SIGABRT) && log.lines().any(reports_failpoint);
+
+    let is_logged = log
+        .lines()
+        .any(|line| line.contains("a failpoint ends the process") && line.contains(point));
+    let ended_there = status.signal() == Some(SIGABRT) && is_logged;
     ensure!(
         ended_there,
         "the process has ended with {status}, but not at {point}; the end of its log:\n{log}"

@@ -5,14 +5,15 @@ use bytes::Bytes;
 use stentor_checks::random::Random;
 use stentor_harness::process::Server;
 use stentor_proto::etcdserverpb::{
-    DefragmentRequest, MemberAddRequest, MemberListRequest, MemberRemoveRequest, RangeRequest,
+    CompactionRequest, DefragmentRequest, MemberAddRequest, MemberListRequest, MemberRemoveRequest,
+    RangeRequest,
 };
 use tonic::{Code, Status};
 
 use super::control::Control;
 use super::{Options, Work, check_end, work_for};
 use crate::client::Client;
-use crate::crash::load::{Load, Shared};
+use crate::crash::load::{CrashLoad, Shared};
 use crate::crash::{prepare, restart_and_check};
 use crate::report::Report;
 
@@ -29,37 +30,46 @@ pub(super) async fn run(options: &Options, report: &mut Report) -> Result<Vec<St
     let mut server = Server::start(&options.server, &[])?;
     let control = Control::of(&mut server);
     server.restart()?;
+
     let points = control
         .names()
         .context("the server must be built with failpoints")?;
     ensure!(!points.is_empty(), "the server has no failpoints");
     report.add("failpoints", points.len());
+
     let mut observed = prepare(&server).await?;
     let (alone, rest): (Vec<_>, Vec<_>) = points
         .into_iter()
         .partition(|point| !matches!(work_for(point), Work::Replicate | Work::Lag));
     for point in &alone {
-        let context = || format!("seed {}, {point}", options.seed);
-        let load = Load::start(&server.endpoint(), observed, random.next()).await?;
+        let context = format!("seed {}, {point}", options.seed);
+        let load = CrashLoad::start(&server.endpoint(), observed, random.next()).await?;
         crash_at(point, &mut server, &control, &load)
             .await
-            .with_context(context)?;
+            .with_context(|| context.clone())?;
+
         observed = restart_and_check(&mut server, load, report)
             .await
-            .with_context(context)?;
+            .with_context(|| context.clone())?;
         remove_learners(&mut Client::connect(&server.endpoint()).await?)
             .await
-            .with_context(context)?;
+            .context(context)?;
         report.add("crashes at a failpoint", 1);
     }
     Ok(rest)
 }
 
-async fn crash_at(point: &str, server: &mut Server, control: &Control, load: &Load) -> Result<()> {
+async fn crash_at(
+    point: &str,
+    server: &mut Server,
+    control: &Control,
+    load: &CrashLoad,
+) -> Result<()> {
     let client = Client::connect(&server.endpoint()).await?;
     let before = client.revision().await?;
     // Wait for some acknowledged writes.
     while client.revision().await? < before + MIN_REVISIONS {}
+
     control.set(point, "panic")?;
     let work = tokio::spawn(work_until_end(client, load.shared.clone(), work_for(point)));
     check_end(point, server).await?;
@@ -71,9 +81,11 @@ async fn work_until_end(mut client: Client, shared: Shared, work: Work) {
     loop {
         let done = match work {
             Work::Compact => {
-                shared
-                    .compact(&mut client, shared.revision() - UNCOMPACTED_REVISIONS, true)
-                    .await
+                let request = CompactionRequest {
+                    revision: shared.revision() - UNCOMPACTED_REVISIONS,
+                    physical: true,
+                };
+                shared.compact(&mut client, request).await
             }
             Work::Defragment => client
                 .maintenance
@@ -85,6 +97,7 @@ async fn work_until_end(mut client: Client, shared: Shared, work: Work) {
             // The load is sufficient.
             Work::Writes | Work::Replicate | Work::Lag => return,
         };
+
         if let Err(status) = done
             && matches!(
                 status.code(),

@@ -28,6 +28,7 @@ impl Trial {
             (1..=MAX_SYNCS).contains(&waits),
             "the follower has synced {waits} times during {WRITES} writes"
         );
+
         self.controls[follower].clear(SYNC)?;
         self.check(follower).await?;
         report.add("writes with a slow follower", WRITES as usize);
@@ -39,6 +40,7 @@ impl Trial {
     pub(super) async fn slow_leader(&mut self, report: &mut Report) -> Result<()> {
         let slow = self.leader().await?;
         self.controls[slow].set(SYNC, SLOW)?;
+
         // The slow member accepts these writes either as the leader or after another member took over. In the second
         // case, it responds once the entries are on its own disk.
         self.write(WRITES_BY_SLOW_MEMBER).await?;
@@ -46,12 +48,14 @@ impl Trial {
             self.controls[slow].count(SYNC)? > 0,
             "the failpoint has not delayed the leader's disk"
         );
+
         let leader = self.leader().await?;
         ensure!(leader != slow, "the slow member is still the leader");
         self.write(WRITES).await?;
         for other in (0..3).filter(|member| *member != slow) {
             self.check(other).await?;
         }
+
         self.controls[slow].clear(SYNC)?;
         self.check(slow).await?;
         report.add("writes after a slow leader was replaced", WRITES as usize);

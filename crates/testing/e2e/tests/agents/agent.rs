@@ -31,16 +31,20 @@ pub(super) enum Language {
     Shell,
 }
 
-pub(super) struct Agent {
+pub(super) struct AgentProcess {
     pub(super) language: Language,
     command: Command,
     child: Option<Child>,
     directory: TempDir,
 }
 
-impl Agent {
+impl AgentProcess {
     /// Prepares an agent without starting it.
-    pub(super) fn new(language: Language, endpoints: &str, chromium: &Path) -> Result<Agent> {
+    pub(super) fn new(
+        language: Language,
+        endpoints: &str,
+        chromium: &Path,
+    ) -> Result<AgentProcess> {
         let directory = TempDir::new()?;
         let dir = directory.path();
         let mut command = ctl_command(Path::new("sh"));
@@ -64,7 +68,7 @@ impl Agent {
             _ => command.arg(endpoints).arg(dir),
         };
 
-        Ok(Agent {
+        Ok(AgentProcess {
             language,
             command,
             child: None,
@@ -135,7 +139,7 @@ impl Agent {
     }
 }
 
-impl Drop for Agent {
+impl Drop for AgentProcess {
     fn drop(&mut self) {
         self.kill();
     }

@@ -18,7 +18,7 @@ use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
 use tokio::time::{Instant, sleep};
 
 use crate::common::fixture::until;
-use agent::{Agent, Language, PREFIX, Tasks};
+use agent::{AgentProcess, Language, PREFIX, Tasks};
 
 const FLAGS: &[&str] = &[
     "--heartbeat-interval=50",
@@ -72,7 +72,7 @@ async fn five_agents_end_with_exactly_the_tasks_of_the_store() -> Result<()> {
 
 /// A cluster and its agents.
 struct Fleet {
-    agents: Vec<Agent>,
+    agents: Vec<AgentProcess>,
     cluster: Processes,
     /// A member that works, for the test's own calls.
     healthy: usize,
@@ -87,7 +87,8 @@ impl Fleet {
             .with_network()?
             .start()?;
         let endpoints: Vec<_> = cluster.servers.iter().map(Server::endpoint).collect();
-        let agents = LANGUAGES.map(|language| Agent::new(language, &endpoints.join(","), chromium));
+        let agents =
+            LANGUAGES.map(|language| AgentProcess::new(language, &endpoints.join(","), chromium));
 
         Ok(Fleet {
             agents: agents.into_iter().collect::<Result<_>>()?,
@@ -204,7 +205,7 @@ impl Fleet {
     }
 
     fn start_agents(&mut self) -> Result<()> {
-        self.agents.iter_mut().try_for_each(Agent::restart)
+        self.agents.iter_mut().try_for_each(AgentProcess::restart)
     }
 
     async fn change(&mut self) -> Result<()> {
@@ -283,7 +284,9 @@ impl Fleet {
         loop {
             // A write that has timed out may still be applied, so the store is read each time.
             let stored = Some(self.stored().await?);
-            self.agents.iter_mut().try_for_each(Agent::check_alive)?;
+            self.agents
+                .iter_mut()
+                .try_for_each(AgentProcess::check_alive)?;
             let Some(agent) = self.agents.iter().find(|agent| agent.tasks() != stored) else {
                 println!("in step {:.1?} after {after}", started.elapsed());
                 return Ok(());

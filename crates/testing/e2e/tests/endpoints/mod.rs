@@ -51,14 +51,14 @@ const QUIET_ROUNDS: usize = 4;
 const ARRIVAL_TIME: Duration = Duration::from_secs(90);
 
 /// A process under attack.
-struct Target {
+struct AttackedProcess {
     name: &'static str,
     server: Server,
     victim: Victim,
 }
 
-impl Target {
-    fn start(name: &'static str, source: Option<&Server>) -> Target {
+impl AttackedProcess {
+    fn start(name: &'static str, source: Option<&Server>) -> AttackedProcess {
         let mut server = Server::new(programs::stentor(), FLAGS).unwrap();
         let metrics_port = free_port();
         server.flags.push(format!(
@@ -67,6 +67,7 @@ impl Target {
         server
             .flags
             .push(format!("--audit-log={}", server.path("audit").display()));
+
         if let Some(source) = source {
             let password = server.path("password");
             fs::write(&password, "root's").unwrap();
@@ -76,17 +77,21 @@ impl Target {
                 .flags
                 .push(format!("--source-password-file={}", password.display()));
         }
+
         server.wrapper = vec!["prlimit".to_owned(), format!("--nofile={FILES}")];
         server.restart().unwrap();
+
         let mut victim = Victim::default();
-        victim
-            .ports
-            .extend([(Port::Client, server.port), (Port::Metrics, metrics_port)]);
-        let peer = server.peer.iter().filter(|_| source.is_none());
-        victim
-            .ports
-            .extend(peer.map(|peer| (Port::Peer, port_of(&peer.listen_url).unwrap())));
-        Target {
+        victim.ports.insert(Port::Client, server.port);
+        victim.ports.insert(Port::Metrics, metrics_port);
+        if source.is_none()
+            && let Some(peer) = &server.peer
+        {
+            let port = port_of(&peer.listen_url).unwrap();
+            victim.ports.insert(Port::Peer, port);
+        }
+
+        AttackedProcess {
             name,
             server,
             victim,
@@ -111,21 +116,22 @@ impl Target {
     /// Returns the ports that have never reached their limit of connections.
     fn ports_with_room(&self) -> Vec<String> {
         let log = self.server.log();
-        let is_full = |port| {
-            log.lines()
-                .any(|line| line.contains("connection limit reached") && line.contains(port))
-        };
         let ports = [
             (Port::Client, r#""clients""#),
             (Port::Metrics, r#""metrics""#),
             (Port::Peer, r#""members""#),
         ];
-        let with_room = ports
-            .into_iter()
-            .filter(|(port, name)| self.victim.ports.contains_key(port) && !is_full(*name));
+
+        let mut with_room = Vec::new();
+        for (port, name) in ports {
+            let was_full = log
+                .lines()
+                .any(|line| line.contains("connection limit reached") && line.contains(name));
+            if self.victim.ports.contains_key(&port) && !was_full {
+                with_room.push(format!("{}: the port for {name} has room", self.name));
+            }
+        }
         with_room
-            .map(|(_, port)| format!("{}: the port for {port} has room", self.name))
-            .collect()
     }
 
     /// Checks the descriptors and the logs, and describes what the process has used.
@@ -136,11 +142,13 @@ impl Target {
             "the {} has {descriptors} descriptors",
             self.name
         );
+
         let mut used = format!(
             "{}: {} MiB, {descriptors} descriptors",
             self.name,
             self.memory()? >> 20
         );
+
         let logs = [
             ("log", self.server.log_file(), LOG_BYTES),
             ("audit log", self.server.path("audit"), AUDIT_BYTES),
@@ -151,6 +159,7 @@ impl Target {
                 .lines()
                 .max_by_key(|line| line.len())
                 .unwrap_or_default();
+
             let size = format!(
                 "{log} of {} bytes, up to {} in a line",
                 text.len(),
@@ -168,7 +177,7 @@ impl Target {
 }
 
 /// Returns an error as soon as a process has used too much memory, so that the test doesn't exhaust the machine.
-async fn watch_memory(targets: &[Target]) -> Result<()> {
+async fn watch_memory(targets: &[AttackedProcess]) -> Result<()> {
     loop {
         for target in targets {
             let peak = target.memory()?;
@@ -185,8 +194,8 @@ async fn watch_memory(targets: &[Target]) -> Result<()> {
 
 /// Runs the well-behaved clients until all calls have arrived, and have had their effect.
 async fn endure(
-    (attack, attacked): (&Attack, &Target),
-    targets: &[Target],
+    (attack, attacked): (&Attack, &AttackedProcess),
+    targets: &[AttackedProcess],
     clients: &mut [Steady],
     attacker: &Attacker,
 ) -> Result<()> {
@@ -195,6 +204,7 @@ async fn endure(
     let mut quiet_rounds = 0;
     let mut rounds_since_arrival = 0;
     let mut round = 0;
+
     // A server may also let an attack trickle for a long time.
     while rounds_since_arrival < quick_or_full(15, 150)
         && quiet_rounds.min(rounds_since_arrival) < QUIET_ROUNDS
@@ -204,16 +214,18 @@ async fn endure(
             .iter_mut()
             .zip(targets)
             .map(async |(client, target)| {
-                let who = || format!("the well-behaved client of the {}", target.name);
+                let who = format!("the well-behaved client of the {}", target.name);
                 // By the third round, the attack holds what it can get, and has lost little of it.
                 if round == 3 && target.name == attacked.name {
-                    client.burst().await.with_context(who)?;
+                    client.burst().await.with_context(|| who.clone())?;
                 }
-                client.round().await.with_context(who)
+                client.round().await.context(who)
             });
         tokio::join!(try_join_all(rounds), tokio::time::sleep(ROUND_TIME)).0?;
+
         let now = attacker.bytes();
-        (moved, quiet_rounds) = (now, if now == moved { quiet_rounds + 1 } else { 0 });
+        quiet_rounds = if now == moved { quiet_rounds + 1 } else { 0 };
+        moved = now;
 
         let mut missing = attacker.missing();
         if attack.name == "crowd" {
@@ -229,19 +241,18 @@ async fn endure(
 }
 
 async fn run(
-    (attack, attacked): (&Attack, &Target),
-    targets: &[Target],
+    (attack, attacked): (&Attack, &AttackedProcess),
+    targets: &[AttackedProcess],
     clients: &mut [Steady],
     root: &str,
 ) -> Result<()> {
     let started = Instant::now();
-    let attacker = Attacker::start(
-        attack,
-        &Victim {
-            token: root.to_owned(),
-            ..attacked.victim.clone()
-        },
-    );
+    let victim = Victim {
+        token: root.to_owned(),
+        ..attacked.victim.clone()
+    };
+    let attacker = Attacker::start(attack, &victim);
+
     let result = tokio::select! {
         biased;
         result = watch_memory(targets) => result,
@@ -253,6 +264,7 @@ async fn run(
         attacked.name,
         started.elapsed()
     );
+
     result?;
     for target in targets {
         println!("  {}", target.check()?);
@@ -266,47 +278,52 @@ async fn run(
     Ok(())
 }
 
+/// Returns the attack that `STENTOR_TEST_ATTACK` names. Otherwise returns all of them, or two in a quick run.
+fn selected_attacks() -> Vec<&'static Attack> {
+    let mut attacks: Vec<_> = ATTACKS
+        .iter()
+        .filter(|attack| attack.scope == Scope::Endpoints)
+        .collect();
+    let names: Vec<_> = attacks.iter().map(|attack| attack.name).collect();
+
+    if let Ok(only) = std::env::var("STENTOR_TEST_ATTACK") {
+        attacks.retain(|attack| attack.name == only);
+    }
+    attacks.truncate(quick_or_ci(2, usize::MAX));
+
+    assert!(!attacks.is_empty(), "the attacks are {names:?}");
+    attacks
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn no_endpoint_lets_a_client_exceed_the_bounds_or_disturb_another() {
     let maximum = getrlimit(Resource::Nofile).maximum;
-    if let Some(most) = maximum.filter(|most| *most < 4 * CROWD as u64) {
+    if let Some(most) = maximum
+        && most < 4 * CROWD as u64
+    {
         return skip(&format!("this process may open only {most} files"));
     }
-    setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: maximum,
-            maximum,
-        },
-    )
-    .unwrap();
-    let member = Target::start("member", None);
+    let limit = Rlimit {
+        current: maximum,
+        maximum,
+    };
+    setrlimit(Resource::Nofile, limit).unwrap();
+
+    let member = AttackedProcess::start("member", None);
     let client = Client::connect(&member.server.endpoint()).await.unwrap();
     attacks::fill(client.channel.clone()).await;
     auth::set_up(client.channel.clone()).await;
     let root = auth::log_in(client.channel.clone(), "root").await;
     let alice = auth::log_in(client.channel, "alice").await;
-    let relay = Target::start("relay", Some(&member.server));
+
+    let relay = AttackedProcess::start("relay", Some(&member.server));
     let mut clients = [
         Steady::connect(&member, &alice).await,
         Steady::connect(&relay, &alice).await,
     ];
     let targets = [member, relay];
 
-    let only = std::env::var("STENTOR_TEST_ATTACK").ok();
-    let all = ATTACKS
-        .iter()
-        .filter(|attack| attack.scope == Scope::Endpoints);
-    let selected = all
-        .clone()
-        .filter(|attack| only.as_ref().is_none_or(|only| only == attack.name));
-    let attacks: Vec<_> = selected.take(quick_or_ci(2, usize::MAX)).collect();
-    assert!(
-        !attacks.is_empty(),
-        "the attacks are {:?}",
-        all.map(|attack| attack.name).collect::<Vec<_>>()
-    );
-    for attack in attacks {
+    for attack in selected_attacks() {
         for attacked in &targets {
             if let Err(error) = run((attack, attacked), &targets, &mut clients, &root.0).await {
                 panic!("{}, {}: {error:#}", attack.name, attacked.name);

@@ -26,7 +26,7 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::Target;
+use super::AttackedProcess;
 
 /// Maximum time of one step. It is above the server's own time limit, whose error says more.
 const STEP_TIME: Duration = Duration::from_secs(20);
@@ -48,12 +48,13 @@ pub(super) struct Steady {
 }
 
 impl Steady {
-    pub(super) async fn connect(target: &Target, token: &Token) -> Steady {
+    pub(super) async fn connect(target: &AttackedProcess, token: &Token) -> Steady {
         let channel = Client::connect(&target.server.endpoint())
             .await
             .unwrap()
             .channel;
         let key = format!("a/{}", target.name);
+
         let create = WatchCreateRequest {
             key: key.clone().into(),
             ..WatchCreateRequest::default()
@@ -70,16 +71,8 @@ impl Steady {
         assert!(!events.message().await.unwrap().unwrap().canceled);
 
         let mut client = LeaseClient::with_interceptor(channel.clone(), token.clone());
-        let grant = async |_| {
-            client
-                .clone()
-                .lease_grant(LeaseGrantRequest { id: 0, ttl: 60 })
-                .await
-                .unwrap()
-                .into_inner()
-                .id
-        };
-        let leases = join_all((0..LEASES).map(grant)).await;
+        let leases = join_all((0..LEASES).map(|_| grant(client.clone()))).await;
+
         let (renew, requests) = mpsc::channel(LEASES);
         renew
             .send(LeaseKeepAliveRequest { id: leases[0] })
@@ -119,36 +112,27 @@ impl Steady {
             failure: vec![unused],
             ..TxnRequest::default()
         };
-        step(
-            "burst of uploads",
-            try_join_all((0..60).map(async |_| self.kv.clone().txn(upload.clone()).await)),
-        )
-        .await?;
+        let uploads = (0..60).map(async |_| self.kv.clone().txn(upload.clone()).await);
+        step("burst of uploads", try_join_all(uploads)).await?;
 
-        step(
-            "put",
-            self.kv.clone().put(put(&key, value.slice(..100_000))),
-        )
-        .await?;
+        let large = put(&key, value.slice(..100_000));
+        step("put", self.kv.clone().put(large)).await?;
         let gets = (0..700).map(async |_| self.kv.clone().range(get(&key)).await.map(drop));
         step("burst of gets", try_join_all(gets)).await?;
 
         let sessions = self.leases.iter().take(200).map(async |&lease| {
             let key = format!("{key}/{lease}");
-            self.kv
-                .clone()
-                .put(PutRequest {
-                    lease,
-                    ..put(&key, "")
-                })
-                .await?;
-            self.kv
-                .clone()
-                .delete_range(DeleteRangeRequest {
-                    key: key.into(),
-                    ..DeleteRangeRequest::default()
-                })
-                .await
+            let request = PutRequest {
+                lease,
+                ..put(&key, "")
+            };
+            self.kv.clone().put(request).await?;
+
+            let request = DeleteRangeRequest {
+                key: key.into(),
+                ..DeleteRangeRequest::default()
+            };
+            self.kv.clone().delete_range(request).await
         });
         step("burst of sessions", try_join_all(sessions))
             .await
@@ -158,16 +142,21 @@ impl Steady {
     /// Does each thing once.
     pub(super) async fn round(&mut self) -> Result<()> {
         self.rounds += 1;
+        self.put_get_and_watch().await?;
+        self.renew_leases().await?;
+        self.use_http().await
+    }
+
+    /// Writes a value, which a read and the watch must then return.
+    async fn put_get_and_watch(&mut self) -> Result<()> {
         // Every other value is too large for the shortcuts that small requests and responses take.
         let value = vec![self.rounds as u8; [10, 100_000][self.rounds % 2]];
-        step(
-            "put",
-            self.kv.put(PutRequest {
-                lease: self.leases[0],
-                ..put(&self.key, value.clone())
-            }),
-        )
-        .await?;
+        let request = PutRequest {
+            lease: self.leases[0],
+            ..put(&self.key, value.clone())
+        };
+        step("put", self.kv.put(request)).await?;
+
         let found = step("get", self.kv.range(get(&self.key)))
             .await?
             .into_inner()
@@ -176,23 +165,28 @@ impl Steady {
             found.first().is_some_and(|pair| pair.value == value),
             "get: the value is wrong"
         );
+
         loop {
             let response = step("watch", self.events.message())
                 .await?
                 .context("watch: the stream has ended")?;
             ensure!(!response.canceled, "watch: {}", response.cancel_reason);
-            // The others are notifications of progress.
+            // A response without events is a progress notification.
             if let Some(event) = response.events.first() {
                 ensure!(
                     event.kv.as_ref() == found.first(),
                     "watch: the event is wrong"
                 );
-                break;
+                return Ok(());
             }
         }
+    }
+
+    async fn renew_leases(&mut self) -> Result<()> {
         for &id in &self.leases {
             step("lease", self.renew.send(LeaseKeepAliveRequest { id })).await?;
         }
+
         for &id in &self.leases {
             let renewed = step("lease", self.renewals.message()).await?;
             ensure!(
@@ -200,25 +194,30 @@ impl Steady {
                 "lease: it is lost"
             );
         }
+        Ok(())
+    }
 
+    async fn use_http(&self) -> Result<()> {
+        let [client_port, metrics_port] = self.ports;
         let json = format!(r#"{{"key":{}}}"#, base64("a/json"));
         let rest = format!(
             "authorization: {}\r\ncontent-length: {}\r\n\r\n{json}",
             self.token,
             json.len()
         );
-        step("put in JSON", http(self.ports[0], "POST /v3/kv/put", &rest)).await?;
-        step(
-            "/livez on the client port",
-            http(self.ports[0], "GET /livez", "\r\n"),
-        )
-        .await?;
-        step(
-            "/livez on the metrics port",
-            http(self.ports[1], "GET /livez", "\r\n"),
-        )
-        .await
+        step("put in JSON", http(client_port, "POST /v3/kv/put", &rest)).await?;
+
+        let livez = http(client_port, "GET /livez", "\r\n");
+        step("/livez on the client port", livez).await?;
+        let livez = http(metrics_port, "GET /livez", "\r\n");
+        step("/livez on the metrics port", livez).await
     }
+}
+
+/// Grants a lease, and returns its id.
+async fn grant(mut client: LeaseClient<Calls>) -> i64 {
+    let request = LeaseGrantRequest { id: 0, ttl: 60 };
+    client.lease_grant(request).await.unwrap().into_inner().id
 }
 
 async fn step<T, E: Into<anyhow::Error>>(

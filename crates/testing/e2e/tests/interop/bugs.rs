@@ -18,14 +18,14 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::mvccpb::event::EventType;
 use tokio_stream::wrappers::ReceiverStream;
 
-struct TestServer {
+struct ServerWithClient {
     client: Client,
     server: Server,
 }
 
-async fn start(flags: &[&str]) -> Result<TestServer> {
+async fn start(flags: &[&str]) -> Result<ServerWithClient> {
     let server = Server::start(programs::stentor(), flags)?;
-    Ok(TestServer {
+    Ok(ServerWithClient {
         client: Client::connect(&server.endpoint()).await?,
         server,
     })
@@ -58,7 +58,7 @@ fn watch_of(key: &str, start_revision: i64) -> WatchCreateRequest {
     }
 }
 
-impl TestServer {
+impl ServerWithClient {
     async fn put(&mut self, key: &str, value: &str) -> Result<i64> {
         let response = self.client.kv.put(put_of(key, value)).await?.into_inner();
         Ok(response.header.context("no header")?.revision)
@@ -131,6 +131,7 @@ async fn etcd_14296_a_refused_watch_carries_id_minus_1() -> Result<()> {
     let tested = start(&[]).await?;
     let (mut stream, id) = tested.watch(watch_of("a", 0)).await?;
     assert_eq!(id, 0);
+
     let empty = WatchCreateRequest {
         range_end: Bytes::from_static(b"a"),
         ..watch_of("b", 0)
@@ -141,6 +142,7 @@ async fn etcd_14296_a_refused_watch_carries_id_minus_1() -> Result<()> {
     };
     stream.create(duplicate.clone()).await?;
     assert_eq!(stream.confirmation().await?.watch_id, 7);
+
     for refused in [empty, watch_of("a", -1), duplicate] {
         stream.create(refused.clone()).await?;
         let response = stream.confirmation().await?;
@@ -163,17 +165,20 @@ async fn etcd_17247_each_change_is_one_event() -> Result<()> {
         ..watch_of("\0", 0)
     };
     let (mut live, id) = tested.watch(all.clone()).await?;
+
     for round in 0..20 {
         let puts = (0..10).map(|n| Op::RequestPut(put_of(&format!("k{n}"), &format!("{round}"))));
         tested.client.kv.txn(ops(puts)).await?;
     }
     let last = tested.put("last", "").await?;
+
     let (mut replay, again) = tested
         .watch(WatchCreateRequest {
             start_revision: 1,
             ..all
         })
         .await?;
+
     for (stream, id) in [(&mut live, id), (&mut replay, again)] {
         stream.await_revision(id, last).await?;
         let events = stream.events(id);
@@ -219,6 +224,7 @@ async fn etcd_18667_a_transaction_at_a_compacted_revision_has_no_effect() -> Res
         tested.put("a", &n.to_string()).await?;
     }
     tested.compact(5).await?;
+
     let old = RangeRequest {
         key: Bytes::from_static(b"a"),
         revision: 2,
@@ -228,19 +234,16 @@ async fn etcd_18667_a_transaction_at_a_compacted_revision_has_no_effect() -> Res
         Op::RequestPut(put_of("c", "1")),
         Op::RequestRange(old.clone()),
     ]);
+
     for txn in [
         ops([Op::RequestPut(put_of("b", "1")), Op::RequestRange(old)]),
         ops([Op::RequestPut(put_of("b", "1")), Op::RequestTxn(inner)]),
     ] {
-        let refused = tested
-            .client
-            .kv
-            .txn(txn)
-            .await
-            .err()
-            .context("not refused")?;
+        let refused = tested.client.kv.txn(txn).await;
+        let refused = refused.err().context("not refused")?;
         assert_eq!(refused.message(), EtcdError::Compacted.text());
     }
+
     assert_eq!(
         (tested.value("b").await?, tested.value("c").await?),
         (None, None)
@@ -254,13 +257,16 @@ async fn etcd_20221_a_watch_of_the_future_gets_nothing_from_before() -> Result<(
     let mut tested = start(&[]).await?;
     let now = tested.put("a", "0").await?;
     let (mut stream, id) = tested.watch(watch_of("a", now + 10)).await?;
+
     stream.progress().await?;
     for n in 1..=12 {
         tested.put("a", &n.to_string()).await?;
     }
+
     stream.await_revision(id, now + 12).await?;
     let revisions: Vec<i64> = stream.events(id).iter().map(revision_of).collect();
     assert_eq!(revisions, [now + 10, now + 11, now + 12]);
+
     let early: Vec<i64> = stream
         .take_notifications()
         .iter()
@@ -276,6 +282,7 @@ async fn etcd_20221_a_watch_of_the_future_gets_nothing_from_before() -> Result<(
 async fn etcd_15220_progress_never_overtakes_an_event() -> Result<()> {
     let mut tested = start(&[]).await?;
     let (mut stream, id) = tested.watch(watch_of("a", 0)).await?;
+
     let mut last = 0;
     for n in 0..200 {
         last = tested.put("a", &n.to_string()).await?;
@@ -283,6 +290,7 @@ async fn etcd_15220_progress_never_overtakes_an_event() -> Result<()> {
     }
     stream.await_revision(id, last).await?;
     stream.await_notification(last).await?;
+
     let events = stream.events(id).to_vec();
     let notifications = stream.take_notifications();
     assert!(!notifications.is_empty());
@@ -308,10 +316,12 @@ async fn etcd_20693_a_negative_start_harms_no_other_watcher() -> Result<()> {
     for n in 0..100 {
         last = tested.put("a", &n.to_string()).await?;
     }
+
     let mut stream = Stream::open(&tested.client);
     stream.create(watch_of("a", 2)).await?;
     stream.create(watch_of("a", -1)).await?;
     stream.create(watch_of("a", 50)).await?;
+
     let responses = [
         stream.confirmation().await?,
         stream.confirmation().await?,
@@ -322,6 +332,7 @@ async fn etcd_20693_a_negative_start_harms_no_other_watcher() -> Result<()> {
         [0, -1, 1]
     );
     assert_eq!(responses[1].cancel_reason, EtcdError::Compacted.text());
+
     for (id, count) in [(0, last - 1), (1, last - 49)] {
         stream.await_revision(id, last).await?;
         assert_eq!(stream.events(id).len() as i64, count);
@@ -332,16 +343,20 @@ async fn etcd_20693_a_negative_start_harms_no_other_watcher() -> Result<()> {
 #[tokio::test]
 async fn etcd_21174_compaction_cancels_each_watcher_once() -> Result<()> {
     const WATCHERS: usize = 2000;
+
     let mut tested = start(&[]).await?;
     for n in 0..20 {
         tested.put("a", &n.to_string()).await?;
     }
     tested.compact(15).await?;
+
     let mut stream = Stream::open(&tested.client);
-    let (mut created, mut cancelled) = (BTreeSet::new(), BTreeSet::new());
     for _ in 0..WATCHERS {
         stream.create(watch_of("a", 3)).await?;
     }
+
+    let mut created = BTreeSet::new();
+    let mut cancelled = BTreeSet::new();
     while cancelled.len() < WATCHERS {
         let response = stream.confirmation().await?;
         if response.created {
@@ -357,6 +372,7 @@ async fn etcd_21174_compaction_cancels_each_watcher_once() -> Result<()> {
             );
         }
     }
+
     // Repeated cancellations would arrive before the response to this request.
     stream.create(watch_of("a", 0)).await?;
     let next = stream.confirmation().await?;
@@ -370,25 +386,19 @@ async fn etcd_20590_no_keep_alive_succeeds_after_the_revoke() -> Result<()> {
     let mut tested = start(&[]).await?;
     for _ in 0..20 {
         let grant = LeaseGrantRequest { ttl: 60, id: 0 };
-        let id = tested
-            .client
-            .lease
-            .lease_grant(grant)
-            .await?
-            .into_inner()
-            .id;
-        tested
-            .client
-            .kv
-            .put(PutRequest {
-                lease: id,
-                ..put_of("held", "x")
-            })
-            .await?;
+        let granted = tested.client.lease.lease_grant(grant).await?;
+        let id = granted.into_inner().id;
+        let put = PutRequest {
+            lease: id,
+            ..put_of("held", "x")
+        };
+        tested.client.kv.put(put).await?;
+
         let (requests, to_send) = tokio::sync::mpsc::channel(64);
         for _ in 0..32 {
             requests.send(LeaseKeepAliveRequest { id }).await?;
         }
+
         let mut client = tested.client.lease.clone();
         let renewals = async {
             let mut responses = client
@@ -405,9 +415,11 @@ async fn etcd_20590_no_keep_alive_succeeds_after_the_revoke() -> Result<()> {
             }
             anyhow::Ok(seen)
         };
+
         let mut revoker = tested.client.lease.clone();
         let (seen, revoked) =
             tokio::join!(renewals, revoker.lease_revoke(LeaseRevokeRequest { id }));
+
         let revoked = revoked?.into_inner().header.context("no header")?.revision;
         for (revision, ttl) in seen? {
             assert!(
@@ -423,25 +435,19 @@ async fn etcd_20590_no_keep_alive_succeeds_after_the_revoke() -> Result<()> {
 async fn etcd_22139_nested_puts_count_against_the_quota() -> Result<()> {
     let mut tested = start(&["--quota-backend-bytes", "400000"]).await?;
     let value = "x".repeat(100_000);
+
     let mut refused = None;
     for n in 0..40 {
         let put = Op::RequestPut(put_of(&format!("k{n}"), &value));
-        if let Err(status) = tested
-            .client
-            .kv
-            .txn(ops([Op::RequestTxn(ops([put]))]))
-            .await
-        {
+        let nested = ops([Op::RequestTxn(ops([put]))]);
+        if let Err(status) = tested.client.kv.txn(nested).await {
             refused = Some(status);
             break;
         }
     }
-    assert_eq!(
-        refused
-            .context("4 MB fit into a quota of 400 kB")?
-            .message(),
-        EtcdError::NoSpace.text()
-    );
+
+    let refused = refused.context("4 MB fit into a quota of 400 kB")?;
+    assert_eq!(refused.message(), EtcdError::NoSpace.text());
     Ok(())
 }
 
@@ -469,6 +475,7 @@ async fn etcd_18879_a_vanished_client_delays_nobody() -> Result<()> {
 async fn compaction_keeps_a_put_that_follows_a_delete_in_one_revision() -> Result<()> {
     let mut tested = start(&[]).await?;
     tested.put("k", "1").await?;
+
     let from_key = DeleteRangeRequest {
         key: Bytes::from_static(b"k"),
         range_end: Bytes::from_static(b"\0"),
@@ -478,18 +485,13 @@ async fn compaction_keeps_a_put_that_follows_a_delete_in_one_revision() -> Resul
         Op::RequestDeleteRange(from_key),
         Op::RequestPut(put_of("k", "2")),
     ]);
-    let revision = tested
-        .client
-        .kv
-        .txn(txn)
-        .await?
-        .into_inner()
-        .header
-        .context("no header")?
-        .revision;
+    let response = tested.client.kv.txn(txn).await?.into_inner();
+    let revision = response.header.context("no header")?.revision;
+
     tested.put("other", "1").await?;
     tested.compact(revision).await?;
     assert_eq!(tested.value("k").await?, Some(Bytes::from_static(b"2")));
+
     tested.server.kill();
     tested.server.restart()?;
     tested.client = Client::connect(&tested.server.endpoint()).await?;
@@ -503,6 +505,7 @@ async fn compaction_keeps_a_put_that_follows_a_delete_in_one_revision() -> Resul
 async fn ignore_value_after_a_delete_does_not_crash_the_server() -> Result<()> {
     let mut tested = start(&[]).await?;
     tested.put("k", "1").await?;
+
     let from_key = DeleteRangeRequest {
         key: Bytes::from_static(b"k"),
         range_end: Bytes::from_static(b"\0"),
@@ -512,20 +515,16 @@ async fn ignore_value_after_a_delete_does_not_crash_the_server() -> Result<()> {
         ignore_value: true,
         ..put_of("k", "")
     };
+
     // The server may accept or refuse the transaction, but must not apply half of it.
-    let response = tested
-        .client
-        .kv
-        .txn(ops([
-            Op::RequestDeleteRange(from_key),
-            Op::RequestPut(ignoring),
-        ]))
-        .await;
+    let txn = ops([Op::RequestDeleteRange(from_key), Op::RequestPut(ignoring)]);
+    let response = tested.client.kv.txn(txn).await;
     let value = tested.value("k").await?;
     match response {
         Ok(_) => assert_ne!(value, Some(Bytes::from_static(b"1"))),
         Err(_) => assert_eq!(value, Some(Bytes::from_static(b"1"))),
     }
+
     tested.put("k", "2").await?;
     assert_eq!(tested.value("k").await?, Some(Bytes::from_static(b"2")));
     Ok(())

@@ -1,5 +1,6 @@
 //! Clients with unusual requests that etcd accepts: an invalid `:authority`, and compressed messages.
 
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -39,6 +40,13 @@ fn run(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
+/// Runs [`PYTHON`] with the library in the directory `grpcio`.
+fn run_python(grpcio: &Path, target: &str, authority: &str, size: usize) -> Result<String> {
+    let mut python = Command::new("python3");
+    python.args(["-c", PYTHON, target, authority, &size.to_string()]);
+    run(python.env("PYTHONPATH", grpcio))
+}
+
 #[test]
 fn a_program_with_the_go_client_3_5_0_works() -> Result<()> {
     let Some(client) = third_party_or_skip("STENTOR_TEST_GO_CLIENT_35") else {
@@ -65,16 +73,15 @@ fn python_clients_with_several_addresses_or_a_socket_work_and_may_compress() -> 
     };
     let server = Server::start(programs::stentor(), &[])?;
     let address = server.address();
-    let call = |target: &str, authority: &str, size: usize| {
-        let mut python = Command::new("python3");
-        python.args(["-c", PYTHON, target, authority, &size.to_string()]);
-        run(python.env("PYTHONPATH", &grpcio))
-    };
-    assert_eq!(call(&format!("ipv4:{address},{address}"), "", 100)?, "ok\n");
-    assert_eq!(call(&address, "%2Frun%2Fetcd.sock", 100)?, "ok\n");
-    assert_eq!(call(&address, "", 1_000_000)?, "ok\n");
+
+    let several = format!("ipv4:{address},{address}");
+    let socket = "%2Frun%2Fetcd.sock";
+    assert_eq!(run_python(&grpcio, &several, "", 100)?, "ok\n");
+    assert_eq!(run_python(&grpcio, &address, socket, 100)?, "ok\n");
+    assert_eq!(run_python(&grpcio, &address, "", 1_000_000)?, "ok\n");
+
     // The compressed message is below the size limit, but the limit applies to the decompressed one.
-    let refused = call(&address, "", 5_000_000)
+    let refused = run_python(&grpcio, &address, "", 5_000_000)
         .err()
         .context("not refused")?
         .to_string();

@@ -21,6 +21,7 @@ async fn acknowledged_writes_survive_random_kills() -> Result<()> {
     })
     .await?;
     assert_eq!(report.count("rounds"), rounds);
+
     let mut reached = vec![
         "acknowledged writes",
         "unacknowledged writes",

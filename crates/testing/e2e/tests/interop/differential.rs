@@ -25,6 +25,7 @@ async fn against(reference: Release, auth: bool, postgres: Option<PathBuf>) -> R
         keep_going: false,
         trace: false,
     };
+
     let mut report = run(&options).await?;
     for _ in 1..ATTEMPTS {
         if report.differences.is_empty() || !report.stalled {
@@ -36,6 +37,7 @@ async fn against(reference: Release, auth: bool, postgres: Option<PathBuf>) -> R
         );
         report = run(&options).await?;
     }
+
     assert!(report.differences.is_empty(), "{}", report.differences[0]);
     assert!(
         report.coverage.requests() >= requests,

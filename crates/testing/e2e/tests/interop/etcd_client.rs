@@ -24,6 +24,7 @@ async fn keys_are_written_read_and_deleted() -> Result<()> {
         .put("a", "2", Some(PutOptions::new().with_prev_key()))
         .await?;
     assert_eq!(put.prev_key().context("no previous pair")?.value(), b"1");
+
     client.put("ab", "3", None).await?;
     let got = client
         .get("a", Some(GetOptions::new().with_prefix()))
@@ -34,10 +35,12 @@ async fn keys_are_written_read_and_deleted() -> Result<()> {
         .map(|kv| (kv.key(), kv.value(), kv.version()))
         .collect();
     assert_eq!(pairs, [(&b"a"[..], &b"2"[..], 2), (b"ab", b"3", 1)]);
+
     let old = client
         .get("a", Some(GetOptions::new().with_revision(2)))
         .await?;
     assert_eq!(old.kvs()[0].value(), b"1");
+
     assert_eq!(
         client
             .delete("a", Some(DeleteOptions::new().with_prefix()))
@@ -45,6 +48,7 @@ async fn keys_are_written_read_and_deleted() -> Result<()> {
             .deleted(),
         2
     );
+
     let error = client
         .get("a", Some(GetOptions::new().with_revision(99)))
         .await
@@ -81,6 +85,7 @@ async fn leases_are_granted_renewed_and_revoked() -> Result<()> {
     client
         .put("held", "x", Some(PutOptions::new().with_lease(id)))
         .await?;
+
     let (mut keeper, mut responses) = client.lease_keep_alive(id).await?;
     for _ in 0..3 {
         keeper.keep_alive().await?;
@@ -93,6 +98,7 @@ async fn leases_are_granted_renewed_and_revoked() -> Result<()> {
             60
         );
     }
+
     let left = client
         .lease_time_to_live(id, Some(LeaseTimeToLiveOptions::new().with_keys()))
         .await?;
@@ -100,6 +106,7 @@ async fn leases_are_granted_renewed_and_revoked() -> Result<()> {
         (left.granted_ttl(), left.keys()),
         (60, &[b"held".to_vec()][..])
     );
+
     client.lease_revoke(id).await?;
     assert_eq!(client.get("held", None).await?.count(), 0);
     assert_eq!(client.leases().await?.leases().len(), 0);
@@ -109,16 +116,16 @@ async fn leases_are_granted_renewed_and_revoked() -> Result<()> {
 async fn locks_and_elections_work(binary: &Path) -> Result<()> {
     let server = Server::start(binary, &[])?;
     let mut client = Client::connect([server.endpoint()], None).await?;
-    let (one, two) = (
-        client.lease_grant(60, None).await?.id(),
-        client.lease_grant(60, None).await?.id(),
-    );
+    let one = client.lease_grant(60, None).await?.id();
+    let two = client.lease_grant(60, None).await?.id();
+
     let held = client
         .lock("l", Some(LockOptions::new().with_lease(one)))
         .await?
         .key()
         .to_vec();
     assert_eq!(held, format!("l/{one:x}").into_bytes());
+
     let mut other = client.clone();
     let waiting = tokio::spawn(async move {
         other
@@ -131,6 +138,7 @@ async fn locks_and_elections_work(binary: &Path) -> Result<()> {
     let mut campaign = client.campaign("e", "one", one).await?;
     let leader = campaign.take_leader().context("no leader")?;
     let mut leaders = client.observe("e").await?;
+
     client
         .proclaim(
             "uno",
@@ -142,6 +150,7 @@ async fn locks_and_elections_work(binary: &Path) -> Result<()> {
         [&b"one"[..], b"uno"].contains(&observed.kv().context("no leader")?.value()),
         "{observed:?}"
     );
+
     client
         .resign(Some(ResignOptions::new().with_leader(leader)))
         .await?;
@@ -176,17 +185,20 @@ async fn watches_resume_after_kill_9() -> Result<()> {
     let (mut server, mut client) = start().await?;
     client.put("hello", "world1", None).await?;
     client.put("hello", "world2", None).await?;
+
     let mut watch = client
         .watch("hello", Some(WatchOptions::new().with_start_revision(1)))
         .await?;
     assert_eq!(revisions(&mut watch, 2).await?, [2, 3]);
     client.put("hello", "world3", None).await?;
     assert_eq!(revisions(&mut watch, 1).await?, [4]);
+
     server.kill();
     ensure!(
         !matches!(watch.message().await, Ok(Some(_))),
         "received a message from a killed server"
     );
+
     server.restart()?;
     let mut client = Client::connect([server.endpoint()], None).await?;
     client.put("hello", "world4", None).await?;

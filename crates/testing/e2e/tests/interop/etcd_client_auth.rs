@@ -82,6 +82,7 @@ async fn roles_are_managed() -> Result<()> {
     for permission in permissions {
         root.role_grant_permission("r1", permission).await?;
     }
+
     let granted = root.role_get("r1").await?.permissions();
     let granted: Vec<_> = granted
         .iter()
@@ -109,6 +110,7 @@ async fn roles_are_managed() -> Result<()> {
         EtcdError::PermissionNotGranted,
     )?;
     assert_eq!(root.role_get("r1").await?.permissions().len(), 2);
+
     root.role_delete("r2").await?;
     assert_eq!(root.role_list().await?.roles(), ["r1"]);
     refused(root.role_get("r2").await, EtcdError::RoleNotFound)

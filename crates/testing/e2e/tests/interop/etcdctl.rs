@@ -5,13 +5,13 @@ use serde_json::{Value, json};
 use stentor_harness::process::{Running, Server, Signal};
 use stentor_harness::programs::{self, Release};
 
-use super::tool::{Tool, all_tools};
+use super::tool::{CtlRunner, all_tools};
 
 /// Runs `check` with each tool, on a new server each.
-fn with_each(check: fn(&Tool, &Server) -> Result<()>) -> Result<()> {
+fn with_each(check: fn(&CtlRunner, &Server) -> Result<()>) -> Result<()> {
     all_tools().iter().try_for_each(|tool| {
         let server = Server::start(programs::stentor(), &[])?;
-        check(&Tool::new(tool, &server.endpoint()), &server)
+        check(&CtlRunner::new(tool, &server.endpoint()), &server)
             .with_context(|| tool.display().to_string())
     })
 }
@@ -29,6 +29,7 @@ fn keys_are_written_read_and_deleted() -> Result<()> {
         tool.prints(&["put", "a", "1"], "OK\n")?;
         tool.prints(&["put", "a", "2", "--prev-kv"], "OK\na\n1\n")?;
         tool.prints(&["put", "b", "3"], "OK\n")?;
+
         tool.prints(&["get", "a"], "a\n2\n")?;
         tool.prints(&["get", "a", "--rev=2"], "a\n1\n")?;
         tool.prints(&["get", "missing"], "")?;
@@ -40,8 +41,10 @@ fn keys_are_written_read_and_deleted() -> Result<()> {
         tool.prints(&["get", "", "--prefix", "--keys-only"], "a\n\nb\n\n")?;
         let count = tool.run(&["get", "", "--prefix", "-w", "fields"])?;
         ensure!(count.contains("\"Count\" : 2"), "{count}");
+
         tool.prints(&["del", "a", "z"], "2\n")?;
         tool.prints(&["del", "a"], "0\n")?;
+
         let refused = tool.run_with(&["get", "a", "--rev=999"], "");
         assert_eq!(refused.code, 1);
         ensure!(
@@ -60,7 +63,7 @@ fn event(watch: &mut Running) -> [String; 3] {
 }
 
 /// Starts to watch a prefix, and waits for a first event.
-fn watch(tool: &Tool, prefix: &str) -> Result<Running> {
+fn watch(tool: &CtlRunner, prefix: &str) -> Result<Running> {
     let revision = number(&tool.json(&["put", prefix, "first"])?, "/header/revision")?;
     let mut watch = tool.start(&["watch", "--prefix", prefix, &format!("--rev={revision}")]);
     assert_eq!(event(&mut watch), ["PUT", prefix, "first"]);
@@ -71,21 +74,21 @@ fn watch(tool: &Tool, prefix: &str) -> Result<Running> {
 fn only_watches_that_have_missed_a_change_end_after_a_compaction_and_a_restart() -> Result<()> {
     for program in all_tools() {
         let mut server = Server::start(programs::stentor(), &[])?;
-        let tool = Tool::new(&program, &server.endpoint());
+        let tool = CtlRunner::new(&program, &server.endpoint());
         let mut quiet = watch(&tool, "/task/1/")?;
         let busy = watch(&tool, "/task/2/")?;
-        [&quiet, &busy]
-            .iter()
-            .for_each(|watch| watch.signal(Signal::STOP));
+
+        quiet.signal(Signal::STOP);
+        busy.signal(Signal::STOP);
         server.restart()?;
         tool.run(&["put", "/task/2/a", "missed"])?;
         tool.run(&["del", "/task/2/a"])?;
         tool.run(&["put", "/other", "v"])?;
         tool.run(&["compaction", "--physical", "6"])?;
         server.restart()?;
-        [&quiet, &busy]
-            .iter()
-            .for_each(|watch| watch.signal(Signal::CONT));
+
+        quiet.signal(Signal::CONT);
+        busy.signal(Signal::CONT);
         tool.run(&["put", "/task/1/a", "next"])?;
         assert_eq!(
             event(&mut quiet),
@@ -93,6 +96,7 @@ fn only_watches_that_have_missed_a_change_end_after_a_compaction_and_a_restart()
             "{}",
             program.display()
         );
+
         let ended = busy.end();
         ensure!(ended.err.contains("compacted"), "{ended:?}");
     }
@@ -103,6 +107,7 @@ fn only_watches_that_have_missed_a_change_end_after_a_compaction_and_a_restart()
 fn transactions_execute_the_matching_branch() -> Result<()> {
     with_each(|tool, _| {
         tool.prints(&["put", "a", "1"], "OK\n")?;
+
         let done = tool.run_with(
             &["txn"],
             "value(\"a\") = \"1\"\n\nput b 2\nget a\n\ndel a\n\n",
@@ -113,6 +118,7 @@ fn transactions_execute_the_matching_branch() -> Result<()> {
             "{}",
             done.err
         );
+
         let done = tool.run_with(
             &["txn"],
             "version(\"a\") > \"5\"\n\nput b 2\n\ndel a\nget b\n\n",
@@ -137,6 +143,7 @@ fn leases_are_granted_renewed_and_revoked() -> Result<()> {
             .context("no lease id")?
             .to_owned();
         assert_eq!(granted, format!("lease {id} granted with TTL(100s)\n"));
+
         tool.prints(&["put", "held", "x", &format!("--lease={id}")], "OK\n")?;
         tool.prints(
             &["lease", "keep-alive", "--once", &id],
@@ -148,6 +155,7 @@ fn leases_are_granted_renewed_and_revoked() -> Result<()> {
             "{left}"
         );
         tool.prints(&["lease", "list"], &format!("found 1 leases\n{id}\n"))?;
+
         tool.prints(&["lease", "revoke", &id], &format!("lease {id} revoked\n"))?;
         tool.prints(&["get", "held"], "")?;
         let gone = tool.run_with(&["lease", "revoke", &id], "");
@@ -165,12 +173,14 @@ fn compacted_revisions_are_unavailable() -> Result<()> {
         }
         tool.prints(&["compaction", "3"], "compacted revision 3\n")?;
         tool.prints(&["compaction", "--physical", "4"], "compacted revision 4\n")?;
+
         let refused = tool.run_with(&["get", "a", "--rev=2"], "");
         assert_eq!(refused.code, 1);
         ensure!(
             refused.err.contains("required revision has been compacted"),
             "{refused:?}"
         );
+
         let watch = tool.run_with(&["watch", "a", "--rev=2"], "");
         ensure!(
             watch.code != 0 && watch.err.contains("required revision has been compacted"),
@@ -184,12 +194,14 @@ fn compacted_revisions_are_unavailable() -> Result<()> {
 fn endpoints_and_members_report_their_state() -> Result<()> {
     with_each(|tool, server| {
         tool.prints(&["put", "a", "1"], "OK\n")?;
+
         let health = tool.run_with(&["endpoint", "health"], "");
         assert_eq!(health.code, 0, "{health:?}");
         ensure!(
             format!("{}{}", health.out, health.err)
                 .contains("is healthy: successfully committed proposal")
         );
+
         let status = tool.json(&["endpoint", "status"])?;
         assert_eq!(number(&status, "/0/Status/header/revision")?, 2);
         ensure!(number(&status, "/0/Status/dbSize")? > 0, "{status}");
@@ -198,8 +210,10 @@ fn endpoints_and_members_report_their_state() -> Result<()> {
             leader.is_some() && leader == status.pointer("/0/Status/header/member_id").cloned(),
             "{status}"
         );
+
         let hash = tool.json(&["endpoint", "hashkv"])?;
         ensure!(number(&hash, "/0/HashKV/hash")? != 0, "{hash}");
+
         let members = tool.json(&["member", "list"])?;
         assert_eq!(members.pointer("/members/0/name"), Some(&json!("default")));
         assert_eq!(
@@ -219,12 +233,14 @@ fn defragmentation_and_snapshots_succeed() -> Result<()> {
         tool.prints(&["put", "a", "1"], "OK\n")?;
         tool.prints(&["alarm", "list"], "")?;
         tool.prints(&["alarm", "disarm"], "")?;
+
         let done = tool.run(&["defrag"])?;
         ensure!(
             done.starts_with("Finished defragmenting etcd member"),
             "{done}"
         );
         tool.prints(&["get", "a"], "a\n1\n")?;
+
         let file = server.data_dir().with_file_name("snapshot.db");
         let path = file.to_string_lossy();
         let saved = tool.run(&["snapshot", "save", &path])?;
@@ -244,6 +260,7 @@ fn users_have_the_permissions_of_their_roles() -> Result<()> {
             &["user", "grant-role", "root", "root"],
             "Role root is granted to user root\n",
         )?;
+
         tool.prints(&["role", "add", "worker"], "Role worker created\n")?;
         let grant = [
             "role",
@@ -254,6 +271,7 @@ fn users_have_the_permissions_of_their_roles() -> Result<()> {
             "--prefix",
         ];
         tool.prints(&grant, "Role worker updated\n")?;
+
         tool.prints(&["user", "add", "me:mine"], "User me created\n")?;
         tool.prints(
             &["user", "grant-role", "me", "worker"],
@@ -284,6 +302,7 @@ fn users_have_the_permissions_of_their_roles() -> Result<()> {
                 "{arguments:?}: {refused:?}"
             );
         }
+
         tool.prints(
             &["--user=root:secret", "user", "get", "me"],
             "User: me\nRoles: worker\n",
@@ -307,7 +326,7 @@ fn performance_checks_remove_their_keys() -> Result<()> {
         return Ok(());
     };
     let server = Server::start(programs::stentor(), &[])?;
-    let tool = Tool::new(&release.etcdctl, &server.endpoint());
+    let tool = CtlRunner::new(&release.etcdctl, &server.endpoint());
     // Its result depends on the machine.
     tool.run_with(&["check", "perf", "--load=s"], "");
     tool.prints(

@@ -1,5 +1,6 @@
 //! Runs the guide to migrating from kine, and uses kine with the Rust client.
 
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -18,7 +19,7 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::mvccpb::KeyValue;
 use tokio::time::timeout;
 
-use super::tool::Tool;
+use super::tool::CtlRunner;
 
 const GUIDE: &str = include_str!("../../../../../docs/guides/from-kine.md");
 
@@ -127,38 +128,22 @@ async fn all_pairs(client: &mut Client) -> Result<Vec<KeyValue>> {
         .kvs)
 }
 
-#[tokio::test]
-async fn the_guide_moves_keys_from_kine_with_their_revisions() -> Result<()> {
-    let Some(kine) = programs::third_party_or_skip("STENTOR_TEST_KINE") else {
-        return Ok(());
-    };
-    let Some(postgresql) = programs::postgresql_or_skip() else {
-        return Ok(());
-    };
-    let postgres = Postgres::start(&postgresql, &[])?;
-    let old = Server::start_kine(&kine, &postgres.url(), &[])?;
-    postgres.sql(MANY_KEYS)?;
-    let mut client = Client::connect(&old.endpoint()).await?;
-    let last = fill(&mut client).await?;
-    let mut expected = all_pairs(&mut client).await?;
-    expected.retain(|pair| pair.key != "compact_rev_key");
-    expected.iter_mut().for_each(|pair| pair.version = 1);
-    ensure!(
-        expected.len() > 2_100,
-        "kine has only {} keys",
-        expected.len()
-    );
-    drop(old);
-
-    let directory = tempfile::tempdir()?;
+/// Runs the commands of the guide in `directory`, with Stentor on `port`. Returns the servers that they have started.
+fn run_guide(
+    directory: &Path,
+    kine: &Path,
+    postgres: &Postgres,
+    port: u16,
+) -> Result<Vec<Running>> {
     for (name, program) in [
-        ("kine", &*kine),
+        ("kine", kine),
         ("stentor", programs::stentor()),
         ("stentorctl", programs::stentorctl()),
     ] {
-        std::os::unix::fs::symlink(std::path::absolute(program)?, directory.path().join(name))?;
+        std::os::unix::fs::symlink(std::path::absolute(program)?, directory.join(name))?;
     }
-    let (kine_port, port) = (format!(":{}", free_port()), format!(":{}", free_port()));
+
+    let kine_port = free_port();
     let mut servers = Vec::new();
     for line in GUIDE
         .lines()
@@ -166,16 +151,18 @@ async fn the_guide_moves_keys_from_kine_with_their_revisions() -> Result<()> {
     {
         // The first replacement could contain the second port.
         let line = if line.contains(":12379") {
-            line.replace(":12379", &kine_port)
+            line.replace(":12379", &format!(":{kine_port}"))
         } else {
-            line.replace(":2379", &port)
+            line.replace(":2379", &format!(":{port}"))
         };
+
         let mut shell = Command::new("/bin/sh");
         shell
             .args(["-c", &format!("exec ./{line} 2>&1")])
-            .current_dir(&directory);
+            .current_dir(directory);
         shell.env_clear().envs(programs::search_paths());
         let mut running = Running::start(shell.env("DATABASE", postgres.url()));
+
         if line.contains("--listen") {
             running.find_line(&line, |line| {
                 (line.contains(READY) || line.contains(KINE_READY)).then_some(())
@@ -189,8 +176,41 @@ async fn the_guide_moves_keys_from_kine_with_their_revisions() -> Result<()> {
             );
         }
     }
+    Ok(servers)
+}
 
-    let endpoint = format!("http://127.0.0.1{port}");
+#[tokio::test]
+async fn the_guide_moves_keys_from_kine_with_their_revisions() -> Result<()> {
+    let Some(kine) = programs::third_party_or_skip("STENTOR_TEST_KINE") else {
+        return Ok(());
+    };
+    let Some(postgresql) = programs::postgresql_or_skip() else {
+        return Ok(());
+    };
+
+    let postgres = Postgres::start(&postgresql, &[])?;
+    let old = Server::start_kine(&kine, &postgres.url(), &[])?;
+    postgres.sql(MANY_KEYS)?;
+    let mut client = Client::connect(&old.endpoint()).await?;
+    let last = fill(&mut client).await?;
+
+    let mut expected = all_pairs(&mut client).await?;
+    expected.retain(|pair| pair.key != "compact_rev_key");
+    for pair in &mut expected {
+        pair.version = 1;
+    }
+    ensure!(
+        expected.len() > 2_100,
+        "kine has only {} keys",
+        expected.len()
+    );
+    drop(old);
+
+    let directory = tempfile::tempdir()?;
+    let port = free_port();
+    let _servers = run_guide(directory.path(), &kine, &postgres, port)?;
+
+    let endpoint = format!("http://127.0.0.1:{port}");
     let mut client = Client::connect(&endpoint).await?;
     let moved = all_pairs(&mut client).await?;
     let difference = moved
@@ -198,25 +218,25 @@ async fn the_guide_moves_keys_from_kine_with_their_revisions() -> Result<()> {
         .zip(&expected)
         .find(|(moved, expected)| moved != expected);
     assert_eq!((difference, moved.len()), (None, expected.len()));
-    let lease = client
-        .lease
-        .lease_time_to_live(LeaseTimeToLiveRequest {
-            id: EVENT_TTL,
-            keys: true,
-        })
-        .await?
-        .into_inner();
+
+    let request = LeaseTimeToLiveRequest {
+        id: EVENT_TTL,
+        keys: true,
+    };
+    let lease = client.lease.lease_time_to_live(request).await?.into_inner();
     assert!(
         lease.granted_ttl == EVENT_TTL && lease.keys == [EVENT],
         "{lease:?}"
     );
+
     let pod = expected
         .iter()
         .find(|pair| pair.key == POD)
         .context("no pod")?;
     assert!(swap(&mut client, POD, pod.mod_revision, 0).await? > last);
     record_compaction(&mut client).await?;
-    let watch = Tool::new(programs::stentorctl(), &endpoint)
+
+    let watch = CtlRunner::new(programs::stentorctl(), &endpoint)
         .run_with(&["watch", POD, &format!("--rev={last}")], "");
     assert!(
         watch.code != 0 && watch.err.contains("compacted"),
@@ -233,6 +253,7 @@ async fn the_rust_client_reads_writes_and_follows_kine_across_a_restart() -> Res
     let Some(postgresql) = programs::postgresql_or_skip() else {
         return Ok(());
     };
+
     let postgres = Postgres::start(&postgresql, &[])?;
     let mut server = Server::start_kine(&kine, &postgres.url(), &[])?;
     let client = stentor_client::Client::connect([server.endpoint()])
@@ -253,19 +274,13 @@ async fn the_rust_client_reads_writes_and_follows_kine_across_a_restart() -> Res
         bail!("the key has changed")
     };
     assert_eq!(client.get("/app/a").await?.context("no key")?.value(), "3");
+
     let mut revisions = vec![created, replaced];
     for key in ["/app/b", "/app/c"] {
         revisions.push(client.put(key, "4").await?);
     }
-    assert_eq!(
-        client
-            .list(range.clone())
-            .page_entries(1)
-            .await?
-            .pairs()
-            .len(),
-        3
-    );
+    let listed = client.list(range.clone()).page_entries(1).await?;
+    assert_eq!(listed.pairs().len(), 3);
 
     server.restart()?;
     // A read is retried until the client has a new connection.
@@ -274,6 +289,7 @@ async fn the_rust_client_reads_writes_and_follows_kine_across_a_restart() -> Res
         bail!("the key has changed")
     };
     revisions.push(deleted);
+
     let watched = events
         .take(revisions.len())
         .map_ok(|event| event.revision())

@@ -10,7 +10,7 @@ use serde_json::Value;
 use stentor_harness::process::Server;
 use stentor_harness::programs;
 
-use super::tool::Tool;
+use super::tool::CtlRunner;
 
 /// Returns all files below a directory with their contents.
 fn contents(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
@@ -26,7 +26,7 @@ fn contents(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
     Ok(found)
 }
 
-fn dump(ctl: &Tool, data: &Path) -> Result<Vec<Value>> {
+fn dump(ctl: &CtlRunner, data: &Path) -> Result<Vec<Value>> {
     let dumped = ctl.run(&["log", "dump", "--data-dir", &data.to_string_lossy()])?;
     dumped
         .lines()
@@ -43,20 +43,23 @@ fn text(value: &Value) -> Result<String> {
 #[test]
 fn the_log_contains_acknowledged_writes_once_and_in_order() -> Result<()> {
     let mut server = Server::start(programs::stentor(), &["--keep-log"])?;
-    let ctl = Tool::new(programs::stentorctl(), &server.endpoint());
+    let ctl = CtlRunner::new(programs::stentorctl(), &server.endpoint());
     let data = server.data_dir();
+
     let mut expected: Vec<(String, String)> = Vec::new();
     for n in 0..20 {
         let (key, value) = (format!("k{n}"), format!("v{n}"));
         ctl.prints(&["put", &key, &value], "OK\n")?;
         expected.push((key, value));
     }
+
     let txn = ctl.run_with(
         &["txn"],
         "mod(\"k0\") > \"0\"\n\nput k0 again\n\ndel k1\n\n",
     );
     ensure!(txn.code == 0, "{txn:?}");
     ctl.prints(&["del", "k2"], "1\n")?;
+
     let granted = ctl.run(&["lease", "grant", "1000"])?;
     let lease = granted
         .split_whitespace()
@@ -79,33 +82,35 @@ fn the_log_contains_acknowledged_writes_once_and_in_order() -> Result<()> {
     let before = contents(&data)?;
     let lines = dump(&ctl, &data)?;
     ensure!(contents(&data)? == before, "the dump has modified files");
+    check_entries(&lines, &expected, &lease)?;
+    check_damage_is_reported(&ctl, &server)?;
 
+    server.restart()?;
+    ctl.prints(&["get", "k0", "--print-value-only"], "again\n")
+}
+
+fn of_type<'a>(lines: &'a [Value], kind: &str) -> Vec<&'a Value> {
+    lines.iter().filter(|line| line["type"] == kind).collect()
+}
+
+/// Checks that a dump has the `expected` puts, and one of each other write of the test.
+fn check_entries(lines: &[Value], expected: &[(String, String)], lease: &str) -> Result<()> {
     let indexes: Vec<_> = lines.iter().map(|line| line["index"].as_u64()).collect();
     // The first entry represents the initial members, and is not stored in the log.
     let all: Vec<_> = (2..).take(lines.len()).map(Some).collect();
     assert_eq!(indexes, all, "entries must be consecutive");
-    let of = |kind: &str| {
-        lines
-            .iter()
-            .filter(|line| line["type"] == kind)
-            .collect::<Vec<_>>()
-    };
-    let put = |line: &Value| {
-        Ok((
-            text(&line["request"]["key"])?,
-            text(&line["request"]["value"])?,
-        ))
-    };
-    let puts = of("put").into_iter().map(put).collect::<Result<Vec<_>>>()?;
+
+    let mut puts = Vec::new();
+    for line in of_type(lines, "put") {
+        let request = &line["request"];
+        puts.push((text(&request["key"])?, text(&request["value"])?));
+    }
     assert_eq!(puts, expected);
+
     let others: Vec<_> = lines
         .iter()
         .filter_map(|line| line["type"].as_str())
-        .filter(|kind| *kind != "put")
-        .collect();
-    let others: Vec<_> = others
-        .into_iter()
-        .filter(|kind| !["empty", "member"].contains(kind))
+        .filter(|kind| !["put", "empty", "member"].contains(kind))
         .collect();
     assert_eq!(
         others,
@@ -117,7 +122,8 @@ fn the_log_contains_acknowledged_writes_once_and_in_order() -> Result<()> {
             "compact"
         ]
     );
-    let [txn] = of("txn")[..] else {
+
+    let [txn] = of_type(lines, "txn")[..] else {
         panic!("one txn")
     };
     assert_eq!(
@@ -128,14 +134,18 @@ fn the_log_contains_acknowledged_writes_once_and_in_order() -> Result<()> {
         text(&txn["request"]["failure"][0]["request_delete_range"]["key"])?,
         "k1"
     );
-    let [grant] = of("lease_grant")[..] else {
+
+    let [grant] = of_type(lines, "lease_grant")[..] else {
         panic!("one lease")
     };
     let id: i64 = grant["request"]["ID"].as_str().context("no id")?.parse()?;
     assert_eq!(format!("{id:x}"), lease.trim_start_matches('0'));
+    Ok(())
+}
 
-    // Corruption in the middle of the log must be reported with its position. The tool must not treat it as the end of
-    // the log.
+/// Damages a copy of the log in its middle. The tool must report that, and not treat it as the end of the log.
+fn check_damage_is_reported(ctl: &CtlRunner, server: &Server) -> Result<()> {
+    let data = server.data_dir();
     let log = data.join("member/log");
     let copy = server.path("damaged");
     std::fs::create_dir_all(&copy)?;
@@ -145,7 +155,9 @@ fn the_log_contains_acknowledged_writes_once_and_in_order() -> Result<()> {
         }
         std::fs::write(copy.join(path.file_name().context("no name")?), bytes)?;
     }
-    let (data, copy) = (data.to_string_lossy(), copy.to_string_lossy());
+
+    let data = data.to_string_lossy();
+    let copy = copy.to_string_lossy();
     let damaged = ctl.run_with(
         &["log", "dump", "--data-dir", &data, "--wal-dir", &copy],
         "",
@@ -154,7 +166,5 @@ fn the_log_contains_acknowledged_writes_once_and_in_order() -> Result<()> {
         damaged.code == 1 && damaged.err.contains("the log is damaged: "),
         "{damaged:?}"
     );
-
-    server.restart()?;
-    ctl.prints(&["get", "k0", "--print-value-only"], "again\n")
+    Ok(())
 }

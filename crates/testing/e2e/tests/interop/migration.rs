@@ -8,7 +8,7 @@ use serde_json::Value;
 use stentor_harness::process::{Peer, Server};
 use stentor_harness::programs::{self, Release};
 
-use super::tool::Tool;
+use super::tool::CtlRunner;
 
 /// Maximum time until a lease has less than its full TTL.
 const COUNTDOWN: Duration = Duration::from_secs(90);
@@ -18,7 +18,7 @@ const LAST: &str = "the last event";
 
 /// Content that must be equal on both servers.
 #[derive(Debug, PartialEq)]
-struct Content {
+struct MigratedContent {
     /// All pairs at each readable revision, and the errors of the revisions around them.
     revisions: Vec<Result<Value, String>>,
     /// Output of a watch from the compacted revision.
@@ -29,46 +29,44 @@ struct Content {
     accounts: Vec<String>,
 }
 
-fn content(ctl: &Tool, compacted: i64, newest: i64) -> Result<Content> {
-    let at = |revision: i64| -> Result<Result<Value, String>> {
-        let output = ctl.run_with(
-            &[
-                "get",
-                "",
-                "--prefix",
-                &format!("--rev={revision}"),
-                "-w",
-                "json",
-            ],
-            "",
-        );
-        if output.code != 0 {
-            return Ok(Err(output.err));
-        }
-        let range: Value = serde_json::from_str(&output.out)?;
-        Ok(Ok(range["kvs"].clone()))
-    };
+/// Returns all pairs at a revision, or the error with which the server refuses to read it.
+fn pairs_at(ctl: &CtlRunner, revision: i64) -> Result<Result<Value, String>> {
+    let revision = format!("--rev={revision}");
+    let output = ctl.run_with(&["get", "", "--prefix", &revision, "-w", "json"], "");
+    if output.code != 0 {
+        return Ok(Err(output.err));
+    }
+
+    let range: Value = serde_json::from_str(&output.out)?;
+    Ok(Ok(range["kvs"].clone()))
+}
+
+/// Returns the id, the granted TTL and the keys of a lease.
+fn lease(ctl: &CtlRunner, id: &str) -> Result<(Value, Value, Value)> {
+    let lease = ctl.json(&["lease", "timetolive", id, "--keys"])?;
+    Ok((
+        lease["id"].clone(),
+        lease["granted-ttl"].clone(),
+        lease["keys"].clone(),
+    ))
+}
+
+fn content(ctl: &CtlRunner, compacted: i64, newest: i64) -> Result<MigratedContent> {
     let mut watch = ctl.start(&["watch", "", "--prefix", &format!("--rev={compacted}")]);
     let mut events = Vec::new();
     while events.last().is_none_or(|line| line != LAST) {
         events.push(watch.line());
     }
+
     let mut ids = leases(ctl)?;
     ids.sort();
-    let lease = |id: String| {
-        let lease = ctl.json(&["lease", "timetolive", &id, "--keys"])?;
-        Ok((
-            lease["id"].clone(),
-            lease["granted-ttl"].clone(),
-            lease["keys"].clone(),
-        ))
-    };
-    Ok(Content {
+
+    Ok(MigratedContent {
         revisions: (compacted - 1..=newest + 1)
-            .map(at)
+            .map(|revision| pairs_at(ctl, revision))
             .collect::<Result<_>>()?,
         events,
-        leases: ids.into_iter().map(lease).collect::<Result<_>>()?,
+        leases: ids.iter().map(|id| lease(ctl, id)).collect::<Result<_>>()?,
         accounts: vec![
             ctl.run(&["user", "list"])?,
             ctl.run(&["user", "get", "reader"])?,
@@ -78,7 +76,7 @@ fn content(ctl: &Tool, compacted: i64, newest: i64) -> Result<Content> {
     })
 }
 
-fn leases(ctl: &Tool) -> Result<Vec<String>> {
+fn leases(ctl: &CtlRunner) -> Result<Vec<String>> {
     Ok(ctl
         .run(&["lease", "list"])?
         .lines()
@@ -88,22 +86,25 @@ fn leases(ctl: &Tool) -> Result<Vec<String>> {
 }
 
 /// Writes revisions 2 to 9 and compacts the first of them.
-fn fill(ctl: &Tool) -> Result<()> {
+fn fill(ctl: &CtlRunner) -> Result<()> {
     ctl.prints(&["put", "a", "1"], "OK\n")?;
     ctl.prints(&["put", "a", "2"], "OK\n")?;
     ctl.prints(&["put", "b", "1"], "OK\n")?;
     ctl.prints(&["del", "b"], "1\n")?;
     let txn = ctl.run_with(&["txn"], "\nput c 1\nput d 1\n\n\n");
     ensure!(txn.code == 0, "{txn:?}");
+
     for ttl in ["5000", "6000"] {
         let granted = ctl.run(&["lease", "grant", ttl])?;
         let lease = granted.split_whitespace().nth(1).context("no lease id")?;
         ctl.prints(&["put", "held", ttl, &format!("--lease={lease}")], "OK\n")?;
     }
+
     // Larger than a page of etcd's database.
     ctl.prints(&["put", "large", &"x".repeat(20_000)], "OK\n")?;
     ctl.prints(&["compaction", "3", "--physical"], "compacted revision 3\n")?;
     ctl.prints(&["put", "last", LAST], "OK\n")?;
+
     for command in [
         "user add root:secret",
         "user add reader:password",
@@ -118,14 +119,24 @@ fn fill(ctl: &Tool) -> Result<()> {
     Ok(())
 }
 
+/// Returns stentorctl with a login of the form `NAME:PASSWORD`.
+fn logged_in(server: &Server, login: &str) -> CtlRunner {
+    let flags = ["--user".to_owned(), login.to_owned()];
+    CtlRunner::new(programs::stentorctl(), &server.endpoint()).with_flags(&flags)
+}
+
+fn root(server: &Server) -> CtlRunner {
+    logged_in(server, "root:secret")
+}
+
 /// Checks that users can log in with their passwords and have their permissions.
-fn check_logins(ctl: impl Fn(&str) -> Tool) -> Result<()> {
-    ctl("reader:password").prints(&["get", "a", "--print-value-only"], "2\n")?;
+fn check_logins(server: &Server) -> Result<()> {
+    logged_in(server, "reader:password").prints(&["get", "a", "--print-value-only"], "2\n")?;
     for (user, command, error) in [
         ("reader:password", ["put", "a", "3"], "permission denied"),
         ("reader:secret", ["get", "a", "b"], "authentication failed"),
     ] {
-        let refused = ctl(user).run_with(&command, "");
+        let refused = logged_in(server, user).run_with(&command, "");
         ensure!(
             refused.code != 0 && refused.err.contains(error),
             "{user} {command:?}: {refused:?}"
@@ -135,7 +146,7 @@ fn check_logins(ctl: impl Fn(&str) -> Tool) -> Result<()> {
 }
 
 /// Waits until a lease has less than its full TTL.
-fn check_countdown(ctl: &Tool) -> Result<()> {
+fn check_countdown(ctl: &CtlRunner) -> Result<()> {
     let id = leases(ctl)?.pop().context("no lease")?;
     let deadline = Instant::now() + COUNTDOWN;
     loop {
@@ -152,11 +163,12 @@ fn check_countdown(ctl: &Tool) -> Result<()> {
 }
 
 /// Restores a snapshot into a new server, which is not started yet. `restorer` may be a tool of etcd or Stentor.
-fn restored(server: &Path, restorer: &Tool, file: &Path, flags: &[&str]) -> Result<Server> {
+fn restored(server: &Path, restorer: &CtlRunner, file: &Path, flags: &[&str]) -> Result<Server> {
     let server = Server::new(server, &[])?;
     let Peer {
         name, url, cluster, ..
     } = server.peer.as_ref().context("no peer URL")?;
+
     let data = server.data_dir();
     let (file, data) = (file.to_string_lossy(), data.to_string_lossy());
     let place = [
@@ -167,14 +179,9 @@ fn restored(server: &Path, restorer: &Tool, file: &Path, flags: &[&str]) -> Resu
         "--initial-advertise-peer-urls",
         url,
     ];
-    restorer.run(
-        &[
-            &["snapshot", "restore", &file, "--data-dir", &data],
-            &place[..],
-            flags,
-        ]
-        .concat(),
-    )?;
+
+    let restore = ["snapshot", "restore", &file, "--data-dir", &data];
+    restorer.run(&[&restore[..], &place, flags].concat())?;
     Ok(server)
 }
 
@@ -185,50 +192,39 @@ fn move_and_back(release: &Release) -> Result<()> {
     let etcdutl = release
         .restorer()
         .context("the variable for etcdutl is not set")?;
-    let user = |server: &Server, user: &str| {
-        Tool::new(ctl, &server.endpoint()).with_flags(&["--user".to_owned(), user.to_owned()])
-    };
-    let root = |server: &Server| user(server, "root:secret");
+
     let directory = tempfile::tempdir()?;
-    let file = |name: &str| directory.path().join(name);
-    let (from_etcd, from_stentor, for_etcd) = (
-        file("from-etcd.db"),
-        file("from-stentor.snap"),
-        file("for-etcd.db"),
-    );
+    let from_etcd = directory.path().join("from-etcd.db");
+    let from_stentor = directory.path().join("from-stentor.snap");
+    let for_etcd = directory.path().join("for-etcd.db");
 
     let old = Server::start(etcd, &[])?;
-    fill(&Tool::new(ctl, &old.endpoint()))?;
+    fill(&CtlRunner::new(ctl, &old.endpoint()))?;
     let newest = 10;
     let expected = content(&root(&old), 3, newest)?;
-    ensure!(
-        expected
-            .revisions
-            .iter()
-            .filter(|revision| revision.is_ok())
-            .count()
-            == 8,
-        "{expected:?}"
-    );
+    let readable = expected.revisions.iter().filter(|pairs| pairs.is_ok());
+    ensure!(readable.count() == 8, "{expected:?}");
     ensure!(
         expected.leases.len() == 2 && expected.events.contains(&"DELETE".to_owned()),
         "{expected:?}"
     );
+
     let flags = ["--user".to_owned(), "root:secret".to_owned()];
-    let saver = Tool::new(etcdctl, &old.endpoint()).with_flags(&flags);
+    let saver = CtlRunner::new(etcdctl, &old.endpoint()).with_flags(&flags);
     saver.run(&["snapshot", "save", &from_etcd.to_string_lossy()])?;
     drop(old);
 
-    let offline = Tool::offline(ctl);
+    let offline = CtlRunner::offline(ctl);
     let status = offline.json(&["snapshot", "status", &from_etcd.to_string_lossy()])?;
     ensure!(
         status["revision"] == newest && status["totalKey"] == 6,
         "{status}"
     );
+
     let mut new = restored(stentor, &offline, &from_etcd, &["--bump-revision=0"])?;
     new.restart()?;
     assert_eq!(content(&root(&new), 3, newest)?, expected);
-    check_logins(|name| user(&new, name))?;
+    check_logins(&new)?;
     check_countdown(&root(&new))?;
     root(&new).run(&["snapshot", "save", &from_stentor.to_string_lossy()])?;
     drop(new);
@@ -239,7 +235,8 @@ fn move_and_back(release: &Release) -> Result<()> {
         &from_stentor.to_string_lossy(),
         &for_etcd.to_string_lossy(),
     ])?;
-    let mut back = restored(etcd, &Tool::offline(&etcdutl), &for_etcd, &[])?;
+    let mut back = restored(etcd, &CtlRunner::offline(&etcdutl), &for_etcd, &[])?;
+
     // The database file of a member has no hash.
     let database = back.data_dir().join("member/snap/db");
     ensure!(
@@ -252,11 +249,13 @@ fn move_and_back(release: &Release) -> Result<()> {
         &database,
         &["--bump-revision=0", "--skip-hash-check"],
     )?;
+
     back.restart()?;
     assert_eq!(content(&root(&back), 3, newest)?, expected);
-    check_logins(|name| user(&back, name))?;
+    check_logins(&back)?;
     check_countdown(&root(&back))?;
     drop(back);
+
     copy.restart()?;
     assert_eq!(content(&root(&copy), 3, newest)?, expected);
     Ok(())

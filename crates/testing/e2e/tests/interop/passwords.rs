@@ -6,10 +6,10 @@ use anyhow::{Result, ensure};
 use stentor_harness::process::{Running, Server};
 use stentor_harness::programs::{self, Release};
 
-use super::tool::{Tool, all_tools};
+use super::tool::{CtlRunner, all_tools};
 
-fn tool(program: &Path, server: &Server, user: &str) -> Tool {
-    Tool::new(program, &server.endpoint()).with_flags(&[format!("--user={user}")])
+fn tool(program: &Path, server: &Server, user: &str) -> CtlRunner {
+    CtlRunner::new(program, &server.endpoint()).with_flags(&[format!("--user={user}")])
 }
 
 /// Runs a command of stentorctl as the administrator whose password never changes.

@@ -61,8 +61,11 @@ impl Node {
     /// Starts a new member of the PostgreSQL cluster.
     fn start(name: &str, etcd: &str, packages: &Path, postgresql: &Path) -> Result<Node> {
         let directory = tempfile::tempdir()?;
-        let (api_port, port) = (free_port(), free_port());
-        let (api, address) = (format!("127.0.0.1:{api_port}"), format!("127.0.0.1:{port}"));
+        let api_port = free_port();
+        let port = free_port();
+        let api = format!("127.0.0.1:{api_port}");
+        let address = format!("127.0.0.1:{port}");
+
         let configuration = json!({
             "scope": "demo",
             "name": name,
@@ -93,11 +96,11 @@ impl Node {
             directory.path().join("patroni.yml"),
             configuration.to_string(),
         )?;
-        let (packages, postgresql) = (packages.to_path_buf(), postgresql.to_path_buf());
+
         let mut node = Node {
             directory,
-            packages,
-            postgresql,
+            packages: packages.to_path_buf(),
+            postgresql: postgresql.to_path_buf(),
             api_port,
             port,
             patroni: None,
@@ -111,6 +114,7 @@ impl Node {
             .create(true)
             .append(true)
             .open(self.directory.path().join("log"))?;
+
         let [program, flag] = ENDS_WITH_PARENT;
         let mut command = Command::new(program);
         command.args([flag, "unshare"]);
@@ -122,6 +126,7 @@ impl Node {
             .env("PYTHONPATH", &self.packages)
             .stdin(Stdio::null())
             .stdout(Stdio::null());
+
         let mut process = command.stderr(Stdio::piped()).spawn()?;
         let mut output = process.stderr.take().context("no standard error")?;
         let logger = std::thread::spawn(move || drop(std::io::copy(&mut output, &mut log)));
@@ -168,6 +173,7 @@ impl Node {
             .arg("--command")
             .arg(statement)
             .env("PGCONNECT_TIMEOUT", "10");
+
         let output = psql.output()?;
         ensure!(
             output.status.success(),
@@ -175,6 +181,11 @@ impl Node {
             String::from_utf8_lossy(&output.stderr)
         );
         Ok(String::from_utf8(output.stdout)?.trim_end().to_owned())
+    }
+
+    /// Returns the number of rows that the test has written, or an empty text if the query fails.
+    fn row_count(&self) -> String {
+        self.sql("SELECT count(*) FROM written").unwrap_or_default()
     }
 
     /// Returns the end of Patroni's and PostgreSQL's log.
@@ -216,45 +227,42 @@ async fn until(
 /// Creates a user for Patroni that may only access its own keys, and enables authentication.
 async fn enable_authentication(client: &mut Client) -> Result<()> {
     let auth = &mut client.auth;
-    let name = || USER.to_owned();
     for (name, password) in [("root", "other"), (USER, PASSWORD)] {
-        let (name, password) = (name.to_owned(), password.to_owned());
-        auth.user_add(AuthUserAddRequest {
-            name,
-            password,
+        let user = AuthUserAddRequest {
+            name: name.into(),
+            password: password.into(),
             ..AuthUserAddRequest::default()
-        })
-        .await?;
+        };
+        auth.user_add(user).await?;
     }
-    auth.role_add(AuthRoleAddRequest { name: name() }).await?;
+
+    auth.role_add(AuthRoleAddRequest { name: USER.into() })
+        .await?;
     let perm = Permission {
         perm_type: Type::Readwrite.into(),
         key: "/service/demo/".into(),
         range_end: "/service/demo0".into(),
     };
-    auth.role_grant_permission(AuthRoleGrantPermissionRequest {
-        name: name(),
+    let grant = AuthRoleGrantPermissionRequest {
+        name: USER.into(),
         perm: Some(perm),
-    })
-    .await?;
-    auth.user_grant_role(AuthUserGrantRoleRequest {
-        user: name(),
-        role: name(),
-    })
-    .await?;
-    auth.user_grant_role(AuthUserGrantRoleRequest {
-        user: "root".into(),
-        role: "root".into(),
-    })
-    .await?;
+    };
+    auth.role_grant_permission(grant).await?;
+
+    for name in [USER, "root"] {
+        let grant = AuthUserGrantRoleRequest {
+            user: name.into(),
+            role: name.into(),
+        };
+        auth.user_grant_role(grant).await?;
+    }
     auth.auth_enable(AuthEnableRequest {}).await?;
-    let refused = client
-        .kv
-        .range(RangeRequest {
-            key: "a".into(),
-            ..RangeRequest::default()
-        })
-        .await;
+
+    let anonymous = RangeRequest {
+        key: "a".into(),
+        ..RangeRequest::default()
+    };
+    let refused = client.kv.range(anonymous).await;
     ensure!(refused.is_err_and(|status| status.message() == EtcdError::UserEmpty.text()));
     Ok(())
 }
@@ -267,6 +275,7 @@ async fn patroni_replaces_a_failed_postgresql_with_authentication() -> Result<()
     let Some(postgresql) = programs::postgresql_or_skip() else {
         return Ok(());
     };
+
     let namespaces = Command::new("unshare")
         .args(UNSHARE)
         .arg("true")
@@ -276,11 +285,14 @@ async fn patroni_replaces_a_failed_postgresql_with_authentication() -> Result<()
         stentor_harness::skip(String::from_utf8_lossy(&namespaces.stderr).trim());
         return Ok(());
     }
+
     let mut server = Server::start(programs::stentor(), &[])?;
     enable_authentication(&mut Client::connect(&server.endpoint()).await?).await?;
     let address = server.address();
-    let start = |name| Node::start(name, &address, &packages, &postgresql);
-    let mut nodes = [start("first")?, start("second")?];
+    let mut nodes = [
+        Node::start("first", &address, &packages, &postgresql)?,
+        Node::start("second", &address, &packages, &postgresql)?,
+    ];
 
     until("one node leads", &nodes, async || {
         nodes[0].is("primary").await || nodes[1].is("primary").await
@@ -292,10 +304,10 @@ async fn patroni_replaces_a_failed_postgresql_with_authentication() -> Result<()
         nodes[replica].is("replica").await
     })
     .await?;
+
     nodes[leader].sql("CREATE TABLE written (number int); INSERT INTO written VALUES (1)")?;
-    let count = |node: &Node| node.sql("SELECT count(*) FROM written").unwrap_or_default();
     until("the replica has the row", &nodes, async || {
-        count(&nodes[replica]) == "1"
+        nodes[replica].row_count() == "1"
     })
     .await?;
 
@@ -309,9 +321,10 @@ async fn patroni_replaces_a_failed_postgresql_with_authentication() -> Result<()
         nodes[replica].sql(insert).is_ok()
     })
     .await?;
+
     nodes[leader].restart()?;
     until("the former leader has the new row", &nodes, async || {
-        count(&nodes[leader]) == "2"
+        nodes[leader].row_count() == "2"
     })
     .await?;
     until("the former leader is a replica", &nodes, async || {

@@ -5,7 +5,7 @@ use stentor_harness::cluster::Cluster as _;
 use stentor_harness::process::{Postgres, Processes, Server, create_journal};
 use stentor_harness::programs;
 
-use super::tool::Tool;
+use super::tool::CtlRunner;
 
 /// Checks that a server ends by itself, and says how to go on.
 async fn refuses_to_continue(server: &mut Server) -> Result<()> {
@@ -23,13 +23,13 @@ async fn members_stop_after_an_asynchronous_failover_that_lost_writes() -> Resul
     let Some(postgresql) = programs::postgresql_or_skip() else {
         return Ok(());
     };
+
     let mut postgres = Postgres::start_with_standby(&postgresql, &[])?;
     create_journal(programs::stentor(), &postgres.url(), "default")?;
     let mut cluster = Processes::new(programs::stentor(), 2, &[])?;
-    cluster
-        .servers
-        .iter_mut()
-        .for_each(|server| server.use_journal(&postgres.url()));
+    for server in &mut cluster.servers {
+        server.use_journal(&postgres.url());
+    }
     let mut cluster = cluster.start()?;
     cluster.put(0, "kept", "1").await?;
 
@@ -46,6 +46,7 @@ async fn members_stop_after_an_asynchronous_failover_that_lost_writes() -> Resul
     for server in &mut cluster.servers {
         refuses_to_continue(server).await?;
     }
+
     // A member without a cache can't see the loss itself.
     let mut new = Server::new(programs::stentor(), &[])?;
     new.use_journal(&postgres.url());
@@ -57,16 +58,12 @@ async fn members_stop_after_an_asynchronous_failover_that_lost_writes() -> Resul
     // The cache of this member still has the lost write.
     cluster[0].restart()?;
     assert_eq!(cluster.get(0, "kept").await?.as_deref(), Some("1"));
-    assert_eq!(
-        (
-            cluster.get(0, "lost").await?,
-            cluster.get(0, "after").await?
-        ),
-        (None, None)
-    );
+    assert_eq!(cluster.get(0, "lost").await?, None);
+    assert_eq!(cluster.get(0, "after").await?, None);
     assert!(cluster.put(0, "next", "1").await? > lost);
+
     let watch = ["watch", "", "--prefix", &format!("--rev={}", lost + 1)];
-    let watch = Tool::new(programs::stentorctl(), &new.endpoint()).run_with(&watch, "");
+    let watch = CtlRunner::new(programs::stentorctl(), &new.endpoint()).run_with(&watch, "");
     assert!(
         watch.code != 0 && watch.err.contains("compacted") && !watch.out.contains("PUT"),
         "{watch:?}"

@@ -9,7 +9,7 @@ use stentor_client::{Client, ErrorKind, EventKind, KeyRange, Revision, Watch, Wa
 use stentor_harness::process::{Server, Signal};
 use stentor_harness::programs::{self, Release};
 
-use super::tool::Tool;
+use super::tool::CtlRunner;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -23,18 +23,23 @@ fn start(source: &Path, flags: &[&str]) -> Result<(Server, Server)> {
     Ok((source, relay))
 }
 
+fn connect(server: &Server) -> stentor_client::Result<Client> {
+    Client::builder([server.endpoint()])
+        .call_timeout(TIMEOUT)
+        .build()
+}
+
 #[test]
 fn etcdctl_works_through_a_relay() -> Result<()> {
     for Release { etcd, etcdctl, .. } in Release::all_or_skip() {
         let (source, relay) = start(&etcd, &[IN_MEMORY])?;
-        let (tool, direct) = (
-            Tool::new(&etcdctl, &relay.endpoint()),
-            Tool::new(&etcdctl, &source.endpoint()),
-        );
+        let tool = CtlRunner::new(&etcdctl, &relay.endpoint());
+        let direct = CtlRunner::new(&etcdctl, &source.endpoint());
         for value in ["1", "2"] {
             tool.prints(&["put", "a", value], "OK\n")?;
             tool.prints(&["get", "a"], &format!("a\n{value}\n"))?;
         }
+
         // A linearizable read sees writes that were made elsewhere.
         direct.prints(&["put", "b", "3"], "OK\n")?;
         tool.prints(&["get", "b"], "b\n3\n")?;
@@ -103,11 +108,11 @@ fn etcdctl_works_through_a_relay() -> Result<()> {
 }
 
 /// An event: its revision, its kind, the key and the value.
-type Seen = (i64, EventKind, Vec<u8>, Vec<u8>);
+type ReceivedEvent = (i64, EventKind, Vec<u8>, Vec<u8>);
 
 /// Takes events until `last`.
-async fn events(watch: &mut Watch, last: Revision) -> Result<Vec<Seen>> {
-    let mut seen: Vec<Seen> = Vec::new();
+async fn events(watch: &mut Watch, last: Revision) -> Result<Vec<ReceivedEvent>> {
+    let mut seen: Vec<ReceivedEvent> = Vec::new();
     while seen
         .last()
         .is_none_or(|(revision, ..)| *revision < last.get())
@@ -129,18 +134,22 @@ async fn events(watch: &mut Watch, last: Revision) -> Result<Vec<Seen>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_are_complete_after_kills_of_source_and_relay() -> Result<()> {
+    for source in programs::stentor_and_etcd() {
+        kill_source_and_relay(&source).await?;
+    }
+    Ok(())
+}
+
+async fn kill_source_and_relay(binary: &Path) -> Result<()> {
     for flags in [&[IN_MEMORY][..], &[]] {
-        let (mut source, mut relay) = start(&programs::etcd_or_stentor(), flags)?;
-        let client = Client::builder([relay.endpoint()])
-            .call_timeout(TIMEOUT)
-            .build()?;
-        let direct = Client::builder([source.endpoint()])
-            .call_timeout(TIMEOUT)
-            .build()?;
+        let (mut source, mut relay) = start(binary, flags)?;
+        let client = connect(&relay)?;
+        let direct = connect(&source)?;
         let mut watch = client
             .watch(KeyRange::all())
             .from(Revision::FIRST.next())
             .await?;
+
         let mut last = Revision::FIRST;
         for round in 0..6 {
             for n in 0..20 {
@@ -156,6 +165,7 @@ async fn watches_are_complete_after_kills_of_source_and_relay() -> Result<()> {
                 .await?
                 .revision
                 .max(last);
+
             match round % 3 {
                 0 => source.restart()?,
                 1 => relay.restart()?,
@@ -167,38 +177,32 @@ async fn watches_are_complete_after_kills_of_source_and_relay() -> Result<()> {
                 }
             }
         }
+
         let mut at_source = direct
             .watch(KeyRange::all())
             .from(Revision::FIRST.next())
             .await?;
-        let (seen, due) = (
-            events(&mut watch, last).await?,
-            events(&mut at_source, last).await?,
-        );
+        let seen = events(&mut watch, last).await?;
+        let due = events(&mut at_source, last).await?;
         assert_eq!(seen, due);
-        let (ours, theirs) = (
-            client.list(KeyRange::all()).await?,
-            direct.list(KeyRange::all()).await?,
-        );
+
+        let ours = client.list(KeyRange::all()).await?;
+        let theirs = direct.list(KeyRange::all()).await?;
         assert_eq!(ours.pairs(), theirs.pairs());
     }
     Ok(())
 }
 
-#[tokio::test]
-async fn a_copy_on_disk_that_cannot_be_continued_is_replaced() -> Result<()> {
-    let (source, mut relay) = start(&programs::etcd_or_stentor(), &[])?;
-    let connect = |server: &Server| {
-        Client::builder([server.endpoint()])
-            .call_timeout(TIMEOUT)
-            .build()
-    };
+async fn a_copy_on_disk_that_cannot_be_continued_is_replaced(binary: &Path) -> Result<()> {
+    let (source, mut relay) = start(binary, &[])?;
     let direct = connect(&source)?;
+
     // The first copy is overtaken by a compaction, and the second lacks keys of the next one.
     relay.kill();
     direct.put("k", "lost").await?;
     direct.put("k", "missed").await?;
     direct.compact(direct.put("k", "newest").await?).await?;
+
     for prefix in [None, Some("/a/"), None] {
         relay.set_variable("STENTOR_PREFIX", prefix);
         relay.restart()?;
@@ -208,16 +212,14 @@ async fn a_copy_on_disk_that_cannot_be_continued_is_replaced() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn a_restored_source_is_noticed_although_its_last_change_is_the_same() -> Result<()> {
-    let (mut source, mut relay) = start(&programs::etcd_or_stentor(), &[])?;
-    let connect = |server: &Server| {
-        Client::builder([server.endpoint()])
-            .call_timeout(TIMEOUT)
-            .build()
-    };
-    let (client, direct) = (connect(&relay)?, connect(&source)?);
+async fn a_restored_source_is_noticed_although_its_last_change_is_the_same(
+    binary: &Path,
+) -> Result<()> {
+    let (mut source, mut relay) = start(binary, &[])?;
+    let client = connect(&relay)?;
+    let direct = connect(&source)?;
     client.put("db", "old").await?;
+
     // A copy of the data directory has the same cluster id, and the same lineage.
     source.kill();
     let backup = source.path("backup");
@@ -230,6 +232,7 @@ async fn a_restored_source_is_noticed_although_its_last_change_is_the_same() -> 
             .success()
     );
     source.restart()?;
+
     client.get("db").await?;
     let mut watch = client.watch(KeyRange::key("db")).await?;
     let seen = direct.put("db", "WRONG").await?;
@@ -243,6 +246,7 @@ async fn a_restored_source_is_noticed_although_its_last_change_is_the_same() -> 
     direct.put("db", "right").await?;
     direct.put("deployed", "true").await?;
     relay.signal(Signal::CONT)?;
+
     let ended = tokio::time::timeout(TIMEOUT, watch.next())
         .await?
         .context("no error")?;
@@ -253,3 +257,8 @@ async fn a_restored_source_is_noticed_although_its_last_change_is_the_same() -> 
     assert_eq!(client.get("db").await?.context("no key")?.value(), "right");
     relay.wait_for_log("the copy differs from the source in the key db")
 }
+
+with_each_server!(
+    a_copy_on_disk_that_cannot_be_continued_is_replaced since 37,
+    a_restored_source_is_noticed_although_its_last_change_is_the_same since 37,
+);

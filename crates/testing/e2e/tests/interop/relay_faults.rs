@@ -1,23 +1,17 @@
-//! The watch guarantees and linearizability through relays of etcd, under kills, partitions and compaction.
+//! The watch guarantees and linearizability through relays, under kills, partitions and compaction.
+
+use std::path::Path;
 
 use anyhow::Result;
 use stentor_e2e::chaos::relays;
-use stentor_harness::programs::{self, Release};
+use stentor_harness::programs;
 use stentor_harness::settings::{count, seed};
 
-#[tokio::test(flavor = "multi_thread")]
-async fn relays_of_etcd_keep_their_guarantees() -> Result<()> {
-    for release in Release::since_or_skip(35) {
-        print!(
-            "{}",
-            relays::run(
-                programs::stentor(),
-                &release.etcd,
-                count("STENTOR_RELAY_ROUNDS", 1),
-                seed(1)
-            )
-            .await?
-        );
-    }
+async fn relays_keep_their_guarantees(source: &Path) -> Result<()> {
+    let rounds = count("STENTOR_RELAY_ROUNDS", 1);
+    let summary = relays::run(programs::stentor(), source, rounds, seed(1)).await?;
+    print!("{summary}");
     Ok(())
 }
+
+with_each_server!(relays_keep_their_guarantees since 35);

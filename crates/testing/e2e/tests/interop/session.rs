@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use stentor_harness::process::{Running, Server};
 use stentor_harness::programs;
 
-use super::tool::{Tool, all_tools};
+use super::tool::{CtlRunner, all_tools};
 
 /// Returns the next events printed by a watch: key, create revision, revision, version and value.
 fn events(watch: &mut Running, count: usize) -> Result<Vec<Value>> {
@@ -16,23 +16,14 @@ fn events(watch: &mut Running, count: usize) -> Result<Vec<Value>> {
         let line = watch.line();
         let response: Value =
             serde_json::from_str(&line).with_context(|| format!("not JSON: {line:?}"))?;
-        for event in response
-            .get("Events")
-            .and_then(Value::as_array)
-            .into_iter()
-            .flatten()
-        {
+
+        for event in response["Events"].as_array().into_iter().flatten() {
             ensure!(event.get("type").is_none(), "not a PUT: {line}");
             let kv = event
                 .get("kv")
                 .with_context(|| format!("no pair: {line}"))?;
             let fields = ["key", "create_revision", "mod_revision", "version", "value"];
-            events.push(
-                fields
-                    .iter()
-                    .map(|field| kv.get(field).cloned().unwrap_or_default())
-                    .collect(),
-            );
+            events.push(fields.iter().map(|field| kv[field].clone()).collect());
         }
     }
     Ok(events)
@@ -40,9 +31,10 @@ fn events(watch: &mut Running, count: usize) -> Result<Vec<Value>> {
 
 fn session(tool: &Path) -> Result<()> {
     let mut server = Server::start(programs::stentor(), &[])?;
-    let tool = Tool::new(tool, &server.endpoint());
+    let tool = CtlRunner::new(tool, &server.endpoint());
     tool.prints(&["put", "hello", "world1"], "OK\n")?;
     tool.prints(&["put", "hello", "world2"], "OK\n")?;
+
     let one = json!(["aGVsbG8=", 2, 2, 1, "d29ybGQx"]);
     let two = json!(["aGVsbG8=", 2, 3, 2, "d29ybGQy"]);
     let three = json!(["aGVsbG8=", 2, 4, 3, "d29ybGQz"]);

@@ -7,11 +7,11 @@ use serde_json::Value;
 use stentor_harness::process::{Peer, Server};
 use stentor_harness::programs;
 
-use super::tool::{Tool, all_tools};
+use super::tool::{CtlRunner, all_tools};
 
 /// Content that must be equal on the original and the restored server.
 #[derive(Debug, PartialEq)]
-struct Content {
+struct RestoredContent {
     revision: Value,
     hash: Value,
     compacted: Value,
@@ -26,9 +26,9 @@ fn field(value: &Value, path: &str) -> Result<Value> {
         .with_context(|| format!("no {path} in {value}"))
 }
 
-fn content(ctl: &Tool) -> Result<Content> {
+fn content(ctl: &CtlRunner) -> Result<RestoredContent> {
     let hash = ctl.json(&["endpoint", "hashkv"])?;
-    Ok(Content {
+    Ok(RestoredContent {
         revision: field(
             &ctl.json(&["endpoint", "status"])?,
             "/0/Status/header/revision",
@@ -41,7 +41,7 @@ fn content(ctl: &Tool) -> Result<Content> {
 }
 
 /// Returns the ids of the cluster and the member.
-fn ids(ctl: &Tool) -> Result<[Value; 2]> {
+fn ids(ctl: &CtlRunner) -> Result<[Value; 2]> {
     let status = ctl.json(&["endpoint", "status"])?;
     Ok([
         field(&status, "/0/Status/header/cluster_id")?,
@@ -49,12 +49,16 @@ fn ids(ctl: &Tool) -> Result<[Value; 2]> {
     ])
 }
 
+/// Returns stentorctl with the endpoint of a server.
+fn at(server: &Server) -> CtlRunner {
+    CtlRunner::new(programs::stentorctl(), &server.endpoint())
+}
+
 fn saved_with(saver: &Path) -> Result<()> {
     let mut server = Server::start(programs::stentor(), &[])?;
-    let (saver, ctl) = (
-        Tool::new(saver, &server.endpoint()),
-        Tool::new(programs::stentorctl(), &server.endpoint()),
-    );
+    let saver = CtlRunner::new(saver, &server.endpoint());
+    let ctl = at(&server);
+
     ctl.prints(&["put", "a", "1"], "OK\n")?;
     ctl.prints(&["put", "a", "2"], "OK\n")?;
     ctl.prints(&["compaction", "3"], "compacted revision 3\n")?;
@@ -90,6 +94,7 @@ fn saved_with(saver: &Path) -> Result<()> {
         &data.to_string_lossy(),
     ])?;
     server.restart()?;
+
     assert_eq!(content(&ctl)?, before);
     let ids_after = ids(&ctl)?;
     ensure!(
@@ -112,6 +117,7 @@ fn saved_with(saver: &Path) -> Result<()> {
         assert_eq!(watch.line(), line);
     }
     drop(watch);
+
     ctl.prints(
         &["lease", "revoke", &lease],
         &format!("lease {lease} revoked\n"),
@@ -129,9 +135,7 @@ fn saved_with(saver: &Path) -> Result<()> {
 #[test]
 fn snapshots_restore_a_cluster_of_three() -> Result<()> {
     let binary = programs::stentor();
-    let ctl = programs::stentorctl();
     let mut old = Server::start(binary, &[])?;
-    let at = |server: &Server| Tool::new(ctl, &server.endpoint());
     at(&old).prints(&["put", "a", "1"], "OK\n")?;
     let old_ids = ids(&at(&old))?;
     let file = old.path("snapshot.db");
@@ -151,19 +155,16 @@ fn snapshots_restore_a_cluster_of_three() -> Result<()> {
             "--data-dir",
             &data.to_string_lossy(),
         ];
-        at(member).run(
-            &[
-                &["snapshot", "restore", &file.to_string_lossy()][..],
-                &flags,
-            ]
-            .concat(),
-        )?;
+        let restore = ["snapshot", "restore", &file.to_string_lossy()];
+        at(member).run(&[&restore[..], &flags].concat())?;
     }
     Server::start_all(&mut members)?;
+
     at(&members[1]).prints(&["put", "b", "1"], "OK\n")?;
     for member in &members {
         at(member).prints(&["get", "a", "--print-value-only"], "1\n")?;
     }
+
     let all = members
         .iter()
         .map(|member| content(&at(member)))
@@ -174,6 +175,7 @@ fn snapshots_restore_a_cluster_of_three() -> Result<()> {
         bumped > 1_000_000_000 && all[0].revision == bumped + 1,
         "{all:?}"
     );
+
     let new_ids = members
         .iter()
         .map(|member| ids(&at(member)))
@@ -195,8 +197,11 @@ fn snapshots_restore_a_cluster_of_three() -> Result<()> {
         output.code != 0 && output.err.contains("compacted"),
         "{output:?}"
     );
+
     // The restored data survives a restart.
-    members.iter_mut().for_each(Server::kill);
+    for member in &mut members {
+        member.kill();
+    }
     Server::start_all(&mut members)?;
     assert_eq!(content(&at(&members[0]))?, all[0]);
     Ok(())

@@ -7,19 +7,27 @@ use stentor_harness::ca::Authority;
 use stentor_harness::process::{Running, Server};
 use stentor_harness::programs;
 
-use super::tool::{Tool, all_tools};
+use super::tool::{CtlRunner, all_tools};
 
 /// Limits retries of connection attempts to a few seconds.
 const SHORT_TIMEOUTS: [&str; 2] = ["--command-timeout=3s", "--dial-timeout=2s"];
 
+/// Returns a flag whose value is a file in `directory`.
+fn file_flag(directory: &Path, flag: &str, name: &str) -> String {
+    format!("--{flag}={}", directory.join(name).display())
+}
+
+fn tool(binary: &Path, server: &Server, flags: &[String]) -> CtlRunner {
+    CtlRunner::new(binary, &server.endpoint()).with_flags(flags)
+}
+
 /// Returns a tool's flags for the trusted authority and the client certificate.
 fn flags(directory: &Path, authority: &str, shown: Option<&str>) -> Vec<String> {
-    let file = |flag: &str, name: &str| format!("--{flag}={}", directory.join(name).display());
-    let mut flags = vec![file("cacert", &format!("{authority}.crt"))];
+    let mut flags = vec![file_flag(directory, "cacert", &format!("{authority}.crt"))];
     if let Some(shown) = shown {
         flags.extend([
-            file("cert", &format!("{shown}.crt")),
-            file("key", &format!("{shown}.key")),
+            file_flag(directory, "cert", &format!("{shown}.crt")),
+            file_flag(directory, "key", &format!("{shown}.key")),
         ]);
     }
     flags
@@ -35,12 +43,13 @@ fn servers_and_clients_verify_certificates() -> Result<()> {
     for (authority, name) in [(&ours, "server"), (&ours, "client"), (&theirs, "stranger")] {
         authority.sign(name, &["127.0.0.1"]).write(directory, name);
     }
-    let file = |flag: &str, name: &str| format!("--{flag}={}", directory.join(name).display());
+
     let server_flags = [
-        file("cert-file", "server.crt"),
-        file("key-file", "server.key"),
-        file("trusted-ca-file", "ours.crt"),
+        file_flag(directory, "cert-file", "server.crt"),
+        file_flag(directory, "key-file", "server.key"),
+        file_flag(directory, "trusted-ca-file", "ours.crt"),
     ];
+
     for binary in all_tools() {
         let [certificate, key, trusted] = &server_flags;
         let server = Server::start_with(
@@ -48,20 +57,21 @@ fn servers_and_clients_verify_certificates() -> Result<()> {
             &[certificate, key, trusted, "--client-cert-auth"],
             |server| server.https = true,
         )?;
-        let tool = |flags: &[String]| Tool::new(&binary, &server.endpoint()).with_flags(flags);
-        let known = tool(&flags(directory, "ours", Some("client")));
+
+        let known = tool(&binary, &server, &flags(directory, "ours", Some("client")));
         known.prints(&["put", "a", "1"], "OK\n")?;
         known.prints(&["get", "a"], "a\n1\n")?;
         let mut watch = known.start(&["watch", "a", "--rev=1"]);
         ensure!(watch.line() == "PUT", "{binary:?}: no event");
         drop(watch);
+
         let refused = [
             ("ours", None),
             ("ours", Some("stranger")),
             ("theirs", Some("client")),
         ]
         .map(|(authority, shown)| {
-            tool(&flags(directory, authority, shown))
+            tool(&binary, &server, &flags(directory, authority, shown))
                 .start(&[&SHORT_TIMEOUTS[..], &["get", "a"]].concat())
         });
         let outputs = refused.map(Running::end);
@@ -80,13 +90,13 @@ fn skipping_verification_connects_and_other_errors_explain_why() -> Result<()> {
     let server = Server::start_with(programs::stentor(), &["--auto-tls"], |server| {
         server.https = true
     })?;
-    let tool = |flags: &[&str]| {
-        let flags: Vec<_> = flags.iter().map(|flag| (*flag).to_owned()).collect();
-        Tool::new(programs::stentorctl(), &server.endpoint()).with_flags(&flags)
-    };
-    tool(&["--insecure-skip-tls-verify"]).prints(&["put", "a", "1"], "OK\n")?;
-    tool(&["--insecure-skip-tls-verify", "--insecure-transport=false"])
-        .prints(&["get", "a"], "a\n1\n")?;
+    let ctl = programs::stentorctl();
+
+    let mut insecure = vec!["--insecure-skip-tls-verify".to_owned()];
+    tool(ctl, &server, &insecure).prints(&["put", "a", "1"], "OK\n")?;
+    insecure.push("--insecure-transport=false".to_owned());
+    tool(ctl, &server, &insecure).prints(&["get", "a"], "a\n1\n")?;
+
     let folder = tempfile::tempdir()?;
     Authority::new().write(folder.path(), "other");
     for (flags, word) in [
@@ -96,7 +106,7 @@ fn skipping_verification_connects_and_other_errors_explain_why() -> Result<()> {
         ),
         (flags(folder.path(), "absent", None), "absent.crt"),
     ] {
-        let refused = Tool::new(programs::stentorctl(), &server.endpoint()).with_flags(&flags);
+        let refused = tool(ctl, &server, &flags);
         // These errors are final. A short timeout would only hide them on a busy machine.
         let output = refused.run_with(
             &["get", "a", "--command-timeout=100s", "--dial-timeout=100s"],

@@ -18,17 +18,17 @@ pub(crate) fn all_tools() -> Vec<PathBuf> {
 }
 
 /// etcdctl or stentorctl with the endpoint of a server.
-pub(crate) struct Tool {
+pub(crate) struct CtlRunner {
     binary: PathBuf,
     /// Empty for commands that only use files.
     endpoint: String,
     flags: Vec<String>,
 }
 
-impl Tool {
-    pub(crate) fn new(binary: &Path, endpoint: &str) -> Tool {
+impl CtlRunner {
+    pub(crate) fn new(binary: &Path, endpoint: &str) -> CtlRunner {
         // Keep the scheme: etcdctl 3.4 sends it in `:authority`.
-        Tool {
+        CtlRunner {
             binary: binary.to_path_buf(),
             endpoint: endpoint.to_owned(),
             flags: Vec::new(),
@@ -36,13 +36,13 @@ impl Tool {
     }
 
     /// Creates a tool for commands that only use files.
-    pub(crate) fn offline(binary: &Path) -> Tool {
-        Tool::new(binary, "")
+    pub(crate) fn offline(binary: &Path) -> CtlRunner {
+        CtlRunner::new(binary, "")
     }
 
     /// Adds these flags before every command.
-    pub(crate) fn with_flags(self, flags: &[String]) -> Tool {
-        Tool {
+    pub(crate) fn with_flags(self, flags: &[String]) -> CtlRunner {
+        CtlRunner {
             flags: flags.to_vec(),
             ..self
         }

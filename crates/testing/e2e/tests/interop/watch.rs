@@ -24,7 +24,7 @@ use tonic::Status;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A server with the responses of a watch stream so far.
-struct Side {
+struct WatchRecorder {
     client: Client,
     requests: Option<mpsc::UnboundedSender<WatchRequest>>,
     responses: mpsc::UnboundedReceiver<Result<WatchResponse, Status>>,
@@ -34,7 +34,6 @@ struct Side {
 /// Formats an event: P or D, key, value, revision and version, and the previous pair in brackets.
 fn format_event(event: &Event) -> String {
     let kv = event.kv.clone().unwrap_or_default();
-    let text = |bytes: &[u8]| bytes.escape_ascii().to_string();
     let kind = if event.r#type == EventType::Put as i32 {
         'P'
     } else {
@@ -43,8 +42,10 @@ fn format_event(event: &Event) -> String {
     let before = event
         .prev_kv
         .as_ref()
-        .map(|kv| format!(" [{}@{}]", text(&kv.value), kv.mod_revision));
-    let (key, value) = (text(&kv.key), text(&kv.value));
+        .map(|kv| format!(" [{}@{}]", kv.value.escape_ascii(), kv.mod_revision));
+
+    let key = kv.key.escape_ascii();
+    let value = kv.value.escape_ascii();
     let revisions = format!("{}/{}/{}", kv.create_revision, kv.mod_revision, kv.version);
     format!(
         "{kind} {key}={value} {revisions}{}",
@@ -63,6 +64,7 @@ fn line(response: &WatchResponse) -> String {
         ..
     } = response;
     let revision = response.header.unwrap_or_default().revision;
+
     match (created, canceled, events.is_empty()) {
         (true, true, _) => format!("{watch_id} refused: {cancel_reason}"),
         (true, false, _) => format!("{watch_id} created @{revision}"),
@@ -83,11 +85,11 @@ fn line(response: &WatchResponse) -> String {
     }
 }
 
-impl Side {
-    async fn open(server: &Server) -> Result<Side> {
+impl WatchRecorder {
+    async fn open(server: &Server) -> Result<WatchRecorder> {
         let client = Client::connect(&server.endpoint()).await?;
-        let (requests, responses) = Side::stream(&client);
-        Ok(Side {
+        let (requests, responses) = WatchRecorder::stream(&client);
+        Ok(WatchRecorder {
             client,
             requests: Some(requests),
             responses,
@@ -121,7 +123,7 @@ impl Side {
 
     /// Replaces the stream by a new one.
     fn reopen(&mut self) {
-        let (requests, responses) = Side::stream(&self.client);
+        let (requests, responses) = WatchRecorder::stream(&self.client);
         (self.requests, self.responses) = (Some(requests), responses);
     }
 
@@ -225,7 +227,15 @@ fn with_prev_kv(create: WatchCreateRequest) -> WatchCreateRequest {
     }
 }
 
-async fn half_closed(side: &mut Side) -> Result<()> {
+/// Returns a watch of the key `a` with a chosen id.
+fn with_id(watch_id: i64) -> WatchCreateRequest {
+    WatchCreateRequest {
+        watch_id,
+        ..range(b"a", b"", 0)
+    }
+}
+
+async fn half_closed(side: &mut WatchRecorder) -> Result<()> {
     side.create(range(b"a", b"", 0))?;
     side.record(1).await?;
     side.requests = None;
@@ -236,11 +246,7 @@ async fn half_closed(side: &mut Side) -> Result<()> {
     Ok(())
 }
 
-async fn ids_cancels_and_refusals(side: &mut Side) -> Result<()> {
-    let with_id = |watch_id| WatchCreateRequest {
-        watch_id,
-        ..range(b"a", b"", 0)
-    };
+async fn ids_cancels_and_refusals(side: &mut WatchRecorder) -> Result<()> {
     side.send(None)?;
     for create in [
         with_id(0),
@@ -253,18 +259,21 @@ async fn ids_cancels_and_refusals(side: &mut Side) -> Result<()> {
         side.create(create)?;
     }
     side.record(6).await?;
+
     for id in [0, 0, 99, 7] {
         side.cancel(id)?;
     }
     side.record(2).await?;
+
     side.create(with_id(7))?;
     side.create(with_id(0))?;
     side.record(2).await?;
+
     side.put("a", "v").await?;
     side.record_unordered(4).await
 }
 
-async fn ranges(side: &mut Side) -> Result<()> {
+async fn ranges(side: &mut WatchRecorder) -> Result<()> {
     let ranges: [(&[u8], &[u8]); 8] = [
         (b"a", b""),
         (b"a", b"c"),
@@ -279,12 +288,14 @@ async fn ranges(side: &mut Side) -> Result<()> {
         side.create(range(key, end, 0))?;
     }
     side.record(ranges.len()).await?;
+
     for key in [&b"a"[..], b"b", b"c", b"\0", b"\xff", b"\xff\xff"] {
         let put = PutRequest {
             key: Bytes::copy_from_slice(key),
             ..put("", "v")
         };
         side.client.kv.put(put).await?;
+
         let matching = ranges.iter().filter(|(start, end)| match (*start, *end) {
             (b"", b"") => key == b"\0",
             (start, b"") => key == start,
@@ -296,55 +307,47 @@ async fn ranges(side: &mut Side) -> Result<()> {
     Ok(())
 }
 
-async fn changes(side: &mut Side) -> Result<()> {
+async fn changes(side: &mut WatchRecorder) -> Result<()> {
     side.create(with_prev_kv(range(b"a", b"z", 0)))?;
     side.record(1).await?;
+
     // Write one by one, since a response may contain several revisions.
     for key in ["b", "b", "a"] {
         side.put(key, "1").await?;
         side.delete("nothing", "").await?;
         side.record(1).await?;
     }
-    let delete = |key: &str, end: &str| {
-        let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
-        Op::RequestDeleteRange(DeleteRangeRequest {
-            key,
-            range_end,
-            prev_kv: false,
-        })
+
+    let delete = DeleteRangeRequest {
+        key: "b".into(),
+        ..DeleteRangeRequest::default()
     };
     side.txn([
         Op::RequestPut(put("d", "2")),
-        delete("b", ""),
+        Op::RequestDeleteRange(delete),
         Op::RequestPut(put("c", "2")),
     ])
     .await?;
     side.record(1).await?;
     side.delete("a", "d").await?;
     side.record(1).await?;
-    let leased = || {
-        ["y", "x"].map(|key| {
-            Op::RequestPut(PutRequest {
-                lease: 7,
-                ..put(key, "leased")
-            })
+
+    let grant = LeaseGrantRequest { id: 7, ttl: 1 };
+    let leased = ["y", "x"].map(|key| {
+        Op::RequestPut(PutRequest {
+            lease: 7,
+            ..put(key, "leased")
         })
-    };
-    side.client
-        .lease
-        .lease_grant(LeaseGrantRequest { id: 7, ttl: 1 })
-        .await?;
-    while side.txn(leased()).await.is_err() {
+    });
+    side.client.lease.lease_grant(grant).await?;
+    while side.txn(leased.clone()).await.is_err() {
         // The machine stalled and the lease has expired without a trace.
-        side.client
-            .lease
-            .lease_grant(LeaseGrantRequest { id: 7, ttl: 1 })
-            .await?;
+        side.client.lease.lease_grant(grant).await?;
     }
     side.record(2).await
 }
 
-async fn compaction(side: &mut Side) -> Result<()> {
+async fn compaction(side: &mut WatchRecorder) -> Result<()> {
     for value in ["1", "2", "3"] {
         side.put("a", value).await?;
     }
@@ -357,8 +360,10 @@ async fn compaction(side: &mut Side) -> Result<()> {
             physical: true,
         })
         .await?;
+
     side.create(range(b"a", b"", 2))?;
     side.record(2).await?;
+
     // The server sends two responses: one confirms the watcher, the other contains the replay.
     for start in [4, 5, 6] {
         side.reopen();
@@ -368,7 +373,7 @@ async fn compaction(side: &mut Side) -> Result<()> {
     Ok(())
 }
 
-async fn filters(side: &mut Side) -> Result<()> {
+async fn filters(side: &mut WatchRecorder) -> Result<()> {
     for filters in [vec![0], vec![1], vec![0, 1], vec![7]] {
         side.create(WatchCreateRequest {
             filters,
@@ -387,18 +392,19 @@ async fn filters(side: &mut Side) -> Result<()> {
 }
 
 /// A revision that exceeds the limit. Servers split it differently, but the content must be equal.
-async fn fragments(side: &mut Side) -> Result<()> {
+async fn fragments(side: &mut WatchRecorder) -> Result<()> {
     const LIMIT: usize = 2 << 20;
     let value = "v".repeat(15_000);
-    let fragment = |fragment| WatchCreateRequest {
-        fragment,
+    side.create(WatchCreateRequest {
+        fragment: true,
         ..with_prev_kv(range(b"k", b"l", 0))
-    };
-    side.create(fragment(true))?;
+    })?;
     side.record(1).await?;
-    let puts = || (0..100).map(|n| Op::RequestPut(put(&format!("k{n:02}"), &value)));
+
     for _ in 0..2 {
-        side.txn(puts()).await?;
+        let puts = (0..100).map(|n| Op::RequestPut(put(&format!("k{n:02}"), &value)));
+        side.txn(puts).await?;
+
         let mut events = Vec::new();
         let mut parts = 0;
         let mut more = true;
@@ -408,9 +414,11 @@ async fn fragments(side: &mut Side) -> Result<()> {
                 prost::Message::encoded_len(&part) < LIMIT && !part.events.is_empty(),
                 "part {parts}"
             );
-            (parts, more) = (parts + 1, part.fragment);
+            parts += 1;
+            more = part.fragment;
             events.extend(part.events);
         }
+
         let keys: Vec<_> = events
             .iter()
             .filter_map(|event| Some(event.kv.as_ref()?.key.clone()))
@@ -427,13 +435,14 @@ async fn fragments(side: &mut Side) -> Result<()> {
 }
 
 /// Idle watchers regularly receive the store's revision, addressed to their own id.
-async fn periodic_progress(side: &mut Side) -> Result<()> {
+async fn periodic_progress(side: &mut WatchRecorder) -> Result<()> {
     side.create(range(b"quiet", b"", 0))?;
     side.create(WatchCreateRequest {
         progress_notify: true,
         ..range(b"quiet", b"", 0)
     })?;
     side.record(2).await?;
+
     side.put("other", "v").await?;
     let mut reported = 0;
     while reported < 2 {
@@ -462,12 +471,13 @@ async fn all(binary: &Path) -> Result<Vec<(&'static str, Vec<String>)>> {
                 let old = ["--experimental-watch-progress-notify-interval=100ms", "--unsafe-no-fsync"];
                 Server::start(binary, &old)
             })?;
-            let mut side = Side::open(&server).await?;
+            let mut side = WatchRecorder::open(&server).await?;
             let name = stringify!($scenario);
             $scenario(&mut side).await.with_context(|| format!("{name} on {}, after {:#?}", binary.display(), side.recorded))?;
             all.push((name, side.recorded));
         })*};
     }
+
     run!(
         half_closed,
         ids_cancels_and_refusals,

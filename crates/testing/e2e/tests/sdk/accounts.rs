@@ -78,6 +78,7 @@ async fn users_and_roles_work(binary: &Path) -> Result<()> {
     );
     let in_namespace = root.namespaced("/task/").role_get("worker").await?;
     assert_eq!(in_namespace, [Permission::read_write(KeyRange::all())]);
+
     root.user_add("me", "mine").await?;
     root.user_grant_role("me", "worker").await?;
     assert_eq!(root.user_get("me").await?, ["worker"]);
@@ -95,6 +96,7 @@ async fn users_and_roles_work(binary: &Path) -> Result<()> {
     )?;
     fails(me.user_list().await, ErrorKind::PermissionDenied)?;
     assert_eq!(me.user_get("me").await?, ["worker"]);
+
     fails(
         log_in(&server.endpoint(), "me", "wrong").await,
         ErrorKind::Unauthenticated,
@@ -132,6 +134,7 @@ async fn users_and_roles_work(binary: &Path) -> Result<()> {
         ErrorKind::NotGranted,
     )?;
     fails(me.get("/config").await, ErrorKind::PermissionDenied)?;
+
     root.user_revoke_role("me", "worker").await?;
     fails(me.get("/task/1").await, ErrorKind::PermissionDenied)?;
     root.role_delete("worker").await?;
@@ -158,6 +161,21 @@ impl Vault {
     }
 }
 
+/// Repeats a read while the client has not reconnected, or the server has not checked the password yet.
+async fn get_until_answered(client: &Client) -> stentor_client::Result<()> {
+    loop {
+        let Err(error) = client.get("/task/1").await else {
+            return Ok(());
+        };
+        if !matches!(
+            error.kind(),
+            ErrorKind::Unavailable | ErrorKind::DeadlineExceeded
+        ) {
+            return Err(error);
+        }
+    }
+}
+
 /// The password is changed on the server before the source knows, and the watch has to reconnect in between.
 async fn watches_survive_a_changed_password(binary: &Path) -> Result<()> {
     let (server, root) = start(binary).await?;
@@ -167,6 +185,7 @@ async fn watches_survive_a_changed_password(binary: &Path) -> Result<()> {
         .await?;
     root.user_add("me", "old").await?;
     root.user_grant_role("me", "worker").await?;
+
     let proxy = Proxy::start(&server.endpoint())?;
     let vault = Vault(Arc::new(Mutex::new("old".to_owned())));
     let source = vault.clone();
@@ -179,25 +198,12 @@ async fn watches_survive_a_changed_password(binary: &Path) -> Result<()> {
         root.user_change_password("me", password).await?;
         proxy.cut();
         let written = root.put("/task/1", password).await?;
+
         // The old password is refused, which must not end the watch.
         let hurried = me.with_call_timeout(Duration::from_millis(500));
-        let refused = async {
-            loop {
-                match hurried.get("/task/1").await {
-                    // The client has not reconnected, or the server has not checked the password yet.
-                    Err(error)
-                        if matches!(
-                            error.kind(),
-                            ErrorKind::Unavailable | ErrorKind::DeadlineExceeded
-                        ) => {}
-                    result => break result,
-                }
-            }
-        };
-        fails(
-            within("the refusal", refused).await?,
-            ErrorKind::Unauthenticated,
-        )?;
+        let refused = within("the refusal", get_until_answered(&hurried)).await?;
+        fails(refused, ErrorKind::Unauthenticated)?;
+
         vault.put(password);
         let event = within("the event", events.next())
             .await?
@@ -206,6 +212,7 @@ async fn watches_survive_a_changed_password(binary: &Path) -> Result<()> {
             (event.revision(), &event.kv().value()[..]),
             (written, password.as_bytes())
         );
+
         me.put("/task/2", password).await?;
         within("the next event", events.next())
             .await?
@@ -222,6 +229,7 @@ async fn writes_arrive(client: &Client, watches: &mut [WatchEvents]) -> Result<(
     for value in ["1", "2", "3"] {
         written.push(client.put("/a", value).await?);
     }
+
     for (number, events) in watches.iter_mut().enumerate() {
         for revision in &written {
             let event = within(
@@ -245,6 +253,7 @@ async fn watches_survive_lost_tokens(binary: &Path) -> Result<()> {
     let client = log_in(&server.endpoint(), ROOT, ROOT_PASSWORD).await?;
     let mut watches = vec![client.watch(KeyRange::key("/a")).await?.into_events()];
     writes_arrive(&client, &mut watches).await?;
+
     for by_restart in [false, true, false, true] {
         if by_restart {
             // Tokens exist only in memory.
@@ -254,6 +263,7 @@ async fn watches_survive_lost_tokens(binary: &Path) -> Result<()> {
             let other = log_in(&server.endpoint(), ROOT, ROOT_PASSWORD).await?;
             other.user_change_password(ROOT, ROOT_PASSWORD).await?;
         }
+
         writes_arrive(&client, &mut watches).await?;
         watches.push(client.watch(KeyRange::key("/a")).await?.into_events());
         writes_arrive(&client, &mut watches).await?;

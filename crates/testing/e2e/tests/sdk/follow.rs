@@ -62,6 +62,7 @@ fn counting_client(endpoint: String, bytes: Arc<AtomicUsize>) -> Result<Client> 
                     TcpStream::connect(endpoint.authority()).await?.into_split();
                 let (near, far) = tokio::io::duplex(1 << 16);
                 let (sent, received) = tokio::io::split(far);
+
                 tokio::spawn(async move {
                     tokio::select! {
                         _ = carry(sent, requests, &bytes) => {}
@@ -104,20 +105,26 @@ async fn count_updates(follow: &mut Follow) -> Result<[usize; 3]> {
     }
 }
 
+/// Returns a key of 40 bytes.
+fn key(n: usize) -> String {
+    format!("/k/{n:037}")
+}
+
 /// Of each 1,000 keys of 40 bytes with values of 2 KiB, one changes and one is deleted during the gap.
 async fn measure_a_gap(binary: &Path, thousands: usize) -> Result<()> {
-    let key = |n: usize| format!("/k/{n:037}");
     let mut fixture = Fixture::start(binary).await?;
     let writer = fixture.direct_client()?;
     let value = bytes::Bytes::from("a".repeat(2048));
     writer
         .put_all((0..thousands * 1000).map(|n| (key(n), value.clone())))
         .await?;
+
     let bytes = Arc::new(AtomicUsize::new(0));
     let mut follow = counting_client(fixture.server.proxies[0].endpoint(), bytes.clone())?
         .follow(KeyRange::prefix("/k/"));
     assert_eq!(count_updates(&mut follow).await?, [0, thousands * 1000, 0]);
     let list = bytes.swap(0, Ordering::Relaxed);
+
     fixture.disconnect().await?;
     let mut last = 0;
     for n in 0..thousands {
@@ -125,6 +132,7 @@ async fn measure_a_gap(binary: &Path, thousands: usize) -> Result<()> {
         last = fixture.put(&key(n * 1000), &"b".repeat(2048)).await?;
     }
     writer.compact(at(last)).await?;
+
     fixture.reconnect();
     assert_eq!(count_updates(&mut follow).await?, [1, thousands, thousands]);
     let gap = bytes.load(Ordering::Relaxed);

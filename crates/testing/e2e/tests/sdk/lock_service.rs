@@ -10,7 +10,7 @@ use stentor_proto::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest,
 };
 use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
-use tonic::{Code, Status};
+use tonic::{Code, Status, Streaming};
 
 use super::process::Fixture;
 use crate::common::fixture::within;
@@ -74,6 +74,11 @@ async fn leader(direct: &Direct) -> Result<String, Status> {
             .await?
             .into_inner(),
     ))
+}
+
+async fn next_leader(leaders: &mut Streaming<LeaderResponse>) -> Result<String> {
+    let response = within("a leader", leaders.message()).await??;
+    Ok(value(response.context("it goes on")?))
 }
 
 fn value(response: LeaderResponse) -> String {
@@ -155,6 +160,7 @@ async fn elections_are_shared_with_our_client(binary: &Path) -> Result<()> {
     let fixture = Fixture::start(binary).await?;
     let direct = Direct::connect(&fixture.server.process.endpoint()).await?;
     grant(&direct, 1..=2).await?;
+
     refused(leader(&direct).await, "election: no leader")?;
     refused(
         campaign(&direct, 99, "x").await,
@@ -164,6 +170,7 @@ async fn elections_are_shared_with_our_client(binary: &Path) -> Result<()> {
         proclaim(&direct, None, "x").await,
         "\"leader\" field must be provided",
     )?;
+
     let leading = campaign(&direct, 1, "one").await?;
     assert_eq!(
         (&leading.name[..], &leading.key[..], leading.lease),
@@ -178,16 +185,10 @@ async fn elections_are_shared_with_our_client(binary: &Path) -> Result<()> {
 
     let request = LeaderRequest { name: "/e".into() };
     let mut leaders = direct.election.clone().observe(request).await?.into_inner();
-    let mut next = async || {
-        anyhow::Ok(value(
-            within("a leader", leaders.message())
-                .await??
-                .context("it goes on")?,
-        ))
-    };
-    assert_eq!(next().await?, "uno");
+    assert_eq!(next_leader(&mut leaders).await?, "uno");
     proclaim(&direct, Some(leading.clone()), "busy").await?;
-    assert_eq!(next().await?, "busy");
+    assert_eq!(next_leader(&mut leaders).await?, "busy");
+
     let ours = tokio::spawn(fixture.client.election("/e").campaign("ours").into_future());
     direct
         .election
@@ -197,7 +198,7 @@ async fn elections_are_shared_with_our_client(binary: &Path) -> Result<()> {
         })
         .await?;
     let ours = within("our leadership", ours).await???;
-    assert_eq!(next().await?, "ours");
+    assert_eq!(next_leader(&mut leaders).await?, "ours");
     refused(
         proclaim(&direct, Some(leading), "late").await,
         "election: not leader",

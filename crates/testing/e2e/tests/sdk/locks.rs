@@ -24,24 +24,24 @@ async fn leader(leaders: &mut Observation) -> Result<Option<String>> {
     Ok(leader.and_then(|leader| leader.value_str().map(str::to_owned)))
 }
 
+fn start(etcdctl: &Path, fixture: &Fixture, arguments: &[&str]) -> Running {
+    let mut command = ctl_command(etcdctl);
+    command.args(["--endpoints", &fixture.server.process.address()]);
+    Running::start(command.args(arguments))
+}
+
 /// Uses our client and etcdctl in the same queue.
 async fn share_with_etcdctl(server: &Path, etcdctl: &Path) -> Result<()> {
     let fixture = Fixture::start(server).await?;
-    let start = |arguments: &[&str]| {
-        Running::start(
-            ctl_command(etcdctl)
-                .args(["--endpoints", &fixture.server.process.address()])
-                .args(arguments),
-        )
-    };
     let client = &fixture.client;
 
     // Order in the queue: ours, theirs, ours.
     let guard = client.lock("/l").await?;
-    let mut theirs = start(&["lock", "/l"]);
+    let mut theirs = start(etcdctl, &fixture, &["lock", "/l"]);
     let queue = queued(client, "/l/", 2).await?;
     let last = tokio::spawn(client.lock("/l").into_future());
     queued(client, "/l/", 3).await?;
+
     guard.unlock().await?;
     assert_eq!(theirs.line(), queue[1], "etcdctl holds the lock");
     ensure!(!last.is_finished(), "only one client holds the lock");
@@ -58,17 +58,20 @@ async fn share_with_etcdctl(server: &Path, etcdctl: &Path) -> Result<()> {
     assert_eq!(leader(&mut leaders).await?, None);
     let ours = election.campaign("ours").await?;
     assert_eq!(leader(&mut leaders).await?.as_deref(), Some("ours"));
-    let mut observer = start(&["elect", "-l", "/e"]);
+
+    let mut observer = start(etcdctl, &fixture, &["elect", "-l", "/e"]);
     assert_eq!(
         (observer.line(), observer.line()),
         (std::str::from_utf8(ours.key())?.into(), "ours".into())
     );
-    let mut theirs = start(&["elect", "/e", "theirs"]);
+
+    let mut theirs = start(etcdctl, &fixture, &["elect", "/e", "theirs"]);
     queued(client, "/e/", 2).await?;
     ours.proclaim("ours, busy").await?;
     assert_eq!(leader(&mut leaders).await?.as_deref(), Some("ours, busy"));
     observer.line();
     assert_eq!(observer.line(), "ours, busy");
+
     ours.resign().await?;
     let key = theirs.line();
     assert_eq!(theirs.line(), "theirs");
@@ -77,6 +80,7 @@ async fn share_with_etcdctl(server: &Path, etcdctl: &Path) -> Result<()> {
         election.leader().await?.context("they lead")?.key_str(),
         Some(&key[..])
     );
+
     interrupt(theirs);
     assert_eq!(leader(&mut leaders).await?, None);
     Ok(())

@@ -16,23 +16,22 @@ const CONNECTIONS: usize = 8;
 /// while the server was starting. One per stream would be 40.
 const RECONNECTS: u64 = 2 * CONNECTIONS as u64;
 
+/// Returns the number of connections that the client has opened so far.
+fn accepted(fixture: &Fixture) -> u64 {
+    fixture.links.iter().map(|link| link.accepted()).sum()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_thousand_watches_survive_a_restart() -> Result<()> {
     let mut fixture = Fixture::start(programs::stentor()).await?;
     let begin = fixture.put("/w", "0").await?;
-    // Starts them at once, so that the client has to queue them.
-    let start = |number| fixture.watch(KeyRange::interval("/w", format!("/x{number}")), begin);
-    let mut readers = try_join_all((0..WATCHES).map(start)).await?;
+
+    // All watches start at once, so that the client has to queue them.
+    let ranges = (0..WATCHES).map(|number| KeyRange::interval("/w", format!("/x{number}")));
+    let mut readers = try_join_all(ranges.map(|range| fixture.watch(range, begin))).await?;
     let connections: usize = fixture.links.iter().map(|link| link.connections()).sum();
     ensure!(connections <= CONNECTIONS, "{connections} connections");
 
-    let accepted = |fixture: &Fixture| {
-        fixture
-            .links
-            .iter()
-            .map(|link| link.accepted())
-            .sum::<u64>()
-    };
     let before = accepted(&fixture);
     fixture.kill_and_restart().await?;
     let ready = Instant::now();
@@ -41,6 +40,7 @@ async fn ten_thousand_watches_survive_a_restart() -> Result<()> {
             .until("a resume", |progress| progress.resumes > 0)
             .await?;
     }
+
     let elapsed = ready.elapsed();
     let reconnects = accepted(&fixture) - before;
     println!(
@@ -50,6 +50,7 @@ async fn ten_thousand_watches_survive_a_restart() -> Result<()> {
         reconnects <= RECONNECTS,
         "{reconnects} connections for {WATCHES} watches to resume"
     );
+
     let last = fixture.put("/w", "1").await?;
     let history = fixture.history(last).await?;
     for reader in &mut readers {

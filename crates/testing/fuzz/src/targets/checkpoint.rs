@@ -85,17 +85,19 @@ fn correct(bytes: &mut [u8], start: usize) -> Option<usize> {
     Some(start + 2 * WORD + len)
 }
 
+fn sample() -> Result<Vec<u8>, Error> {
+    let disk = filled()?;
+    store::open(&disk)?.checkpoint_index()?;
+
+    let mut bytes = Vec::new();
+    if let Some(mut blob) = MemoryEngine::open(&disk)?.load_blob(NAME)? {
+        blob.read_to_end(&mut bytes)
+            .unwrap_or_else(|e| unreachable!("memory can be read: {e}"));
+    }
+    Ok(bytes)
+}
+
 fn samples() -> Vec<Vec<u8>> {
-    let sample = || -> Result<Vec<u8>, Error> {
-        let disk = filled()?;
-        store::open(&disk)?.checkpoint_index()?;
-        let mut bytes = Vec::new();
-        if let Some(mut blob) = MemoryEngine::open(&disk)?.load_blob(NAME)? {
-            blob.read_to_end(&mut bytes)
-                .unwrap_or_else(|e| unreachable!("memory can be read: {e}"));
-        }
-        Ok(bytes)
-    };
     match sample() {
         Ok(sample) => vec![sample],
         Err(e) => unreachable!("the sample store has no checkpoint: {e}"),

@@ -1,6 +1,6 @@
 //! Bytes that a client sends on a connection: HTTP/1.1, HTTP/2, gRPC and the messages.
 
-use std::io;
+use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use prost::Message;
 use stentor_node::{Disks, Environment, Workers};
 use stentor_proto::etcdserverpb::{
     LeaseGrantRequest, RangeRequest, WatchCancelRequest, WatchCreateRequest, WatchRequest,
-    watch_request,
+    watch_request::RequestUnion,
 };
 use stentor_server::config::Config;
 use stentor_server::member::Member;
@@ -16,6 +16,7 @@ use stentor_transport::MemoryPort;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{http2, store};
+use crate::panics::block_on_checked;
 use crate::{Outcome, Target};
 
 /// Input: the bytes that a client sends at once before it only listens.
@@ -34,18 +35,7 @@ const PIPE_BYTES: usize = 1 << 20;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 fn decode(bytes: &[u8]) -> Outcome {
-    let panics = crate::panics();
-    let response = match tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build()
-    {
-        Ok(runtime) => runtime.block_on(exchange(bytes)),
-        Err(e) => unreachable!("no runtime: {e}"),
-    };
-    // A panic in a task doesn't end the process, so count it.
-    assert_eq!(crate::panics(), panics, "the server has panicked");
-    match response {
+    match block_on_checked("server", exchange(bytes)) {
         Ok(response) if has_response(&response) => Outcome::Accepted,
         Ok(_) => Outcome::Refused,
         Err(e) => unreachable!("the server fails to start: {e}"),
@@ -53,24 +43,22 @@ fn decode(bytes: &[u8]) -> Outcome {
 }
 
 /// Sends the bytes to a new server and returns its response.
-async fn exchange(bytes: &[u8]) -> io::Result<Vec<u8>> {
-    let failed = |e: &dyn std::fmt::Display| io::Error::other(e.to_string());
-    let config = Config::from_flags(&[]).map_err(|e| failed(&e))?;
+async fn exchange(bytes: &[u8]) -> Result<Vec<u8>, Box<dyn Error>> {
     let disks = Disks::new();
-    store::open(&disks.engine())
-        .and_then(|store| store::fill(&store))
-        .map_err(|e| failed(&e))?;
-    let storage = disks.storage().map_err(|e| failed(&e))?;
+    store::fill(&store::open(&disks.engine())?)?;
+
+    let config = Config::from_flags(&[])?;
     let environment = Environment {
         wall_unix_ms: Arc::new(|| 1_790_000_000_000),
         random: Arc::new(|| 0x9e37_79b9_7f4a_7c15),
         workers: Workers::Tasks,
         ..Environment::system()
     };
-    let server = Member::new(storage, &config, environment).map_err(|e| failed(&e))?;
+    let server = Member::new(disks.storage()?, &config, environment)?;
     let port = MemoryPort::with_buffer(PIPE_BYTES);
     server.serve_clients(port.listen());
     server.set_serving().await;
+
     let mut client = port.connect()?;
     let mut response = Vec::new();
     // The server closes the connection if it can't read the data.
@@ -103,9 +91,9 @@ fn samples() -> Vec<Vec<u8>> {
         limit: 2,
         ..RangeRequest::default()
     };
-    let watch = |union| WatchRequest {
-        request_union: Some(union),
-    };
+    let put = store::put("k", "v", 77);
+    let grant = LeaseGrantRequest { id: 3, ttl: 10 };
+
     let create = WatchCreateRequest {
         key: "a".into(),
         start_revision: 4,
@@ -113,11 +101,13 @@ fn samples() -> Vec<Vec<u8>> {
         ..Default::default()
     };
     let watches = [
-        watch(watch_request::RequestUnion::CreateRequest(create)),
-        watch(watch_request::RequestUnion::CancelRequest(
-            WatchCancelRequest { watch_id: 0 },
-        )),
-    ];
+        RequestUnion::CreateRequest(create),
+        RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 0 }),
+    ]
+    .map(|request| WatchRequest {
+        request_union: Some(request),
+    });
+
     vec![
         b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n".to_vec(),
         b"GET /version HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n".to_vec(),
@@ -130,14 +120,8 @@ fn samples() -> Vec<Vec<u8>> {
             "/etcdserverpb.KV/Range",
             &[range.encode_to_vec()],
         ),
-        call(
-            "/etcdserverpb.KV/Put",
-            &[store::put("k", "v", 77).encode_to_vec()],
-        ),
-        call(
-            "/etcdserverpb.Lease/LeaseGrant",
-            &[LeaseGrantRequest { id: 3, ttl: 10 }.encode_to_vec()],
-        ),
+        call("/etcdserverpb.KV/Put", &[put.encode_to_vec()]),
+        call("/etcdserverpb.Lease/LeaseGrant", &[grant.encode_to_vec()]),
         call(
             "/etcdserverpb.Watch/Watch",
             &watches.map(|request| request.encode_to_vec()),
@@ -164,6 +148,7 @@ fn call_to(authority: &str, path: &str, messages: &[Vec<u8>]) -> Vec<u8> {
         .iter()
         .flat_map(|message| http2::message(message))
         .collect();
+
     [
         PREFACE,
         &http2::settings(),

@@ -1,6 +1,6 @@
 //! The file that stores the format version of a data directory.
 
-use stentor_mvcc::internal::parse::format::{self, Format};
+use stentor_mvcc::internal::parse::format::{self, DirectoryFormat};
 
 use crate::{Outcome, Target};
 
@@ -23,6 +23,6 @@ fn decode(bytes: &[u8]) -> Outcome {
 
 fn samples() -> Vec<Vec<u8>> {
     [(1, true), (10, false), (u32::MAX, true)]
-        .map(|(version, has_log)| format::line(Format { version, has_log }).into_bytes())
+        .map(|(version, has_log)| format::line(DirectoryFormat { version, has_log }).into_bytes())
         .to_vec()
 }

@@ -29,10 +29,12 @@ fn decode(parts: &[u8]) -> Outcome {
         database.extend_from_slice(part);
         database.resize(database.len().next_multiple_of(PAGE), 0);
     }
+
     let opened = EtcdSnapshot::open(Cursor::new(database));
     let Ok(converted) = opened.and_then(|snapshot| snapshot.convert(Vec::new())) else {
         return Outcome::Refused;
     };
+
     let disk = Disk::new();
     let restored = MemoryEngine::open(&disk)
         .map_err(Into::into)
@@ -41,24 +43,28 @@ fn decode(parts: &[u8]) -> Outcome {
         restored.is_ok(),
         "the converted snapshot is invalid: {restored:?}"
     );
+
     let read = store::open(&disk).and_then(|store| store::read_everything(&store));
     assert!(read.is_ok(), "the restored store is invalid: {read:?}");
     Outcome::Accepted
 }
 
 fn samples() -> Vec<Vec<u8>> {
-    let exported = |snapshot: Vec<u8>| {
-        let mut database = Cursor::new(Vec::new());
-        if let Err(e) = export(&snapshot[..], &mut database) {
-            unreachable!("a valid snapshot can't be exported: {e}");
-        }
-        database
-            .into_inner()
-            .chunks(PAGE)
-            .flat_map(|page| page[..PART].to_vec())
-            .collect()
-    };
     snapshot::samples().into_iter().map(exported).collect()
+}
+
+/// Converts a snapshot to etcd's format, and returns the first bytes of each page.
+fn exported(snapshot: Vec<u8>) -> Vec<u8> {
+    let mut database = Cursor::new(Vec::new());
+    if let Err(e) = export(&snapshot[..], &mut database) {
+        unreachable!("a valid snapshot can't be exported: {e}");
+    }
+
+    database
+        .into_inner()
+        .chunks(PAGE)
+        .flat_map(|page| page[..PART].to_vec())
+        .collect()
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, TxnRequest, WatchReq
 use stentor_server::api::http::gateway::GrpcService;
 use tower::Service as _;
 
+use super::http2;
 use crate::{Outcome, Target};
 
 /// Input: the index of a method, and the body of a request.
@@ -45,12 +46,9 @@ struct Checks {
     response: Vec<u8>,
 }
 
-impl GrpcService for Checks {
-    fn call(&self, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
-        let Some(Ok(body)) = request.into_body().collect().now_or_never() else {
-            unreachable!("the body is complete")
-        };
-        let mut messages = &body.to_bytes()[..];
+impl Checks {
+    /// Asserts that a body consists of whole, valid gRPC messages.
+    fn check_messages(&self, mut messages: &[u8]) {
         while let Some(([0, length @ ..], rest)) = messages.split_first_chunk::<5>() {
             let Some((message, rest)) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)
             else {
@@ -63,12 +61,17 @@ impl GrpcService for Checks {
             messages = rest;
         }
         assert!(messages.is_empty(), "{messages:?} is no message");
-        let response = [
-            &[0][..],
-            &(self.response.len() as u32).to_be_bytes(),
-            &self.response,
-        ]
-        .concat();
+    }
+}
+
+impl GrpcService for Checks {
+    fn call(&self, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
+        let Some(Ok(body)) = request.into_body().collect().now_or_never() else {
+            unreachable!("the body is complete")
+        };
+        self.check_messages(&body.to_bytes());
+
+        let response = http2::message(&self.response);
         let trailers =
             http::HeaderMap::from_iter([(http::HeaderName::from_static("grpc-status"), 0.into())]);
         let body = Body::new(
@@ -84,6 +87,7 @@ fn decode(bytes: &[u8]) -> Outcome {
     let Some((method, json)) = bytes.split_first() else {
         return Outcome::Refused;
     };
+
     let (path, is_valid) = METHODS[usize::from(*method) % METHODS.len()];
     let mut router = stentor_server::api::http::gateway::router::<Checks>(MAX_MESSAGE_BYTES);
     let service = Checks {
@@ -96,9 +100,11 @@ fn decode(bytes: &[u8]) -> Outcome {
     else {
         unreachable!("the request is valid");
     };
+
     let Some(Ok(response)) = router.call(request).now_or_never() else {
         unreachable!("nothing to wait for")
     };
+
     // A request that is accepted fails later, because of its response.
     if response.status().is_client_error() {
         Outcome::Refused

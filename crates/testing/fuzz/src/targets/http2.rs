@@ -15,16 +15,14 @@ pub(super) fn settings() -> Vec<u8> {
 
 pub(super) fn headers(stream: u32, fields: &[(&str, &str)], is_last: bool) -> Vec<u8> {
     // Literals without indexing are the simplest form: lengths and text.
-    let literal = |(name, value): &(&str, &str)| {
-        [
-            &[0, name.len() as u8],
-            name.as_bytes(),
-            &[value.len() as u8],
-            value.as_bytes(),
-        ]
-        .concat()
-    };
-    let block: Vec<u8> = fields.iter().flat_map(literal).collect();
+    let mut block = Vec::new();
+    for (name, value) in fields {
+        block.extend([0, name.len() as u8]);
+        block.extend(name.as_bytes());
+        block.push(value.len() as u8);
+        block.extend(value.as_bytes());
+    }
+
     frame(HEADERS, END_HEADERS | last(is_last), stream, &block)
 }
 

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_journal::{
-    Batch, Cursor, Disagreements, Head, Heartbeat, Label, Options, Place, Protocol, Response, Row,
+    Disagreements, Head, Heartbeat, JournalPlace, Label, Protocol, ProtocolOptions, Response, Row,
+    RowBatch, RowCursor,
 };
 
 use crate::{Outcome, Target};
@@ -29,12 +30,13 @@ const LABEL: Label = Label {
 fn decode(bytes: &[u8]) -> Outcome {
     let _ = Label::from_bytes(bytes);
     let _ = Disagreements::from_bytes(bytes);
+
     let data = [bytes, &crc32c::crc32c(bytes).to_be_bytes()].concat();
-    let Some(batch) = Batch::from_data(data.into()) else {
+    let Some(batch) = RowBatch::from_data(data.into()) else {
         return Outcome::Refused;
     };
-    let place = Place::default().next(batch.digest);
-    let time = Duration::from_secs(1);
+
+    let place = JournalPlace::default().next(batch.digest);
     let response = Response {
         head: Head {
             label: LABEL.to_bytes(),
@@ -51,17 +53,20 @@ fn decode(bytes: &[u8]) -> Outcome {
         }],
         ..Response::default()
     };
-    let options = Options {
+
+    let time = Duration::from_secs(1);
+    let options = ProtocolOptions {
         member: 1,
         election_timeout: time,
         heartbeat_interval: time,
         is_bookkeeping: |_| false,
     };
-    let mut protocol = Protocol::new(options, LABEL, Cursor::default());
+    let mut protocol = Protocol::new(options, LABEL, RowCursor::default());
     protocol.begin(time, Bytes::new());
     let Ok(ready) = protocol.finish(time, response) else {
         return Outcome::Refused;
     };
+
     assert!(
         ready.rows.len() == 1 && protocol.cursor().term <= 2 && protocol.peers().contains_key(&2)
     );
@@ -69,6 +74,6 @@ fn decode(bytes: &[u8]) -> Outcome {
 }
 
 fn samples() -> Vec<Vec<u8>> {
-    let data = Batch::of_entry(2, "entry".into()).data;
+    let data = RowBatch::of_entry(2, "entry".into()).data;
     vec![data[..data.len() - 4].to_vec()]
 }

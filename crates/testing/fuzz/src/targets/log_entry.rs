@@ -11,7 +11,7 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_proto::log_entry::{self, ProposalId};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
-use stentor_state::{Alarm, View};
+use stentor_state::{Alarm, StateView};
 
 use super::store;
 use crate::{Outcome, Target};
@@ -32,11 +32,11 @@ fn decode(bytes: &[u8]) -> Outcome {
     let Ok(entry) = log_entry::decode(rest) else {
         return Outcome::Refused;
     };
-    let again = log_entry::split(log_entry::encode(id, &entry)).and_then(|(again, rest)| {
-        assert_eq!(again, id);
-        log_entry::decode(rest)
-    });
-    assert_eq!(again, Ok(entry.clone()));
+
+    let again = log_entry::split(log_entry::encode(id, &entry))
+        .map(|(id, rest)| (id, log_entry::decode(rest)));
+    assert_eq!(again, Ok((id, Ok(entry.clone()))));
+
     if !passes(&entry) {
         return Outcome::Refused;
     }
@@ -68,9 +68,11 @@ fn applied_and_read_back(entry: &LogEntry) -> Result<(), Error> {
     let store = store::open(&disk)?;
     store::fill(&store)?;
     let before = store.view();
+
     let index = before.applied().index + 1;
     let outcomes = store.apply(std::slice::from_ref(entry), LogPosition { term: 1, index })?;
-    let after = Content::of(&store.view())?;
+    let after = VisibleStoreContent::of(&store.view())?;
+
     assert!(
         [0, 1].contains(&(after.revision.get() - before.revision().get())),
         "an entry creates at most one revision"
@@ -82,14 +84,15 @@ fn applied_and_read_back(entry: &LogEntry) -> Result<(), Error> {
             "a refused entry has no effect"
         );
     }
+
     disk.crash();
-    assert_eq!(Content::of(&store::open(&disk)?.view())?, after);
+    assert_eq!(VisibleStoreContent::of(&store::open(&disk)?.view())?, after);
     Ok(())
 }
 
 /// Visible content of a store.
 #[derive(Debug, PartialEq)]
-struct Content {
+struct VisibleStoreContent {
     revision: Revision,
     compacted: Option<Revision>,
     applied: LogPosition,
@@ -101,13 +104,13 @@ struct Content {
     alarms: Vec<Alarm>,
 }
 
-impl Content {
-    fn of(view: &View) -> Result<Content, Error> {
+impl VisibleStoreContent {
+    fn of(view: &StateView) -> Result<VisibleStoreContent, Error> {
         let attached = view
             .attachments()
             .iter()
             .map(|(key, lease)| (key.clone(), lease));
-        Ok(Content {
+        Ok(VisibleStoreContent {
             revision: view.revision(),
             compacted: view.compacted(),
             applied: view.applied(),
@@ -131,12 +134,31 @@ fn sorted<T: Ord>(items: impl Iterator<Item = T>) -> Vec<T> {
     items
 }
 
-fn samples() -> Vec<Vec<u8>> {
-    let put = |key, lease| Op::Put(store::put(key, "5", lease));
-    let op = |request| RequestOp {
+fn operation(request: request_op::Request) -> RequestOp {
+    RequestOp {
         request: Some(request),
+    }
+}
+
+/// Returns a transaction with a compare and every kind of operation.
+fn sample_txn() -> TxnRequest {
+    use request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn};
+
+    let range = RangeRequest {
+        key: "a".into(),
+        range_end: "z".into(),
+        ..Default::default()
     };
-    let txn = TxnRequest {
+    let nested = TxnRequest {
+        success: vec![operation(RequestPut(store::put("n", "6", 77)))],
+        ..Default::default()
+    };
+    let delete = DeleteRangeRequest {
+        key: "c".into(),
+        ..Default::default()
+    };
+
+    TxnRequest {
         compare: vec![Compare {
             key: "a".into(),
             result: compare::CompareResult::Equal.into(),
@@ -145,36 +167,26 @@ fn samples() -> Vec<Vec<u8>> {
             ..Default::default()
         }],
         success: vec![
-            op(request_op::Request::RequestRange(RangeRequest {
-                key: "a".into(),
-                range_end: "z".into(),
-                ..Default::default()
-            })),
-            op(request_op::Request::RequestTxn(TxnRequest {
-                success: vec![op(request_op::Request::RequestPut(store::put(
-                    "n", "6", 77,
-                )))],
-                ..Default::default()
-            })),
+            operation(RequestRange(range)),
+            operation(RequestTxn(nested)),
         ],
-        failure: vec![op(request_op::Request::RequestDeleteRange(
-            DeleteRangeRequest {
-                key: "c".into(),
-                ..Default::default()
-            },
-        ))],
-    };
+        failure: vec![operation(RequestDeleteRange(delete))],
+    }
+}
+
+fn samples() -> Vec<Vec<u8>> {
     let delete = DeleteRangeRequest {
         key: "a".into(),
         range_end: "d".into(),
         prev_kv: true,
     };
+
     let ops = [
-        put("a", 0),
-        put("new", 77),
-        put("new", 78),
+        Op::Put(store::put("a", "5", 0)),
+        Op::Put(store::put("new", "5", 77)),
+        Op::Put(store::put("new", "5", 78)),
         Op::DeleteRange(delete),
-        Op::Txn(txn),
+        Op::Txn(sample_txn()),
         Op::Compact(CompactionRequest {
             revision: 5,
             physical: true,
@@ -194,22 +206,19 @@ fn samples() -> Vec<Vec<u8>> {
             alarm: 1,
         }),
     ];
-    let entry = |op| LogEntry {
+    ops.into_iter().map(encoded_entry).collect()
+}
+
+fn encoded_entry(op: Op) -> Vec<u8> {
+    let id = ProposalId {
+        member_id: 1,
+        number: 2,
+    };
+    let entry = LogEntry {
         time_unix_ms: 1_790_000_000_001,
         user: "root".into(),
         op: Some(op),
         ..LogEntry::default()
     };
-    ops.into_iter()
-        .map(|op| {
-            log_entry::encode(
-                ProposalId {
-                    member_id: 1,
-                    number: 2,
-                },
-                &entry(op),
-            )
-            .to_vec()
-        })
-        .collect()
+    log_entry::encode(id, &entry).to_vec()
 }

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use stentor_harness::disk::FaultyDisk;
+use stentor_raft::log::Durability::{Buffered, Synced};
 use stentor_raft::log::{
-    Disk as _, Durability, END_MARKER, Entry, EntryKind, HardState, Log, LogError, LogPosition,
-    Options, SalvagedLog, parse,
+    END_MARKER, EntryKind, HardState, Log, LogDisk as _, LogError, LogOptions, LogPosition,
+    RaftLogEntry, SalvagedLog, parse,
 };
 
 use crate::{Outcome, Target};
@@ -20,7 +21,7 @@ pub const LOG_SEGMENT: Target = Target {
 };
 
 /// Small segments keep the samples small.
-const OPTIONS: Options = Options {
+const OPTIONS: LogOptions = LogOptions {
     segment_bytes: 4 << 10,
     cached_bytes: 0,
     preallocation_bytes: 512,
@@ -45,45 +46,48 @@ fn opened(bytes: &[u8]) -> Outcome {
     let Ok(Some(mut log)) = Log::open(Arc::new(disk.clone()), OPTIONS) else {
         return Outcome::Refused;
     };
-    let found = Content::of(&log);
+
+    let found = LogContent::of(&log);
     assert!(
         found.entries.len() <= bytes.len(),
         "the log has more entries than bytes"
     );
+
     drop(log);
     log = reopened(&disk);
-    assert_eq!(Content::of(&log), found);
+    assert_eq!(LogContent::of(&log), found);
+
+    if log.last().index < u64::MAX - 1 {
+        check_append(disk, log);
+    }
+    Outcome::Accepted
+}
+
+/// Appends an entry, which must survive a restart. A copy of the log without it must be refused.
+fn check_append(disk: FaultyDisk, mut log: Log) {
     let before = disk.copy();
-    let Some(next) = log
-        .last()
-        .index
-        .checked_add(1)
-        .filter(|next| *next < u64::MAX)
-    else {
-        return Outcome::Accepted;
-    };
-    let entry = Entry {
+    let entry = RaftLogEntry {
         position: LogPosition {
             term: 9,
-            index: next,
+            index: log.last().index + 1,
         },
         data: "new".into(),
-        ..Entry::default()
+        ..RaftLogEntry::default()
     };
-    match log.append(None, std::slice::from_ref(&entry), Durability::Synced) {
-        Ok(()) => {}
-        Err(e) => unreachable!("the opened log refuses an entry: {e}"),
+    if let Err(e) = log.append(None, std::slice::from_ref(&entry), Synced) {
+        unreachable!("the opened log refuses an entry: {e}");
     }
+
     drop(log);
     log = reopened(&disk);
-    assert_eq!(Content::of(&log).entries.last(), Some(&entry));
+    assert_eq!(LogContent::of(&log).entries.last(), Some(&entry));
+
     drop(log);
     disk.replace_directory(&before);
     assert!(
         Log::open(Arc::new(disk), OPTIONS).is_err(),
         "an older copy of the log is accepted"
     );
-    Outcome::Accepted
 }
 
 /// Reads what is left of the log, whether it can be opened or not. The input serves as its end marker too.
@@ -112,15 +116,15 @@ fn reopened(disk: &FaultyDisk) -> Log {
 
 /// Visible content of a log.
 #[derive(Debug, PartialEq)]
-struct Content {
+struct LogContent {
     start: LogPosition,
     last: LogPosition,
     hard_state: HardState,
-    entries: Vec<Entry>,
+    entries: Vec<RaftLogEntry>,
 }
 
-impl Content {
-    fn of(log: &Log) -> Content {
+impl LogContent {
+    fn of(log: &Log) -> LogContent {
         let start = log.start();
         let last = log.last();
         let entries = if last.index == start.index {
@@ -132,7 +136,7 @@ impl Content {
         for entry in &entries {
             assert_eq!(log.term(entry.position.index), Ok(entry.position.term));
         }
-        Content {
+        LogContent {
             start,
             last,
             hard_state: log.hard_state(),
@@ -141,64 +145,61 @@ impl Content {
     }
 }
 
-fn samples() -> Vec<Vec<u8>> {
-    let hard_state = |term| HardState {
+fn hard_state(term: u64) -> HardState {
+    HardState {
         term,
         vote: 2,
         commit: 1,
-    };
-    let entry = |term, index, kind, data: &'static [u8]| Entry {
+    }
+}
+
+fn entry(term: u64, index: u64, kind: EntryKind, data: &'static [u8]) -> RaftLogEntry {
+    RaftLogEntry {
         position: LogPosition { term, index },
         kind,
         context: "context".into(),
         data: data.into(),
-    };
+    }
+}
+
+/// Returns the segments of a new log after some changes.
+fn sample(changes: impl FnOnce(&mut Log) -> Result<(), LogError>) -> Result<Vec<u8>, LogError> {
+    let disk = FaultyDisk::new();
+    let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), OPTIONS)?;
+    changes(&mut log)?;
+
+    let segments = disk
+        .list()
+        .unwrap_or_default()
+        .into_iter()
+        .filter(|name| name.ends_with(".log"));
+    Ok(segments
+        .filter_map(|name| disk.contents(&name))
+        .flatten()
+        .collect())
+}
+
+fn samples() -> Vec<Vec<u8>> {
     let one = entry(1, 1, EntryKind::Normal, b"one");
     let two = entry(1, 2, EntryKind::Change, &[7; 100]);
-    let sample = |changes: &dyn Fn(&mut Log) -> Result<(), LogError>| -> Result<Vec<u8>, LogError> {
-        let disk = FaultyDisk::new();
-        let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), OPTIONS)?;
-        changes(&mut log)?;
-        let segments = disk
-            .list()
-            .unwrap_or_default()
-            .into_iter()
-            .filter(|name| name.ends_with(".log"));
-        Ok(segments
-            .filter_map(|name| disk.contents(&name))
-            .flatten()
-            .collect())
-    };
+
     let samples = [
-        sample(&|_| Ok(())),
-        sample(&|log| {
-            log.append(
-                Some(hard_state(1)),
-                &[one.clone(), two.clone()],
-                Durability::Synced,
-            )
-        }),
-        sample(&|log| {
-            log.append(None, std::slice::from_ref(&one), Durability::Buffered)?;
-            log.append(None, std::slice::from_ref(&two), Durability::Buffered)?;
-            log.append(
-                None,
-                &[entry(2, 2, EntryKind::ChangeV2, b"")],
-                Durability::Buffered,
-            )?;
-            log.append(Some(hard_state(3)), &[], Durability::Synced)?;
+        sample(|_| Ok(())),
+        sample(|log| log.append(Some(hard_state(1)), &[one.clone(), two.clone()], Synced)),
+        sample(|log| {
+            log.append(None, std::slice::from_ref(&one), Buffered)?;
+            log.append(None, std::slice::from_ref(&two), Buffered)?;
+            log.append(None, &[entry(2, 2, EntryKind::ChangeV2, b"")], Buffered)?;
+            log.append(Some(hard_state(3)), &[], Synced)?;
             log.purge(1)
         }),
-        sample(&|log| {
-            log.append(None, std::slice::from_ref(&one), Durability::Synced)?;
+        sample(|log| {
+            log.append(None, std::slice::from_ref(&one), Synced)?;
             log.reset(LogPosition { term: 4, index: 40 }, hard_state(4))?;
-            log.append(
-                None,
-                &[entry(4, 41, EntryKind::Normal, b"next")],
-                Durability::Buffered,
-            )
+            log.append(None, &[entry(4, 41, EntryKind::Normal, b"next")], Buffered)
         }),
     ];
+
     match samples.into_iter().collect() {
         Ok(samples) => samples,
         Err(e) => unreachable!("memory can be written: {e}"),

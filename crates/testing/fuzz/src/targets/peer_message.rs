@@ -5,7 +5,9 @@ use std::sync::Arc;
 use prost::Message as _;
 use stentor_proto::peerpb::{RaftEntry, RaftMessage, RaftSnapshot};
 use stentor_raft::log::{self, Log, LogPosition, memory};
-use stentor_raft::{Committed, Membership, Message, Options, Outputs, RaftStatus, Replica};
+use stentor_raft::{
+    CommittedEntry, Membership, Outputs, RaftStatus, Replica, ReplicaMessage, ReplicaOptions,
+};
 
 use crate::{Outcome, Target};
 
@@ -39,22 +41,25 @@ fn decode(mut bytes: &[u8]) -> Outcome {
         let Ok(wire) = RaftMessage::decode_length_delimited(&mut bytes) else {
             return Outcome::Refused;
         };
-        let Ok(message) = Message::from_wire(wire) else {
+        let Ok(message) = ReplicaMessage::from_wire(wire) else {
             return Outcome::Refused;
         };
         messages.push(message);
     }
+
     let mut outcome = Outcome::Accepted;
     for leads in [false, true] {
-        let mut member = Member::new();
+        let mut member = FuzzedMember::new();
         if leads {
             member.lead();
         }
+
         for message in &messages {
             if member.replica.step(message.clone(), NOW).is_err() {
                 outcome = Outcome::Refused;
             }
         }
+
         member.advance();
         member.replica.tick();
         member.advance();
@@ -63,40 +68,38 @@ fn decode(mut bytes: &[u8]) -> Outcome {
     outcome
 }
 
-struct Member {
+struct FuzzedMember {
     replica: Replica,
-    disk: memory::Disk,
+    disk: memory::MemoryLogDisk,
     applied: LogPosition,
     membership: Membership,
 }
 
-impl Member {
+impl FuzzedMember {
     /// A follower of a log with a few entries.
-    fn new() -> Member {
-        let disk = memory::Disk::new();
+    fn new() -> FuzzedMember {
+        let disk = memory::MemoryLogDisk::new();
         let membership = Membership::of_voters([OWN_ID, PEER_ID, 3]);
-        let created = Log::create(Arc::new(disk.clone()), START, log::Options::default());
+        let created = Log::create(Arc::new(disk.clone()), START, log::LogOptions::default());
         let log = created.unwrap_or_else(|error| unreachable!("a log in memory: {error}"));
         let replica = replica(log, START, &membership);
-        let mut member = Member {
+        let mut member = FuzzedMember {
             replica,
             disk,
             applied: START,
             membership,
         };
+
         let entries = (2..6).map(|index| RaftEntry {
             term: 1,
             index,
             data: "data".into(),
             ..RaftEntry::default()
         });
-        let log_term = START.term;
-        let index = START.index;
-        let commit = 4;
         member.receive(RaftMessage {
-            log_term,
-            index,
-            commit,
+            log_term: START.term,
+            index: START.index,
+            commit: 4,
             entries: entries.collect(),
             ..message_of(APPEND, 1)
         });
@@ -115,8 +118,8 @@ impl Member {
     }
 
     fn receive(&mut self, wire: RaftMessage) {
-        let message =
-            Message::from_wire(wire).unwrap_or_else(|error| unreachable!("it is one: {error}"));
+        let message = ReplicaMessage::from_wire(wire)
+            .unwrap_or_else(|error| unreachable!("it is one: {error}"));
         assert_eq!(self.replica.step(message, NOW), Ok(()));
         self.advance();
     }
@@ -128,13 +131,13 @@ impl Member {
             advanced.is_ok(),
             "a message has stopped a member: {advanced:?}"
         );
+
         if let Some((position, membership)) = taken.installed {
             self.applied = position;
             self.membership = membership;
         }
-        if let Some(position) = taken
-            .committed
-            .filter(|position| position.index > self.applied.index)
+        if let Some(position) = taken.committed
+            && position.index > self.applied.index
         {
             self.applied = position;
         }
@@ -143,14 +146,14 @@ impl Member {
 
     /// Checks that the replica can start again with its log.
     fn restart(self) {
-        let Member {
+        let FuzzedMember {
             replica: ended,
             disk,
             applied,
             membership,
         } = self;
         drop(ended);
-        let Ok(Some(log)) = Log::open(Arc::new(disk), log::Options::default()) else {
+        let Ok(Some(log)) = Log::open(Arc::new(disk), log::LogOptions::default()) else {
             unreachable!("the log is damaged");
         };
         replica(log, applied, &membership);
@@ -160,7 +163,7 @@ impl Member {
 fn replica(log: Log, applied: LogPosition, membership: &Membership) -> Replica {
     let started = Replica::new(
         log,
-        Options::new(OWN_ID, applied, membership.clone()),
+        ReplicaOptions::new(OWN_ID, applied, membership.clone()),
         Box::new(|| 0),
     );
     started.unwrap_or_else(|error| unreachable!("a member fails to start: {error}"))
@@ -173,8 +176,8 @@ struct RecordedOutputs {
 }
 
 impl Outputs for RecordedOutputs {
-    fn send(&mut self, _: Vec<Message>) {}
-    fn commit(&mut self, entries: Vec<Committed>) {
+    fn send(&mut self, _: Vec<ReplicaMessage>) {}
+    fn commit(&mut self, entries: Vec<CommittedEntry>) {
         self.committed = entries.last().map(|entry| entry.position);
     }
     fn may_read(&mut self, _: u64, _: u64) {}
@@ -195,17 +198,17 @@ fn message_of(kind: u32, term: u64) -> RaftMessage {
 }
 
 fn samples() -> Vec<Vec<u8>> {
-    let entry = |index| RaftEntry {
+    let entries = [6, 7].map(|index| RaftEntry {
         term: 2,
         index,
         data: "more".into(),
         ..RaftEntry::default()
-    };
+    });
     let append = RaftMessage {
         log_term: 1,
         index: 5,
         commit: 6,
-        entries: vec![entry(6), entry(7)],
+        entries: entries.into(),
         ..message_of(APPEND, 3)
     };
     let snapshot = RaftSnapshot {
@@ -214,6 +217,7 @@ fn samples() -> Vec<Vec<u8>> {
         voters: vec![OWN_ID, PEER_ID],
         learners: vec![3],
     };
+
     let messages = [
         append,
         RaftMessage {
@@ -231,14 +235,9 @@ fn samples() -> Vec<Vec<u8>> {
         },
         message_of(TIMEOUT_NOW, 1),
     ];
-    let together = messages
-        .iter()
-        .take(2)
-        .flat_map(|message| message.encode_length_delimited_to_vec())
-        .collect();
-    messages
-        .iter()
-        .map(|message| message.encode_length_delimited_to_vec())
-        .chain([together])
-        .collect()
+
+    let mut samples = Vec::from(messages.map(|message| message.encode_length_delimited_to_vec()));
+    let append_and_heartbeat = samples[..2].concat();
+    samples.push(append_and_heartbeat);
+    samples
 }

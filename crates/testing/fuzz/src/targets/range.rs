@@ -20,6 +20,7 @@ fn decode(bytes: &[u8]) -> Outcome {
     let Ok(request) = RangeRequest::decode(bytes) else {
         return Outcome::Refused;
     };
+
     let range = KeyInterval::from_wire(request.key.clone(), request.range_end.clone());
     let (key, range_end) = range.to_wire();
     assert_eq!(
@@ -45,7 +46,7 @@ fn samples() -> Vec<Vec<u8>> {
         KeyInterval::from_key("k"),
         KeyInterval::all(),
     ];
-    let request = |range: KeyInterval| {
+    let requests = ranges.map(|range| {
         let (key, range_end) = range.to_wire();
         RangeRequest {
             key,
@@ -54,15 +55,15 @@ fn samples() -> Vec<Vec<u8>> {
             limit: 100,
             ..RangeRequest::default()
         }
-        .encode_to_vec()
+    });
+
+    let lowest_key = RangeRequest {
+        key: Bytes::from_static(b"\0"),
+        ..RangeRequest::default()
     };
-    let mut samples = Vec::from(ranges.map(request));
-    samples.push(
-        RangeRequest {
-            key: Bytes::from_static(b"\0"),
-            ..RangeRequest::default()
-        }
-        .encode_to_vec(),
-    );
-    samples
+    requests
+        .iter()
+        .chain([&lowest_key])
+        .map(Message::encode_to_vec)
+        .collect()
 }

@@ -24,6 +24,7 @@ fn decode(bytes: &[u8]) -> Outcome {
         return Outcome::Refused;
     };
     assert_eq!(ChangeId::from_bytes(&id.to_bytes()), Some(id));
+
     let Ok(record) = Record::decode(id, Bytes::copy_from_slice(record)) else {
         return Outcome::Refused;
     };
@@ -37,11 +38,14 @@ fn decode(bytes: &[u8]) -> Outcome {
     Outcome::of(&record.pair())
 }
 
-fn samples() -> Vec<Vec<u8>> {
-    let id = |revision, sub| ChangeId {
+fn id(revision: i64, sub: u32) -> ChangeId {
+    ChangeId {
         revision: Revision::new(revision).unwrap_or(Revision::FIRST),
         sub,
-    };
+    }
+}
+
+fn samples() -> Vec<Vec<u8>> {
     let pair = KeyValue {
         key: "hello".into(),
         value: "world".into(),
@@ -55,6 +59,7 @@ fn samples() -> Vec<Vec<u8>> {
         value: vec![b'v'; 500].into(),
         ..pair.clone()
     };
+
     let records = [
         Record::put(id(2, 0), 0, None, &pair),
         Record::put(id(300, 5), 1_790_000_000_000, Some(id(299, 1)), &pair),
@@ -71,6 +76,7 @@ fn samples() -> Vec<Vec<u8>> {
             "hello".into(),
         ),
     ];
+
     records
         .map(|record| [&record.id.to_bytes()[..], &record.encode()].concat())
         .to_vec()

@@ -10,6 +10,7 @@ use stentor_proto::mvccpb::{Event, KeyValue, event::EventType};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
 use super::http2;
+use crate::panics::block_on_checked;
 use crate::{Outcome, Target};
 
 /// Input: a byte that selects the request (a get or a watch), then the bytes that the server sends on every connection
@@ -37,18 +38,8 @@ fn decode(bytes: &[u8]) -> Outcome {
     let Some((selector, bytes)) = bytes.split_first() else {
         return Outcome::Refused;
     };
-    let panics = crate::panics();
-    let completed = match tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build()
-    {
-        Ok(runtime) => runtime.block_on(send_request(*selector, bytes.to_vec())),
-        Err(e) => unreachable!("no runtime: {e}"),
-    };
-    // A panic in a task doesn't end the process, so count it.
-    assert_eq!(crate::panics(), panics, "the client has panicked");
-    if completed {
+
+    if block_on_checked("client", send_request(*selector, bytes.to_vec())) {
         Outcome::Accepted
     } else {
         Outcome::Refused
@@ -57,29 +48,25 @@ fn decode(bytes: &[u8]) -> Outcome {
 
 /// Returns whether the client accepted the responses.
 async fn send_request(selector: u8, bytes: Vec<u8>) -> bool {
-    let connect = move |_| {
-        let (client, server) = tokio::io::duplex(PIPE_BYTES);
-        tokio::spawn(serve(server, bytes.clone()));
-        async { Ok::<_, io::Error>(client) }
-    };
     let builder = Client::builder(["a:1"])
-        .connector(connect)
+        .connector(move |_| {
+            let (client, server) = tokio::io::duplex(PIPE_BYTES);
+            tokio::spawn(serve(server, bytes.clone()));
+            async { Ok::<_, io::Error>(client) }
+        })
         .seed(1)
         .call_timeout(TIMEOUT)
         .try_timeout(TIMEOUT / 2);
     let Ok(client) = builder.build() else {
         return false;
     };
+
     if selector % 2 == GET {
         return client.get("a").await.is_ok();
     }
-    match client
-        .watch(KeyRange::all())
-        .from(Revision::FIRST)
-        .prev_kv()
-        .progress()
-        .await
-    {
+
+    let watch = client.watch(KeyRange::all()).from(Revision::FIRST);
+    match watch.prev_kv().progress().await {
         Ok(watch) => tokio::time::timeout(TIMEOUT, follow(watch))
             .await
             .unwrap_or(true),
@@ -115,29 +102,32 @@ async fn follow(mut watch: Watch) -> bool {
     true
 }
 
+fn is_revision_request(received: &[u8]) -> bool {
+    received
+        .windows(REVISION_REQUEST.len())
+        .any(|part| part == REVISION_REQUEST)
+}
+
 async fn serve(mut pipe: DuplexStream, bytes: Vec<u8>) {
     // Without this frame the client sends no request.
     let _ = pipe.write_all(&http2::settings()).await;
-    let mut received = Vec::with_capacity(4 << 10);
-    let is_revision_request = |selector: &[u8]| {
-        selector
-            .windows(REVISION_REQUEST.len())
-            .any(|part| part == REVISION_REQUEST)
-    };
+
     // Respond only after the request. The watch continues once it knows the current revision.
+    let mut received = Vec::with_capacity(4 << 10);
     while !is_revision_request(&received)
         && let Ok(Ok(1..)) = tokio::time::timeout(IDLE_TIME, pipe.read_buf(&mut received)).await
     {
     }
-    let current_revision = is_revision_request(&received).then(|| {
-        let current_revision = RangeResponse {
-            header: header(3),
-            ..RangeResponse::default()
-        };
-        call(GET, &[current_revision.encode_to_vec()], Some("0")).split_off(1)
-    });
+
+    let response = if is_revision_request(&received) {
+        // The first byte is the selector, which is no part of the response.
+        call(GET, &[empty_range()], Some("0")).split_off(1)
+    } else {
+        bytes
+    };
     // The client closes the connection if it can't read the data.
-    let _ = pipe.write_all(&current_revision.unwrap_or(bytes)).await;
+    let _ = pipe.write_all(&response).await;
+
     let mut ignored = vec![0; 4 << 10];
     while let Ok(1..) = pipe.read(&mut ignored).await {}
 }
@@ -151,38 +141,56 @@ fn header(revision: i64) -> Option<ResponseHeader> {
     })
 }
 
-fn samples() -> Vec<Vec<u8>> {
-    let pair = |revision| KeyValue {
+fn empty_range() -> RangeResponse {
+    RangeResponse {
+        header: header(3),
+        ..RangeResponse::default()
+    }
+}
+
+fn pair(revision: i64) -> KeyValue {
+    KeyValue {
         key: "a".into(),
         value: "1".into(),
         create_revision: 2,
         mod_revision: revision,
         version: revision - 1,
         lease: 0,
-    };
+    }
+}
+
+/// Returns a response with a put at each of these revisions.
+fn events(revisions: &[i64]) -> WatchResponse {
+    let puts = revisions.iter().map(|&revision| Event {
+        r#type: EventType::Put as i32,
+        kv: Some(pair(revision)),
+        prev_kv: (revision > 2).then(|| pair(revision - 1)),
+    });
+    WatchResponse {
+        header: header(9),
+        events: puts.collect(),
+        ..WatchResponse::default()
+    }
+}
+
+fn samples() -> Vec<Vec<u8>> {
     let range = RangeResponse {
         header: header(3),
         kvs: vec![pair(3)],
         more: false,
         count: 1,
     };
-    let put = |revision| Event {
-        r#type: EventType::Put as i32,
-        kv: Some(pair(revision)),
-        prev_kv: (revision > 2).then(|| pair(revision - 1)),
-    };
+
     let created = WatchResponse {
         header: header(1),
         created: true,
         ..WatchResponse::default()
     };
-    let events = |revisions: &[i64], fragment| WatchResponse {
-        header: header(9),
-        events: revisions.iter().map(|revision| put(*revision)).collect(),
-        fragment,
-        ..WatchResponse::default()
+    let fragment = WatchResponse {
+        fragment: true,
+        ..events(&[2])
     };
-    let note = WatchResponse {
+    let progress = WatchResponse {
         header: header(9),
         watch_id: -1,
         ..WatchResponse::default()
@@ -193,46 +201,22 @@ fn samples() -> Vec<Vec<u8>> {
         compact_revision: 5,
         ..WatchResponse::default()
     };
+
     vec![
-        call(GET, &[range.encode_to_vec()], Some("0")),
-        call(
-            GET,
-            &[RangeResponse {
-                header: header(3),
-                ..RangeResponse::default()
-            }
-            .encode_to_vec()],
-            Some("0"),
-        ),
+        call(GET, &[range], Some("0")),
+        call(GET, &[empty_range()], Some("0")),
+        call(WATCH, &[created.clone(), events(&[2, 3, 4])], None),
         call(
             WATCH,
-            &[
-                created.encode_to_vec(),
-                events(&[2, 3, 4], false).encode_to_vec(),
-            ],
+            &[created.clone(), fragment, events(&[2, 3]), progress],
             None,
         ),
-        call(
-            WATCH,
-            &[
-                &created,
-                &events(&[2], true),
-                &events(&[2, 3], false),
-                &note,
-            ]
-            .map(Message::encode_to_vec),
-            None,
-        ),
-        call(
-            WATCH,
-            &[created.encode_to_vec(), compacted.encode_to_vec()],
-            Some("0"),
-        ),
+        call(WATCH, &[created, compacted], Some("0")),
     ]
 }
 
 /// Returns the selector byte, and the frames that respond to the first call.
-fn call(selector: u8, messages: &[Vec<u8>], status: Option<&str>) -> Vec<u8> {
+fn call(selector: u8, messages: &[impl Message], status: Option<&str>) -> Vec<u8> {
     let head = http2::headers(
         1,
         &[(":status", "200"), ("content-type", "application/grpc")],
@@ -240,7 +224,7 @@ fn call(selector: u8, messages: &[Vec<u8>], status: Option<&str>) -> Vec<u8> {
     );
     let body: Vec<u8> = messages
         .iter()
-        .flat_map(|message| http2::message(message))
+        .flat_map(|message| http2::message(&message.encode_to_vec()))
         .collect();
     let tail = status
         .map(|status| http2::headers(1, &[("grpc-status", status)], true))

@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use stentor_mvcc::Error;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_proto::snapshot::MAGIC;
-use stentor_state::Store;
+use stentor_mvcc::internal::snapshot_header::MAGIC;
+use stentor_state::StateStore;
 use stentor_state::snapshot::{RestoreOptions, restore};
 
 use super::store;
@@ -46,6 +46,7 @@ fn restored(bytes: &[u8]) -> Outcome {
     let result = MemoryEngine::open(&disk)
         .map_err(Into::into)
         .and_then(|e| restore(&mut &bytes[..], &e, &options));
+
     let opened = store::open(&disk);
     match (&result, &opened) {
         (Ok(restored), Ok(store)) => assert_eq!(store.view().revision(), restored.revision),
@@ -83,17 +84,20 @@ fn correct(bytes: &mut [u8], head: Range<usize>) -> Option<usize> {
     Some(end + WORD)
 }
 
+/// Returns the snapshot of a new store after `fill` has written to it.
+fn sample(fill: fn(&StateStore) -> Result<(), Error>) -> Result<Vec<u8>, Error> {
+    let store = store::open(&Disk::new())?;
+    fill(&store)?;
+
+    let mut reader = store.snapshot("0.1.0")?;
+    let mut bytes = Vec::new();
+    while let Some(chunk) = reader.next_chunk(1 << 16)? {
+        bytes.extend_from_slice(&chunk);
+    }
+    Ok(bytes)
+}
+
 pub(super) fn samples() -> Vec<Vec<u8>> {
-    let sample = |fill: fn(&Store) -> Result<(), Error>| -> Result<Vec<u8>, Error> {
-        let store = store::open(&Disk::new())?;
-        fill(&store)?;
-        let mut reader = store.snapshot("0.1.0")?;
-        let mut bytes = Vec::new();
-        while let Some(chunk) = reader.next_chunk(1 << 16)? {
-            bytes.extend_from_slice(&chunk);
-        }
-        Ok(bytes)
-    };
     match [sample(|_| Ok(())), sample(store::fill)]
         .into_iter()
         .collect()

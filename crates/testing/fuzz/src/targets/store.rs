@@ -9,20 +9,20 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_proto::storagepb::{Identity, MemberRecord, log_entry::Op};
 use stentor_proto::{KeyInterval, Revision};
-use stentor_state::Store;
+use stentor_state::StateStore;
 
 /// Opens the store on a disk.
-pub(crate) fn open(disk: &Disk) -> Result<Store, Error> {
+pub(crate) fn open(disk: &Disk) -> Result<StateStore, Error> {
     let options = Options {
         durability: Durability::Synced,
         wall_clock: || 1_790_000_000_000,
         ..Options::default()
     };
-    Store::open(MemoryEngine::open(disk)?, options)
+    StateStore::open(MemoryEngine::open(disk)?, options)
 }
 
 /// Writes puts, a delete, a transaction, a lease and a compaction: revisions 2 to 6.
-pub(crate) fn fill(store: &Store) -> Result<(), Error> {
+pub(crate) fn fill(store: &StateStore) -> Result<(), Error> {
     store.set_members(&[MemberRecord {
         id: 2,
         ..MemberRecord::default()
@@ -32,6 +32,7 @@ pub(crate) fn fill(store: &Store) -> Result<(), Error> {
         member_id: 2,
         ..Identity::default()
     })?;
+
     store.execute(Op::LeaseGrant(LeaseGrantRequest { id: 77, ttl: 60 }))?;
     store.execute(Op::Put(put("a", "1", 0)))?;
     store.execute(Op::Put(put("a", "2", 77)))?;
@@ -40,6 +41,7 @@ pub(crate) fn fill(store: &Store) -> Result<(), Error> {
         key: "b".into(),
         ..Default::default()
     }))?;
+
     let two = ["c", "d"].map(|key| RequestOp {
         request: Some(request_op::Request::RequestPut(put(key, "4", 77))),
     });
@@ -47,12 +49,13 @@ pub(crate) fn fill(store: &Store) -> Result<(), Error> {
         success: two.to_vec(),
         ..Default::default()
     }))?;
+
     store.compact(Revision::new(3).unwrap_or(Revision::FIRST))?;
     Ok(())
 }
 
 /// Reads every key, all of history, and the hash.
-pub(crate) fn read_everything(store: &Store) -> Result<(), Error> {
+pub(crate) fn read_everything(store: &StateStore) -> Result<(), Error> {
     let view = store.view();
     let (key, range_end) = KeyInterval::all().to_wire();
     view.range(&RangeRequest {

@@ -76,25 +76,28 @@ fn take_entry<'a>(bytes: &mut &'a [u8]) -> Option<(Family, &'a [u8], &'a [u8])> 
     ))
 }
 
-fn samples() -> Vec<Vec<u8>> {
-    let sample = || -> Result<Vec<u8>, Error> {
-        let disk = Disk::new();
-        let store = store::open(&disk)?;
-        store::fill(&store)?;
-        store.execute(store::alarm())?;
-        drop(store);
-        let engine = MemoryEngine::open(&disk)?;
-        let mut out = Vec::new();
-        for (tag, family) in [(0, Family::Meta), (1, Family::History)] {
-            for entry in engine.scan(family, &[], None)? {
-                let (key, value) = entry?;
-                out.extend([tag, key.len() as u8]);
-                out.extend((value.len() as u16).to_be_bytes());
-                out.extend(key.iter().chain(&value));
-            }
+/// Returns all entries of the sample store with an alarm, in the format of the input.
+fn sample() -> Result<Vec<u8>, Error> {
+    let disk = Disk::new();
+    let store = store::open(&disk)?;
+    store::fill(&store)?;
+    store.execute(store::alarm())?;
+    drop(store);
+
+    let engine = MemoryEngine::open(&disk)?;
+    let mut out = Vec::new();
+    for (tag, family) in [(0, Family::Meta), (1, Family::History)] {
+        for entry in engine.scan(family, &[], None)? {
+            let (key, value) = entry?;
+            out.extend([tag, key.len() as u8]);
+            out.extend((value.len() as u16).to_be_bytes());
+            out.extend(key.iter().chain(&value));
         }
-        Ok(out)
-    };
+    }
+    Ok(out)
+}
+
+fn samples() -> Vec<Vec<u8>> {
     match sample() {
         Ok(sample) => vec![Vec::new(), sample],
         Err(e) => unreachable!("the sample store cannot be made: {e}"),

@@ -62,7 +62,7 @@ fn save(engine: &dyn Engine, block: &[u8], entries: &[u8]) -> Result<(), Error> 
         out.write_all(&file)
     })?;
 
-    // The floor, the end of all tombstones, the end of the trace, and the end of the file.
+    // The oldest known revision, the end of all tombstones, the end of the trace, and the end of the file.
     let mut header = [2, COMPACTED, 0, COMPACTED].map(i64::to_be_bytes).concat();
     header.put_u32(crc32c::crc32c(&directory));
     header.put_u32(crc32c::crc32c(&header));

@@ -31,18 +31,21 @@ fn decode(bytes: &[u8]) -> Outcome {
         "{bad:?} of {}",
         bytes.len()
     );
+
     let (whole, rest) = bytes.split_at(bad.start);
     assert_eq!(
         first_bad_record(whole),
         None,
         "the records before the first damaged one are complete"
     );
+
     // Without any later data on disk, the log would be torn at the same place.
     let torn = [whole, &vec![0; rest.len()]].concat();
     match first_bad_record(&torn) {
         Some(hole) => assert!(hole.start == bad.start && has_hole(&torn, hole)),
         None => unreachable!("zeros are not a record"),
     }
+
     if has_hole(bytes, bad) {
         Outcome::Accepted
     } else {

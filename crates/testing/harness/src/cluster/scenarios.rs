@@ -10,25 +10,32 @@ use super::Cluster;
 /// The cluster has failed the test.
 pub async fn writes_survive_the_loss_of_the_leader(cluster: &mut dyn Cluster) -> Result<()> {
     let all = cluster.members();
-    for loss in [Loss::Killed, Loss::Stopped, Loss::Isolated] {
+    for loss in [
+        LeaderLoss::Killed,
+        LeaderLoss::Stopped,
+        LeaderLoss::Isolated,
+    ] {
         let old = cluster.leader(&all).await?;
         let others = cluster.others(old);
         let key = format!("{loss:?}");
         cluster.put(old, &key, "before").await?;
+
         match loss {
-            Loss::Killed => cluster.kill(old).await?,
-            Loss::Stopped => cluster.stop(old).await?,
-            Loss::Isolated => cluster.network().set_reachable(old, &others, false),
+            LeaderLoss::Killed => cluster.kill(old).await?,
+            LeaderLoss::Stopped => cluster.stop(old).await?,
+            LeaderLoss::Isolated => cluster.network().set_reachable(old, &others, false),
         }
+
         let new = cluster.leader(&others).await?;
         ensure!(
             cluster.get(new, &key).await?.as_deref() == Some("before"),
             "{loss:?}: a write was lost"
         );
         cluster.put(new, &key, "after").await?;
+
         match loss {
-            Loss::Killed | Loss::Stopped => cluster.restart(old).await?,
-            Loss::Isolated => cluster.network().heal(),
+            LeaderLoss::Killed | LeaderLoss::Stopped => cluster.restart(old).await?,
+            LeaderLoss::Isolated => cluster.network().heal(),
         }
         cluster.leader(&all).await?;
         cluster.converge().await?;
@@ -37,7 +44,7 @@ pub async fn writes_survive_the_loss_of_the_leader(cluster: &mut dyn Cluster) ->
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Loss {
+enum LeaderLoss {
     Killed,
     Stopped,
     Isolated,

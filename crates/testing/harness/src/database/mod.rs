@@ -21,8 +21,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use stentor_journal::{
-    Batch, Call, Database, DatabaseError, Disagreements, ErrorKind, Exchange, Label, Response,
-    Snapshot,
+    Database, DatabaseCall, DatabaseError, DatabaseErrorKind, Disagreements, Exchange,
+    JournalSnapshot, Label, Response, RowBatch,
 };
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::sleep;
@@ -37,7 +37,7 @@ pub enum Replication {
     Working,
     /// Not at all. Commits are visible, and their calls wait until this changes.
     Stalled,
-    /// Not at all. Commits are visible, and their calls fail with [`ErrorKind::Unconfirmed`].
+    /// Not at all. Commits are visible, and their calls fail with [`DatabaseErrorKind::Unconfirmed`].
     Cancelled,
     /// Not at all, but commits are confirmed, as with asynchronous replication. A failover loses them.
     Lagging,
@@ -90,7 +90,7 @@ pub struct Service(Arc<Mutex<Servers>>);
 
 /// What a call does.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Access {
+enum CallAccess {
     /// Writes nothing durable.
     Read,
     /// Writes nothing but a heartbeat.
@@ -99,6 +99,9 @@ enum Access {
 }
 
 type Transaction = Box<dyn FnOnce(&mut Tables) + Send>;
+
+/// Receives the confirmation of a commit.
+type CommitConfirmation = oneshot::Receiver<Result<(), DatabaseErrorKind>>;
 
 #[derive(Default)]
 struct Servers {
@@ -111,8 +114,8 @@ struct Servers {
     /// Former primaries by id.
     deposed: BTreeMap<u64, Tables>,
     /// Calls that wait for the standby.
-    stalled: Vec<oneshot::Sender<Result<(), ErrorKind>>>,
-    outage: Option<ErrorKind>,
+    stalled: Vec<oneshot::Sender<Result<(), DatabaseErrorKind>>>,
+    outage: Option<DatabaseErrorKind>,
     lie: Option<Lie>,
     /// Late calls, each with the server that it was sent to.
     late: Vec<(u64, Transaction)>,
@@ -185,13 +188,13 @@ impl Service {
         }
         match replication {
             Replication::Working | Replication::Lagging => state.release(Ok(())),
-            Replication::Cancelled => state.release(Err(ErrorKind::Unconfirmed)),
+            Replication::Cancelled => state.release(Err(DatabaseErrorKind::Unconfirmed)),
             Replication::Stalled => {}
         }
     }
 
     /// Makes all calls fail with this error, or ends that.
-    pub fn set_outage(&self, outage: Option<ErrorKind>) {
+    pub fn set_outage(&self, outage: Option<DatabaseErrorKind>) {
         self.0.lock().outage = outage;
     }
 
@@ -246,7 +249,7 @@ impl Service {
 }
 
 impl Servers {
-    fn release(&mut self, result: Result<(), ErrorKind>) {
+    fn release(&mut self, result: Result<(), DatabaseErrorKind>) {
         for call in self.stalled.drain(..) {
             // The caller may be gone.
             let _ = call.send(result);
@@ -255,7 +258,7 @@ impl Servers {
 
     fn replace_server(&mut self) {
         self.server += 1;
-        self.release(Err(ErrorKind::Unreachable));
+        self.release(Err(DatabaseErrorKind::Unreachable));
     }
 
     fn tables_of(&mut self, server: u64) -> Option<&mut Tables> {
@@ -266,32 +269,74 @@ impl Servers {
         }
     }
 
-    /// Returns a receiver of the confirmation of a commit on `server`.
-    fn commit(&mut self, server: u64, access: Access) -> oneshot::Receiver<Result<(), ErrorKind>> {
-        let (confirm, confirmed) = oneshot::channel();
-        let is_hidden = match self.lie {
+    /// Returns whether the current lie confirms a commit on `server`, whatever the standby does.
+    fn lies_about(&self, server: u64, access: CallAccess) -> bool {
+        match self.lie {
             Some(Lie::CancelledWaits) => {
                 server == self.server && self.replication == Replication::Cancelled
             }
-            Some(Lie::UnreplicatedRows) => server == self.server && access == Access::Poll,
-            Some(Lie::DeposedPrimary) => server != self.server && access == Access::Poll,
+            Some(Lie::UnreplicatedRows) => server == self.server && access == CallAccess::Poll,
+            Some(Lie::DeposedPrimary) => server != self.server && access == CallAccess::Poll,
             None => false,
-        };
+        }
+    }
+
+    /// Returns a receiver of the confirmation of a commit on `server`.
+    fn commit(&mut self, server: u64, access: CallAccess) -> CommitConfirmation {
+        let (confirm, confirmed) = oneshot::channel();
         let result = match self.replication {
-            _ if is_hidden => Ok(()),
+            _ if self.lies_about(server, access) => Ok(()),
             // A deposed primary has no standby.
-            _ if server != self.server => Err(ErrorKind::Unconfirmed),
+            _ if server != self.server => Err(DatabaseErrorKind::Unconfirmed),
             Replication::Working | Replication::Lagging => Ok(()),
-            Replication::Cancelled => Err(ErrorKind::Unconfirmed),
+            Replication::Cancelled => Err(DatabaseErrorKind::Unconfirmed),
             Replication::Stalled => {
                 self.stalled.retain(|call| !call.is_closed());
                 self.stalled.push(confirm);
                 return confirmed;
             }
         };
+
         // The receiver is still here.
         let _ = confirm.send(result);
         confirmed
+    }
+
+    /// Runs the transaction of a call that has arrived. Returns its result, and the confirmation of a write.
+    fn execute<T>(
+        &mut self,
+        access: CallAccess,
+        pinned: Option<u64>,
+        mishap: Option<Mishap>,
+        transaction: impl FnOnce(&mut Tables, u64, Option<Mishap>) -> T + Send + 'static,
+    ) -> Result<(T, Option<CommitConfirmation>), DatabaseErrorKind> {
+        if let Some(outage) = self.outage {
+            return Err(outage);
+        }
+        if mishap == Some(Mishap::Refused) {
+            return Err(DatabaseErrorKind::Unreachable);
+        }
+
+        let server = match pinned {
+            Some(server) if self.deposed.contains_key(&server) => server,
+            _ => self.server,
+        };
+        if mishap == Some(Mishap::Late) {
+            let late: Transaction = Box::new(move |tables| drop(transaction(tables, server, None)));
+            self.late.push((server, late));
+            return Err(DatabaseErrorKind::Unreachable);
+        }
+
+        let tables = self
+            .tables_of(server)
+            .ok_or(DatabaseErrorKind::Unreachable)?;
+        let result = transaction(tables, server, mishap);
+
+        let confirmation = match access {
+            CallAccess::Read => None,
+            CallAccess::Poll | CallAccess::Write => Some(self.commit(server, access)),
+        };
+        Ok((result, confirmation))
     }
 
     fn listeners(&self) -> impl Iterator<Item = Arc<Connection>> {
@@ -309,14 +354,23 @@ pub struct Connection {
     /// The member of the last exchange.
     member: AtomicU64,
     new_messages: Notify,
-    faults: Mutex<Faults>,
+    faults: Mutex<ConnectionFaults>,
 }
 
 #[derive(Default)]
-struct Faults {
+struct ConnectionFaults {
     fates: Option<Box<dyn FnMut() -> Fate + Send>>,
     is_deaf: bool,
     pinned: Option<u64>,
+}
+
+impl ConnectionFaults {
+    fn next_fate(&mut self) -> Fate {
+        match &mut self.fates {
+            Some(fates) => fates(),
+            None => Fate::default(),
+        }
+    }
 }
 
 impl Connection {
@@ -349,67 +403,36 @@ impl Connection {
     /// Runs a transaction, which gets the id of its server and the mishap.
     fn call<T: Send + 'static>(
         &self,
-        access: Access,
+        access: CallAccess,
         transaction: impl FnOnce(&mut Tables, u64, Option<Mishap>) -> T + Send + 'static,
-    ) -> Call<'_, T> {
+    ) -> DatabaseCall<'_, T> {
         Box::pin(async move {
-            let failed = |kind| DatabaseError::new(kind, "simulated fault");
-            let (
-                Fate {
-                    there,
-                    back,
-                    mishap,
-                },
-                pinned,
-            ) = {
+            let (fate, pinned) = {
                 let mut faults = self.faults.lock();
-                (
-                    faults
-                        .fates
-                        .as_mut()
-                        .map_or_else(Fate::default, |fates| fates()),
-                    faults.pinned,
-                )
+                (faults.next_fate(), faults.pinned)
             };
-            travel(there).await;
-            if mishap == Some(Mishap::RequestLost) {
+
+            travel(fate.there).await;
+            if fate.mishap == Some(Mishap::RequestLost) {
                 return pending().await;
             }
-            let (result, confirmed) = {
-                let mut state = self.service.0.lock();
-                if let Some(kind) = state
-                    .outage
-                    .or((mishap == Some(Mishap::Refused)).then_some(ErrorKind::Unreachable))
-                {
-                    return Err(failed(kind));
-                }
-                let server = pinned
-                    .filter(|server| state.deposed.contains_key(server))
-                    .unwrap_or(state.server);
-                if mishap == Some(Mishap::Late) {
-                    state.late.push((
-                        server,
-                        Box::new(move |tables| drop(transaction(tables, server, None))),
-                    ));
-                    return Err(failed(ErrorKind::Unreachable));
-                }
-                let tables = state
-                    .tables_of(server)
-                    .ok_or_else(|| failed(ErrorKind::Unreachable))?;
-                (
-                    transaction(tables, server, mishap),
-                    (access != Access::Read).then(|| state.commit(server, access)),
-                )
-            };
-            if let Some(confirmed) = confirmed {
-                confirmed
+
+            let (result, confirmation) = self
+                .service
+                .0
+                .lock()
+                .execute(access, pinned, fate.mishap, transaction)
+                .map_err(simulated_fault)?;
+            if let Some(confirmation) = confirmation {
+                confirmation
                     .await
-                    .unwrap_or(Err(ErrorKind::Unreachable))
-                    .map_err(failed)?;
+                    .unwrap_or(Err(DatabaseErrorKind::Unreachable))
+                    .map_err(simulated_fault)?;
             }
-            travel(back).await;
-            match mishap {
-                Some(Mishap::Broken) => Err(failed(ErrorKind::Unreachable)),
+
+            travel(fate.back).await;
+            match fate.mishap {
+                Some(Mishap::Broken) => Err(simulated_fault(DatabaseErrorKind::Unreachable)),
                 Some(Mishap::ReplyLost) => pending().await,
                 _ => Ok(result),
             }
@@ -419,9 +442,13 @@ impl Connection {
     fn write<T: Send + 'static>(
         &self,
         transaction: impl FnOnce(&mut Tables) -> T + Send + 'static,
-    ) -> Call<'_, T> {
-        self.call(Access::Write, move |tables, _, _| transaction(tables))
+    ) -> DatabaseCall<'_, T> {
+        self.call(CallAccess::Write, move |tables, _, _| transaction(tables))
     }
+}
+
+fn simulated_fault(kind: DatabaseErrorKind) -> DatabaseError {
+    DatabaseError::new(kind, "simulated fault")
 }
 
 /// Waits for `time`. Yields even if that is zero, since no real call returns at once.
@@ -434,31 +461,27 @@ async fn travel(time: Duration) {
 }
 
 impl Database for Connection {
-    fn exchange(&self, mut exchange: Exchange) -> Call<'_, Response> {
+    fn exchange(&self, mut exchange: Exchange) -> DatabaseCall<'_, Response> {
         self.member.store(exchange.member, Ordering::Relaxed);
-        let notifies_peers = exchange
-            .append
-            .as_ref()
-            .is_some_and(|append| append.notifies_peers);
-        let access = if exchange.append.is_some() {
-            Access::Write
-        } else {
-            Access::Poll
+        let (access, notifies_peers) = match &exchange.append {
+            Some(append) => (CallAccess::Write, append.notifies_peers),
+            None => (CallAccess::Poll, false),
         };
+
         let call = self.call(access, move |tables, server, mishap| {
             if mishap == Some(Mishap::RowsMissed) && exchange.append.is_some() {
                 exchange.max_rows = 0;
             }
             tables.exchange(server, exchange)
         });
+
         Box::pin(async move {
             let response = call.await??;
             let state = self.service.0.lock();
-            for listener in state
-                .listeners()
-                .filter(|_| notifies_peers && response.has_appended)
-            {
-                listener.hints.send_replace(response.head.end.position);
+            if notifies_peers && response.has_appended {
+                for listener in state.listeners() {
+                    listener.hints.send_replace(response.head.end.position);
+                }
             }
             self.notify_of_messages(&state.tables);
             Ok(response)
@@ -469,17 +492,17 @@ impl Database for Connection {
         &self,
         member: u64,
         outgoing: BTreeMap<u64, Vec<u8>>,
-    ) -> Call<'_, Vec<Bytes>> {
+    ) -> DatabaseCall<'_, Vec<Bytes>> {
         Box::pin(async move {
             let incoming = self
-                .call(Access::Read, move |tables, _, _| {
+                .call(CallAccess::Read, move |tables, _, _| {
                     tables.send_and_receive(member, outgoing)
                 })
                 .await?;
             let state = self.service.0.lock();
-            state
-                .listeners()
-                .for_each(|listener| listener.notify_of_messages(&state.tables));
+            for listener in state.listeners() {
+                listener.notify_of_messages(&state.tables);
+            }
             Ok(incoming)
         })
     }
@@ -492,49 +515,49 @@ impl Database for Connection {
         self.hints.subscribe()
     }
 
-    fn forget(&self, member: u64) -> Call<'_, ()> {
+    fn forget(&self, member: u64) -> DatabaseCall<'_, ()> {
         self.write(move |tables| tables.forget(member))
     }
 
-    fn create(&self, label: Bytes) -> Call<'_, ()> {
+    fn create(&self, label: Bytes) -> DatabaseCall<'_, ()> {
         self.write(move |tables| tables.create(label))
     }
 
-    fn delete(&self) -> Call<'_, ()> {
+    fn delete(&self) -> DatabaseCall<'_, ()> {
         self.write(|tables| *tables = Tables::default())
     }
 
-    fn mark_lost(&self, label: Bytes) -> Call<'_, ()> {
+    fn mark_lost(&self, label: Bytes) -> DatabaseCall<'_, ()> {
         self.write(move |tables| tables.mark_lost(&label))
     }
 
-    fn swap_disagreements(&self, label: Bytes, old: Bytes, new: Bytes) -> Call<'_, bool> {
+    fn swap_disagreements(&self, label: Bytes, old: Bytes, new: Bytes) -> DatabaseCall<'_, bool> {
         self.write(move |tables| tables.swap_disagreements(&label, &old, new))
     }
 
-    fn reopen(&self, old: Bytes, new: Bytes, batch: Batch) -> Call<'_, bool> {
+    fn reopen(&self, old: Bytes, new: Bytes, batch: RowBatch) -> DatabaseCall<'_, bool> {
         self.write(move |tables| tables.reopen(&old, new, batch))
     }
 
-    fn start_snapshot(&self, id: u64) -> Call<'_, ()> {
+    fn start_snapshot(&self, id: u64) -> DatabaseCall<'_, ()> {
         self.write(move |tables| tables.draft = Some(id))
     }
 
-    fn write_chunk(&self, id: u64, number: u32, data: Bytes) -> Call<'_, ()> {
+    fn write_chunk(&self, id: u64, number: u32, data: Bytes) -> DatabaseCall<'_, ()> {
         self.write(move |tables| drop(tables.chunks.insert((id, number), data)))
     }
 
-    fn read_chunk(&self, id: u64, number: u32) -> Call<'_, Option<Bytes>> {
-        self.call(Access::Read, move |tables, _, _| {
+    fn read_chunk(&self, id: u64, number: u32) -> DatabaseCall<'_, Option<Bytes>> {
+        self.call(CallAccess::Read, move |tables, _, _| {
             tables.chunks.get(&(id, number)).cloned()
         })
     }
 
-    fn publish_snapshot(&self, snapshot: Snapshot) -> Call<'_, bool> {
+    fn publish_snapshot(&self, snapshot: JournalSnapshot) -> DatabaseCall<'_, bool> {
         self.write(move |tables| tables.publish_snapshot(snapshot))
     }
 
-    fn trim(&self, through: u64) -> Call<'_, bool> {
+    fn trim(&self, through: u64) -> DatabaseCall<'_, bool> {
         self.write(move |tables| tables.trim(through))
     }
 }

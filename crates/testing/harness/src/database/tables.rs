@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use stentor_journal::{
-    Batch, DatabaseError, ErrorKind, Exchange, Head, Heartbeat, Response, Row, Snapshot,
+    DatabaseError, DatabaseErrorKind, Exchange, Head, Heartbeat, JournalSnapshot, Response, Row,
+    RowBatch,
 };
 
 /// Maximum number of rows that one call deletes. It is small, so that tests need several calls.
@@ -41,41 +42,34 @@ impl Tables {
             lists_members,
         } = exchange;
         let Some(Head { is_lost, .. }) = self.head else {
-            return Err(DatabaseError::new(ErrorKind::Missing, "no head"));
+            return Err(DatabaseError::new(DatabaseErrorKind::Missing, "no head"));
         };
+
         let stored = self.heartbeats.get(&member).map(|(sequence, _)| *sequence);
         if stored.is_some_and(|stored| stored >= sequence) {
             return Err(DatabaseError::new(
-                ErrorKind::Other,
+                DatabaseErrorKind::Other,
                 "a later exchange has overtaken this one",
             ));
         }
         self.heartbeats.insert(member, (sequence, status));
-        let mut bytes = 0;
-        let fits = |row: &&Row| {
-            let before = bytes;
-            bytes += row.data.len();
-            before < max_bytes as usize
+
+        let rows = self.rows_after(after, max_rows as usize, max_bytes as usize);
+
+        let is_next_in_sequence = stored.is_some_and(|stored| stored + 1 == sequence);
+        let has_appended = match append {
+            Some(append) if is_next_in_sequence && !is_lost && append.server == server => {
+                self.append(append.batch);
+                true
+            }
+            _ => false,
         };
-        let later = self
-            .rows
-            .range(after.saturating_add(1)..)
-            .map(|(_, row)| row);
-        let rows = later
-            .take(max_rows as usize)
-            .take_while(fits)
-            .cloned()
-            .collect();
-        let may_append = stored.is_some_and(|stored| stored + 1 == sequence) && !is_lost;
-        let append = append.filter(|append| may_append && append.server == server);
-        let has_appended = append.map(|append| self.append(append.batch)).is_some();
-        let heartbeats = self.heartbeats.iter().filter(|_| lists_members);
-        let heartbeats = heartbeats
-            .map(|(member, (_, status))| Heartbeat {
-                member: *member,
-                status: status.clone(),
-            })
-            .collect();
+
+        let heartbeats = if lists_members {
+            self.list_heartbeats()
+        } else {
+            Vec::new()
+        };
         Ok(Response {
             server,
             head: self.head.clone().unwrap_or_default(),
@@ -85,7 +79,31 @@ impl Tables {
         })
     }
 
-    fn append(&mut self, batch: Batch) {
+    /// Returns the rows after a position. The last one may take their size beyond `max_bytes`.
+    fn rows_after(&self, position: u64, max_rows: usize, max_bytes: usize) -> Vec<Row> {
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        for (_, row) in self.rows.range(position.saturating_add(1)..).take(max_rows) {
+            if bytes >= max_bytes {
+                break;
+            }
+            bytes += row.data.len();
+            rows.push(row.clone());
+        }
+        rows
+    }
+
+    fn list_heartbeats(&self) -> Vec<Heartbeat> {
+        self.heartbeats
+            .iter()
+            .map(|(&member, (_, status))| Heartbeat {
+                member,
+                status: status.clone(),
+            })
+            .collect()
+    }
+
+    fn append(&mut self, batch: RowBatch) {
         if let Some(head) = &mut self.head {
             head.end = head.end.next(batch.digest);
             self.rows.insert(
@@ -148,7 +166,7 @@ impl Tables {
         }
     }
 
-    pub(super) fn reopen(&mut self, old: &Bytes, new: Bytes, batch: Batch) -> bool {
+    pub(super) fn reopen(&mut self, old: &Bytes, new: Bytes, batch: RowBatch) -> bool {
         let Some(head) = self.head.as_mut().filter(|head| head.label == old) else {
             return false;
         };
@@ -160,24 +178,22 @@ impl Tables {
     }
 
     /// Publishes the draft, and returns whether it did.
-    pub fn publish_snapshot(&mut self, snapshot: Snapshot) -> bool {
+    pub fn publish_snapshot(&mut self, snapshot: JournalSnapshot) -> bool {
         let Some(head) = &mut self.head else {
             return false;
         };
-        let Snapshot {
+        let JournalSnapshot {
             id, place, chunks, ..
         } = snapshot;
-        let is_valid = self.draft == Some(id)
-            && self.chunks.range((id, 0)..=(id, u32::MAX)).count() == chunks as usize
-            && (head.end == place
-                || self
-                    .rows
-                    .get(&place.position)
-                    .is_some_and(|row| row.place == place))
-            && head
-                .snapshot
-                .as_ref()
-                .is_none_or(|old| old.place.position < place.position);
+
+        let stored_chunks = self.chunks.range((id, 0)..=(id, u32::MAX)).count();
+        let is_complete = self.draft == Some(id) && stored_chunks == chunks as usize;
+        let row = self.rows.get(&place.position);
+        let is_of_this_journal = head.end == place || row.is_some_and(|row| row.place == place);
+        let published = head.snapshot.as_ref();
+        let is_newest = published.is_none_or(|old| old.place.position < place.position);
+
+        let is_valid = is_complete && is_of_this_journal && is_newest;
         if is_valid {
             head.snapshot = Some(snapshot);
         }

@@ -3,7 +3,7 @@
 use std::io;
 use std::ops::Range;
 
-use super::{Content, END_MARKER, FaultyDisk, SECTOR, Sector, log};
+use super::{END_MARKER, FaultyDisk, FileContent, SECTOR, Sector, log};
 
 /// Probability that a partially lost sector is torn within the sector: one in this many.
 const TORN_INSIDE: u64 = 8;
@@ -21,10 +21,11 @@ impl FaultyDisk {
         }
         state.names = state.durable_names.clone();
         state.drop_unnamed();
-        state
-            .files
-            .values_mut()
-            .for_each(|content| content.crash(random));
+
+        for content in state.files.values_mut() {
+            content.crash(random);
+        }
+
         state.write_faults.0.clear();
         state.sync_faults.0.clear();
     }
@@ -67,7 +68,7 @@ impl FaultyDisk {
         self.state.lock().is_unreadable = is_unreadable;
     }
 
-    /// Supports [`log::File::write_through`] from now on, like a disk that is written without the page cache.
+    /// Supports [`log::LogDiskFile::write_through`] from now on, like a disk that is written without the page cache.
     pub fn allow_direct_writes(&self) {
         self.state.lock().is_direct = true;
     }
@@ -115,19 +116,20 @@ impl FaultyDisk {
         self.state.lock().put(name, bytes);
     }
 
-    /// Replaces the log's directory with that of another disk, such as an older [copy](FaultyDisk::copy). Keeps the note.
+    /// Replaces the log's directory with that of another disk, such as an older [copy](FaultyDisk::copy). Keeps the end marker.
     pub fn replace_directory(&self, other: &FaultyDisk) {
         let other = other.copy();
-        let names = |disk: &FaultyDisk| log::Disk::list(disk).unwrap_or_default();
+
         self.state.lock().unsynced.clear();
-        for name in names(self) {
+        for name in log::LogDisk::list(self).unwrap_or_default() {
             self.delete(&name);
         }
         self.state
             .lock()
             .durable_names
             .retain(|name, _| name == END_MARKER);
-        for name in names(&other) {
+
+        for name in log::LogDisk::list(&other).unwrap_or_default() {
             self.put(&name, other.contents(&name).unwrap_or_default());
         }
     }
@@ -154,7 +156,7 @@ impl FaultyDisk {
     }
 }
 
-impl Content {
+impl FileContent {
     fn crash(&mut self, random: &mut dyn FnMut() -> u64) {
         let lost = std::mem::take(&mut self.lost).into_iter();
         for (number, mut versions) in lost.chain(std::mem::take(&mut self.unsynced)) {
@@ -190,10 +192,10 @@ fn below(random: &mut dyn FnMut() -> u64, end: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::log::Disk as _;
+    use super::log::LogDisk as _;
     use super::*;
 
-    fn read(file: &dyn log::File) -> Vec<u8> {
+    fn read(file: &dyn log::LogDiskFile) -> Vec<u8> {
         let mut bytes = vec![0; file.bytes().unwrap() as usize];
         file.read(&mut bytes, 0).unwrap();
         bytes
@@ -215,30 +217,31 @@ mod tests {
         let mut kept = 0;
         let mut lost = 0;
         let mut torn = 0;
+
         for _ in 0..200 {
             let disk = FaultyDisk::new();
             let file = disk.create("a").unwrap();
             file.write(&[1; 4 * SECTOR], 0).unwrap();
             file.sync().unwrap();
             disk.sync().unwrap();
+
             file.write(&[2; 2 * SECTOR], SECTOR as u64).unwrap();
             disk.crash(&mut random);
+
             let bytes = read(&*disk.open("a").unwrap());
             assert!(
                 bytes.len() == 4 * SECTOR
                     && bytes[..SECTOR] == [1; SECTOR]
                     && bytes[3 * SECTOR..] == [1; SECTOR]
             );
-            match bytes[SECTOR..3 * SECTOR]
-                .iter()
-                .filter(|byte| **byte == 2)
-                .count()
-            {
+            let overwritten = &bytes[SECTOR..3 * SECTOR];
+            match overwritten.iter().filter(|byte| **byte == 2).count() {
                 0 => lost += 1,
                 n if n == 2 * SECTOR => kept += 1,
                 _ => torn += 1,
             }
         }
+
         assert!(kept > 10 && lost > 10 && torn > 10, "{kept} {lost} {torn}");
     }
 
@@ -258,31 +261,37 @@ mod tests {
         assert_eq!(seen.len(), 4, "{seen:?}");
     }
 
+    /// Fails the sync of a write, repeats the write this often, and syncs. Returns whether a crash then loses the data.
+    fn is_lost_after_failed_sync(seed: u64, rewrites: usize) -> bool {
+        let disk = FaultyDisk::new();
+        let file = disk.create("a").unwrap();
+        file.write(&[0; SECTOR], 0).unwrap();
+        file.sync().unwrap();
+        disk.sync().unwrap();
+
+        disk.fail_sync(0, io::ErrorKind::Other);
+        file.write(&[7; SECTOR], 0).unwrap();
+        file.sync().unwrap_err();
+
+        for _ in 0..rewrites {
+            file.write(&[7; SECTOR], 0).unwrap();
+        }
+        file.sync().unwrap();
+        assert_eq!(read(&*file), [7; SECTOR]);
+
+        disk.crash(&mut || seed);
+        read(&*disk.open("a").unwrap()) != [7; SECTOR]
+    }
+
     #[test]
     fn data_of_a_failed_sync_must_be_rewritten() {
-        let outcome = |again: bool| {
-            let mut lost = false;
-            for seed in 0..20 {
-                let mut random = move || seed;
-                let disk = FaultyDisk::new();
-                let file = disk.create("a").unwrap();
-                file.write(&[0; SECTOR], 0).unwrap();
-                file.sync().unwrap();
-                disk.sync().unwrap();
-                disk.fail_sync(0, io::ErrorKind::Other);
-                file.write(&[7; SECTOR], 0).unwrap();
-                file.sync().unwrap_err();
-                if again {
-                    file.write(&[7; SECTOR], 0).unwrap();
-                }
-                file.sync().unwrap();
-                assert_eq!(read(&*file), [7; SECTOR]);
-                disk.crash(&mut random);
-                lost |= read(&*disk.open("a").unwrap()) != [7; SECTOR];
-            }
-            lost
-        };
-        assert!(outcome(false) && !outcome(true));
+        let [without_rewrite, with_rewrite] = [0, 1].map(|rewrites| {
+            (0..20)
+                .filter(|&seed| is_lost_after_failed_sync(seed, rewrites))
+                .count()
+        });
+        assert!(without_rewrite > 0);
+        assert_eq!(with_rewrite, 0);
     }
 
     #[test]

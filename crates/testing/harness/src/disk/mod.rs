@@ -21,8 +21,8 @@ use stentor_raft::log::{self, END_MARKER, memory};
 const SECTOR: usize = 512;
 /// Size in bytes of the blocks of a direct write.
 const BLOCK: usize = 4 << 10;
-/// Maximum number of earlier versions of the note that are kept, since it is rarely synced.
-const NOTE_VERSIONS: usize = 8;
+/// Maximum number of earlier versions of the end marker that are kept, since it is rarely synced.
+const END_MARKER_VERSIONS: usize = 8;
 
 type Sector = [u8; SECTOR];
 
@@ -34,15 +34,15 @@ pub struct FaultyDisk {
 
 #[derive(Debug, Default)]
 struct FileSystem {
-    files: BTreeMap<u64, Content>,
+    files: BTreeMap<u64, FileContent>,
     next_file: u64,
     /// Current names.
     names: BTreeMap<String, u64>,
     /// Names after a crash, without any of the changes below.
     durable_names: BTreeMap<String, u64>,
-    unsynced: Vec<Change>,
-    write_faults: Faults,
-    sync_faults: Faults,
+    unsynced: Vec<DirectoryChange>,
+    write_faults: PlannedFailures,
+    sync_faults: PlannedFailures,
     capacity: Option<u64>,
     is_full: bool,
     is_unreadable: bool,
@@ -55,18 +55,18 @@ struct FileSystem {
 
 /// A change of the directory.
 #[derive(Clone, Debug)]
-enum Change {
+enum DirectoryChange {
     Create(String, u64),
     Rename(String, String),
     Remove(String),
 }
 
-impl Change {
+impl DirectoryChange {
     fn apply(&self, names: &mut BTreeMap<String, u64>) {
         match self {
-            Change::Create(name, file) => drop(names.insert(name.clone(), *file)),
-            Change::Remove(name) => drop(names.remove(name)),
-            Change::Rename(from, to) => {
+            DirectoryChange::Create(name, file) => drop(names.insert(name.clone(), *file)),
+            DirectoryChange::Remove(name) => drop(names.remove(name)),
+            DirectoryChange::Rename(from, to) => {
                 if let Some(file) = names.remove(from) {
                     names.insert(to.clone(), file);
                 }
@@ -77,7 +77,7 @@ impl Change {
 
 /// Content of a file, and what may remain of it after a crash.
 #[derive(Debug, Default)]
-struct Content {
+struct FileContent {
     /// Current content.
     bytes: Vec<u8>,
     /// Earlier versions of each sector since the last sync, oldest first. The oldest version is durable.
@@ -88,7 +88,14 @@ struct Content {
     lengths: Vec<usize>,
 }
 
-impl Content {
+impl FileContent {
+    fn durable(bytes: Vec<u8>) -> FileContent {
+        FileContent {
+            bytes,
+            ..FileContent::default()
+        }
+    }
+
     fn sector(&self, number: usize) -> Sector {
         let mut sector = [0; SECTOR];
         let there = self.bytes.get(number * SECTOR..).unwrap_or_default();
@@ -104,11 +111,13 @@ impl Content {
         let before: Vec<(usize, Sector)> = numbers
             .map(|number| (number, self.sector(number)))
             .collect();
+
         if end > self.bytes.len() {
             self.lengths.push(self.bytes.len());
             self.bytes.resize(end, 0);
         }
         self.bytes[offset..end].copy_from_slice(bytes);
+
         for (number, old) in before {
             if let Some(versions) = self.lost.remove(&number) {
                 self.unsynced.entry(number).or_insert(versions).push(old);
@@ -139,9 +148,9 @@ impl Content {
 
 /// Planned failures: number of successful operations before each, and its kind.
 #[derive(Debug, Default)]
-struct Faults(VecDeque<(u64, ErrorKind)>);
+struct PlannedFailures(VecDeque<(u64, ErrorKind)>);
 
-impl Faults {
+impl PlannedFailures {
     fn next(&mut self) -> io::Result<()> {
         match self.0.front_mut() {
             Some((0, kind)) => {
@@ -164,7 +173,7 @@ impl FaultyDisk {
         FaultyDisk::default()
     }
 
-    /// Removes all files, including the note.
+    /// Removes all files, including the end marker.
     pub fn clear(&self) {
         let state = &mut *self.state.lock();
         state.unsynced.clear();
@@ -172,26 +181,19 @@ impl FaultyDisk {
         state.durable_names.clear();
     }
 
-    /// Creates another disk with the same files and the same note, all durable.
+    /// Creates another disk with the same files and the same end marker, all durable.
     pub fn copy(&self) -> FaultyDisk {
         let state = self.state.lock();
-        let files = state.files.iter();
-        let copied = files.map(|(file, content)| {
-            (
-                *file,
-                Content {
-                    bytes: content.bytes.clone(),
-                    ..Content::default()
-                },
-            )
-        });
-        let files = copied.collect();
-        let names = state.names.clone();
+        let files = state
+            .files
+            .iter()
+            .map(|(&file, content)| (file, FileContent::durable(content.bytes.clone())));
+
         let copy = FileSystem {
-            files,
+            files: files.collect(),
             next_file: state.next_file,
-            durable_names: names.clone(),
-            names,
+            names: state.names.clone(),
+            durable_names: state.names.clone(),
             ..FileSystem::default()
         };
         FaultyDisk {
@@ -199,7 +201,7 @@ impl FaultyDisk {
         }
     }
 
-    fn handle(&self, state: &FileSystem, name: &str) -> io::Result<Arc<dyn log::File>> {
+    fn handle(&self, state: &FileSystem, name: &str) -> io::Result<Arc<dyn log::LogDiskFile>> {
         let file = *state.names.get(name).ok_or(ErrorKind::NotFound)?;
         Ok(Arc::new(File {
             state: self.state.clone(),
@@ -211,8 +213,8 @@ impl FaultyDisk {
 }
 
 impl FileSystem {
-    fn change(&mut self, change: Change) -> io::Result<()> {
-        if self.is_full && matches!(change, Change::Create(..)) {
+    fn change(&mut self, change: DirectoryChange) -> io::Result<()> {
+        if self.is_full && matches!(change, DirectoryChange::Create(..)) {
             return Err(ErrorKind::StorageFull.into());
         }
         self.write_faults.next()?;
@@ -222,13 +224,8 @@ impl FileSystem {
     }
 
     fn put(&mut self, name: &str, bytes: Vec<u8>) {
-        self.files.insert(
-            self.next_file,
-            Content {
-                bytes,
-                ..Content::default()
-            },
-        );
+        self.files
+            .insert(self.next_file, FileContent::durable(bytes));
         self.names.insert(name.to_owned(), self.next_file);
         self.durable_names.insert(name.to_owned(), self.next_file);
         self.next_file += 1;
@@ -239,20 +236,19 @@ impl FileSystem {
             .retain(|file, _| self.names.values().any(|named| named == file));
     }
 
-    fn content(&mut self, file: u64) -> io::Result<&mut Content> {
+    fn content(&mut self, file: u64) -> io::Result<&mut FileContent> {
         self.files.get_mut(&file).ok_or(ErrorKind::NotFound.into())
     }
 
     /// Returns whether a file can grow to a length.
     fn has_room(&self, file: u64, end: usize) -> bool {
-        let length = |content: &Content| content.bytes.len();
         let others = self
             .names
             .iter()
             .filter(|(name, other)| *name != END_MARKER && **other != file);
         let used: usize = others
             .filter_map(|(_, other)| self.files.get(other))
-            .map(length)
+            .map(|content| content.bytes.len())
             .sum();
         let grows = self
             .files
@@ -268,7 +264,7 @@ impl memory::Clear for FaultyDisk {
     }
 }
 
-impl log::Disk for FaultyDisk {
+impl log::LogDisk for FaultyDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         Ok(self
             .state
@@ -280,19 +276,19 @@ impl log::Disk for FaultyDisk {
             .collect())
     }
 
-    fn open(&self, name: &str) -> io::Result<Arc<dyn log::File>> {
+    fn open(&self, name: &str) -> io::Result<Arc<dyn log::LogDiskFile>> {
         self.handle(&self.state.lock(), name)
     }
 
-    fn create(&self, name: &str) -> io::Result<Arc<dyn log::File>> {
+    fn create(&self, name: &str) -> io::Result<Arc<dyn log::LogDiskFile>> {
         let state = &mut *self.state.lock();
         if state.names.contains_key(name) {
             return Err(ErrorKind::AlreadyExists.into());
         }
         let file = state.next_file;
-        state.change(Change::Create(name.to_owned(), file))?;
+        state.change(DirectoryChange::Create(name.to_owned(), file))?;
         state.next_file += 1;
-        state.files.insert(file, Content::default());
+        state.files.insert(file, FileContent::default());
         self.handle(state, name)
     }
 
@@ -304,7 +300,7 @@ impl log::Disk for FaultyDisk {
         if state.names.contains_key(to) {
             return Err(ErrorKind::AlreadyExists.into());
         }
-        state.change(Change::Rename(from.to_owned(), to.to_owned()))
+        state.change(DirectoryChange::Rename(from.to_owned(), to.to_owned()))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -312,7 +308,7 @@ impl log::Disk for FaultyDisk {
         if !state.names.contains_key(name) {
             return Err(ErrorKind::NotFound.into());
         }
-        state.change(Change::Remove(name.to_owned()))
+        state.change(DirectoryChange::Remove(name.to_owned()))
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -325,11 +321,11 @@ impl log::Disk for FaultyDisk {
         Ok(())
     }
 
-    fn open_end_marker(&self) -> io::Result<Arc<dyn log::File>> {
+    fn open_end_marker(&self) -> io::Result<Arc<dyn log::LogDiskFile>> {
         self.open(END_MARKER)
     }
 
-    fn create_end_marker(&self) -> io::Result<Arc<dyn log::File>> {
+    fn create_end_marker(&self) -> io::Result<Arc<dyn log::LogDiskFile>> {
         if self.open_end_marker().is_ok() {
             return Err(ErrorKind::AlreadyExists.into());
         }
@@ -361,34 +357,37 @@ impl File {
     fn write_units(&self, bytes: &[u8], offset: u64, unit: usize) -> io::Result<()> {
         let state = &mut *self.for_writing()?;
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
+
         if self.is_end_marker {
             let content = state.content(self.file)?;
             content.write(bytes, offset);
-            for versions in content
-                .unsynced
-                .values_mut()
-                .filter(|versions| versions.len() > NOTE_VERSIONS)
-            {
-                versions.remove(1);
+            for versions in content.unsynced.values_mut() {
+                if versions.len() > END_MARKER_VERSIONS {
+                    // The first version stays, since it is the durable one.
+                    versions.remove(1);
+                }
             }
             return Ok(());
         }
+
         if state.is_full || !state.has_room(self.file, offset + bytes.len()) {
             return Err(ErrorKind::StorageFull.into());
         }
-        let fault = state.write_faults.next().err();
+
+        let result = state.write_faults.next();
         let half = offset + bytes.len() / 2;
-        let written = match &fault {
-            None => bytes,
-            Some(_) => &bytes[..(half - half % unit).saturating_sub(offset)],
+        let written = match result {
+            Ok(()) => bytes,
+            Err(_) => &bytes[..(half - half % unit).saturating_sub(offset)],
         };
+
         state.content(self.file)?.write(written, offset);
         state.writes += 1;
-        fault.map_or(Ok(()), Err)
+        result
     }
 }
 
-impl log::File for File {
+impl log::LogDiskFile for File {
     fn bytes(&self) -> io::Result<u64> {
         Ok(self.state.lock().content(self.file)?.bytes.len() as u64)
     }

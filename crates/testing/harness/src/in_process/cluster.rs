@@ -14,7 +14,7 @@ use stentor_node::{Damage, Dialer, Environment, InitialCheckError, PeerIo, Recei
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::{MemberAddRequest, RangeRequest, RangeResponse};
 use stentor_server::member::Member;
-use stentor_server::ops::metrics::Metrics;
+use stentor_server::ops::metrics::MemberMetrics;
 use stentor_transport::MemoryPort;
 use tokio::io::DuplexStream;
 use tokio::time::{Instant, sleep, timeout};
@@ -52,13 +52,13 @@ pub struct TestCluster {
     flags: Vec<String>,
     started: Instant,
     peer_ports: Arc<Mutex<BTreeMap<usize, MemoryPort>>>,
-    hosts: BTreeMap<usize, Host>,
-    running: BTreeMap<usize, Running>,
+    hosts: BTreeMap<usize, MemberHost>,
+    running: BTreeMap<usize, RunningTestMember>,
 }
 
 /// What outlives a member.
 #[derive(Clone, Default)]
-struct Host {
+struct MemberHost {
     disks: Disks,
     stall: Stall,
     sync_time: Arc<Mutex<Duration>>,
@@ -67,14 +67,33 @@ struct Host {
     damage: Option<Damage>,
 }
 
-struct Running {
+struct RunningTestMember {
     server: TestMember,
     /// Engine of the store.
     engine: Arc<dyn Engine>,
 }
 
+/// The value of `--initial-cluster-state`.
+#[derive(Clone, Copy)]
+enum InitialState {
+    New,
+    Existing,
+}
+
 fn url(number: usize) -> String {
     format!("http://m{number}:{number}")
+}
+
+/// Lets `stall` block the syncs of the log, and replaces the storage for received stores if one is given.
+fn adapt_storage(storage: Storage, stall: &Stall, received: Option<Arc<dyn Received>>) -> Storage {
+    Storage {
+        log: Arc::new(StallingDisk {
+            disk: storage.log,
+            stall: stall.clone(),
+        }),
+        received: received.unwrap_or(storage.received),
+        ..storage
+    }
 }
 
 impl TestCluster {
@@ -97,52 +116,57 @@ impl TestCluster {
         members: usize,
         flags: &[&str],
     ) -> BoxFuture<'static, TestCluster> {
-        let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-        let (network, supported_versions, peer_ports, hosts, running) = Default::default();
         let mut cluster = TestCluster {
-            network,
+            network: Network::default(),
             received: None,
-            supported_versions,
+            supported_versions: BTreeMap::new(),
             is_in_memory: false,
             database,
             runs: 0,
-            flags,
+            flags: flags.iter().map(ToString::to_string).collect(),
             started: Instant::now(),
-            peer_ports,
-            hosts,
-            running,
+            peer_ports: Arc::default(),
+            hosts: BTreeMap::new(),
+            running: BTreeMap::new(),
         };
+
         Box::pin(async move {
             let all: Vec<_> = (1..=members).collect();
             for number in 1..=members {
-                cluster.run(number, &all, false).await.unwrap();
+                cluster.run(number, &all, InitialState::New).await.unwrap();
             }
             cluster.until_leader(&all).await;
             cluster
         })
     }
 
-    fn setup(&self, number: usize, members: &[usize], joins: bool) -> Setup {
+    fn flags_of(&self, number: usize, members: &[usize], state: InitialState) -> Vec<String> {
         let all: Vec<_> = members
             .iter()
             .map(|member| format!("m{member}={}", url(*member)))
             .collect();
-        let own = [
+        let state = match state {
+            InitialState::New => "new",
+            InitialState::Existing => "existing",
+        };
+
+        let mut flags = vec![
             format!("--name=m{number}"),
             format!("--initial-cluster={}", all.join(",")),
             format!("--advertise-client-urls=http://client{number}:1"),
-            format!(
-                "--initial-cluster-state={}",
-                if joins { "existing" } else { "new" }
-            ),
+            format!("--initial-cluster-state={state}"),
         ];
-        let flags = own
-            .iter()
-            .map(String::as_str)
-            .chain(TIMES)
-            .chain(self.flags.iter().map(String::as_str));
-        let mut setup = Setup::on_disks(self.disks(number).clone(), &flags.collect::<Vec<_>>())
-            .with_seed(number as u64);
+        flags.extend(TIMES.map(String::from));
+        flags.extend_from_slice(&self.flags);
+        flags
+    }
+
+    fn setup(&self, number: usize, members: &[usize], state: InitialState) -> Setup {
+        let flags = self.flags_of(number, members, state);
+        let flags: Vec<_> = flags.iter().map(String::as_str).collect();
+        let mut setup =
+            Setup::on_disks(self.disks(number).clone(), &flags).with_seed(number as u64);
+
         setup.config.node.is_in_memory |= self.is_in_memory;
         if let Some(version) = self.supported_versions.get(&number) {
             setup.config.node.supported_version = *version;
@@ -152,6 +176,7 @@ impl TestCluster {
             // Each run needs an id of its own.
             setup = setup.with_seed(self.runs);
         }
+
         setup.clock_started = self.started;
         setup.with_clock_offset(self.hosts[&number].clock_offset_ms.clone())
     }
@@ -161,9 +186,9 @@ impl TestCluster {
         &mut self,
         number: usize,
         members: &[usize],
-        joins: bool,
+        state: InitialState,
     ) -> Result<(), InitialCheckError> {
-        let Host {
+        let MemberHost {
             disks,
             stall,
             sync_time,
@@ -171,31 +196,26 @@ impl TestCluster {
             ..
         } = self.hosts.entry(number).or_default().clone();
         self.runs += 1;
-        let setup = self.setup(number, members, joins);
+
+        let mut setup = self.setup(number, members, state);
         let received = self.received.take();
-        let setup = if received.is_some() {
-            setup.on_threads()
-        } else {
-            setup
-        };
+        if received.is_some() {
+            setup = setup.on_threads();
+        }
         let environment = Environment {
             dialer: self.dialer(number),
             log_write_delay: Arc::new(move || *sync_time.lock()),
             ..setup.environment()
         };
-        let adapt = |storage: Storage| Storage {
-            log: Arc::new(StallingDisk {
-                disk: storage.log,
-                stall: stall.clone(),
-            }),
-            received: received.clone().unwrap_or(storage.received),
-            ..storage
-        };
-        let member = Member::start(&disks, &setup.config, environment, damage, &adapt)
-            .await
-            .unwrap();
+
+        let member = Member::start(&disks, &setup.config, environment, damage, &|storage| {
+            adapt_storage(storage, &stall, received.clone())
+        })
+        .await
+        .unwrap();
         self.hosts.entry(number).or_default().damage = None;
         let engine = member.node.store().engine();
+
         if let Err(error) = member.node.check_against_others().await {
             member.abort().await;
             disks.close();
@@ -207,14 +227,11 @@ impl TestCluster {
                 .unwrap()
                 .unwrap();
         }
+
         member.serve_peers(self.peer_ports.lock().entry(number).or_default().listen());
-        self.running.insert(
-            number,
-            Running {
-                server: setup.serve(member).await,
-                engine,
-            },
-        );
+        let server = setup.serve(member).await;
+        self.running
+            .insert(number, RunningTestMember { server, engine });
         Ok(())
     }
 
@@ -250,14 +267,17 @@ impl TestCluster {
 
     /// Opens the links to a member, with a limit of bytes per second for each connection.
     pub fn throttle(&self, to: usize, rate: u32) {
-        self.others(to)
-            .into_iter()
-            .for_each(|from| self.network.link(from, to).set(Mode::Throttled(rate)));
+        for from in self.others(to) {
+            self.network.link(from, to).set(Mode::Throttled(rate));
+        }
     }
 
     /// Returns whether the other members allow this one to start as a new member.
     pub async fn may_start_as_new(&self, number: usize) -> bool {
-        let settings = self.setup(number, &self.members(), false).config.node;
+        let settings = self
+            .setup(number, &self.members(), InitialState::New)
+            .config
+            .node;
         stentor_node::ensure_new(&settings, &self.dialer(number))
             .await
             .is_ok()
@@ -296,7 +316,9 @@ impl TestCluster {
             .copied()
             .chain([number])
             .collect();
-        self.run(number, &members, true).await.unwrap();
+        self.run(number, &members, InitialState::Existing)
+            .await
+            .unwrap();
         number
     }
 
@@ -306,7 +328,7 @@ impl TestCluster {
 
     /// Like [`Cluster::stop`], which can't fail here.
     pub async fn stop(&mut self, number: usize) {
-        let Running { server, .. } = self.running.remove(&number).unwrap();
+        let RunningTestMember { server, .. } = self.running.remove(&number).unwrap();
         server.node.leadership.hand_over(HAND_OVER_TIME).await;
         server.member.stop().await;
         self.disks(number).close();
@@ -331,7 +353,7 @@ impl TestCluster {
 
     /// Like [`TestCluster::restart`], for a member that may refuse to serve its data.
     pub async fn try_restart(&mut self, number: usize) -> Result<(), InitialCheckError> {
-        self.run(number, &self.members(), false).await
+        self.run(number, &self.members(), InitialState::New).await
     }
 
     /// Waits until a running member has reported damage, and stops it. Its next start repairs it, as in the server
@@ -384,7 +406,7 @@ impl TestCluster {
     }
 
     /// Returns the metrics of a running member.
-    pub fn metrics(&self, number: usize) -> &Metrics {
+    pub fn metrics(&self, number: usize) -> &MemberMetrics {
         &self.running[&number].server.metrics
     }
 
@@ -428,25 +450,31 @@ impl TestCluster {
 
     /// Like [`Cluster::leader`], but makes no calls, and notices a leader within a millisecond.
     pub async fn until_leader(&self, members: &[usize]) -> usize {
-        let leader = || {
-            let leaders: Vec<_> = members
-                .iter()
-                .map(|number| self.member(*number).node.leadership.leader())
-                .collect();
-            let one = members
-                .iter()
-                .copied()
-                .find(|number| leaders[0] == Some(self.id(*number)));
-            one.filter(|_| leaders.iter().all(|leader| *leader == leaders[0]))
-        };
-        until(|| leader().is_some()).await;
-        leader().unwrap()
+        until(|| self.agreed_leader(members).is_some()).await;
+        self.agreed_leader(members).unwrap()
+    }
+
+    /// Returns the member that all of these members take for the leader, if it is among them.
+    fn agreed_leader(&self, members: &[usize]) -> Option<usize> {
+        let leaders: Vec<_> = members
+            .iter()
+            .map(|number| self.member(*number).node.leadership.leader())
+            .collect();
+        if leaders.iter().any(|leader| *leader != leaders[0]) {
+            return None;
+        }
+
+        members
+            .iter()
+            .copied()
+            .find(|number| leaders[0] == Some(self.id(*number)))
     }
 
     /// Waits until a member has applied everything that another one has.
     pub async fn until_caught_up(&self, number: usize, with: usize) {
-        let applied = |number| self.member(number).node.view().applied();
-        until(|| applied(number) >= applied(with)).await;
+        let behind = &self.member(number).node;
+        let ahead = &self.member(with).node;
+        until(|| behind.view().applied() >= ahead.view().applied()).await;
     }
 
     /// Returns a client of a member's Cluster service.

@@ -81,13 +81,12 @@ impl Setup {
     pub fn environment(&self) -> Environment {
         let start = self.clock_started;
         let offset = self.clock_offset_ms.clone();
-        let wall = move || {
-            (1_700_000_000_000
-                + start.elapsed().as_millis() as i64
-                + offset.load(Ordering::Relaxed)) as u64
-        };
+
         Environment {
-            wall_unix_ms: Arc::new(wall),
+            wall_unix_ms: Arc::new(move || {
+                let elapsed_ms = start.elapsed().as_millis() as i64;
+                (1_700_000_000_000 + elapsed_ms + offset.load(Ordering::Relaxed)) as u64
+            }),
             random: Arc::new(random(self.seed)),
             workers: self.workers,
             ..Environment::system()

@@ -65,11 +65,13 @@ pub fn corrupt(engine: &dyn Engine, revision: i64) -> bool {
     let Some(stored) = engine.get(Family::History, &id.to_bytes()).unwrap() else {
         return false;
     };
+
     let record = Record::decode(id, stored).unwrap();
     let pair = KeyValue {
         value: "corrupt".into(),
         ..record.pair().unwrap()
     };
+
     let mut batch = Batch::default();
     let other = Record::put(id, record.time_unix_ms, record.previous, &pair);
     batch.put(Family::History, id.to_bytes(), other.encode());

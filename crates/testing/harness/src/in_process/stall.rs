@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, Condvar, Mutex};
 
-use stentor_raft::log::{Disk, File};
+use stentor_raft::log::{LogDisk, LogDiskFile};
 
 use super::TIMEOUT;
 
@@ -44,12 +44,12 @@ impl Stall {
 
 #[derive(Debug)]
 pub(super) struct StallingDisk {
-    pub(super) disk: Arc<dyn Disk>,
+    pub(super) disk: Arc<dyn LogDisk>,
     pub(super) stall: Stall,
 }
 
 impl StallingDisk {
-    fn stalling(&self, file: Arc<dyn File>) -> Arc<dyn File> {
+    fn stalling(&self, file: Arc<dyn LogDiskFile>) -> Arc<dyn LogDiskFile> {
         Arc::new(StallingFile {
             file,
             stall: self.stall.clone(),
@@ -57,16 +57,16 @@ impl StallingDisk {
     }
 }
 
-impl Disk for StallingDisk {
+impl LogDisk for StallingDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         self.disk.list()
     }
 
-    fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
+    fn open(&self, name: &str) -> io::Result<Arc<dyn LogDiskFile>> {
         self.disk.open(name).map(|file| self.stalling(file))
     }
 
-    fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
+    fn create(&self, name: &str) -> io::Result<Arc<dyn LogDiskFile>> {
         self.disk.create(name).map(|file| self.stalling(file))
     }
 
@@ -83,22 +83,22 @@ impl Disk for StallingDisk {
         self.disk.sync()
     }
 
-    fn open_end_marker(&self) -> io::Result<Arc<dyn File>> {
+    fn open_end_marker(&self) -> io::Result<Arc<dyn LogDiskFile>> {
         self.disk.open_end_marker()
     }
 
-    fn create_end_marker(&self) -> io::Result<Arc<dyn File>> {
+    fn create_end_marker(&self) -> io::Result<Arc<dyn LogDiskFile>> {
         self.disk.create_end_marker()
     }
 }
 
 #[derive(Debug)]
 struct StallingFile {
-    file: Arc<dyn File>,
+    file: Arc<dyn LogDiskFile>,
     stall: Stall,
 }
 
-impl File for StallingFile {
+impl LogDiskFile for StallingFile {
     fn bytes(&self) -> io::Result<u64> {
         self.file.bytes()
     }

@@ -5,6 +5,7 @@ mod proxy;
 mod sockets;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -43,18 +44,18 @@ impl Network {
 
     /// Sets whether the others can reach `one`. The opposite direction is not affected.
     pub fn set_receives(&self, one: usize, others: &[usize], receives: bool) {
-        others.iter().for_each(|other| {
-            self.link(*other, one)
-                .set(if receives { Mode::Open } else { Mode::Down })
-        });
+        let mode = if receives { Mode::Open } else { Mode::Down };
+        for other in others {
+            self.link(*other, one).set(mode);
+        }
     }
 
     /// Sets the mode of all links between these members.
     pub fn set_all(&self, members: &[usize], mode: Mode) {
         for from in members {
-            members
-                .iter()
-                .for_each(|to| self.link(*from, *to).set(mode));
+            for to in members {
+                self.link(*from, *to).set(mode);
+            }
         }
     }
 
@@ -83,15 +84,23 @@ impl Network {
     /// The URL is invalid, or no port is free.
     pub fn expose(&self, member: usize, peer_url: &str) -> Result<Port> {
         let network = self.clone();
-        let route = move |client, server| {
-            let socket = sockets::client_socket(client, server)?;
-            let processes = network.0.lock().processes.clone();
-            let (from, _) = processes
-                .into_iter()
-                .find(|(_, process)| sockets::holds(*process, &socket))?;
-            Some(network.link(from, member))
-        };
-        Port::open(peer_url, Arc::new(route))
+        Port::open(
+            peer_url,
+            Arc::new(move |client, server| {
+                let from = network.find_sender(client, server)?;
+                Some(network.link(from, member))
+            }),
+        )
+    }
+
+    /// Returns the member whose process has opened the connection between these addresses.
+    fn find_sender(&self, client: SocketAddr, server: SocketAddr) -> Option<usize> {
+        let socket = sockets::client_socket(client, server)?;
+        let processes = self.0.lock().processes.clone();
+        let (member, _) = processes
+            .into_iter()
+            .find(|(_, process)| sockets::holds(*process, &socket))?;
+        Some(member)
     }
 
     /// Records the process id of a member. Call this after each start.
@@ -102,11 +111,31 @@ impl Network {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read as _;
+    use std::io::{Read as _, Write as _};
     use std::net::{TcpListener, TcpStream};
     use std::time::Duration;
 
     use super::*;
+
+    /// Sends a byte to each client, and keeps its connection open.
+    fn greet_clients(server: &TcpListener) {
+        let mut greeted = Vec::new();
+        for mut client in server.incoming().flatten() {
+            if client.write_all(b"!").is_ok() {
+                greeted.push(client);
+            }
+        }
+    }
+
+    fn is_forwarded(port: &Port) -> bool {
+        let Ok(mut client) = TcpStream::connect(port.address()) else {
+            return false;
+        };
+        client
+            .set_read_timeout(Some(Duration::from_secs(60)))
+            .unwrap();
+        client.read_exact(&mut [0]).is_ok()
+    }
 
     #[test]
     fn a_connection_belongs_to_the_member_that_opened_it() {
@@ -115,33 +144,22 @@ mod tests {
         let port = network
             .expose(0, &format!("http://{}", server.local_addr().unwrap()))
             .unwrap();
-        // The server greets each client.
-        std::thread::spawn(move || {
-            let greet = |mut client: TcpStream| {
-                std::io::Write::write_all(&mut client, b"!").map(|()| client)
-            };
-            server.incoming().flatten().map(greet).collect::<Vec<_>>()
-        });
-        let is_forwarded = || {
-            let Ok(mut client) = TcpStream::connect(port.address()) else {
-                return false;
-            };
-            client
-                .set_read_timeout(Some(Duration::from_secs(60)))
-                .unwrap();
-            client.read_exact(&mut [0]).is_ok()
-        };
-        assert!(!is_forwarded(), "the process is not registered yet");
+        std::thread::spawn(move || greet_clients(&server));
+
+        assert!(!is_forwarded(&port), "the process is not registered yet");
         network.register(1, std::process::id());
-        assert!(is_forwarded());
+        assert!(is_forwarded(&port));
+
         network.set_receives(1, &[0], false);
         assert!(
-            is_forwarded() && network.disruptions() == 0,
+            is_forwarded(&port) && network.disruptions() == 0,
             "this is the other direction"
         );
+
         network.set_receives(0, &[1], false);
-        assert!(!is_forwarded() && network.disruptions() > 0);
+        assert!(!is_forwarded(&port) && network.disruptions() > 0);
+
         network.heal();
-        assert!(is_forwarded());
+        assert!(is_forwarded(&port));
     }
 }

@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 
 /// Chooses the link of a connection, from the addresses of the client and of the port. Without one, it is reset.
-type Route = Arc<dyn Fn(SocketAddr, SocketAddr) -> Option<Link> + Send + Sync>;
+type LinkChooser = Arc<dyn Fn(SocketAddr, SocketAddr) -> Option<Link> + Send + Sync>;
 
 /// A [`Link`] to a server, which clients reach at a TCP port. Dropping it closes its connections.
 #[derive(Debug)]
@@ -60,15 +60,17 @@ pub struct Port {
 }
 
 impl Port {
-    pub(super) fn open(endpoint: &str, route: Route) -> Result<Port> {
+    pub(super) fn open(endpoint: &str, route: LinkChooser) -> Result<Port> {
         let (scheme, target) = endpoint.split_at(endpoint.rfind('/').map_or(0, |slash| slash + 1));
         let target = target
             .parse()
             .with_context(|| format!("invalid endpoint {endpoint}"))?;
+
         let listener =
             std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("cannot listen")?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
+
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
@@ -77,6 +79,8 @@ impl Port {
             TcpListener::from_std(listener)?
         };
         runtime.spawn(accept(listener, address, target, route));
+
+        // The thread drives the runtime until the port drops the sender.
         let (stop, stopped) = oneshot::channel();
         std::thread::Builder::new()
             .name("proxy".to_owned())
@@ -99,7 +103,12 @@ impl Port {
     }
 }
 
-async fn accept(listener: TcpListener, address: SocketAddr, target: SocketAddr, route: Route) {
+async fn accept(
+    listener: TcpListener,
+    address: SocketAddr,
+    target: SocketAddr,
+    route: LinkChooser,
+) {
     loop {
         let Ok((client, from)) = listener.accept().await else {
             continue;

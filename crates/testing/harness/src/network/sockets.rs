@@ -17,14 +17,18 @@ pub(super) fn client_socket(client: SocketAddr, server: SocketAddr) -> Option<St
 fn socket_between(table: &str, client: SocketAddr, server: SocketAddr) -> Option<String> {
     let local = in_table(client)?;
     let remote = in_table(server)?;
-    table.lines().find_map(|line| {
+
+    for line in table.lines() {
         let columns: Vec<_> = line.split_whitespace().collect();
-        let at_client =
-            columns.get(1) == Some(&local.as_str()) && columns.get(2) == Some(&remote.as_str());
-        at_client
-            .then(|| columns.get(9).map(|&number| number.to_owned()))
-            .flatten()
-    })
+        if let [_, from, to, ..] = columns[..]
+            && from == local
+            && to == remote
+            && let Some(&inode) = columns.get(9)
+        {
+            return Some(inode.to_owned());
+        }
+    }
+    None
 }
 
 /// Formats an address as in the kernel's table.
@@ -54,15 +58,17 @@ pub(super) fn holds(process: u32, socket: &str) -> bool {
 mod tests {
     use super::*;
 
-    #[test]
-    fn sockets_are_found_in_proc() {
+    /// Searches a table with one ended connection, and both ends of an open one.
+    fn found(client: &str, server: &str) -> Option<String> {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n   \
                      0: 0100007F:1F90 0100007F:0009 06 00000000:00000000 03:00000000 00000000     0        0 0 3\n   \
                      1: 0100007F:D431 0100007F:1F90 01 00000000:00000000 00:00000000 00000000  1000        0 4141 1\n   \
                      2: 0100007F:1F90 0100007F:D431 01 00000000:00000000 00:00000000 00000000  1000        0 4242 1\n";
-        let found = |client: &str, server: &str| {
-            socket_between(table, client.parse().unwrap(), server.parse().unwrap())
-        };
+        socket_between(table, client.parse().unwrap(), server.parse().unwrap())
+    }
+
+    #[test]
+    fn sockets_are_found_in_proc() {
         assert_eq!(
             found("127.0.0.1:8080", "127.0.0.1:54321").as_deref(),
             Some("4242"),

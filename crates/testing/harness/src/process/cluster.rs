@@ -24,17 +24,18 @@ pub struct Processes {
     network: Option<(Network, Vec<Port>)>,
 }
 
+fn plain_channel(server: &Server) -> Channel {
+    Endpoint::try_from(server.endpoint())
+        .expect("a valid URL")
+        .connect_lazy()
+}
+
 impl Processes {
     /// Creates a cluster whose members reach each other directly, without starting it.
     pub fn new(binary: &Path, members: usize, flags: &[&str]) -> Result<Processes> {
-        let connect = |server: &Server| {
-            Endpoint::try_from(server.endpoint())
-                .expect("a valid URL")
-                .connect_lazy()
-        };
         Ok(Processes {
             servers: Server::new_cluster(binary, members, flags)?,
-            connect: Box::new(connect),
+            connect: Box::new(plain_channel),
             tokens: Vec::new(),
             network: None,
         })
@@ -54,26 +55,28 @@ impl Processes {
             peer.url = port.endpoint();
             ports.push(port);
         }
+
         let cluster = peers
             .iter()
             .map(|peer| format!("{}={}", peer.name, peer.url))
             .collect::<Vec<_>>()
             .join(",");
-        peers
-            .iter_mut()
-            .for_each(|peer| peer.cluster.clone_from(&cluster));
+        for peer in peers {
+            peer.cluster.clone_from(&cluster);
+        }
+
         self.network = Some((network, ports));
         Ok(self)
     }
 
     /// Starts all members, and blocks until they are ready.
     pub fn start(mut self) -> Result<Processes> {
-        self.members()
-            .into_iter()
-            .try_for_each(|member| self.spawn(member))?;
-        self.servers
-            .iter_mut()
-            .try_for_each(|server| server.wait_for_log(READY))?;
+        for member in self.members() {
+            self.spawn(member)?;
+        }
+        for server in &mut self.servers {
+            server.wait_for_log(READY)?;
+        }
         Ok(self)
     }
 

@@ -20,22 +20,23 @@ pub fn unshare_flags() -> Result<&'static [&'static str]> {
     let directory = tempfile::tempdir()?;
     let mut reasons = Vec::new();
     for flags in [&["--mount"][..], &["--mount", "--map-root-user"]] {
-        let mut command = Command::new("unshare");
-        match command
+        let result = Command::new("unshare")
             .args(flags)
             .args(["mount", "-t", "tmpfs", "stentor"])
             .arg(directory.path())
-            .output()
-        {
-            Ok(output) if output.status.success() => return Ok(flags),
-            Ok(output) => reasons.push(
-                String::from_utf8_lossy(&output.stderr)
-                    .trim()
-                    .replace('\n', " "),
-            ),
+            .output();
+        let output = match result {
+            Ok(output) => output,
             Err(error) => bail!("cannot run unshare: {error}"),
+        };
+        if output.status.success() {
+            return Ok(flags);
         }
+
+        let reason = String::from_utf8_lossy(&output.stderr);
+        reasons.push(reason.trim().replace('\n', " "));
     }
+
     bail!(
         "cannot mount a disk, with or without a user namespace: {}",
         reasons.join("; ")

@@ -10,6 +10,8 @@ mod tool;
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{TcpStream, UdpSocket};
 use std::ops::Range;
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -67,6 +69,27 @@ fn reserve_ports() -> Range<u16> {
 /// Returns `http://127.0.0.1:PORT` with an unused port.
 pub fn free_url() -> String {
     format!("http://127.0.0.1:{}", free_port())
+}
+
+/// Returns a command that runs a program through a wrapper, or directly if that is empty.
+fn wrapped_command(wrapper: &[String], program: &Path) -> Command {
+    let Some((wrapper, arguments)) = wrapper.split_first() else {
+        return Command::new(program);
+    };
+
+    let mut command = Command::new(wrapper);
+    command.args(arguments).arg(program);
+    command
+}
+
+/// Keeps a command from inheriting the environment variables with these prefixes.
+pub(crate) fn remove_variables(command: &mut Command, prefixes: &[&str]) {
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if prefixes.iter().any(|prefix| text.starts_with(prefix)) {
+            command.env_remove(name);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -48,9 +48,11 @@ impl Postgres {
             "--no-sync",
         ]);
         run(initdb.arg(primary.data_dir()))?;
+
         let file = primary.data_dir().join("postgresql.conf");
         std::fs::write(file, [&SETTINGS[..], settings].concat().join("\n"))?;
         primary.restart()?;
+
         run(primary.psql("postgres").args([
             "--command=CREATE ROLE stentor LOGIN",
             "--command=CREATE DATABASE stentor OWNER stentor",
@@ -140,11 +142,13 @@ impl Postgres {
         // The copy gets this setting too, so that it never commits alone after its promotion.
         self.set_synchronous(true)?;
         let port = self.primary().port;
+
         let standby = self.standby();
         standby.end(Signal::QUIT);
         if standby.data_dir().exists() {
             std::fs::remove_dir_all(standby.data_dir())?;
         }
+
         let mut copy = standby.command("pg_basebackup");
         copy.args([
             "--host=127.0.0.1",
@@ -153,13 +157,9 @@ impl Postgres {
             "--no-sync",
             "--no-manifest",
         ]);
-        run(copy
-            .args([
-                "--write-recovery-conf",
-                &format!("--port={port}"),
-                "--pgdata",
-            ])
-            .arg(standby.data_dir()))?;
+        copy.args(["--write-recovery-conf", &format!("--port={port}")]);
+        run(copy.arg("--pgdata").arg(standby.data_dir()))?;
+
         standby.restart()?;
         self.primary()
             .wait_until("SELECT count(*) > 0 FROM pg_stat_replication WHERE sync_state = 'sync'")
@@ -224,10 +224,18 @@ impl PostgresServer {
     /// Kills the server if it is running, starts it, and waits until it accepts connections.
     pub fn restart(&mut self) -> Result<()> {
         self.kill();
+        let child = self.spawn()?;
+        let pid = self.child.insert(child).id();
+
+        self.wait("isn't ready", |server| server.is_ready(pid))
+    }
+
+    fn spawn(&self) -> Result<Child> {
         let log = File::options()
             .create(true)
             .append(true)
             .open(self.log_file())?;
+
         let mut command = match self.wrapper.split_first() {
             None => self.command("postgres"),
             Some((program, arguments)) => {
@@ -240,25 +248,25 @@ impl PostgresServer {
             .arg("-D")
             .arg(self.data_dir())
             .args(["-p", &self.port.to_string()]);
-        let child = command
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()
-            .context("cannot start PostgreSQL")?;
-        let pid = self.child.insert(child).id().to_string();
+
+        command.stdout(log.try_clone()?).stderr(log);
+        command.spawn().context("cannot start PostgreSQL")
+    }
+
+    /// Returns whether the process with this id accepts connections. It is an error if it has ended.
+    fn is_ready(&mut self, pid: u32) -> Result<bool> {
+        if let Some(child) = &mut self.child
+            && let Ok(Some(status)) = child.try_wait()
+        {
+            self.child = None;
+            bail!(self.failure(&format!("has ended with {status}")));
+        }
+
+        // A killed server leaves its file behind, so the id in the first line must match.
         let pid_file = self.data_dir().join("postmaster.pid");
-        self.wait("isn't ready", |server| {
-            if let Some(status) = server
-                .child
-                .as_mut()
-                .and_then(|child| child.try_wait().ok()?)
-            {
-                server.child = None;
-                bail!(server.failure(&format!("has ended with {status}")));
-            }
-            let status = std::fs::read_to_string(&pid_file).unwrap_or_default();
-            Ok(status.lines().next() == Some(pid.as_str()) && status.trim_end().ends_with("ready"))
-        })
+        let status = std::fs::read_to_string(pid_file).unwrap_or_default();
+        let is_current = status.lines().next() == Some(pid.to_string().as_str());
+        Ok(is_current && status.trim_end().ends_with("ready"))
     }
 
     /// Shuts the server down cleanly, and closes its connections. Does nothing if it isn't running.
@@ -349,6 +357,7 @@ impl PostgresServer {
             self.address(),
             TIMEOUT.as_secs()
         ));
+
         // A test may change data while there is no standby.
         psql.env(
             "PGOPTIONS",
@@ -375,19 +384,15 @@ impl PostgresServer {
         let Some(main) = self.child.as_ref().map(Pid::from_child) else {
             return Vec::new();
         };
-        // Once it is stopped, it starts no further process. Signals fail only for processes that have ended.
+
+        // A stopped main process starts no further child. Signals fail only for processes that have ended.
         let _ = kill_process(main, Signal::STOP);
         while state_and_parent(main).is_some_and(|(state, _)| !matches!(&*state, "T" | "Z")) {
             std::thread::sleep(Duration::from_millis(1));
         }
-        let names = std::fs::read_dir("/proc")
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.file_name());
-        let all = names.filter_map(|name| Pid::from_raw(name.to_str()?.parse().ok()?));
-        let is_child = |pid: &Pid| state_and_parent(*pid).is_some_and(|(_, parent)| parent == main);
-        let processes: Vec<_> = all.filter(is_child).chain([main]).collect();
+
+        let mut processes = children_of(main);
+        processes.push(main);
         for pid in &processes {
             let _ = kill_process(*pid, signal);
         }
@@ -434,6 +439,18 @@ fn give_away(path: &Path) -> Result<()> {
         std::os::unix::fs::chown(path, Some(NOBODY), Some(NOBODY))?;
     }
     Ok(())
+}
+
+fn children_of(main: Pid) -> Vec<Pid> {
+    let Ok(entries) = std::fs::read_dir("/proc") else {
+        return Vec::new();
+    };
+
+    entries
+        .flatten()
+        .filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))
+        .filter(|&pid| state_and_parent(pid).is_some_and(|(_, parent)| parent == main))
+        .collect()
 }
 
 fn state_and_parent(pid: Pid) -> Option<(String, Pid)> {

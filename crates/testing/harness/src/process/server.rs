@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use super::{TIMEOUT, free_port, free_url};
+use super::{TIMEOUT, free_port, free_url, remove_variables, wrapped_command};
 use crate::programs::Release;
 
 /// Log message of a server that is ready.
@@ -80,19 +80,13 @@ impl Peer {
 
 /// Runs `stentor journal create` for a cluster in the database at `url`.
 pub fn create_journal(binary: &Path, url: &str, cluster: &str) -> Result<()> {
-    let mut command = Command::new(binary);
-    command.args([
-        "journal",
-        "create",
-        "--unsafe-no-fsync",
-        "--journal",
-        url,
-        "--journal-cluster",
-        cluster,
-    ]);
-    let output = command
+    let output = Command::new(binary)
+        .args(["journal", "create", "--unsafe-no-fsync"])
+        .args(["--journal", url])
+        .args(["--journal-cluster", cluster])
         .output()
         .with_context(|| format!("cannot start {}", binary.display()))?;
+
     ensure!(
         output.status.success(),
         "cannot create the journal: {}",
@@ -151,16 +145,17 @@ impl Server {
             attempts += 1;
             let mut server = Server::new(binary, flags)?;
             configure(&mut server);
+
             match server.restart() {
-                Err(_)
-                    if attempts < PORT_ATTEMPTS
-                        && server
-                            .log()
-                            .to_lowercase()
-                            .contains("address already in use") => {}
-                started => return started.map(|()| server),
+                Ok(()) => return Ok(server),
+                Err(_) if attempts < PORT_ATTEMPTS && server.found_port_in_use() => {}
+                Err(error) => return Err(error),
             }
         }
+    }
+
+    fn found_port_in_use(&self) -> bool {
+        self.log().to_lowercase().contains("address already in use")
     }
 
     /// Creates the members of a new cluster, named m0, m1 and so on, without starting them.
@@ -173,15 +168,17 @@ impl Server {
             .map(|peer| peer.cluster.as_str())
             .collect::<Vec<_>>()
             .join(",");
-        let member = |peer| {
+
+        let mut servers = Vec::new();
+        for peer in peers {
             let mut server = Server::new(binary, flags)?;
             server.peer = Some(Peer {
                 cluster: cluster.clone(),
                 ..peer
             });
-            Ok(server)
-        };
-        peers.into_iter().map(member).collect()
+            servers.push(server);
+        }
+        Ok(servers)
     }
 
     /// Starts a new cluster and waits until all members are ready.
@@ -259,64 +256,43 @@ impl Server {
 
     /// Returns the command that starts the server. It inherits no settings from this process.
     pub fn command(&self) -> Command {
-        let mut command = match self.wrapper.split_first() {
-            None => Command::new(&self.binary),
-            Some((program, arguments)) => {
-                let mut command = Command::new(program);
-                command.args(arguments).arg(&self.binary);
-                command
-            }
-        };
-        for (name, _) in std::env::vars_os() {
-            if ["ETCD", "STENTOR_", "NOTIFY_SOCKET"]
-                .iter()
-                .any(|prefix| name.to_string_lossy().starts_with(prefix))
-            {
-                command.env_remove(name);
-            }
-        }
+        let mut command = wrapped_command(&self.wrapper, &self.binary);
+        remove_variables(&mut command, &["ETCD", "STENTOR_", "NOTIFY_SOCKET"]);
         command.envs(&self.environment).stdin(Stdio::null());
+
         if self.is_kine {
-            command
-                .args(["--listen-address", &self.address()])
-                .args(&self.flags);
-            return command;
+            command.args(["--listen-address", &self.address()]);
+        } else {
+            self.add_etcd_arguments(&mut command);
         }
+        command.args(&self.flags);
+        command
+    }
+
+    /// Adds the arguments for etcd or Stentor that follow from the fields of this server.
+    fn add_etcd_arguments(&self, command: &mut Command) {
         if let Some(source) = &self.source {
             command.args(["relay", "--source", source]);
         }
         command.arg("--data-dir").arg(&self.data_dir);
-        command.args([
-            "--listen-client-urls",
-            &self.endpoint(),
-            "--advertise-client-urls",
-            &self.endpoint(),
-        ]);
-        if let Some(Peer {
-            name,
-            listen_url,
-            url,
-            cluster,
-        }) = &self.peer
-        {
-            command.args(["--name", name, "--initial-cluster", cluster]);
-            command.args([
-                "--listen-peer-urls",
-                listen_url,
-                "--initial-advertise-peer-urls",
-                url,
-            ]);
+        command.args(["--listen-client-urls", &self.endpoint()]);
+        command.args(["--advertise-client-urls", &self.endpoint()]);
+
+        if let Some(peer) = &self.peer {
+            command.args(["--name", &peer.name]);
+            command.args(["--initial-cluster", &peer.cluster]);
+            command.args(["--listen-peer-urls", &peer.listen_url]);
+            command.args(["--initial-advertise-peer-urls", &peer.url]);
         }
+
         // etcd 3.5.1 can lose an acknowledged write when it is killed (etcd issues 13766 and 14370), which a relay or a
         // watch rightly takes for a restore. With this flag, it commits each write to its database before it responds.
-        if Release::available()
+        let is_etcd_35 = Release::available()
             .iter()
-            .any(|release| release.number == 35 && release.etcd == self.binary)
-        {
+            .any(|release| release.number == 35 && release.etcd == self.binary);
+        if is_etcd_35 {
             command.arg("--backend-batch-limit=1");
         }
-        command.args(&self.flags);
-        command
     }
 
     /// Kills the server if it is running, and starts it without waiting for it.
@@ -398,6 +374,7 @@ impl Server {
             if self.log().contains(text) {
                 return Ok(());
             }
+
             if let Some(status) = status {
                 bail!(self.failure(&format!(
                     "has ended with {status} before it logged {text:?}"

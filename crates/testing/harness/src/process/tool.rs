@@ -9,16 +9,13 @@ use std::time::Instant;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::TIMEOUT;
+use super::{TIMEOUT, remove_variables};
 
 /// Returns a command for etcdctl or stentorctl that inherits no settings from this process.
 pub fn ctl_command(program: &Path) -> Command {
     let mut command = Command::new(program);
-    for (name, _) in
-        std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCDCTL_"))
-    {
-        command.env_remove(name);
-    }
+    remove_variables(&mut command, &["ETCDCTL_"]);
+
     // The default of 5 s is too short on a busy machine.
     command
         .env("ETCDCTL_COMMAND_TIMEOUT", "60s")
@@ -62,6 +59,8 @@ impl Running {
         let mut child = child.unwrap_or_else(|error| panic!("cannot start {command:?}: {error}"));
         let mut out = child.stdout.take().expect("a pipe");
         let mut err = child.stderr.take().expect("a pipe");
+
+        // Each pipe has its own thread, so that the tool never blocks on a full one.
         let (send, pieces) = channel();
         std::thread::spawn(move || {
             let mut piece = [0; 4096];
@@ -69,11 +68,13 @@ impl Running {
                 && send.send(piece[..n].to_vec()).is_ok()
             {}
         });
+
         let errors = std::thread::spawn(move || {
             let mut all = Vec::new();
             err.read_to_end(&mut all).ok();
             all
         });
+
         Running {
             child,
             pieces,

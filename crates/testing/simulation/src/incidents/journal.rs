@@ -7,9 +7,9 @@ use stentor_checks::lineages::Origin;
 use stentor_harness::database::{Replication, Tables};
 use stentor_mvcc::engine::memory::MemoryEngine;
 
-use super::{Incidents, Step, Theme};
+use super::{IncidentStep, Incidents, Theme};
 use crate::check::Disruptions;
-use crate::harm::{self, Harm, Part};
+use crate::harm::{self, CopiedFiles, Harm};
 use crate::world::WorldState;
 
 /// Time in which the faults of a spared host end.
@@ -39,7 +39,7 @@ pub(super) enum LossStep {
 }
 
 /// The point that the database goes back to.
-pub(super) struct Loss {
+pub(super) struct RecoveryPoint {
     /// A backup to restore. Without one, the database fails over to a standby that has lagged since.
     backup: Option<Tables>,
     /// The newest revision that was published by then.
@@ -49,7 +49,7 @@ pub(super) struct Loss {
 }
 
 impl Incidents {
-    pub(super) fn plan_on_journal(&mut self, state: &mut WorldState) -> Vec<Step> {
+    pub(super) fn plan_on_journal(&mut self, state: &mut WorldState) -> Vec<IncidentStep> {
         let hosts = state.hosts.len();
         let host = self.random.below(hosts as u64) as usize;
         if self.random.one_in(5) {
@@ -58,31 +58,35 @@ impl Incidents {
         if self.theme == Theme::Recovery && !self.random.one_in(4) {
             return self.plan_loss(host, state);
         }
+
         let harm = match self.random.below(8) {
             0..=1 => Harm::LoseDisk,
-            2 => Harm::Older(Part::Directory),
-            3 => Harm::Foreign(Part::Directory),
+            2 => Harm::Older(CopiedFiles::Directory),
+            3 => Harm::Foreign(CopiedFiles::Directory),
             4 => Harm::DamageStore,
             _ => {
                 state.reached.journal_all_caches_deleted += 1;
                 let mut steps: Vec<_> = (0..hosts)
-                    .map(|host| Step::Harm(host, Harm::LoseDisk))
+                    .map(|host| IncidentStep::Harm(host, Harm::LoseDisk))
                     .collect();
-                (0..hosts).for_each(|host| steps.extend([self.pause(0, 300), Step::Start(host)]));
-                steps.extend((0..hosts).map(Step::AwaitHealth));
+                for host in 0..hosts {
+                    steps.extend([self.pause(0, 300), IncidentStep::Start(host)]);
+                }
+                steps.extend((0..hosts).map(IncidentStep::AwaitHealth));
                 return steps;
             }
         };
+
         let mut steps = Vec::new();
         if matches!(harm, Harm::Older(_)) {
-            steps.extend([Step::Copy(host), self.pause(100, 4_000)]);
+            steps.extend([IncidentStep::Copy(host), self.pause(100, 4_000)]);
         }
         steps.extend([
-            Step::Harm(host, harm),
+            IncidentStep::Harm(host, harm),
             self.pause(0, 1_000),
-            Step::Start(host),
+            IncidentStep::Start(host),
         ]);
-        steps.extend([Step::Scrub(host), Step::AwaitHealth(host)]);
+        steps.extend([IncidentStep::Scrub(host), IncidentStep::AwaitHealth(host)]);
         steps
     }
 
@@ -90,8 +94,9 @@ impl Incidents {
     ///
     /// A loss can be noticed only by a member that has applied one of the rows, and that reaches the database before the
     /// others stop waiting for it. So the observer has no faults until then. The others do, unless they are stopped.
-    fn plan_loss(&mut self, observer: usize, state: &mut WorldState) -> Vec<Step> {
+    fn plan_loss(&mut self, observer: usize, state: &mut WorldState) -> Vec<IncidentStep> {
         use LossStep::{Accept, AwaitDisagreement, AwaitMark, AwaitWrite, Begin, Calm, Lose};
+
         let all = 0..state.hosts.len();
         let keeps_running = self.random.below(5) < 3;
         let keeps_caches = self.random.one_in(2);
@@ -100,97 +105,109 @@ impl Incidents {
         } else {
             all.clone()
         };
+
         let mut steps = vec![
-            Step::Spare(spared),
-            Step::Loss(Calm(true)),
-            Step::Pause(SPARE_TIME),
+            IncidentStep::Spare(spared),
+            IncidentStep::Loss(Calm(true)),
+            IncidentStep::Pause(SPARE_TIME),
         ];
         steps.extend([
-            Step::Loss(Begin(observer)),
+            IncidentStep::Loss(Begin(observer)),
             self.pause(0, 1_500),
-            Step::Loss(AwaitWrite(observer)),
+            IncidentStep::Loss(AwaitWrite(observer)),
         ]);
+
         if keeps_running {
             state.reached.journal_losses_while_running += 1;
-            steps.extend([Step::Loss(Lose), Step::Loss(AwaitMark)]);
+            steps.extend([IncidentStep::Loss(Lose), IncidentStep::Loss(AwaitMark)]);
         } else if keeps_caches {
             state.reached.journal_losses_found_at_start += 1;
-            steps.extend(all.clone().map(Step::Terminate));
+            steps.extend(all.clone().map(IncidentStep::Terminate));
             steps.extend([
-                Step::Loss(Lose),
-                Step::Start(observer),
-                Step::Loss(AwaitDisagreement),
+                IncidentStep::Loss(Lose),
+                IncidentStep::Start(observer),
+                IncidentStep::Loss(AwaitDisagreement),
             ]);
-            steps.extend(all.clone().map(Step::Start));
+            steps.extend(all.clone().map(IncidentStep::Start));
         } else {
             // No member can notice this loss, but the operator knows of it.
             state.reached.journal_losses_without_caches += 1;
-            steps.extend(all.clone().map(|host| Step::Harm(host, Harm::LoseDisk)));
-            steps.push(Step::Loss(Lose));
+            steps.extend(
+                all.clone()
+                    .map(|host| IncidentStep::Harm(host, Harm::LoseDisk)),
+            );
+            steps.push(IncidentStep::Loss(Lose));
         }
+
         let host = self.random.below(all.end as u64) as usize;
-        steps.push(Step::Loss(Calm(false)));
+        steps.push(IncidentStep::Loss(Calm(false)));
         // A member that is restarted with the flag may begin another lineage.
-        steps.extend((keeps_running || keeps_caches).then_some(Step::Spare(host..host + 1)));
-        steps.extend([Step::Pause(SPARE_TIME), self.pause(0, 1_000)]);
+        if keeps_running || keeps_caches {
+            steps.push(IncidentStep::Spare(host..host + 1));
+        }
+        steps.extend([IncidentStep::Pause(SPARE_TIME), self.pause(0, 1_000)]);
         steps.push(if self.random.one_in(3) {
-            Step::Harm(host, Harm::LoseDisk)
+            IncidentStep::Harm(host, Harm::LoseDisk)
         } else {
-            Step::Kill(host)
+            IncidentStep::Kill(host)
         });
+
         steps.extend([
-            Step::Loss(Accept(host)),
-            Step::Start(host),
-            Step::AwaitLineage,
-            Step::Spare(0..0),
+            IncidentStep::Loss(Accept(host)),
+            IncidentStep::Start(host),
+            IncidentStep::AwaitLineage,
+            IncidentStep::Spare(0..0),
         ]);
-        steps.extend(
-            all.clone()
-                .map(Step::Start)
-                .chain(all.map(Step::AwaitHealth)),
-        );
+        steps.extend(all.clone().map(IncidentStep::Start));
+        steps.extend(all.map(IncidentStep::AwaitHealth));
         steps
     }
 
     /// A member returns from a copy of the database while the others run. It must not mark the journal as lost.
-    fn plan_foreign_cache(&mut self, host: usize, state: &mut WorldState) -> Vec<Step> {
+    fn plan_foreign_cache(&mut self, host: usize, state: &mut WorldState) -> Vec<IncidentStep> {
         use LossStep::{
             Accept, AwaitDisagreement, AwaitGeneration, Calm, DeclareForeign, Rehearse,
         };
         let all = 0..state.hosts.len();
         let mut steps = vec![
-            Step::Spare(host..host + 1),
-            Step::Pause(SPARE_TIME),
-            Step::AwaitHealth(host),
-            Step::Terminate(host),
-            Step::Loss(Rehearse(host)),
-            Step::Start(host),
+            IncidentStep::Spare(host..host + 1),
+            IncidentStep::Pause(SPARE_TIME),
+            IncidentStep::AwaitHealth(host),
+            IncidentStep::Terminate(host),
+            IncidentStep::Loss(Rehearse(host)),
+            IncidentStep::Start(host),
             self.pause(0, 3_000),
             // A failover could drop a disagreement or a decision that isn't replicated yet.
-            Step::Loss(Calm(true)),
-            Step::Pause(SPARE_TIME),
-            Step::Loss(AwaitDisagreement),
+            IncidentStep::Loss(Calm(true)),
+            IncidentStep::Pause(SPARE_TIME),
+            IncidentStep::Loss(AwaitDisagreement),
         ];
 
         if self.theme == Theme::Recovery {
             state.reached.journal_disagreements_accepted += 1;
             let forced = self.random.below(all.end as u64) as usize;
             steps.extend([
-                Step::Loss(Calm(false)),
-                Step::Spare(forced..forced + 1),
-                Step::Pause(SPARE_TIME),
-                Step::Kill(forced),
-                Step::Loss(Accept(forced)),
-                Step::Start(forced),
-                Step::AwaitLineage,
+                IncidentStep::Loss(Calm(false)),
+                IncidentStep::Spare(forced..forced + 1),
+                IncidentStep::Pause(SPARE_TIME),
+                IncidentStep::Kill(forced),
+                IncidentStep::Loss(Accept(forced)),
+                IncidentStep::Start(forced),
+                IncidentStep::AwaitLineage,
             ]);
         } else {
-            steps.extend([Step::Loss(DeclareForeign), Step::Loss(Calm(false))]);
+            steps.extend([
+                IncidentStep::Loss(DeclareForeign),
+                IncidentStep::Loss(Calm(false)),
+            ]);
         }
 
-        steps.push(Step::Spare(0..0));
+        steps.push(IncidentStep::Spare(0..0));
         for host in all {
-            steps.extend([Step::Loss(AwaitGeneration(host)), Step::AwaitHealth(host)]);
+            steps.extend([
+                IncidentStep::Loss(AwaitGeneration(host)),
+                IncidentStep::AwaitHealth(host),
+            ]);
         }
         steps
     }
@@ -205,33 +222,32 @@ impl Incidents {
     ) -> Option<()> {
         let revision = state.log().revision;
         let database = state.database.as_mut()?;
+
         match step {
             LossStep::Calm(is_calm) => database.is_calm = is_calm,
             LossStep::Begin(observer) => {
-                let node = state.hosts[observer]
-                    .node
-                    .upgrade()
-                    .filter(|_| state.hosts[observer].is_serving)?;
-                let backup = Some(database.service.backup());
-                let backup = backup
-                    .filter(|backup| backup.heartbeats.contains_key(&node.identity().member_id))?;
+                let node = state.hosts[observer].node.upgrade()?;
+                if !state.hosts[observer].is_serving {
+                    return None;
+                }
+                let backup = database.service.backup();
+                if !backup.heartbeats.contains_key(&node.identity().member_id) {
+                    return None;
+                }
+
                 let backup = self.random.one_in(2).then_some(backup);
                 if backup.is_none() {
                     database.service.set_replication(Replication::Lagging);
                 }
-                self.loss = Some(Loss {
+                self.loss = Some(RecoveryPoint {
                     backup,
                     revision,
                     requests: state.history.operations.len(),
                 });
             }
             LossStep::AwaitWrite(observer) => {
-                let applied = state.hosts[observer]
-                    .node
-                    .upgrade()?
-                    .view()
-                    .revision()
-                    .get();
+                let node = state.hosts[observer].node.upgrade()?;
+                let applied = node.view().revision().get();
                 let later = state
                     .history
                     .operations
@@ -256,6 +272,7 @@ impl Incidents {
                 let disks = harm::copy(&state.hosts[host].disks);
                 let engine = MemoryEngine::open(&disks.engine()).ok()?;
                 let mut identity = stentor_state::identity(&engine).ok()??;
+
                 // The count sets this cache apart from those that were declared foreign before.
                 state.reached.journal_foreign_caches += 1;
                 identity.journal_generation += state.reached.journal_foreign_caches;

@@ -1,7 +1,7 @@
 //! Gathers the facts about a watcher whose cursor is below the compacted revision, and does what [`decide`] says.
 //!
-//! However the watcher was overtaken, it is unsynced by the time that it needs the missing history, and is decided on at
-//! the start of each of its turns. Whatever needs the disk is a [`Read`](crate::engine::Read) of bounded size.
+//! Such an *overtaken* watcher is always unsynced by the time it needs the missing history. The decision is made again
+//! at the start of each of its turns. All disk access is a [`HistoryRead`](crate::engine::HistoryRead) of bounded size.
 
 use std::mem;
 
@@ -10,60 +10,65 @@ use stentor_mvcc::history::Archived;
 use stentor_proto::{KeyInterval, Revision};
 
 use super::Core;
-use crate::catch_up::Way;
+use crate::catch_up::ReadStrategy;
 use crate::engine::{CompactedStart, HistoryView, Outbox};
-use crate::history::net_changes::Page;
-use crate::history::origin::Origin;
+use crate::history::net_changes::NetChangesPage;
+use crate::history::origin::EventOrigin;
 use crate::integrity::InternalError;
-use crate::overtaken::{Ask, Facts, Findings, Outcome, decide};
-use crate::read::{Request, Survey};
+use crate::overtaken::{GapDecision, GapFacts, GapFindings, SourceQuery, decide};
+use crate::read::{ReadRequest, Survey, SurveyRequest};
 use crate::stream::{SharedStream, Stop, remote};
-use crate::watcher::{Options, SyncState, WatcherKey};
+use crate::watcher::{StartPosition, SyncState, WatcherKey, WatcherOptions};
 
-/// Number of keys that a stream checks on its own thread, which takes microseconds. A survey checks more.
-const FEW_KEYS: usize = 256;
+/// Number of keys that a stream checks on its own thread, which takes microseconds. A wider range needs a [`Survey`].
+const MAX_INLINE_KEYS: usize = 256;
 
-/// How far an unsynced watcher has come in passing compacted revisions.
+/// State of an unsynced watcher whose cursor is, or was, below the compacted revision.
 #[derive(Default)]
 pub(in crate::stream) struct Overtaken {
-    findings: Findings,
+    findings: GapFindings,
+    /// True once the watcher was counted in the metrics; see [`Core::count_survival`].
     is_counted: bool,
-    /// Set from the beginning of a gap to its end.
-    pub(super) page: Option<Box<Page>>,
-    /// Revisions below this one aren't served merely because they are in memory.
+    /// The current page, while the watcher is receiving net changes.
+    pub(super) page: Option<Box<NetChangesPage>>,
+    /// Below this revision, [`GapFacts::is_in_memory`] is false even if a chunk is cached.
     memory_from: Revision,
 }
 
 impl Core {
-    /// Decides on a new watcher as far as memory allows, so that a certain cancellation directly follows the confirmation.
+    /// Decides how to serve a new watcher, without reading the disk. If it is certain to be cancelled, the cancellation
+    /// can then directly follow the confirmation.
     pub(super) fn decide_start(
         &self,
         range: &KeyInterval,
-        options: Options,
+        options: WatcherOptions,
         from: Revision,
         compacted: Option<Revision>,
-    ) -> Outcome {
+    ) -> GapDecision {
         let is_in_history = match &self.remote {
-            // A copy is incomplete until its first compaction.
+            // Only the source has keys that the relay doesn't copy. And until its first compaction, the copy is
+            // incomplete.
             Some(remote) if !remote.is_copied(range) || compacted.is_none() => {
-                return Outcome::AskSource(Ask::AsRequested);
+                return GapDecision::AskSource(SourceQuery::AsRequested);
             }
             Some(_) => remote::is_in_copy(from, compacted),
             None => Some(from) >= compacted,
         };
         if is_in_history {
-            return Outcome::Events(Origin::History);
+            return GapDecision::Events(EventOrigin::History);
         }
 
-        let mut facts = self.facts(&*self.hub.history.view(), range, options, from);
+        let mut facts = self.facts_from_memory(&*self.hub.history.view(), range, options, from);
         if self.hub.options.compacted_start == CompactedStart::Cancel {
+            // Behave like etcd: ignore everything that is known about the compacted revisions.
             facts.missed = Some(Missed::Unknown);
             facts.archived = Archived::Nothing;
         }
         decide(&facts)
     }
 
-    /// Keeps what a watcher gets below `compacted` from depending on what happens to be cached.
+    /// Makes [`decide`] ignore cached chunks below `compacted` for a watcher at `from`, so that its outcome doesn't
+    /// depend on the state of the caches.
     pub(super) fn bypass_memory(
         &mut self,
         key: WatcherKey,
@@ -85,53 +90,60 @@ impl Core {
         }
     }
 
-    /// Begins the turn of an unsynced watcher. Returns where its next events are, or `None` if the turn is over.
+    /// Begins the turn of an unsynced watcher, and handles the case that compaction has overtaken it.
+    ///
+    /// Returns where to read its next events, or `None` if this call has used up the turn. [`Stop::Read`] means that a
+    /// read must run first.
     pub(super) fn begin_turn(
         &mut self,
         shared: &SharedStream,
         key: WatcherKey,
         out: &mut dyn Outbox,
-    ) -> Result<Option<Origin>, Stop> {
+    ) -> Result<Option<EventOrigin>, Stop> {
         if self.is_in_gap(key) {
             self.continue_gap(key, out)?;
             return Ok(None);
         }
-        let Some(facts) = self.facts_of(key)? else {
-            return Ok(Some(Origin::History));
+        let Some(facts) = self.facts_if_overtaken(key)? else {
+            return Ok(Some(EventOrigin::History));
         };
 
         let watcher = self.watchers.existing_mut(key)?;
         let id = watcher.id;
         match decide(&facts) {
-            Outcome::Skip => {
+            GapDecision::Skip => {
                 watcher.from = facts.end;
                 self.unsynced.retry_turn(key);
-                self.count_survival(key, Origin::History);
+                self.count_survival(key, EventOrigin::History);
             }
-            Outcome::Events(Origin::History) => return Ok(Some(Origin::History)),
-            Outcome::Events(origin) => {
-                // Its chunks will be in memory, but previous values and large responses still have to be read there.
+            GapDecision::Events(EventOrigin::History) => return Ok(Some(EventOrigin::History)),
+            GapDecision::Events(origin) => {
+                // Chunks read from `origin` get cached. That must not switch later turns to `History`, since previous
+                // values and large responses must still come from `origin`.
                 self.bypass_memory(key, facts.from, Some(facts.end));
                 self.count_survival(key, origin);
                 return Ok(Some(origin));
             }
-            Outcome::NetChanges => return Err(self.read_page(key, None)?.into()),
-            Outcome::Compacted => {
-                let newest = self.tip.compacted.unwrap_or_default();
-                self.cancel_compacted(shared, id, facts.end.max(newest));
+            GapDecision::NetChanges => return Err(self.read_page(key, None)?.into()),
+            GapDecision::Compacted => {
+                let newest_compacted = self.tip.compacted.unwrap_or_default();
+                self.cancel_compacted(shared, id, facts.end.max(newest_compacted));
             }
-            Outcome::Survey => {
+            GapDecision::Survey => {
                 let range = watcher.span.range();
                 return Err(self.read_survey(key, range, facts.from));
             }
-            Outcome::AwaitArchive => self.unsynced.park(key, facts.archived),
-            Outcome::AskSource(ask) => self.make_remote(shared, key, facts.from, facts.from, ask),
+            GapDecision::AwaitArchive => self.unsynced.park(key, facts.archived),
+            GapDecision::AskSource(query) => {
+                self.make_remote(shared, key, StartPosition::at(facts.from), query)
+            }
         }
         Ok(None)
     }
 
-    /// Returns the facts about an unsynced watcher, or `None` if it isn't overtaken.
-    fn facts_of(&mut self, key: WatcherKey) -> Result<Option<Facts>, InternalError> {
+    /// Returns the input of [`decide`] for an unsynced watcher, or `None` if its cursor isn't below the compacted
+    /// revision.
+    fn facts_if_overtaken(&mut self, key: WatcherKey) -> Result<Option<GapFacts>, InternalError> {
         let history = self.hub.history.view();
         let watcher = self.watchers.existing_mut(key)?;
         if Some(watcher.from) >= history.compacted() {
@@ -141,43 +153,48 @@ impl Core {
         let from = watcher.from;
         let options = watcher.options;
         let span = watcher.span.clone();
-        let mut facts = self.facts(&*history, &span.range(), options, from);
+        let mut facts = self.facts_from_memory(&*history, &span.range(), options, from);
 
         let overtaken = self.unsynced.overtaken(key);
         if let Some(overtaken) = overtaken {
-            overtaken.findings.complete(&mut facts);
+            overtaken.findings.apply_to(&mut facts);
         }
+
+        let may_use_memory = overtaken.is_none_or(|overtaken| from >= overtaken.memory_from);
         facts.is_in_memory = facts.missed != Some(Missed::Nothing)
-            && overtaken.is_none_or(|overtaken| from >= overtaken.memory_from)
-            && self.chunks.in_memory(from, Some(&span)).is_some();
+            && may_use_memory
+            && self.held_history.in_memory(from, Some(&span)).is_some();
         Ok(Some(facts))
     }
 
-    /// Returns the facts that need neither the disk nor an earlier turn.
-    fn facts(
+    /// Returns the facts that are known without reading the disk, and without the [`GapFindings`] of earlier turns.
+    fn facts_from_memory(
         &self,
         history: &dyn HistoryView,
         range: &KeyInterval,
-        options: Options,
+        options: WatcherOptions,
         from: Revision,
-    ) -> Facts {
+    ) -> GapFacts {
         let store = history.store();
-        Facts {
+        GapFacts {
             options,
             from,
             end: history.compacted().unwrap_or_default(),
-            floor: store.map_or(Revision::MAX, |view| view.reach().floor),
-            missed: store.map_or(Some(Missed::Unknown), |view| {
-                view.glance(range, from, FEW_KEYS)
-            }),
+            oldest_known_revision: store
+                .map_or(Revision::MAX, |view| view.reach().oldest_known_revision),
+            missed: match store {
+                Some(view) => view.glance(range, from, MAX_INLINE_KEYS),
+                None => Some(Missed::Unknown),
+            },
             archived: self.hub.archived(),
             is_in_memory: false,
             has_source: self.remote.is_some(),
         }
     }
 
-    /// Counts a watcher once, however many turns it takes.
-    fn count_survival(&mut self, key: WatcherKey, origin: Origin) {
+    /// Counts a watcher in the metrics as having survived a compaction. Counts it only once, however many turns it
+    /// takes.
+    fn count_survival(&mut self, key: WatcherKey, origin: EventOrigin) {
         let Some(overtaken) = self.unsynced.overtaken_mut(key) else {
             return;
         };
@@ -187,27 +204,28 @@ impl Core {
 
         let totals = &self.hub.totals;
         match origin {
-            Origin::History => totals.survived_quiet.add(1),
-            Origin::Kept { .. } | Origin::Remains => totals.survived_kept.add(1),
-            Origin::Archive { .. } => totals.survived_archive.add(1),
+            EventOrigin::History => totals.survived_quiet.add(1),
+            EventOrigin::Kept { .. } | EventOrigin::Remains => totals.survived_kept.add(1),
+            EventOrigin::Archive { .. } => totals.survived_archive.add(1),
         }
     }
 
+    /// Returns the read that begins or continues a survey. The watcher keeps its turn.
     fn read_survey(&mut self, watcher: WatcherKey, range: KeyInterval, from: Revision) -> Stop {
         let overtaken = self.unsynced.overtaken(watcher);
-        let begun = match overtaken.map(|overtaken| &overtaken.findings.survey) {
+        let unfinished = match overtaken.map(|overtaken| &overtaken.findings.survey) {
             Some(Some(Survey::Unfinished(gap))) => Some(gap.clone()),
             _ => None,
         };
+        let request = ReadRequest::Survey(SurveyRequest {
+            watcher,
+            range,
+            from,
+            unfinished,
+        });
+
         self.unsynced.retry_turn(watcher);
-        self.chunks
-            .read(Request::Survey {
-                watcher,
-                range,
-                from,
-                begun,
-            })
-            .into()
+        Stop::Read(self.held_history.read(request))
     }
 
     pub(super) fn survey_done(&mut self, key: WatcherKey, survey: Survey) {
@@ -215,17 +233,20 @@ impl Core {
         let Some(overtaken) = self.unsynced.overtaken_mut(key) else {
             return;
         };
-        // The cursor must not move during a survey.
+
+        // The survey applies to the current cursor. Events from cached chunks would advance the cursor, so don't use
+        // them.
         overtaken.memory_from = survey.end();
         overtaken.findings.survey = Some(survey);
 
-        // A way that suited history says nothing about other origins.
-        self.unsynced.set_way(key, Way::Undecided);
+        // The choice between lookup and scan was made for uncompacted history, and may not suit another origin.
+        self.unsynced.set_strategy(key, ReadStrategy::Undecided);
         // A survey of many reads must not hold up the synced watchers.
-        self.fairness.unsynced_first = false;
+        self.fairness.end_unsynced_turn();
     }
 
-    /// Forgets what was known about a watcher, because a read has found its events gone.
+    /// Handles a read that failed as compacted: makes the watcher unsynced and discards its survey, so that its next
+    /// turn decides again.
     pub(super) fn decide_again(
         &mut self,
         shared: &SharedStream,
@@ -246,8 +267,10 @@ impl Core {
         let Some(overtaken) = self.unsynced.overtaken_mut(key) else {
             return Ok(());
         };
+
         if let Some(page) = &overtaken.page {
-            // The rest would describe another revision than the changes that were sent.
+            // Some net changes were sent already, and the rest would now describe a different revision. So the watcher
+            // can't continue.
             let end = page.rest.end();
             self.cancel_compacted(shared, id, compacted.max(end));
             return Ok(());

@@ -1,6 +1,7 @@
-//! Sends the net changes of a gap: a mark, the last change of each key, and another mark.
+//! Sends the net changes of a *gap*, the compacted revisions that a watcher missed: a `Begin` marker, the last change
+//! of each key, and an `End` marker.
 //!
-//! The watcher stays unsynced at its old cursor until the second mark, so no progress notification can pass the gap.
+//! The watcher stays unsynced at its old cursor until the `End` marker, so no progress notification can pass the gap.
 
 use std::mem;
 
@@ -10,11 +11,11 @@ use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::mvccpb::Event;
 
 use super::Core;
-use crate::engine::{Outbox, Read};
-use crate::history::net_changes::Page;
-use crate::history::origin::Origin;
+use crate::engine::{HistoryRead, Outbox};
+use crate::history::net_changes::NetChangesPage;
+use crate::history::origin::EventOrigin;
 use crate::integrity::InternalError;
-use crate::read::Request;
+use crate::read::{NetChangesRequest, ReadRequest};
 use crate::stream::Stop;
 use crate::stream::large::LargeResponse;
 use crate::stream::reply::Reply;
@@ -27,86 +28,92 @@ impl Core {
             .is_some_and(|overtaken| overtaken.page.is_some())
     }
 
-    /// Returns the read for a page. The watcher keeps its turn, so a stream holds the events of only one page.
+    /// Returns the read for the next page of net changes. The watcher keeps its turn, so a stream holds the events of
+    /// only one page.
     pub(super) fn read_page(
         &mut self,
         key: WatcherKey,
-        begun: Option<Gap>,
-    ) -> Result<Read, InternalError> {
+        unfinished: Option<Gap>,
+    ) -> Result<HistoryRead, InternalError> {
         let watcher = self.watchers.existing_mut(key)?;
         self.unsynced.retry_turn(key);
 
-        Ok(self.chunks.read(Request::NetChanges {
+        let request = NetChangesRequest {
             watcher: key,
             range: watcher.span.range(),
             from: watcher.from,
-            begun: begun.map(Box::new),
+            unfinished: unfinished.map(Box::new),
             options: watcher.options,
             response_bytes: self.options.response_bytes.min(self.options.fragment_bytes),
-        }))
+        };
+        Ok(self.held_history.read(ReadRequest::NetChanges(request)))
     }
 
-    /// Keeps a page for the watcher's turn, before which its permissions are checked. The first page begins the gap.
-    pub(super) fn page_done(&mut self, key: WatcherKey, page: Box<Page>) {
+    /// Stores a page until the watcher's turn, so that permissions are checked before it is sent. Queues the `Begin`
+    /// marker for the first page.
+    pub(super) fn page_done(&mut self, key: WatcherKey, page: Box<NetChangesPage>) {
         // The watcher may have been cancelled during the read.
         if let Some(watcher) = self.watchers.get(key)
             && let Some(overtaken) = self.unsynced.overtaken_mut(key)
-            && overtaken.page.replace(page).is_none()
         {
-            self.output
-                .reply(reply(watcher, GapPart::Begin, Vec::new()));
+            let is_first_page = overtaken.page.is_none();
+            overtaken.page = Some(page);
+            if is_first_page {
+                self.output
+                    .reply(gap_reply(watcher, GapPart::Begin, Vec::new()));
+            }
         }
+
         // A run of empty pages must not hold up the synced watchers.
-        self.fairness.unsynced_first = false;
+        self.fairness.end_unsynced_turn();
     }
 
-    /// Sends the next response of a gap, and ends the watcher's turn.
+    /// Sends the next response of a watcher's net changes, and ends its turn. In this order: the small events of the
+    /// current page, each of its large puts, and then the `End` marker or a read of the next page.
     pub(super) fn continue_gap(
         &mut self,
         key: WatcherKey,
         out: &mut dyn Outbox,
     ) -> Result<(), Stop> {
         let watcher = self.watchers.existing_mut(key)?;
-        let Some(slot) = self
+        let overtaken = self
             .unsynced
             .overtaken_mut(key)
-            .map(|overtaken| &mut overtaken.page)
-        else {
-            return Err(not_in_gap(key));
-        };
-        let page = slot.as_mut().ok_or_else(|| not_in_gap(key))?;
+            .ok_or_else(|| not_in_gap(key))?;
+        let page = overtaken.page.as_mut().ok_or_else(|| not_in_gap(key))?;
 
         let mut bytes = 0;
         if !page.events.is_empty() {
             let events = mem::take(&mut page.events);
             bytes = self.usage.count_sent(watcher, &events);
-            self.output.reply(reply(watcher, GapPart::Changes, events));
+            self.output
+                .reply(gap_reply(watcher, GapPart::Changes, events));
         } else if let Some(put) = page.large.pop() {
             bytes = put.bytes as u64;
             self.usage.count(watcher, 1, bytes);
-            let head = reply(watcher, GapPart::Changes, Vec::new()).encode(&self.options.header);
-            self.chunks.origin = Origin::Remains;
-            self.output.begin_large(
-                LargeResponse::of_net_change(watcher, head.encode_to_vec(), put),
-                out,
-            );
+
+            let head =
+                gap_reply(watcher, GapPart::Changes, Vec::new()).encode(&self.options.header);
+            let response = LargeResponse::of_net_change(watcher, head.encode_to_vec(), put);
+            self.held_history.origin = EventOrigin::Remains;
+            self.output.begin_large(response, out);
         } else if page.rest.is_done() {
             watcher.from = page.rest.end();
-            *slot = None;
-            self.output.reply(reply(watcher, GapPart::End, Vec::new()));
+            overtaken.page = None;
+            self.output
+                .reply(gap_reply(watcher, GapPart::End, Vec::new()));
             self.hub.totals.survived_net_changes.add(1);
         } else {
             let rest = page.rest.clone();
             return Err(self.read_page(key, Some(rest))?.into());
         }
 
-        let share = self.options.response_bytes.max(1) as u64;
-        Ok(self.unsynced.requeue(key, bytes, share)?)
+        Ok(self.unsynced.requeue(key, bytes, self.bytes_per_turn())?)
     }
 }
 
-/// Returns a part of a gap. Its header has the watcher's position, from which it is always safe to resume.
-fn reply(watcher: &Watcher, part: GapPart, events: Vec<Event>) -> Reply {
+/// Builds a response of a gap. Its header has the watcher's position, from which it is always safe to resume.
+fn gap_reply(watcher: &Watcher, part: GapPart, events: Vec<Event>) -> Reply {
     Reply::Gap {
         id: watcher.id,
         part,

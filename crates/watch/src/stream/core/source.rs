@@ -1,17 +1,17 @@
 //! Coordinates remote watchers with the other parts of a stream.
 
-use std::task::Poll;
+use std::task::{Poll, ready};
 
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::watch_response::GapPart;
 
-use super::{Core, Work};
+use super::{Core, StepOutcome};
 use crate::engine::{SourceItem, StoreRevisions, StreamError};
-use crate::overtaken::Ask;
+use crate::overtaken::SourceQuery;
 use crate::stream::SharedStream;
 use crate::stream::remote::{self, RemoteWatcher};
 use crate::stream::reply::Reply;
-use crate::watcher::{Notification, SyncState, Watcher, WatcherKey};
+use crate::watcher::{Notification, StartPosition, SyncState, Watcher, WatcherKey};
 
 impl Core {
     /// Returns the watchers that receive their events from the source.
@@ -19,6 +19,10 @@ impl Core {
         self.remote
             .iter()
             .flat_map(|remote| remote.watchers().values())
+    }
+
+    pub(super) fn has_remote_watchers(&self) -> bool {
+        self.remote_watchers().next().is_some()
     }
 
     /// Returns the local and the remote watchers.
@@ -36,31 +40,38 @@ impl Core {
             .is_some_and(|remote| remote.is_checking())
     }
 
-    /// Lets the source serve a local watcher from `from` on.
+    /// Lets the source serve a local watcher from `start` on.
     pub(super) fn make_remote(
         &mut self,
         shared: &SharedStream,
         key: WatcherKey,
-        from: Revision,
-        floor: Revision,
-        ask: Ask,
+        start: StartPosition,
+        query: SourceQuery,
     ) {
-        if let (Some(mut watcher), Some(remote)) = (self.detach(shared, key), &mut self.remote) {
-            watcher.from = from;
+        if let Some(mut watcher) = self.detach(shared, key)
+            && let Some(remote) = &mut self.remote
+        {
+            watcher.from = start.from;
             watcher.state = SyncState::Synced;
             watcher.notification = Notification::None;
-            remote.add(watcher, floor, ask);
+            remote.add(watcher, start.min_progress_revision, query);
         }
     }
 
-    /// Queues the next responses from the source. A watcher that has reached the local history continues there.
-    pub(super) fn deliver_remote(&mut self, shared: &SharedStream, tip: StoreRevisions) -> Work {
-        let Some(all) = &mut self.remote else {
-            return Work::Nothing;
+    /// Takes one item from the relay's source, and queues the responses for its watcher. The watcher becomes local once
+    /// the copy has all of its further events.
+    pub(super) fn deliver_remote(
+        &mut self,
+        shared: &SharedStream,
+        tip: StoreRevisions,
+    ) -> StepOutcome {
+        let Some(remotes) = &mut self.remote else {
+            return StepOutcome::Idle;
         };
-        let Some((remote, item)) = all.next_item() else {
-            return Work::Nothing;
+        let Some((remote, item)) = remotes.next_item() else {
+            return StepOutcome::Idle;
         };
+
         let id = remote.watcher.id;
         let watcher = &mut remote.watcher;
         match item {
@@ -78,8 +89,9 @@ impl Core {
                     revision,
                     events,
                 });
+                // Within a gap, the cursor stays put and the watcher stays remote.
                 if part != GapPart::End {
-                    return Work::Done;
+                    return StepOutcome::Worked;
                 }
                 watcher.from = revision.next();
             }
@@ -90,44 +102,52 @@ impl Core {
                     self.output.reply(Reply::Progress { id, revision });
                 }
             }
-            SourceItem::Compacted(_) if remote.ask == Ask::EventsOnly => {
-                if let Some(watcher) = all.remove(id) {
-                    let from = watcher.from;
-                    let key = self.make_local(shared, watcher);
-                    self.bypass_memory(key, from, tip.compacted);
-                    self.source_refused(key, from);
+            SourceItem::Compacted(_) if remote.query == SourceQuery::EventsOnly => {
+                if let Some(watcher) = remotes.remove(id) {
+                    self.fall_back_to_copy(shared, watcher, tip.compacted);
                 }
-                return Work::Done;
+                return StepOutcome::Worked;
             }
             SourceItem::Compacted(compacted) => {
                 self.cancel_compacted(shared, id, compacted);
-                return Work::Done;
+                return StepOutcome::Worked;
             }
             SourceItem::Failed(reason) => {
                 self.cancel_failed(shared, id, reason);
-                return Work::Done;
+                return StepOutcome::Worked;
             }
             SourceItem::Lost => return self.close_with_positions(shared, tip),
         }
-        let from = watcher.from;
-        if remote.is_copied
-            && remote::is_in_copy(from, tip.compacted)
-            && let Some(watcher) = all.remove(id)
-        {
+
+        let has_reached_copy = remote.is_copied && remote::is_in_copy(watcher.from, tip.compacted);
+        if has_reached_copy && let Some(watcher) = remotes.remove(id) {
             self.make_local(shared, watcher);
         }
-        Work::Done
+        StepOutcome::Worked
+    }
+
+    /// Makes a watcher local after the source answered "compacted", since the copy may still have its net changes.
+    fn fall_back_to_copy(
+        &mut self,
+        shared: &SharedStream,
+        watcher: Watcher,
+        compacted: Option<Revision>,
+    ) {
+        let from = watcher.from;
+        let key = self.make_local(shared, watcher);
+        self.bypass_memory(key, from, compacted);
+        self.source_refused(key, from);
     }
 
     /// Lets a watcher that was remote continue at its cursor.
     fn make_local(&mut self, shared: &SharedStream, watcher: Watcher) -> WatcherKey {
-        let from = watcher.from;
-        let key = self.add(shared, watcher);
-        self.start(shared, key, from, from.previous(), self.hub.announced());
+        let start = StartPosition::continuing_at(watcher.from);
+        let key = self.register(shared, watcher);
+        self.start(shared, key, start, self.hub.announced());
         key
     }
 
-    /// Requests a progress notification of its own for each selected remote watcher.
+    /// Requests an individual progress notification for each selected remote watcher.
     pub(super) fn request_remote_progress(
         &mut self,
         is_selected: impl FnMut(&mut Watcher) -> bool,
@@ -140,25 +160,27 @@ impl Core {
         }
     }
 
-    /// Cancels the watchers whose events the source has declared void.
-    pub(super) fn cancel_void(&mut self, shared: &SharedStream) -> Work {
-        let Some(below) = self
-            .remote
-            .as_mut()
-            .and_then(|remote| remote.newly_void_below())
-        else {
-            return Work::Nothing;
+    /// Cancels the watchers that may have received events which differ from the source's current history; see
+    /// [`RelaySource::void_below`](crate::engine::RelaySource::void_below).
+    pub(super) fn cancel_void_watchers(&mut self, shared: &SharedStream) -> StepOutcome {
+        let Some(remote) = &mut self.remote else {
+            return StepOutcome::Idle;
         };
-        // Unlike the cursor, `from` passes a revision only by a delivery.
-        let void: Vec<_> = self
+        let Some(void_below) = remote.newly_void_below() else {
+            return StepOutcome::Idle;
+        };
+
+        // Compare `from`, which shows what a watcher has received. `Core::cursor` would also advance without a
+        // delivery.
+        let void_ids: Vec<_> = self
             .all_watchers()
-            .filter(|watcher| watcher.from < below)
+            .filter(|watcher| watcher.from < void_below)
             .map(|watcher| watcher.id)
             .collect();
-        for id in void {
-            self.cancel_compacted(shared, id, below);
+        for id in void_ids {
+            self.cancel_compacted(shared, id, void_below);
         }
-        Work::Done
+        StepOutcome::Worked
     }
 
     /// Cancels the watchers that the source no longer permits. Pending while it is being asked.
@@ -166,16 +188,16 @@ impl Core {
         &mut self,
         shared: &SharedStream,
         tip: StoreRevisions,
-    ) -> Poll<Work> {
+    ) -> Poll<StepOutcome> {
         let Some(remote) = &mut self.remote else {
-            return Poll::Ready(Work::Nothing);
+            return Poll::Ready(StepOutcome::Idle);
         };
-        remote
-            .poll_permissions(&self.watchers)
-            .map(|refused| match refused {
-                Some(refused) => self.revoke(shared, refused),
-                None => self.close_with_positions(shared, tip),
-            })
+
+        let outcome = match ready!(remote.poll_permissions(&self.watchers)) {
+            Some(refused) => self.revoke(shared, refused),
+            None => self.close_with_positions(shared, tip),
+        };
+        Poll::Ready(outcome)
     }
 
     /// Ends the stream. First sends a progress notification to each synced watcher that has been idle since before the
@@ -183,15 +205,17 @@ impl Core {
     ///
     /// Other watchers get none, since older Go clients of etcd resume at the reported revision instead of after it,
     /// and would receive an event of that revision twice.
-    fn close_with_positions(&mut self, shared: &SharedStream, tip: StoreRevisions) -> Work {
+    fn close_with_positions(&mut self, shared: &SharedStream, tip: StoreRevisions) -> StepOutcome {
         self.advance_matched(shared, tip);
-        let is_behind = |watcher: &Watcher| Some(watcher.from) <= tip.compacted;
         self.progress
-            .schedule_for(self.synced.matched(), &mut self.watchers, is_behind);
+            .schedule_for(self.synced.matched(), &mut self.watchers, |watcher| {
+                Some(watcher.from) <= tip.compacted
+            });
         while let Some(notification) = self.next_notification(shared) {
             self.output.reply(notification);
         }
+
         self.output.closing = Some(StreamError::Source);
-        Work::Done
+        StepOutcome::Worked
     }
 }

@@ -57,12 +57,14 @@ async fn existing_keys_are_copied_before_changes() {
         source.put(key, value).await.unwrap();
     }
     destination.put("/b/own", "y").await.unwrap();
+
     mirrored(&source, &destination, None, async |written| {
         has(
             &destination,
             &[("/b/1", "x"), ("/b/2", "x"), ("/b/3", "x"), ("/b/own", "y")],
         )
         .await;
+
         source.delete("/a/1").await.unwrap();
         source.put("/a/2", "z").await.unwrap();
         has(
@@ -71,6 +73,7 @@ async fn existing_keys_are_copied_before_changes() {
         )
         .await;
         assert!(destination.client().get("/other").await.unwrap().is_none());
+
         // The counter is updated after the response to the last write.
         while written.get() < 5 {
             tokio::task::yield_now().await;
@@ -86,6 +89,7 @@ async fn changes_lost_to_compaction_are_recovered() {
         source.put(key, "1").await.unwrap();
     }
     destination.put("/b/own", "y").await.unwrap();
+
     mirrored(&source, &destination, None, async |_| {
         has(
             &destination,
@@ -97,12 +101,14 @@ async fn changes_lost_to_compaction_are_recovered() {
             ],
         )
         .await;
+
         source.unreachable();
         source.delete("/a/gone").await.unwrap();
         source.put("/a/new-value", "2").await.unwrap();
         source.put("/a/created", "2").await.unwrap();
         source.compact().await.unwrap();
         source.reachable();
+
         let expected = [
             ("/b/created", "2"),
             ("/b/kept", "1"),
@@ -110,6 +116,7 @@ async fn changes_lost_to_compaction_are_recovered() {
             ("/b/own", "y"),
         ];
         has(&destination, &expected).await;
+
         // Unchanged keys are not written again.
         let kept = destination.client().get("/b/kept").await.unwrap().unwrap();
         assert_eq!(kept.version(), 1);
@@ -118,12 +125,13 @@ async fn changes_lost_to_compaction_are_recovered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn mirroring_continues_after_the_source_is_compacted() {
+async fn a_restored_source_stops_the_mirror_and_keeps_the_copy() {
     let (source, destination) = servers().await;
     source.put("/a/1", "old").await.unwrap();
     let backup = source.save().unwrap();
     source.put("/a/1", "lost").await.unwrap();
     source.put("/a/2", "lost").await.unwrap();
+
     let written = Cell::new(0);
     let mut mirror = Mirror::new(source.client(), destination.client(), NAMES, 2, &written);
     let lose = async {
@@ -131,6 +139,7 @@ async fn mirroring_continues_after_the_source_is_compacted() {
         source.restore(&backup).await.unwrap();
     };
     let (ended, ()) = tokio::join!(mirror.run(None), lose);
+
     assert_eq!(ended.unwrap_err().kind(), ErrorKind::HistoryReset);
     has(&destination, &[("/b/1", "lost"), ("/b/2", "lost")]).await;
 }
@@ -142,6 +151,7 @@ async fn changes_at_the_start_revision_are_copied_even_if_compacted() {
     let from = source.put("/a/1", "2").await.unwrap();
     destination.put("/b/1", "1").await.unwrap();
     source.put("/a/2", "1").await.unwrap();
+
     let written = Cell::new(0);
     let mut mirror = Mirror::new(source.client(), destination.client(), NAMES, 2, &written);
     mirror.mark_copied(from).await.unwrap();
@@ -151,6 +161,7 @@ async fn changes_at_the_start_revision_are_copied_even_if_compacted() {
         ended = mirror.follow(None) => panic!("{ended:?}"),
         () = has(&destination, &[("/b/1", "2"), ("/b/2", "1")]) => {}
     }
+
     // History can also begin at the revision itself.
     let from = source.put("/a/1", "3").await.unwrap();
     source.compact().await.unwrap();
@@ -201,9 +212,11 @@ async fn a_start_revision_skips_the_initial_copy() {
     source.put("/a/before", "1").await.unwrap();
     let deleted = source.put("/a/deleted", "1").await.unwrap();
     destination.put("/b/deleted", "1").await.unwrap();
+
     mirrored(&source, &destination, Some(deleted.next()), async |_| {
         source.put("/a/after", "1").await.unwrap();
         has(&destination, &[("/b/after", "1"), ("/b/deleted", "1")]).await;
+
         source.unreachable();
         source.delete("/a/deleted").await.unwrap();
         source.put("/other", "1").await.unwrap();
@@ -228,7 +241,7 @@ async fn a_compacted_start_revision_is_an_error() {
 
 #[test]
 fn batches_respect_the_servers_transaction_limit() {
-    let change = |bytes| Change {
+    let change = |bytes| MirroredChange {
         key: Bytes::from_static(b"k"),
         value: Some(Bytes::from(vec![b'x'; bytes])),
         revision: Revision::FIRST,
@@ -236,11 +249,18 @@ fn batches_respect_the_servers_transaction_limit() {
     assert_eq!(fitting_changes(&[change(1), change(1), change(1)], 2), 2);
     assert_eq!(
         fitting_changes(
-            &[change(BATCH_BYTES / 2), change(BATCH_BYTES / 2), change(1)],
+            &[
+                change(MAX_TXN_BYTES / 2),
+                change(MAX_TXN_BYTES / 2),
+                change(1)
+            ],
             9
         ),
         1,
         "keys take space too"
     );
-    assert_eq!(fitting_changes(&[change(2 * BATCH_BYTES), change(1)], 9), 1);
+    assert_eq!(
+        fitting_changes(&[change(2 * MAX_TXN_BYTES), change(1)], 9),
+        1
+    );
 }

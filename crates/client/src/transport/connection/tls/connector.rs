@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{AlertDescription, ClientConfig, InvalidMessage, SignatureScheme};
-use stentor_proto::tls::{EtcdPolicy, Trust, is_version_1, server_verifier};
+use stentor_conventions::tls::{EtcdPolicy, Trust, is_version_1, server_verifier};
 use tokio_rustls::TlsConnector;
 use tower::BoxError;
 
@@ -14,14 +14,14 @@ use crate::fault::TlsFailure;
 use crate::reason::Reason;
 use crate::transport::connection::io::Io;
 use crate::transport::connection::tls::material::Material;
-use crate::transport::connection::tls::{Result, Tls, settings};
+use crate::transport::connection::tls::{Result, Tls, invalid_settings};
 
 /// Encrypts connections.
 pub(crate) struct Connector {
     tls: Arc<Tls>,
     provider: Arc<CryptoProvider>,
     /// Certificates trusted by the system.
-    native: Vec<CertificateDer<'static>>,
+    system_cas: Vec<CertificateDer<'static>>,
     loaded: Mutex<Loaded>,
 }
 
@@ -35,18 +35,20 @@ impl Connector {
     /// Reads the files.
     pub(crate) fn new(tls: Tls) -> Result<Connector> {
         let provider = tls.choose_provider()?;
-        let native = if tls.native_roots {
+        let system_cas = if tls.native_roots {
             native_roots()?
         } else {
             Vec::new()
         };
+
         let material = Material::read(&tls)?;
-        let config = config(&tls, &provider, &native, &material)?;
+        let config = build_config(&tls, &provider, &system_cas, &material)?;
         let loaded = Mutex::new(Loaded { material, config });
+
         Ok(Connector {
             tls: Arc::new(tls),
             provider,
-            native,
+            system_cas,
             loaded,
         })
     }
@@ -58,30 +60,34 @@ impl Connector {
         io: Box<dyn Io>,
     ) -> std::result::Result<Box<dyn Io>, BoxError> {
         let name = self.name(endpoint)?;
-        let error = match TlsConnector::from(self.config().await)
-            .connect(name, io)
-            .await
-        {
-            Ok(stream) => return Ok(Box::new(stream)),
-            Err(error) => error,
-        };
+        let connector = TlsConnector::from(self.config().await);
+
+        match connector.connect(name, io).await {
+            Ok(stream) => Ok(Box::new(stream)),
+            Err(error) => Err(self.handshake_failure(error)),
+        }
+    }
+
+    /// Marks an error of rustls as a failure of TLS, and adds advice. Errors of the network stay as they are.
+    fn handshake_failure(&self, error: io::Error) -> BoxError {
         let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref()) else {
-            return Err(error.into());
+            return error.into();
         };
-        let reason = explained(cause);
+
+        let reason = describe_tls_error(cause);
         let reason = match cause {
             rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-                reason.worded("the server does not use TLS: use http://")
+                reason.with_text("the server does not use TLS: use http://")
             }
-            // Alert of a server written in Go if it has no signature algorithm in common with the client.
+            // A server written in Go sends this alert if it has no signature algorithm in common with the client.
             rustls::Error::AlertReceived(AlertDescription::HandshakeFailure)
-                if !knows_p521(&self.provider) =>
+                if !supports_p521(&self.provider) =>
             {
-                reason.worded(format!("{cause}; {NO_P521}"))
+                reason.with_text(format!("{cause}; {NO_P521}"))
             }
             _ => reason,
         };
-        Err(TlsFailure(reason).into())
+        TlsFailure(reason).into()
     }
 
     /// Returns the name that the endpoint's certificate must have.
@@ -94,33 +100,42 @@ impl Connector {
             .server_name
             .as_deref()
             .unwrap_or_else(|| endpoint.host());
-        let invalid = |_| endpoint.invalid(format!("{name:?} is not a valid server name"));
-        ServerName::try_from(name)
-            .map(|name| name.to_owned())
-            .map_err(invalid)
+
+        match ServerName::try_from(name) {
+            Ok(name) => Ok(name.to_owned()),
+            Err(_) => Err(endpoint.invalid(format!("{name:?} is not a valid server name"))),
+        }
     }
 
     /// Returns the configuration for a new connection.
     async fn config(&self) -> Arc<ClientConfig> {
         if self.tls.has_files() {
-            let tls = self.tls.clone();
-            match tokio::task::spawn_blocking(move || Material::read(&tls)).await {
-                Ok(read) => {
-                    if let Err(error) = read.and_then(|material| self.renew(material)) {
-                        tracing::warn!(
-                            error = format_args!("{error:#}"),
-                            "invalid certificates; using the previous ones"
-                        );
-                    }
-                }
-                // The runtime is shutting down.
-                Err(error) => tracing::debug!(
-                    error = format_args!("{error:#}"),
-                    "certificates not read again"
-                ),
-            }
+            self.reload().await;
         }
         self.loaded.lock().config.clone()
+    }
+
+    /// Reads the files again. If that fails, the previous certificates stay in use.
+    async fn reload(&self) {
+        let tls = self.tls.clone();
+        let read = match tokio::task::spawn_blocking(move || Material::read(&tls)).await {
+            Ok(read) => read,
+            // The runtime is shutting down.
+            Err(error) => {
+                tracing::debug!(
+                    error = format_args!("{error:#}"),
+                    "certificates not read again"
+                );
+                return;
+            }
+        };
+
+        if let Err(error) = read.and_then(|material| self.renew(material)) {
+            tracing::warn!(
+                error = format_args!("{error:#}"),
+                "invalid certificates; using the previous ones"
+            );
+        }
     }
 
     /// Uses the certificates that were read, if they have changed and are valid.
@@ -128,7 +143,7 @@ impl Connector {
         let mut loaded = self.loaded.lock();
         if material != loaded.material {
             *loaded = Loaded {
-                config: config(&self.tls, &self.provider, &self.native, &material)?,
+                config: build_config(&self.tls, &self.provider, &self.system_cas, &material)?,
                 material,
             };
         }
@@ -136,7 +151,7 @@ impl Connector {
     }
 }
 
-/// Returns the alert in the error of a read, if it is about this client's certificate.
+/// Returns the TLS alert inside a read error, if the alert means that the server refused this client's certificate.
 pub(crate) fn refusal(error: &io::Error) -> Option<Reason> {
     use AlertDescription::*;
     match error.get_ref()?.downcast_ref()? {
@@ -156,74 +171,89 @@ pub(crate) fn refusal(error: &io::Error) -> Option<Reason> {
     }
 }
 
-fn explained(error: &rustls::Error) -> Reason {
+fn describe_tls_error(error: &rustls::Error) -> Reason {
     let text = if is_version_1(error) {
         "it is an X.509 version 1 certificate, but version 3 is required".to_owned()
     } else {
         error.to_string()
     };
-    Reason::of(error.clone()).worded(text)
+    Reason::of(error.clone()).with_text(text)
 }
 
 /// etcd creates its own certificates with keys on this curve.
 const NO_P521: &str =
     "if the server has a P-521 key, enable the feature `tls-aws-lc`: ring does not know that curve";
 
-fn knows_p521(provider: &CryptoProvider) -> bool {
+fn supports_p521(provider: &CryptoProvider) -> bool {
     let schemes = provider
         .signature_verification_algorithms
         .supported_schemes();
     schemes.contains(&SignatureScheme::ECDSA_NISTP521_SHA512)
 }
 
-fn config(
+fn build_config(
     tls: &Tls,
     provider: &Arc<CryptoProvider>,
-    native: &[CertificateDer<'static>],
+    system_cas: &[CertificateDer<'static>],
     material: &Material,
 ) -> Result<Arc<ClientConfig>> {
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
-        .map_err(|e| settings(Reason::of(e)))?;
+        .map_err(|e| invalid_settings(Reason::of(e)))?;
+
     let trust = if tls.accept_any {
         None
     } else {
-        Some(trust(tls, material, native)?)
+        Some(collect_trusted_cas(tls, material, system_cas)?)
     };
-    let verifier =
-        server_verifier(trust, EtcdPolicy, provider).map_err(|e| settings(Reason::of(e)))?;
+    let verifier = server_verifier(trust, EtcdPolicy, provider)
+        .map_err(|e| invalid_settings(Reason::of(e)))?;
     let builder = builder
         .dangerous()
         .with_custom_certificate_verifier(verifier);
+
     let mut config = match material.identity()? {
-        Some((certificates, key)) => builder
-            .with_client_auth_cert(certificates, key)
-            .map_err(|e| settings(explained(&e).context("invalid client certificate or key")))?,
+        Some((certificates, key)) => {
+            builder
+                .with_client_auth_cert(certificates, key)
+                .map_err(|e| {
+                    invalid_settings(
+                        describe_tls_error(&e).context("invalid client certificate or key"),
+                    )
+                })?
+        }
         None => builder.with_no_client_auth(),
     };
+
     // A resumed session would skip the verification of a certificate that may have expired since.
     config.resumption = rustls::client::Resumption::disabled();
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config))
 }
 
-fn trust(tls: &Tls, material: &Material, native: &[CertificateDer<'static>]) -> Result<Trust> {
+fn collect_trusted_cas(
+    tls: &Tls,
+    material: &Material,
+    system_cas: &[CertificateDer<'static>],
+) -> Result<Trust> {
     let mut trust = Trust::new(material.trusted()?)
-        .map_err(|e| settings(Reason::of(e).context("invalid CA certificate")))?;
+        .map_err(|e| invalid_settings(Reason::of(e).context("invalid CA certificate")))?;
     if tls.webpki_roots {
         #[cfg(feature = "tls-webpki-roots")]
         trust
             .roots
             .extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
     }
-    trust.certificates.extend_from_slice(native);
+
+    trust.certificates.extend_from_slice(system_cas);
     // Systems may contain certificates that rustls doesn't support.
     let (taken, ignored) = trust
         .roots
-        .add_parsable_certificates(native.iter().cloned());
+        .add_parsable_certificates(system_cas.iter().cloned());
     tracing::debug!(taken, ignored, "certificates of the system");
+
     if trust.roots.is_empty() {
-        return Err(settings(
+        return Err(invalid_settings(
             "no trusted CA: add one, or trust the system's CAs",
         ));
     }
@@ -234,7 +264,7 @@ fn trust(tls: &Tls, material: &Material, native: &[CertificateDer<'static>]) -> 
 fn native_roots() -> Result<Vec<CertificateDer<'static>>> {
     let found = rustls_native_certs::load_native_certs();
     match found.errors.into_iter().next() {
-        Some(error) if found.certs.is_empty() => Err(settings(
+        Some(error) if found.certs.is_empty() => Err(invalid_settings(
             Reason::of(error).context("can't load the system's CAs"),
         )),
         _ => Ok(found.certs),

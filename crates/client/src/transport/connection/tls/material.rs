@@ -3,7 +3,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::reason::Reason;
-use crate::transport::connection::tls::{Result, Source, Tls, settings};
+use crate::transport::connection::tls::{PemSource, Result, Tls, invalid_settings};
 
 /// The PEM texts from which a configuration is built.
 #[derive(PartialEq, Eq)]
@@ -12,13 +12,13 @@ pub(super) struct Material {
     identity: Option<(Bytes, Bytes)>,
 }
 
-impl Source {
+impl PemSource {
     fn read(&self) -> Result<Bytes> {
         match self {
-            Source::Bytes(bytes) => Ok(bytes.clone()),
-            Source::File(path) => match std::fs::read(path) {
+            PemSource::Bytes(bytes) => Ok(bytes.clone()),
+            PemSource::File(path) => match std::fs::read(path) {
                 Ok(bytes) => Ok(bytes.into()),
-                Err(error) => Err(settings(
+                Err(error) => Err(invalid_settings(
                     Reason::of(error).context(format!("cannot read {}", path.display())),
                 )),
             },
@@ -26,7 +26,7 @@ impl Source {
     }
 
     fn is_file(&self) -> bool {
-        matches!(self, Source::File(_))
+        matches!(self, PemSource::File(_))
     }
 }
 
@@ -37,7 +37,10 @@ impl Tls {
             .identity
             .iter()
             .flat_map(|(certificates, key)| [certificates, key]);
-        self.authorities.iter().chain(identity).any(Source::is_file)
+        self.authorities
+            .iter()
+            .chain(identity)
+            .any(PemSource::is_file)
     }
 }
 
@@ -47,12 +50,13 @@ impl Material {
         let authorities = tls
             .authorities
             .iter()
-            .map(Source::read)
+            .map(PemSource::read)
             .collect::<Result<_>>()?;
         let identity = match &tls.identity {
             Some((certificates, key)) => Some((certificates.read()?, key.read()?)),
             None => None,
         };
+
         Ok(Material {
             authorities,
             identity,
@@ -74,9 +78,10 @@ impl Material {
         let Some((pem, key)) = &self.identity else {
             return Ok(None);
         };
+
         let certificates = certificates(pem, "this client")?;
         let key = PrivateKeyDer::from_pem_slice(key)
-            .map_err(|e| settings(Reason::of(e).context("invalid client key")))?;
+            .map_err(|e| invalid_settings(Reason::of(e).context("invalid client key")))?;
         Ok(Some((certificates, key)))
     }
 }
@@ -86,8 +91,10 @@ fn certificates(pem: &[u8], whose: &str) -> Result<Vec<CertificateDer<'static>>>
     let found: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(settings(format!("no certificate found for {whose}"))),
-        Err(error) => Err(settings(
+        Ok(_) => Err(invalid_settings(format!(
+            "no certificate found for {whose}"
+        ))),
+        Err(error) => Err(invalid_settings(
             Reason::of(error).context(format!("invalid certificate of {whose}")),
         )),
     }

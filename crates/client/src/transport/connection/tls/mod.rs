@@ -48,10 +48,10 @@ pub(crate) use connector::{Connector, refusal};
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct Tls {
-    authorities: Vec<Source>,
+    authorities: Vec<PemSource>,
     native_roots: bool,
     webpki_roots: bool,
-    identity: Option<(Source, Source)>,
+    identity: Option<(PemSource, PemSource)>,
     server_name: Option<String>,
     accept_any: bool,
     provider: Option<Arc<CryptoProvider>>,
@@ -61,7 +61,7 @@ type Result<T> = std::result::Result<T, Fault>;
 
 /// Location of a PEM text.
 #[derive(Clone)]
-enum Source {
+enum PemSource {
     Bytes(Bytes),
     File(PathBuf),
 }
@@ -90,21 +90,21 @@ impl Tls {
     /// Trusts servers with a certificate signed by one of these authorities. Can be called repeatedly.
     pub fn ca_pem(mut self, certificates: impl IntoBytes) -> Tls {
         self.authorities
-            .push(Source::Bytes(certificates.into_bytes()));
+            .push(PemSource::Bytes(certificates.into_bytes()));
         self
     }
 
     /// Like [`ca_pem`](Self::ca_pem), but reads a file.
     pub fn ca_file(mut self, certificates: impl Into<PathBuf>) -> Tls {
-        self.authorities.push(Source::File(certificates.into()));
+        self.authorities.push(PemSource::File(certificates.into()));
         self
     }
 
     /// Sets the client certificate, followed by any intermediate certificates, and its key.
     pub fn identity_pem(mut self, certificates: impl IntoBytes, key: impl IntoBytes) -> Tls {
         self.identity = Some((
-            Source::Bytes(certificates.into_bytes()),
-            Source::Bytes(key.into_bytes()),
+            PemSource::Bytes(certificates.into_bytes()),
+            PemSource::Bytes(key.into_bytes()),
         ));
         self
     }
@@ -115,7 +115,10 @@ impl Tls {
         certificates: impl Into<PathBuf>,
         key: impl Into<PathBuf>,
     ) -> Tls {
-        self.identity = Some((Source::File(certificates.into()), Source::File(key.into())));
+        self.identity = Some((
+            PemSource::File(certificates.into()),
+            PemSource::File(key.into()),
+        ));
         self
     }
 
@@ -142,13 +145,15 @@ impl Tls {
 
     /// Selects the cryptography provider.
     fn choose_provider(&self) -> Result<Arc<CryptoProvider>> {
-        let given = self
-            .provider
-            .as_ref()
-            .or_else(|| CryptoProvider::get_default())
-            .cloned();
-        given.or_else(own_provider).ok_or_else(|| {
-            settings(
+        if let Some(chosen) = &self.provider {
+            return Ok(chosen.clone());
+        }
+        if let Some(installed) = CryptoProvider::get_default() {
+            return Ok(installed.clone());
+        }
+
+        bundled_provider().ok_or_else(|| {
+            invalid_settings(
                 "no cryptography provider: enable `tls-ring` or `tls-aws-lc`, or install a default provider for rustls",
             )
         })
@@ -157,31 +162,31 @@ impl Tls {
 
 /// Returns the default provider of this crate: aws-lc, or else ring.
 #[cfg(feature = "tls-aws-lc")]
-fn own_provider() -> Option<Arc<CryptoProvider>> {
+fn bundled_provider() -> Option<Arc<CryptoProvider>> {
     Some(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
 }
 
 #[cfg(all(feature = "tls-ring", not(feature = "tls-aws-lc")))]
-fn own_provider() -> Option<Arc<CryptoProvider>> {
+fn bundled_provider() -> Option<Arc<CryptoProvider>> {
     Some(Arc::new(rustls::crypto::ring::default_provider()))
 }
 
 #[cfg(not(any(feature = "tls-ring", feature = "tls-aws-lc")))]
-fn own_provider() -> Option<Arc<CryptoProvider>> {
+fn bundled_provider() -> Option<Arc<CryptoProvider>> {
     None
 }
 
 /// Returns the error for invalid settings.
-fn settings(reason: impl Into<Reason>) -> Fault {
+fn invalid_settings(reason: impl Into<Reason>) -> Fault {
     Fault::Settings(reason.into())
 }
 
-impl fmt::Debug for Source {
+impl fmt::Debug for PemSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             // The bytes may be a private key.
-            Source::Bytes(bytes) => write!(f, "{} bytes", bytes.len()),
-            Source::File(path) => path.fmt(f),
+            PemSource::Bytes(bytes) => write!(f, "{} bytes", bytes.len()),
+            PemSource::File(path) => path.fmt(f),
         }
     }
 }
@@ -192,7 +197,7 @@ mod tests {
 
     #[test]
     fn aws_lc_is_preferred_if_both_providers_are_enabled() {
-        let provider = format!("{:?}", own_provider().unwrap());
+        let provider = format!("{:?}", bundled_provider().unwrap());
         let expected = if cfg!(feature = "tls-aws-lc") {
             "AwsLc"
         } else {

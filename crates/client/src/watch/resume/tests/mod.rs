@@ -18,7 +18,7 @@ use crate::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind};
 use crate::keyspace::{KeyRange, Revision};
 use crate::transport::{Backoff, Random};
-use crate::watch::buffer::{Buffer, OptionalItems};
+use crate::watch::buffer::{OptionalItems, WatchBuffer};
 use crate::watch::resume::group::Counters;
 use crate::watch::resume::progress::ProgressOptions;
 use crate::watch::{WatchEvent, WatchItem};
@@ -57,14 +57,21 @@ impl Reached {
 /// The program's side of a watch.
 struct Program {
     range: KeyRange,
-    buffer: Buffer,
+    buffer: WatchBuffer,
     /// Revision of the store when the watch was requested.
     asked_at: i64,
     /// The next revision it expects; 0 until the start of a watch from "now" is known.
     next: i64,
-    refreshed: bool,
+    token_replaced: bool,
     /// True if it received changes that the store has lost since.
     stays_with_old: bool,
+}
+
+/// The store that has taken the place of the original one.
+#[derive(Clone, Copy, PartialEq)]
+enum ReplacedBy {
+    OtherCluster,
+    OlderState,
 }
 
 struct Run {
@@ -81,8 +88,7 @@ struct Run {
     ids: WatcherId,
     /// The store before it was replaced.
     before: Option<Store>,
-    /// Set if the store was replaced: true by another cluster, false by an older state of the same one.
-    replaced: Option<bool>,
+    replaced: Option<ReplacedBy>,
     reached: Reached,
 }
 
@@ -96,10 +102,11 @@ impl Run {
         let options = GroupOptions {
             backoff: Backoff::default(),
             progress,
-            has_credentials: true,
-            can_catch_up: true,
+            can_replace_token: true,
+            can_retry_outdated_auth: true,
         };
         let group = WatcherGroup::new(options, random.fork());
+
         Run {
             random,
             now: Instant::now(),
@@ -121,56 +128,70 @@ impl Run {
         self.random.next() % bound
     }
 
-    fn watch(&mut self) {
+    fn random_range(&mut self) -> KeyRange {
         let ranges = [
             KeyRange::all(),
             KeyRange::segment("a"),
             KeyRange::key("b"),
             KeyRange::prefix("b"),
         ];
-        let range = match self.below(12) {
+        match self.below(12) {
             0 => KeyRange::key(DENIED),
             1 => KeyRange::interval("b", "a"),
             n => ranges[n as usize % ranges.len()].clone(),
-        };
+        }
+    }
+
+    /// Returns a start, and the first revision that a watch from there must deliver; 0 if that isn't known yet.
+    fn random_start(&mut self) -> (StartPoint, i64) {
         let current = self.store.current();
         let somewhere = 1 + self.below(current as u64) as i64;
-        let (start, next) = match self.below(5) {
-            0 => (Start::From(Revision::new(somewhere).unwrap()), somewhere),
+
+        match self.below(5) {
+            0 => (
+                StartPoint::From(Revision::new(somewhere).unwrap()),
+                somewhere,
+            ),
             1 => (
-                Start::After(Revision::new(somewhere).unwrap()),
+                StartPoint::After(Revision::new(somewhere).unwrap()),
                 somewhere + 1,
             ),
             2 => {
                 self.reached.count("starts in the future", 1);
                 let start = current + 1 + self.below(6) as i64;
-                (Start::From(Revision::new(start).unwrap()), start)
+                (StartPoint::From(Revision::new(start).unwrap()), start)
             }
-            _ => (Start::Now, 0),
-        };
+            _ => (StartPoint::Now, 0),
+        }
+    }
+
+    fn watch(&mut self) {
+        let range = self.random_range();
+        let (start, next) = self.random_start();
         let fragment = self.below(2) == 0;
         let spec = Spec {
             fragment,
             ..Spec::new(range.clone(), start)
         };
-        let buffer = Buffer::new(
+        let buffer = WatchBuffer::new(
             600 + self.below(3000) as usize,
             OptionalItems {
                 progress: true,
                 notices: true,
             },
         );
+
         self.ids += 1;
         self.group
             .add(self.ids, Watcher::new(spec, buffer.clone()), self.now);
-        let (refreshed, stays_with_old) = (false, false);
+
         let program = Program {
             range,
             buffer,
-            asked_at: current,
+            asked_at: self.store.current(),
             next,
-            refreshed,
-            stays_with_old,
+            token_replaced: false,
+            stays_with_old: false,
         };
         self.programs.insert(self.ids, program);
     }
@@ -186,7 +207,10 @@ impl Run {
                     );
                     self.opening = true;
                 }
-                Action::Close => (self.stream, self.opening) = (None, false),
+                Action::Close => {
+                    self.stream = None;
+                    self.opening = false;
+                }
                 Action::Send(request) => {
                     if let Some(stream) = &mut self.stream {
                         stream.request(&self.store, request);
@@ -195,12 +219,12 @@ impl Run {
                 Action::RequestVersion => {
                     let is_told = self.below(4) > 0;
                     let version = self.stream.as_ref().and_then(|stream| stream.version);
-                    self.group.version(version.filter(|_| is_told));
+                    self.group.version(if is_told { version } else { None });
                 }
                 Action::Read { number, key } => self.reads.push_back((number, key)),
                 Action::Refused { id, watcher, .. } => {
                     if let Some(program) = self.programs.get_mut(&id) {
-                        program.refreshed = true;
+                        program.token_replaced = true;
                     }
                     self.refused.push((id, *watcher));
                 }
@@ -220,8 +244,9 @@ impl Run {
         if self.below(4) == 0 {
             return self
                 .group
-                .broke(Error::new(ErrorKind::Unavailable), self.now, self.now);
+                .handle_break(Error::new(ErrorKind::Unavailable), self.now, self.now);
         }
+
         let lag = self.below(4) as i64;
         let version = ["3.4.20", "3.5.7", "3.5.9", "3.7.0", "?"][self.below(5) as usize];
         let version = ServerVersion::parse(version);
@@ -234,7 +259,7 @@ impl Run {
     fn break_stream(&mut self) {
         if self.stream.take().is_some() {
             self.group
-                .broke(Error::new(ErrorKind::Unavailable), self.now, self.now);
+                .handle_break(Error::new(ErrorKind::Unavailable), self.now, self.now);
         }
     }
 
@@ -248,33 +273,32 @@ impl Run {
         let Some((number, key)) = self.reads.pop_front() else {
             return;
         };
+
         if !model::may_read(&key) {
-            return self.group.read_failed(
-                number,
-                &Error::new(ErrorKind::PermissionDenied),
-                self.now,
-            );
+            let denied = Error::new(ErrorKind::PermissionDenied);
+            return self.group.handle_read_failure(number, &denied, self.now);
         }
         if self.below(5) == 0 {
             self.reached.count("reads failed", 1);
-            return self
-                .group
-                .read_failed(number, &Error::new(ErrorKind::Unavailable), self.now);
+            return self.group.handle_read_failure(
+                number,
+                &Error::new(ErrorKind::Unavailable),
+                self.now,
+            );
         }
+
         let current = self.store.current();
-        self.group.read_done(
-            number,
-            Revision::new(current).unwrap(),
-            self.store.cluster,
-            self.now,
-        );
-        // Programs that waited for the current revision know it now.
-        for program in self
-            .programs
-            .values_mut()
-            .filter(|program| program.next == 0)
-        {
-            if let Some(position) = program.buffer.position() {
+        self.group
+            .handle_read_result(number, at(current), self.store.cluster, self.now);
+        self.learn_starts(current);
+    }
+
+    /// Checks and records the start of the programs that have waited for the current revision.
+    fn learn_starts(&mut self, current: i64) {
+        for program in self.programs.values_mut() {
+            if program.next == 0
+                && let Some(position) = program.buffer.position()
+            {
                 // If the store was replaced before the first read, none of its history was seen.
                 let earliest = if self.replaced.is_some() {
                     0
@@ -291,12 +315,10 @@ impl Run {
     }
 
     fn receive(&mut self) {
-        let response = self
-            .stream
-            .as_mut()
-            .filter(|stream| !stream.dead)
-            .and_then(|stream| stream.out.pop_front());
-        if let Some(response) = response {
+        if let Some(stream) = &mut self.stream
+            && !stream.dead
+            && let Some(response) = stream.out.pop_front()
+        {
             self.group.received(response, self.now);
         }
     }
@@ -312,6 +334,7 @@ impl Run {
         else {
             return false;
         };
+
         match taken.item {
             Some(Ok(WatchItem::Events(batch))) => {
                 self.reached.count("events", batch.events().len() as u64);
@@ -329,6 +352,7 @@ impl Run {
             Some(Err(error)) => self.ends(id, &error),
             None => panic!("ended without an error"),
         }
+
         if taken.drained {
             self.reached.count("buffers drained", 1);
             self.group.drained(id, self.now);
@@ -350,8 +374,8 @@ impl Run {
                 "compactions met"
             }
             ErrorKind::HistoryReset => match self.replaced {
-                Some(true) => "histories replaced, by cluster",
-                Some(false) => "histories replaced, by revision",
+                Some(ReplacedBy::OtherCluster) => "histories replaced, by cluster",
+                Some(ReplacedBy::OlderState) => "histories replaced, by revision",
                 None => panic!("nothing was replaced: {error}"),
             },
             ErrorKind::PermissionDenied => {
@@ -364,6 +388,7 @@ impl Run {
             }
             other => panic!("ended with {other:?}: {error}"),
         };
+
         self.reached.count(what, 1);
     }
 
@@ -371,22 +396,27 @@ impl Run {
     fn replace(&mut self) {
         let restored = self.store.restored();
         self.before = Some(std::mem::replace(&mut self.store, restored));
-        let by_cluster = self.below(2) == 0;
-        if by_cluster {
+
+        if self.below(2) == 0 {
             self.store.cluster += 1;
+            self.replaced = Some(ReplacedBy::OtherCluster);
+        } else {
+            self.replaced = Some(ReplacedBy::OlderState);
         }
-        self.replaced = Some(by_cluster);
         self.break_stream();
     }
 
     fn step(&mut self) {
         let pause_ms = self.below(40);
         self.now += Duration::from_millis(pause_ms);
+
         match self.below(40) {
             0 if self.programs.len() < 40 => self.watch(),
             // A store that is behind at first, and then grows past the seen revision, can't be distinguished from the
             // old one.
-            1..=4 if self.replaced != Some(false) => self.store.write(&mut self.random),
+            1..=4 if self.replaced != Some(ReplacedBy::OlderState) => {
+                self.store.write(&mut self.random)
+            }
             5 if self.below(20) == 0 => {
                 self.store.compacted = (self.store.current() - self.below(4) as i64).max(0)
             }
@@ -406,6 +436,7 @@ impl Run {
             }
             n => self.serve(n),
         }
+
         self.settle();
     }
 
@@ -418,10 +449,11 @@ impl Run {
             .group
             .watchers
             .values()
-            .any(|watcher| watcher.refreshed);
+            .any(|watcher| watcher.token_replaced);
         let Some(stream) = &mut self.stream else {
             return;
         };
+
         match what {
             28 => stream.notify(store),
             29 => stream.repeat(store),
@@ -442,6 +474,7 @@ impl Run {
         if self.refused.is_empty() {
             return;
         }
+
         self.break_stream();
         self.act();
         for (id, watcher) in std::mem::take(&mut self.refused) {
@@ -461,6 +494,15 @@ impl Run {
         }
     }
 
+    /// Returns whether the server has a watcher for each program, and nothing is under way.
+    fn is_at_rest(&self) -> bool {
+        let waits = !self.refused.is_empty() || !self.reads.is_empty() || self.opening;
+        let serves_all = self.stream.as_ref().is_some_and(|stream| {
+            stream.out.is_empty() && stream.watchers() == self.programs.len()
+        });
+        !waits && (self.programs.is_empty() || serves_all)
+    }
+
     /// Repairs all faults and checks that every remaining watcher receives everything.
     fn finish(mut self) -> Reached {
         for round in 0.. {
@@ -470,9 +512,11 @@ impl Run {
             self.refresh();
             self.open();
             self.read();
+
             let mut busy = false;
             if let Some(stream) = &mut self.stream {
-                (stream.dead, stream.token_good) = (false, true);
+                stream.dead = false;
+                stream.token_good = true;
                 busy |= stream.catch_up(&self.store);
                 stream.deliver(&self.store, &mut self.random);
             }
@@ -485,6 +529,7 @@ impl Run {
                 self.receive();
                 self.settle();
             }
+
             let ids: Vec<_> = self.programs.keys().copied().collect();
             for id in ids {
                 while self.take(id) {
@@ -492,21 +537,17 @@ impl Run {
                 }
             }
             self.settle();
-            let waits = !self.refused.is_empty() || !self.reads.is_empty() || self.opening;
-            let done =
-                |stream: &Stream| stream.out.is_empty() && stream.watchers() == self.programs.len();
-            if !busy
-                && !waits
-                && (self.programs.is_empty() || self.stream.as_ref().is_some_and(done))
-            {
+
+            if !busy && self.is_at_rest() {
                 break;
             }
         }
+
         let current = self.store.current();
         for program in self.programs.values_mut() {
             program.takes(&self.store, None, &[], current);
             self.reached
-                .count("saved by a fresh token", u64::from(program.refreshed));
+                .count("saved by a fresh token", u64::from(program.token_replaced));
         }
         self.reached.counters(&self.group.counters);
         self.reached
@@ -526,12 +567,14 @@ impl Program {
             self.next > 0,
             "a batch arrived before the start revision was known"
         );
+
         let given: Vec<_> = events
             .iter()
             .map(|event| (event.kv().key().clone(), event.kv().value().clone()))
             .collect();
         let now = self.due(store, revision);
         let old = before.map(|before| self.due(before, revision));
+
         if given != now {
             assert_eq!(
                 Some(given),
@@ -546,6 +589,7 @@ impl Program {
                 "the changes of two histories are mixed"
             );
         }
+
         self.next = self.next.max(revision + 1);
     }
 
@@ -558,9 +602,12 @@ impl Program {
     }
 }
 
-fn run(seed: u64, replace: bool) -> Reached {
+/// Simulates a group. In every fourth run, the store is replaced.
+fn run(seed: u64) -> Reached {
+    let replace = seed.is_multiple_of(4);
     let mut run = Run::new(seed);
     let replaced_at = 400 + run.below(1600);
+
     for step in 0..2000 {
         if replace && step == replaced_at {
             run.replace();
@@ -573,41 +620,36 @@ fn run(seed: u64, replace: bool) -> Reached {
 #[test]
 fn distant_watchers_move_to_a_separate_stream() {
     const CURRENT: i64 = 200_000;
-    let at = |revision| Revision::new(revision).unwrap();
+
     for (start, distance) in [
-        (Start::Now, None),
-        (Start::After(at(CURRENT)), None),
-        (Start::From(at(CURRENT + 1)), None),
-        (Start::After(at(CURRENT - 99_000)), None),
-        (Start::After(at(CURRENT - 101_000)), Some(Distance::Behind)),
-        (Start::From(at(1)), Some(Distance::Behind)),
-        (Start::From(at(CURRENT + 2)), Some(Distance::Ahead)),
+        (StartPoint::Now, None),
+        (StartPoint::After(at(CURRENT)), None),
+        (StartPoint::From(at(CURRENT + 1)), None),
+        (StartPoint::After(at(CURRENT - 99_000)), None),
+        (
+            StartPoint::After(at(CURRENT - 101_000)),
+            Some(StartDistance::Behind),
+        ),
+        (StartPoint::From(at(1)), Some(StartDistance::Behind)),
+        (
+            StartPoint::From(at(CURRENT + 2)),
+            Some(StartDistance::Ahead),
+        ),
     ] {
         let now = Instant::now();
-        let progress = ProgressOptions::default();
-        let options = GroupOptions {
-            backoff: Backoff::default(),
-            progress,
-            has_credentials: false,
-            can_catch_up: false,
-        };
-        let mut group = WatcherGroup::new(options, Random::seeded(1));
-        for (id, start) in [(1, Start::Now), (2, start)] {
-            let spec = Spec::new(KeyRange::all(), start);
-            group.add(
-                id,
-                Watcher::new(spec, Buffer::new(1, OptionalItems::default())),
-                now,
-            );
-        }
+        let mut group = new_group();
+        add_watcher(&mut group, 1, StartPoint::Now, now);
+        add_watcher(&mut group, 2, start, now);
         group.opened(Endpoint::parse("a:1").unwrap(), now);
-        group.read_done(1, at(CURRENT), 7, now);
+        group.handle_read_result(1, at(CURRENT), CLUSTER, now);
+
         let actions: Vec<_> = std::iter::from_fn(|| group.next_action()).collect();
         let left = actions.iter().find_map(|action| match action {
             Action::Distant(id, watcher) => Some((*id, watcher.distance)),
             _ => None,
         });
         assert_eq!(left, distance.map(|distance| (2, distance)), "{start:?}");
+
         let created = actions
             .iter()
             .filter(|action| matches!(action, Action::Send(_)))
@@ -620,55 +662,81 @@ fn new_group() -> WatcherGroup {
     let options = GroupOptions {
         backoff: Backoff::default(),
         progress: ProgressOptions::default(),
-        has_credentials: false,
-        can_catch_up: false,
+        can_replace_token: false,
+        can_retry_outdated_auth: false,
     };
     WatcherGroup::new(options, Random::seeded(1))
+}
+
+/// Id of the cluster in the fixed tests.
+const CLUSTER: u64 = 7;
+
+fn at(revision: i64) -> Revision {
+    Revision::new(revision).unwrap()
+}
+
+/// Adds a watcher of all keys, and returns its buffer.
+fn add_watcher(
+    group: &mut WatcherGroup,
+    id: WatcherId,
+    start: StartPoint,
+    now: Instant,
+) -> WatchBuffer {
+    let spec = Spec::new(KeyRange::all(), start);
+    let buffer = WatchBuffer::new(1000, OptionalItems::default());
+    group.add(id, Watcher::new(spec, buffer.clone()), now);
+    buffer
+}
+
+fn response(watch_id: i64, revision: i64) -> WatchResponse {
+    let header = ResponseHeader {
+        cluster_id: CLUSTER,
+        revision,
+        ..Default::default()
+    };
+    WatchResponse {
+        header: Some(header),
+        watch_id,
+        ..Default::default()
+    }
+}
+
+fn created(watch_id: i64, revision: i64) -> WatchResponse {
+    WatchResponse {
+        created: true,
+        ..response(watch_id, revision)
+    }
+}
+
+/// Returns a progress notification for all watchers of a stream.
+fn notification(revision: i64) -> WatchResponse {
+    response(-1, revision)
+}
+
+fn take(buffer: &WatchBuffer) -> Option<Result<WatchItem, Error>> {
+    match buffer.poll_next(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(taken) => taken.item,
+        Poll::Pending => None,
+    }
 }
 
 /// A relay with a prefix requests progress all the time, also while its watcher waits for a leader.
 #[test]
 fn requests_before_a_watcher_exists_do_not_delay_its_progress() {
     let now = Instant::now();
-    let at = |revision| Revision::new(revision).unwrap();
     let mut group = new_group();
-    let buffer = Buffer::new(1000, OptionalItems::default());
-    group.add(
-        0,
-        Watcher::new(
-            Spec::new(KeyRange::all(), Start::From(at(90))),
-            buffer.clone(),
-        ),
-        now,
-    );
+    add_watcher(&mut group, 0, StartPoint::From(at(90)), now);
     group.opened(Endpoint::parse("a:1").unwrap(), now);
     group.version(ServerVersion::parse("3.7.0"));
+
     for _ in 0..100 {
         group.request_progress(now);
     }
-    let header = Some(ResponseHeader {
-        cluster_id: 7,
-        revision: 100,
-        ..Default::default()
-    });
-    group.read_done(1, at(100), 7, now);
-    group.received(
-        WatchResponse {
-            header,
-            created: true,
-            ..Default::default()
-        },
-        now,
-    );
+    group.handle_read_result(1, at(100), CLUSTER, now);
+    group.received(created(0, 100), now);
+
     group.request_progress(now);
-    group.received(
-        WatchResponse {
-            header,
-            watch_id: -1,
-            ..Default::default()
-        },
-        now,
-    );
+    group.received(notification(100), now);
     assert_eq!(group.counters.progress_notifications, 1);
 }
 
@@ -678,42 +746,18 @@ fn a_stream_is_replaced_if_its_member_never_reaches_the_revision_that_was_read()
     for catches_up in [false, true] {
         let mut now = Instant::now();
         let mut group = new_group();
-        let header = |revision| {
-            Some(ResponseHeader {
-                cluster_id: 7,
-                revision,
-                ..Default::default()
-            })
-        };
-        let buffer = Buffer::new(1000, OptionalItems::default());
-        group.add(
-            0,
-            Watcher::new(Spec::new(KeyRange::all(), Start::Now), buffer),
-            now,
-        );
+        add_watcher(&mut group, 0, StartPoint::Now, now);
         group.opened(Endpoint::parse("a:1").unwrap(), now);
-        group.read_done(1, Revision::new(1000).unwrap(), 7, now);
-        group.received(
-            WatchResponse {
-                header: header(10),
-                created: true,
-                ..Default::default()
-            },
-            now,
-        );
+        group.handle_read_result(1, at(1000), CLUSTER, now);
+        group.received(created(0, 10), now);
+
         now += Duration::from_secs(60);
         group.data_received(now);
         group.tick(now);
         if catches_up {
-            group.received(
-                WatchResponse {
-                    header: header(1000),
-                    watch_id: -1,
-                    ..Default::default()
-                },
-                now,
-            );
+            group.received(notification(1000), now);
         }
+
         now += Duration::from_secs(60);
         group.data_received(now);
         group.tick(now);
@@ -726,44 +770,21 @@ fn a_stream_is_replaced_if_its_member_never_reaches_the_revision_that_was_read()
 #[test]
 fn earlier_progress_notifications_do_not_advance_a_new_watcher() {
     let now = Instant::now();
-    let at = |revision| Revision::new(revision).unwrap();
     let mut group = new_group();
-    let header = |revision| {
-        Some(ResponseHeader {
-            cluster_id: 7,
-            revision,
-            ..Default::default()
-        })
-    };
-    let watch = |group: &mut WatcherGroup, id: i64, start| {
-        let spec = Spec::new(KeyRange::all(), start);
-        let buffer = Buffer::new(1000, OptionalItems::default());
-        group.add(id as WatcherId, Watcher::new(spec, buffer.clone()), now);
-        if id == 0 {
-            group.opened(Endpoint::parse("a:1").unwrap(), now);
-            group.version(ServerVersion::parse("3.7.0"));
-        }
-        group.read_done(id as u64 + 1, at(100), 7, now);
-        group.received(
-            WatchResponse {
-                header: header(100),
-                watch_id: id,
-                created: true,
-                ..Default::default()
-            },
-            now,
-        );
-        buffer
-    };
-    let notification = WatchResponse {
-        header: header(100),
-        watch_id: -1,
-        ..Default::default()
-    };
-    watch(&mut group, 0, Start::Now);
+    add_watcher(&mut group, 0, StartPoint::Now, now);
+    group.opened(Endpoint::parse("a:1").unwrap(), now);
+    group.version(ServerVersion::parse("3.7.0"));
+    group.handle_read_result(1, at(100), CLUSTER, now);
+    group.received(created(0, 100), now);
+
+    // The creation of a second watcher overtakes a notification.
     group.request_progress(now);
-    let buffer = watch(&mut group, 1, Start::From(at(90)));
-    group.received(notification.clone(), now);
+    let buffer = add_watcher(&mut group, 1, StartPoint::From(at(90)), now);
+    group.handle_read_result(2, at(100), CLUSTER, now);
+    group.received(created(1, 100), now);
+    group.received(notification(100), now);
+
+    // An event below the revision of that notification still reaches the program.
     let kv = stentor_proto::mvccpb::KeyValue {
         key: "k".into(),
         mod_revision: 95,
@@ -775,23 +796,19 @@ fn earlier_progress_notifications_do_not_advance_a_new_watcher() {
     }];
     group.received(
         WatchResponse {
-            header: header(100),
-            watch_id: 1,
             events,
-            ..Default::default()
+            ..response(1, 100)
         },
         now,
     );
     assert_eq!(group.counters.stale_events, 0);
-    let taken = || match buffer.poll_next(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(taken) => taken.item,
-        Poll::Pending => None,
-    };
-    assert!(matches!(taken(), Some(Ok(WatchItem::Events(batch))) if batch.revision() == at(95)));
+    let item = take(&buffer);
+    assert!(matches!(item, Some(Ok(WatchItem::Events(batch))) if batch.revision() == at(95)));
+
     // The next notification is newer than the watcher.
     group.request_progress(now);
-    group.received(notification, now);
-    assert!(taken().is_none() && buffer.position() == Some(at(100)));
+    group.received(notification(100), now);
+    assert!(take(&buffer).is_none() && buffer.position() == Some(at(100)));
 }
 
 /// Covers two known bugs of other clients: events repeated after a progress notification (etcd 15248), and the header
@@ -800,11 +817,12 @@ fn earlier_progress_notifications_do_not_advance_a_new_watcher() {
 fn every_watch_receives_the_stores_history_or_a_justified_error() {
     let mut all = Reached::default();
     for seed in 0..400 {
-        for (what, times) in run(seed, seed % 4 == 0).0 {
+        for (what, times) in run(seed).0 {
             all.count(what, times);
         }
     }
     println!("{all:#?}");
+
     for (what, least) in [
         ("events", 10_000),
         ("breaks", 1000),

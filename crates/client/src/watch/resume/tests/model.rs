@@ -62,6 +62,7 @@ impl Store {
         let mut keys: Vec<_> = keys.collect();
         keys.sort_unstable();
         keys.dedup();
+
         self.log.push(Revision {
             history: self.history,
             keys,
@@ -174,6 +175,7 @@ impl Stream {
             create.start_revision != 0,
             "the client leaves the start to the server"
         );
+
         let header = self.header(store);
         let denied = create.key == DENIED || !self.token_good;
         let interval = KeyInterval::from_wire(create.key, create.range_end);
@@ -193,8 +195,10 @@ impl Stream {
             });
             return;
         }
+
         let id = self.ids;
         self.ids += 1;
+
         // etcd sends from two queues, so this response can overtake earlier progress notifications.
         let notifications = self
             .out
@@ -211,6 +215,7 @@ impl Stream {
                 ..empty(id)
             },
         );
+
         if create.start_revision < store.compacted {
             self.compacted(store, id);
             return;
@@ -242,11 +247,13 @@ impl Stream {
             self.watchers.remove(&id);
             return self.compacted(store, id);
         }
+
         let until = self.applied.min(watcher.next + (random.next() % 4) as i64);
         let events: Vec<_> = (watcher.next..=until)
             .flat_map(|at| store.events(&watcher.interval, at))
             .collect();
         watcher.next = watcher.next.max(until + 1);
+
         let in_parts = watcher.fragment && random.next().is_multiple_of(2);
         // Like etcd, the model sends a header revision that is ahead of the events.
         let part = if in_parts { 1 } else { events.len().max(1) };
@@ -271,6 +278,7 @@ impl Stream {
             .watchers
             .values()
             .all(|watcher| watcher.next == self.applied + 1);
+
         if self.asked && !self.watchers.is_empty() && (due || !is_in_order) {
             self.asked = false;
             let header = self.header(store);

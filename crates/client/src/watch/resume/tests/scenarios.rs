@@ -8,7 +8,7 @@ struct Scenario {
     store: Store,
     stream: Stream,
     group: WatcherGroup,
-    buffer: Buffer,
+    buffer: WatchBuffer,
 }
 
 impl Scenario {
@@ -17,10 +17,12 @@ impl Scenario {
         let now = Instant::now();
         let store = Store::new();
         let stream = Stream::new(ServerVersion::parse("3.7.0"), store.current());
-        let buffer = Buffer::new(1000, OptionalItems::default());
+        let buffer = WatchBuffer::new(1000, OptionalItems::default());
+
         let mut group = new_group();
         group.add(0, Watcher::new(spec, buffer.clone()), now);
         group.opened(Endpoint::parse("a:1").unwrap(), now);
+
         Scenario {
             now,
             store,
@@ -37,8 +39,8 @@ impl Scenario {
         scenario
     }
 
-    fn watch(&mut self, id: WatcherId) -> Buffer {
-        let buffer = Buffer::new(1000, OptionalItems::default());
+    fn watch(&mut self, id: WatcherId) -> WatchBuffer {
+        let buffer = WatchBuffer::new(1000, OptionalItems::default());
         self.group
             .add(id, Watcher::new(everything(), buffer.clone()), self.now);
         buffer
@@ -54,7 +56,7 @@ impl Scenario {
                 Action::Read { number, .. } => {
                     let current = Revision::new(self.store.current()).unwrap();
                     self.group
-                        .read_done(number, current, self.store.cluster, self.now);
+                        .handle_read_result(number, current, self.store.cluster, self.now);
                 }
                 other => panic!("unexpected {other:?}"),
             }
@@ -80,7 +82,7 @@ impl Scenario {
     fn break_after(&mut self, lifetime: Duration) -> Duration {
         self.now += lifetime;
         self.group
-            .broke(Error::new(ErrorKind::Unavailable), self.now, self.now);
+            .handle_break(Error::new(ErrorKind::Unavailable), self.now, self.now);
         let pause = self.wake();
         self.group.opened(Endpoint::parse("a:1").unwrap(), self.now);
         pause
@@ -88,20 +90,13 @@ impl Scenario {
 }
 
 fn everything() -> Spec {
-    Spec::new(KeyRange::all(), Start::Now)
-}
-
-fn take(buffer: &Buffer) -> Option<Result<WatchItem, Error>> {
-    match buffer.poll_next(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(taken) => taken.item,
-        Poll::Pending => None,
-    }
+    Spec::new(KeyRange::all(), StartPoint::Now)
 }
 
 #[test]
 fn a_group_wakes_up_to_replace_a_broken_stream() {
     let Scenario { mut group, now, .. } = Scenario::served(everything());
-    group.broke(Error::new(ErrorKind::Unavailable), now, now);
+    group.handle_break(Error::new(ErrorKind::Unavailable), now, now);
     assert_eq!(group.wake_at(), Some(now));
     group.tick(now);
     assert!(matches!(group.next_action(), Some(Action::Open)));
@@ -112,11 +107,13 @@ fn a_group_wakes_up_to_replace_a_broken_stream() {
 fn a_silent_stream_is_pinged_and_closed_if_it_does_not_respond() {
     let timeout = ProgressOptions::default().timeout;
     let mut scenario = Scenario::served(everything());
+
     assert_eq!(scenario.wake(), timeout);
     assert!(matches!(
         scenario.group.next_action(),
         Some(Action::Send(_))
     ));
+
     assert_eq!(scenario.wake(), timeout);
     assert!(matches!(scenario.group.next_action(), Some(Action::Close)));
 }
@@ -126,6 +123,7 @@ fn a_fatal_error_reaches_every_watch_and_closes_the_stream() {
     let mut scenario = Scenario::served(everything());
     let pending = scenario.watch(1);
     scenario.send();
+
     scenario
         .group
         .end_all(&Error::new(ErrorKind::Unauthenticated));
@@ -187,10 +185,12 @@ fn a_compaction_ends_a_watch_even_if_the_response_is_not_marked_as_cancelled() {
 #[test]
 fn progress_past_the_creation_of_a_watcher_advances_it_despite_pending_requests() {
     let mut scenario = Scenario::served(everything());
+
     // The server never responds to this request.
     scenario.group.request_progress(scenario.now);
     let buffer = scenario.watch(1);
     scenario.exchange();
+
     scenario.group.request_progress(scenario.now);
     let revision = scenario.store.current() + 1;
     let header = Some(ResponseHeader {
@@ -206,6 +206,7 @@ fn progress_past_the_creation_of_a_watcher_advances_it_despite_pending_requests(
         },
         scenario.now,
     );
+
     assert!(take(&buffer).is_none());
     assert_eq!(buffer.position().map(Revision::get), Some(revision));
 }
@@ -231,10 +232,20 @@ fn responses_without_events_reach_only_programs_that_want_responses() {
 
 #[test]
 fn pauses_for_outdated_credentials_double_up_to_a_limit_until_the_watcher_is_served() {
-    let mut watcher = Watcher::new(everything(), Buffer::new(1000, OptionalItems::default()));
+    let mut watcher = Watcher::new(
+        everything(),
+        WatchBuffer::new(1000, OptionalItems::default()),
+    );
     for pause_ms in [50, 100, 200, 400, 800, 1600, 3200, 3200] {
-        assert_eq!(watcher.outdated(), Duration::from_millis(pause_ms));
+        assert_eq!(
+            watcher.next_outdated_auth_delay(),
+            Duration::from_millis(pause_ms)
+        );
     }
+
     watcher.created(0, &Endpoint::parse("a:1").unwrap(), Instant::now());
-    assert_eq!(watcher.outdated(), Duration::from_millis(50));
+    assert_eq!(
+        watcher.next_outdated_auth_delay(),
+        Duration::from_millis(50)
+    );
 }

@@ -17,43 +17,50 @@ pub(super) struct Parameter {
 /// Returns the parameters of a URL or of `keyword=value` pairs, in their order.
 pub(super) fn split(text: &str) -> Result<Vec<Parameter>, SettingsError> {
     let text = text.trim();
-    let mut found = Parameters::default();
-    match text
+    let url = text
         .strip_prefix("postgres://")
-        .or_else(|| text.strip_prefix("postgresql://"))
-    {
-        Some(url) => found.add_url(url)?,
-        None => found.add_pairs(text)?,
+        .or_else(|| text.strip_prefix("postgresql://"));
+
+    let mut parameters = Parameters::default();
+    match url {
+        Some(url) => parameters.add_url(url)?,
+        None => parameters.add_pairs(text)?,
     }
-    Ok(found.all)
+    Ok(parameters.list)
 }
 
 #[derive(Default)]
 struct Parameters {
-    all: Vec<Parameter>,
+    list: Vec<Parameter>,
+    /// True once the remaining text could be the tail of a password with an unescaped separator.
     may_be_in_password: bool,
 }
 
 impl Parameters {
     fn add(&mut self, keyword: &str, value: String) {
-        self.all.push(Parameter {
+        self.list.push(Parameter {
             keyword: keyword.to_owned(),
             value,
             may_be_secret: self.may_be_in_password,
         });
     }
 
+    /// Adds an explicit `keyword=value` pair. Any keyword after a password is treated as possibly secret.
     fn add_named(&mut self, keyword: &str, value: String) {
         self.add(keyword, value);
         self.may_be_in_password |= keyword.ends_with("password");
     }
 
+    /// Adds the parts of a URL without its scheme: `user:password@host:port,host:port/database?query`.
     fn add_url(&mut self, url: &str) -> Result<(), SettingsError> {
+        // A password may contain `@`, so the credentials end at the last one before the path.
         let before_path = url.split('/').next().unwrap_or(url);
-        let (credentials, rest) = before_path
-            .rfind('@')
-            .map_or(("", url), |at| (&url[..at], &url[at + 1..]));
+        let (credentials, rest) = match before_path.rfind('@') {
+            Some(at) => (&url[..at], &url[at + 1..]),
+            None => ("", url),
+        };
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+
         let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
         if location.contains('@') {
             return Err(SettingsError::Syntax(
@@ -61,15 +68,8 @@ impl Parameters {
             ));
         }
         let (addresses, database) = location.split_once('/').unwrap_or((location, ""));
-        let mut hosts = Vec::new();
-        let mut ports = Vec::new();
-        for address in addresses.split(',') {
-            let (host, port) = split_address(address)?;
-            hosts.push(host);
-            ports.push(port);
-        }
-        let hosts = hosts.join(",");
-        let ports = ports.join(",");
+        let (hosts, ports) = split_addresses(addresses)?;
+
         let parts = [
             ("user", user),
             ("password", password),
@@ -79,49 +79,76 @@ impl Parameters {
         ];
         for (keyword, value) in parts {
             if !value.is_empty() {
-                self.add(keyword, decode(value)?);
+                self.add(keyword, percent_decode(value)?);
             }
         }
+        self.add_query(query)
+    }
+
+    fn add_query(&mut self, query: &str) -> Result<(), SettingsError> {
+        // With an `@` in it, the query may be the rest of a password that contains `/` and `?`.
         self.may_be_in_password = query.contains('@');
+
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (keyword, value) = pair
                 .split_once('=')
                 .ok_or(SettingsError::Syntax("a parameter has no `=`"))?;
-            match (&*decode(keyword)?, value) {
+            match (&*percent_decode(keyword)?, value) {
                 // JDBC's spelling, which libpq accepts too.
                 ("ssl", "true") => self.add("sslmode", "require".to_owned()),
-                (keyword, value) => self.add_named(keyword, decode(value)?),
+                (keyword, value) => self.add_named(keyword, percent_decode(value)?),
             }
         }
         Ok(())
     }
 
     fn add_pairs(&mut self, mut text: &str) -> Result<(), SettingsError> {
-        let is_keyword = |word: &str| {
-            !word.is_empty() && word.chars().all(|c| c.is_ascii_alphabetic() || c == '_')
-        };
         while !text.is_empty() {
-            let pair = text
-                .split_once('=')
-                .filter(|(keyword, _)| is_keyword(keyword.trim_end()));
-            let (keyword, rest) = pair.ok_or(SettingsError::Syntax(
-                "expected postgres://USER@HOST/DATABASE, or keyword=value pairs",
-            ))?;
-            let rest = rest.trim_start();
-            let (value, rest) = match rest.strip_prefix('\'') {
-                Some(quoted) => match unescape_until(quoted, |c| c == '\'') {
-                    (value, Some(rest)) => (value, Some(rest)),
-                    (_, None) => {
-                        return Err(SettingsError::Syntax("a quotation mark isn't closed"));
-                    }
-                },
-                None => unescape_until(rest, char::is_whitespace),
-            };
-            self.add_named(keyword.trim_end(), value);
-            text = rest.unwrap_or_default().trim_start();
+            let (keyword, rest) = take_keyword(text)?;
+            let (value, rest) = take_value(rest.trim_start())?;
+            self.add_named(keyword, value);
+            text = rest.trim_start();
         }
         Ok(())
     }
+}
+
+/// Returns the keyword at the start of a pair, and the text after the `=`.
+fn take_keyword(text: &str) -> Result<(&str, &str), SettingsError> {
+    match text.split_once('=') {
+        Some((keyword, rest)) if is_keyword(keyword.trim_end()) => Ok((keyword.trim_end(), rest)),
+        _ => Err(SettingsError::Syntax(
+            "expected postgres://USER@HOST/DATABASE, or keyword=value pairs",
+        )),
+    }
+}
+
+fn is_keyword(word: &str) -> bool {
+    !word.is_empty() && word.chars().all(|c| c.is_ascii_alphabetic() || c == '_')
+}
+
+/// Returns the value at the start of the text, which may be in single quotes, and the text after it.
+fn take_value(text: &str) -> Result<(String, &str), SettingsError> {
+    if let Some(quoted) = text.strip_prefix('\'') {
+        let (value, rest) = unescape_until(quoted, |c| c == '\'');
+        let rest = rest.ok_or(SettingsError::Syntax("a quotation mark isn't closed"))?;
+        Ok((value, rest))
+    } else {
+        let (value, rest) = unescape_until(text, char::is_whitespace);
+        Ok((value, rest.unwrap_or_default()))
+    }
+}
+
+/// Converts the addresses of a URL to the values of `host` and `port`: `a:1,b:2` to `a,b` and `1,2`.
+fn split_addresses(addresses: &str) -> Result<(String, String), SettingsError> {
+    let mut hosts = Vec::new();
+    let mut ports = Vec::new();
+    for address in addresses.split(',') {
+        let (host, port) = split_address(address)?;
+        hosts.push(host);
+        ports.push(port);
+    }
+    Ok((hosts.join(","), ports.join(",")))
 }
 
 /// Splits `host:port` or `[IPv6]:port`. The port may be missing.
@@ -129,26 +156,35 @@ fn split_address(address: &str) -> Result<(&str, &str), SettingsError> {
     let Some(bracketed) = address.strip_prefix('[') else {
         return Ok(address.split_once(':').unwrap_or((address, "")));
     };
-    let parts = bracketed
-        .split_once("]:")
-        .or_else(|| Some((bracketed.strip_suffix(']')?, "")));
-    parts.ok_or(SettingsError::Syntax(
-        "an IPv6 address must look like [::1] or [::1]:5432",
-    ))
+
+    if let Some((host, port)) = bracketed.split_once("]:") {
+        Ok((host, port))
+    } else if let Some(host) = bracketed.strip_suffix(']') {
+        Ok((host, ""))
+    } else {
+        Err(SettingsError::Syntax(
+            "an IPv6 address must look like [::1] or [::1]:5432",
+        ))
+    }
 }
 
-fn decode(text: &str) -> Result<String, SettingsError> {
-    let is_code = |rest: &str| {
-        rest.get(..2)
-            .is_some_and(|code| code.bytes().all(|digit| digit.is_ascii_hexdigit()))
-    };
+fn percent_decode(text: &str) -> Result<String, SettingsError> {
+    // The decoder would pass a malformed escape through unchanged.
+    let is_well_formed = text.split('%').skip(1).all(starts_with_hex_byte);
     match percent_decode_str(text).decode_utf8() {
-        Ok(decoded) if text.split('%').skip(1).all(is_code) => Ok(decoded.into_owned()),
+        Ok(decoded) if is_well_formed => Ok(decoded.into_owned()),
         _ => Err(SettingsError::Syntax("write `%` in a URL as %25")),
     }
 }
 
-/// Returns the text before the first separator that no backslash escapes, and if there is one, the text after it.
+fn starts_with_hex_byte(text: &str) -> bool {
+    match text.as_bytes() {
+        [high, low, ..] => high.is_ascii_hexdigit() && low.is_ascii_hexdigit(),
+        _ => false,
+    }
+}
+
+/// Unescapes `text` up to the first unescaped separator. Also returns the text after that separator, if one was found.
 fn unescape_until(text: &str, is_separator: fn(char) -> bool) -> (String, Option<&str>) {
     let mut value = String::new();
     let mut chars = text.chars();
@@ -166,14 +202,20 @@ fn unescape_until(text: &str, is_separator: fn(char) -> bool) -> (String, Option
 pub(super) fn find_password(file: &str, wanted: [&str; 4]) -> Option<String> {
     file.lines()
         .filter(|line| !line.starts_with('#'))
-        .find_map(|mut line| {
-            for wanted in wanted {
-                let (field, rest) = unescape_until(line, |c| c == ':');
-                if !line.starts_with("*:") && field != wanted {
-                    return None;
-                }
-                line = rest?;
-            }
-            Some(unescape_until(line, |c| c == ':').0)
-        })
+        .find_map(|line| password_in(line, wanted))
+}
+
+/// Returns the fifth field of a line, if each of the first four is the wanted one or `*`.
+fn password_in(mut line: &str, wanted: [&str; 4]) -> Option<String> {
+    for wanted in wanted {
+        let (field, rest) = unescape_until(line, |c| c == ':');
+        // Look for the wildcard in the raw line, since an escaped `\*` is a literal asterisk.
+        if !line.starts_with("*:") && field != wanted {
+            return None;
+        }
+        line = rest?;
+    }
+
+    let (password, _) = unescape_until(line, |c| c == ':');
+    Some(password)
 }

@@ -1,7 +1,7 @@
 use super::*;
 
-fn parse_with(text: &str, variables: &[(&str, &str)]) -> Result<Settings, SettingsError> {
-    Settings::parse(text, &|name| {
+fn parse_with(text: &str, variables: &[(&str, &str)]) -> Result<PostgresSettings, SettingsError> {
+    PostgresSettings::parse(text, &|name| {
         variables
             .iter()
             .find(|(known, _)| *known == name)
@@ -9,7 +9,7 @@ fn parse_with(text: &str, variables: &[(&str, &str)]) -> Result<Settings, Settin
     })
 }
 
-fn parse(text: &str) -> Settings {
+fn parse(text: &str) -> PostgresSettings {
     parse_with(text, &[]).unwrap_or_else(|error| panic!("{text}: {error}"))
 }
 
@@ -46,9 +46,11 @@ fn urls_and_pairs_mean_the_same() {
             r"user=u host=i options=-c\ a=b",
         ),
     ];
+
     for (url, pairs) in same {
         assert!(parse(url) == parse(pairs), "{url}");
     }
+
     assert_eq!(
         parse("postgres://u:p@a,[::1]:2/d").to_string(),
         "postgres://u@a:5432,[::1]:2/d"
@@ -75,6 +77,7 @@ fn the_environment_provides_defaults() {
         parse_with("postgres://u@h", &variables).unwrap()
             == parse("postgres://u:p@h:7?sslmode=require")
     );
+
     let error = parse_with("postgres://u@h", &[("PGSERVICE", "s")]).unwrap_err();
     assert!(error.to_string().contains("PGSERVICE"), "{error}");
 }
@@ -100,6 +103,7 @@ fn mistakes_are_named() {
         ("user=u host=a,b hostaddr=10.0.0.1", "for each host"),
         ("user=u connect_timeout=5s", "seconds"),
     ];
+
     for (text, expected) in mistakes {
         let error = parse_with(text, &[]).unwrap_err().to_string();
         assert!(error.contains(expected), "{text}: {error}");
@@ -123,6 +127,7 @@ fn no_part_of_a_password_is_shown() {
         "user=u sslpassword=PASSWORD",
         "user=u dbname=postgres://u:PASSWORD@h",
     ];
+
     for form in forms {
         for first in separators {
             for second in separators {
@@ -152,7 +157,9 @@ fn the_first_matching_line_of_the_password_file_counts() {
             .map(|host| settings.password(host).unwrap().unwrap_or_default())
             .collect::<Vec<_>>()
     };
+
     assert_eq!(passwords("postgres://u@a"), [""]);
+
     let lines = [
         "#a:*:*:*:comment",
         "a:1:*:*:port",
@@ -161,6 +168,7 @@ fn the_first_matching_line_of_the_password_file_counts() {
         "localhost:*:*:u:three",
     ];
     std::fs::write(home.path().join(".pgpass"), lines.join("\r\n")).unwrap();
+
     assert_eq!(
         passwords("postgres://u@a,[::1],b,"),
         [r"one:\", "two", "", "three"]
@@ -180,6 +188,7 @@ fn files_that_are_named_must_exist() {
             "{error}"
         );
     }
+
     let error = parse("postgres://u@h?sslmode=verify-ca")
         .check_files()
         .unwrap_err();

@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 use stentor_harness::database::Service;
 use stentor_harness::settings::seed;
 use stentor_journal::postgres::ClusterInfo;
-use stentor_journal::{Place, Snapshot};
+use stentor_journal::{JournalPlace, JournalSnapshot};
 
 use super::*;
 
@@ -47,24 +47,27 @@ impl Twins {
 
     async fn step(&mut self, random: &mut StdRng) -> Result<()> {
         let tables = self.service.backup();
+
         let ids = [0, 1 << 63, u64::MAX];
         let id = ids[random.random_range(0..ids.len())];
         let number = random.random_range(0..2);
-        let mut label = || Bytes::from(vec![random.random_range(0..2)]);
-        let (old, new) = (label(), label());
-        let batch = Batch {
-            digest: random.random_range(0..Place::MODULUS),
+        let old = Bytes::from(vec![random.random_range(0..2)]);
+        let new = Bytes::from(vec![random.random_range(0..2)]);
+        let batch = RowBatch {
+            digest: random.random_range(0..JournalPlace::MODULUS),
             data: data(random),
         };
-        let draft = tables
-            .draft
-            .filter(|_| random.random_bool(0.8))
-            .unwrap_or(id);
+
+        let draft = match tables.draft {
+            Some(draft) if random.random_bool(0.8) => draft,
+            _ => id,
+        };
         let end = tables
             .head
             .as_ref()
             .map(|head| head.end)
             .unwrap_or_default();
+
         match random.random_range(0..200) {
             0 => same!(self, database => database.delete()),
             1..3 => same!(self, database => database.mark_lost(old.clone())),
@@ -92,7 +95,7 @@ impl Twins {
                     .get(&end.position.saturating_sub(random.random_range(0..4)));
                 let mut place = row.map_or(end, |row| row.place);
                 place.checksum ^= u64::from(random.random_bool(0.2));
-                let snapshot = Snapshot {
+                let snapshot = JournalSnapshot {
                     id: draft,
                     place,
                     chunks: random.random_range(0..3),
@@ -125,14 +128,17 @@ impl Twins {
                     .heartbeats
                     .get(&id)
                     .map_or(1, |(sequence, _)| *sequence);
+                let increase = if random.random_bool(0.8) {
+                    1
+                } else if random.random_bool(0.8) {
+                    2
+                } else {
+                    0
+                };
+
                 let exchange = Exchange {
                     member: id,
-                    sequence: stored
-                        + if random.random_bool(0.8) {
-                            1
-                        } else {
-                            2 * u64::from(random.random_bool(0.8))
-                        },
+                    sequence: stored + increase,
                     status: new,
                     append: random.random_bool(0.8).then(|| Append {
                         server: 0,
@@ -170,7 +176,7 @@ impl Twins {
             response
                 .heartbeats
                 .sort_by_key(|heartbeat| heartbeat.member);
-            Ok::<_, ErrorKind>(response)
+            Ok::<_, DatabaseErrorKind>(response)
         };
         let real = call(&self.real, &mut self.servers.0).await;
         assert_eq!(
@@ -196,6 +202,7 @@ pub(super) async fn compare(url: &str) -> Result<()> {
     let mut random = StdRng::seed_from_u64(seed(1));
     let mut clusters =
         ["A".repeat(100), "ä'; --".to_owned()].map(|name| (Twins::new(url, &name), name));
+
     for step in 0.. {
         let mut appended = 0;
         let mut published = 0;
@@ -204,6 +211,7 @@ pub(super) async fn compare(url: &str) -> Result<()> {
             appended += twins.appended;
             published += twins.published;
         }
+
         if step >= 400 && appended > 50 && published > 3 {
             break;
         }
@@ -212,6 +220,7 @@ pub(super) async fn compare(url: &str) -> Result<()> {
             "only {appended} appends and {published} snapshots"
         );
     }
+
     let mut expected = Vec::new();
     for (twins, name) in &clusters {
         let tables = twins.service.backup();
@@ -223,6 +232,7 @@ pub(super) async fn compare(url: &str) -> Result<()> {
             .map(Bytes::len);
         let rows = tables.rows.len() as u64;
         let bytes = sizes.sum::<usize>() as u64;
+
         if tables.head.is_some() || !tables.chunks.is_empty() {
             let is_lost = tables.head.as_ref().is_none_or(|head| head.is_lost);
             expected.push(ClusterInfo {
@@ -234,6 +244,7 @@ pub(super) async fn compare(url: &str) -> Result<()> {
             });
         }
     }
+
     assert_eq!(clusters[0].0.real.clusters().await?, expected);
     Ok(())
 }
@@ -245,9 +256,12 @@ pub(super) async fn race(url: &str) -> Result<()> {
         for _ in 0..20 {
             let response = member.append(&"x".repeat(id as usize)).await?;
             // Each response has all rows before the member's own, even those for which it has waited.
-            let end = response.rows.iter().fold(Place::default(), |place, row| {
-                place.next(row.data.len() as u64)
-            });
+            let end = response
+                .rows
+                .iter()
+                .fold(JournalPlace::default(), |place, row| {
+                    place.next(row.data.len() as u64)
+                });
             assert_eq!(response.head.end, end.next(id));
         }
         anyhow::Ok(member)
@@ -307,15 +321,17 @@ async fn the_tables_reuse_their_space() -> Result<()> {
     let Some(programs) = postgresql_or_skip() else {
         return Ok(());
     };
+
     let servers = Servers::start(&programs, &["autovacuum = off"])?;
     let mut member = Member::join(&servers.url(), 1).await?;
     let data = Bytes::from(vec![0; 20_000]);
     let mut sizes = Vec::new();
+
     for id in 0..4 {
-        let mut place = Place::default();
+        let mut place = JournalPlace::default();
         for _ in 0..300 {
             member.sequence += 1;
-            let batch = Batch {
+            let batch = RowBatch {
                 digest: 0,
                 data: data.clone(),
             };
@@ -332,34 +348,32 @@ async fn the_tables_reuse_their_space() -> Result<()> {
             };
             place = member.database.exchange(exchange).await?.head.end;
         }
+
         member.database.start_snapshot(id).await?;
         member.database.write_chunk(id, 0, data.clone()).await?;
-        assert!(
-            member
-                .database
-                .publish_snapshot(Snapshot {
-                    id,
-                    place,
-                    chunks: 1,
-                    summary: Bytes::new()
-                })
-                .await?
-        );
+        let snapshot = JournalSnapshot {
+            id,
+            place,
+            chunks: 1,
+            summary: Bytes::new(),
+        };
+        assert!(member.database.publish_snapshot(snapshot).await?);
+
         while member.database.trim(u64::MAX).await? {}
         servers.sql("VACUUM stentor_rows, stentor_chunks")?;
-        sizes.push(
-            servers
-                .sql("SELECT pg_total_relation_size('stentor_rows')")?
-                .parse::<u64>()?,
-        );
+        let size = servers.sql("SELECT pg_total_relation_size('stentor_rows')")?;
+        sizes.push(size.parse::<u64>()?);
     }
+
     assert!(sizes[3] < sizes[0] * 5 / 4, "{sizes:?}");
-    // These stay in their first page without any vacuum.
+
+    // Heads and heartbeats stay in their first page without any vacuum.
     assert_eq!(
         servers
             .sql("SELECT pg_relation_size('stentor_heads'), pg_relation_size('stentor_members')")?,
         "8192|8192"
     );
+
     let uncompressed = "SELECT pg_column_size(data) FROM stentor_rows UNION ALL SELECT pg_column_size(data) FROM stentor_chunks";
     assert_eq!(servers.sql(uncompressed)?, "20000\n20000");
     Ok(())

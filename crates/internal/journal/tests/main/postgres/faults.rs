@@ -38,7 +38,7 @@ async fn a_visible_row_is_not_reported_before_it_is_replicated() -> Result<()> {
     )
     .await?;
     servers.primary().restart()?;
-    assert_fails(call.await, ErrorKind::Unreachable, "");
+    assert_fails(call.await, DatabaseErrorKind::Unreachable, "");
     assert_eq!(servers.sql("SELECT count(*) FROM stentor_rows")?, "2");
     cancel_wait(reader.exchange(None), servers.primary()).await?;
 
@@ -121,7 +121,7 @@ async fn retries_do_not_pile_up_behind_a_waiting_commit_or_overlook_it() -> Resu
     .await?;
     assert_fails(
         member.read().await,
-        ErrorKind::Other,
+        DatabaseErrorKind::Other,
         "is the synchronous standby down?",
     );
     assert_eq!(waiting(servers.primary(), "transactionid")?, 0);
@@ -133,7 +133,7 @@ async fn retries_do_not_pile_up_behind_a_waiting_commit_or_overlook_it() -> Resu
     })
     .await?;
     servers.resume_replication()?;
-    assert_fails(call.await, ErrorKind::Other, "");
+    assert_fails(call.await, DatabaseErrorKind::Other, "");
     assert_eq!(contents(&member.read().await?), [b"a"]);
     Ok(())
 }
@@ -150,14 +150,14 @@ async fn nobody_waits_for_a_host_that_does_not_respond() -> Result<()> {
         + "?connect_timeout=3600";
     let mut member = tokio::time::timeout(TIMEOUT, Member::join(&url, 1)).await??;
     link.cut_after(1);
-    assert_fails(member.read().await, ErrorKind::Unreachable, "");
+    assert_fails(member.read().await, DatabaseErrorKind::Unreachable, "");
     tokio::time::timeout(TIMEOUT, member.recover()).await??;
     Ok(())
 }
 
 #[tokio::test]
 async fn an_unfit_database_gets_a_clear_message_and_is_used_once_it_is_fit() -> Result<()> {
-    use ErrorKind::{Full, NotDurable, ReadOnly, Refused, Unreachable};
+    use DatabaseErrorKind::{Full, NotDurable, ReadOnly, Refused, Unreachable};
 
     let Some(programs) = postgresql_or_skip() else {
         return Ok(());
@@ -183,6 +183,7 @@ async fn an_unfit_database_gets_a_clear_message_and_is_used_once_it_is_fit() -> 
         Refused,
         "create it",
     );
+
     servers
         .sql("ALTER SCHEMA public OWNER TO postgres; REVOKE CREATE ON SCHEMA public FROM public")?;
     assert_fails(once(&url).await, Refused, "must own the database");
@@ -215,6 +216,7 @@ async fn an_unfit_database_gets_a_clear_message_and_is_used_once_it_is_fit() -> 
             "is on",
         ),
     ];
+
     for (change, repair, kind, text) in changes {
         servers.sql(change)?;
         assert_fails(once(&url).await, kind, text);
@@ -269,14 +271,14 @@ async fn a_url_of_kine_works_and_creates_its_database() -> Result<()> {
     assert_eq!(servers.sql("SELECT count(*) FROM own.stentor_rows")?, "1");
     assert_fails(
         Member::new(&format!("{url}&serch_path=a"), 2).read().await,
-        ErrorKind::Refused,
+        DatabaseErrorKind::Refused,
         "serch_path",
     );
 
     let url = url + "&dbname=New%22one";
     assert_fails(
         Member::new(&url, 1).read().await,
-        ErrorKind::Missing,
+        DatabaseErrorKind::Missing,
         "does not exist",
     );
     futures::future::try_join(Member::join(&url, 1), Member::join(&url, 2)).await?;

@@ -52,7 +52,7 @@ async fn each_sslmode_works_as_in_libpq() -> Result<()> {
     log_in(&servers, "sslmode=prefer").await?;
     assert_fails(
         log_in(&servers, "sslmode=require").await,
-        ErrorKind::Refused,
+        DatabaseErrorKind::Refused,
         "requires TLS",
     );
 
@@ -68,10 +68,12 @@ async fn each_sslmode_works_as_in_libpq() -> Result<()> {
             .write(directory.path(), "foreign")
             .display()
     );
+
     let identity = authority.sign("other.example.com", &["db.example.com"]);
     let revoked = directory.path().join("revoked.crl");
     std::fs::write(&revoked, authority.revoke(&[&identity]).0)?;
     present(&mut servers, &identity)?;
+
     let cases = [
         ("sslmode=disable user=plain".to_owned(), None),
         (
@@ -113,12 +115,13 @@ async fn each_sslmode_works_as_in_libpq() -> Result<()> {
         ),
         ("sslrootcert=system".to_owned(), Some("")),
     ];
+
     for (parameters, refusal) in cases {
         println!("{parameters}");
         match refusal {
             Some(text) => assert_fails(
                 log_in(&servers, &parameters).await,
-                ErrorKind::Refused,
+                DatabaseErrorKind::Refused,
                 text,
             ),
             None => log_in(&servers, &parameters).await?,
@@ -139,11 +142,13 @@ async fn each_sslmode_works_as_in_libpq() -> Result<()> {
             .certificate
             .display()
     );
+
     servers
         .primary()
         .set("ssl_max_protocol_version", "TLSv1.2")?;
     present(&mut servers, &identity)?;
     log_in(&servers, &own).await?;
+
     for refused in [
         "host=a.db.example.com",
         "ssl_min_protocol_version=TLSv1.3",
@@ -151,7 +156,7 @@ async fn each_sslmode_works_as_in_libpq() -> Result<()> {
     ] {
         assert_fails(
             log_in(&servers, &format!("{own} {refused}")).await,
-            ErrorKind::Refused,
+            DatabaseErrorKind::Refused,
             "",
         );
     }
@@ -178,12 +183,12 @@ async fn members_log_in_with_a_password_or_a_certificate() -> Result<()> {
     .await?;
     assert_fails(
         log_in(&servers, "channel_binding=require").await,
-        ErrorKind::Refused,
+        DatabaseErrorKind::Refused,
         "channel binding",
     );
     assert_fails(
         log_in(&servers, "user=scram").await,
-        ErrorKind::Refused,
+        DatabaseErrorKind::Refused,
         "password missing",
     );
 
@@ -198,7 +203,7 @@ async fn members_log_in_with_a_password_or_a_certificate() -> Result<()> {
     assert!(!format!("{refused:?}").contains("outdated"));
     assert_fails(
         refused,
-        ErrorKind::Refused,
+        DatabaseErrorKind::Refused,
         "password authentication failed",
     );
     std::fs::write(&file, "*:*:*:scram:sécret")?;
@@ -220,12 +225,12 @@ async fn members_log_in_with_a_password_or_a_certificate() -> Result<()> {
     log_in(&servers, &with(&own.key)).await?;
     assert_fails(
         log_in(&servers, &with(&other.key)).await,
-        ErrorKind::Refused,
+        DatabaseErrorKind::Refused,
         "isn't the key",
     );
     assert_fails(
         log_in(&servers, "user=certified").await,
-        ErrorKind::Refused,
+        DatabaseErrorKind::Refused,
         "client certificate",
     );
     Ok(())

@@ -14,9 +14,9 @@ use bytes::Bytes;
 use stentor_harness::network::Proxy;
 use stentor_harness::process::{Postgres as Servers, PostgresServer, TIMEOUT};
 use stentor_harness::programs::postgresql_or_skip;
-use stentor_journal::postgres::{Postgres, Settings};
+use stentor_journal::postgres::{Postgres, PostgresSettings};
 use stentor_journal::{
-    Append, Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Response,
+    Append, Database, DatabaseCall, DatabaseError, DatabaseErrorKind, Exchange, Response, RowBatch,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -25,7 +25,7 @@ fn connect(url: &str, cluster: &str) -> Postgres {
     // The default time limit is too short for a busy machine.
     let environment =
         |name: &str| (name == "PGCONNECT_TIMEOUT").then(|| TIMEOUT.as_secs().to_string());
-    Postgres::new(Settings::parse(url, &environment).unwrap(), cluster)
+    Postgres::new(PostgresSettings::parse(url, &environment).unwrap(), cluster)
 }
 
 /// A member of the cluster `test`, which numbers its exchanges.
@@ -55,9 +55,9 @@ impl Member {
     }
 
     /// Starts the next exchange, which reads all rows.
-    fn exchange(&mut self, data: Option<&str>) -> Call<'_, Response> {
+    fn exchange(&mut self, data: Option<&str>) -> DatabaseCall<'_, Response> {
         self.sequence += 1;
-        let batch = |data: &str| Batch {
+        let batch = |data: &str| RowBatch {
             digest: data.len() as u64,
             data: Bytes::from(data.to_owned()),
         };
@@ -101,7 +101,7 @@ impl Member {
 
 /// Runs a call that must not end, until `is_reached` returns true.
 async fn run_until<T>(
-    call: &mut Call<'_, T>,
+    call: &mut DatabaseCall<'_, T>,
     mut is_reached: impl FnMut() -> Result<bool>,
 ) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
@@ -126,11 +126,11 @@ fn waiting(server: &PostgresServer, event: &str) -> Result<usize> {
 }
 
 /// Runs a call until it waits for the standby, and cancels that wait.
-async fn cancel_wait<T>(mut call: Call<'_, T>, server: &PostgresServer) -> Result<()> {
+async fn cancel_wait<T>(mut call: DatabaseCall<'_, T>, server: &PostgresServer) -> Result<()> {
     run_until(&mut call, || Ok(waiting(server, "SyncRep")? == 1)).await?;
     server
         .sql("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")?;
-    assert_fails(call.await, ErrorKind::Unconfirmed, "cancelled");
+    assert_fails(call.await, DatabaseErrorKind::Unconfirmed, "cancelled");
     Ok(())
 }
 
@@ -146,7 +146,7 @@ async fn skip(time: Duration) {
 }
 
 #[track_caller]
-fn assert_fails<T>(result: Result<T, DatabaseError>, kind: ErrorKind, text: &str) {
+fn assert_fails<T>(result: Result<T, DatabaseError>, kind: DatabaseErrorKind, text: &str) {
     let Err(error) = result else {
         panic!("the call has succeeded; expected {kind:?} with {text:?}")
     };

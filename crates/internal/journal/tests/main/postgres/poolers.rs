@@ -63,6 +63,7 @@ async fn a_transaction_pooler_changes_nothing() -> Result<()> {
         return Ok(());
     };
     let mut servers = Servers::start_with_standby(&programs, &[])?;
+
     let directory = tempfile::tempdir()?;
     let port = free_port();
     let server = servers.addresses()[0].replace(':', " port=");
@@ -73,17 +74,20 @@ async fn a_transaction_pooler_changes_nothing() -> Result<()> {
     );
     let file = directory.path().join("pgbouncer.ini");
     std::fs::write(&file, settings)?;
+
     let mut command = Command::new(pgbouncer);
     // PgBouncer refuses to run as root.
-    command
-        .args((whoami::username()? == "root").then_some("--user=nobody"))
-        .current_dir(&directory);
+    if whoami::username()? == "root" {
+        command.arg("--user=nobody");
+    }
+    command.current_dir(&directory);
     // PgBouncer ignores SIGQUIT if a script has started the tests in the background.
     let pooler = Pooler::start(command.arg(file), port, Signal::KILL).await?;
+
     let url = Servers::url_of(std::slice::from_ref(&pooler.address)) + "?search_path=own";
     assert_fails(
         Member::new(&url, 1).read().await,
-        ErrorKind::Refused,
+        DatabaseErrorKind::Refused,
         "dropped `search_path`",
     );
     pooler.check(&mut servers).await
@@ -98,6 +102,7 @@ async fn a_pooler_that_sends_reads_to_the_standby_changes_nothing() -> Result<()
         return Ok(());
     };
     let mut servers = Servers::start_with_standby(&programs, &[])?;
+
     let directory = tempfile::tempdir()?;
     let port = free_port();
     let at = directory.path().display();
@@ -115,15 +120,12 @@ async fn a_pooler_that_sends_reads_to_the_standby_changes_nothing() -> Result<()
     }
     let file = directory.path().join("pgpool.conf");
     std::fs::write(&file, settings)?;
+
+    let mut command = Command::new(pgpool);
+    command.args(["-n", "-f"]).arg(file);
     // SIGKILL would leave the children of Pgpool-II running.
-    Pooler::start(
-        Command::new(pgpool).args(["-n", "-f"]).arg(file),
-        port,
-        Signal::QUIT,
-    )
-    .await?
-    .check(&mut servers)
-    .await
+    let pooler = Pooler::start(&mut command, port, Signal::QUIT).await?;
+    pooler.check(&mut servers).await
 }
 
 #[tokio::test]
@@ -138,7 +140,7 @@ async fn rows_are_not_missing_because_another_server_has_responded() -> Result<(
     let mut member = Member::new(&(servers.url() + "?search_path=public,pg_catalog"), 2);
     assert_fails(
         member.read().await,
-        ErrorKind::Other,
+        DatabaseErrorKind::Other,
         "another server has served",
     );
     Ok(())

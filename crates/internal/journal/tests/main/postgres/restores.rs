@@ -18,7 +18,7 @@ async fn a_running_member_disturbs_no_step_of_a_restore() -> Result<()> {
     assert!(member.read().await.is_err());
     assert_fails(
         member.read().await,
-        ErrorKind::Missing,
+        DatabaseErrorKind::Missing,
         "tables don't exist",
     );
 
@@ -27,11 +27,11 @@ async fn a_running_member_disturbs_no_step_of_a_restore() -> Result<()> {
         server.write_file("step", step)?;
         server.run("pg_restore", &["--use-list=data/step", "dump"])?;
         if step.contains("TABLE DATA public stentor_heads") {
-            assert_fails(late.read().await, ErrorKind::Incomplete, "");
+            assert_fails(late.read().await, DatabaseErrorKind::Incomplete, "");
         }
         match member.read().await {
             Ok(response) => assert_eq!(contents(&response), [b"a"]),
-            failed => assert_fails(failed, ErrorKind::Incomplete, "restore"),
+            failed => assert_fails(failed, DatabaseErrorKind::Incomplete, "restore"),
         }
     }
     member.append("b").await?;
@@ -51,7 +51,7 @@ async fn rows_without_a_head_are_not_replaced_by_an_empty_journal() -> Result<()
     member.database.create(Bytes::new()).await?;
     assert_fails(
         member.read().await,
-        ErrorKind::Missing,
+        DatabaseErrorKind::Missing,
         "stentor_heads has no row",
     );
     assert!(member.database.clusters().await?[0].is_lost);

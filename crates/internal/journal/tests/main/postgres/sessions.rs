@@ -79,6 +79,7 @@ async fn a_session_that_holds_back_vacuum_is_named_and_left_alone() -> Result<()
         skip(Duration::from_secs(60)).await;
         member.read().await.map(|_| member.database.warning())
     };
+
     for (user, begin) in [
         ("postgres", "ISOLATION LEVEL REPEATABLE READ; SELECT"),
         ("stentor", "; SELECT txid_current()"),
@@ -88,6 +89,7 @@ async fn a_session_that_holds_back_vacuum_is_named_and_left_alone() -> Result<()
         report.say(&format!("BEGIN {begin}; SELECT 'begun';"));
         report.find_line("result", |line| line.contains("begun").then_some(()));
         assert_eq!(warning().await?, None);
+
         servers.sql(
             "DO 'BEGIN FOR n IN 1..1000 LOOP PERFORM txid_current(); COMMIT; END LOOP; END'",
         )?;
@@ -98,6 +100,7 @@ async fn a_session_that_holds_back_vacuum_is_named_and_left_alone() -> Result<()
             )),
             "{named}"
         );
+
         assert_eq!(report.finish("COMMIT;").code, 0);
         assert_eq!(warning().await?, None);
     }

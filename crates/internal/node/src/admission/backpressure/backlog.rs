@@ -7,9 +7,9 @@ use stentor_proto::storagepb::log_entry::Op;
 /// Size in bytes beyond which a backlog lists no more keys.
 pub const MAX_BACKLOG_BYTES: usize = 256 << 10;
 
-/// A watch stream that is late, or a compaction.
+/// Work that this member is behind with: a lagging watch stream, or reclaiming compacted history.
 #[derive(Clone, Debug, Default)]
-pub struct Backlog {
+pub struct BacklogReport {
     /// Id of the stream. `None` for a compaction, to which each put or transaction adds one event.
     pub stream: Option<u64>,
     /// The rate limit: writes should cause at most one event in this time.
@@ -31,7 +31,7 @@ pub struct FanOut {
     pub deletes: u64,
 }
 
-impl Backlog {
+impl BacklogReport {
     /// Returns the number of events that a write adds. Deleting a range counts like deleting its
     /// first key.
     pub(super) fn events_of(&self, op: &Op) -> u64 {
@@ -70,6 +70,7 @@ impl Backlog {
     }
 
     fn watchers(&self, key: &[u8]) -> Option<&FanOut> {
+        // The entry that covers `key` is the last one that starts at or before it.
         let end = self.fan_out.partition_point(|part| part.from <= key);
         self.fan_out[..end].last()
     }

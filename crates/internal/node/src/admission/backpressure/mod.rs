@@ -12,15 +12,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use stentor_proto::storagepb::log_entry::Op;
-use stentor_transport::timeline::{self, Step};
-use stentor_transport::{ClientId, WorkAccount};
+use stentor_transport::timeline::{self, CallStep};
+use stentor_transport::{ClientId, CurrentConnection};
 use tokio::time::{Instant, sleep};
 
-pub use self::backlog::{Backlog, FanOut, MAX_BACKLOG_BYTES};
+pub use self::backlog::{BacklogReport, FanOut, MAX_BACKLOG_BYTES};
 pub use self::lateness::{Delivery, Lateness, TICK};
 pub use self::schedule::FADE;
 use self::schedule::Schedule;
-use crate::metrics::Metrics;
+use crate::metrics::{BacklogKind, NodeMetrics};
 
 /// Collects the reports of backlogs, and delays writes accordingly.
 pub struct Backpressure {
@@ -39,34 +39,47 @@ impl Backpressure {
     }
 
     /// Adds or updates a backlog. Repeat it at each [`TICK`] while the backlog lasts.
-    pub fn report(&self, backlog: Backlog) {
+    pub fn report(&self, backlog: BacklogReport) {
         self.schedule.lock().report(Instant::now(), backlog);
     }
 
     /// Waits until a write of the current client may be proposed. Cancel safe.
-    pub(crate) async fn admit(&self, op: &Op, metrics: &Metrics) {
-        let client = WorkAccount::client();
-        let (wait, reason) = {
-            let mut waiting = self.waiting.lock();
-            // Clients get equal shares, and so do the writes of a client.
-            let shares = waiting
-                .get(&client)
-                .map_or(waiting.len() + 1, |own| waiting.len() * (own + 1));
-            let Some(wait) = self.schedule.lock().book(Instant::now(), op, shares) else {
-                return;
-            };
-            *waiting.entry(client).or_default() += 1;
-            wait
+    pub(crate) async fn admit(&self, op: &Op, metrics: &NodeMetrics) {
+        let client = CurrentConnection::client();
+        let Some((wait, reason)) = self.start_waiting(client, op) else {
+            return;
         };
-        scopeguard::defer! {
-            let mut waiting = self.waiting.lock();
-            if let Some(own @ 2..) = waiting.remove(&client) {
-                waiting.insert(client, own - 1);
-            }
-        }
+        scopeguard::defer! { self.stop_waiting(client); }
+
         metrics.slowed_seconds[reason as usize].inc_by(wait.as_secs_f64());
-        let _step = timeline::enter(Step::Backpressure);
+        let _step = timeline::enter(CallStep::Backpressure);
         // Boxed, so that it doesn't enlarge the future of every write.
         Box::pin(sleep(wait)).await;
+    }
+
+    /// Schedules a write. If it has to wait, counts it among the waiting writes of `client`, and returns the
+    /// duration and its cause.
+    fn start_waiting(&self, client: ClientId, op: &Op) -> Option<(Duration, BacklogKind)> {
+        let mut waiting = self.waiting.lock();
+
+        // The allowed rate is divided equally among the waiting clients, and then among the writes of each
+        // client. This write gets 1/`shares` of it.
+        let shares = match waiting.get(&client) {
+            Some(client_writes) => waiting.len() * (client_writes + 1),
+            None => waiting.len() + 1,
+        };
+        let wait = self.schedule.lock().book(Instant::now(), op, shares)?;
+
+        *waiting.entry(client).or_default() += 1;
+        Some(wait)
+    }
+
+    fn stop_waiting(&self, client: ClientId) {
+        let mut waiting = self.waiting.lock();
+        if let Some(client_writes) = waiting.remove(&client)
+            && client_writes > 1
+        {
+            waiting.insert(client, client_writes - 1);
+        }
     }
 }

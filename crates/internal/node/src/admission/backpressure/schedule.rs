@@ -1,6 +1,7 @@
 //! Decides how long a write waits. Has no I/O or clock.
 //!
-//! Each backlog has a timeline, on which writes book the time that their events take (Zhang's VirtualClock, 1990).
+//! Each backlog has a timeline, on which every write *books* (reserves) the time needed to process its
+//! events. A write waits until the earlier bookings are over (Zhang's VirtualClock, 1990).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use stentor_proto::storagepb::log_entry::Op;
 use tokio::time::Instant;
 
-use super::{Backlog, TICK};
+use super::{BacklogReport, TICK};
 use crate::metrics::BacklogKind;
 
 /// Time in which a backlog's delay per event falls to zero unless it is reported again, so writes speed up gradually.
@@ -20,15 +21,15 @@ const MAX_BACKLOGS: usize = 256;
 pub(super) struct Schedule {
     /// The longest that a write waits.
     max_wait: Duration,
-    /// Keyed by [`Backlog::stream`].
-    timelines: BTreeMap<Option<u64>, Timeline>,
+    /// Keyed by [`BacklogReport::stream`].
+    timelines: BTreeMap<Option<u64>, BacklogTimeline>,
 }
 
-struct Timeline {
-    backlog: Backlog,
-    reported: Instant,
+struct BacklogTimeline {
+    backlog: BacklogReport,
+    reported_at: Instant,
     /// End of the last booking.
-    end: Instant,
+    booked_until: Instant,
 }
 
 impl Schedule {
@@ -40,17 +41,20 @@ impl Schedule {
     }
 
     /// Adds or updates a backlog.
-    pub(super) fn report(&mut self, now: Instant, backlog: Backlog) {
+    pub(super) fn report(&mut self, now: Instant, backlog: BacklogReport) {
         self.expire(now);
 
         let id = backlog.stream;
-        let end = self.timelines.get(&id).map_or(now, |timeline| timeline.end);
+        let booked_until = self
+            .timelines
+            .get(&id)
+            .map_or(now, |timeline| timeline.booked_until);
         self.timelines.insert(
             id,
-            Timeline {
+            BacklogTimeline {
                 backlog,
-                reported: now,
-                end,
+                reported_at: now,
+                booked_until,
             },
         );
 
@@ -64,8 +68,11 @@ impl Schedule {
         }
     }
 
-    /// Books a write on each timeline, and returns how long it has to wait, if at all. The write's fair share is
-    /// 1/`shares` of a timeline, so it waits at most `shares` times its own span.
+    /// Reserves time for a write in each backlog. Returns the longest of the resulting waits and its cause,
+    /// or `None` if the write needn't wait.
+    ///
+    /// The write is entitled to 1/`shares` of the allowed rate, so it waits at most `shares` times its own
+    /// cost.
     pub(super) fn book(
         &mut self,
         now: Instant,
@@ -76,12 +83,14 @@ impl Schedule {
 
         let mut longest = (Duration::ZERO, None);
         for (stream, timeline) in &mut self.timelines {
-            let span = timeline.span(now, op);
-            // Writes pass in small bursts, so that they still share their syncs.
-            let ahead = timeline.end - (now + TICK / 2);
-            timeline.end = now + (timeline.end - now + span).min(self.max_wait + TICK / 2);
+            let cost = timeline.cost_of(now, op);
+            // Let writes pass up to half a tick early, so that they form small bursts that share a sync.
+            // Subtracting instants saturates at zero.
+            let queue_delay = timeline.booked_until - (now + TICK / 2);
+            timeline.booked_until =
+                now + (timeline.booked_until - now + cost).min(self.max_wait + TICK / 2);
 
-            let wait = ahead.min(span.saturating_mul(shares as u32));
+            let wait = queue_delay.min(cost.saturating_mul(shares as u32));
             longest = longest.max((wait, *stream));
         }
 
@@ -94,15 +103,15 @@ impl Schedule {
 
     fn expire(&mut self, now: Instant) {
         self.timelines
-            .retain(|_, timeline| now - timeline.reported < FADE);
+            .retain(|_, timeline| now - timeline.reported_at < FADE);
     }
 }
 
-impl Timeline {
-    /// Returns the time that the events of a write take.
-    fn span(&self, now: Instant, op: &Op) -> Duration {
+impl BacklogTimeline {
+    /// Returns the time needed to process the events of a write. It fades to zero as the report ages.
+    fn cost_of(&self, now: Instant, op: &Op) -> Duration {
         let events = self.backlog.events_of(op);
         let as_reported = Duration::from_nanos(self.backlog.nanos_per_event.saturating_mul(events));
-        as_reported.mul_f64(1.0 - (now - self.reported).div_duration_f64(FADE))
+        as_reported.mul_f64(1.0 - (now - self.reported_at).div_duration_f64(FADE))
     }
 }

@@ -26,7 +26,7 @@ fn put(key: &'static str) -> Op {
     })
 }
 
-fn backlog(stream: u64, nanos_per_event: u64) -> Backlog {
+fn backlog(stream: u64, nanos_per_event: u64) -> BacklogReport {
     let parts = [("h", WATCHERS), ("i", 0), ("q", 1), ("r", 0)];
     let fan_out = parts
         .map(|(from, puts)| FanOut {
@@ -35,7 +35,7 @@ fn backlog(stream: u64, nanos_per_event: u64) -> Backlog {
             deletes: puts / 2,
         })
         .into();
-    Backlog {
+    BacklogReport {
         stream: Some(stream),
         nanos_per_event,
         late_millis: 0,
@@ -59,7 +59,7 @@ struct Model {
 }
 
 #[derive(Debug, Default)]
-struct Outcome {
+struct RunSummary {
     puts_per_step: f64,
     longest_wait: Duration,
     longest_lag: Duration,
@@ -81,9 +81,10 @@ impl Model {
         }
     }
 
-    fn run(&mut self, steps: u32) -> Outcome {
-        let mut outcome = Outcome::default();
+    fn run(&mut self, steps: u32) -> RunSummary {
+        let mut outcome = RunSummary::default();
         let first = self.tip;
+
         for _ in 0..steps {
             self.now += STEP;
             outcome.longest_wait = outcome.longest_wait.max(self.write());
@@ -91,18 +92,21 @@ impl Model {
                 self.schedule
                     .report(self.now, backlog(1, price.nanos_per_event));
             }
+
             assert_eq!(
                 self.schedule.book(self.now, &put("other"), 1_000),
                 None,
                 "an unrelated write waits"
             );
+
             let lag = self
                 .pending
                 .front()
                 .map_or(Duration::ZERO, |committed| self.now - *committed);
             outcome.longest_lag = outcome.longest_lag.max(lag);
         }
-        Outcome {
+
+        RunSummary {
             puts_per_step: (self.tip - first) as f64 / f64::from(steps),
             ..outcome
         }
@@ -123,12 +127,13 @@ impl Model {
         longest
     }
 
-    fn deliver(&mut self) -> Option<Backlog> {
+    fn deliver(&mut self) -> Option<BacklogReport> {
         let speed = self.server.min(self.client);
         self.pending.drain(..self.pending.len().min(speed as usize));
         if self.pending.is_empty() {
             return self.lag.take()?.0.caught_up();
         }
+
         let tip = Revision::new(self.tip).unwrap();
         let cursor =
             Revision::new(self.tip + 1 - self.pending.len() as i64).filter(|_| !self.is_replaying);
@@ -140,12 +145,14 @@ impl Model {
             cursor,
             tip,
         };
+
         let (lateness, delivery) = self
             .lag
             .get_or_insert_with(|| (Lateness::new(tip, Duration::ZERO), empty));
         delivery.elapsed += STEP;
         delivery.blocked += STEP.mul_f64(1.0 - speed as f64 / self.server as f64);
         delivery.events += speed as u64 * WATCHERS;
+
         if delivery.elapsed < TICK || delivery.events == 0 {
             return None;
         }
@@ -289,7 +296,10 @@ fn a_stream_whose_turns_are_far_apart_is_late() {
 fn no_watchers_drive_a_wait_beyond_the_bound() {
     let now = Instant::now();
     let mut schedule = Schedule::new(MAX_WAIT);
-    (0..1_000).for_each(|stream| schedule.report(now, backlog(stream, u64::MAX)));
+    for stream in 0..1_000 {
+        schedule.report(now, backlog(stream, u64::MAX));
+    }
+
     let (longest, _) = (0..100)
         .filter_map(|_| schedule.book(now, &put("hot"), 1 << 20))
         .last()
@@ -313,7 +323,10 @@ fn a_write_waits_in_proportion_to_its_events() {
     let now = Instant::now();
     let mut schedule = Schedule::new(MAX_WAIT);
     schedule.report(now, backlog(1, 1_000));
-    (0..1_000).for_each(|_| _ = schedule.book(now, &put("hot"), 1));
+    for _ in 0..1_000 {
+        schedule.book(now, &put("hot"), 1);
+    }
+
     let put_op = |key: &'static str| {
         request_op::Request::RequestPut(PutRequest {
             key: key.into(),
@@ -337,6 +350,7 @@ fn a_write_waits_in_proportion_to_its_events() {
         vec![put_op("h2"), put_op("other")],
         vec![put_op("h2")],
     ));
+
     for (op, events) in [
         (put("quiet"), 1),
         (put("hot"), WATCHERS),
@@ -363,13 +377,16 @@ fn a_write_waits_in_proportion_to_its_events() {
 fn a_compaction_slows_all_puts_and_is_not_crowded_out() {
     let now = Instant::now();
     let mut schedule = Schedule::new(MAX_WAIT);
-    let compaction = Backlog {
+    let compaction = BacklogReport {
         nanos_per_event: 100_000_000,
         late_millis: u64::MAX,
-        ..Backlog::default()
+        ..BacklogReport::default()
     };
     schedule.report(now, compaction);
-    (0..1_000).for_each(|stream| schedule.report(now, backlog(stream, 1)));
+    for stream in 0..1_000 {
+        schedule.report(now, backlog(stream, 1));
+    }
+
     assert_eq!(schedule.book(now, &put("other"), 1), None);
     assert!(matches!(
         schedule.book(now, &put("other"), 1),

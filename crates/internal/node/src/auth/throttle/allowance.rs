@@ -6,10 +6,11 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::Outcome;
+use super::LoginOutcome;
 
-/// Maximum number of running attempts that an address earns with successful logins, on top of its allowance. A relay
-/// needs them if its source is far away. They don't raise the rate of guesses, since each failure has to be regained.
+/// Maximum number of extra concurrent attempts that an address earns with successful logins. A relay needs
+/// them if its source is far away. They don't speed up guessing, since each failure still uses up an attempt
+/// for a whole interval.
 const MAX_EARNED: u32 = 32;
 
 #[derive(Clone, Copy, Debug)]
@@ -20,41 +21,43 @@ pub(super) struct Limits {
     pub(super) interval: Duration,
 }
 
-/// The priority of a waiting login: the unsuccessful logins with each of its labels, and then its order of arrival. A
-/// legitimate client therefore goes ahead of a guesser at the same address.
+/// The priority of a waiting login; the lowest goes first. It consists of the number of unsuccessful logins
+/// with each of its [labels](super::Labels), and then its order of arrival. A legitimate client therefore
+/// goes ahead of a guesser at the same address.
 pub(super) type Rank = ([u32; 3], u64);
 
+/// A token bucket of login attempts for one address. A failed attempt is regained after an interval, any
+/// other as soon as it ends.
 pub(super) struct Allowance {
     limits: Limits,
     /// Time at which all failed attempts are regained.
     regained_at: Instant,
     /// Outcome of the last check.
-    pub(super) last: Outcome,
+    pub(super) last_outcome: LoginOutcome,
     /// Number of successful logins since the last failure, up to [`MAX_EARNED`].
     earned: u32,
     running: u32,
-    arrived: u64,
+    arrivals: u64,
     waiting: BTreeMap<Rank, oneshot::Sender<()>>,
 }
 
 impl Allowance {
     pub(super) fn new(limits: Limits, now: Instant) -> Allowance {
-        let last = Outcome::Unchecked;
         Allowance {
             limits,
             regained_at: now,
-            last,
+            last_outcome: LoginOutcome::Unchecked,
             earned: 0,
             running: 0,
-            arrived: 0,
+            arrivals: 0,
             waiting: BTreeMap::new(),
         }
     }
 
-    /// Adds a login. `start` receives a message when it has an attempt.
+    /// Queues a login. `start` receives a message when the login may proceed.
     pub(super) fn arrive(&mut self, unsuccessful: [u32; 3], start: oneshot::Sender<()>) -> Rank {
-        self.arrived += 1;
-        let rank = (unsuccessful, self.arrived);
+        self.arrivals += 1;
+        let rank = (unsuccessful, self.arrivals);
         self.waiting.insert(rank, start);
         rank
     }
@@ -62,7 +65,9 @@ impl Allowance {
     /// Starts as many logins as possible. Returns the time at which to call this again.
     pub(super) fn advance(&mut self, now: Instant) -> Instant {
         let Limits { burst, interval } = self.limits;
+        // Each failure moves `regained_at` one interval ahead, so this counts those not yet regained.
         let failures = (self.regained_at - now).div_duration_f64(interval).ceil() as u32;
+
         while failures + self.running.saturating_sub(self.earned) < burst
             && let Some((_, start)) = self.waiting.pop_first()
         {
@@ -70,26 +75,30 @@ impl Allowance {
             // If the caller was cancelled, dropping its attempt calls `leave`.
             let _ = start.send(());
         }
+
+        // This is when the oldest failure is regained, or one interval from now if there is none.
         self.regained_at.max(now) + interval - interval * failures
     }
 
     /// Removes a login, whether it is waiting or running.
-    pub(super) fn leave(&mut self, rank: Rank, outcome: Outcome, now: Instant) {
+    pub(super) fn leave(&mut self, rank: Rank, outcome: LoginOutcome, now: Instant) {
         if self.waiting.remove(&rank).is_none() {
             self.running -= 1;
         }
+
         match outcome {
-            Outcome::Unchecked => {}
-            Outcome::Failed => {
-                self.last = outcome;
+            LoginOutcome::Unchecked => {}
+            LoginOutcome::Failed => {
+                self.last_outcome = outcome;
                 self.earned = 0;
                 self.regained_at = self.regained_at.max(now) + self.limits.interval;
             }
-            Outcome::Succeeded => {
-                self.last = outcome;
+            LoginOutcome::Succeeded => {
+                self.last_outcome = outcome;
                 self.earned = MAX_EARNED.min(self.earned + 1);
             }
         }
+
         self.advance(now);
     }
 }
@@ -128,10 +137,12 @@ mod tests {
             logins.each_ref().map(Login::has_started),
             [true, true, true, false, false]
         );
-        allowance.leave(logins[1].0, Outcome::Failed, now);
+
+        allowance.leave(logins[1].0, LoginOutcome::Failed, now);
         assert!(!logins[3].has_started());
-        allowance.leave(logins[0].0, Outcome::Unchecked, now);
+        allowance.leave(logins[0].0, LoginOutcome::Unchecked, now);
         assert!(logins[3].has_started());
+
         let next = allowance.advance(now + INTERVAL / 4);
         assert!(next == now + INTERVAL && !logins[4].has_started());
         allowance.advance(next);
@@ -144,17 +155,19 @@ mod tests {
         let mut allowance = Allowance::new(LIMITS, now);
         for _ in 0..100 {
             let login = Login::new(&mut allowance, now);
-            allowance.leave(login.0, Outcome::Succeeded, now);
+            allowance.leave(login.0, LoginOutcome::Succeeded, now);
         }
+
         let logins = [0; 3 + MAX_EARNED as usize + 1].map(|_| Login::new(&mut allowance, now));
-        let (last, running) = logins.split_last().unwrap();
+        let (last_outcome, running) = logins.split_last().unwrap();
         assert!(running.iter().all(Login::has_started));
-        running
-            .iter()
-            .for_each(|login| allowance.leave(login.0, Outcome::Failed, now));
+
+        for login in running {
+            allowance.leave(login.0, LoginOutcome::Failed, now);
+        }
         allowance.advance(now + INTERVAL * MAX_EARNED);
-        assert!(!last.has_started());
+        assert!(!last_outcome.has_started());
         allowance.advance(now + INTERVAL * (MAX_EARNED + 1));
-        assert!(last.has_started());
+        assert!(last_outcome.has_started());
     }
 }

@@ -1,9 +1,9 @@
 //! Limits how fast an address can guess passwords.
 //!
-//! A password is checked only during an [`Attempt`]. An attempt counts against its address from its start, and stops
-//! counting unless the password was wrong. Clients that know their password are therefore limited only by the time of
-//! the checks, and a guesser gains nothing by sending many guesses at once or by not waiting for the responses. Nothing
-//! here knows whether a user exists.
+//! A password is checked only during a [`LoginAttempt`]. An attempt counts against its address from its start, and
+//! stops counting unless the password was wrong. Clients that know their password are therefore limited only by the
+//! time of the checks, and a guesser gains nothing by sending many guesses at once or by not waiting for the responses.
+//! Nothing here knows whether a user exists.
 //!
 //! A wrong password counts only once for its address, since repeating it is no new guess. A repetition still waits for
 //! its turn: a quick response would let a guesser find out, unthrottled, which passwords others at its address have
@@ -27,7 +27,7 @@ use tokio::time::{Instant, timeout_at};
 use tracing::warn;
 
 use self::allowance::{Allowance, Limits, Rank};
-use crate::local::LocalState;
+use crate::local_state::LocalState;
 use crate::metrics::LoginMetrics;
 
 /// Metadata key with which a proxy names the address of its client.
@@ -41,7 +41,7 @@ const LOGGED_CHARS: usize = 128;
 
 /// Capacity of the caches of right and of wrong passwords. After an election or a restart of the clients,
 /// thousands of them may log in again at once.
-pub(super) const REMEMBERED: usize = 10_000;
+pub(super) const PASSWORD_CACHE_SIZE: usize = 10_000;
 
 /// Capacity of the caches of addresses and of labels. An attacker needs this many addresses to evict its own record.
 const MAX_ADDRESSES: usize = 50_000;
@@ -58,21 +58,25 @@ pub struct LoginClient {
 impl LoginClient {
     /// Returns the client of a request.
     pub fn of(headers: &HeaderMap, extensions: &Extensions) -> LoginClient {
-        let forwarded_for = headers
-            .get(FORWARDED_FOR)
-            .and_then(|list| list.to_str().ok()?.rsplit(',').next()?.trim().parse().ok());
         LoginClient {
             id: extensions.get().copied().unwrap_or_default(),
-            forwarded_for,
+            forwarded_for: headers.get(FORWARDED_FOR).and_then(last_address),
         }
     }
 
-    /// Names this client in the metadata of a login that is forwarded, in place of what it has claimed itself.
+    /// Sets this client's address in the metadata of a forwarded login, replacing any address that the client
+    /// supplied.
     pub fn add_to(self, headers: &mut HeaderMap) {
         if let Ok(address) = HeaderValue::try_from(self.id.peer().ip().to_string()) {
             headers.insert(FORWARDED_FOR, address);
         }
     }
+}
+
+/// Returns the last of a list of addresses, which is the one that the nearest proxy has added.
+fn last_address(list: &HeaderValue) -> Option<IpAddr> {
+    let last = list.to_str().ok()?.rsplit(',').next()?;
+    last.trim().parse().ok()
 }
 
 /// Hashes of what distinguishes the logins of an address: the client of a proxy, the connection and the user.
@@ -88,23 +92,20 @@ pub struct LoginThrottle {
     /// update may get lost.
     unsuccessful: Cache<u64, u32>,
     /// Fingerprints of the logins whose password was wrong.
-    wrong: Cache<u64, ()>,
+    rejected: Cache<u64, ()>,
     /// Random key of the hashes, so that nobody can make a wrong password collide with the right one.
     key: RandomState,
     metrics: LoginMetrics,
 }
 
 impl LoginThrottle {
-    /// Creates the throttle of a member, which checks `at_once` passwords at a time.
-    pub(crate) fn for_member(at_once: usize, metrics: LoginMetrics) -> Arc<Self> {
-        Self::new(
-            at_once,
-            Limits {
-                burst: 10,
-                interval: Duration::from_millis(500),
-            },
-            metrics,
-        )
+    /// Creates the throttle of a member, which checks `max_concurrent_checks` passwords at a time.
+    pub(crate) fn for_member(max_concurrent_checks: usize, metrics: LoginMetrics) -> Arc<Self> {
+        let limits = Limits {
+            burst: 10,
+            interval: Duration::from_millis(500),
+        };
+        Self::new(max_concurrent_checks, limits, metrics)
     }
 
     /// Creates the throttle for the logins that a relay forwards.
@@ -112,23 +113,20 @@ impl LoginThrottle {
     /// All of them come from one address as far as the source is concerned. A client of the relay gets half of what the
     /// source allows that address, so that a guesser leaves enough for the others.
     pub fn for_relay(local: &LocalState) -> Arc<Self> {
-        Self::new(
-            256,
-            Limits {
-                burst: 5,
-                interval: Duration::from_secs(1),
-            },
-            local.metrics.logins.clone(),
-        )
+        let limits = Limits {
+            burst: 5,
+            interval: Duration::from_secs(1),
+        };
+        Self::new(256, limits, local.metrics.logins.clone())
     }
 
-    fn new(at_once: usize, limits: Limits, metrics: LoginMetrics) -> Arc<Self> {
+    fn new(max_concurrent_checks: usize, limits: Limits, metrics: LoginMetrics) -> Arc<Self> {
         Arc::new(LoginThrottle {
             limits,
             allowances: Cache::new(MAX_ADDRESSES),
-            checks: FairSemaphore::new(at_once),
+            checks: FairSemaphore::new(max_concurrent_checks),
             unsuccessful: Cache::new(MAX_ADDRESSES),
-            wrong: Cache::new(REMEMBERED),
+            rejected: Cache::new(PASSWORD_CACHE_SIZE),
             key: RandomState::new(),
             metrics,
         })
@@ -146,31 +144,24 @@ impl LoginThrottle {
         name: &str,
         password: &str,
         version: u64,
-    ) -> Result<Attempt, EtcdError> {
+    ) -> Result<LoginAttempt, EtcdError> {
         let user: String = name.chars().take(LOGGED_CHARS).collect();
         if name.len() + password.len() > MAX_LOGIN_BYTES {
             self.report_failure(client, &user);
             return Err(EtcdError::AuthFailed);
         }
+
+        // Queue the login for its address. It counts as unsuccessful until it succeeds.
         let address = client.id.address();
-        let labels = [
-            client.forwarded_for.map(|ip| {
-                self.key
-                    .hash_one((address, ClientId::new((ip, 0).into(), 0).address()))
-            }),
-            Some(self.key.hash_one(client.id)),
-            Some(self.key.hash_one((address, name))),
-        ];
-        let new = || {
-            Ok::<_, Infallible>(Arc::new(Mutex::new(Allowance::new(
-                self.limits,
-                Instant::now(),
-            ))))
-        };
-        let Ok(allowance) = self.allowances.get_or_insert_with(&address, new);
+        let labels = self.labels_of(client, name);
+        let allowance = self.allowance_of(address);
         let (start, mut started) = oneshot::channel();
-        let rank = allowance.lock().arrive(self.count(labels, 1), start);
-        let mut attempt = Attempt {
+        let rank = allowance
+            .lock()
+            .arrive(self.count_unsuccessful(labels, 1), start);
+
+        // Create the attempt before waiting, so that dropping it removes a cancelled login from the queue.
+        let mut attempt = LoginAttempt {
             throttle: self.clone(),
             allowance,
             rank,
@@ -179,29 +170,60 @@ impl LoginThrottle {
             client,
             user,
             fingerprint: self.key.hash_one((address, name, password, version)),
-            outcome: Outcome::Unchecked,
+            outcome: LoginOutcome::Unchecked,
         };
-        let advance = || attempt.allowance.lock().advance(Instant::now());
-        while timeout_at(advance(), &mut started).await.is_err() {}
+
+        // An allowance has no timer of its own, so the waiting logins advance it.
+        loop {
+            let advance_at = attempt.allowance.lock().advance(Instant::now());
+            if timeout_at(advance_at, &mut started).await.is_ok() {
+                break;
+            }
+        }
+
         // Weight the check by the address's last outcome, so that guessers at many addresses don't delay other clients.
-        let cost = match attempt.allowance.lock().last {
-            Outcome::Succeeded => 1,
-            Outcome::Unchecked => 16,
-            Outcome::Failed => 256,
+        let cost = match attempt.allowance.lock().last_outcome {
+            LoginOutcome::Succeeded => 1,
+            LoginOutcome::Unchecked => 16,
+            LoginOutcome::Failed => 256,
         };
         attempt.check = Some(self.checks.acquire(1, cost).await);
         Ok(attempt)
     }
 
-    /// Adds to the unsuccessful logins of each label, and returns their numbers before.
-    fn count(&self, labels: Labels, more: i32) -> [u32; 3] {
-        labels.map(|label| {
-            let Some(label) = label else { return 0 };
-            let before = self.unsuccessful.get(&label).unwrap_or(0);
+    fn labels_of(&self, client: LoginClient, name: &str) -> Labels {
+        let address = client.id.address();
+        // `ClientId` reduces the forwarded IP address in the same way as that of a direct client.
+        let behind_proxy = client
+            .forwarded_for
+            .map(|ip| ClientId::new((ip, 0).into(), 0).address());
+
+        [
+            behind_proxy.map(|behind_proxy| self.key.hash_one((address, behind_proxy))),
+            Some(self.key.hash_one(client.id)),
+            Some(self.key.hash_one((address, name))),
+        ]
+    }
+
+    /// Returns the allowance of an address. An address that isn't in the cache gets a full one.
+    fn allowance_of(&self, address: IpAddr) -> Arc<Mutex<Allowance>> {
+        let Ok(allowance) = self.allowances.get_or_insert_with(&address, || {
+            let full = Allowance::new(self.limits, Instant::now());
+            Ok::<_, Infallible>(Arc::new(Mutex::new(full)))
+        });
+        allowance
+    }
+
+    /// Adds `delta` to the number of unsuccessful logins of each label. Returns the previous numbers.
+    fn count_unsuccessful(&self, labels: Labels, delta: i32) -> [u32; 3] {
+        let mut previous_counts = [0; 3];
+        for (label, count) in labels.into_iter().zip(&mut previous_counts) {
+            let Some(label) = label else { continue };
+            *count = self.unsuccessful.get(&label).unwrap_or(0);
             self.unsuccessful
-                .insert(label, before.saturating_add_signed(more));
-            before
-        })
+                .insert(label, count.saturating_add_signed(delta));
+        }
+        previous_counts
     }
 
     fn report_failure(&self, client: LoginClient, user: &str) {
@@ -210,9 +232,9 @@ impl LoginThrottle {
     }
 }
 
-/// Outcome of an [`Attempt`].
+/// Outcome of a [`LoginAttempt`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum LoginOutcome {
     /// The client has learned nothing about the password.
     Unchecked,
     /// The user is unknown, or the password is wrong.
@@ -222,7 +244,7 @@ pub enum Outcome {
 }
 
 /// Permission to check one password. The outcome takes effect when this is dropped.
-pub struct Attempt {
+pub struct LoginAttempt {
     throttle: Arc<LoginThrottle>,
     allowance: Arc<Mutex<Allowance>>,
     rank: Rank,
@@ -232,51 +254,57 @@ pub struct Attempt {
     client: LoginClient,
     user: String,
     fingerprint: u64,
-    outcome: Outcome,
+    outcome: LoginOutcome,
 }
 
-impl Attempt {
-    /// Sets the outcome, which is [`Outcome::Unchecked`] at first.
-    pub fn set_outcome(&mut self, outcome: Outcome) {
+impl LoginAttempt {
+    /// Sets the outcome, which is [`LoginOutcome::Unchecked`] at first.
+    pub fn set_outcome(&mut self, outcome: LoginOutcome) {
         self.outcome = outcome;
     }
 
-    /// Returns whether the same login from the same address was [rejected](Attempt::reject) before.
+    /// Returns whether the same login from the same address was [rejected](LoginAttempt::reject) before.
     pub(super) fn is_repeated(&self) -> bool {
-        self.throttle.wrong.get(&self.fingerprint).is_some()
+        self.throttle.rejected.get(&self.fingerprint).is_some()
     }
 
     /// Ends the attempt, and remembers that its password is certainly wrong.
     pub fn reject(mut self) {
         let throttle = self.throttle.clone();
         let fingerprint = self.fingerprint;
+
         // Record the fingerprint after `drop` has counted this attempt, or it would pass as a repetition. Keep the
         // permit until then, so that the next check sees the fingerprint.
         let _check = self.check.take();
-        self.outcome = Outcome::Failed;
+        self.outcome = LoginOutcome::Failed;
         drop(self);
-        throttle.wrong.insert(fingerprint, ());
+        throttle.rejected.insert(fingerprint, ());
     }
 }
 
-impl Drop for Attempt {
+impl Drop for LoginAttempt {
     fn drop(&mut self) {
-        let metrics = &self.throttle.metrics;
-        let counted = if self.outcome == Outcome::Failed && self.is_repeated() {
-            Outcome::Unchecked
+        // Repeating a wrong password is no new guess, so it doesn't count against the address.
+        let counted = if self.outcome == LoginOutcome::Failed && self.is_repeated() {
+            LoginOutcome::Unchecked
         } else {
             self.outcome
         };
         self.allowance
             .lock()
             .leave(self.rank, counted, Instant::now());
+
+        let metrics = &self.throttle.metrics;
         match self.outcome {
-            Outcome::Unchecked if self.check.is_some() => {}
-            Outcome::Unchecked => drop(metrics.throttled.inc()),
-            Outcome::Failed => self.throttle.report_failure(self.client, &self.user),
-            Outcome::Succeeded => {
+            // Only a login that was cancelled while it waited counts as throttled.
+            LoginOutcome::Unchecked if self.check.is_some() => {}
+            LoginOutcome::Unchecked => {
+                metrics.throttled.inc();
+            }
+            LoginOutcome::Failed => self.throttle.report_failure(self.client, &self.user),
+            LoginOutcome::Succeeded => {
                 metrics.succeeded.inc();
-                self.throttle.count(self.labels, -1);
+                self.throttle.count_unsuccessful(self.labels, -1);
             }
         }
     }
@@ -285,7 +313,7 @@ impl Drop for Attempt {
 #[cfg(test)]
 mod tests {
     use futures::stream::{FuturesUnordered, StreamExt as _};
-    use stentor_transport::WorkAccount;
+    use stentor_transport::CurrentConnection;
 
     use super::*;
 
@@ -294,23 +322,18 @@ mod tests {
         let throttle = LoginThrottle::for_member(1, LoginMetrics::default());
         let start = |host: u8| {
             let id = ClientId::new(([10, 0, 0, host], 1).into(), host.into());
-            WorkAccount::scope(
+            let client = LoginClient {
                 id,
-                throttle.start(
-                    LoginClient {
-                        id,
-                        forwarded_for: None,
-                    },
-                    "root",
-                    "",
-                    0,
-                ),
-            )
+                forwarded_for: None,
+            };
+            CurrentConnection::scope(id, throttle.start(client, "root", "", 0))
         };
-        start(0).await.unwrap().set_outcome(Outcome::Succeeded);
+
+        start(0).await.unwrap().set_outcome(LoginOutcome::Succeeded);
         for host in 1..100 {
-            start(host).await.unwrap().set_outcome(Outcome::Failed);
+            start(host).await.unwrap().set_outcome(LoginOutcome::Failed);
         }
+
         // Half of the guessers are new.
         let mut logins: FuturesUnordered<_> = (1..200).chain([0]).map(start).collect();
         let running = logins.next().await;
@@ -319,6 +342,7 @@ mod tests {
                 .await
                 .is_err()
         );
+
         drop(running);
         assert_eq!(
             logins.next().await.unwrap().unwrap().client.id.connection(),

@@ -12,7 +12,7 @@ fn replica(last: u64, leader: Option<u64>) -> ReplicaState {
         term: 2,
         last: at(last),
         committed: at(last - 1),
-        floor: 0,
+        min_vote_index: 0,
         voters: vec![1, 2, 3],
         lineage: 1,
         leader,
@@ -42,9 +42,9 @@ fn diverged(lineage: u64, leader: Option<u64>) -> PeerReport {
 fn detector<const N: usize>(leader: Option<u64>, reports: [(u64, PeerReport); N]) -> FaultDetector {
     let mut detector = FaultDetector::new(1, ELECTION_TICKS);
     detector.observe(Evidence::Local(replica(10, leader)));
-    reports
-        .into_iter()
-        .for_each(|(id, report)| detector.observe(Evidence::Report(id, report)));
+    for (id, report) in reports {
+        detector.observe(Evidence::Report(id, report));
+    }
     detector
 }
 
@@ -103,19 +103,13 @@ fn only_a_peer_of_the_same_history_reveals_a_loss() {
     };
     assert!(detector(None, [(2, reporting(11, None))]).is_outdated());
     assert!(!detector(None, [(2, reporting(10, None))]).is_outdated());
-    assert!(
-        !detector(
-            None,
-            [(
-                2,
-                PeerReport {
-                    conflicts: true,
-                    ..reporting(11, None)
-                }
-            )]
-        )
-        .is_outdated()
-    );
+
+    let conflicting = PeerReport {
+        conflicts: true,
+        ..reporting(11, None)
+    };
+    assert!(!detector(None, [(2, conflicting)]).is_outdated());
+
     assert!(!detector(Some(3), [(2, reporting(11, None))]).is_outdated());
     assert!(detector(Some(2), [(2, reporting(11, Some(2)))]).is_outdated());
 }
@@ -127,6 +121,7 @@ fn an_outdated_member_needs_a_leader_or_all_voters() {
         ..report(20, None)
     };
     let with = |third| detector(None, [(2, reporting.clone()), (3, third)]);
+
     assert_eq!(detector(None, [(2, reporting.clone())]).promises(), None);
     assert_eq!(with(report(30, Some(3))).promises(), None);
     assert_eq!(
@@ -137,13 +132,15 @@ fn an_outdated_member_needs_a_leader_or_all_voters() {
         .promises(),
         None
     );
+
     assert_eq!(
         with(report(30, None)).promises(),
         Some(Promises {
-            floor: at(30),
+            min_vote_position: at(30),
             term: 2
         })
     );
+
     let grown = ReplicaState {
         voters: vec![1, 2, 3, 4],
         ..replica(30, None)
@@ -174,15 +171,16 @@ fn writes_are_lost_only_if_a_majority_is_outdated() {
             is_outdated
         );
     }
-    let below_floor = || PeerReport {
+
+    let catching_up = || PeerReport {
         replica: ReplicaState {
-            floor: 10,
+            min_vote_index: 10,
             ..replica(5, None)
         },
         ..report(5, None)
     };
-    assert!(detector(None, [(2, below_floor()), (3, below_floor())]).has_lost_writes());
-    assert!(!detector(Some(2), [(2, below_floor()), (3, below_floor())]).has_lost_writes());
+    assert!(detector(None, [(2, catching_up()), (3, catching_up())]).has_lost_writes());
+    assert!(!detector(Some(2), [(2, catching_up()), (3, catching_up())]).has_lost_writes());
 }
 
 #[test]
@@ -191,35 +189,37 @@ fn a_starting_member_prefers_the_newest_log_for_a_while() {
         detector(Some(3), [(2, report(20, None))]).required_log(),
         LogPosition::default()
     );
+
     let mut detector = detector(None, [(2, report(20, None))]);
     assert_eq!(detector.required_log(), at(20));
-    (0..HEAD_START_TIMEOUTS * ELECTION_TICKS).for_each(|_| detector.observe(Evidence::Tick));
+
+    for _ in 0..HEAD_START_TIMEOUTS * ELECTION_TICKS {
+        detector.observe(Evidence::Tick);
+    }
     assert_eq!(detector.required_log(), at(19));
+
     detector.observe(Evidence::Unreachable(2));
     assert_eq!(detector.required_log(), LogPosition::default());
 }
 
 #[test]
 fn an_empty_voter_has_reported_and_has_lost_its_writes() {
-    let mut detector = detector(
-        None,
-        [(
-            2,
-            PeerReport {
-                durable_index: 11,
-                ..report(20, None)
-            },
-        )],
-    );
+    let reporting = PeerReport {
+        durable_index: 11,
+        ..report(20, None)
+    };
+    let mut detector = detector(None, [(2, reporting)]);
+
     detector.observe(Evidence::Empty(3));
     assert_eq!(
         detector.promises(),
         Some(Promises {
-            floor: at(20),
+            min_vote_position: at(20),
             term: 2
         })
     );
     assert!(detector.has_lost_writes());
+
     detector.observe(Evidence::Unreachable(3));
     assert!(detector.promises().is_none() && !detector.has_lost_writes());
 }
@@ -229,18 +229,13 @@ fn nothing_is_given_up_while_most_voters_are_empty_or_intact() {
     let mut intact = detector(None, [(2, report(20, None))]);
     intact.observe(Evidence::Empty(3));
     assert!(!intact.has_lost_writes());
-    let mut alone = detector(
-        None,
-        [(
-            2,
-            PeerReport {
-                durable_index: 11,
-                ..report(20, None)
-            },
-        )],
-    );
-    [2, 3]
-        .into_iter()
-        .for_each(|voter| alone.observe(Evidence::Empty(voter)));
+
+    let reporting = PeerReport {
+        durable_index: 11,
+        ..report(20, None)
+    };
+    let mut alone = detector(None, [(2, reporting)]);
+    alone.observe(Evidence::Empty(2));
+    alone.observe(Evidence::Empty(3));
     assert!(alone.promises().is_none() && !alone.has_lost_writes());
 }

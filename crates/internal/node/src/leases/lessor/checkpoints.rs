@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
-use super::{Deadlines, Lease, Lessor, seconds};
+use super::{Deadlines, LeaseTimer, Lessor, seconds};
 use crate::error::ProposeError;
 use crate::propose::Proposer;
 
@@ -29,7 +29,7 @@ const MAX_LEASES: usize = 1_000;
 
 /// Maximum number of leases examined for one checkpoint. Renewals and grants wait meanwhile, for less than a
 /// millisecond.
-const MAX_LOOKED_AT: usize = 20_000;
+const MAX_EXAMINED: usize = 20_000;
 
 /// Maximum time that a lease may gain by a restart, or half its TTL if that is shorter. A lease that
 /// was renewed is exempt until its next renewal is overdue.
@@ -44,17 +44,18 @@ enum Occasion {
     Stop,
 }
 
-impl Lease {
-    /// Returns whether a lease with this much time `left` would gain too much by a restart.
+impl LeaseTimer {
+    /// Returns whether a restart would extend this lease too much: from the time `left` to the time in the
+    /// store.
     fn needs_checkpoint(&self, left: Duration, occasion: Occasion) -> bool {
         let ttl = seconds(self.ttl_seconds);
         let max_regained = match occasion {
-            // Clients renew after a third or half of the TTL, so this one isn't late yet.
+            // Clients renew after a third or half of the TTL, so this lease's renewal isn't late yet.
             Occasion::Periodic if self.is_renewed && left > ttl / 3 => return false,
             Occasion::Periodic => MAX_REGAINED,
             Occasion::Stop => MAX_REGAINED_BY_STOP,
         };
-        !left.is_zero() && self.stored.saturating_sub(left) >= max_regained.min(ttl / 2)
+        !left.is_zero() && self.stored_ttl.saturating_sub(left) >= max_regained.min(ttl / 2)
     }
 }
 
@@ -62,31 +63,34 @@ impl Deadlines {
     fn has_checkpoint(&self, id: i64) -> bool {
         self.by_id
             .get(&id)
-            .is_some_and(|lease| lease.stored < seconds(lease.ttl_seconds))
+            .is_some_and(|lease| lease.stored_ttl < seconds(lease.ttl_seconds))
     }
 
     /// Returns the leases that need a checkpoint, with their remaining
     /// time. Each call examines a limited number of leases, and continues where the last call ended.
     fn checkpoint(&mut self, now: Instant, occasion: Occasion) -> Vec<LeaseCheckpoint> {
+        let start = match self.checkpoint_cursor.take() {
+            Some(last) => Bound::Excluded(last),
+            None => Bound::Unbounded,
+        };
+        let leases = self.by_id.range_mut((start, Bound::Unbounded));
+
         let mut checkpoints = Vec::new();
-        let start = self
-            .checkpointed_to
-            .map_or(Bound::Unbounded, Bound::Excluded);
-        self.checkpointed_to = None;
-        for (n, (id, lease)) in self.by_id.range_mut((start, Bound::Unbounded)).enumerate() {
+        for (examined, (id, lease)) in (1..).zip(leases) {
             let left = lease.deadline.saturating_duration_since(now);
             if lease.needs_checkpoint(left, occasion) {
-                // Rounded up, since a lease may last longer but never shorter.
+                // Round up, since a lease may last longer but never shorter.
                 let remaining = left.as_secs() + u64::from(left.subsec_nanos() > 0);
-                // Set before the entry is proposed, so that a renewal in the meantime knows that it has to reset it.
-                lease.stored = Duration::from_secs(remaining);
+                // Set this before proposing, so that a renewal in the meantime knows that it must reset the checkpoint.
+                lease.stored_ttl = Duration::from_secs(remaining);
                 checkpoints.push(LeaseCheckpoint {
                     id: *id,
                     remaining_ttl: remaining as i64,
                 });
             }
-            if checkpoints.len() == MAX_LEASES || n + 1 == MAX_LOOKED_AT {
-                self.checkpointed_to = Some(*id);
+
+            if checkpoints.len() == MAX_LEASES || examined == MAX_EXAMINED {
+                self.checkpoint_cursor = Some(*id);
                 break;
             }
         }
@@ -112,10 +116,10 @@ impl Lessor {
     /// # Errors
     /// Returns the errors of [`Proposer::propose`].
     pub(crate) async fn checkpoint_all(&self, proposer: &Proposer) -> Result<(), ProposeError> {
-        self.deadlines.lock().checkpointed_to = None;
+        self.deadlines.lock().checkpoint_cursor = None;
         loop {
             self.checkpoint(Occasion::Stop, proposer).await?;
-            if self.deadlines.lock().checkpointed_to.is_none() {
+            if self.deadlines.lock().checkpoint_cursor.is_none() {
                 return Ok(());
             }
         }
@@ -127,20 +131,19 @@ impl Lessor {
         occasion: Occasion,
         proposer: &Proposer,
     ) -> Result<(), ProposeError> {
-        let _alone = self.checkpoints.write().await;
+        let _exclusive = self.checkpoints.write().await;
         let (term, checkpoints) = {
             let mut deadlines = self.deadlines.lock();
-            (
-                deadlines.term,
-                deadlines.checkpoint(Instant::now(), occasion),
-            )
+            let checkpoints = deadlines.checkpoint(Instant::now(), occasion);
+            (deadlines.term, checkpoints)
         };
-        match term {
-            Some(term) if !checkpoints.is_empty() => {
-                propose(term, checkpoints, proposer).await.map(drop)
-            }
-            _ => Ok(()),
+
+        if let Some(term) = term
+            && !checkpoints.is_empty()
+        {
+            propose(term, checkpoints, proposer).await?;
         }
+        Ok(())
     }
 
     /// Resets the checkpoints of renewed leases, in one entry, so that a restart doesn't shorten the time promised to
@@ -154,20 +157,11 @@ impl Lessor {
         ids: &[i64],
         proposer: &Proposer,
     ) -> Result<(), ProposeError> {
-        let (term, ids): (_, BTreeSet<i64>) = {
-            let deadlines = self.deadlines.lock();
-            (
-                deadlines.term,
-                ids.iter()
-                    .copied()
-                    .filter(|id| deadlines.has_checkpoint(*id))
-                    .collect(),
-            )
-        };
-        let term = term.ok_or(EtcdError::NotLeader)?;
+        let (term, ids) = self.checkpointed_among(ids)?;
         if ids.is_empty() {
             return Ok(());
         }
+
         // Hold the lock in a separate task. This future isn't polled while its client reads no responses, and would
         // block all checkpoints.
         let reset = tokio::spawn(self.clone().reset(term, ids, proposer.clone()));
@@ -176,31 +170,45 @@ impl Lessor {
             .map_err(|_| EtcdError::Stopped)?
     }
 
+    /// Returns this leader's term, and those of the leases `ids` that have a checkpoint.
+    fn checkpointed_among(&self, ids: &[i64]) -> Result<(u64, BTreeSet<i64>), EtcdError> {
+        let deadlines = self.deadlines.lock();
+        let term = deadlines.term.ok_or(EtcdError::NotLeader)?;
+
+        let checkpointed = ids.iter().filter(|id| deadlines.has_checkpoint(**id));
+        Ok((term, checkpointed.copied().collect()))
+    }
+
+    /// Proposes to clear the checkpoints of these leases, so that they get their full TTL after a restart.
     async fn reset(
         self: Arc<Self>,
         term: u64,
         ids: BTreeSet<i64>,
         proposer: Proposer,
     ) -> Result<(), ProposeError> {
-        // Keeps a checkpoint made before the renewal from entering the log after this entry.
-        let _others = self.checkpoints.read().await;
-        let full = ids
+        // The lock keeps a checkpoint made before the renewal from entering the log after this entry.
+        let _shared = self.checkpoints.read().await;
+
+        // A remaining TTL of 0 stands for "no checkpoint".
+        let resets = ids
             .iter()
             .map(|&id| LeaseCheckpoint {
                 id,
                 remaining_ttl: 0,
             })
             .collect();
-        if matches!(propose(term, full, &proposer).await?, ApplyResponse::NoOp) {
+        let response = propose(term, resets, &proposer).await?;
+        if matches!(response, ApplyResponse::NoOp) {
             // The entry was committed in a later term, in which it has no effect.
             return Err(EtcdError::NotLeader.into());
         }
+
         // Update this only after the commit. Otherwise a second renewal would see no checkpoint, and succeed while the
         // store still has one.
         let mut deadlines = self.deadlines.lock();
         for id in &ids {
             if let Some(lease) = deadlines.by_id.get_mut(id) {
-                lease.stored = seconds(lease.ttl_seconds);
+                lease.stored_ttl = seconds(lease.ttl_seconds);
             }
         }
         Ok(())
@@ -212,13 +220,9 @@ async fn propose(
     checkpoints: Vec<LeaseCheckpoint>,
     proposer: &Proposer,
 ) -> Result<ApplyResponse, ProposeError> {
-    // A later leader may have renewed the leases.
-    proposer
-        .propose(
-            term,
-            Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }),
-        )
-        .await
+    let op = Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints });
+    // The entry counts only in this term, since a later leader may have renewed the leases.
+    proposer.propose(term, op).await
 }
 
 #[cfg(test)]
@@ -291,7 +295,7 @@ mod tests {
         });
         assert_eq!(sizes, [MAX_LEASES, MAX_LEASES, 5, 0]);
 
-        let mut deadlines = granted(start, std::iter::repeat_n(600, MAX_LOOKED_AT).chain([60]));
+        let mut deadlines = granted(start, std::iter::repeat_n(600, MAX_EXAMINED).chain([60]));
         let short = start + Duration::from_secs(30);
         assert_eq!(
             deadlines.checkpoint(short, Occasion::Periodic),
@@ -300,7 +304,7 @@ mod tests {
         );
         assert_eq!(
             remaining(&deadlines.checkpoint(short, Occasion::Periodic)),
-            [(MAX_LOOKED_AT as i64 + 1, 30)]
+            [(MAX_EXAMINED as i64 + 1, 30)]
         );
     }
 }

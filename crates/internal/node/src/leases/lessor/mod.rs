@@ -12,19 +12,20 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use parking_lot::Mutex;
+use stentor_conventions::bug;
 use stentor_proto::EtcdError;
-use stentor_proto::bug;
 use stentor_proto::etcdserverpb::LeaseRevokeRequest;
 use stentor_proto::storagepb::log_entry::Op;
-use stentor_state::{Store, View};
+use stentor_state::{StateStore, StateView};
 use tokio::sync::{Notify, RwLock, watch};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::effects::{Effect, Subscriber};
 use crate::error::ProposeError;
-use crate::metrics::Metrics;
+use crate::metrics::NodeMetrics;
 use crate::propose::Proposer;
 use crate::wait::until_instant;
 
@@ -35,26 +36,26 @@ const MAX_EXPIRING: usize = 512;
 pub(crate) const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 
 /// Delay before a failed revocation is retried.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Deadlines of all leases.
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
-    by_id: BTreeMap<i64, Lease>,
+    by_id: BTreeMap<i64, LeaseTimer>,
     /// Queue of deadlines that have not passed. It may contain deadlines that were replaced since, which are skipped.
     queue: BinaryHeap<Reverse<(Instant, i64)>>,
     /// Term in which this member is the leader and revokes leases. Other members don't know any deadlines.
     term: Option<u64>,
     /// Last lease examined for a checkpoint; `None` to start with the first one.
-    checkpointed_to: Option<i64>,
+    checkpoint_cursor: Option<i64>,
 }
 
 #[derive(Debug)]
-struct Lease {
+struct LeaseTimer {
     ttl_seconds: i64,
     /// Remaining time according to the store, which the lease gets after a restart. Without a checkpoint, this is the
     /// TTL.
-    stored: Duration,
+    stored_ttl: Duration,
     deadline: Instant,
     expired: bool,
     /// True once it was renewed in this term.
@@ -63,7 +64,7 @@ struct Lease {
 
 /// Result of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Renewal {
+pub(crate) enum RenewalResult {
     /// The lease has its full TTL again, in seconds.
     Renewed(i64),
     /// The lease has expired and is about to be revoked, so it can't be renewed.
@@ -75,18 +76,17 @@ pub(crate) enum Renewal {
 }
 
 impl Deadlines {
-    fn set(&mut self, id: i64, ttl_seconds: i64, stored: Duration, deadline: Instant) {
-        self.by_id.insert(
-            id,
-            Lease {
-                ttl_seconds,
-                stored,
-                deadline,
-                expired: false,
-                is_renewed: self.by_id.contains_key(&id),
-            },
-        );
+    fn set(&mut self, id: i64, ttl_seconds: i64, stored_ttl: Duration, deadline: Instant) {
+        let lease = LeaseTimer {
+            ttl_seconds,
+            stored_ttl,
+            deadline,
+            expired: false,
+            is_renewed: self.by_id.contains_key(&id),
+        };
+        self.by_id.insert(id, lease);
         self.queue.push(Reverse((deadline, id)));
+
         // Renewals leave obsolete deadlines in the queue. Remove them before they outnumber the leases by far.
         if self.queue.len() > 64 + 4 * self.by_id.len() {
             let by_id = &self.by_id;
@@ -102,25 +102,25 @@ impl Deadlines {
             .is_some_and(|lease| lease.expired || lease.deadline <= now)
     }
 
-    fn renew(&mut self, id: i64, now: Instant) -> Renewal {
+    fn renew(&mut self, id: i64, now: Instant) -> RenewalResult {
         match self.by_id.get(&id) {
-            None if self.term.is_none() => Renewal::NotLeader,
-            None => Renewal::Gone,
+            None if self.term.is_none() => RenewalResult::NotLeader,
+            None => RenewalResult::Gone,
             // Its revocation may be in the log already, so a renewal would promise time that the lease doesn't get.
-            Some(_) if self.is_expired(id, now) => Renewal::Expired,
+            Some(_) if self.is_expired(id, now) => RenewalResult::Expired,
             Some(lease) => {
                 let ttl_seconds = lease.ttl_seconds;
-                let stored = lease.stored;
-                self.set(id, ttl_seconds, stored, now + seconds(ttl_seconds));
-                Renewal::Renewed(ttl_seconds)
+                let stored_ttl = lease.stored_ttl;
+                self.set(id, ttl_seconds, stored_ttl, now + seconds(ttl_seconds));
+                RenewalResult::Renewed(ttl_seconds)
             }
         }
     }
 
-    /// Returns up to `most` expired leases. Each lease is returned only once.
-    fn expire(&mut self, now: Instant, most: usize) -> Vec<i64> {
+    /// Returns up to `max_count` expired leases. Each lease is returned only once.
+    fn expire(&mut self, now: Instant, max_count: usize) -> Vec<i64> {
         let mut expired = Vec::new();
-        while expired.len() < most
+        while expired.len() < max_count
             && let Some(&Reverse((at, id))) = self.queue.peek()
             && at <= now
         {
@@ -151,7 +151,7 @@ impl Deadlines {
         }
     }
 
-    fn next(&self) -> Option<Instant> {
+    fn next_deadline(&self) -> Option<Instant> {
         self.queue.peek().map(|Reverse((at, _))| *at)
     }
 }
@@ -171,12 +171,12 @@ pub(crate) struct Lessor {
     /// Keeps checkpoints and resets in order in the log. Held for writing while leases are checkpointed, and for
     /// reading while a checkpoint is reset.
     checkpoints: RwLock<()>,
-    metrics: Metrics,
+    metrics: NodeMetrics,
 }
 
 impl Lessor {
     /// Creates a lessor without leases.
-    pub(crate) fn new(metrics: Metrics) -> Lessor {
+    pub(crate) fn new(metrics: NodeMetrics) -> Lessor {
         Lessor {
             deadlines: Mutex::default(),
             changed: Notify::new(),
@@ -189,21 +189,24 @@ impl Lessor {
     /// Starts to revoke expired leases, as the leader of `term`. Each lease in the store gets the time of its last
     /// checkpoint, or its full TTL without one. `grace` is added, since its holder may have been unable to find the
     /// leader for that long.
-    pub(crate) fn promote(&self, term: u64, view: impl FnOnce() -> View, grace: Duration) {
+    pub(crate) fn promote(&self, term: u64, view: impl FnOnce() -> StateView, grace: Duration) {
         let mut deadlines = self.deadlines.lock();
         // Deadlines of an earlier term are obsolete: other leaders may have renewed the leases since.
         *deadlines = Deadlines {
             term: Some(term),
             ..Deadlines::default()
         };
-        // The view is taken under the lock, so leases granted or revoked after it are reported after this call.
+
+        // Take the view under the lock, so that `granted` and `revoked` see every lease change that the view
+        // lacks.
         let view = view();
         let start = Instant::now() + grace;
         for (id, lease) in view.leases().iter() {
-            let stored = seconds(lease.remaining_seconds.unwrap_or(lease.ttl_seconds));
-            deadlines.set(id.get(), lease.ttl_seconds, stored, start + stored);
+            let stored_ttl = seconds(lease.remaining_seconds.unwrap_or(lease.ttl_seconds));
+            deadlines.set(id.get(), lease.ttl_seconds, stored_ttl, start + stored_ttl);
         }
         drop(deadlines);
+
         self.changed.notify_one();
         // Callers that wait for a lease to end may find it renewed.
         self.ended.send_replace(());
@@ -211,8 +214,8 @@ impl Lessor {
 
     /// Stops expiring leases, because another member is the leader now.
     pub(crate) fn demote(&self) {
-        let was = mem::take(&mut *self.deadlines.lock());
-        if was.term.is_some() {
+        let previous = mem::take(&mut *self.deadlines.lock());
+        if previous.term.is_some() {
             self.changed.notify_one();
             // Callers that wait for a lease to end must ask the new leader.
             self.ended.send_replace(());
@@ -237,9 +240,11 @@ impl Lessor {
         if deadlines.term.is_none() {
             return;
         }
-        let is_first = deadlines.next().is_none_or(|next| deadline < next);
+
+        let is_first = deadlines.next_deadline().is_none_or(|next| deadline < next);
         deadlines.set(id, ttl_seconds, seconds(ttl_seconds), deadline);
         drop(deadlines);
+
         if is_first {
             self.changed.notify_one();
         }
@@ -262,23 +267,23 @@ impl Lessor {
     /// # Errors
     /// Returns `NotLeader` if this member is not the leader.
     pub(crate) async fn renew(&self, ids: &[i64]) -> Result<Vec<i64>, EtcdError> {
-        // Clients count a TTL from the response, so the leases are renewed again after a wait.
+        // An expired lease adds no TTL below, so the loop repeats after waiting for it. That renews the other
+        // leases again, which is needed because clients count a TTL from the response.
         loop {
             let mut ttls = Vec::with_capacity(ids.len());
             for (id, renewal) in ids.iter().zip(self.renew_now(ids)) {
                 match renewal {
-                    Renewal::Renewed(ttl_seconds) => ttls.push(ttl_seconds),
-                    Renewal::Gone => ttls.push(0),
-                    Renewal::NotLeader => return Err(EtcdError::NotLeader),
-                    // Not reported as gone yet: its keys still exist, and a new leader would extend it.
-                    Renewal::Expired => self.wait_while_expired(*id).await,
+                    RenewalResult::Renewed(ttl_seconds) => ttls.push(ttl_seconds),
+                    RenewalResult::Gone => ttls.push(0),
+                    RenewalResult::NotLeader => return Err(EtcdError::NotLeader),
+                    // The lease isn't reported as gone yet: its keys still exist, and a new leader would extend it.
+                    RenewalResult::Expired => self.wait_while_expired(*id).await,
                 }
             }
+
             if ttls.len() == ids.len() {
-                self.metrics
-                    .lease
-                    .renewed
-                    .inc_by(ttls.iter().filter(|ttl| **ttl > 0).count() as u64);
+                let renewed = ttls.iter().filter(|ttl| **ttl > 0).count();
+                self.metrics.lease.renewed.inc_by(renewed as u64);
                 return Ok(ttls);
             }
         }
@@ -294,13 +299,14 @@ impl Lessor {
     }
 
     /// Renews those leases that haven't expired, without waiting for the others.
-    pub(super) fn renew_now(&self, ids: &[i64]) -> Vec<Renewal> {
+    pub(super) fn renew_now(&self, ids: &[i64]) -> Vec<RenewalResult> {
         let mut deadlines = self.deadlines.lock();
-        let before = deadlines.next();
+        let previous_deadline = deadlines.next_deadline();
         let now = Instant::now();
         let renewals = ids.iter().map(|id| deadlines.renew(*id, now)).collect();
-        let is_earlier = deadlines.next() < before;
+        let is_earlier = deadlines.next_deadline() < previous_deadline;
         drop(deadlines);
+
         if is_earlier {
             // The old deadline can be later than the new one, since it includes the grace period after a leader change.
             self.changed.notify_one();
@@ -317,66 +323,68 @@ impl Lessor {
         if deadlines.term.is_none() {
             return Err(EtcdError::NotLeader);
         }
-        Ok(deadlines
-            .by_id
-            .get(&id)
-            .map(|lease| lease.deadline.saturating_duration_since(Instant::now())))
+
+        let lease = deadlines.by_id.get(&id);
+        Ok(lease.map(|lease| lease.deadline.saturating_duration_since(Instant::now())))
     }
 
     /// Revokes leases when they expire, until stopped.
     pub(crate) async fn run(self: Arc<Self>, proposer: Proposer) {
         let mut is_failing = false;
         loop {
-            let next = self.deadlines.lock().next();
+            let next = self.deadlines.lock().next_deadline();
             tokio::select! {
                 biased;
                 () = self.changed.notified() => continue,
                 () = until_instant(next) => {}
             }
-            let (term, expired) = {
-                let mut deadlines = self.deadlines.lock();
-                (
-                    deadlines.term,
-                    deadlines.expire(Instant::now(), MAX_EXPIRING),
-                )
-            };
-            // If another member has just become the leader, there are no deadlines left.
-            let Some(term) = term else {
-                if !expired.is_empty() {
-                    bug!("{} leases have expired without a leader", expired.len());
-                }
+
+            let Some((term, expired)) = self.take_expired() else {
                 continue;
             };
-            let due = expired.len();
-            let ends = expired.into_iter().map(|id| self.end(id, term, &proposer));
-            let failed: Vec<_> = futures::future::join_all(ends)
-                .await
-                .into_iter()
-                .filter_map(Result::err)
-                .collect();
-            // Leases that could not be revoked are due again and are counted later.
-            self.metrics
-                .server
-                .lease_expired
-                .inc_by(due.saturating_sub(failed.len()) as u64);
-            if let Some(error) = failed.first() {
+            let errors = self.revoke_all(&expired, term, &proposer).await;
+
+            if let Some(error) = errors.first() {
                 if !mem::replace(&mut is_failing, true) {
-                    warn!(leases = failed.len(), %error, "can't revoke expired leases: retrying");
+                    warn!(leases = errors.len(), %error, "can't revoke expired leases: retrying");
                 }
-                sleep(RETRY).await;
-            } else if due > 0 && mem::take(&mut is_failing) {
+                sleep(RETRY_DELAY).await;
+            } else if !expired.is_empty() && mem::take(&mut is_failing) {
                 info!("revoking expired leases works again");
             }
         }
     }
 
+    /// Returns this leader's term, and the leases to revoke in it now. Returns `None` if this member doesn't lead.
+    fn take_expired(&self) -> Option<(u64, Vec<i64>)> {
+        let mut deadlines = self.deadlines.lock();
+        let term = deadlines.term;
+        let expired = deadlines.expire(Instant::now(), MAX_EXPIRING);
+        drop(deadlines);
+
+        // If another member has just become the leader, there are no deadlines left.
+        if term.is_none() && !expired.is_empty() {
+            bug!("{} leases have expired without a leader", expired.len());
+        }
+        Some((term?, expired))
+    }
+
+    /// Revokes expired leases concurrently, and returns the errors of the revocations that have failed.
+    async fn revoke_all(&self, ids: &[i64], term: u64, proposer: &Proposer) -> Vec<ProposeError> {
+        let results = join_all(ids.iter().map(|id| self.revoke(*id, term, proposer))).await;
+        let failed: Vec<_> = results.into_iter().filter_map(Result::err).collect();
+
+        // Leases that could not be revoked are due again and are counted later.
+        let revoked = ids.len() - failed.len();
+        self.metrics.server.lease_expired.inc_by(revoked as u64);
+        failed
+    }
+
     /// Revokes one lease. If this fails, the lease becomes due again.
-    async fn end(&self, id: i64, term: u64, proposer: &Proposer) -> Result<(), ProposeError> {
+    async fn revoke(&self, id: i64, term: u64, proposer: &Proposer) -> Result<(), ProposeError> {
+        let revocation = Op::LeaseRevoke(LeaseRevokeRequest { id });
         // A new leader extends the lease, so the revocation must not be applied in a later term.
-        match proposer
-            .propose(term, Op::LeaseRevoke(LeaseRevokeRequest { id }))
-            .await
-        {
+        match proposer.propose(term, revocation).await {
             Ok(_) => Ok(()),
             // The lease was revoked by another caller.
             Err(ProposeError::Etcd(EtcdError::LeaseNotFound)) => {
@@ -392,7 +400,7 @@ impl Lessor {
 }
 
 impl Subscriber for Lessor {
-    fn notify(&self, effect: Effect<'_>, _: &Store) {
+    fn notify(&self, effect: Effect<'_>, _: &StateStore) {
         match effect {
             Effect::LeaseGranted { id, ttl_seconds } => {
                 self.metrics.lease.ttl.observe(ttl_seconds as f64);
@@ -410,7 +418,7 @@ mod tests {
     use stentor_mvcc::{LogPosition, Options};
     use stentor_proto::etcdserverpb::LeaseGrantRequest;
     use stentor_proto::storagepb::LogEntry;
-    use stentor_state::Store;
+    use stentor_state::StateStore;
 
     use super::*;
     use crate::metrics::tests::metrics;
@@ -424,26 +432,34 @@ mod tests {
         let start = Instant::now();
         deadlines.set(7, 10, seconds(10), start + seconds(10));
         deadlines.set(8, 20, seconds(20), start + seconds(20));
-        assert_eq!(deadlines.renew(7, start + seconds(9)), Renewal::Renewed(10));
+
+        assert_eq!(
+            deadlines.renew(7, start + seconds(9)),
+            RenewalResult::Renewed(10)
+        );
         assert!(deadlines.expire(start + seconds(12), 9).is_empty());
         assert_eq!(deadlines.expire(start + seconds(30), 1), [7]);
         assert_eq!(deadlines.expire(start + seconds(30), 9), [8]);
         assert!(deadlines.expire(start + seconds(30), 9).is_empty());
-        assert_eq!(deadlines.renew(7, start + seconds(30)), Renewal::Expired);
+
+        assert_eq!(
+            deadlines.renew(7, start + seconds(30)),
+            RenewalResult::Expired
+        );
         deadlines.retry(7);
         assert_eq!(deadlines.expire(start + seconds(31), 9), [7]);
-        assert_eq!(deadlines.renew(9, start), Renewal::Gone);
+        assert_eq!(deadlines.renew(9, start), RenewalResult::Gone);
+
         // Another member has revoked both leases, and granted one of them again.
         deadlines.set(7, 10, seconds(10), start + seconds(50));
-        [7, 8]
-            .into_iter()
-            .for_each(|id| deadlines.forget_expired(id));
+        deadlines.forget_expired(7);
+        deadlines.forget_expired(8);
         assert_eq!(deadlines.by_id.into_keys().collect::<Vec<_>>(), [7]);
     }
 
     /// Creates a store with one lease per TTL, numbered from 1.
-    fn store_with(ttls: &[i64]) -> Store {
-        let store = Store::open(
+    fn store_with(ttls: &[i64]) -> StateStore {
+        let store = StateStore::open(
             MemoryEngine::open(&Disk::new()).unwrap(),
             Options::default(),
         )
@@ -514,16 +530,31 @@ mod tests {
             lessor.remaining(4).is_err() && lessor.renew(&[4]).await.is_err(),
             "only the leader knows the remaining time"
         );
+
         lessor.promote(2, || store.view(), grace);
         let left: Vec<_> = (1..=7)
             .map(|id| lessor.remaining(id).unwrap().unwrap())
             .collect();
-        let most = seconds(MAX_TTL_SECONDS) + grace;
-        assert_eq!(left, [grace, grace, grace, grace * 2, most, most, most]);
+        let max_count = seconds(MAX_TTL_SECONDS) + grace;
+        assert_eq!(
+            left,
+            [
+                grace,
+                grace,
+                grace,
+                grace * 2,
+                max_count,
+                max_count,
+                max_count
+            ]
+        );
+
         assert_eq!(lessor.renew(&[7]).await, Ok(vec![i64::MAX]), "as granted");
         assert_eq!(lessor.renew(&[8]).await, Ok(vec![0]));
+
         lessor.demote();
         assert!(lessor.remaining(7).is_err() && lessor.renew(&[7]).await.is_err());
+
         lessor.granted(9, 5);
         lessor.promote(3, || store.view(), grace);
         assert_eq!(
@@ -546,7 +577,7 @@ mod tests {
         for n in 0..10_000 {
             assert_eq!(
                 deadlines.renew(1, start + Duration::from_millis(n)),
-                Renewal::Renewed(60)
+                RenewalResult::Renewed(60)
             );
         }
         assert!(deadlines.queue.len() < 100);

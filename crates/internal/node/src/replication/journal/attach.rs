@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use stentor_journal::{
-    Batch, Cursor, Database, DatabaseError, Disagreement, Disagreements, ErrorKind, Fault, Head,
-    Label, Place, Summary, verify,
+    Database, DatabaseError, DatabaseErrorKind, Disagreement, Disagreements, Head, JournalFault,
+    JournalPlace, JournalSnapshotSummary, Label, RowBatch, RowCursor, verify,
 };
 use stentor_mvcc::LogPosition;
 use stentor_proto::Revision;
 use stentor_proto::storagepb::{BeginLineage, Identity, log_entry::Op};
-use stentor_state::Store;
+use stentor_state::StateStore;
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -18,12 +18,11 @@ use super::driver::own_entry;
 use super::inspector::Inspector;
 use super::outage::{Outage, call_timeout, with_timeout};
 use super::{cursor_of, disagreements, snapshots};
-use crate::cluster::new_lineage_id;
+use crate::bootstrap::new_lineage_id;
 use crate::environment::Environment;
-use crate::error::JournalError;
-use crate::open::{Opened, StartError, open_store};
-use crate::settings::Settings;
-use crate::storage::Storage;
+use crate::error::{JournalError, StartError};
+use crate::settings::NodeSettings;
+use crate::storage::{OpenedStorage, Storage, open_store};
 
 /// Advice for a member without a cache, which can't tell a new cluster from one whose database is being restored.
 const HOW_TO_CREATE: &str = "Only if this cluster has never existed, create it: run `stentor journal create` with this \
@@ -31,12 +30,12 @@ const HOW_TO_CREATE: &str = "Only if this cluster has never existed, create it: 
 
 /// A cache that matches its journal. Pass it to [`Node::start_on_journal`](crate::Node::start_on_journal).
 pub struct Attached {
-    pub(crate) opened: Opened,
-    pub(crate) origin: Origin,
+    pub(crate) opened: OpenedStorage,
+    pub(crate) origin: AttachedJournal,
 }
 
 /// The journal that a member starts on.
-pub(crate) struct Origin {
+pub(crate) struct AttachedJournal {
     pub(super) database: Arc<dyn Database>,
     pub(super) label: Label,
     pub(super) has_snapshot: bool,
@@ -46,7 +45,7 @@ pub(crate) struct Origin {
 #[derive(Clone, Copy)]
 struct CachePosition {
     label: Label,
-    cursor: Cursor,
+    cursor: RowCursor,
 }
 
 /// How a cache relates to a journal that isn't marked as lost.
@@ -64,6 +63,13 @@ enum CacheState {
     DeclaredForeign,
 }
 
+/// A journal that a member may start on, and how its cache relates to it.
+struct CheckedJournal {
+    label: Label,
+    has_snapshot: bool,
+    cache_state: CacheState,
+}
+
 /// Opens a cache, and compares it with the journal in `database`. Empties the cache if it differs from the journal only
 /// in the members' bookkeeping, if it was declared foreign, or if a loss was accepted. Doesn't use
 /// [`Storage::log`].
@@ -76,7 +82,7 @@ enum CacheState {
 pub fn attach<'a>(
     storage: Storage,
     database: Arc<dyn Database>,
-    settings: &'a Settings,
+    settings: &'a NodeSettings,
     environment: &'a Environment,
 ) -> BoxFuture<'a, Result<Attached, StartError>> {
     Box::pin(async move {
@@ -88,103 +94,100 @@ pub fn attach<'a>(
         } = storage;
         let mut store = open_store(engine, settings, environment)?;
         let stored = store.identity()?;
-        let known = cache_position(&store, stored)?;
-        let mut check = CacheCheck {
-            inspector: Inspector::new(
-                &*database,
-                environment,
-                call_timeout(settings.election_timeout),
-            ),
-            environment,
-            settings,
-            is_forced: settings.force_new_cluster,
-            reopening: (environment.random)().max(1),
-        };
-        let mut outage = Outage::default();
-        let (label, head, cache_state) = loop {
-            match check.attempt(known).await {
-                Ok(Some(found)) => break found,
-                Ok(None) | Err(JournalError::Replaced(_)) => {}
-                Err(JournalError::Database(error)) if !error.kind.needs_operator() => {
-                    outage.failed(&error);
-                    sleep(settings.election_timeout / 2).await;
-                }
-                Err(error) => return Err(error.into()),
-            }
-        };
-        outage.end();
-        let identity = Identity {
-            cluster_id: label.cluster_id,
-            // Two processes must never share an id, even if one has a copy of the other's cache.
-            member_id: (environment.random)().max(1),
-            // Compacted history is kept under this id.
-            log_id: stored
-                .and_then(|stored| stored.log_id)
-                .filter(|_| matches!(cache_state, CacheState::Usable | CacheState::Diverged))
-                .or_else(|| Some((environment.random)())),
-            journal_generation: label.generation,
-            ..Identity::default()
-        };
-        if cache_state == CacheState::Usable {
+        let cache_position = read_cache_position(&store, stored)?;
+
+        let mut check = CacheCheck::new(&*database, settings, environment);
+        let journal = check.run(cache_position).await?;
+
+        let identity = new_identity(&journal, stored, environment);
+        if journal.cache_state == CacheState::Usable {
             store.set_identity(&identity)?;
         } else {
-            match cache_state {
-                CacheState::Diverged => warn!("{}: replacing the cache", Fault::Diverged),
-                CacheState::DeclaredForeign => {
-                    warn!("the cache was declared foreign: replacing it")
-                }
-                _ => warn!("a loss was accepted: replacing the cache"),
-            }
+            log_replacement(&journal.cache_state);
             store = open_store(received.begin()?, settings, environment)?;
             store.set_identity(&identity)?;
             received.complete()?;
             received.adopt()?;
         }
-        let opened = Opened {
+
+        let opened = OpenedStorage {
             store,
             identity,
             received,
             archive,
         };
-        Ok(Attached {
-            opened,
-            origin: Origin {
-                database,
-                label,
-                has_snapshot: head.snapshot.is_some(),
-            },
-        })
+        let origin = AttachedJournal {
+            database,
+            label: journal.label,
+            has_snapshot: journal.has_snapshot,
+        };
+        Ok(Attached { opened, origin })
     })
 }
 
+/// Returns the identity for this run of the member. `stored` is the identity of its last run.
+fn new_identity(
+    journal: &CheckedJournal,
+    stored: Option<Identity>,
+    environment: &Environment,
+) -> Identity {
+    // Two processes must never share an id, even if one has a copy of the other's cache.
+    let member_id = (environment.random)().max(1);
+
+    // Compacted history is kept under the id of the log, so the id stays if the journal has the same history.
+    let keeps_history = matches!(
+        journal.cache_state,
+        CacheState::Usable | CacheState::Diverged
+    );
+    let log_id = match stored.and_then(|stored| stored.log_id) {
+        Some(log_id) if keeps_history => log_id,
+        _ => (environment.random)(),
+    };
+
+    Identity {
+        cluster_id: journal.label.cluster_id,
+        member_id,
+        log_id: Some(log_id),
+        journal_generation: journal.label.generation,
+        ..Identity::default()
+    }
+}
+
+/// Logs why a cache is replaced by an empty one.
+fn log_replacement(state: &CacheState) {
+    match state {
+        CacheState::Diverged => warn!("{}: replacing the cache", JournalFault::Diverged),
+        CacheState::DeclaredForeign => warn!("the cache was declared foreign: replacing it"),
+        _ => warn!("a loss was accepted: replacing the cache"),
+    }
+}
+
 /// Returns the position of a cache, or `None` if it is empty.
-fn cache_position(
-    store: &Store,
+fn read_cache_position(
+    store: &StateStore,
     identity: Option<Identity>,
 ) -> Result<Option<CachePosition>, JournalError> {
     let view = store.view();
     let is_empty = view.applied() == LogPosition::default()
         && view.revision() == Revision::FIRST
         && !view.awaits_lineage();
-    match identity {
-        None if is_empty => Ok(None),
-        Some(Identity {
-            cluster_id,
-            journal_generation: generation @ 1..,
-            ..
-        }) => {
-            let label = Label {
-                cluster_id,
-                generation,
-                ..Label::default()
-            };
-            Ok((!is_empty).then(|| CachePosition {
-                label,
-                cursor: cursor_of(view.journal_cursor()),
-            }))
-        }
-        _ => Err(JournalError::NotACache),
+
+    let identity = match identity {
+        Some(identity) if identity.journal_generation != 0 => identity,
+        None if is_empty => return Ok(None),
+        _ => return Err(JournalError::NotACache),
+    };
+    if is_empty {
+        return Ok(None);
     }
+
+    let label = Label {
+        cluster_id: identity.cluster_id,
+        generation: identity.journal_generation,
+        ..Label::default()
+    };
+    let cursor = cursor_of(view.journal_cursor());
+    Ok(Some(CachePosition { label, cursor }))
 }
 
 /// Returns the label of a new journal.
@@ -201,7 +204,7 @@ fn usable_label(head: &Head) -> Result<Label, JournalError> {
     let label = Label::from_bytes(&head.label)?;
     if label.is_restored && head.snapshot.is_none() {
         let cause = "`stentor journal restore` hasn't finished; repeat it if it was interrupted";
-        return Err(DatabaseError::new(ErrorKind::Incomplete, cause).into());
+        return Err(DatabaseError::new(DatabaseErrorKind::Incomplete, cause).into());
     }
     Ok(label)
 }
@@ -210,26 +213,66 @@ fn usable_label(head: &Head) -> Result<Label, JournalError> {
 struct CacheCheck<'a> {
     inspector: Inspector<'a>,
     environment: &'a Environment,
-    settings: &'a Settings,
+    settings: &'a NodeSettings,
     /// True until `--force-new-cluster` has had its effect.
     is_forced: bool,
-    /// [`Label::reopening`] for all attempts.
+    /// A random number that this member writes to [`Label::reopening`], to recognize its own reopening of the
+    /// journal.
     reopening: u64,
 }
 
-impl CacheCheck<'_> {
-    /// Returns the label and the head of the journal, and the state of the cache. `None` asks for another attempt.
-    async fn attempt(
+impl<'a> CacheCheck<'a> {
+    fn new(
+        database: &'a dyn Database,
+        settings: &'a NodeSettings,
+        environment: &'a Environment,
+    ) -> CacheCheck<'a> {
+        let limit = call_timeout(settings.election_timeout);
+        CacheCheck {
+            inspector: Inspector::new(database, environment, limit),
+            environment,
+            settings,
+            is_forced: settings.force_new_cluster,
+            reopening: (environment.random)().max(1),
+        }
+    }
+
+    /// Repeats the check until it has a result, or an error that waiting doesn't cure.
+    async fn run(
         &mut self,
-        known: Option<CachePosition>,
-    ) -> Result<Option<(Label, Head, CacheState)>, JournalError> {
-        let (head, cache_state) = match known {
-            Some(known) => self.compare(known).await?,
+        cache_position: Option<CachePosition>,
+    ) -> Result<CheckedJournal, JournalError> {
+        let mut outage = Outage::default();
+        loop {
+            match self.check_once(cache_position).await {
+                Ok(Some(journal)) => {
+                    outage.end();
+                    return Ok(journal);
+                }
+                Ok(None) | Err(JournalError::Replaced(_)) => {}
+                Err(JournalError::Database(error)) if !error.kind.needs_operator() => {
+                    outage.failed(&error);
+                    sleep(self.settings.election_timeout / 2).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Checks the journal and the cache once, or carries out `--force-new-cluster`. Returns `None` if the
+    /// check must be repeated.
+    async fn check_once(
+        &mut self,
+        cache_position: Option<CachePosition>,
+    ) -> Result<Option<CheckedJournal>, JournalError> {
+        let (head, cache_state) = match cache_position {
+            Some(cache_position) => self.compare(cache_position).await?,
             None => (self.read_without_cache().await?, CacheState::Usable),
         };
         let label = usable_label(&head)?;
         let disagreements = Disagreements::from_bytes(&head.disagreements)?;
 
+        // The label shows that an earlier attempt has reopened the journal, even if that call seemed to fail.
         if self.is_forced && label.reopening == self.reopening {
             warn!(
                 "began a new lineage with what the database has: remove --force-new-cluster before the next start"
@@ -241,7 +284,7 @@ impl CacheCheck<'_> {
                 || !disagreements.open.is_empty()
                 || matches!(cache_state, CacheState::Disagrees(_));
             if may_have_loss || !self.are_others_running().await? {
-                self.reopen(&head, known, &disagreements).await?;
+                self.reopen(&head, cache_position, &disagreements).await?;
             } else {
                 warn!(
                     "ignoring --force-new-cluster, since other members run and none has found a loss: remove the flag"
@@ -252,25 +295,33 @@ impl CacheCheck<'_> {
         }
 
         if head.is_lost {
-            return Err(Fault::MarkedLost.into());
+            return Err(JournalFault::MarkedLost.into());
         }
-        if let CacheState::Disagrees(own) = cache_state {
+        if let CacheState::Disagrees(disagreement) = cache_state {
             let election_timeout = self.settings.election_timeout;
-            disagreements::report(&mut self.inspector, label, &own, election_timeout).await?;
-            return Err(JournalError::Disagrees(own));
+            disagreements::report(&mut self.inspector, label, &disagreement, election_timeout)
+                .await?;
+            return Err(JournalError::Disagrees(disagreement));
         }
+        // Another member's unresolved disagreement keeps a stopped cluster from starting, but not a running
+        // one from being joined.
         if let Some(blocker) = disagreements.blocker()
             && !self.are_others_running().await?
         {
             return Err(JournalError::Undecided(blocker.clone()));
         }
-        Ok(Some((label, head, cache_state)))
+
+        Ok(Some(CheckedJournal {
+            label,
+            has_snapshot: head.snapshot.is_some(),
+            cache_state,
+        }))
     }
 
     async fn read_without_cache(&mut self) -> Result<Head, DatabaseError> {
         match self.inspector.read(0).await {
-            // An operator who accepts a loss shows that the cluster isn't new.
-            Err(error) if error.kind == ErrorKind::Missing && !self.is_forced => {
+            // Suggest creating the cluster, unless `--force-new-cluster` shows that it has existed.
+            Err(error) if error.kind == DatabaseErrorKind::Missing && !self.is_forced => {
                 let cause = format!("{}. {HOW_TO_CREATE}", error.cause);
                 Err(DatabaseError::new(error.kind, cause))
             }
@@ -278,43 +329,54 @@ impl CacheCheck<'_> {
         }
     }
 
-    /// Returns the head of the journal, and the state of the cache.
-    async fn compare(&mut self, known: CachePosition) -> Result<(Head, CacheState), JournalError> {
-        let Cursor {
+    /// Checks whether the journal contains the last row that the cache has applied. Returns the head of the
+    /// journal, and the state of the cache.
+    async fn compare(
+        &mut self,
+        cache_position: CachePosition,
+    ) -> Result<(Head, CacheState), JournalError> {
+        let RowCursor {
             place, observable, ..
-        } = known.cursor;
+        } = cache_position.cursor;
         let mut response = self.inspector.read(place.position).await?;
-        let mut verified = verify(known.label, place, &response);
-        let has_diverged = matches!(verified, Err(Fault::Lost { .. }));
+        let mut verified = verify(cache_position.label, place, &response);
+        let has_diverged = matches!(verified, Err(JournalFault::Lost { .. }));
         if has_diverged {
-            // Only the rows up to the last observable one matter.
+            // The loss is harmless if it affects only rows that clients couldn't observe, so check the last
+            // observable row instead.
             response = self.inspector.read(observable.position).await?;
-            verified = verify(known.label, observable, &response);
+            verified = verify(cache_position.label, observable, &response);
         }
 
-        // Keep the cache even if the other cluster was restored: nothing shows that it was restored from this data.
+        // Don't replace the cache of another cluster, even if the journal was restored: nothing shows that
+        // the restore included this cache's data.
         let label = usable_label(&response.head)?;
-        if known.label.cluster_id != label.cluster_id {
+        if cache_position.label.cluster_id != label.cluster_id {
             return Err(JournalError::Foreign {
-                cache: known.label.cluster_id,
+                cache: cache_position.label.cluster_id,
                 journal: label.cluster_id,
             });
         }
 
         let stored = Disagreements::from_bytes(&response.head.disagreements)?;
-        let own = Disagreement::new(&self.settings.name, known.label, known.cursor);
+        let disagreement = Disagreement::new(
+            &self.settings.name,
+            cache_position.label,
+            cache_position.cursor,
+        );
         let state = match verified {
             Ok(true) if has_diverged => CacheState::Diverged,
             Ok(true) => CacheState::Usable,
             // A cache of an earlier generation is still good if the journal has all of its rows.
-            Err(Fault::Replaced(_)) => match verify(label, place, &response) {
+            Err(JournalFault::Replaced(_)) => match verify(label, place, &response) {
                 Ok(true) => CacheState::Usable,
                 _ => CacheState::Outdated,
             },
-            _ if stored.is_foreign(own.cache) => CacheState::DeclaredForeign,
-            // The row that has shown the difference may be trimmed by now. A snapshot must not replace this cache.
-            _ if stored.is_open(own.cache) => CacheState::Disagrees(own),
-            Err(Fault::Lost { .. }) => CacheState::Disagrees(own),
+            _ if stored.is_foreign(disagreement.cache) => CacheState::DeclaredForeign,
+            // A reported disagreement stands, although the row that revealed it may be trimmed by now. A
+            // snapshot must not replace this cache.
+            _ if stored.is_open(disagreement.cache) => CacheState::Disagrees(disagreement),
+            Err(JournalFault::Lost { .. }) => CacheState::Disagrees(disagreement),
             // If these reads can't tell, the driver finds out later.
             _ => CacheState::Usable,
         };
@@ -326,45 +388,45 @@ impl CacheCheck<'_> {
         self.inspector.are_members_running(election_timeout).await
     }
 
-    /// Accepts a loss. The next attempt sees whether this took effect, even if the call fails.
+    /// Accepts any loss of writes, by starting a new generation of the journal. The next check sees whether
+    /// this took effect, even if the call fails.
     async fn reopen(
         &self,
         head: &Head,
-        known: Option<CachePosition>,
+        cache_position: Option<CachePosition>,
         disagreements: &Disagreements,
     ) -> Result<(), JournalError> {
         // Begin a new generation even if this member knows of no loss, since the cache of a later member may. Using the
         // time keeps generations apart if a backup from before this one is restored.
-        let old = usable_label(head)?;
+        let old_label = usable_label(head)?;
         let reported = disagreements.open.iter().map(|open| open.generation);
-        let own = known.map(|known| known.label.generation);
-        let newest = reported.chain(own).fold(old.generation, u64::max);
+        let cache_generation = cache_position.map(|cache_position| cache_position.label.generation);
+        let newest_generation = reported
+            .chain(cache_generation)
+            .fold(old_label.generation, u64::max);
         let now = (self.environment.wall_unix_ms)();
-        let new = Label {
-            generation: newest.saturating_add(1).max(now),
+        let new_label = Label {
+            generation: newest_generation.saturating_add(1).max(now),
             reopening: self.reopening,
-            ..old
+            ..old_label
         };
 
         let database = self.inspector.database;
-        let call = database.reopen(head.label.clone(), new.to_bytes(), self.new_lineage());
+        let call = database.reopen(head.label.clone(), new_label.to_bytes(), self.new_lineage());
         with_timeout(self.inspector.limit, call).await?;
         Ok(())
     }
 
     /// Returns a row that begins a new lineage: it bumps the revision, and compacts all earlier history.
-    fn new_lineage(&self) -> Batch {
+    fn new_lineage(&self) -> RowBatch {
         let id = new_lineage_id(self.environment);
-        let bump_unix_ms = Some((self.environment.wall_unix_ms)());
-        Batch::of_entry(
+        let begin = BeginLineage {
             id,
-            own_entry(Op::BeginLineage(BeginLineage {
-                id,
-                bump_unix_ms,
-                is_fork: true,
-                parent: 0,
-            })),
-        )
+            bump_unix_ms: Some((self.environment.wall_unix_ms)()),
+            is_fork: true,
+            parent: 0,
+        };
+        RowBatch::of_entry(id, own_entry(Op::BeginLineage(begin)))
     }
 }
 
@@ -387,16 +449,11 @@ async fn create_head(
     label: Label,
     environment: &Environment,
 ) -> Result<Head, JournalError> {
-    with_timeout(
-        snapshots::SNAPSHOT_CALL_TIMEOUT,
-        database.create(label.to_bytes()),
-    )
-    .await?;
-    match Inspector::new(database, environment, snapshots::SNAPSHOT_CALL_TIMEOUT)
-        .read(0)
-        .await
-    {
-        Err(error) if error.kind == ErrorKind::Missing => Err(JournalError::Remains),
+    let limit = snapshots::SNAPSHOT_CALL_TIMEOUT;
+    with_timeout(limit, database.create(label.to_bytes())).await?;
+
+    match Inspector::new(database, environment, limit).read(0).await {
+        Err(error) if error.kind == DatabaseErrorKind::Missing => Err(JournalError::Remains),
         response => Ok(response?.head),
     }
 }
@@ -410,7 +467,7 @@ async fn create_head(
 /// # Errors
 /// Returns [`JournalError::Exists`] if the database has this cluster already, or an error of the database or the store.
 pub fn restore<'a>(
-    store: &'a Store,
+    store: &'a StateStore,
     database: &'a dyn Database,
     environment: &'a Environment,
 ) -> BoxFuture<'a, Result<(), JournalError>> {
@@ -423,18 +480,26 @@ pub fn restore<'a>(
         if !Label::from_bytes(&head.label)?.is_restored || head.snapshot.is_some() {
             return Err(JournalError::Exists);
         }
+
         let lineage = store.view().lineage();
-        let is_unused = lineage.restore_id != 0 && lineage.id == 0;
-        let needs_bump = lineage.needs_bump || !is_unused;
-        let summary = Summary {
+        let is_freshly_restored = lineage.restore_id != 0 && lineage.id == 0;
+        let needs_bump = lineage.needs_bump || !is_freshly_restored;
+        let summary = JournalSnapshotSummary {
             index: 0,
             bytes: 0,
             needs_bump,
             cluster_version: store.version(),
         };
+
         let reader = store.snapshot(env!("CARGO_PKG_VERSION"))?;
-        let snapshot =
-            snapshots::upload(database, reader, Place::default(), summary, environment).await?;
+        let snapshot = snapshots::upload(
+            database,
+            reader,
+            JournalPlace::default(),
+            summary,
+            environment,
+        )
+        .await?;
         snapshots::publish(database, snapshot).await
     })
 }

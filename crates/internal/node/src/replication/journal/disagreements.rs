@@ -1,8 +1,8 @@
-//! Stores and settles the disagreements between caches and the journal.
+//! Stores and settles *disagreements*: reports that a member's cache has changes which the journal lacks.
 
 use std::time::Duration;
 
-use stentor_journal::{Database, Disagreement, Disagreements, Fault, Label};
+use stentor_journal::{Database, Disagreement, Disagreements, JournalFault, Label};
 
 use super::inspector::Inspector;
 use super::outage::with_timeout;
@@ -17,9 +17,12 @@ pub(super) async fn report(
     disagreement: &Disagreement,
     election_timeout: Duration,
 ) -> Result<(), JournalError> {
-    // Store it before looking for running members. That takes seconds, in which a stopped cluster could start, and
-    // reuse the revisions of lost writes.
-    let stored = update(inspector, label, |all| all.add(disagreement)).await?;
+    // Store the disagreement before looking for running members. The search takes seconds, during which a
+    // stopped cluster could start, and reuse the revisions of lost writes.
+    let stored = update(inspector, label, |disagreements| {
+        disagreements.add(disagreement)
+    })
+    .await?;
 
     if stored.blocker().is_some() && inspector.are_members_running(election_timeout).await? {
         update(inspector, label, Disagreements::set_cluster_continued).await?;
@@ -40,7 +43,10 @@ pub async fn declare_foreign(
     let mut inspector = Inspector::new(database, environment, SNAPSHOT_CALL_TIMEOUT);
     let label = Label::from_bytes(&inspector.read(0).await?.head.label)?;
 
-    let stored = update(&mut inspector, label, |all| all.declare_foreign(cache)).await?;
+    let stored = update(&mut inspector, label, |disagreements| {
+        disagreements.declare_foreign(cache)
+    })
+    .await?;
     if !stored.is_foreign(cache) {
         return Err(JournalError::UnknownCache(cache));
     }
@@ -57,7 +63,7 @@ async fn update(
         let head = inspector.read(0).await?.head;
         let found = Label::from_bytes(&head.label)?;
         if found != label {
-            return Err(Fault::Replaced(found).into());
+            return Err(JournalFault::Replaced(found).into());
         }
 
         let old = Disagreements::from_bytes(&head.disagreements)?;

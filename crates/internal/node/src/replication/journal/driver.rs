@@ -1,6 +1,7 @@
 //! The task that owns the [`Protocol`], and makes its exchanges with the database.
 //!
-//! One exchange is in flight at a time. All proposals and reads that arrive meanwhile share the next one, so batches
+//! An *exchange* is one round trip that writes this member's heartbeat, reads new rows, and may append a row.
+//! One is in flight at a time. All proposals and reads that arrive meanwhile share the next one, so batches
 //! grow with the load, and a single write waits for no timer.
 
 use std::collections::BTreeMap;
@@ -13,34 +14,34 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture};
 use prost::Message as _;
 use stentor_journal::{
-    Cursor, DatabaseError, Disagreement, Fault, Label, Options, Place, Protocol, Ready, Response,
+    DatabaseError, Disagreement, JournalFault, Label, Protocol, ProtocolOptions, Ready, Response,
 };
 use stentor_mvcc::LogPosition;
 use stentor_proto::log_entry::{self, ProposalId};
 use stentor_proto::peerpb::Vitals;
 use stentor_proto::storagepb::member_change::Change;
-use stentor_proto::storagepb::{JournalCursor, LogEntry, MemberChange, auth_change, log_entry::Op};
-use stentor_raft::{Committed, Payload, RaftStatus, Role};
+use stentor_proto::storagepb::{LogEntry, MemberChange, auth_change, log_entry::Op};
+use stentor_raft::{CommittedEntry, Payload, RaftStatus, Role};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::attach::Origin;
+use super::attach::AttachedJournal;
 use super::inspector::Inspector;
 use super::outage::{Outage, with_timeout};
 use super::{
-    ClusterState, Command, Journal, LoadedSnapshot, cursor_of, disagreements, membership, messages,
-    snapshots, vitals_of,
+    ClusterState, DriverCommand, Journal, LoadedSnapshot, cursor_of, disagreements, membership,
+    messages, record_of, snapshots, vitals_of,
 };
-use crate::apply::{Work, halt_member};
+use crate::apply::{ApplierCommand, halt_member};
 use crate::environment::yield_to_ready_tasks;
 use crate::error::{Halt, JournalError};
-use crate::integrity::Mark;
-use crate::local::{LocalState, Part};
+use crate::integrity::ChecksumMark;
+use crate::local_state::{LocalState, WriteTarget};
 use crate::node::Node;
-use crate::propose::Proposal;
-use crate::replication::{self, Feed, Parts, Replication};
+use crate::propose::QueuedProposal;
+use crate::replication::{self, DriverDependencies, Feed, Replication};
 use crate::wait::until_instant;
 
 /// Maximum number of bytes of entries that wait for the applier. Beyond it, no rows are read or appended.
@@ -66,14 +67,12 @@ const NOBODY: ProposalId = ProposalId {
 
 /// Encodes an entry that no caller waits for.
 pub(super) fn own_entry(op: Op) -> Bytes {
-    log_entry::encode(
-        NOBODY,
-        &LogEntry {
-            by_member: true,
-            op: Some(op),
-            ..LogEntry::default()
-        },
-    )
+    let entry = LogEntry {
+        by_member: true,
+        op: Some(op),
+        ..LogEntry::default()
+    };
+    log_entry::encode(NOBODY, &entry)
 }
 
 /// Returns true if an entry changes nothing that a client relies on.
@@ -92,15 +91,24 @@ fn is_bookkeeping(entry: &Bytes) -> bool {
     }
 }
 
+/// Returns the label of the journal, if the cause of `halt` is that this member has found rows to be lost.
+fn label_of_loss(halt: &Halt) -> Option<Label> {
+    match halt {
+        Halt::Journal(JournalError::Lost(JournalFault::Lost { label, .. })) => Some(*label),
+        _ => None,
+    }
+}
+
 /// Prepares replication through a journal.
-pub(crate) fn join(parts: Parts, origin: Origin) -> Replication {
-    let local = parts.local.clone();
-    let stop = parts.stop.clone();
-    let received = parts.received.clone();
+pub(crate) fn join(dependencies: DriverDependencies, origin: AttachedJournal) -> Replication {
+    let local = dependencies.local.clone();
+    let stop = dependencies.stop.clone();
+    let received = dependencies.received.clone();
+
     let settings = &local.settings;
     let index = local.progress.applied();
     let cursor = cursor_of(local.view().journal_cursor());
-    let options = Options {
+    let options = ProtocolOptions {
         member: local.id(),
         election_timeout: settings.election_timeout,
         heartbeat_interval: settings.heartbeat_interval,
@@ -110,25 +118,28 @@ pub(crate) fn join(parts: Parts, origin: Origin) -> Replication {
     if index == 0 && origin.has_snapshot {
         protocol.await_snapshot();
     }
+
     let (command_queue, commands) = mpsc::channel(MAX_COMMANDS);
     let (outbox, unsent) = mpsc::channel(messages::MAX_REQUESTS);
     let journal = Arc::new(Journal {
         local: local.clone(),
-        integrity: parts.integrity.clone(),
+        integrity: dependencies.integrity.clone(),
         database: origin.database,
         started: Instant::now(),
         commands: command_queue,
         state: watch::Sender::default(),
-        calls: messages::Calls::default(),
+        calls: messages::AwaitedReplies::default(),
         outbox,
     });
     journal.update_lineage_status();
-    parts
+    dependencies
         .raft_status
         .send_modify(|status| status.term = cursor.term);
-    let (handle, feed, mut applier) = replication::connect(parts, journal.clone());
+
+    let (handle, feed, mut applier) = replication::connect(dependencies, journal.clone());
     // Apply each row in one batch, so that the stored cursor matches the stored entries.
     applier.keeps_work_whole = true;
+
     let driver = Driver {
         local,
         journal: journal.clone(),
@@ -143,27 +154,23 @@ pub(crate) fn join(parts: Parts, origin: Origin) -> Replication {
         is_busy: false,
         has_read_position: false,
         awaited_checksums: BTreeMap::new(),
+        leave_deadline: None,
+        is_drained: false,
     };
+
     let tasks = Box::new(|node: Arc<Node>| {
+        let membership = membership::run(node.clone(), journal.clone());
+        let messages = messages::run(node, journal.clone(), unsent);
+        let writer = snapshots::run_writer(journal.clone());
+        let loader = snapshots::run_loader(journal, received);
         vec![
-            (
-                "membership",
-                membership::run(node.clone(), journal.clone()).boxed(),
-            ),
-            (
-                "messages",
-                messages::run(node, journal.clone(), unsent).boxed(),
-            ),
-            (
-                "snapshot-writer",
-                snapshots::run_writer(journal.clone()).boxed(),
-            ),
-            (
-                "snapshot-loader",
-                snapshots::run_loader(journal, received).boxed(),
-            ),
+            ("membership", membership.boxed()),
+            ("messages", messages.boxed()),
+            ("snapshot-writer", writer.boxed()),
+            ("snapshot-loader", loader.boxed()),
         ]
     });
+
     Replication {
         handle,
         driver: driver.run(stop).boxed(),
@@ -178,34 +185,53 @@ struct Driver {
     journal: Arc<Journal>,
     protocol: Protocol,
     feed: Feed,
-    commands: mpsc::Receiver<Command>,
+    commands: mpsc::Receiver<DriverCommand>,
     /// Index of the last entry that was passed to the applier.
     index: u64,
-    /// Number of the current round of reads, and its read position once the exchange has ended.
-    round: Option<(u64, Option<u64>)>,
+    round: Option<ReadRound>,
     /// A snapshot that waits for the end of the exchange.
     loaded: Option<Box<LoadedSnapshot>>,
-    /// Start time of the exchange and the size of its row, if it appends one.
-    appending: Option<(Instant, usize)>,
+    /// Set if the current exchange appends a row.
+    appending: Option<Appending>,
     outage: Outage,
     /// True if the last batch had several proposals.
     is_busy: bool,
     /// True if the last response had a read position.
     has_read_position: bool,
     /// Checksums of peers that are ahead, by id. Each is compared once this member has applied that entry.
-    awaited_checksums: BTreeMap<u64, Option<Mark>>,
+    awaited_checksums: BTreeMap<u64, Option<ChecksumMark>>,
+    /// Set once the member is stopping: the protocol's time at which it gives up on the accepted proposals.
+    leave_deadline: Option<Duration>,
+    /// True once a stopping member has taken the last proposal from the queue.
+    is_drained: bool,
 }
 
-type InFlight = BoxFuture<'static, Result<Response, DatabaseError>>;
+/// The current round of linearizable reads.
+#[derive(Clone, Copy)]
+enum ReadRound {
+    /// The round waits for the exchange in flight.
+    Asked { number: u64 },
+    /// The round waits until the rows up to `read_position` were passed to the applier.
+    Answered { number: u64, read_position: u64 },
+}
+
+/// What the metrics need to know about an append that is in flight.
+#[derive(Clone, Copy)]
+struct Appending {
+    began: Instant,
+    bytes: usize,
+}
+
+type PendingExchange = BoxFuture<'static, Result<Response, DatabaseError>>;
 
 /// Next event of the driver.
-enum Input {
+enum JournalInput {
     Stop,
     Responded(Result<Response, DatabaseError>),
-    Command(Command),
+    Command(DriverCommand),
     Hint,
     /// `None` after the last proposal of a stopping member.
-    Propose(Option<Proposal>),
+    Propose(Option<QueuedProposal>),
     /// Time has passed, entries were applied, or a read has arrived.
     Wake,
 }
@@ -215,45 +241,52 @@ impl Driver {
     async fn run(mut self, stop: CancellationToken) {
         let ended = self.drive(&stop).await;
         self.journal.state.send_modify(|state| state.peers.clear());
-        let mut may_leave = true;
-        if let Err(mut halt) = ended {
-            self.feed.publish_no_leader();
-            if let Halt::Journal(JournalError::Lost(Fault::Lost { label, .. })) = halt
-                && self.protocol.is_starting()
-            {
-                halt = Halt::Journal(self.report_disagreement(label, &stop).await);
-            }
-            // Stop serving before marking the loss, which may take many attempts.
-            if let Halt::Journal(error) = &halt {
-                self.local
-                    .lineage_status
-                    .send_modify(|status| status.is_refused = true);
-                self.local
-                    .metrics
-                    .journal
-                    .lost
-                    .set(matches!(error, JournalError::Lost(_)).into());
-            }
-            if let Halt::Journal(JournalError::Lost(Fault::Lost { label, .. })) = &halt {
-                // If marking fails, keep the heartbeat: it at least makes the other members wait for a while.
-                may_leave = self.mark_lost(*label, &stop).await;
-            }
-            halt_member(
-                &self.local,
-                &self.journal.integrity,
-                &self.feed.pending,
-                Part::Log,
-                &halt,
-            );
-        }
+
+        let may_leave = match ended {
+            Ok(()) => true,
+            Err(halt) => self.halt(halt, &stop).await,
+        };
+
         if may_leave && !self.outage.is_ongoing() {
+            let call = self.journal.database.forget(self.local.id());
             // If this fails, the leader removes the heartbeat.
-            let _ = with_timeout(
-                self.local.settings.election_timeout,
-                self.journal.database.forget(self.local.id()),
-            )
-            .await;
+            let _ = with_timeout(self.local.settings.election_timeout, call).await;
         }
+    }
+
+    /// Halts the member, and tells the others if the journal has lost rows. Returns whether this member's heartbeat
+    /// may be removed.
+    async fn halt(&mut self, mut halt: Halt, stop: &CancellationToken) -> bool {
+        self.feed.publish_no_leader();
+        if let Some(label) = label_of_loss(&halt)
+            && self.protocol.is_starting()
+        {
+            halt = Halt::Journal(self.report_disagreement(label, stop).await);
+        }
+
+        // Stop serving before marking the loss, which may take many attempts.
+        if let Halt::Journal(error) = &halt {
+            self.local
+                .lineage_status
+                .send_modify(|status| status.is_refused = true);
+            let is_lost = matches!(error, JournalError::Lost(_));
+            self.local.metrics.journal.lost.set(is_lost.into());
+        }
+
+        // If marking fails, keep the heartbeat: it at least makes the other members wait for a while.
+        let may_leave = match label_of_loss(&halt) {
+            Some(label) => self.mark_lost(label, stop).await,
+            None => true,
+        };
+
+        halt_member(
+            &self.local,
+            &self.journal.integrity,
+            &self.feed.pending,
+            WriteTarget::Log,
+            &halt,
+        );
+        may_leave
     }
 
     /// Reports a cache that `attach` couldn't check, because its next row was trimmed. Waits for the database, as any
@@ -269,7 +302,7 @@ impl Driver {
             ..
         } = &*self.local;
         let election_timeout = settings.election_timeout;
-        let own = Disagreement::new(
+        let disagreement = Disagreement::new(
             &settings.name,
             self.protocol.label(),
             self.protocol.cursor(),
@@ -278,9 +311,10 @@ impl Driver {
         let mut inspector = Inspector::new(database, environment, self.journal.call_timeout());
 
         loop {
-            let report = disagreements::report(&mut inspector, label, &own, election_timeout);
+            let report =
+                disagreements::report(&mut inspector, label, &disagreement, election_timeout);
             match stop.run_until_cancelled(report).await {
-                None | Some(Ok(())) => return JournalError::Disagrees(own),
+                None | Some(Ok(())) => return JournalError::Disagrees(disagreement),
                 Some(Err(JournalError::Database(error))) => self.outage.failed(&error),
                 Some(Err(error)) => return error,
             }
@@ -292,6 +326,8 @@ impl Driver {
     async fn mark_lost(&mut self, label: Label, stop: &CancellationToken) -> bool {
         let database = &*self.journal.database;
         let limit = self.journal.call_timeout();
+        let pause = self.local.settings.election_timeout / 4;
+
         for _ in 0..MARK_LOST_ATTEMPTS {
             match with_timeout(limit, database.mark_lost(label.to_bytes())).await {
                 Ok(()) => return true,
@@ -299,23 +335,20 @@ impl Driver {
                     warn!(%error, "can't tell the other members that the database has lost writes")
                 }
             }
-            if stop
-                .run_until_cancelled(sleep(self.local.settings.election_timeout / 4))
-                .await
-                .is_none()
-            {
+
+            if stop.run_until_cancelled(sleep(pause)).await.is_none() {
                 break;
             }
         }
         false
     }
 
+    /// Begins an exchange whenever one is due, and handles one input after the other.
     async fn drive(&mut self, stop: &CancellationToken) -> Result<(), Halt> {
         let mut damaged = pin!(self.journal.integrity.damaged());
         let mut hints = self.journal.database.hints();
-        let mut in_flight: Option<InFlight> = None;
-        let mut leave_deadline = None::<Duration>;
-        let mut is_drained = false;
+        let mut in_flight: Option<PendingExchange> = None;
+
         loop {
             let now = self.journal.started.elapsed();
             if self.protocol.tick(now) {
@@ -323,99 +356,124 @@ impl Driver {
             }
             self.publish_status();
             self.follow_applier();
-            // A stopping member that has no contact with the database doesn't wait for it.
-            if leave_deadline
-                .is_some_and(|at| now >= at || self.protocol.contact_deadline().is_none())
-            {
+            if self.gives_up_leaving(now) {
                 return Ok(());
             }
+
+            // Between exchanges, start the next one if it is due, and otherwise note when it will be.
             let mut due_at = None;
             if in_flight.is_none() {
-                self.gather();
-                self.install().map_err(JournalError::from)?;
-                if is_drained && self.protocol.is_idle() {
+                self.gather_requests();
+                self.install_snapshot().map_err(JournalError::from)?;
+                if self.is_drained && self.protocol.is_idle() {
                     return Ok(());
                 }
                 match self.protocol.due_at(self.feed.reads.rounds.is_due()) {
-                    at if at <= now => in_flight = Some(self.begin()),
+                    at if at <= now => in_flight = Some(self.begin_exchange()),
                     at => due_at = Some(at),
                 }
             }
-            let wake_at = [due_at, self.protocol.contact_deadline(), leave_deadline]
-                .into_iter()
-                .flatten()
-                .min();
-            let is_free = in_flight.is_none();
-            let takes_proposals = is_free && !is_drained && self.protocol.takes_entries();
+
+            // Wait for the next input, or for the earliest deadline.
+            let deadlines = [
+                due_at,
+                self.protocol.contact_deadline(),
+                self.leave_deadline,
+            ];
+            let wake_at = deadlines.into_iter().flatten().min();
+            let is_between_exchanges = in_flight.is_none();
+            let takes_proposals =
+                is_between_exchanges && !self.is_drained && self.protocol.takes_entries();
             let input = tokio::select! {
                 biased;
                 damage = &mut damaged => return Err(Halt::Damaged(damage)),
                 () = self.feed.work.closed() => return self.local.health.failure().map_or(Ok(()), Err),
-                () = stop.cancelled(), if leave_deadline.is_none() => Input::Stop,
-                Some(response) = OptionFuture::from(in_flight.as_mut()) => Input::Responded(response),
-                () = self.local.progress.reached() => Input::Wake,
-                Some(command) = self.commands.recv() => Input::Command(command),
-                Ok(()) = hints.changed() => Input::Hint,
-                proposal = self.feed.proposals.recv(), if takes_proposals => Input::Propose(proposal),
-                Some(read) = self.feed.reads.queue.recv(), if is_free => {
+                () = stop.cancelled(), if self.leave_deadline.is_none() => JournalInput::Stop,
+                Some(response) = OptionFuture::from(in_flight.as_mut()) => JournalInput::Responded(response),
+                () = self.local.progress.reached() => JournalInput::Wake,
+                Some(command) = self.commands.recv() => JournalInput::Command(command),
+                Ok(()) = hints.changed() => JournalInput::Hint,
+                proposal = self.feed.proposals.recv(), if takes_proposals => JournalInput::Propose(proposal),
+                Some(read) = self.feed.reads.queue.recv(), if is_between_exchanges => {
                     self.feed.reads.rounds.add(read);
-                    Input::Wake
+                    JournalInput::Wake
                 }
-                () = until_instant(wake_at.map(|at| self.journal.started + at)) => Input::Wake,
+                () = until_instant(wake_at.map(|at| self.journal.started + at)) => JournalInput::Wake,
             };
+
             match input {
-                Input::Stop => {
-                    // Accepted proposals are still appended, but no new ones are accepted.
-                    self.feed.proposals.close();
-                    self.protocol.decline_leadership();
-                    leave_deadline = Some(
-                        self.journal.started.elapsed()
-                            + LEAVE_TIMEOUTS * self.local.settings.election_timeout,
-                    );
-                }
-                Input::Responded(response) => {
+                JournalInput::Stop => self.begin_leaving(),
+                JournalInput::Responded(response) => {
                     in_flight = None;
                     match response {
-                        Ok(response) => self.finish(response).map_err(JournalError::from)?,
-                        Err(error) => self.fail(error),
+                        Ok(response) => {
+                            self.finish_exchange(response).map_err(JournalError::from)?
+                        }
+                        Err(error) => self.fail_exchange(error),
                     }
                 }
-                Input::Command(Command::TransferLeadership(to)) => {
-                    self.protocol.transfer_leadership(to)
-                }
-                Input::Command(Command::DeclineLeadership) => self.protocol.decline_leadership(),
-                Input::Command(Command::Install(loaded)) => self.loaded = Some(loaded),
-                Input::Hint => self.protocol.hint(*hints.borrow_and_update()),
-                Input::Propose(Some(proposal)) => {
+                JournalInput::Command(command) => self.execute(command),
+                JournalInput::Hint => self.protocol.hint(*hints.borrow_and_update()),
+                JournalInput::Propose(Some(proposal)) => {
                     self.protocol.propose(proposal.data);
                     if self.is_busy {
                         // Let the proposals of ready tasks join the batch.
                         yield_to_ready_tasks().await;
                     }
                 }
-                Input::Propose(None) => {
-                    // The departure follows the last proposal, so the member is listed for as long as it writes.
-                    is_drained = true;
-                    let change = Some(Change::Depart(self.local.id()));
-                    self.protocol.propose(own_entry(Op::Member(MemberChange {
-                        change,
-                        ..MemberChange::default()
-                    })));
-                    self.protocol.leave();
-                }
-                Input::Wake => {}
+                JournalInput::Propose(None) => self.depart(),
+                JournalInput::Wake => {}
             }
         }
     }
 
-    /// Takes everything that can share the next exchange.
-    fn gather(&mut self) {
+    fn execute(&mut self, command: DriverCommand) {
+        match command {
+            DriverCommand::TransferLeadership(to) => self.protocol.transfer_leadership(to),
+            DriverCommand::DeclineLeadership => self.protocol.decline_leadership(),
+            DriverCommand::Install(loaded) => self.loaded = Some(loaded),
+        }
+    }
+
+    /// Accepts no more proposals. Those that were accepted are still appended, for a limited time.
+    fn begin_leaving(&mut self) {
+        self.feed.proposals.close();
+        self.protocol.decline_leadership();
+
+        let time_limit = LEAVE_TIMEOUTS * self.local.settings.election_timeout;
+        self.leave_deadline = Some(self.journal.started.elapsed() + time_limit);
+    }
+
+    /// Returns whether a stopping member should abandon its remaining proposals: its time is up, or it has
+    /// lost contact with the database.
+    fn gives_up_leaving(&self, now: Duration) -> bool {
+        self.leave_deadline
+            .is_some_and(|deadline| now >= deadline || self.protocol.contact_deadline().is_none())
+    }
+
+    /// Proposes this member's removal from the list of members. Call this after its last proposal, so that it
+    /// stays listed for as long as it writes.
+    fn depart(&mut self) {
+        self.is_drained = true;
+
+        let departure = MemberChange {
+            change: Some(Change::Depart(self.local.id())),
+            ..MemberChange::default()
+        };
+        self.protocol.propose(own_entry(Op::Member(departure)));
+        self.protocol.leave();
+    }
+
+    /// Collects the queued reads and proposals for the next exchange.
+    fn gather_requests(&mut self) {
         self.feed.reads.gather();
+
         // Skip proposals whose caller has given up, since they must not overwrite newer writes.
         let pending = &self.feed.pending;
         self.protocol.retain(&|entry| {
             log_entry::split(entry.clone()).is_ok_and(|(id, _)| id == NOBODY || pending.has(id))
         });
+
         while self.protocol.takes_entries()
             && let Ok(proposal) = self.feed.proposals.try_recv()
         {
@@ -425,46 +483,48 @@ impl Driver {
         }
     }
 
-    fn begin(&mut self) -> InFlight {
-        // A round of reads begins only with a new exchange. One that is already in flight may have read the head before
-        // a write that was acknowledged before these reads arrived.
+    /// Begins an exchange with the database.
+    fn begin_exchange(&mut self) -> PendingExchange {
+        // A round of reads begins only with a new exchange. An exchange that is already in flight may have read the
+        // head before a write that was acknowledged before these reads arrived.
         if let Some(number) = self.feed.reads.rounds.next() {
-            self.round = Some((number, None));
+            self.round = Some(ReadRound::Asked { number });
         }
-        let Mark {
-            index: applied,
-            checksum,
-        } = self
-            .journal
-            .integrity
-            .checksums
-            .newest()
-            .unwrap_or_default();
-        let lag_entries = self.index.saturating_sub(applied) + self.protocol.rows_behind();
-        let vitals = Vitals {
-            applied,
-            checksum,
-            lag_entries,
-            clocks: Some(self.local.clock.report()),
-        };
-        let exchange = self.protocol.begin(
-            self.journal.started.elapsed(),
-            vitals.encode_to_vec().into(),
-        );
-        self.appending = exchange
-            .append
-            .as_ref()
-            .map(|append| (Instant::now(), append.batch.data.len()));
+
+        let vitals = self.vitals().encode_to_vec().into();
+        let exchange = self.protocol.begin(self.journal.started.elapsed(), vitals);
+        self.appending = exchange.append.as_ref().map(|append| Appending {
+            began: Instant::now(),
+            bytes: append.batch.data.len(),
+        });
         self.local.metrics.journal.exchanges.inc();
+
         // After a failure, allow more time: the call may have to reconnect, or the database may just be slow.
-        let limit = self.journal.call_timeout() * if self.outage.is_ongoing() { 2 } else { 1 };
+        let mut limit = self.journal.call_timeout();
+        if self.outage.is_ongoing() {
+            limit *= 2;
+        }
         let database = self.journal.database.clone();
         Box::pin(async move { with_timeout(limit, database.exchange(exchange)).await })
     }
 
-    fn fail(&mut self, error: DatabaseError) {
+    /// Returns the progress and the clocks that this member reports in its heartbeat.
+    fn vitals(&self) -> Vitals {
+        let checksums = &self.journal.integrity.checksums;
+        let applied = checksums.newest().unwrap_or_default();
+        Vitals {
+            applied: applied.index,
+            checksum: applied.checksum,
+            lag_entries: self.index.saturating_sub(applied.index) + self.protocol.rows_behind(),
+            clocks: Some(self.local.clock.report()),
+        }
+    }
+
+    /// Handles an exchange that has failed.
+    fn fail_exchange(&mut self, error: DatabaseError) {
         self.protocol.fail(self.journal.started.elapsed());
         self.end_round(None);
+
         self.outage.failed(&error);
         self.local.metrics.journal.failing.set(1);
         self.local.metrics.journal.failed_exchanges.inc();
@@ -474,13 +534,17 @@ impl Driver {
         self.publish_state();
     }
 
-    fn finish(&mut self, response: Response) -> Result<(), Fault> {
+    /// Handles the response to an exchange.
+    fn finish_exchange(&mut self, response: Response) -> Result<(), JournalFault> {
         let metrics = &self.local.metrics.journal;
-        if let Some((began, bytes)) = self.appending.filter(|_| response.has_appended) {
+        if let Some(Appending { began, bytes }) = self.appending
+            && response.has_appended
+        {
             metrics.appended_rows.inc();
             metrics.appended_bytes.inc_by(bytes as u64);
             metrics.append_duration.observe(began.elapsed());
         }
+
         let Ready {
             rows,
             read_position,
@@ -490,14 +554,18 @@ impl Driver {
             .finish(self.journal.started.elapsed(), response)?;
         let has_recovered = !self.protocol.is_failing() && self.outage.end();
         metrics.failing.set(self.outage.is_ongoing().into());
-        if std::mem::replace(&mut self.has_read_position, read_position.is_some())
-            && read_position.is_none()
-        {
+
+        // The read position is the last row that linearizable reads must see. The protocol withholds it after
+        // a failover.
+        let had_read_position = self.has_read_position;
+        self.has_read_position = read_position.is_some();
+        if had_read_position && !self.has_read_position {
             info!(
                 "the database was restarted or has failed over: waiting until the other members have checked it"
             );
         }
         self.end_round(read_position);
+
         // Publish the peers before the rows. Otherwise the leader could apply the arrival of a member that isn't among
         // its peers yet, and remove it as absent.
         if has_listed || has_recovered || self.protocol.needs_snapshot() {
@@ -506,9 +574,10 @@ impl Driver {
         }
         // A deposed leader must know that before anything of the new term is applied.
         self.publish_status();
+
         self.is_busy = rows.iter().any(|row| row.entries.len() > 1);
         for row in rows {
-            self.commit(row);
+            self.commit_row(row);
         }
         self.publish_progress();
         Ok(())
@@ -517,88 +586,76 @@ impl Driver {
     /// Gives the read position to the round of reads that has waited for this exchange. Without one, its reads wait for
     /// the next exchange.
     fn end_round(&mut self, read_position: Option<u64>) {
-        let Some((number, None)) = self.round else {
+        let Some(ReadRound::Asked { number }) = self.round else {
             return;
         };
-        self.round = read_position.map(|read_position| (number, Some(read_position)));
-        if read_position.is_none() {
+
+        if let Some(read_position) = read_position {
+            self.round = Some(ReadRound::Answered {
+                number,
+                read_position,
+            });
+        } else {
+            self.round = None;
             self.feed.reads.rounds.give_up();
         }
     }
 
     /// Passes the entries of a row to the applier, followed by one that records the cursor.
-    fn commit(&mut self, row: stentor_journal::Committed) {
-        let Cursor {
-            place: Place { position, checksum },
-            observable,
-            term,
-            leader,
-            bytes,
-        } = row.cursor;
-        let Place {
-            position: observable_position,
-            checksum: observable_checksum,
-        } = observable;
-        let cursor = JournalCursor {
-            position,
-            checksum,
-            term,
-            leader,
-            bytes,
-            observable_position,
-            observable_checksum,
-        };
+    fn commit_row(&mut self, row: stentor_journal::CommittedRow) {
         // The store writes the cursor in the same batch as the row, so after any crash it says which rows the cache
         // has.
-        let end = own_entry(Op::JournalCursor(cursor));
-        let committed = |(data, index)| Committed {
-            position: LogPosition { term, index },
-            context: Bytes::new(),
-            payload: Payload::Entry(data),
-        };
+        let cursor_entry = own_entry(Op::JournalCursor(record_of(row.cursor)));
+
+        let term = row.cursor.term;
         let entries: Vec<_> = row
             .entries
             .into_iter()
-            .chain([end])
+            .chain([cursor_entry])
             .zip(self.index + 1..)
-            .map(committed)
+            .map(|(data, index)| CommittedEntry {
+                position: LogPosition { term, index },
+                context: Bytes::new(),
+                payload: Payload::Entry(data),
+            })
             .collect();
+
         self.index += entries.len() as u64;
-        self.feed.send(Work::Apply(entries));
+        self.feed.send(ApplierCommand::Apply(entries));
     }
 
-    /// Continues after the loaded snapshot, if there is one. No exchange may be in flight.
-    fn install(&mut self) -> Result<(), Fault> {
+    /// Switches to the loaded snapshot, if there is one and it is still needed. No exchange may be in flight,
+    /// since its response would continue from the old cursor.
+    fn install_snapshot(&mut self) -> Result<(), JournalFault> {
         let Some(loaded) = self.loaded.take() else {
             return Ok(());
         };
-        let LoadedSnapshot {
-            store,
-            cursor,
-            applied,
-            contradicts,
-        } = *loaded;
+        let LoadedSnapshot { store, content } = *loaded;
+
         let known = self.protocol.cursor().place.position;
-        let end = cursor.place.position;
+        let end = content.cursor.place.position;
         if !self.protocol.needs_snapshot() || (end <= known && self.index > 0) {
             store.refuse();
             return Ok(());
         }
-        // A snapshot with more rows but no more entries than this member has can't contain this member's rows.
-        if contradicts || applied.index <= self.index {
+
+        // The snapshot covers more rows than this member has applied. If its keys differ or it has no more
+        // entries, it can't include this member's rows: the journal has lost them.
+        if content.contradicts || content.applied.index <= self.index {
             store.refuse();
-            return Err(Fault::Lost {
+            return Err(JournalFault::Lost {
                 label: self.protocol.label(),
                 known,
                 end,
             });
         }
-        // The response to an exchange in flight would continue the old cursor, which is why there must be none.
-        self.protocol.skip_to(cursor);
-        self.index = applied.index;
+
+        self.protocol.skip_to(content.cursor);
+        self.index = content.applied.index;
         self.publish_state();
         self.publish_progress();
-        self.feed.send(Work::Install(store, applied));
+        self.feed
+            .send(ApplierCommand::Install(store, content.applied));
         Ok(())
     }
 
@@ -606,21 +663,34 @@ impl Driver {
     fn follow_applier(&mut self) {
         let progress = &self.local.progress;
         let reads = &mut self.feed.reads;
-        // The read position counts rows, and a response may end before it. `index` covers it only once all rows up to
-        // it were passed to the applier.
-        if let Some((number, Some(read_position))) = self.round
+
+        // Reads wait for an entry index, but their read position counts rows. Once all rows up to that
+        // position were passed to the applier, `self.index` is the entry to wait for.
+        if let Some(ReadRound::Answered {
+            number,
+            read_position,
+        }) = self.round
             && read_position <= self.protocol.cursor().place.position
             && !self.protocol.needs_snapshot()
         {
             reads.rounds.confirm(number, self.index);
             self.round = None;
         }
+
         let applied = progress.applied();
         reads.serve(applied);
-        let lags = self.index.saturating_sub(applied) >= MAX_UNAPPLIED
+
+        let is_applier_lagging = self.index.saturating_sub(applied) >= MAX_UNAPPLIED
             || progress.waiting_bytes() >= MAX_UNAPPLIED_BYTES;
-        self.protocol.set_paused(lags);
-        progress.set_awaited(lags.then_some(applied + 1).or(reads.rounds.awaited()));
+        self.protocol.set_paused(is_applier_lagging);
+
+        // A paused driver wakes as soon as the applier advances, since that may have made room.
+        let awaited = if is_applier_lagging {
+            Some(applied + 1)
+        } else {
+            reads.rounds.awaited()
+        };
+        progress.set_awaited(awaited);
     }
 
     fn publish_status(&self) {
@@ -630,28 +700,28 @@ impl Driver {
         } else {
             Role::Follower
         };
-        let now = RaftStatus {
+
+        let new_status = RaftStatus {
             term: self.protocol.cursor().term,
             leader,
             role,
         };
         self.feed
             .raft_status
-            .send_if_modified(|status| std::mem::replace(status, now) != now);
+            .send_if_modified(|status| std::mem::replace(status, new_status) != new_status);
     }
 
     fn publish_progress(&self) {
         self.feed.publish_committed(self.index);
-        self.local
-            .metrics
-            .journal
-            .position
-            .set(self.protocol.cursor().place.position as i64);
+
+        let position = self.protocol.cursor().place.position;
+        self.local.metrics.journal.position.set(position as i64);
     }
 
     /// Tells the other tasks what the protocol knows. This happens a few times per election timeout.
     fn publish_state(&mut self) {
         self.feed.reads.rounds.retain(|read| !read.is_closed());
+
         let peers = self.protocol.peers();
         let snapshot = self.protocol.snapshot().cloned();
         let since_snapshot = self
@@ -666,7 +736,11 @@ impl Driver {
         metrics.disagreements.set(disagreements.len() as i64);
 
         self.journal.state.send_modify(|state| {
-            let error = state.error.take().filter(|_| self.outage.is_ongoing());
+            let error = if self.outage.is_ongoing() {
+                state.error.take()
+            } else {
+                None
+            };
             *state = ClusterState {
                 peers,
                 snapshot,
@@ -677,19 +751,19 @@ impl Driver {
         });
     }
 
+    /// Compares the checksums in the heartbeats of the active peers with this member's.
     fn compare_checksums(&mut self) {
         let state = self.journal.state.borrow();
         self.awaited_checksums.retain(|id, _| state.is_active(*id));
+
         for (id, peer) in state.peers.iter().filter(|(_, peer)| peer.is_active) {
-            let Vitals {
-                applied: index,
-                checksum,
-                ..
-            } = vitals_of(peer);
-            self.journal.integrity.checksums.compare(
-                Mark { index, checksum },
-                self.awaited_checksums.entry(*id).or_default(),
-            );
+            let vitals = vitals_of(peer);
+            let mark = ChecksumMark {
+                index: vitals.applied,
+                checksum: vitals.checksum,
+            };
+            let awaited = self.awaited_checksums.entry(*id).or_default();
+            self.journal.integrity.checksums.compare(mark, awaited);
         }
     }
 }

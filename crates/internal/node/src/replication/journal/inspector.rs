@@ -35,24 +35,20 @@ impl<'a> Inspector<'a> {
     /// Reads the head, the heartbeats and the row after a position. Like any exchange, this fails on a deposed primary.
     pub(super) async fn read(&mut self, after: u64) -> Result<Response, DatabaseError> {
         self.sequence += 1;
-        let Inspector {
-            database,
-            limit,
-            member,
-            sequence,
-        } = *self;
         let exchange = Exchange {
-            member,
-            sequence,
+            member: self.member,
+            sequence: self.sequence,
             after,
             max_rows: 1,
             max_bytes: 1,
             lists_members: true,
             ..Exchange::default()
         };
-        let mut response = with_timeout(limit, database.exchange(exchange)).await?;
-        // If this fails, the leader removes the heartbeat.
-        let _ = with_timeout(limit, database.forget(member)).await;
+        let mut response = with_timeout(self.limit, self.database.exchange(exchange)).await?;
+
+        // The exchange has left a heartbeat. If removing it fails, the leader does so later.
+        let _ = with_timeout(self.limit, self.database.forget(self.member)).await;
+
         // Ignore other inspectors, whose status is empty.
         response
             .heartbeats

@@ -13,9 +13,8 @@ use tracing::{debug, info};
 
 use super::Journal;
 use super::outage::with_timeout;
-use crate::cluster;
+use crate::bootstrap;
 use crate::error::ProposeError;
-use crate::local::LocalState;
 use crate::node::Node;
 
 /// Time after the departure of the last older member until the cluster version rises, unless a member arrives earlier.
@@ -36,54 +35,64 @@ pub(super) async fn run(node: Arc<Node>, journal: Arc<Journal>) {
     }
 }
 
+/// Adds this member if it isn't listed. The leader also removes the members that no longer run.
+///
 /// `raise_at` is the time at which to raise the cluster version, if all members support a higher one.
 async fn reconcile(
     node: &Node,
     journal: &Journal,
     raise_at: &mut Option<Instant>,
 ) -> Result<(), ProposeError> {
-    let LocalState {
-        store,
-        settings,
-        environment,
-        ..
-    } = &*node.local;
-    let own = node.local.id();
-    let may_raise = store.view().members().common_version() > store.version();
-    *raise_at = may_raise.then_some(raise_at.unwrap_or_else(|| Instant::now() + RAISE_DELAY));
-    // If this member is listed already, its arrival only raises the version.
-    if store.view().members().get(own).is_none() || raise_at.is_some_and(|at| at <= Instant::now())
-    {
-        node.replication.barrier.pass().await?;
-        node.membership.begin_awaited_lineage().await?;
-        let record = MemberRecord {
-            peer_urls: Vec::new(),
-            ..cluster::own(settings, own)
-        };
-        change(
-            node,
-            Change::Arrive(record),
-            cluster::new_lineage_id(environment),
-        )
-        .await?;
+    let store = node.store();
+    if store.view().members().common_version() > store.version() {
+        raise_at.get_or_insert_with(|| Instant::now() + RAISE_DELAY);
+    } else {
+        *raise_at = None;
     }
-    if !node.local.is_leader() {
-        return Ok(());
+
+    // Another arrival of a member that is already listed serves to raise the cluster version.
+    let is_listed = store.view().members().get(node.local.id()).is_some();
+    if !is_listed || raise_at.is_some_and(|at| at <= Instant::now()) {
+        arrive(node).await?;
     }
+
+    if node.local.is_leader() {
+        remove_absent(node, journal).await?;
+    }
+    Ok(())
+}
+
+/// Catches up, and then adds this member to the list.
+async fn arrive(node: &Node) -> Result<(), ProposeError> {
+    node.replication.barrier.pass().await?;
+    node.membership.begin_awaited_lineage().await?;
+
+    let local = &node.local;
+    let record = MemberRecord {
+        peer_urls: Vec::new(),
+        ..bootstrap::own_record(&local.settings, local.id())
+    };
+    let lineage_id = bootstrap::new_lineage_id(&local.environment);
+    change(node, Change::Arrive(record), lineage_id).await
+}
+
+/// Deletes the heartbeats that have stopped, and removes the members that have no heartbeat from the list.
+async fn remove_absent(node: &Node, journal: &Journal) -> Result<(), ProposeError> {
     // Read the members before the peers. The driver publishes a new peer before its arrival is applied, so in this
     // order a new member can't look absent.
-    let members = store.view().members().clone();
+    let members = node.view().members().clone();
     let peers = journal.state.borrow().peers.clone();
+
     for (id, _) in peers.iter().filter(|(_, peer)| peer.is_gone) {
         // If this fails, the next round tries again.
         let _ = with_timeout(journal.call_timeout(), journal.database.forget(*id)).await;
     }
-    let absent: Vec<u64> = members
-        .voters()
-        .filter(|id| *id != own && !peers.contains_key(id))
-        .collect();
+
     let mut departures = Vec::new();
-    for id in absent {
+    for id in members.voters() {
+        if id == node.local.id() || peers.contains_key(&id) {
+            continue;
+        }
         info!(
             "{} no longer runs: removing it from the members",
             node.local.name_of(id)

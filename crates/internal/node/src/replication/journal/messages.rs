@@ -26,6 +26,7 @@ use tracing::warn;
 
 use super::Journal;
 use super::outage::with_timeout;
+use crate::grpc_status::internal;
 use crate::node::Node;
 use crate::replication::calls;
 
@@ -40,67 +41,67 @@ const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The calls of this member that wait for a response.
 #[derive(Default)]
-pub(super) struct Calls {
+pub(super) struct AwaitedReplies {
     next: AtomicU64,
     waiting: Mutex<BTreeMap<u64, oneshot::Sender<Bytes>>>,
 }
 
 /// Calls another member. Fails as soon as that member isn't active. Cancel safe.
 pub(super) async fn call(journal: &Journal, to: u64, request: Request) -> Result<Response, Status> {
-    let calls = &journal.calls;
     let mut state = journal.state.subscribe();
-    let replied = async {
-        let number = calls.next.fetch_add(1, Ordering::Relaxed);
-        let (caller, mut reply) = oneshot::channel();
-        calls.waiting.lock().insert(number, caller);
-        defer! { calls.waiting.lock().remove(&number); }
-        let payload = PeerCall {
-            sender: None,
-            request: Some(request),
-        }
-        .encode_to_vec()
-        .into();
-        let message = PeerMessage {
-            sender: journal.local.id(),
-            number,
-            is_response: false,
-            payload,
-        };
-        let mut retry_after = journal.local.settings.election_timeout / 2;
-        loop {
-            journal
-                .outbox
-                .send((to, message.clone()))
-                .await
-                .map_err(|_| EtcdError::Stopped)?;
-            match timeout(retry_after, &mut reply).await {
-                Ok(reply) => return reply.map_err(|_| EtcdError::Stopped),
-                Err(_) => retry_after += retry_after / 2,
-            }
-        }
-    };
     let inactive = async { drop(state.wait_for(|state| !state.is_active(to)).await) };
     let reply = tokio::select! {
         biased;
         () = inactive => return Err(Status::unavailable("this member doesn't keep up with the journal")),
-        reply = replied => reply?,
+        reply = send_until_replied(journal, to, request) => reply?,
     };
-    let PeerReply {
-        response,
-        code,
-        message,
-    } = PeerReply::decode(reply).map_err(|e| Status::internal(e.to_string()))?;
-    // A newer version may give a response that this one doesn't know.
-    response.ok_or_else(|| {
-        Status::new(
-            if code == 0 {
-                Code::Unknown
-            } else {
-                Code::from(code)
-            },
-            message,
-        )
-    })
+
+    let reply = PeerReply::decode(reply).map_err(internal)?;
+    match reply.response {
+        Some(response) => Ok(response),
+        // A newer version may give a response that this one doesn't know.
+        None if reply.code == 0 => Err(Status::new(Code::Unknown, reply.message)),
+        None => Err(Status::new(Code::from(reply.code), reply.message)),
+    }
+}
+
+/// Sends a request at growing intervals, and returns the encoded reply. Cancel safe.
+async fn send_until_replied(
+    journal: &Journal,
+    to: u64,
+    request: Request,
+) -> Result<Bytes, EtcdError> {
+    let calls = &journal.calls;
+    let number = calls.next.fetch_add(1, Ordering::Relaxed);
+    let (caller, mut reply) = oneshot::channel();
+    calls.waiting.lock().insert(number, caller);
+    defer! { calls.waiting.lock().remove(&number); }
+
+    let message = PeerMessage {
+        sender: journal.local.id(),
+        number,
+        is_response: false,
+        payload: encode_call(request),
+    };
+
+    let mut retry_after = journal.local.settings.election_timeout / 2;
+    loop {
+        if journal.outbox.send((to, message.clone())).await.is_err() {
+            return Err(EtcdError::Stopped);
+        }
+        match timeout(retry_after, &mut reply).await {
+            Ok(reply) => return reply.map_err(|_| EtcdError::Stopped),
+            Err(_) => retry_after += retry_after / 2,
+        }
+    }
+}
+
+fn encode_call(request: Request) -> Bytes {
+    let call = PeerCall {
+        sender: None,
+        request: Some(request),
+    };
+    call.encode_to_vec().into()
 }
 
 /// Sends this member's messages, and handles those that arrive. Never returns.
@@ -124,33 +125,28 @@ async fn send_and_receive(
 ) {
     let poll_interval = journal.local.settings.heartbeat_interval;
     let mut is_failing = false;
+
     loop {
         let awaits_replies = !journal.calls.waiting.lock().is_empty();
-        let mut next = tokio::select! {
+        let first = tokio::select! {
             biased;
             () = journal.database.new_messages().notified() => None,
             next = outbox.recv() => next,
             // Poll as well, since notifications are late behind a pooler.
             () = sleep(poll_interval), if awaits_replies => None,
         };
-        let mut outgoing = BTreeMap::<u64, Vec<u8>>::new();
-        while outgoing.values().all(|batch| batch.len() < MAX_BATCH_BYTES)
-            && let Some((receiver, message)) = next.take().or_else(|| outbox.try_recv().ok())
-        {
-            outgoing
-                .entry(receiver)
-                .or_default()
-                .extend(message.encode_length_delimited_to_vec());
-        }
+
+        let outgoing = take_batches(first, &mut outbox);
         let transfer = journal
             .database
             .send_and_receive(journal.local.id(), outgoing);
+
         match with_timeout(journal.call_timeout(), transfer).await {
             Ok(incoming) => {
                 is_failing = false;
-                incoming
-                    .into_iter()
-                    .for_each(|batch| deliver(batch, &journal.calls, &requests));
+                for batch in incoming {
+                    deliver(batch, &journal.calls, &requests);
+                }
             }
             Err(error) => {
                 if !std::mem::replace(&mut is_failing, true) {
@@ -162,7 +158,24 @@ async fn send_and_receive(
     }
 }
 
-fn deliver(mut batch: Bytes, calls: &Calls, requests: &mpsc::Sender<PeerMessage>) {
+/// Encodes `first` and the queued messages as one batch for each receiver, until any batch is full.
+fn take_batches(
+    mut first: Option<(u64, PeerMessage)>,
+    outbox: &mut mpsc::Receiver<(u64, PeerMessage)>,
+) -> BTreeMap<u64, Vec<u8>> {
+    let mut batches = BTreeMap::<u64, Vec<u8>>::new();
+    while let Some((receiver, message)) = first.take().or_else(|| outbox.try_recv().ok()) {
+        let batch = batches.entry(receiver).or_default();
+        batch.extend(message.encode_length_delimited_to_vec());
+        if batch.len() >= MAX_BATCH_BYTES {
+            break;
+        }
+    }
+    batches
+}
+
+/// Queues the requests of a received batch, and passes its responses to their callers.
+fn deliver(mut batch: Bytes, calls: &AwaitedReplies, requests: &mpsc::Sender<PeerMessage>) {
     while let Ok(message) = PeerMessage::decode_length_delimited(&mut batch) {
         if !message.is_response {
             // If the queue is full, the sender repeats its request.
@@ -176,40 +189,56 @@ fn deliver(mut batch: Bytes, calls: &Calls, requests: &mpsc::Sender<PeerMessage>
 
 /// Serves the requests of other members. A repeated request is ignored while the first is in progress.
 async fn serve(node: &Node, journal: &Journal, requests: mpsc::Receiver<PeerMessage>) {
-    let in_progress = &Mutex::new(BTreeSet::new());
-    let serve = |PeerMessage {
-                     sender,
-                     number,
-                     payload,
-                     ..
-                 }| async move {
-        if !in_progress.lock().insert((sender, number)) {
-            return;
-        }
-        let response = match PeerCall::decode(payload).ok().and_then(|call| call.request) {
-            request @ Some(Request::HashKv(_)) => Ok(calls::serve(node, request).boxed().await),
-            request => timeout(SERVE_TIMEOUT, calls::serve(node, request)).await,
-        };
-        in_progress.lock().remove(&(sender, number));
-        let reply = match response {
-            Ok(Ok(reply)) => reply,
-            Ok(Err(status)) => PeerReply {
-                response: None,
-                code: status.code().into(),
-                message: status.message().to_owned(),
-            },
-            Err(_) => return,
-        };
-        let reply = PeerMessage {
-            sender: journal.local.id(),
-            number,
-            is_response: true,
-            payload: reply.encode_to_vec().into(),
-        };
-        // The receiver is in the same task.
-        let _ = journal.outbox.send((sender, reply)).await;
-    };
+    let in_progress = Mutex::new(BTreeSet::new());
     ReceiverStream::new(requests)
-        .for_each_concurrent(MAX_REQUESTS, serve)
+        .for_each_concurrent(MAX_REQUESTS, |request| {
+            serve_one(node, journal, &in_progress, request)
+        })
         .await;
+}
+
+/// Serves a request, and queues its reply. `in_progress` has the sender and number of each request that is being
+/// served.
+async fn serve_one(
+    node: &Node,
+    journal: &Journal,
+    in_progress: &Mutex<BTreeSet<(u64, u64)>>,
+    message: PeerMessage,
+) {
+    let PeerMessage {
+        sender,
+        number,
+        payload,
+        ..
+    } = message;
+    if !in_progress.lock().insert((sender, number)) {
+        return;
+    }
+
+    let request = PeerCall::decode(payload).ok().and_then(|call| call.request);
+    let response = match request {
+        Some(Request::HashKv(_)) => Ok(calls::serve(node, request).boxed().await),
+        _ => timeout(SERVE_TIMEOUT, calls::serve(node, request)).await,
+    };
+    in_progress.lock().remove(&(sender, number));
+
+    let reply = match response {
+        Ok(Ok(reply)) => reply,
+        Ok(Err(status)) => PeerReply {
+            response: None,
+            code: status.code().into(),
+            message: status.message().to_owned(),
+        },
+        // The caller has given up by now.
+        Err(_) => return,
+    };
+
+    let reply = PeerMessage {
+        sender: journal.local.id(),
+        number,
+        is_response: true,
+        payload: reply.encode_to_vec().into(),
+    };
+    // This can't fail, since the receiver of the outbox is in the same task.
+    let _ = journal.outbox.send((sender, reply)).await;
 }

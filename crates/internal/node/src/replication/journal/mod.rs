@@ -28,7 +28,8 @@ use std::time::Duration;
 
 use prost::Message as _;
 use stentor_journal::{
-    Cursor, Database, DatabaseError, Disagreement, Peer, PeerMessage, Place, Snapshot,
+    Database, DatabaseError, Disagreement, JournalPlace, JournalSnapshot, Peer, PeerMessage,
+    RowCursor,
 };
 use stentor_mvcc::LogPosition;
 use stentor_proto::EtcdError;
@@ -36,7 +37,7 @@ use stentor_proto::peerpb::peer_call::Request;
 use stentor_proto::peerpb::peer_reply::Response;
 use stentor_proto::peerpb::{Clocks, FollowerProgress, ProgressResponse, Vitals};
 use stentor_proto::storagepb::JournalCursor;
-use stentor_state::Store;
+use stentor_state::StateStore;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tonic::Status;
@@ -44,12 +45,12 @@ use tonic::Status;
 pub use self::attach::{Attached, attach, create, restore};
 pub use self::disagreements::declare_foreign;
 pub(crate) use self::driver::join;
-use self::messages::Calls;
-use crate::backend::Backend;
+use self::messages::AwaitedReplies;
 use crate::effects::{Effect, Subscriber};
 use crate::error::ProposeError;
 use crate::integrity::Integrity;
-use crate::local::{LineageStatus, LocalState};
+use crate::local_state::{LineageStatus, LocalState};
+use crate::log_backend::Backend;
 use crate::storage::ReceivedStore;
 
 /// What the driver shares with the other tasks.
@@ -59,9 +60,9 @@ struct Journal {
     database: Arc<dyn Database>,
     /// Origin of the protocol's times.
     started: Instant,
-    commands: mpsc::Sender<Command>,
+    commands: mpsc::Sender<DriverCommand>,
     state: watch::Sender<ClusterState>,
-    calls: Calls,
+    calls: AwaitedReplies,
     /// Messages to send, each with the id of its receiver.
     outbox: mpsc::Sender<(u64, PeerMessage)>,
 }
@@ -70,7 +71,7 @@ struct Journal {
 #[derive(Default)]
 struct ClusterState {
     peers: BTreeMap<u64, Peer>,
-    snapshot: Option<Snapshot>,
+    snapshot: Option<JournalSnapshot>,
     needs_snapshot: bool,
     disagreements: Vec<Disagreement>,
     error: Option<DatabaseError>,
@@ -83,7 +84,7 @@ impl ClusterState {
 }
 
 /// A request to the driver.
-enum Command {
+enum DriverCommand {
     TransferLeadership(u64),
     DeclineLeadership,
     Install(Box<LoadedSnapshot>),
@@ -92,27 +93,49 @@ enum Command {
 /// A snapshot that is complete on disk.
 struct LoadedSnapshot {
     store: ReceivedStore,
-    cursor: Cursor,
+    content: SnapshotContent,
+}
+
+/// Where a loaded snapshot ends, and whether it continues the cache.
+struct SnapshotContent {
+    cursor: RowCursor,
     applied: LogPosition,
     /// True if it lacks changes that this member has applied.
     contradicts: bool,
 }
 
 /// Converts the cursor that a store has recorded. A store has none before the first row.
-fn cursor_of(record: Option<JournalCursor>) -> Cursor {
-    record.map_or_else(Cursor::default, |record| Cursor {
-        place: Place {
+fn cursor_of(record: Option<JournalCursor>) -> RowCursor {
+    let Some(record) = record else {
+        return RowCursor::default();
+    };
+
+    RowCursor {
+        place: JournalPlace {
             position: record.position,
             checksum: record.checksum,
         },
-        observable: Place {
+        observable: JournalPlace {
             position: record.observable_position,
             checksum: record.observable_checksum,
         },
         term: record.term,
         leader: record.leader,
         bytes: record.bytes,
-    })
+    }
+}
+
+/// Converts a cursor to the record that a store keeps.
+fn record_of(cursor: RowCursor) -> JournalCursor {
+    JournalCursor {
+        position: cursor.place.position,
+        checksum: cursor.place.checksum,
+        term: cursor.term,
+        leader: cursor.leader,
+        bytes: cursor.bytes,
+        observable_position: cursor.observable.position,
+        observable_checksum: cursor.observable.checksum,
+    }
 }
 
 /// Decodes the progress and clocks in a peer's heartbeat. They are empty until it has sent any.
@@ -120,8 +143,25 @@ fn vitals_of(peer: &Peer) -> Vitals {
     Vitals::decode(peer.payload.clone()).unwrap_or_default()
 }
 
+/// Estimates how much of the log a peer has, when this member knows the entries up to `committed`.
+fn progress_of(id: u64, peer: &Peer, committed: u64) -> FollowerProgress {
+    let vitals = vitals_of(peer);
+    // An active peer has advanced since its heartbeat, so its lag is a better estimate than its applied index.
+    let matched = if peer.is_active {
+        committed.saturating_sub(vitals.lag_entries)
+    } else {
+        vitals.applied
+    };
+
+    FollowerProgress {
+        id,
+        matched,
+        recent: peer.is_active && !peer.declines_leadership,
+    }
+}
+
 impl Journal {
-    async fn send(&self, command: Command) -> Result<(), EtcdError> {
+    async fn send(&self, command: DriverCommand) -> Result<(), EtcdError> {
         self.commands
             .send(command)
             .await
@@ -133,10 +173,24 @@ impl Journal {
         outage::call_timeout(self.local.settings.election_timeout)
     }
 
+    /// Returns the clocks in the heartbeat of an active peer, and bounds on the time at which it read them.
+    fn clocks_in_heartbeat(&self, member: u64) -> Option<(Clocks, Range<Instant>)> {
+        let peer = self.state.borrow().peers.get(&member)?.clone();
+        if !peer.is_active {
+            return None;
+        }
+
+        let clocks = vitals_of(&peer).clocks?;
+        let written = peer.written?;
+        let read_within = self.started + written.start..self.started + written.end;
+        Some((clocks, read_within))
+    }
+
     fn update_lineage_status(&self) {
         let view = self.local.view();
         // A member serves clients only once it is in the list of members.
         let has_begun = view.lineage().id != 0 && view.members().get(self.local.id()).is_some();
+
         self.local.lineage_status.send_if_modified(|status| {
             let now = LineageStatus {
                 has_begun,
@@ -149,7 +203,7 @@ impl Journal {
 }
 
 impl Subscriber for Journal {
-    fn notify(&self, effect: Effect<'_>, _: &Store) {
+    fn notify(&self, effect: Effect<'_>, _: &StateStore) {
         if matches!(
             effect,
             Effect::MembersChanged | Effect::LineageBegun | Effect::StoreReplaced
@@ -169,26 +223,15 @@ impl Backend for Journal {
         id == self.local.id() || self.state.borrow().is_active(id)
     }
 
-    async fn clocks(&self, of: u64) -> Option<(Clocks, Range<Instant>)> {
+    async fn clocks(&self, member: u64) -> Option<(Clocks, Range<Instant>)> {
         if self.local.clock.origin().is_some() {
             // Once the cluster time is known, use the clocks in the peer's heartbeat. That is less precise than a call,
             // but free.
-            let peer = self
-                .state
-                .borrow()
-                .peers
-                .get(&of)
-                .filter(|peer| peer.is_active)?
-                .clone();
-            let clocks = vitals_of(&peer).clocks?;
-            let written = peer.written?;
-            return Some((
-                clocks,
-                self.started + written.start..self.started + written.end,
-            ));
+            return self.clocks_in_heartbeat(member);
         }
+
         let begun = Instant::now();
-        let response = <dyn Backend>::members(self, of).await.ok()?;
+        let response = <dyn Backend>::members(self, member).await.ok()?;
         Some((response.clocks?, begun..Instant::now()))
     }
 
@@ -206,25 +249,13 @@ impl Backend for Journal {
 
     async fn followers(&self) -> Result<ProgressResponse, EtcdError> {
         let committed = self.local.progress.committed();
-        let follower = |(id, peer): (&u64, &Peer)| {
-            let Vitals {
-                applied,
-                lag_entries,
-                ..
-            } = vitals_of(peer);
-            // An active peer has advanced since its heartbeat, so its lag is a better estimate than its applied index.
-            let matched = if peer.is_active {
-                committed.saturating_sub(lag_entries)
-            } else {
-                applied
-            };
-            FollowerProgress {
-                id: *id,
-                matched,
-                recent: peer.is_active && !peer.declines_leadership,
-            }
-        };
-        let followers = self.state.borrow().peers.iter().map(follower).collect();
+        let followers = self
+            .state
+            .borrow()
+            .peers
+            .iter()
+            .map(|(id, peer)| progress_of(*id, peer, committed))
+            .collect();
         Ok(ProgressResponse {
             committed,
             followers,
@@ -232,11 +263,11 @@ impl Backend for Journal {
     }
 
     async fn transfer_leadership(&self, to: u64) -> Result<(), EtcdError> {
-        self.send(Command::TransferLeadership(to)).await
+        self.send(DriverCommand::TransferLeadership(to)).await
     }
 
     async fn decline_leadership(&self) -> Result<(), EtcdError> {
-        self.send(Command::DeclineLeadership).await
+        self.send(DriverCommand::DeclineLeadership).await
     }
 
     fn outage(&self) -> Option<String> {

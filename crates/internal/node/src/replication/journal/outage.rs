@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use stentor_journal::{Call, DatabaseError, ErrorKind};
+use stentor_journal::{DatabaseCall, DatabaseError, DatabaseErrorKind};
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
@@ -17,28 +17,27 @@ pub(super) fn call_timeout(election_timeout: Duration) -> Duration {
 /// Abandons a call after `limit`.
 pub(super) async fn with_timeout<T>(
     limit: Duration,
-    call: Call<'_, T>,
+    call: DatabaseCall<'_, T>,
 ) -> Result<T, DatabaseError> {
-    let timed_out = |_| {
-        DatabaseError::new(
-            ErrorKind::Unreachable,
-            format!(
-                "no response within {limit:?}: it may be down or overloaded, or the call may wait for a synchronous \
-                 standby, or for a member that was cut off"
-            ),
-        )
-    };
-    timeout(limit, call).await.map_err(timed_out)?
+    if let Ok(result) = timeout(limit, call).await {
+        return result;
+    }
+
+    let cause = format!(
+        "no response within {limit:?}: it may be down or overloaded, or the call may wait for a synchronous \
+         standby, or for a member that was cut off"
+    );
+    Err(DatabaseError::new(DatabaseErrorKind::Unreachable, cause))
 }
 
 /// Logs the beginning, the changes and the end of a series of failed calls.
 #[derive(Default)]
-pub(super) struct Outage(Option<Failures>);
+pub(super) struct Outage(Option<FailedCalls>);
 
-struct Failures {
+struct FailedCalls {
     since: Instant,
-    logged: Instant,
-    kinds: Vec<ErrorKind>,
+    logged_at: Instant,
+    logged_kinds: Vec<DatabaseErrorKind>,
 }
 
 impl Outage {
@@ -46,24 +45,31 @@ impl Outage {
         self.0.is_some()
     }
 
+    /// Records a failed call. Each kind of error is logged at most once per [`LOG_INTERVAL`].
     pub(super) fn failed(&mut self, error: &DatabaseError) {
         let now = Instant::now();
-        let failures = self.0.get_or_insert(Failures {
+        let failures = self.0.get_or_insert(FailedCalls {
             since: now,
-            logged: now,
-            kinds: Vec::new(),
+            logged_at: now,
+            logged_kinds: Vec::new(),
         });
-        if now >= failures.logged + LOG_INTERVAL {
-            failures.kinds.clear();
+
+        if now >= failures.logged_at + LOG_INTERVAL {
+            failures.logged_kinds.clear();
         }
-        if !failures.kinds.contains(&error.kind) {
-            failures.kinds.push(error.kind);
-            failures.logged = now;
-            if matches!(error.kind, ErrorKind::Missing | ErrorKind::Incomplete) {
-                warn!(%error, "waiting for the journal: see `The journal is missing` in docs/guides/postgresql.md");
-            } else {
-                warn!(%error, "can't use the database: retrying until it works");
-            }
+        if failures.logged_kinds.contains(&error.kind) {
+            return;
+        }
+
+        failures.logged_kinds.push(error.kind);
+        failures.logged_at = now;
+        if matches!(
+            error.kind,
+            DatabaseErrorKind::Missing | DatabaseErrorKind::Incomplete
+        ) {
+            warn!(%error, "waiting for the journal: see `The journal is missing` in docs/guides/postgresql.md");
+        } else {
+            warn!(%error, "can't use the database: retrying until it works");
         }
     }
 
@@ -72,6 +78,7 @@ impl Outage {
         let Some(failures) = self.0.take() else {
             return false;
         };
+
         info!(
             after_ms = failures.since.elapsed().as_millis() as u64,
             "the database works again"

@@ -4,14 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_stream::try_stream;
+use bytes::Bytes;
 use futures::stream::BoxStream;
 use prost::Message as _;
-use stentor_journal::{Cursor, Database, DatabaseError, Place, Snapshot, Summary};
+use stentor_journal::{
+    Database, DatabaseError, JournalPlace, JournalSnapshot, JournalSnapshotSummary, RowCursor,
+};
+use stentor_mvcc::Hashed;
 use stentor_mvcc::engine::Engine;
 use stentor_mvcc::snapshot::SnapshotReader;
-use stentor_mvcc::{Hashed, LogPosition};
 use stentor_state::snapshot::RestoreOptions;
-use stentor_state::{Store, View, version};
+use stentor_state::{StateStore, StateView, version};
 use stentor_transport::metrics::GaugeGuard;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep};
@@ -19,12 +22,12 @@ use tonic::Status;
 use tracing::{info, warn};
 
 use super::outage::with_timeout;
-use super::{Command, Journal, LoadedSnapshot, cursor_of};
-use crate::cluster::BEFORE_FIRST;
+use super::{DriverCommand, Journal, LoadedSnapshot, SnapshotContent, cursor_of};
+use crate::bootstrap::BEFORE_FIRST;
 use crate::environment::{Environment, Stopping};
 use crate::error::{Halt, JournalError};
 use crate::integrity::Integrity;
-use crate::local::{LocalState, Part};
+use crate::local_state::{LocalState, WriteTarget};
 use crate::replication::snapshot::receive;
 use crate::storage::{Received, ReceivedStore};
 
@@ -46,9 +49,9 @@ const PAUSE_TIMEOUTS: u32 = 10;
 /// Maximum number of times that failures double the pause before the next attempt.
 const MAX_DOUBLINGS: u32 = 5;
 
-pub(super) fn summary_of(snapshot: Option<&Snapshot>) -> Summary {
+pub(super) fn summary_of(snapshot: Option<&JournalSnapshot>) -> JournalSnapshotSummary {
     snapshot
-        .and_then(|snapshot| Summary::decode(snapshot.summary.clone()).ok())
+        .and_then(|snapshot| JournalSnapshotSummary::decode(snapshot.summary.clone()).ok())
         .unwrap_or_default()
 }
 
@@ -62,20 +65,22 @@ pub(super) async fn run_writer(journal: Arc<Journal>) {
     } = &*journal.local;
     let mut state = journal.state.subscribe();
     let mut failures = 0;
+
     // The sender lives as long as `journal`.
     while state.changed().await.is_ok() {
         let previous = state.borrow_and_update().snapshot.clone();
         if !journal.local.is_leader() || !is_due(&journal, summary_of(previous.as_ref())) {
             continue;
         }
+
         // The rows after the previous snapshot stay, for members that lag or are still loading it.
-        let obsolete = previous.map_or(0, |previous| previous.place.position);
-        match write(&journal).await {
+        let trim_through = previous.map_or(0, |previous| previous.place.position);
+        match write_snapshot(&journal).await {
             Ok(()) => {
                 failures = 0;
                 metrics.journal.snapshots.inc();
-                // Only after publishing, so that the database always has a snapshot and all rows after it.
-                if let Err(error) = trim(&*journal.database, obsolete).await {
+                // Trim only after publishing, so that the database always has a snapshot and all rows after it.
+                if let Err(error) = trim(&*journal.database, trim_through).await {
                     warn!(%error, "can't trim the journal: retrying after the next snapshot");
                 }
             }
@@ -84,29 +89,29 @@ pub(super) async fn run_writer(journal: Arc<Journal>) {
                 metrics.journal.failed_snapshots.inc();
                 warn!(%error, "can't write a snapshot: retrying later. Until then, the journal grows");
                 if journal.local.is_leader() {
-                    // The chunks may be what fills the database. If this fails, the next attempt removes them.
-                    let _ = start(&*journal.database, environment).await;
+                    // The uploaded chunks may be what fills the database. Starting an empty draft deletes
+                    // them. If that fails too, the next attempt does.
+                    let _ = start_draft(&*journal.database, environment).await;
                 }
             }
         }
-        sleep(settings.election_timeout * (PAUSE_TIMEOUTS << failures.saturating_sub(1))).await;
+
+        let pause_timeouts = PAUSE_TIMEOUTS << failures.saturating_sub(1);
+        sleep(settings.election_timeout * pause_timeouts).await;
     }
 }
 
 /// Returns whether a snapshot is due. The rows since the last one must be larger than the store with its tombstones,
 /// which keeps the cost per write constant.
-fn is_due(
-    Journal {
-        local, integrity, ..
-    }: &Journal,
-    last: Summary,
-) -> bool {
+fn is_due(journal: &Journal, last: JournalSnapshotSummary) -> bool {
+    let local = &journal.local;
     let view = local.view();
     let entries = view.applied().index.saturating_sub(last.index);
     let bytes = cursor_of(view.journal_cursor())
         .bytes
         .saturating_sub(last.bytes);
-    is_intact(integrity)
+
+    is_intact(&journal.integrity)
         && bytes > view.used_bytes() + view.kept_tombstone_bytes() as u64
         && (entries >= local.settings.snapshot_count || bytes >= SNAPSHOT_BYTES)
 }
@@ -116,35 +121,40 @@ fn is_intact(integrity: &Integrity) -> bool {
     !integrity.is_disputed() && integrity.check().is_ok()
 }
 
-async fn write(journal: &Journal) -> Result<(), JournalError> {
+/// Writes a snapshot of the current store to the database, and publishes it.
+async fn write_snapshot(journal: &Journal) -> Result<(), JournalError> {
     let Journal {
         local, integrity, ..
     } = journal;
     let database = &*journal.database;
-    let store = local.store.clone();
     let begun = Instant::now();
+
+    let store = local.store.clone();
     let opened = local
         .environment
         .workers
         .blocking(move || store.member_snapshot(env!("CARGO_PKG_VERSION")));
     let (view, reader) = opened.await.map_err(stopping)??;
-    let Cursor { place, bytes, .. } = cursor_of(view.journal_cursor());
-    let summary = Summary {
+    let RowCursor { place, bytes, .. } = cursor_of(view.journal_cursor());
+    let summary = JournalSnapshotSummary {
         index: view.applied().index,
         bytes,
         needs_bump: false,
         cluster_version: view.version(),
     };
     drop(view);
+
     let size = reader.remaining_bytes();
     let snapshot = upload(database, reader, place, summary, &local.environment).await?;
-    // Checked again, since a dispute may have begun during the upload, and reading the store may have found damage.
+
+    // Check again, since a dispute may have begun during the upload, and reading the store may have found damage.
     if !is_intact(integrity) {
         return Err(JournalError::Snapshot(
             "the data of this member is in doubt",
         ));
     }
     publish(database, snapshot).await?;
+
     let took_ms = begun.elapsed().as_millis() as u64;
     info!(
         position = place.position,
@@ -159,8 +169,12 @@ fn stopping(_: Stopping) -> JournalError {
     JournalError::Snapshot("the server is stopping")
 }
 
-/// Starts a draft, and removes the chunks of abandoned ones. Returns its id.
-async fn start(database: &dyn Database, environment: &Environment) -> Result<u64, DatabaseError> {
+/// Starts a *draft*, a snapshot that isn't published yet, and deletes the chunks of abandoned drafts. Returns
+/// its id.
+async fn start_draft(
+    database: &dyn Database,
+    environment: &Environment,
+) -> Result<u64, DatabaseError> {
     let id = (environment.random)();
     // From now on no earlier draft can be published, so it is safe to delete its chunks.
     with_timeout(SNAPSHOT_CALL_TIMEOUT, database.start_snapshot(id)).await?;
@@ -168,6 +182,7 @@ async fn start(database: &dyn Database, environment: &Environment) -> Result<u64
     Ok(id)
 }
 
+/// Repeats [`Database::trim`] until nothing is left to delete.
 async fn trim(database: &dyn Database, through: u64) -> Result<(), DatabaseError> {
     while with_timeout(SNAPSHOT_CALL_TIMEOUT, database.trim(through)).await? {}
     Ok(())
@@ -177,34 +192,47 @@ async fn trim(database: &dyn Database, through: u64) -> Result<(), DatabaseError
 pub(super) async fn upload(
     database: &dyn Database,
     mut reader: SnapshotReader,
-    place: Place,
-    summary: Summary,
+    place: JournalPlace,
+    summary: JournalSnapshotSummary,
     environment: &Environment,
-) -> Result<Snapshot, JournalError> {
-    let id = start(database, environment).await?;
+) -> Result<JournalSnapshot, JournalError> {
+    let id = start_draft(database, environment).await?;
     let chunk_bytes = reader
         .remaining_bytes()
         .div_ceil(MIN_CHUNKS)
         .min(MAX_CHUNK_BYTES) as usize;
-    let mut written = Vec::new();
+
+    let mut chunk_crcs = Vec::new();
     loop {
+        // The reader moves to a blocking thread and back for each chunk.
         let step = environment
             .workers
             .blocking(move || (reader.next_chunk(chunk_bytes), reader));
-        let (chunk, rest) = step.await.map_err(stopping)?;
+        let (chunk, returned_reader) = step.await.map_err(stopping)?;
         let Some(chunk) = chunk? else { break };
-        let number = written.len() as u32;
+
+        let number = chunk_crcs.len() as u32;
         let crc = crc32c::crc32c(&chunk);
-        with_timeout(
-            SNAPSHOT_CALL_TIMEOUT,
-            database.write_chunk(id, number, chunk),
-        )
-        .await?;
-        written.push(crc);
-        reader = rest;
+        let call = database.write_chunk(id, number, chunk);
+        with_timeout(SNAPSHOT_CALL_TIMEOUT, call).await?;
+        chunk_crcs.push(crc);
+        reader = returned_reader;
     }
-    // Once the rows are trimmed, the database has no other copy of this data.
-    for (number, crc) in (0..).zip(&written) {
+
+    // Verify the upload: once the rows are trimmed, the database has no other copy of this data.
+    read_back(database, id, &chunk_crcs).await?;
+
+    Ok(JournalSnapshot {
+        id,
+        place,
+        chunks: chunk_crcs.len() as u32,
+        summary: summary.encode_to_vec().into(),
+    })
+}
+
+/// Checks that the database returns the chunks of the draft `id` with these checksums.
+async fn read_back(database: &dyn Database, id: u64, crcs: &[u32]) -> Result<(), JournalError> {
+    for (number, crc) in (0..).zip(crcs) {
         match with_timeout(SNAPSHOT_CALL_TIMEOUT, database.read_chunk(id, number)).await? {
             Some(chunk) if crc32c::crc32c(&chunk) == *crc => {}
             Some(_) => {
@@ -215,19 +243,14 @@ pub(super) async fn upload(
             None => return Err(JournalError::Snapshot(SUPERSEDED)),
         }
     }
-    Ok(Snapshot {
-        id,
-        place,
-        chunks: written.len() as u32,
-        summary: summary.encode_to_vec().into(),
-    })
+    Ok(())
 }
 
 const SUPERSEDED: &str = "another one was started meanwhile, or the database has lost parts of it";
 
 pub(super) async fn publish(
     database: &dyn Database,
-    snapshot: Snapshot,
+    snapshot: JournalSnapshot,
 ) -> Result<(), JournalError> {
     let is_published =
         with_timeout(SNAPSHOT_CALL_TIMEOUT, database.publish_snapshot(snapshot)).await?;
@@ -246,6 +269,7 @@ pub(super) async fn run_loader(journal: Arc<Journal>, received: Arc<dyn Received
     let mut state = journal.state.subscribe();
     let mut failures = 0;
     let one_at_a_time = Arc::new(Semaphore::new(1));
+
     loop {
         let needed = state
             .wait_for(|state| state.needs_snapshot && state.snapshot.is_some())
@@ -253,13 +277,17 @@ pub(super) async fn run_loader(journal: Arc<Journal>, received: Arc<dyn Received
         let Some(snapshot) = needed.ok().and_then(|state| state.snapshot.clone()) else {
             return;
         };
-        // Checked first, since the records of a newer version would make every attempt fail.
-        if let Err(error) = version::check(
-            summary_of(Some(&snapshot)).cluster_version,
-            settings.supported_version,
-        ) {
-            return journal.local.health.fail(Part::Store, &Halt::Store(error));
+
+        // Check the version first, since the records of a newer version would make every attempt fail.
+        let cluster_version = summary_of(Some(&snapshot)).cluster_version;
+        if let Err(error) = version::check(cluster_version, settings.supported_version) {
+            journal
+                .local
+                .health
+                .fail(WriteTarget::Store, &Halt::Store(error));
+            return;
         }
+
         let Ok(permit) = one_at_a_time.clone().acquire_owned().await else {
             return;
         };
@@ -269,16 +297,12 @@ pub(super) async fn run_loader(journal: Arc<Journal>, received: Arc<dyn Received
             chunks = snapshot.chunks,
             "loading a snapshot from the database"
         );
+
         match load(&journal.local, &*journal.database, &snapshot, &*received).await {
-            Ok((engine, cursor, applied, contradicts)) => {
+            Ok((engine, content)) => {
                 let (done, is_done) = oneshot::channel();
                 let store = ReceivedStore::new(engine, received.clone(), permit, done);
-                let install = Command::Install(Box::new(LoadedSnapshot {
-                    store,
-                    cursor,
-                    applied,
-                    contradicts,
-                }));
+                let install = DriverCommand::Install(Box::new(LoadedSnapshot { store, content }));
                 if journal.send(install).await.is_err() || is_done.await.is_err() {
                     // The member is stopping.
                     return;
@@ -302,27 +326,20 @@ const MISSING_CHUNK: &str = "a chunk is missing, probably because there is a new
 
 struct LoadError(String);
 
-fn failed(error: impl ToString) -> LoadError {
+fn load_error(error: impl ToString) -> LoadError {
     LoadError(error.to_string())
 }
 
-/// Fills a new engine from a snapshot. Returns it with its cursor, its last entry, and whether it
-/// [`contradicts`] the cache.
+/// Fills a new engine from a snapshot, and compares it with the cache.
 async fn load(
     local: &LocalState,
     database: &dyn Database,
-    snapshot: &Snapshot,
+    snapshot: &JournalSnapshot,
     received: &dyn Received,
-) -> Result<(Arc<dyn Engine>, Cursor, LogPosition, bool), LoadError> {
-    let engine = received.begin().map_err(failed)?;
-    stentor_state::set_identity(&*engine, &local.identity).map_err(failed)?;
-    let chunks: BoxStream<'_, Result<_, Status>> = Box::pin(try_stream! {
-        for number in 0..snapshot.chunks {
-            let chunk = with_timeout(SNAPSHOT_CALL_TIMEOUT, database.read_chunk(snapshot.id, number)).await;
-            let chunk = chunk.map_err(|error| Status::unavailable(error.to_string()))?;
-            yield chunk.ok_or_else(|| Status::not_found(MISSING_CHUNK))?;
-        }
-    });
+) -> Result<(Arc<dyn Engine>, SnapshotContent), LoadError> {
+    let engine = received.begin().map_err(load_error)?;
+    stentor_state::set_identity(&*engine, &local.identity).map_err(load_error)?;
+
     // A snapshot at position 0 is a restored backup of another cluster.
     let is_backup = snapshot.place.position == 0;
     let options = RestoreOptions {
@@ -330,32 +347,56 @@ async fn load(
         applied: is_backup.then_some(BEFORE_FIRST),
         ..Default::default()
     };
+    let chunks = read_chunks(database, snapshot);
     let restored = receive(chunks, engine.clone(), local.environment.workers, options).await;
-    let applied = restored.map_err(|status| failed(status.message()))?.applied;
-    let cursor = cursor_of(stentor_state::journal_cursor(&*engine).map_err(failed)?);
+    let applied = restored
+        .map_err(|status| load_error(status.message()))?
+        .applied;
+
+    let cursor = cursor_of(stentor_state::journal_cursor(&*engine).map_err(load_error)?);
     if cursor.place != snapshot.place {
-        return Err(failed(
+        return Err(load_error(
             "it has another place in the journal than the database says",
         ));
     }
+
     if is_backup {
         let needs_bump = summary_of(Some(snapshot)).needs_bump;
         stentor_state::mark_restored(&*engine, local.identity.cluster_id, needs_bump)
-            .map_err(failed)?;
+            .map_err(load_error)?;
     }
-    let own = local.view();
-    let other = engine.clone();
+
+    let cache = local.view();
+    let loaded = engine.clone();
     let version = local.settings.supported_version;
-    let compared = local
-        .environment
-        .workers
-        .blocking(move || contradicts(other, version, &own));
-    let contradicts = compared
-        .await
-        .map_err(|error| failed(stopping(error)))?
-        .map_err(failed)?;
-    received.complete().map_err(failed)?;
-    Ok((engine, cursor, applied, contradicts))
+    let workers = local.environment.workers;
+    let comparing = workers.blocking(move || contradicts(loaded, version, &cache));
+    let contradicts = match comparing.await {
+        Ok(compared) => compared.map_err(load_error)?,
+        Err(error) => return Err(load_error(stopping(error))),
+    };
+
+    received.complete().map_err(load_error)?;
+    let content = SnapshotContent {
+        cursor,
+        applied,
+        contradicts,
+    };
+    Ok((engine, content))
+}
+
+/// Returns the chunks of a snapshot, each of which is read from the database when it is needed.
+fn read_chunks<'a>(
+    database: &'a dyn Database,
+    snapshot: &'a JournalSnapshot,
+) -> BoxStream<'a, Result<Bytes, Status>> {
+    Box::pin(try_stream! {
+        for number in 0..snapshot.chunks {
+            let chunk = with_timeout(SNAPSHOT_CALL_TIMEOUT, database.read_chunk(snapshot.id, number)).await;
+            let chunk = chunk.map_err(|error| Status::unavailable(error.to_string()))?;
+            yield chunk.ok_or_else(|| Status::not_found(MISSING_CHUNK))?;
+        }
+    })
 }
 
 /// Returns whether the keys of a snapshot differ from those of the cache, at the cache's revision. This is the only way
@@ -363,22 +404,25 @@ async fn load(
 fn contradicts(
     snapshot: Arc<dyn Engine>,
     supported_version: u32,
-    own: &View,
+    cache: &StateView,
 ) -> Result<bool, stentor_mvcc::Error> {
-    if own.applied().index == 0 {
+    if cache.applied().index == 0 {
         return Ok(false);
     }
-    let snapshot = Store::open_supporting(
-        snapshot,
-        stentor_mvcc::Options::default(),
-        supported_version,
-    )?
-    .view();
-    let at = own.revision();
+
+    let options = stentor_mvcc::Options::default();
+    let snapshot = StateStore::open_supporting(snapshot, options, supported_version)?.view();
+
+    let at = cache.revision();
     if snapshot.compacted().is_some_and(|compacted| compacted > at) {
-        // Watchers learn that their history is compacted.
+        // The revision can't be compared any more. That is safe, since watchers get a compaction error and
+        // start over.
         return Ok(false);
     }
-    Ok(snapshot.revision() < at
-        || snapshot.hash(Hashed::Pairs(Some(at)))?.hash != own.hash(Hashed::Pairs(Some(at)))?.hash)
+    if snapshot.revision() < at {
+        return Ok(true);
+    }
+
+    let pairs = Hashed::Pairs(Some(at));
+    Ok(snapshot.hash(pairs)?.hash != cache.hash(pairs)?.hash)
 }

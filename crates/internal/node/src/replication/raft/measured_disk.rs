@@ -3,20 +3,20 @@
 use std::io;
 use std::sync::Arc;
 
-use stentor_raft::log::{Disk, File};
+use stentor_raft::log::{LogDisk, LogDiskFile};
 use tokio::time::Instant;
 
-use crate::metrics::Metrics;
+use crate::metrics::NodeMetrics;
 
 /// Disk that counts writes in [`DiskMetrics`](crate::metrics::DiskMetrics).
 #[derive(Debug)]
 pub(crate) struct MeasuredDisk {
-    pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) metrics: Metrics,
+    pub(crate) disk: Arc<dyn LogDisk>,
+    pub(crate) metrics: NodeMetrics,
 }
 
 impl MeasuredDisk {
-    fn measured(&self, file: Arc<dyn File>) -> Arc<dyn File> {
+    fn measured(&self, file: Arc<dyn LogDiskFile>) -> Arc<dyn LogDiskFile> {
         Arc::new(MeasuredFile {
             file,
             metrics: self.metrics.clone(),
@@ -24,16 +24,16 @@ impl MeasuredDisk {
     }
 }
 
-impl Disk for MeasuredDisk {
+impl LogDisk for MeasuredDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         self.disk.list()
     }
 
-    fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
+    fn open(&self, name: &str) -> io::Result<Arc<dyn LogDiskFile>> {
         self.disk.open(name).map(|file| self.measured(file))
     }
 
-    fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
+    fn create(&self, name: &str) -> io::Result<Arc<dyn LogDiskFile>> {
         self.disk.create(name).map(|file| self.measured(file))
     }
 
@@ -49,19 +49,19 @@ impl Disk for MeasuredDisk {
         self.disk.sync()
     }
 
-    fn open_end_marker(&self) -> io::Result<Arc<dyn File>> {
+    fn open_end_marker(&self) -> io::Result<Arc<dyn LogDiskFile>> {
         self.disk.open_end_marker()
     }
 
-    fn create_end_marker(&self) -> io::Result<Arc<dyn File>> {
+    fn create_end_marker(&self) -> io::Result<Arc<dyn LogDiskFile>> {
         self.disk.create_end_marker()
     }
 }
 
 #[derive(Debug)]
 struct MeasuredFile {
-    file: Arc<dyn File>,
-    metrics: Metrics,
+    file: Arc<dyn LogDiskFile>,
+    metrics: NodeMetrics,
 }
 
 impl MeasuredFile {
@@ -74,7 +74,7 @@ impl MeasuredFile {
     }
 }
 
-impl File for MeasuredFile {
+impl LogDiskFile for MeasuredFile {
     fn bytes(&self) -> io::Result<u64> {
         self.file.bytes()
     }

@@ -17,6 +17,17 @@ mod measured_disk;
 mod peers;
 mod service;
 
+use stentor_raft::Membership;
+use stentor_state::Members;
+
 pub(crate) use self::driver::join;
 pub(crate) use self::measured_disk::MeasuredDisk;
 pub use self::service::peer_service;
+
+/// Returns the voters and learners that a store has recorded, in the form that the replica uses.
+fn membership_of(members: &Members) -> Membership {
+    Membership {
+        voters: members.voters().collect(),
+        learners: members.learners().collect(),
+    }
+}

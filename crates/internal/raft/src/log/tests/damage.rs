@@ -7,13 +7,14 @@ use stentor_harness::disk::FaultyDisk;
 use super::super::files::segment_name;
 use super::super::format::{FIRST_FRAME, SECTOR};
 use super::super::{
-    Disk as _, Durability, END_MARKER, Entry, Log, LogError, LogPosition, Options, SalvagedLog,
+    Durability, END_MARKER, Log, LogDisk as _, LogError, LogOptions, LogPosition, RaftLogEntry,
+    SalvagedLog,
 };
 use super::{ChangeGenerator, Content};
 
 /// Use small segments with few changes each. Preallocated zeros would waste time, because corrupting them has no
 /// effect.
-const OPTIONS: Options = Options {
+const OPTIONS: LogOptions = LogOptions {
     segment_bytes: 4 << 10,
     cached_bytes: 0,
     preallocation_bytes: 512,
@@ -43,11 +44,11 @@ fn log(seed: u64, last: Durability) -> (FaultyDisk, Content) {
     (disk, content)
 }
 
-fn entry(term: u64, index: u64) -> Entry {
-    Entry {
+fn entry(term: u64, index: u64) -> RaftLogEntry {
+    RaftLogEntry {
         position: LogPosition { term, index },
         data: vec![index as u8; 300].into(),
-        ..Entry::default()
+        ..RaftLogEntry::default()
     }
 }
 
@@ -58,7 +59,7 @@ fn append(log: &mut Log, term: u64) {
 }
 
 /// Creates a log of three segments that are all needed. Returns a copy from before each append too.
-fn three_segments(options: Options) -> (FaultyDisk, Log, Vec<FaultyDisk>) {
+fn three_segments(options: LogOptions) -> (FaultyDisk, Log, Vec<FaultyDisk>) {
     let disk = FaultyDisk::new();
     let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), options).unwrap();
     let mut copies = Vec::new();
@@ -169,7 +170,7 @@ fn cut_zeroed_and_deleted_files_are_detected_or_irrelevant() {
 
 #[test]
 fn frames_know_the_length_of_their_file() {
-    let (disk, log, _) = three_segments(Options {
+    let (disk, log, _) = three_segments(LogOptions {
         preallocation_bytes: 4 << 10,
         ..OPTIONS
     });
@@ -343,12 +344,14 @@ fn torn_appends_are_not_damage() {
     while log.current.number < 4 {
         append(&mut log, 1);
     }
+
     let before = disk.copy();
     let last = log.last();
     let from = log.end as usize;
     let name = segment_name(4);
     let entries = [1, 2, 3, 4, 5, 6].map(|nth| entry(1, last.index + nth));
     log.append(None, &entries, Durability::Synced).unwrap();
+
     let old = before.contents(&name).unwrap();
     let new = disk.contents(&name).unwrap();
     let to = log.end as usize;
@@ -362,6 +365,8 @@ fn torn_appends_are_not_damage() {
         );
         open(&torn).unwrap().last()
     };
+
+    // Any subset of the append's sectors reaches the disk.
     let all = (1 << (to.div_ceil(SECTOR) - from / SECTOR)) - 1;
     for subset in 0..=all {
         let found = last_with(&|at| {
@@ -369,12 +374,14 @@ fn torn_appends_are_not_damage() {
         });
         assert_eq!(found, if subset == all { log.last() } else { last });
     }
+
+    // The append stops at any byte.
     for cut in from..to {
         assert!([last, log.last()].contains(&last_with(&|at| at < cut)));
     }
 }
 
-fn salvaged(disk: &FaultyDisk, id: Option<u64>, after: LogPosition) -> Vec<Entry> {
+fn salvaged(disk: &FaultyDisk, id: Option<u64>, after: LogPosition) -> Vec<RaftLogEntry> {
     let salvaged = SalvagedLog::find(disk, id, after).unwrap();
     let mut entries = Vec::new();
     while after.index + (entries.len() as u64) < salvaged.last().index {

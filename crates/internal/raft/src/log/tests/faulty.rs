@@ -6,50 +6,50 @@ use std::sync::Arc;
 use stentor_harness::disk::FaultyDisk;
 use stentor_raft::log;
 
-use crate::log::{Disk, File};
+use crate::log::{LogDisk, LogDiskFile};
 
-impl Disk for FaultyDisk {
+impl LogDisk for FaultyDisk {
     fn list(&self) -> io::Result<Vec<String>> {
-        log::Disk::list(self)
+        log::LogDisk::list(self)
     }
 
-    fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        log::Disk::open(self, name).map(wrap)
+    fn open(&self, name: &str) -> io::Result<Arc<dyn LogDiskFile>> {
+        log::LogDisk::open(self, name).map(wrap)
     }
 
-    fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        log::Disk::create(self, name).map(wrap)
+    fn create(&self, name: &str) -> io::Result<Arc<dyn LogDiskFile>> {
+        log::LogDisk::create(self, name).map(wrap)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        log::Disk::rename(self, from, to)
+        log::LogDisk::rename(self, from, to)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        log::Disk::remove(self, name)
+        log::LogDisk::remove(self, name)
     }
 
     fn sync(&self) -> io::Result<()> {
-        log::Disk::sync(self)
+        log::LogDisk::sync(self)
     }
 
-    fn open_end_marker(&self) -> io::Result<Arc<dyn File>> {
-        log::Disk::open_end_marker(self).map(wrap)
+    fn open_end_marker(&self) -> io::Result<Arc<dyn LogDiskFile>> {
+        log::LogDisk::open_end_marker(self).map(wrap)
     }
 
-    fn create_end_marker(&self) -> io::Result<Arc<dyn File>> {
-        log::Disk::create_end_marker(self).map(wrap)
+    fn create_end_marker(&self) -> io::Result<Arc<dyn LogDiskFile>> {
+        log::LogDisk::create_end_marker(self).map(wrap)
     }
 }
 
 #[derive(Debug)]
-struct FaultyFile(Arc<dyn log::File>);
+struct FaultyFile(Arc<dyn log::LogDiskFile>);
 
-fn wrap(file: Arc<dyn log::File>) -> Arc<dyn File> {
+fn wrap(file: Arc<dyn log::LogDiskFile>) -> Arc<dyn LogDiskFile> {
     Arc::new(FaultyFile(file))
 }
 
-impl File for FaultyFile {
+impl LogDiskFile for FaultyFile {
     fn bytes(&self) -> io::Result<u64> {
         self.0.bytes()
     }

@@ -9,14 +9,16 @@ use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{Durability, Entry, EntryKind, HardState, Log, LogError, LogPosition, ReadError};
+use super::{
+    Durability, EntryKind, HardState, Log, LogError, LogPosition, RaftLogEntry, ReadError,
+};
 
 /// Expected content of a log.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Content {
     start: LogPosition,
     hard_state: HardState,
-    entries: Vec<Entry>,
+    entries: Vec<RaftLogEntry>,
 }
 
 impl Content {
@@ -85,7 +87,7 @@ impl Content {
 /// A change of the log.
 #[derive(Clone, Debug)]
 enum Change {
-    Append(Option<HardState>, Vec<Entry>),
+    Append(Option<HardState>, Vec<RaftLogEntry>),
     Purge(u64),
     Reset(LogPosition, HardState),
 }
@@ -141,10 +143,10 @@ impl ChangeGenerator {
         }
     }
 
-    fn entries(&mut self, first: u64) -> Vec<Entry> {
+    fn entries(&mut self, first: u64) -> Vec<RaftLogEntry> {
         let count = if self.one_in(3) { 1 + self.below(6) } else { 1 };
         let largest = if self.one_in(40) { 6_000 } else { 400 };
-        let mut entry = |index| Entry {
+        let mut entry = |index| RaftLogEntry {
             position: LogPosition {
                 term: self.term,
                 index,
@@ -180,18 +182,14 @@ impl ChangeGenerator {
                 index: content.last().index + 1,
             };
             let data = vec![1; if self.one_in(4) { 92 } else { 28 }].into();
-            return (
-                "append",
-                Change::Append(
-                    None,
-                    vec![Entry {
-                        position,
-                        data,
-                        ..Entry::default()
-                    }],
-                ),
-            );
+            let entry = RaftLogEntry {
+                position,
+                data,
+                ..RaftLogEntry::default()
+            };
+            return ("append", Change::Append(None, vec![entry]));
         }
+
         match self.below(100) {
             0..66 => ("append", self.append(content, false)),
             66..76 => ("overwrite", self.append(content, true)),
@@ -206,16 +204,11 @@ impl ChangeGenerator {
             _ => {
                 self.term += 1;
                 let index = content.start.index + self.below(2 * content.entries.len() as u64 + 2);
-                (
-                    "reset",
-                    Change::Reset(
-                        LogPosition {
-                            term: self.term,
-                            index,
-                        },
-                        self.hard_state(),
-                    ),
-                )
+                let start = LogPosition {
+                    term: self.term,
+                    index,
+                };
+                ("reset", Change::Reset(start, self.hard_state()))
             }
         }
     }

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use stentor_harness::disk::FaultyDisk;
 use stentor_harness::settings;
 
-use super::super::{Disk, Durability, Log, LogError, LogPosition, Options, SystemDisk, memory};
+use super::super::{
+    Durability, Log, LogDisk, LogError, LogOptions, LogPosition, SystemDisk, memory,
+};
 use super::{Change, ChangeGenerator, Content};
 
 /// Minimum number of cases that must reach every situation.
@@ -47,8 +49,8 @@ const REACHED: [&str; 26] = [
 
 struct Run {
     disk: Option<FaultyDisk>,
-    root: Arc<dyn Disk>,
-    options: Options,
+    root: Arc<dyn LogDisk>,
+    options: LogOptions,
     chance: ChangeGenerator,
     /// Possible contents after a crash, from the durable one to the current one. Never empty.
     states: Vec<Content>,
@@ -56,9 +58,9 @@ struct Run {
 }
 
 impl Run {
-    fn new(seed: u64, root: Arc<dyn Disk>, disk: Option<FaultyDisk>) -> Run {
+    fn new(seed: u64, root: Arc<dyn LogDisk>, disk: Option<FaultyDisk>) -> Run {
         let mut chance = ChangeGenerator::new(seed);
-        let options = Options {
+        let options = LogOptions {
             segment_bytes: [4 << 10, 8 << 10, 20 << 10][chance.below(3) as usize],
             cached_bytes: [0, 600, 5_000, 1 << 20][chance.below(4) as usize],
             preallocation_bytes: [0, 512, 4 << 10, 64 << 10][chance.below(4) as usize],
@@ -308,10 +310,12 @@ impl Run {
         } else {
             disk.fail_sync(after, io::ErrorKind::Other);
         }
+
         let (_, change) = self.chance.change(&self.now().clone());
         let durability = self.durability();
         let result = change.make(log, durability);
         let happened = disk.clear_faults() == 0;
+
         match result {
             Ok(()) => {
                 // Failing to free a segment doesn't fail the change.
@@ -457,6 +461,6 @@ fn memory_agrees_with_the_model() {
     let first = settings::seed(1);
     for seed in first..first + 20 {
         println!("seed {seed}");
-        Run::new(seed, Arc::new(memory::Disk::new()), None).all();
+        Run::new(seed, Arc::new(memory::MemoryLogDisk::new()), None).all();
     }
 }

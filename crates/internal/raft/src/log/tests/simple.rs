@@ -9,27 +9,27 @@ use rand::{Rng, SeedableRng};
 use stentor_harness::disk::FaultyDisk;
 
 use super::super::{
-    Disk as _, Durability, Entry, HardState, Log, LogError, LogPosition, Options, ReadError,
-    ReadOnlyLog, Unavailable,
+    Durability, HardState, Log, LogDisk as _, LogError, LogOptions, LogPosition, RaftLogEntry,
+    ReadError, ReadOnlyLog, Unavailable,
 };
 use super::Content;
 
-const SMALL: Options = Options {
+const SMALL: LogOptions = LogOptions {
     segment_bytes: 8 << 10,
     cached_bytes: 0,
     preallocation_bytes: 2 << 10,
     keeps_purged: false,
 };
 
-fn entry(term: u64, index: u64, bytes: usize) -> Entry {
-    Entry {
+fn entry(term: u64, index: u64, bytes: usize) -> RaftLogEntry {
+    RaftLogEntry {
         position: LogPosition { term, index },
         data: Bytes::from(vec![index as u8; bytes]),
-        ..Entry::default()
+        ..RaftLogEntry::default()
     }
 }
 
-fn created(options: Options) -> (FaultyDisk, Log) {
+fn created(options: LogOptions) -> (FaultyDisk, Log) {
     let disk = FaultyDisk::new();
     let log = Log::create(Arc::new(disk.clone()), LogPosition::default(), options).unwrap();
     (disk, log)
@@ -67,7 +67,7 @@ fn log_ids_are_unique_and_permanent() {
 
 #[test]
 fn a_single_append_takes_one_write_and_one_sync() {
-    let (disk, mut log) = created(Options::default());
+    let (disk, mut log) = created(LogOptions::default());
     for index in 1..=500 {
         let writes = disk.writes();
         let syncs = disk.syncs();
@@ -108,7 +108,7 @@ fn prepared_files_save_work_during_appends() {
 
 #[test]
 fn new_logs_are_small_and_recycle_purged_segments() {
-    assert!(created(Options::default()).1.bytes() < 1 << 20);
+    assert!(created(LogOptions::default()).1.bytes() < 1 << 20);
     let (disk, mut log) = created(SMALL);
     for index in 1..=1_000 {
         append(&mut log, 1, index, 100).unwrap();
@@ -139,11 +139,12 @@ fn purging_the_excess_keeps_the_newest_bytes() {
 
 #[test]
 fn purged_entries_can_be_read_if_their_files_are_kept() {
-    let keeping = Options {
+    let keeping = LogOptions {
         keeps_purged: true,
         ..SMALL
     };
     let (disk, mut log) = created(keeping);
+
     let entries: Vec<_> = (1..=300).map(|index| entry(1, index, 256)).collect();
     for entry in &entries {
         let hard_state = HardState {
@@ -158,6 +159,7 @@ fn purged_entries_can_be_read_if_their_files_are_kept() {
         )
         .unwrap();
     }
+
     log.purge(250).unwrap();
     drop(log);
     let mut log = Log::open(Arc::new(disk.clone()), keeping).unwrap().unwrap();
@@ -167,19 +169,18 @@ fn purged_entries_can_be_read_if_their_files_are_kept() {
         250,
         "files of purged entries don't count"
     );
+
     // The last entry was never committed, and the snapshot has another one in its place.
-    log.reset(
-        LogPosition {
-            term: 2,
-            index: 300,
-        },
-        HardState {
-            term: 2,
-            vote: 0,
-            commit: 300,
-        },
-    )
-    .unwrap();
+    let start = LogPosition {
+        term: 2,
+        index: 300,
+    };
+    let hard_state = HardState {
+        term: 2,
+        vote: 0,
+        commit: 300,
+    };
+    log.reset(start, hard_state).unwrap();
     let after = [entry(2, 301, 1), entry(2, 302, 1)];
     log.append(None, &after, Durability::Synced).unwrap();
     drop(log);
@@ -216,6 +217,7 @@ fn invalid_calls_change_nothing() {
     )
     .unwrap();
     log.purge(1).unwrap();
+
     for entries in [
         &[entry(1, 5, 1)][..],
         &[entry(1, 1, 1)],
@@ -235,10 +237,12 @@ fn invalid_calls_change_nothing() {
             "{refused:?}"
         );
     }
+
     assert!(matches!(
         log.purge(4),
         Err(LogError::Misplaced { index: 4, .. })
     ));
+
     let before = Content::of(&log).unwrap();
     drop(log);
     assert_eq!(Content::of(&reopened(&disk)).unwrap(), before);
@@ -302,12 +306,14 @@ fn full_disks_refuse_entries_but_allow_purging() {
 fn failed_logs_refuse_changes_until_reopened() {
     let (disk, mut log) = created(SMALL);
     append(&mut log, 1, 1, 10).unwrap();
+
     disk.fail_sync(0, io::ErrorKind::Other);
     let failed = append(&mut log, 1, 2, 10);
     assert!(
         matches!(failed, Err(LogError::Io { action: "sync", .. })),
         "{failed:?}"
     );
+
     for refused in [
         log.append(None, &[], Durability::Synced),
         log.sync(),
@@ -320,10 +326,12 @@ fn failed_logs_refuse_changes_until_reopened() {
         );
     }
     assert_eq!(log.entries(1, 2, 0).unwrap(), [entry(1, 1, 10)]);
+
     drop(log);
     let log = reopened(&disk);
     // The entry was written, and opening has made it durable.
     assert_eq!(log.last().index, 2);
+
     drop(log);
     let mut state = 1_u64;
     disk.crash(&mut || {

@@ -6,28 +6,28 @@ use super::*;
 fn with_an_empty_member() -> (Cluster, LogPosition) {
     let mut cluster = Cluster::with_leader(3);
     cluster.remove(&3);
-    let floor = cluster[1].replica.propose_floor(3).unwrap();
-    assert!(!cluster[1].replica.has_committed(floor));
+    let position = cluster[1].replica.propose_min_vote_position(3).unwrap();
+    assert!(!cluster[1].replica.has_committed(position));
     cluster.deliver_all();
-    assert!(cluster[1].replica.has_committed(floor));
+    assert!(cluster[1].replica.has_committed(position));
     cluster.insert(
         3,
-        Member::with(Options {
-            floor,
-            ..Options::new(3, LogPosition::default(), Membership::default())
+        Member::with(ReplicaOptions {
+            min_vote_position: position,
+            ..ReplicaOptions::new(3, LogPosition::default(), Membership::default())
         }),
     );
-    (cluster, floor)
+    (cluster, position)
 }
 
 #[test]
-fn a_member_votes_only_for_logs_that_reach_its_floor() {
-    let (mut cluster, floor) = with_an_empty_member();
-    assert_eq!(cluster[3].replica.log().hard_state().term, floor.term);
+fn a_member_votes_only_for_logs_that_reach_its_min_vote_position() {
+    let (mut cluster, position) = with_an_empty_member();
+    assert_eq!(cluster[3].replica.log().hard_state().term, position.term);
     let third = &mut cluster[3];
-    for (index, responses) in [(floor.index - 1, 0), (floor.index, 1)] {
-        let mut request = message(MessageType::MsgRequestVote, 2, 3, floor.term + 1, index);
-        request.0.log_term = floor.term;
+    for (index, responses) in [(position.index - 1, 0), (position.index, 1)] {
+        let mut request = message(MessageType::MsgRequestVote, 2, 3, position.term + 1, index);
+        request.0.log_term = position.term;
         third.step(request);
         third.advance();
         assert_eq!(third.outputs.sent.len(), responses);
@@ -94,13 +94,13 @@ fn a_member_without_the_required_log_does_not_campaign() {
 
 #[test]
 fn a_late_acknowledgement_does_not_prevent_the_repair() {
-    let (mut cluster, floor) = with_an_empty_member();
+    let (mut cluster, position) = with_an_empty_member();
     let late = message(
         MessageType::MsgAppendResponse,
         3,
         1,
-        floor.term,
-        floor.index - 1,
+        position.term,
+        position.index - 1,
     );
     cluster[1].step(late);
     (0..4).for_each(|_| cluster.deliver_heartbeat(1));
@@ -108,10 +108,10 @@ fn a_late_acknowledgement_does_not_prevent_the_repair() {
 }
 
 #[test]
-fn no_floor_is_committed_without_a_majority_of_the_others() {
+fn no_min_vote_position_is_committed_without_a_majority_of_the_others() {
     let mut cluster = Cluster::with_leader(3);
     cluster.retain(|id, _| *id == 1);
-    let floor = cluster[1].replica.propose_floor(3).unwrap();
+    let position = cluster[1].replica.propose_min_vote_position(3).unwrap();
     cluster.deliver_all();
-    assert!(!cluster[1].replica.has_committed(floor));
+    assert!(!cluster[1].replica.has_committed(position));
 }

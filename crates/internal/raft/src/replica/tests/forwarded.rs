@@ -62,7 +62,7 @@ fn leaders_accept_deferred_proposals_after_a_failed_transfer() {
     assert_eq!(proposed(&cluster), vec![Vec::<Bytes>::new(); 3]);
     assert_eq!(
         cluster[1].replica.propose(Bytes::new(), "own".into()),
-        Err(Refused::NoLeader)
+        Err(ProposalRefusal::NoLeader)
     );
     for _ in 0..10 {
         cluster.deliver_heartbeat(1);
@@ -75,10 +75,11 @@ fn leaders_accept_deferred_proposals_after_a_failed_transfer() {
 #[test]
 fn removed_leaders_forward_proposals() {
     let mut cluster = Cluster::with_leader(3);
-    cluster[1].propose_change(Change::Remove(1));
+    cluster[1].propose_change(MembershipChange::Remove(1));
     cluster[3].propose(1);
     let early = cluster[3].take_sent();
     cluster.deliver(early);
+
     // The third member receives nothing yet.
     let mut withheld = Vec::new();
     while cluster[1].role() == Role::Leader {
@@ -90,12 +91,14 @@ fn removed_leaders_forward_proposals() {
             cluster[id].apply();
         }
     }
+
     cluster[3].propose(1);
     let late = cluster[3].take_sent();
     assert!(
         late.iter()
             .any(|message| message.is_proposal() && message.to() == 1)
     );
+
     cluster.deliver(late);
     cluster.deliver(withheld);
     cluster.deliver_all();

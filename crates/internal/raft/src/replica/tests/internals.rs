@@ -29,7 +29,10 @@ fn a_member_that_may_not_campaign_votes_once_its_leader_is_silent() {
 #[test]
 fn a_follower_forgets_a_leader_that_was_removed() {
     let mut cluster = Cluster::with_leader(3);
-    cluster[2].replica.apply_change(Change::Remove(1)).unwrap();
+    cluster[2]
+        .replica
+        .apply_change(MembershipChange::Remove(1))
+        .unwrap();
     cluster[2].advance();
     assert_eq!(cluster[2].replica.status().leader, None);
 }
@@ -38,7 +41,7 @@ fn a_follower_forgets_a_leader_that_was_removed() {
 fn a_member_keeps_its_leader_when_it_adopts_a_store() {
     let mut cluster = Cluster::with_leader(3);
     let disk = cluster[2].outputs.disk.copy();
-    let without_store = Options::new(2, LogPosition::default(), Membership::default());
+    let without_store = ReplicaOptions::new(2, LogPosition::default(), Membership::default());
     cluster.insert(2, Member::of(open(&disk), disk, without_store));
     cluster.deliver_heartbeat(1);
 
@@ -55,7 +58,7 @@ fn a_member_keeps_its_leader_when_it_adopts_a_store() {
 
 #[test]
 fn a_forfeited_vote_is_not_cast_even_after_a_restart() {
-    let options = Options::new(2, START, Membership::of_voters(1..=3));
+    let options = ReplicaOptions::new(2, START, Membership::of_voters(1..=3));
     let mut member = Member::with(options.clone());
     member.replica.forfeit_vote(5);
     member.advance();

@@ -32,8 +32,8 @@ struct Member {
 #[derive(Default)]
 struct Recorder {
     disk: FaultyDisk,
-    committed: VecDeque<Committed>,
-    sent: Vec<Message>,
+    committed: VecDeque<CommittedEntry>,
+    sent: Vec<ReplicaMessage>,
     installed: Vec<LogPosition>,
     /// Read rounds and their indexes.
     reads: Vec<(u64, u64)>,
@@ -42,18 +42,18 @@ struct Recorder {
 }
 
 impl Outputs for Recorder {
-    fn send(&mut self, messages: Vec<Message>) {
+    fn send(&mut self, messages: Vec<ReplicaMessage>) {
         let saved = open(&self.disk.copy()).hard_state().term;
         // A pre-vote request contains the next term.
         let early = messages
             .iter()
-            .map(Message::term)
+            .map(ReplicaMessage::term)
             .filter(|term| *term > saved + 1 || (*term > saved && saved > 0));
         self.too_early = self.too_early.max(early.max());
         self.sent.extend(messages);
     }
 
-    fn commit(&mut self, entries: Vec<Committed>) {
+    fn commit(&mut self, entries: Vec<CommittedEntry>) {
         self.committed.extend(entries);
     }
 
@@ -70,13 +70,13 @@ impl Outputs for Recorder {
 }
 
 fn open(disk: &FaultyDisk) -> Log {
-    Log::open(Arc::new(disk.clone()), log::Options::default())
+    Log::open(Arc::new(disk.clone()), log::LogOptions::default())
         .unwrap()
         .unwrap()
 }
 
-fn message(msg_type: MessageType, from: u64, to: u64, term: u64, index: u64) -> Message {
-    Message(raft::eraftpb::Message {
+fn message(msg_type: MessageType, from: u64, to: u64, term: u64, index: u64) -> ReplicaMessage {
+    ReplicaMessage(raft::eraftpb::Message {
         msg_type,
         from,
         to,
@@ -88,21 +88,21 @@ fn message(msg_type: MessageType, from: u64, to: u64, term: u64, index: u64) -> 
 
 impl Member {
     fn new(id: u64, start: LogPosition, membership: Membership) -> Member {
-        Member::with(Options::new(id, start, membership))
+        Member::with(ReplicaOptions::new(id, start, membership))
     }
 
-    fn with(options: Options) -> Member {
+    fn with(options: ReplicaOptions) -> Member {
         let disk = FaultyDisk::new();
         let log = Log::create(
             Arc::new(disk.clone()),
             options.applied,
-            log::Options::default(),
+            log::LogOptions::default(),
         )
         .unwrap();
         Member::of(log, disk, options)
     }
 
-    fn of(log: Log, disk: FaultyDisk, options: Options) -> Member {
+    fn of(log: Log, disk: FaultyDisk, options: ReplicaOptions) -> Member {
         let id = options.id;
         let replica = Replica::new(log, options, Box::new(move || id)).unwrap();
         Member {
@@ -119,12 +119,12 @@ impl Member {
     }
 
     /// Advances the member and takes its messages.
-    fn take_sent(&mut self) -> Vec<Message> {
+    fn take_sent(&mut self) -> Vec<ReplicaMessage> {
         self.advance();
         std::mem::take(&mut self.outputs.sent)
     }
 
-    fn step(&mut self, message: Message) {
+    fn step(&mut self, message: ReplicaMessage) {
         self.replica.step(message, NOW).unwrap();
     }
 
@@ -132,7 +132,7 @@ impl Member {
         self.replica.status().role
     }
 
-    fn propose_change(&mut self, change: Change) {
+    fn propose_change(&mut self, change: MembershipChange) {
         self.replica
             .propose_change(Bytes::new(), change, Bytes::new())
             .unwrap();
@@ -208,7 +208,7 @@ impl Cluster {
     }
 
     /// Delivers messages, except to missing members.
-    fn deliver(&mut self, messages: Vec<Message>) {
+    fn deliver(&mut self, messages: Vec<ReplicaMessage>) {
         for message in messages {
             if let Some(member) = self.get_mut(&message.to()) {
                 member.step(message);
@@ -226,7 +226,7 @@ impl Cluster {
                 .iter()
                 .all(|message| message.from() == *id)
         }));
-        let sent: Vec<Message> = self
+        let sent: Vec<ReplicaMessage> = self
             .values_mut()
             .flat_map(|member| member.outputs.sent.drain(..))
             .collect();
@@ -297,7 +297,7 @@ fn removed_leaders_transfer_leadership() {
     let first = &mut cluster[1];
     // An earlier entry is not committed everywhere when the leader applies its own removal.
     first.propose(3);
-    first.propose_change(Change::Remove(1));
+    first.propose_change(MembershipChange::Remove(1));
     cluster.deliver_all();
     assert_ne!(cluster[1].role(), Role::Leader);
     let leads = |member: &&mut Member| member.role() == Role::Leader;
@@ -323,7 +323,7 @@ fn removed_leaders_transfer_leadership() {
 #[test]
 fn a_successor_may_apply_the_leaders_removal_later() {
     let mut cluster = Cluster::with_leader(3);
-    cluster[1].propose_change(Change::Remove(1));
+    cluster[1].propose_change(MembershipChange::Remove(1));
     for _ in 0..6 {
         cluster.values_mut().for_each(Member::advance);
         cluster[1].apply();
@@ -355,7 +355,7 @@ fn the_last_remaining_member_leads_after_a_crash() {
         let mut cluster = Cluster::of_voters(2);
         cluster.elect(leader);
         let before = cluster[left].replica.log().last();
-        cluster[leader].propose_change(Change::Remove(2));
+        cluster[leader].propose_change(MembershipChange::Remove(2));
         // Stop as soon as the remaining member has learned of the commit.
         while cluster[left].outputs.committed.is_empty() {
             cluster.deliver_sent();
@@ -367,7 +367,7 @@ fn the_last_remaining_member_leads_after_a_crash() {
         let mut member = Member::of(
             log,
             disk,
-            Options::new(left, before, Membership::of_voters(1..=2)),
+            ReplicaOptions::new(left, before, Membership::of_voters(1..=2)),
         );
         for _ in 0..60 {
             member.replica.tick();
@@ -390,7 +390,7 @@ fn unreadable_entries_stop_a_member_before_it_sends_anything() {
     let mut member = Member::of(
         log,
         disk.clone(),
-        Options::new(1, START, Membership::of_voters(1..=3)),
+        ReplicaOptions::new(1, START, Membership::of_voters(1..=3)),
     );
     assert!((0..1_000).all(|offset| disk.flip("0000000000000001.log", offset, 1)));
     let last = member.replica.log().last();
@@ -412,9 +412,9 @@ fn concurrent_membership_changes_are_serialized() {
     let mut cluster = Cluster::with_leader(3);
     for id in 1..=3 {
         for change in [
-            Change::AddLearner(id + 3),
-            Change::Remove(id + 3),
-            Change::AddLearner(id + 6),
+            MembershipChange::AddLearner(id + 3),
+            MembershipChange::Remove(id + 3),
+            MembershipChange::AddLearner(id + 6),
         ] {
             cluster[id].propose_change(change);
         }
@@ -435,10 +435,10 @@ fn concurrent_membership_changes_are_serialized() {
 
 #[test]
 fn refused_membership_changes_do_not_block_later_ones() {
-    let options = |id| Options {
+    let options = |id| ReplicaOptions {
         max_uncommitted_bytes: 10,
         max_message_bytes: 9,
-        ..Options::new(id, START, Membership::of_voters(1..=3))
+        ..ReplicaOptions::new(id, START, Membership::of_voters(1..=3))
     };
     let mut cluster = Cluster((1..=3).map(|id| (id, Member::with(options(id)))).collect());
     cluster.elect(1);
@@ -448,11 +448,13 @@ fn refused_membership_changes_do_not_block_later_ones() {
         .propose(Bytes::new(), "more than ten bytes".into())
         .unwrap();
     let add = |leader: &mut Member| {
-        leader
-            .replica
-            .propose_change(Bytes::new(), Change::AddLearner(4), "its record".into())
+        leader.replica.propose_change(
+            Bytes::new(),
+            MembershipChange::AddLearner(4),
+            "its record".into(),
+        )
     };
-    assert_eq!(add(leader), Err(Refused::Overloaded));
+    assert_eq!(add(leader), Err(ProposalRefusal::Overloaded));
     cluster.deliver_all();
     add(&mut cluster[1]).unwrap();
     cluster.deliver_all();
@@ -468,33 +470,37 @@ fn the_last_voter_can_be_elected_without_knowing_of_the_commit() {
     let mut cluster = Cluster::with_leader(2);
     cluster[2].propose(1);
     let forwarded = cluster[2].take_sent();
+
     let first = &mut cluster[1];
-    first.propose_change(Change::Remove(1));
+    first.propose_change(MembershipChange::Remove(1));
     assert_eq!(
         first.replica.propose(Bytes::new(), "late".into()),
-        Err(Refused::NoLeader)
+        Err(ProposalRefusal::NoLeader)
     );
-    forwarded
-        .into_iter()
-        .for_each(|message| first.step(message));
+    for message in forwarded {
+        first.step(message);
+    }
     let sent = first.take_sent();
     let removal = first.replica.log().last();
+
     // The second member has acknowledged the entry, and then nothing from the first arrives any more.
     cluster.deliver(sent);
     let responses = cluster[2].take_sent();
     let first = &mut cluster[1];
-    responses
-        .into_iter()
-        .for_each(|message| first.step(message));
+    for message in responses {
+        first.step(message);
+    }
     first.advance();
     first.apply();
     first.advance();
     first.outputs.sent.clear();
+
     assert_eq!(
         (first.replica.committed(), first.replica.log().last()),
         (removal.index, removal)
     );
     assert!(cluster[2].replica.committed() < removal.index);
+
     for _ in 0..30 {
         cluster.tick();
     }
@@ -547,9 +553,11 @@ fn sole_voters_persist_their_term_before_sending() {
 fn membership_changes_included_in_a_snapshot_are_ignored() {
     let mut cluster = Cluster::with_leader(3);
     // The third member has a committed but unapplied change when the snapshot arrives.
-    cluster[1].propose_change(Change::AddLearner(4));
+    cluster[1].propose_change(MembershipChange::AddLearner(4));
     for _ in 0..6 {
-        cluster.values_mut().for_each(Member::advance);
+        for member in cluster.values_mut() {
+            member.advance();
+        }
         cluster.deliver_sent();
     }
     let mut third = cluster.remove(&3).unwrap();
@@ -559,9 +567,11 @@ fn membership_changes_included_in_a_snapshot_are_ignored() {
         "{:?}",
         third.outputs.committed
     );
+
     cluster.deliver_all();
-    cluster[1].propose_change(Change::Remove(4));
+    cluster[1].propose_change(MembershipChange::Remove(4));
     cluster.deliver_all();
+
     let first = &mut cluster[1];
     let last = first.replica.log().last();
     let term = first.replica.status().term;
@@ -570,16 +580,11 @@ fn membership_changes_included_in_a_snapshot_are_ignored() {
     third.step(snapshot);
     third.apply();
     third.advance();
+
     assert_eq!(third.outputs.installed, [last]);
     assert_eq!(third.replica.membership(), &Membership::of_voters(1..=3));
-    let mut known: Vec<u64> = third
-        .replica
-        .node
-        .raft
-        .prs()
-        .iter()
-        .map(|(id, _)| *id)
-        .collect();
+    let progress = third.replica.node.raft.prs();
+    let mut known: Vec<u64> = progress.iter().map(|(id, _)| *id).collect();
     known.sort_unstable();
     assert_eq!(known, [1, 2, 3]);
 }
@@ -603,6 +608,7 @@ fn crashes_after_installing_a_snapshot_leave_a_usable_log() {
     let at = LogPosition { term: 2, index: 7 };
     let mut snapshot = message(MessageType::MsgSnapshot, 1, 3, 2, 0);
     snapshot.set_snapshot(at, &Membership::of_voters(1..=3));
+
     // A later entry is committed before the snapshot is installed.
     let mut append = message(MessageType::MsgAppend, 1, 3, 2, at.index);
     append.0.log_term = at.term;
@@ -615,6 +621,7 @@ fn crashes_after_installing_a_snapshot_leave_a_usable_log() {
         }]
         .into(),
     );
+
     member.step(snapshot);
     member.step(append);
     member.outputs.disk.fail_write(1, std::io::ErrorKind::Other);
@@ -622,6 +629,7 @@ fn crashes_after_installing_a_snapshot_leave_a_usable_log() {
         member.replica.advance_blocking(&mut member.outputs),
         Err(ReplicaError::Log(_))
     ));
+
     let disk = member.outputs.disk.clone();
     drop(member);
     disk.crash(&mut || 0);
@@ -630,11 +638,8 @@ fn crashes_after_installing_a_snapshot_leave_a_usable_log() {
         (log.start(), log.last(), log.hard_state().commit),
         (at, at, at.index)
     );
-    let options = Options::new(3, at, Membership::of_voters(1..=3));
-    assert_eq!(
-        Replica::new(log, options, Box::new(|| 0))
-            .unwrap()
-            .committed(),
-        at.index
-    );
+
+    let options = ReplicaOptions::new(3, at, Membership::of_voters(1..=3));
+    let replica = Replica::new(log, options, Box::new(|| 0)).unwrap();
+    assert_eq!(replica.committed(), at.index);
 }

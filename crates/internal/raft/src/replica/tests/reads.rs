@@ -3,7 +3,7 @@
 use super::*;
 
 /// Takes the messages of one type that a member has sent.
-fn take(cluster: &mut Cluster, id: u64, kind: MessageType) -> Vec<Message> {
+fn take(cluster: &mut Cluster, id: u64, kind: MessageType) -> Vec<ReplicaMessage> {
     cluster[id]
         .outputs
         .sent
@@ -26,7 +26,7 @@ fn read_heartbeat_receivers(cluster: &mut Cluster, id: u64) -> Vec<u64> {
     let mut receivers: Vec<u64> = heartbeats
         .iter()
         .filter(|m| !m.0.context.is_empty())
-        .map(Message::to)
+        .map(ReplicaMessage::to)
         .collect();
     receivers.sort_unstable();
     receivers

@@ -9,10 +9,10 @@ const WINDOW_BYTES: usize = 5 * ENTRY_BYTES;
 /// Returns a cluster whose third member is away, and that member.
 fn with_a_backlog() -> (Cluster, Member) {
     let mut cluster = Cluster::of_voters(3);
-    let options = Options {
+    let options = ReplicaOptions {
         max_message_bytes: ENTRY_BYTES as u64,
         max_inflight_bytes: WINDOW_BYTES as u64,
-        ..Options::new(1, START, Membership::of_voters(1..=3))
+        ..ReplicaOptions::new(1, START, Membership::of_voters(1..=3))
     };
     cluster.insert(1, Member::with(options));
     cluster.elect(1);
@@ -39,7 +39,7 @@ fn a_follower_that_has_lost_a_full_window_catches_up_one_window_at_a_time() {
         let mut largest = 0;
         for _ in 0..20 {
             let sent = cluster[1].take_sent();
-            largest = largest.max(sent.iter().map(Message::entry_bytes).sum());
+            largest = largest.max(sent.iter().map(ReplicaMessage::entry_bytes).sum());
             cluster.deliver(sent);
             cluster[3].advance();
             cluster.deliver_sent();
@@ -76,7 +76,7 @@ fn a_leader_commits_while_it_reads_entries_for_a_follower() {
     assert_eq!(leader.replica.committed(), leader.replica.last().index);
 
     leader.replica.finish_read(read.run()).unwrap();
-    assert!(leader.take_sent().iter().any(Message::has_entries));
+    assert!(leader.take_sent().iter().any(ReplicaMessage::has_entries));
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn heartbeats_that_overtake_a_probe_do_not_multiply_entries() {
         cluster.deliver(responses);
     }
     assert!(delayed.len() > 1);
-    assert!(!delayed.iter().any(Message::has_entries));
+    assert!(!delayed.iter().any(ReplicaMessage::has_entries));
 
     cluster.deliver(delayed);
     cluster.deliver_all();

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns an append of entries after [`START`], each given by its term and size.
-fn append(leader: u64, term: u64, entries: &[(u64, usize)], commit: u64) -> Message {
+fn append(leader: u64, term: u64, entries: &[(u64, usize)], commit: u64) -> ReplicaMessage {
     let mut append = message(MessageType::MsgAppend, leader, 2, term, START.index);
     append.0.log_term = START.term;
     append.0.commit = commit;
@@ -24,14 +24,14 @@ impl Member {
     }
 
     /// Processes a message without writing, and returns the kinds of the responses.
-    fn receive(&mut self, message: Message) -> Vec<MessageType> {
+    fn receive(&mut self, message: ReplicaMessage) -> Vec<MessageType> {
         self.step(message);
         self.replica.advance(&mut self.outputs).unwrap();
         kinds(std::mem::take(&mut self.outputs.sent))
     }
 }
 
-fn kinds(messages: Vec<Message>) -> Vec<MessageType> {
+fn kinds(messages: Vec<ReplicaMessage>) -> Vec<MessageType> {
     messages.iter().map(|message| message.0.msg_type).collect()
 }
 

@@ -4,25 +4,28 @@ use stentor_watch::engine::Authority;
 
 /// The source's decision about the watcher that is being created.
 ///
-/// Requests reach the watch service one by one, and it creates a watcher before it takes the next request. So it asks
-/// for the decision that was set just before.
+/// One value is enough: requests reach the watch service one by one, and the service creates each watcher before it
+/// takes the next request.
 #[derive(Debug, Default)]
-pub(super) struct Decision(Mutex<Option<EtcdError>>);
+pub(super) struct WatchPermission(Mutex<Option<EtcdError>>);
 
-impl Decision {
+impl WatchPermission {
     /// Sets the reason to refuse the next watcher; `None` permits it.
     pub(super) fn set(&self, refusal: Option<EtcdError>) {
         *self.0.lock() = refusal;
     }
 }
 
-impl Authority for Decision {
-    /// Never changes: the stream learns of later changes from its source.
+impl Authority for WatchPermission {
+    /// Never changes: the stream learns of changed permissions through its `RelaySource` instead.
     fn version(&self) -> u64 {
         0
     }
 
     fn check(&self, _: &KeyInterval) -> Result<(), EtcdError> {
-        self.0.lock().map_or(Ok(()), Err)
+        match *self.0.lock() {
+            Some(refusal) => Err(refusal),
+            None => Ok(()),
+        }
     }
 }

@@ -11,19 +11,21 @@ use tonic::Streaming;
 
 use crate::relay::Relay;
 
-/// A gap that the source is sending, on a stream of its own.
+/// The net changes (a *gap*) that the source is sending, on a stream of their own.
 pub(super) struct SourceGap {
     responses: Streaming<WatchResponse>,
     cluster_id: u64,
 }
 
 impl SourceGap {
-    /// Returns the gap with its first mark, or `None` if the source sends none, as etcd never does.
+    /// Requests the net changes, and returns the gap with its `Begin` marker. Returns `None` if the source sends no
+    /// gap; etcd never does.
     pub(super) async fn begin(
         relay: &Relay,
         create: WatchCreateRequest,
     ) -> Option<(SourceGap, SourceItem)> {
-        // Another member may accept the watcher without a gap. It would be silent if it weren't asked for progress.
+        // Also request progress. A member that still has the events accepts the watcher without a gap, and might
+        // otherwise send nothing.
         let requests = [
             RequestUnion::CreateRequest(create),
             RequestUnion::ProgressRequest(WatchProgressRequest {}),
@@ -31,12 +33,8 @@ impl SourceGap {
         let requests = requests.map(|request| WatchRequest {
             request_union: Some(request),
         });
-        let mut responses = relay
-            .source()
-            .client()
-            .raw_watch(requests.into())
-            .await
-            .ok()?;
+        let client = relay.source().client();
+        let mut responses = client.raw_watch(requests.into()).await.ok()?;
 
         let created = responses.message().await.ok()??;
         if created.canceled {
@@ -48,8 +46,10 @@ impl SourceGap {
             responses,
             cluster_id,
         };
-        let first = gap.next().await;
-        matches!(first, SourceItem::Gap(GapPart::Begin, ..)).then_some((gap, first))
+        match gap.next().await {
+            first @ SourceItem::Gap(GapPart::Begin, ..) => Some((gap, first)),
+            _ => None,
+        }
     }
 
     /// Returns the next part. A gap can't be resumed, so after an interruption the client has to start again.
@@ -59,9 +59,10 @@ impl SourceGap {
 
     async fn try_next(&mut self) -> Option<SourceItem> {
         let response = self.responses.message().await.ok()??;
-        let header = response
-            .header
-            .filter(|header| header.cluster_id == self.cluster_id)?;
+        let header = response.header?;
+        if header.cluster_id != self.cluster_id {
+            return None;
+        }
 
         match response.gap() {
             GapPart::None if response.compact_revision > 0 => {

@@ -17,21 +17,20 @@ use axum::body::Body;
 use axum::middleware::Next;
 use http::{Request, Response};
 use stentor_client::raw::{CONNECTION_WINDOW_BYTES, Purpose};
-use stentor_transport::ClientId;
-use stentor_watch::engine::{Authority, Source};
+use stentor_watch::engine::{Authority, RelaySource};
 
-use self::decision::Decision;
+use self::decision::WatchPermission;
 use self::requests::WatchRequests;
 use self::source::CallerSource;
-use super::Requests;
 use super::credentials::WatchCaller;
+use super::{RelayLayer, client_of};
 
 /// Maximum number of watches of clients that apply backpressure at the source. If they all stall, they hold half of their
 /// connection's window.
 pub(super) const MAX_WITH_BACKPRESSURE: usize =
     (CONNECTION_WINDOW_BYTES / 2 / Purpose::PacedWatch.stream_window_bytes()) as usize;
 
-impl Requests {
+impl RelayLayer {
     /// Serves a watch call.
     pub(super) async fn watch(&self, request: Request<Body>, next: Next) -> Response<Body> {
         let (mut parts, body) = request.into_parts();
@@ -40,23 +39,14 @@ impl Requests {
             parts.extensions.insert(user);
         }
 
-        let decision = Arc::<Decision>::default();
+        let decision = Arc::<WatchPermission>::default();
         let caller = Arc::new(WatchCaller::of(&parts.headers));
-        parts
-            .extensions
-            .insert::<Arc<dyn Authority>>(decision.clone());
-        let client = parts
-            .extensions
-            .get::<ClientId>()
-            .copied()
-            .unwrap_or_default();
-        parts
-            .extensions
-            .insert::<Arc<dyn Source>>(Arc::new(CallerSource::new(
-                self.clone(),
-                caller.clone(),
-                client,
-            )));
+        let source = CallerSource::new(self.clone(), caller.clone(), client_of(&parts.extensions));
+
+        let extensions = &mut parts.extensions;
+        extensions.insert::<Arc<dyn Authority>>(decision.clone());
+        extensions.insert::<Arc<dyn RelaySource>>(Arc::new(source));
+
         let requests = WatchRequests::pass_on(self.clone(), caller, decision, body);
         next.run(Request::from_parts(parts, requests)).await
     }

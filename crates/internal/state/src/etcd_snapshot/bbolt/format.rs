@@ -56,6 +56,7 @@ impl Meta {
         for number in [MAGIC, VERSION, self.page_size, 0] {
             bytes.extend(number.to_le_bytes());
         }
+
         let sequence = 0;
         for number in [
             self.root,
@@ -66,6 +67,7 @@ impl Meta {
         ] {
             bytes.extend(number.to_le_bytes());
         }
+
         bytes.extend(fnv1a(&bytes[PAGE_HEADER..]).to_le_bytes());
         bytes
     }
@@ -73,28 +75,33 @@ impl Meta {
     /// Decodes the beginning of a page.
     pub(crate) fn decode(page: &[u8; HEAD]) -> Result<Meta, Error> {
         let meta = &page[PAGE_HEADER..];
-        let small = |at| u32_at(meta, at).unwrap_or_default();
-        let large = |at| u64_at(meta, at).unwrap_or_default();
-        match small(0) {
-            MAGIC => {}
-            other if other.swap_bytes() == MAGIC => return Err(Error::ByteOrder),
-            _ => return Err(Error::NotADatabase),
+        let magic = u32_at(meta, 0).unwrap_or_default();
+        if magic.swap_bytes() == MAGIC {
+            return Err(Error::ByteOrder);
         }
-        if small(4) != VERSION {
-            return Err(Error::Version(small(4)));
+        if magic != MAGIC {
+            return Err(Error::NotADatabase);
         }
-        if fnv1a(&meta[..META_LEN - 8]) != large(META_LEN - 8) {
+
+        let version = u32_at(meta, 4).unwrap_or_default();
+        if version != VERSION {
+            return Err(Error::Version(version));
+        }
+
+        let (fields, checksum) = meta.split_at(META_LEN - 8);
+        if checksum != fnv1a(fields).to_le_bytes() {
             // This is reported only if the other page is invalid too.
             return Err(Error::Damaged(
                 "the checksums of both meta pages are wrong".to_owned(),
             ));
         }
+
         Ok(Meta {
-            page_size: small(8),
-            root: large(16),
-            free_list: large(32),
-            pages: large(40),
-            transaction: large(48),
+            page_size: u32_at(fields, 8).unwrap_or_default(),
+            root: u64_at(fields, 16).unwrap_or_default(),
+            free_list: u64_at(fields, 32).unwrap_or_default(),
+            pages: u64_at(fields, 40).unwrap_or_default(),
+            transaction: u64_at(fields, 48).unwrap_or_default(),
         })
     }
 }

@@ -4,14 +4,14 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 
 use bytes::Bytes;
-use stentor_mvcc::engine::Entry;
+use stentor_mvcc::engine::EngineEntry;
 
 use super::format::{
     BRANCH, BUCKET_HEADER, ELEMENT, HEAD, IS_BUCKET, LEAF, Meta, PAGE_HEADER, VERSION, u16_at,
     u32_at, u64_at,
 };
 
-/// Base-2 logarithms of the possible page sizes. A file has that of the machine that wrote it.
+/// Base-2 logarithms of the possible page sizes. A file has the page size of the machine that wrote it.
 const PAGE_SIZES: Range<u32> = 9..17;
 /// Maximum size in bytes of a page with its overflow. etcd's values are a few MiB at most.
 const MAX_PAGE: u64 = 1 << 30;
@@ -41,7 +41,7 @@ pub enum Error {
     Io(#[from] io::Error),
 }
 
-fn damaged(detail: impl Into<String>) -> Error {
+fn damage_error(detail: impl Into<String>) -> Error {
     Error::Damaged(detail.into())
 }
 
@@ -58,35 +58,23 @@ impl<F: Read + Seek> Database<F> {
     /// The file is not a database, or is truncated.
     pub(crate) fn open(mut file: F) -> Result<Database<F>, Error> {
         let length = file.seek(SeekFrom::End(0))?;
-        let first = read_meta(&mut file, 0)?;
-        // The size of the pages is only known from a valid meta page.
-        let sizes = match &first {
-            Ok(first) => vec![u64::from(first.page_size)],
-            Err(_) => PAGE_SIZES.map(|bits| 1 << bits).collect(),
-        };
-        let mut newest = first;
-        for page_size in sizes {
-            let Ok(second) = read_meta(&mut file, page_size)? else {
-                continue;
-            };
-            let is_newer = newest
-                .as_ref()
-                .ok()
-                .is_none_or(|newest| newest.transaction < second.transaction);
-            if is_newer && u64::from(second.page_size) == page_size {
-                newest = Ok(second);
-            }
-        }
-        let meta = newest?;
+        let meta = read_newest_meta(&mut file)?;
         if !meta.page_size.is_power_of_two() || !PAGE_SIZES.contains(&meta.page_size.ilog2()) {
-            return Err(damaged(format!("it has pages of {} bytes", meta.page_size)));
+            return Err(damage_error(format!(
+                "it has pages of {} bytes",
+                meta.page_size
+            )));
         }
+
         match meta.pages.checked_mul(meta.page_size.into()) {
             Some(expected) if expected <= length => Ok(Database { file, meta }),
-            Some(expected) => Err(damaged(format!(
+            Some(expected) => Err(damage_error(format!(
                 "it has {length} bytes instead of {expected}"
             ))),
-            None => Err(damaged(format!("it claims to have {} pages", meta.pages))),
+            None => Err(damage_error(format!(
+                "it claims to have {} pages",
+                meta.pages
+            ))),
         }
     }
 
@@ -97,7 +85,18 @@ impl<F: Read + Seek> Database<F> {
     pub(crate) fn bucket<'a>(
         &'a mut self,
         name: &str,
-    ) -> Result<Option<impl Iterator<Item = Result<Entry, Error>> + use<'a, F>>, Error> {
+    ) -> Result<Option<impl Iterator<Item = Result<EngineEntry, Error>> + use<'a, F>>, Error> {
+        let Some(value) = self.find_bucket(name)? else {
+            return Ok(None);
+        };
+
+        let mut elements = Elements::new(self.root_of(value)?);
+        let pairs = std::iter::from_fn(move || elements.next_pair(self).transpose());
+        Ok(Some(pairs))
+    }
+
+    /// Returns the value of a bucket in the tree of buckets. Reads and checks that whole tree.
+    fn find_bucket(&mut self, name: &str) -> Result<Option<Bytes>, Error> {
         let mut buckets = Elements::new(self.node(self.meta.root)?);
         let mut found = None;
         while let Some(element) = buckets.next(self)? {
@@ -105,60 +104,82 @@ impl<F: Read + Seek> Database<F> {
                 found = Some(element.value);
             }
         }
-        let Some(value) = found else { return Ok(None) };
-        let mut elements = Elements::new(self.root_of(value)?);
-        Ok(Some(std::iter::from_fn(move || {
-            let pair =
-                elements
-                    .next(self)
-                    .transpose()?
-                    .and_then(|element| match element.is_bucket {
-                        true => Err(damaged("a bucket contains another one")),
-                        false => Ok((element.key, element.value)),
-                    });
-            // Ends after an error.
-            Some(pair.inspect_err(|_| elements.path.clear()))
-        })))
+        Ok(found)
     }
 
     /// Returns the root node of a bucket, given its value in the tree of buckets.
-    fn root_of(&mut self, value: Bytes) -> Result<Node, Error> {
+    fn root_of(&mut self, value: Bytes) -> Result<TreePage, Error> {
         match u64_at(&value, 0) {
-            Some(0) if value.len() >= BUCKET_HEADER => Node::parse(value.slice(BUCKET_HEADER..), 0),
+            // Root page 0 marks a small bucket, whose only node is stored inline.
+            Some(0) if value.len() >= BUCKET_HEADER => {
+                TreePage::parse(value.slice(BUCKET_HEADER..), 0)
+            }
             Some(page) if value.len() >= BUCKET_HEADER => self.node(page),
-            _ => Err(damaged("a bucket has no root")),
+            _ => Err(damage_error("a bucket has no root")),
         }
     }
 
     /// Reads a page with its overflow.
-    fn node(&mut self, id: u64) -> Result<Node, Error> {
-        let size = u64::from(self.meta.page_size);
+    fn node(&mut self, id: u64) -> Result<TreePage, Error> {
         // The first two pages contain no nodes.
         if !(2..self.meta.pages).contains(&id) {
-            return Err(damaged(format!(
+            return Err(damage_error(format!(
                 "it refers to page {id} of {}",
                 self.meta.pages
             )));
         }
+
+        let size = u64::from(self.meta.page_size);
         self.file.seek(SeekFrom::Start(id * size))?;
         let mut bytes = vec![0; size as usize];
         self.file.read_exact(&mut bytes)?;
         if u64_at(&bytes, 0) != Some(id) {
-            return Err(damaged(format!("page {id} has the number of another one")));
+            return Err(damage_error(format!(
+                "page {id} has the number of another one"
+            )));
         }
+
         let overflow = u64::from(u32_at(&bytes, 12).unwrap_or_default());
         if overflow >= self.meta.pages - id || overflow * size >= MAX_PAGE {
-            return Err(damaged(format!("page {id} is too long")));
+            return Err(damage_error(format!("page {id} is too long")));
         }
         if overflow > 0 {
             bytes.resize((size * (overflow + 1)) as usize, 0);
             self.file.read_exact(&mut bytes[size as usize..])?;
         }
-        Node::parse(bytes.into(), id)
+
+        TreePage::parse(bytes.into(), id)
     }
 }
 
-/// Reads the meta page at this position. A truncated one counts as invalid.
+/// Returns the newer of the valid meta pages. If neither is valid, returns the error of the first.
+fn read_newest_meta<F: Read + Seek>(file: &mut F) -> Result<Meta, Error> {
+    let first = read_meta(file, 0)?;
+
+    // The second meta page starts at the page size. If the first is invalid, that size is unknown, so try all sizes.
+    let page_sizes = match &first {
+        Ok(first) => vec![u64::from(first.page_size)],
+        Err(_) => PAGE_SIZES.map(|bits| 1 << bits).collect(),
+    };
+
+    let mut newest = first;
+    for page_size in page_sizes {
+        let Ok(second) = read_meta(file, page_size)? else {
+            continue;
+        };
+        let is_newer = match &newest {
+            Ok(newest) => second.transaction > newest.transaction,
+            Err(_) => true,
+        };
+        if is_newer && u64::from(second.page_size) == page_size {
+            newest = Ok(second);
+        }
+    }
+    newest
+}
+
+/// Reads the meta page at an offset. The inner error means that the page is invalid or truncated, so the caller can try
+/// the other meta page.
 fn read_meta<F: Read + Seek>(file: &mut F, at: u64) -> io::Result<Result<Meta, Error>> {
     let mut page = [0; HEAD];
     file.seek(SeekFrom::Start(at))?;
@@ -173,18 +194,34 @@ fn read_meta<F: Read + Seek>(file: &mut F, at: u64) -> io::Result<Result<Meta, E
 #[derive(Default)]
 struct Elements {
     /// Nodes from the root to the current leaf, each with the number of its next element.
-    path: Vec<(Node, usize)>,
+    path: Vec<(TreePage, usize)>,
     /// Number of nodes read. Exceeds the number of pages only if a page has several parents.
     visited: u64,
     last_key: Option<Bytes>,
 }
 
 impl Elements {
-    fn new(root: Node) -> Elements {
+    fn new(root: TreePage) -> Elements {
         Elements {
             path: vec![(root, 0)],
             ..Elements::default()
         }
+    }
+
+    /// Returns the next pair of a bucket. An error ends the walk.
+    fn next_pair<F: Read + Seek>(
+        &mut self,
+        database: &mut Database<F>,
+    ) -> Result<Option<EngineEntry>, Error> {
+        let error = match self.next(database) {
+            Ok(None) => return Ok(None),
+            Ok(Some(element)) if element.is_bucket => damage_error("a bucket contains another one"),
+            Ok(Some(element)) => return Ok(Some((element.key, element.value))),
+            Err(error) => error,
+        };
+
+        self.path.clear();
+        Err(error)
     }
 
     fn next<F: Read + Seek>(
@@ -198,14 +235,13 @@ impl Elements {
             }
             let at = *position;
             *position += 1;
+
             if node.is_leaf {
                 let element = node.element(at)?;
-                if self
-                    .last_key
-                    .as_ref()
-                    .is_some_and(|last| *last >= element.key)
+                if let Some(last) = &self.last_key
+                    && *last >= element.key
                 {
-                    return Err(damaged(format!(
+                    return Err(damage_error(format!(
                         "the keys of page {} are out of order",
                         node.id
                     )));
@@ -213,10 +249,12 @@ impl Elements {
                 self.last_key = Some(element.key.clone());
                 return Ok(Some(element));
             }
+
+            // Descend into the next child. The limits keep a cycle in a damaged file from looping forever.
             let child = node.child(at)?;
             self.visited += 1;
             if self.visited > database.meta.pages || self.path.len() == MAX_DEPTH {
-                return Err(damaged(format!("page {child} has several parents")));
+                return Err(damage_error(format!("page {child} has several parents")));
             }
             self.path.push((database.node(child)?, 0));
         }
@@ -225,7 +263,7 @@ impl Elements {
 }
 
 /// A node of a tree.
-struct Node {
+struct TreePage {
     id: u64,
     bytes: Bytes,
     is_leaf: bool,
@@ -240,15 +278,16 @@ struct Element {
     value: Bytes,
 }
 
-impl Node {
-    fn parse(bytes: Bytes, id: u64) -> Result<Node, Error> {
+impl TreePage {
+    fn parse(bytes: Bytes, id: u64) -> Result<TreePage, Error> {
         let is_leaf = match u16_at(&bytes, 8) {
             Some(LEAF) => true,
             Some(BRANCH) => false,
-            _ => return Err(damaged(format!("page {id} is not part of a tree"))),
+            _ => return Err(damage_error(format!("page {id} is not part of a tree"))),
         };
+
         let count = u16_at(&bytes, 10).unwrap_or_default().into();
-        Ok(Node {
+        Ok(TreePage {
             id,
             bytes,
             is_leaf,
@@ -257,26 +296,39 @@ impl Node {
     }
 
     fn element(&self, index: usize) -> Result<Element, Error> {
+        self.parse_element(index)
+            .ok_or_else(|| self.cut_short(index))
+    }
+
+    /// Returns `None` if the element extends beyond the node.
+    fn parse_element(&self, index: usize) -> Option<Element> {
         let header = PAGE_HEADER + index * ELEMENT;
-        let read = || {
-            let [flags, position, key, value] =
-                [0, 4, 8, 12].map(|at| u32_at(&self.bytes, header + at));
-            let start = header.checked_add(position? as usize)?;
-            let middle = start.checked_add(key? as usize)?;
-            let end = middle.checked_add(value? as usize)?;
-            let is_valid = end <= self.bytes.len();
-            is_valid.then(|| Element {
-                is_bucket: flags.is_some_and(|flags| flags & IS_BUCKET != 0),
-                key: self.bytes.slice(start..middle),
-                value: self.bytes.slice(middle..end),
-            })
-        };
-        read().ok_or_else(|| damaged(format!("element {index} of page {} is cut short", self.id)))
+        let flags = u32_at(&self.bytes, header)?;
+        let position = u32_at(&self.bytes, header + 4)?;
+        let key_len = u32_at(&self.bytes, header + 8)?;
+        let value_len = u32_at(&self.bytes, header + 12)?;
+
+        let key_start = header.checked_add(position as usize)?;
+        let value_start = key_start.checked_add(key_len as usize)?;
+        let end = value_start.checked_add(value_len as usize)?;
+        if end > self.bytes.len() {
+            return None;
+        }
+
+        Some(Element {
+            is_bucket: flags & IS_BUCKET != 0,
+            key: self.bytes.slice(key_start..value_start),
+            value: self.bytes.slice(value_start..end),
+        })
     }
 
     /// Returns the page of a branch's child.
     fn child(&self, index: usize) -> Result<u64, Error> {
         let page = u64_at(&self.bytes, PAGE_HEADER + index * ELEMENT + 8);
-        page.ok_or_else(|| damaged(format!("element {index} of page {} is cut short", self.id)))
+        page.ok_or_else(|| self.cut_short(index))
+    }
+
+    fn cut_short(&self, index: usize) -> Error {
+        damage_error(format!("element {index} of page {} is cut short", self.id))
     }
 }

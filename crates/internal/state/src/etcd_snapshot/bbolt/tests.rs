@@ -7,7 +7,7 @@ use std::panic::catch_unwind;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::etcd_snapshot::bbolt::{Database, Error, Writer};
+use crate::etcd_snapshot::bbolt::{BboltWriter, Database, Error};
 
 type Bucket = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -24,7 +24,7 @@ fn random_bucket(rng: &mut StdRng) -> Bucket {
 }
 
 fn file_of(buckets: &BTreeMap<String, Bucket>) -> Vec<u8> {
-    let mut writer = Writer::new(Cursor::new(Vec::new())).unwrap();
+    let mut writer = BboltWriter::new(Cursor::new(Vec::new())).unwrap();
     // The order of the buckets doesn't matter.
     for (name, pairs) in buckets.iter().rev() {
         let mut bucket = writer.bucket(name).unwrap();
@@ -80,27 +80,24 @@ fn damaged_files_are_errors_or_read_as_something_else() {
         ("b".to_owned(), pairs(3, 5000)),
     ]);
     let file = file_of(&buckets);
-    let names = || buckets.keys().cloned();
+
     let mut refused = 0;
     let mut different = 0;
     let mut unused = 0;
-    let mut check = |changed: Vec<u8>, what: String| match catch_unwind(|| read(&changed, names()))
-    {
-        Ok(Err(error)) => {
-            assert!(!error.to_string().is_empty());
-            refused += 1;
-        }
-        Ok(Ok(found)) if found == buckets => unused += 1,
-        Ok(Ok(_)) => different += 1,
-        Err(_) => panic!("{what} causes a panic"),
-    };
-    for at in 0..file.len() {
+    // The headers are at the beginning of each page.
+    for at in (0..file.len()).filter(|at| at % 4096 < 300 || at % 32 == 0) {
         for change in [0x01, 0xff] {
-            // The headers are at the beginning of each page.
-            if at % 4096 < 300 || at % 32 == 0 {
-                let mut changed = file.clone();
-                changed[at] ^= change;
-                check(changed, format!("byte {at} ^ {change}"));
+            let mut changed = file.clone();
+            changed[at] ^= change;
+
+            match catch_unwind(|| read(&changed, buckets.keys().cloned())) {
+                Ok(Err(error)) => {
+                    assert!(!error.to_string().is_empty());
+                    refused += 1;
+                }
+                Ok(Ok(found)) if found == buckets => unused += 1,
+                Ok(Ok(_)) => different += 1,
+                Err(_) => panic!("byte {at} ^ {change} causes a panic"),
             }
         }
     }
@@ -108,8 +105,10 @@ fn damaged_files_are_errors_or_read_as_something_else() {
         refused > 500 && different > 500 && unused > 500,
         "{refused} {different} {unused}"
     );
+
     for len in (0..file.len()).step_by(511) {
-        assert!(read(&file[..len], names()).is_err(), "cut at {len}");
+        let result = read(&file[..len], buckets.keys().cloned());
+        assert!(result.is_err(), "cut at {len}");
     }
 }
 
@@ -151,7 +150,7 @@ fn the_newer_of_the_intact_meta_pages_is_used() {
 
 #[test]
 fn invalid_pairs_are_not_written() {
-    let mut writer = Writer::new(Cursor::new(Vec::new())).unwrap();
+    let mut writer = BboltWriter::new(Cursor::new(Vec::new())).unwrap();
     let mut bucket = writer.bucket("a").unwrap();
     bucket.put(b"b", b"").unwrap();
     assert!(bucket.put(b"b", b"").is_err() && bucket.put(b"a", b"").is_err());

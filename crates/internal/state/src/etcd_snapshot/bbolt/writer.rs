@@ -22,22 +22,22 @@ const MAX_VALUE: usize = (1 << 31) - 2;
 
 /// Creates a database file, bucket by bucket. Pages are written as soon as they are full, so memory use doesn't depend
 /// on the size of the file.
-pub(crate) struct Writer<F> {
+pub(crate) struct BboltWriter<F> {
     file: F,
     next_page: u64,
     /// Values of the finished buckets in the tree of buckets.
     buckets: BTreeMap<String, Vec<u8>>,
 }
 
-impl<F: Write + Seek> Writer<F> {
+impl<F: Write + Seek> BboltWriter<F> {
     /// Starts a database at the beginning of an empty file.
     ///
     /// # Errors
     /// Writing failed.
-    pub(crate) fn new(mut file: F) -> io::Result<Writer<F>> {
+    pub(crate) fn new(mut file: F) -> io::Result<BboltWriter<F>> {
         // The first pages are written at the end. Until then, the file is not a database.
         file.write_all(&[0; PAGE * FIRST_PAGE as usize])?;
-        Ok(Writer {
+        Ok(BboltWriter {
             file,
             next_page: FIRST_PAGE,
             buckets: BTreeMap::new(),
@@ -52,6 +52,7 @@ impl<F: Write + Seek> Writer<F> {
         if self.buckets.contains_key(name) {
             return Err(invalid("a bucket of this name exists"));
         }
+
         Ok(BucketWriter {
             name: name.to_owned(),
             tree: Tree::default(),
@@ -70,25 +71,30 @@ impl<F: Write + Seek> Writer<F> {
             tree.put(&mut self, IS_BUCKET, name.as_bytes(), &bucket)?;
         }
         let root = tree.finish(&mut self)?;
-        let meta = |transaction| Meta {
+
+        let mut meta = Meta {
             page_size: PAGE as u32,
             root,
             free_list: FREE_LIST_PAGE,
             pages: self.next_page,
-            transaction,
+            transaction: 1,
         };
+        self.overwrite(0, &meta.encode(0))?;
+        meta.transaction = 0;
+        self.overwrite(1, &meta.encode(1))?;
+
         let free_list = page_header(FREE_LIST_PAGE, FREE_LIST, 0, 0);
-        for (page, contents) in [
-            (0, meta(1).encode(0)),
-            (1, meta(0).encode(1)),
-            (2, free_list),
-        ] {
-            self.file.seek(SeekFrom::Start(page * PAGE as u64))?;
-            self.file.write_all(&contents)?;
-        }
+        self.overwrite(FREE_LIST_PAGE, &free_list)?;
+
         self.file.seek(SeekFrom::End(0))?;
         self.file.flush()?;
         Ok(self.file)
+    }
+
+    /// Fills in the beginning of a page that [`BboltWriter::new`] reserved.
+    fn overwrite(&mut self, page: u64, contents: &[u8]) -> io::Result<()> {
+        self.file.seek(SeekFrom::Start(page * PAGE as u64))?;
+        self.file.write_all(contents)
     }
 }
 
@@ -99,7 +105,7 @@ pub(crate) struct BucketWriter<'a, F> {
     tree: Tree,
     /// Empty at first, which is below all valid keys.
     last_key: Vec<u8>,
-    writer: &'a mut Writer<F>,
+    writer: &'a mut BboltWriter<F>,
 }
 
 impl<F: Write + Seek> BucketWriter<'_, F> {
@@ -114,6 +120,7 @@ impl<F: Write + Seek> BucketWriter<'_, F> {
         if *self.last_key >= *key {
             return Err(invalid("keys are not in ascending order"));
         }
+
         key.clone_into(&mut self.last_key);
         self.tree.put(self.writer, 0, key, value)
     }
@@ -124,7 +131,8 @@ impl<F: Write + Seek> BucketWriter<'_, F> {
     /// Writing failed.
     pub(crate) fn finish(self) -> io::Result<()> {
         let Tree { leaf, branches } = &self.tree;
-        // The value in the tree of buckets begins with the root page and a sequence number.
+        // The value in the tree of buckets begins with the root page and a sequence number. A small bucket has root
+        // page 0, and its only leaf follows inline.
         let bucket = if branches.is_empty() && leaf.len() <= MAX_INLINE {
             let header = page_header(0, LEAF, leaf.headers.len() as u16, 0);
             [
@@ -138,6 +146,7 @@ impl<F: Write + Seek> BucketWriter<'_, F> {
             let root = self.tree.finish(self.writer)?;
             [root.to_le_bytes(), [0; 8]].concat()
         };
+
         self.writer.buckets.insert(self.name, bucket);
         Ok(())
     }
@@ -150,54 +159,52 @@ fn invalid(why: &str) -> io::Error {
 /// Builds a tree from the leaves upwards. Only the rightmost node of each level is in memory.
 #[derive(Default)]
 struct Tree {
-    leaf: Node,
+    leaf: UnwrittenPage,
     /// Branches, from the parents of the leaves to the root.
-    branches: Vec<Node>,
+    branches: Vec<UnwrittenPage>,
 }
 
 impl Tree {
     fn put<F: Write + Seek>(
         &mut self,
-        writer: &mut Writer<F>,
+        writer: &mut BboltWriter<F>,
         flags: u32,
         key: &[u8],
         value: &[u8],
     ) -> io::Result<()> {
-        let key_len = key.len() as u32;
-        let value_len = value.len() as u32;
         if !self.leaf.headers.is_empty() && !self.leaf.has_room_for(key.len() + value.len()) {
             let page = self.leaf.write(writer, LEAF)?;
             self.add_child(writer, 0, page)?;
         }
-        self.leaf.push(
-            Header::Leaf {
-                flags,
-                key_len,
-                value_len,
-            },
-            key,
-            value,
-        );
+
+        let header = ElementHeader::Leaf {
+            flags,
+            key_len: key.len() as u32,
+            value_len: value.len() as u32,
+        };
+        self.leaf.push(header, key, value);
         Ok(())
     }
 
     /// Adds a written page to the branch at `level`, and writes that branch first if it is full.
     fn add_child<F: Write + Seek>(
         &mut self,
-        writer: &mut Writer<F>,
+        writer: &mut BboltWriter<F>,
         level: usize,
-        child: Written,
+        child: WrittenPage,
     ) -> io::Result<()> {
         if level == self.branches.len() {
-            self.branches.push(Node::default());
+            self.branches.push(UnwrittenPage::default());
         }
+
         let branch = &mut self.branches[level];
-        // With a single child per branch, no level would have fewer pages than the one below.
+        // Give each branch at least two children, even with long keys, or the tree would never narrow to a root.
         if branch.headers.len() >= 2 && !branch.has_room_for(child.first_key.len()) {
             let page = branch.write(writer, BRANCH)?;
             self.add_child(writer, level + 1, page)?;
         }
-        let header = Header::Branch {
+
+        let header = ElementHeader::Branch {
             key_len: child.first_key.len() as u32,
             child: child.page,
         };
@@ -206,8 +213,10 @@ impl Tree {
     }
 
     /// Writes the remaining nodes and returns the root page.
-    fn finish<F: Write + Seek>(mut self, writer: &mut Writer<F>) -> io::Result<u64> {
+    fn finish<F: Write + Seek>(mut self, writer: &mut BboltWriter<F>) -> io::Result<u64> {
         let mut last = self.leaf.write(writer, LEAF)?;
+
+        // Adding a child may add a level, so the number of levels is read anew each time.
         let mut level = 0;
         while level < self.branches.len() {
             self.add_child(writer, level, last)?;
@@ -220,15 +229,15 @@ impl Tree {
 
 /// A node that is being filled.
 #[derive(Default)]
-struct Node {
-    headers: Vec<Header>,
+struct UnwrittenPage {
+    headers: Vec<ElementHeader>,
     /// Keys and values.
     data: Vec<u8>,
     first_key: Vec<u8>,
 }
 
 /// Describes an element of a node. Lengths are in bytes and fit, because they were checked.
-enum Header {
+enum ElementHeader {
     Leaf {
         flags: u32,
         key_len: u32,
@@ -241,12 +250,12 @@ enum Header {
 }
 
 /// A written node, as its parent refers to it.
-struct Written {
+struct WrittenPage {
     page: u64,
     first_key: Vec<u8>,
 }
 
-impl Node {
+impl UnwrittenPage {
     /// Returns the size in bytes, including the header of the page.
     fn len(&self) -> usize {
         PAGE_HEADER + self.headers.len() * ELEMENT + self.data.len()
@@ -256,7 +265,7 @@ impl Node {
         self.len() + ELEMENT + bytes <= PAGE
     }
 
-    fn push(&mut self, header: Header, key: &[u8], value: &[u8]) {
+    fn push(&mut self, header: ElementHeader, key: &[u8], value: &[u8]) {
         if self.headers.is_empty() {
             self.first_key = key.to_vec();
         }
@@ -268,11 +277,12 @@ impl Node {
     fn encode_headers(&self) -> Vec<u8> {
         let count = self.headers.len();
         let mut headers = Vec::with_capacity(count * ELEMENT);
+
         // Distance from the current header to its key, which follows the headers and the earlier data.
         let mut position = (count * ELEMENT) as u32;
         for header in &self.headers {
             let data_len = match *header {
-                Header::Leaf {
+                ElementHeader::Leaf {
                     flags,
                     key_len,
                     value_len,
@@ -282,7 +292,7 @@ impl Node {
                     }
                     key_len + value_len
                 }
-                Header::Branch { key_len, child } => {
+                ElementHeader::Branch { key_len, child } => {
                     headers.extend(position.to_le_bytes());
                     headers.extend(key_len.to_le_bytes());
                     headers.extend(child.to_le_bytes());
@@ -295,25 +305,28 @@ impl Node {
     }
 
     /// Writes the node and empties it.
-    fn write<F: Write + Seek>(&mut self, writer: &mut Writer<F>, kind: u16) -> io::Result<Written> {
+    fn write<F: Write + Seek>(
+        &mut self,
+        writer: &mut BboltWriter<F>,
+        kind: u16,
+    ) -> io::Result<WrittenPage> {
         let pages = self.len().div_ceil(PAGE);
         let count = u16::try_from(self.headers.len())
             .map_err(|_| invalid("a page has too many elements"))?;
         let overflow = u32::try_from(pages - 1).map_err(|_| invalid("a page is too large"))?;
+
         let page = writer.next_page;
         let padding = &[0; PAGE][..pages * PAGE - self.len()];
-        for part in [
-            &page_header(page, kind, count, overflow),
-            &self.encode_headers(),
-            &self.data,
-            padding,
-        ] {
-            writer.file.write_all(part)?;
-        }
+        let file = &mut writer.file;
+        file.write_all(&page_header(page, kind, count, overflow))?;
+        file.write_all(&self.encode_headers())?;
+        file.write_all(&self.data)?;
+        file.write_all(padding)?;
         writer.next_page += pages as u64;
+
         self.headers.clear();
         self.data.clear();
-        Ok(Written {
+        Ok(WrittenPage {
             page,
             first_key: std::mem::take(&mut self.first_key),
         })

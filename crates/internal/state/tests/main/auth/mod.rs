@@ -15,8 +15,8 @@ use stentor_proto::etcdserverpb::{
     request_op,
 };
 use stentor_proto::storagepb::{AuthChange, LogEntry, Login, auth_change::Change, log_entry::Op};
-use stentor_state::auth::{Request, UserIdentity};
-use stentor_state::{Caller, Store};
+use stentor_state::auth::{AccessRequest, UserIdentity};
+use stentor_state::{Caller, StateStore};
 
 use crate::{open, read_all, restored};
 
@@ -71,7 +71,7 @@ fn enable() -> Change {
     Change::Enable(AuthEnableRequest {})
 }
 
-pub(crate) fn change(store: &Store, change: Change) -> Result<(), EtcdError> {
+pub(crate) fn change(store: &StateStore, change: Change) -> Result<(), EtcdError> {
     match store.execute(Op::Auth(AuthChange {
         change: Some(change),
     })) {
@@ -82,7 +82,7 @@ pub(crate) fn change(store: &Store, change: Change) -> Result<(), EtcdError> {
 }
 
 /// Creates a store with the users `root` and `alice`. `alice` has the role `app`.
-pub(crate) fn store_on(disk: &Disk) -> Store {
+pub(crate) fn store_on(disk: &Disk) -> StateStore {
     let store = open(disk);
     let changes = [
         add_user("root"),
@@ -98,14 +98,14 @@ pub(crate) fn store_on(disk: &Disk) -> Store {
     store
 }
 
-fn may_read(store: &Store, key: &str) -> Result<(), EtcdError> {
+fn may_read(store: &StateStore, key: &str) -> Result<(), EtcdError> {
     let range = RangeRequest {
         key: key.to_owned().into(),
         ..Default::default()
     };
     store
         .view()
-        .authorize(&Caller::named("alice"), &Request::Range(&range))
+        .authorize(&Caller::named("alice"), &AccessRequest::Range(&range))
 }
 
 #[test]
@@ -121,6 +121,7 @@ fn changes_follow_the_rules_of_etcd() {
         })
     };
     let read = || permission(Type::Read, "k", "");
+
     let steps = [
         (enable(), Err(EtcdError::RootUserNotExist)),
         (add_user(""), Err(EtcdError::UserEmpty)),
@@ -167,11 +168,13 @@ fn changes_follow_the_rules_of_etcd() {
         (delete_role("app"), Ok(())),
         (delete_role("app"), Err(EtcdError::RoleNotFound)),
     ];
+
     for (wanted, expected) in steps {
         let before = store.view().auth().revision();
         let description = format!("{wanted:?}");
         let is_enabling = matches!(wanted, Change::Enable(_));
         assert_eq!(change(&store, wanted), expected, "{description}");
+
         let has_changed =
             expected.is_ok() && !is_enabling && !description.starts_with("UserGrantRole");
         assert!(
@@ -179,6 +182,7 @@ fn changes_follow_the_rules_of_etcd() {
             "{description}"
         );
     }
+
     assert_eq!(
         store.view().revision().get(),
         1,
@@ -227,6 +231,7 @@ fn deleting_a_role_takes_it_from_its_users() {
 fn writes_are_checked_against_the_permissions_at_their_position_in_the_log() {
     let store = store_on(&Disk::new());
     change(&store, grant("app", permission(Type::Write, "k", ""))).unwrap();
+
     let put = |user: &str, by_member| LogEntry {
         user: user.to_owned(),
         by_member,
@@ -244,6 +249,7 @@ fn writes_are_checked_against_the_permissions_at_their_position_in_the_log() {
         op: Some(Op::Auth(revoke)),
         ..LogEntry::default()
     };
+
     let entries = [
         put("alice", false),
         revoke,
@@ -257,6 +263,7 @@ fn writes_are_checked_against_the_permissions_at_their_position_in_the_log() {
         index: store.view().applied().index + entries.len() as u64,
     };
     let outcomes = store.apply(&entries, last).unwrap();
+
     let refusals: Vec<_> = outcomes.into_iter().map(Result::err).collect();
     assert_eq!(
         refusals,
@@ -323,11 +330,13 @@ fn tokens_end_with_their_credentials_and_not_with_other_changes() {
         };
         change(&store, Change::Login(login))
     };
+
     let issued_at = store.view().auth().revision();
     change(&store, add_user("bob")).unwrap();
     change(&store, grant("app", permission(Type::Read, "a", ""))).unwrap();
     assert!(is_current(issued_at));
     assert_eq!(login(issued_at), Ok(()));
+
     let new_password = AuthUserChangePasswordRequest {
         name: "alice".to_owned(),
         hashed_password: "another hash".to_owned(),
@@ -336,6 +345,7 @@ fn tokens_end_with_their_credentials_and_not_with_other_changes() {
     change(&store, Change::UserChangePassword(new_password)).unwrap();
     assert!(!is_current(issued_at));
     assert_eq!(login(issued_at), Err(EtcdError::AuthOldRevision));
+
     let issued_at = store.view().auth().revision();
     assert!(is_current(issued_at));
     change(&store, Change::Disable(AuthDisableRequest {})).unwrap();
@@ -350,6 +360,7 @@ fn the_keys_of_a_lease_are_checked_once_for_each_permission() {
     for (start, end) in [("a", "b"), ("c", "d")] {
         change(&store, grant("app", permission(Type::Write, start, end))).unwrap();
     }
+
     store
         .execute(Op::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 }))
         .unwrap();
@@ -362,6 +373,7 @@ fn the_keys_of_a_lease_are_checked_once_for_each_permission() {
         store.execute(Op::Put(attached(format!("a{n}")))).unwrap();
         store.execute(Op::Put(attached(format!("c{n}")))).unwrap();
     }
+
     let put = |n| RequestOp {
         request: Some(request_op::Request::RequestPut(attached(format!("a{n}")))),
     };
@@ -372,13 +384,15 @@ fn the_keys_of_a_lease_are_checked_once_for_each_permission() {
     let check = || {
         store
             .view()
-            .authorize(&Caller::named("alice"), &Request::Txn(&txn))
+            .authorize(&Caller::named("alice"), &AccessRequest::Txn(&txn))
     };
+
     let (allowed, done) = work::measure(check);
     assert!(
         allowed.is_ok() && done < 200 * work::KEY,
         "{allowed:?} after {done} units"
     );
+
     store.execute(Op::Put(attached("b".to_owned()))).unwrap();
     assert_eq!(check(), Err(EtcdError::PermissionDenied));
 }

@@ -18,8 +18,8 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_proto::{EtcdError, KeyInterval};
-use stentor_state::auth::Request;
-use stentor_state::{ApplyResponse, Caller, Store};
+use stentor_state::auth::AccessRequest;
+use stentor_state::{ApplyResponse, Caller, StateStore};
 
 use super::{add_role, change, grant, grant_role, permission, store_on};
 
@@ -69,47 +69,47 @@ fn random_put(random: &mut StdRng) -> PutRequest {
 }
 
 fn random_txn(random: &mut StdRng, depth: u32) -> TxnRequest {
-    let ops = |random: &mut StdRng| {
-        let operation =
-            |random: &mut StdRng| match random.random_range(0..if depth == 0 { 3 } else { 4 }) {
-                0 => {
-                    let (key, range_end) = range(random);
-                    Operation::RequestRange(RangeRequest {
-                        key,
-                        range_end,
-                        ..Default::default()
-                    })
-                }
-                1 => Operation::RequestPut(random_put(random)),
-                2 => {
-                    let (key, range_end) = range(random);
-                    Operation::RequestDeleteRange(DeleteRangeRequest {
-                        key,
-                        range_end,
-                        prev_kv: random.random(),
-                    })
-                }
-                _ => Operation::RequestTxn(random_txn(random, depth - 1)),
-            };
-        let count = random.random_range(0..3);
-        (0..count)
-            .map(|_| RequestOp {
-                request: Some(operation(random)),
-            })
-            .collect()
-    };
-    let compare = random.random_bool(0.4).then(|| {
+    let mut txn = TxnRequest::default();
+    if random.random_bool(0.4) {
         let (key, range_end) = range(random);
-        Compare {
+        txn.compare.push(Compare {
             key,
             range_end,
             ..Default::default()
+        });
+    }
+
+    for branch in [&mut txn.success, &mut txn.failure] {
+        for _ in 0..random.random_range(0..3) {
+            let request = Some(random_operation(random, depth));
+            branch.push(RequestOp { request });
         }
-    });
-    TxnRequest {
-        compare: compare.into_iter().collect(),
-        success: ops(random),
-        failure: ops(random),
+    }
+    txn
+}
+
+/// Draws an operation of a transaction, with at most `depth` levels of nested transactions.
+fn random_operation(random: &mut StdRng, depth: u32) -> Operation {
+    let kinds = if depth == 0 { 3 } else { 4 };
+    match random.random_range(0..kinds) {
+        0 => {
+            let (key, range_end) = range(random);
+            Operation::RequestRange(RangeRequest {
+                key,
+                range_end,
+                ..Default::default()
+            })
+        }
+        1 => Operation::RequestPut(random_put(random)),
+        2 => {
+            let (key, range_end) = range(random);
+            Operation::RequestDeleteRange(DeleteRangeRequest {
+                key,
+                range_end,
+                prev_kv: random.random(),
+            })
+        }
+        _ => Operation::RequestTxn(random_txn(random, depth - 1)),
     }
 }
 
@@ -161,7 +161,7 @@ fn compared(txn: &TxnRequest, store: &BTreeMap<Bytes, KeyValue>, keys: &mut BTre
     }
 }
 
-fn content(store: &Store) -> BTreeMap<Bytes, KeyValue> {
+fn content(store: &StateStore) -> BTreeMap<Bytes, KeyValue> {
     let (key, range_end) = KeyInterval::all().to_wire();
     let range = store
         .view()
@@ -179,10 +179,11 @@ fn content(store: &Store) -> BTreeMap<Bytes, KeyValue> {
 }
 
 /// Creates a store with all keys, some of them attached to leases, and random permissions for `alice`.
-fn begin(random: &mut StdRng) -> (Store, Granted) {
+fn begin(random: &mut StdRng) -> (StateStore, Granted) {
     let store = store_on(&Disk::new());
     change(&store, add_role("ops")).unwrap();
     change(&store, grant_role("alice", "ops")).unwrap();
+
     for id in &LEASES[1..] {
         store
             .execute(Op::LeaseGrant(LeaseGrantRequest { id: *id, ttl: 60 }))
@@ -199,33 +200,38 @@ fn begin(random: &mut StdRng) -> (Store, Granted) {
             }))
             .unwrap();
     }
-    let mut granted = Vec::new();
+
+    let mut granted: Vec<(_, Permission)> = Vec::new();
     for _ in 0..random.random_range(0..6) {
         let kind = any(random, &[Type::Read, Type::Write, Type::Readwrite]);
-        let (role, key, end) = (any(random, &ROLES), any(random, &KEYS), any(random, &ENDS));
+        let role = any(random, &ROLES);
+        let key = any(random, &KEYS);
+        let end = any(random, &ENDS);
         let perm = permission(kind, key, end);
         if change(&store, grant(role, perm.clone())).is_ok() {
             // A second grant of a role for the same range replaces the first one.
-            let is_same = |(r, p): &(_, Permission)| {
-                *r == role && p.key == perm.key && p.range_end == perm.range_end
-            };
-            granted.retain(|entry| !is_same(entry));
+            granted.retain(|(earlier_role, earlier)| {
+                *earlier_role != role
+                    || earlier.key != perm.key
+                    || earlier.range_end != perm.range_end
+            });
             granted.push((role, perm));
         }
     }
-    (
-        store,
-        Granted(granted.into_iter().map(|(_, perm)| perm).collect()),
-    )
+
+    let permissions = granted.into_iter().map(|(_, perm)| perm).collect();
+    (store, Granted(permissions))
 }
 
 /// etcd 21681, 21682 and 21685: previous values, leases and nested transactions bypassed the check.
 #[test]
 fn requests_reach_only_permitted_keys() {
-    let (mut permitted, mut refused) = (BTreeMap::new(), BTreeMap::new());
+    let mut permitted = BTreeMap::new();
+    let mut refused = BTreeMap::new();
     for case in 0..settings::count("STENTOR_AUTH_CASES", 3_000_u64) {
         let random = &mut StdRng::seed_from_u64(case);
         let (store, granted) = begin(random);
+
         for _ in 0..8 {
             let before = content(&store);
             let op = random_op(random);
@@ -235,6 +241,7 @@ fn requests_reach_only_permitted_keys() {
                 .unwrap_or_default()
                 .to_owned();
             let context = || format!("case {case}: {op:?} with {:?}", granted.0);
+
             let entry = LogEntry {
                 user: "alice".to_owned(),
                 op: Some(op.clone()),
@@ -246,10 +253,7 @@ fn requests_reach_only_permitted_keys() {
             };
             let outcome = store.apply(&[entry], last).unwrap().remove(0);
             let after = content(&store);
-            let changed = KEYS
-                .iter()
-                .filter(|key| before.get(key.as_bytes()) != after.get(key.as_bytes()));
-            let mut seen = BTreeSet::new();
+
             let response = match outcome {
                 Err(EtcdError::PermissionDenied) => {
                     assert_eq!(before, after, "{}", context());
@@ -275,6 +279,10 @@ fn requests_reach_only_permitted_keys() {
                 Ok(response) => response,
             };
             *permitted.entry(name).or_insert(0) += 1;
+
+            let changed = KEYS
+                .iter()
+                .filter(|key| before.get(key.as_bytes()) != after.get(key.as_bytes()));
             for key in changed {
                 assert!(
                     granted.write(key.as_bytes()),
@@ -282,21 +290,9 @@ fn requests_reach_only_permitted_keys() {
                     context()
                 );
             }
-            match response {
-                ApplyResponse::Put(put) => {
-                    shown(Some(Response::ResponsePut(put.into_known())), &mut seen)
-                }
-                ApplyResponse::DeleteRange(delete) => {
-                    shown(
-                        Some(Response::ResponseDeleteRange(delete.into_known())),
-                        &mut seen,
-                    );
-                }
-                ApplyResponse::Txn(txn) => {
-                    shown(Some(Response::ResponseTxn(txn.into_known())), &mut seen)
-                }
-                _ => {}
-            }
+
+            let mut seen = BTreeSet::new();
+            shown(as_txn_response(response), &mut seen);
             if let Op::Txn(txn) = &op {
                 compared(txn, &before, &mut seen);
             }
@@ -305,6 +301,7 @@ fn requests_reach_only_permitted_keys() {
             }
         }
     }
+
     for reached in [&permitted, &refused] {
         for name in ["Put", "DeleteRange", "LeaseRevoke", "Txn"] {
             assert!(
@@ -312,6 +309,18 @@ fn requests_reach_only_permitted_keys() {
                 "{name}: {permitted:?}, {refused:?}"
             );
         }
+    }
+}
+
+/// Converts a response that may contain pairs to the form that it has in a transaction.
+fn as_txn_response(response: ApplyResponse) -> Option<Response> {
+    match response {
+        ApplyResponse::Put(put) => Some(Response::ResponsePut(put.into_known())),
+        ApplyResponse::DeleteRange(delete) => {
+            Some(Response::ResponseDeleteRange(delete.into_known()))
+        }
+        ApplyResponse::Txn(txn) => Some(Response::ResponseTxn(txn.into_known())),
+        _ => None,
     }
 }
 
@@ -323,6 +332,7 @@ fn reads_show_only_permitted_keys() {
         let random = &mut StdRng::seed_from_u64(case);
         let (store, granted) = begin(random);
         let view = store.view();
+
         for _ in 0..8 {
             let (key, range_end) = range(random);
             let request = RangeRequest {
@@ -337,7 +347,8 @@ fn reads_show_only_permitted_keys() {
                 .into_iter()
                 .map(|pair| pair.key)
                 .collect();
-            match view.authorize(&Caller::named("alice"), &Request::Range(&request)) {
+
+            match view.authorize(&Caller::named("alice"), &AccessRequest::Range(&request)) {
                 Ok(()) => {
                     assert!(
                         keys.iter().all(|key| granted.read(key)),
@@ -353,6 +364,7 @@ fn reads_show_only_permitted_keys() {
             }
         }
     }
+
     assert!(
         permitted > 1_000 && refused > 1_000,
         "{permitted} {refused}"

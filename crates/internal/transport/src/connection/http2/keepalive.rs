@@ -9,7 +9,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::H2Connection;
 use crate::connection::ConnectionError;
-use crate::settings::Settings;
+use crate::settings::TransportSettings;
 use crate::state::ConnectionState;
 
 /// The keepalive of one connection. As in etcd, any data shows that the client is alive, since the
@@ -26,7 +26,7 @@ pub(super) struct Keepalive {
 
 impl Keepalive {
     /// Returns `None` if pings are disabled.
-    pub(super) fn new(h2: &mut H2Connection, settings: &Settings) -> Option<Keepalive> {
+    pub(super) fn new(h2: &mut H2Connection, settings: &TransportSettings) -> Option<Keepalive> {
         let interval = settings.keepalive.interval?;
         Some(Keepalive {
             pings: h2.ping_pong()?,
@@ -57,7 +57,8 @@ impl Keepalive {
                 return Poll::Ready(ConnectionError::Silent);
             }
 
-            // The timer is moved only now, since that is too expensive for each read.
+            // Data may have arrived since the timer was set. It is rescheduled only here, since doing so at each read
+            // is too expensive.
             let remaining = self.interval.saturating_sub(self.last_heard.elapsed());
             if remaining.is_zero() {
                 self.ping(cx);
@@ -69,8 +70,8 @@ impl Keepalive {
     }
 
     fn ping(&mut self, cx: &mut Context<'_>) {
-        // h2 refuses a ping until the last one's response was taken. If that is still to come, it
-        // does as well as a new one.
+        // h2 refuses a ping until the previous pong was consumed. If that pong is still outstanding, sending fails, but
+        // the pong will equally prove that the client is alive.
         let _ = self.pings.poll_pong(cx);
         let _ = self.pings.send_ping(Ping::opaque());
         self.has_pinged = true;

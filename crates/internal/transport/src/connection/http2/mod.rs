@@ -19,9 +19,9 @@ use self::keepalive::Keepalive;
 use self::request::Incoming;
 use self::window::Window;
 use super::ConnectionError;
-use super::requests::RequestExecutor;
-use crate::call::service::Client;
-use crate::settings::Settings;
+use crate::call::executor::RequestExecutor;
+use crate::call::service::ConnectedClient;
+use crate::settings::TransportSettings;
 use crate::wire::frames::MAX_FRAME_BYTES;
 use crate::wire::io::ServerIo;
 
@@ -43,7 +43,7 @@ pub(super) struct Http2Connection {
     h2: H2Connection,
     keepalive: Option<Keepalive>,
     window: Window,
-    client: Arc<Client>,
+    client: Arc<ConnectedClient>,
     executor: RequestExecutor,
 }
 
@@ -51,7 +51,7 @@ impl Http2Connection {
     /// Exchanges the prefaces. The connection's requests will run on `executor`.
     pub(super) async fn handshake(
         io: ServerIo,
-        client: Arc<Client>,
+        client: Arc<ConnectedClient>,
         executor: RequestExecutor,
     ) -> Result<Http2Connection, h2::Error> {
         let settings = &client.server.settings;
@@ -90,12 +90,13 @@ impl Http2Connection {
         let (head, stream) = request.into_parts();
         let body = Incoming::new(&head.headers, stream, self.window.long_streams());
         let request = Request::from_parts(head, body);
+
         let serving = self.client.serve(request, &self.executor);
         self.executor.execute(response::send(serving, responder));
     }
 }
 
-fn builder(settings: &Settings) -> Builder {
+fn builder(settings: &TransportSettings) -> Builder {
     let mut builder = Builder::new();
     builder
         .initial_window_size(settings.stream_window_bytes)

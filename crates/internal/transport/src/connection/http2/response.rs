@@ -44,6 +44,7 @@ async fn send_head(
     if !has_grpc_content(&head.headers) {
         complete_headers(&mut head.headers, &body);
     }
+
     let is_end = body.is_end_stream();
     let stream = responder.send_response(Response::from_parts(head, ()), is_end)?;
     Ok((!is_end).then_some(BodySender { body, stream }))
@@ -55,6 +56,7 @@ fn complete_headers(headers: &mut HeaderMap, body: &ResponseBody) {
     for name in [CONNECTION, TRANSFER_ENCODING, UPGRADE] {
         headers.remove(name);
     }
+
     if let Some(length @ 1..) = body.size_hint().exact() {
         headers.insert(CONTENT_LENGTH, length.into());
     }
@@ -122,8 +124,8 @@ impl BodySender {
         Ok(())
     }
 
-    /// Takes back the waker that waits for a reset. h2 would wake it for any capacity that it grants,
-    /// so each event would cost a second poll of the whole call.
+    /// Unregisters the waker from `poll_reset`, by replacing it with a no-op. h2 also calls that waker whenever it
+    /// grants capacity, so each event would cost a second poll of the whole call.
     fn stop_awaiting_reset(&mut self) -> Result<(), h2::Error> {
         let no_task = &mut Context::from_waker(Waker::noop());
         match self.stream.poll_reset(no_task)? {

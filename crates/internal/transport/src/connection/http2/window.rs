@@ -16,7 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep};
 
 use super::H2Connection;
-use crate::call::service::Client;
+use crate::call::service::ConnectedClient;
 
 /// Time after the start of an upload for which the window stays wide. After a longer pause, TCP starts
 /// slowly again (RFC 5681, section 4.1), and the window widens before it becomes the limit.
@@ -24,22 +24,22 @@ const WIDE_TIME: Duration = Duration::from_secs(5);
 
 /// Chooses the window of a connection, and tells the client.
 pub(super) struct Window {
-    client: Arc<Client>,
+    client: Arc<ConnectedClient>,
     /// Present while the window should be wide.
-    grant: Option<Grant>,
-    announced: Announced,
+    grant: Option<WideWindowGrant>,
+    announced: AnnouncedWindow,
     long_streams: Arc<LongStreams>,
 }
 
 /// The right to a wide window.
-struct Grant {
+struct WideWindowGrant {
     permit: OwnedSemaphorePermit,
     expiry: Pin<Box<Sleep>>,
 }
 
 /// The window that the client was told.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Announced {
+enum AnnouncedWindow {
     Narrow,
     Wide,
     /// Narrow, but the client may not know yet.
@@ -47,7 +47,7 @@ enum Announced {
 }
 
 impl Window {
-    pub(super) fn new(client: Arc<Client>) -> Window {
+    pub(super) fn new(client: Arc<ConnectedClient>) -> Window {
         let long_streams = LongStreams {
             min_bytes: client.server.settings.stream_window_bytes.into(),
             by_id: Mutex::default(),
@@ -55,7 +55,7 @@ impl Window {
         Window {
             client,
             grant: None,
-            announced: Announced::Narrow,
+            announced: AnnouncedWindow::Narrow,
             long_streams: Arc::new(long_streams),
         }
     }
@@ -71,11 +71,16 @@ impl Window {
 
         let settings = &self.client.server.settings;
         let (next, bytes) = match (self.announced, &self.grant) {
-            (Announced::Narrow, None) | (Announced::Wide, Some(_)) => return,
-            (_, Some(_)) => (Announced::Wide, settings.wide_window_bytes()),
-            (Announced::Wide, None) => (Announced::Narrowing, settings.stream_window_bytes),
-            // Repeating the setting is the only way to ask h2 whether it is in force.
-            (Announced::Narrowing, None) => (Announced::Narrow, settings.stream_window_bytes),
+            (AnnouncedWindow::Narrow, None) | (AnnouncedWindow::Wide, Some(_)) => return,
+            (_, Some(_)) => (AnnouncedWindow::Wide, settings.wide_window_bytes()),
+            (AnnouncedWindow::Wide, None) => {
+                (AnnouncedWindow::Narrowing, settings.stream_window_bytes)
+            }
+            // Repeat the setting to learn whether it is in force: h2 accepts that only after the client's
+            // acknowledgement.
+            (AnnouncedWindow::Narrowing, None) => {
+                (AnnouncedWindow::Narrow, settings.stream_window_bytes)
+            }
         };
         if h2.set_initial_window_size(bytes).is_err() {
             // The client has yet to acknowledge the last setting.
@@ -84,16 +89,18 @@ impl Window {
 
         self.announced = next;
         let unread = &self.client.connection.unread;
-        unread.set_wide(next != Announced::Narrow);
-        if next == Announced::Narrow {
+        unread.set_wide(next != AnnouncedWindow::Narrow);
+        if next == AnnouncedWindow::Narrow {
             self.long_streams.update_windows();
         }
+
         // h2 sends the setting when it is polled next.
         cx.waker().wake_by_ref();
     }
 
-    /// Returns the grant that the connection has from now on.
-    fn next_grant(&mut self, cx: &mut Context<'_>) -> Option<Grant> {
+    /// Returns the connection's right to a wide window: renewed if an upload asked for it, and `None` if it has expired
+    /// or memory is short.
+    fn next_grant(&mut self, cx: &mut Context<'_>) -> Option<WideWindowGrant> {
         let current = self.grant.take();
         let state = &self.client.connection;
         let is_requested = state.take_wide_window_request();
@@ -107,18 +114,20 @@ impl Window {
                 None => self.client.server.wide_window_permit()?,
             };
             let expiry = Box::pin(sleep(WIDE_TIME));
-            Grant { permit, expiry }
+            WideWindowGrant { permit, expiry }
         } else {
             current?
         };
-        grant.expiry.as_mut().poll(cx).is_pending().then_some(grant)
+
+        let has_expired = grant.expiry.as_mut().poll(cx).is_ready();
+        if has_expired { None } else { Some(grant) }
     }
 }
 
-/// The open streams from which at least a narrow window was read.
+/// The open streams from which at least one narrow window of bytes was read.
 ///
-/// h2 tells a client what was read only once that is a large part of the window, and doesn't look
-/// again when the window shrinks. Such a stream could be left with no window at all, for ever.
+/// h2 sends a WINDOW_UPDATE only once a large part of the window was read, and doesn't check again when the window
+/// shrinks. Without a nudge, such a stream could be left with an empty window forever.
 pub(super) struct LongStreams {
     /// Number of bytes after which a stream must be inserted.
     pub(super) min_bytes: u64,
@@ -139,7 +148,7 @@ impl LongStreams {
     /// Makes h2 send the window updates that are due.
     fn update_windows(&self) {
         for stream in self.by_id.lock().values_mut() {
-            // This fails only for more bytes than were received.
+            // Releasing zero bytes makes h2 check for a due update. It fails only for more bytes than were received.
             let _ = stream.release_capacity(0);
         }
     }

@@ -23,15 +23,13 @@ impl Background {
         }
     }
 
-    /// Runs `work` to its end even if the handle is dropped. Returns `None` if the member stops before.
+    /// Runs `work` to completion even if the handle is dropped. The task returns `None` if the member stops first.
     pub(super) fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<Option<T>> {
-        self.tasks.spawn_on(
-            self.stop.clone().run_until_cancelled_owned(work),
-            &self.runtime,
-        )
+        let work = self.stop.clone().run_until_cancelled_owned(work);
+        self.tasks.spawn_on(work, &self.runtime)
     }
 
     /// Waits until the member stops and all tasks have ended.

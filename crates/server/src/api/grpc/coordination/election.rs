@@ -13,46 +13,42 @@ use stentor_proto::v3electionpb::{
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 use tonic::{Request, Response};
 
-use super::queue::Queue;
-use super::store::{self, Store};
-use super::{Coordination, Error, Holder};
+use super::queue::KeyQueue;
+use super::store::{self, CallerStore};
+use super::{Coordination, Error};
 use crate::api::grpc::call::{Replies, Reply};
 
 #[tonic::async_trait]
 impl Election for Coordination {
-    /// Waits until the candidate leads. If its lease already has a candidate, this one takes its place and changes the
-    /// value.
+    /// Waits until the candidate is the leader. If the lease is already campaigning, this call takes over its place in
+    /// the queue and updates the value.
     async fn campaign(&self, request: Request<CampaignRequest>) -> Reply<CampaignResponse> {
         let (store, CampaignRequest { name, lease, value }) = self.split(request);
-        let Holder {
-            key,
-            created,
-            lease,
-            seen,
-        } = self
-            .acquire(&store, &name, lease, value)
-            .await?
-            .ok_or(Error::NotLeader)?;
+        let acquired = self.acquire(&store, &name, lease, value).await?;
+        let holder = acquired.ok_or(Error::NotLeader)?;
+
         let leader = Some(LeaderKey {
             name,
-            key,
-            rev: created.get(),
-            lease: lease.get(),
+            key: holder.key,
+            rev: holder.created.get(),
+            lease: holder.lease.get(),
         });
         Ok(Response::new(CampaignResponse {
-            header: store.header(seen),
+            header: store.header(holder.seen),
             leader,
         }))
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Reply<LeaderResponse> {
         let (store, LeaderRequest { name }) = self.split(request);
-        let keys = store.read(Queue::named(&name).keys()).await?;
+        let keys = store.read(KeyQueue::named(&name).keys()).await?;
+
         let revision = keys.revision();
         let oldest = store
             .search(keys, move |keys| keys.oldest_at(revision))
             .await?
             .map_err(Error::Read)?;
+
         Ok(Response::new(LeaderResponse {
             header: store.header(revision),
             kv: Some(oldest.ok_or(Error::NoLeader)?),
@@ -65,24 +61,28 @@ impl Election for Coordination {
         let LeaderKey {
             key, rev, lease, ..
         } = leader.ok_or(Error::LeaderMissing)?;
+
         let put = store::put(&key, value, LeaseId::new(lease));
-        let proclaimed = store
-            .write(Some(store::created_at(&key, revision(rev))), put)
-            .await?;
+        let key_still_exists = store::created_at(&key, revision(rev));
+        let proclaimed = store.write(Some(key_still_exists), put).await?;
         if !proclaimed.succeeded {
             return Err(Error::NotLeader.into());
         }
+
         Ok(Response::new(ProclaimResponse {
             header: store.header(proclaimed.revision),
         }))
     }
 
-    /// Deletes the key of a leader. Succeeds if it is gone.
+    /// Deletes the key of a leader. Also succeeds if the key is already gone.
     async fn resign(&self, request: Request<ResignRequest>) -> Reply<ResignResponse> {
         let (store, ResignRequest { leader }) = self.split(request);
         let LeaderKey { key, rev, .. } = leader.ok_or(Error::LeaderMissing)?;
-        let is_same = store::created_at(&key, revision(rev));
-        let deleted = store.write(Some(is_same), store::delete(key)).await?;
+
+        let key_still_exists = store::created_at(&key, revision(rev));
+        let deleted = store
+            .write(Some(key_still_exists), store::delete(key))
+            .await?;
         Ok(Response::new(ResignResponse {
             header: store.header(deleted.revision),
         }))
@@ -95,33 +95,38 @@ impl Election for Coordination {
     /// A slow observer misses nothing unless history is compacted. It then continues with the current leader.
     async fn observe(&self, request: Request<LeaderRequest>) -> Reply<Self::ObserveStream> {
         let (store, LeaderRequest { name }) = self.split(request);
-        let queue = Queue::named(&name);
+        let queue = KeyQueue::named(&name);
+
         let leaders = try_stream! {
             let now = store.read_with_retries(queue.keys()).await?.revision();
             let store = store.admitted();
 
             let mut search_at = Some(now);
-            let mut last = None;
+            let mut last_sent = None;
             loop {
                 let (leader, at) = find_leader(&store, &queue, search_at.take()).await?;
                 let key = KeyInterval::key(leader.key.clone());
-                // This may be the same leader as before, after a compaction.
+
+                // After a compaction, the search may find the leader that was already sent.
                 let version = Some((leader.key.clone(), leader.mod_revision));
-                if version != last {
-                    last = version;
+                if version != last_sent {
+                    last_sent = version;
                     yield LeaderResponse { header: store.header(at), kv: Some(leader) };
                 }
+
+                // Send the leader's proclamations until its key is deleted, and then search for its successor.
                 let mut changes = store.changes(&[&key], at, None);
                 'leads: while let Some(events) = changes.next().await {
                     for event in events {
-                        let is_end = event.r#type() == EventType::Delete;
+                        let is_deleted = event.r#type() == EventType::Delete;
                         let Some(leader) = event.kv else { continue };
                         let at = revision(leader.mod_revision);
-                        if is_end {
+                        if is_deleted {
                             search_at = Some(at);
                             break 'leads;
                         }
-                        last = Some((leader.key.clone(), leader.mod_revision));
+
+                        last_sent = Some((leader.key.clone(), leader.mod_revision));
                         yield LeaderResponse { header: store.header(at), kv: Some(leader) };
                     }
                 }
@@ -131,38 +136,46 @@ impl Election for Coordination {
     }
 }
 
-/// Returns the leader at revision `at`, or the next one if there was none. Without a revision, or if it is compacted,
-/// begins with the current one.
+/// Returns the leader at revision `at`, or waits for the next leader if there was none. Also returns the revision at
+/// which the leader was found. Starts at the current revision if `at` is `None` or compacted.
 async fn find_leader(
-    store: &Store,
-    queue: &Queue,
+    store: &CallerStore,
+    queue: &KeyQueue,
     mut at: Option<Revision>,
 ) -> Result<(KeyValue, Revision), Error> {
     loop {
-        // The revision is that of an event or a read, so this member has applied it and needn't ask the others.
+        // `at` comes from a local event or read, so this member has applied it and needs no linearizable read.
         let keys = if at.is_some() {
             store.applied(queue.keys())?
         } else {
             store.read_with_retries(queue.keys()).await?
         };
         let from = at.unwrap_or_else(|| keys.revision());
+
         at = match store.search(keys, move |keys| keys.oldest_at(from)).await? {
             Ok(Some(leader)) => return Ok((leader, from)),
-            Ok(None) => {
-                let candidates = store
-                    .changes(&[queue.keys()], from, Some(FilterType::Nodelete))
-                    .next()
-                    .await;
-                let first = candidates.and_then(|events| events.into_iter().next()?.kv);
-                first.map(|first| revision(first.mod_revision))
-            }
+            Ok(None) => next_candidacy(store, queue, from).await,
             Err(stentor_mvcc::Error::Refused(EtcdError::Compacted)) => None,
             Err(error) => return Err(error.into()),
         };
     }
 }
 
-/// Converts a revision of the protocol. Nothing has happened at an invalid one.
+/// Waits for a candidate to join after a revision, and returns the revision at which it joined. Returns `None` if the
+/// watch may have missed changes.
+async fn next_candidacy(
+    store: &CallerStore,
+    queue: &KeyQueue,
+    after: Revision,
+) -> Option<Revision> {
+    let mut puts = store.changes(&[queue.keys()], after, Some(FilterType::Nodelete));
+    let events = puts.next().await?;
+
+    let candidate = events.into_iter().next()?.kv?;
+    Some(revision(candidate.mod_revision))
+}
+
+/// Converts a revision of the protocol. An invalid revision becomes 0, at which nothing has happened.
 fn revision(revision: i64) -> Revision {
     Revision::new(revision).unwrap_or_default()
 }

@@ -17,6 +17,7 @@ impl Lock for Coordination {
             .acquire(&store, &name, lease, Bytes::new())
             .await?
             .ok_or(Error::LockLost)?;
+
         Ok(Response::new(LockResponse {
             header: store.header(holder.seen),
             key: holder.key,

@@ -32,26 +32,26 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 pub(crate) use self::background::Background;
-use self::place::Place;
-use self::queue::Queue;
-use self::store::Store;
+use self::place::QueuePlace;
+use self::queue::KeyQueue;
+use self::store::CallerStore;
 
 /// The locks and elections of a member.
 #[derive(Clone)]
 pub(crate) struct Coordination {
-    store: Store,
+    store: CallerStore,
     background: Background,
-    /// Cancelled when calls that wait have to end.
+    /// Cancelled at shutdown, to end the calls that are waiting in a queue.
     stop: CancellationToken,
 }
 
 /// A key that is the first of its queue: it holds the lock, or leads.
-struct Holder {
+struct QueueHead {
     key: Bytes,
     /// Revision that created the key.
     created: Revision,
     lease: LeaseId,
-    /// A revision at which the key was the first.
+    /// A revision at which the key was at the head of the queue.
     seen: Revision,
 }
 
@@ -111,6 +111,7 @@ impl From<Error> for Status {
             Error::Read(error) => stentor_node::store_status(error),
             error => Status::unknown(error.to_string()),
         };
+
         if status.code() == Code::Unavailable {
             status
         } else {
@@ -129,45 +130,46 @@ impl Coordination {
         stop: CancellationToken,
     ) -> Coordination {
         Coordination {
-            store: Store::new(node, hub),
+            store: CallerStore::new(node, hub),
             background,
             stop,
         }
     }
 
-    /// Returns the store on behalf of the caller of a request, and the message.
-    fn split<T>(&self, request: tonic::Request<T>) -> (Store, T) {
-        (
-            self.store.on_behalf_of(caller(request.extensions())),
-            request.into_inner(),
-        )
+    /// Splits a request into its message and a handle to the store that acts with the caller's permissions.
+    fn split<T>(&self, request: tonic::Request<T>) -> (CallerStore, T) {
+        let store = self.store.on_behalf_of(caller(request.extensions()));
+        (store, request.into_inner())
     }
 
-    /// Joins a queue and waits until its key is the first. Returns `None` if the key is deleted before. If `lease` is
-    /// 0, grants one of 60 s.
+    /// Joins the queue `name`, and waits until the caller's key is at its head. Returns `None` if the key is deleted
+    /// while waiting. If `lease` is 0, grants a lease with a TTL of 60 s.
     ///
     /// # Cancel safety
     /// If the future is dropped, the caller leaves the queue.
     async fn acquire(
         &self,
-        store: &Store,
+        store: &CallerStore,
         name: &[u8],
         lease: i64,
         value: Bytes,
-    ) -> Result<Option<Holder>, Error> {
-        let queue = Queue::named(name);
-        let place = Place::enter(store, &self.background, &queue, lease, value).await?;
+    ) -> Result<Option<QueueHead>, Error> {
+        let queue = KeyQueue::named(name);
+        let place = QueuePlace::enter(store, &self.background, &queue, lease, value).await?;
+
         let turn = self
             .stop
             .run_until_cancelled(place.wait_for_turn(&queue))
-            .await;
-        match turn.unwrap_or_else(|| Err(EtcdError::Stopped.into())) {
-            Ok(Some(seen)) => Ok(Some(place.keep(seen))),
-            failed => {
-                // The client may try again at once, so the key must be gone before the response.
-                place.leave().await;
-                failed.map(|_| None)
-            }
-        }
+            .await
+            .unwrap_or_else(|| Err(EtcdError::Stopped.into()));
+        let failure = match turn {
+            Ok(Some(seen)) => return Ok(Some(place.keep(seen))),
+            Ok(None) => Ok(None),
+            Err(error) => Err(error),
+        };
+
+        // The client may try again at once, so the key must be gone before the response.
+        place.leave().await;
+        failure
     }
 }

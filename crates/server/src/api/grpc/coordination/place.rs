@@ -11,44 +11,45 @@ use stentor_state::Caller;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::background::Background;
-use super::queue::{Queue, predecessor};
-use super::store::{self, RETRY, Store};
-use super::{Error, Holder};
+use super::queue::{KeyQueue, predecessor};
+use super::store::{self, CallerStore, RETRY_DELAY};
+use super::{Error, QueueHead};
 
 /// TTL of the lease for a caller that has none, as in etcd.
 const TTL: Duration = Duration::from_secs(60);
 
-/// Maximum time for which a write is awaited after its caller has given up, to delete the key if it is created after
-/// all. That happens if the next leader has the write in its log.
-const MAX_DELAY: Duration = Duration::from_secs(60);
+/// How long the background task waits for the write of a key. The write can still be applied after the caller gave up,
+/// if the next leader has it in its log. The task then has to delete the key again.
+const LATE_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A caller's place in a queue. The caller leaves the queue when this is dropped, unless it [keeps](Place::keep) its
-/// key.
-pub(super) struct Place {
-    key: OwnKey,
+/// A caller's place in a queue. Dropping the place deletes the caller's key, unless [`QueuePlace::keep`] was called.
+pub(super) struct QueuePlace {
+    key: CallerKey,
+    /// Revision that created the key, which determines its position in the queue.
     created: Revision,
-    /// Revision at which this call has written the key.
+    /// Revision at which this call wrote the key.
     written: Revision,
     background: Background,
-    is_kept: bool,
+    /// True if `drop` must not delete the key.
+    skips_cleanup: bool,
 }
 
 /// The key of a caller, with everything that is needed to delete it.
 #[derive(Clone)]
-struct OwnKey {
-    store: Store,
+struct CallerKey {
+    store: CallerStore,
     name: Bytes,
     lease: LeaseId,
     /// True if the lease was granted for this call, and is revoked with the key.
     owns_lease: bool,
-    /// The key is deleted only if it was not modified after this revision. `None` if it belongs to another call.
+    /// The key is deleted only if this is still its mod revision. `None` if the key belongs to another call.
     ///
-    /// If a client loses its connection and calls again with the same lease, the new call writes the key again. So the
-    /// old one can't delete it, even if the server notices only much later that the old connection is dead.
+    /// If a client loses its connection and calls again with the same lease, the new call rewrites the key. The old
+    /// call then can't delete the key, even if the server notices only much later that the old connection is dead.
     owned_at: Option<Revision>,
 }
 
-impl Place {
+impl QueuePlace {
     /// Joins a queue with the key of `lease`, or takes over that key from an earlier call. If `lease` is 0, grants one.
     ///
     /// # Errors
@@ -57,58 +58,67 @@ impl Place {
     /// # Cancel safety
     /// If the future is dropped, the caller leaves the queue. A key that is created later is deleted again.
     pub(super) async fn enter(
-        store: &Store,
+        store: &CallerStore,
         background: &Background,
-        queue: &Queue,
+        queue: &KeyQueue,
         lease: i64,
         value: Bytes,
-    ) -> Result<Place, Error> {
-        let writing = Place::write(
+    ) -> Result<QueuePlace, Error> {
+        let writing = QueuePlace::write(
             store.clone(),
             background.clone(),
             queue.clone(),
             lease,
             value,
         );
-        // If the handle is dropped, the runtime drops the result of the task, and with it the place.
-        match timeout(store.time_limit(), background.spawn(writing)).await {
-            Ok(Ok(Some(written))) => {
-                let mut place = written?;
-                place.key.owned_at = Some(place.written);
-                Ok(place)
-            }
-            // The member stops. A panic would be reported in the same way.
-            Ok(Ok(None) | Err(_)) => Err(EtcdError::Stopped.into()),
-            Err(_) => Err(EtcdError::Timeout.into()),
-        }
+
+        // The write runs in its own task, so that it survives a timeout or cancellation. In that case the runtime drops
+        // the task's result, and dropping the `QueuePlace` deletes the key.
+        let Ok(joined) = timeout(store.time_limit(), background.spawn(writing)).await else {
+            return Err(EtcdError::Timeout.into());
+        };
+        let Ok(Some(written)) = joined else {
+            // The member is stopping, or the task panicked.
+            return Err(EtcdError::Stopped.into());
+        };
+        let mut place = written?;
+
+        // A key from an earlier call becomes ours to delete only now that the caller gets the place.
+        place.key.owned_at = Some(place.written);
+        Ok(place)
     }
 
+    /// Writes the caller's key, after granting a lease if `lease` is 0.
     async fn write(
-        store: Store,
+        store: CallerStore,
         background: Background,
-        queue: Queue,
+        queue: KeyQueue,
         lease: i64,
         value: Bytes,
-    ) -> Result<Place, Error> {
+    ) -> Result<QueuePlace, Error> {
         let (lease, owns_lease) = match LeaseId::new(lease) {
             Some(lease) => (lease, false),
             None => (store.grant(TTL).await?, true),
         };
+
+        // Create the place before writing the key, so that its `Drop` revokes the new lease if the write fails.
         let name = queue.key_of(lease);
-        let key = OwnKey {
+        let key = CallerKey {
             store: store.clone(),
             name: name.clone(),
             lease,
             owns_lease,
             owned_at: None,
         };
-        let mut place = Place {
+        let mut place = QueuePlace {
             key,
             created: Revision::ZERO,
             written: Revision::ZERO,
             background,
-            is_kept: false,
+            skips_cleanup: false,
         };
+
+        // Put the key in either case. If it already exists, also read its create revision.
         let put = store::put(&name, value, Some(lease));
         let is_new = store::created_at(&name, Revision::ZERO);
         let txn = TxnRequest {
@@ -116,15 +126,16 @@ impl Place {
             success: vec![put.clone()],
             failure: vec![store::get(&name), put],
         };
-        let outcome = store.txn(txn, MAX_DELAY).await?;
+        let outcome = store.txn(txn, LATE_WRITE_TIMEOUT).await?;
+
         place.written = outcome.revision;
         match outcome.pair {
             None => {
                 place.created = outcome.revision;
                 place.key.owned_at = Some(outcome.revision);
             }
-            // If the caller has given up in the meantime, a newer call of the same client may use the key. So it
-            // belongs to this call only once the caller has received it.
+            // The key is from an earlier call. If this call was abandoned meanwhile, a newer call of the same client
+            // may be using the key. So `owned_at` stays unset until `enter` hands the place to the caller.
             Some(existing) => {
                 place.created = store::stored_revision(Some(existing.create_revision))?
             }
@@ -132,18 +143,20 @@ impl Place {
         Ok(place)
     }
 
-    /// Waits until there is no older key in the queue, and returns a revision at which that was so. Returns `None` if
-    /// the caller's own key is gone.
-    pub(super) async fn wait_for_turn(&self, queue: &Queue) -> Result<Option<Revision>, Error> {
+    /// Waits until the caller's key is the oldest in the queue, and returns a revision at which it was. Returns `None`
+    /// if the key is deleted while waiting.
+    pub(super) async fn wait_for_turn(&self, queue: &KeyQueue) -> Result<Option<Revision>, Error> {
         if !self.key.owns_lease {
             return self.wait_until_first(queue).await;
         }
-        let granted = Instant::now();
+
+        // The client doesn't know the lease that was granted for it, so the server renews it during the wait.
+        let wait_started = Instant::now();
         tokio::select! {
             biased;
             turn = self.wait_until_first(queue) => match turn? {
-                // The holder gets the full TTL.
-                Some(seen) if granted.elapsed() > Duration::from_secs(1) => {
+                // Renew once more, so that the holder starts with the full TTL.
+                Some(seen) if wait_started.elapsed() > Duration::from_secs(1) => {
                     Ok(self.key.store.renew(self.key.lease).await?.then_some(seen))
                 }
                 turn => Ok(turn),
@@ -152,9 +165,10 @@ impl Place {
         }
     }
 
-    async fn wait_until_first(&self, queue: &Queue) -> Result<Option<Revision>, Error> {
-        let OwnKey { store, name, .. } = &self.key;
-        // This member has applied the caller's own write, so a free lock needs no other call.
+    /// Like [`QueuePlace::wait_for_turn`], but doesn't renew the lease.
+    async fn wait_until_first(&self, queue: &KeyQueue) -> Result<Option<Revision>, Error> {
+        let CallerKey { store, name, .. } = &self.key;
+        // This member has applied the caller's write, so an uncontended lock needs no linearizable read.
         let mut keys = store.applied(queue.keys())?;
         let store = store.admitted();
 
@@ -162,6 +176,7 @@ impl Place {
             if keys.created(name) != Some(self.created) {
                 return Ok(None);
             }
+
             let seen = keys.revision();
             let created = self.created;
             let predecessor = store
@@ -170,20 +185,22 @@ impl Place {
             let Some(predecessor) = predecessor else {
                 return Ok(Some(seen));
             };
-            let either = [
+
+            // Wait until the predecessor or the caller's own key is deleted. The queue is read again afterwards, so it
+            // doesn't matter if the watch misses changes.
+            let watched = [
                 &KeyInterval::key(predecessor),
                 &KeyInterval::key(name.clone()),
             ];
-            // If some changes are missing, the keys have to be read again as well.
-            let _ = store
-                .changes(&either, seen, Some(FilterType::Noput))
+            store
+                .changes(&watched, seen, Some(FilterType::Noput))
                 .next()
                 .await;
             keys = store.read_with_retries(queue.keys()).await?;
         }
     }
 
-    /// Renews the lease until it has expired.
+    /// Renews the lease periodically. Returns only if the lease no longer exists.
     async fn keep_alive(&self) {
         loop {
             sleep(TTL / 3).await;
@@ -194,9 +211,9 @@ impl Place {
     }
 
     /// Leaves the key in the store: the caller holds the lock or leads.
-    pub(super) fn keep(mut self, seen: Revision) -> Holder {
-        self.is_kept = true;
-        Holder {
+    pub(super) fn keep(mut self, seen: Revision) -> QueueHead {
+        self.skips_cleanup = true;
+        QueueHead {
             key: self.key.name.clone(),
             created: self.created,
             lease: self.key.lease,
@@ -204,29 +221,29 @@ impl Place {
         }
     }
 
-    /// Leaves the queue, and returns when the key is deleted. Dropping the future doesn't interrupt that.
+    /// Leaves the queue, and waits until the key is deleted. The deletion continues if the future is dropped.
     pub(super) async fn leave(mut self) {
-        self.is_kept = true;
-        // Fails only if the member stops, apart from bugs.
+        self.skips_cleanup = true;
+        // The task fails only if it panics or the member stops.
         let _ = self.background.spawn(self.key.clone().delete()).await;
     }
 }
 
-impl Drop for Place {
+impl Drop for QueuePlace {
     fn drop(&mut self) {
-        if !self.is_kept {
+        if !self.skips_cleanup {
             drop(self.background.spawn(self.key.clone().delete()));
         }
     }
 }
 
-impl OwnKey {
+impl CallerKey {
     /// Deletes the key, and retries until it is gone, since it would block others until its lease expires.
     async fn delete(self) {
         loop {
             match self.try_delete().await {
                 Ok(()) => return,
-                Err(error) if error.is_transient() => sleep(RETRY).await,
+                Err(error) if error.is_transient() => sleep(RETRY_DELAY).await,
                 Err(error) => {
                     let key = self.name.escape_ascii();
                     tracing::warn!(%key, %error, "can't delete a key that blocks others until its lease expires");
@@ -237,17 +254,17 @@ impl OwnKey {
     }
 
     async fn try_delete(&self) -> Result<(), Error> {
-        // The key has to go even if the caller has lost its permissions.
+        // Act as the member, since the key must be deleted even if the caller has lost its permissions.
         let store = self.store.on_behalf_of(Caller::Member);
         if self.owns_lease {
-            // Also prevents a delayed write of the key.
+            // Revoking the lease deletes the key, and also makes a delayed write of the key fail.
             return store.revoke(self.lease).await;
         }
+
         if let Some(owned_at) = self.owned_at {
             let is_owned = store::modified_at(&self.name, owned_at);
-            store
-                .write(Some(is_owned), store::delete(self.name.clone()))
-                .await?;
+            let delete = store::delete(self.name.clone());
+            store.write(Some(is_owned), delete).await?;
         }
         Ok(())
     }

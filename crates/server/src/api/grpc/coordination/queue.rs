@@ -5,20 +5,20 @@ use stentor_mvcc::LeaseId;
 use stentor_proto::{KeyInterval, Revision};
 
 use super::Error;
-use super::store::Keys;
+use super::store::QueueView;
 
 /// The keys that wait for a lock or an election, as named by etcd's own clients: `NAME/LEASE`, with the id of the lease
 /// in hexadecimal. The oldest key is the first.
 #[derive(Clone, Debug)]
-pub(super) struct Queue {
+pub(super) struct KeyQueue {
     prefix: Bytes,
     keys: KeyInterval,
 }
 
-impl Queue {
-    pub(super) fn named(name: &[u8]) -> Queue {
+impl KeyQueue {
+    pub(super) fn named(name: &[u8]) -> KeyQueue {
         let prefix = Bytes::from([name, b"/"].concat());
-        Queue {
+        KeyQueue {
             keys: KeyInterval::prefix(prefix.clone()),
             prefix,
         }
@@ -37,17 +37,18 @@ impl Queue {
     }
 }
 
-/// Returns the key directly before the one that was created at `created`, or `None` if that one is the first.
+/// Returns the newest key that was created before the revision `created`, or `None` if there is no older key.
 ///
 /// Visits the whole queue, which takes about 50 µs for a thousand keys. A caller does this when it joins, and when the
 /// key before its own is deleted.
-pub(super) fn predecessor(keys: &Keys, created: Revision) -> Result<Option<Bytes>, Error> {
-    let mut last = None;
+pub(super) fn predecessor(keys: &QueueView, created: Revision) -> Result<Option<Bytes>, Error> {
+    let mut closest = None;
     for found in keys.iter() {
-        let (key, other) = found?;
-        if other < created && last.is_none_or(|(_, newest)| other >= newest) {
-            last = Some((key, other));
+        let (key, key_created) = found?;
+        let is_closer = closest.is_none_or(|(_, closest_created)| key_created >= closest_created);
+        if key_created < created && is_closer {
+            closest = Some((key, key_created));
         }
     }
-    Ok(last.map(|(key, _)| Bytes::copy_from_slice(key)))
+    Ok(closest.map(|(key, _)| Bytes::copy_from_slice(key)))
 }

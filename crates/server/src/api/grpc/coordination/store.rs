@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use stentor_conventions::bug;
 use stentor_kv_watch::{ClientAuthority, StreamLabel};
 use stentor_mvcc::{LeaseId, check};
 use stentor_node::{
     Consistency, FairThreads, Growth, Leases, LocalState, Node, ProposeError, Reads, Workers,
     Writes,
 };
-use stentor_proto::bug;
 use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::request_op::Request;
@@ -23,34 +23,35 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::{EtcdError, KeyInterval, Revision};
-use stentor_state::{ApplyResponse, Caller, View, auth};
+use stentor_state::{ApplyResponse, Caller, StateView, auth};
 use stentor_watch::engine::{Hub, StreamOptions, WatchStream};
 use tokio::time::sleep;
 
 use super::Error;
 
 /// Delay before an operation is tried again.
-pub(super) const RETRY: Duration = Duration::from_millis(100);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Maximum number of keys in a queue that is searched on the async thread.
-const SHORT_QUEUE: u64 = 512;
+const MAX_INLINE_SEARCH_KEYS: u64 = 512;
 
-/// The store, as one caller uses it. Locks and elections access it only through this type, which checks permissions.
+/// A handle to the store that checks the permissions of one caller. Locks and elections access the store only through
+/// this type.
 #[derive(Clone)]
-pub(super) struct Store {
+pub(super) struct CallerStore {
     local: Arc<LocalState>,
     reads: Arc<Reads>,
     writes: Arc<Writes>,
     leases: Arc<Leases>,
     hub: Arc<Hub>,
-    /// Shares the thread that searches long queues.
+    /// The thread that searches long queues, shared fairly among clients.
     searches: FairThreads,
     caller: Caller,
 }
 
-impl Store {
-    pub(super) fn new(node: &Node, hub: Arc<Hub>) -> Store {
-        Store {
+impl CallerStore {
+    pub(super) fn new(node: &Node, hub: Arc<Hub>) -> CallerStore {
+        CallerStore {
             local: node.local.clone(),
             reads: node.reads.clone(),
             writes: node.writes.clone(),
@@ -62,16 +63,16 @@ impl Store {
     }
 
     /// Returns the same store on behalf of another caller.
-    pub(super) fn on_behalf_of(&self, caller: Caller) -> Store {
-        Store {
+    pub(super) fn on_behalf_of(&self, caller: Caller) -> CallerStore {
+        CallerStore {
             caller,
             ..self.clone()
         }
     }
 
-    /// Returns the store for the rest of a call whose token was accepted. Like a watcher, the call then outlives the
-    /// token, but not the permissions of its user.
-    pub(super) fn admitted(&self) -> Store {
+    /// Returns a handle for the remainder of a call whose token was accepted. As with a watcher, the call then
+    /// continues if the token expires, but fails if the user loses the permission.
+    pub(super) fn admitted(&self) -> CallerStore {
         self.on_behalf_of(self.caller.admitted())
     }
 
@@ -79,61 +80,61 @@ impl Store {
         Some(self.local.header(revision))
     }
 
-    /// Reads the keys of a range as this member has them, which may lag behind the cluster.
-    pub(super) fn applied(&self, range: &KeyInterval) -> Result<Keys, Error> {
-        self.permitted(self.local.view(), range)
+    /// Reads the keys of a range from this member's applied state, which may lag behind the cluster.
+    pub(super) fn applied(&self, range: &KeyInterval) -> Result<QueueView, Error> {
+        self.authorized_view(self.local.view(), range)
     }
 
     /// Reads the keys of a range, with all writes that were acknowledged before this call.
-    pub(super) async fn read(&self, range: &KeyInterval) -> Result<Keys, Error> {
-        self.permitted(self.reads.read(Consistency::Linearizable).await?, range)
+    pub(super) async fn read(&self, range: &KeyInterval) -> Result<QueueView, Error> {
+        self.authorized_view(self.reads.read(Consistency::Linearizable).await?, range)
     }
 
-    fn permitted(&self, view: View, range: &KeyInterval) -> Result<Keys, Error> {
+    fn authorized_view(&self, view: StateView, range: &KeyInterval) -> Result<QueueView, Error> {
         // Reading a range needs the same permission as watching it.
-        view.authorize(&self.caller, &auth::Request::Watch(range))?;
-        Ok(Keys {
+        view.authorize(&self.caller, &auth::AccessRequest::Watch(range))?;
+        Ok(QueueView {
             view,
             range: range.clone(),
         })
     }
 
-    /// Like [`Store::read`], but waits until there is a leader, however long that takes.
-    pub(super) async fn read_with_retries(&self, range: &KeyInterval) -> Result<Keys, Error> {
+    /// Like [`CallerStore::read`], but waits until there is a leader, however long that takes.
+    pub(super) async fn read_with_retries(&self, range: &KeyInterval) -> Result<QueueView, Error> {
         loop {
             match self.read(range).await {
-                Err(error) if error.is_transient() => sleep(RETRY).await,
+                Err(error) if error.is_transient() => sleep(RETRY_DELAY).await,
                 read => return read,
             }
         }
     }
 
-    /// Searches keys, on another thread if they are many. Any prefix can be named as a queue.
+    /// Runs `search` on a queue. Long queues are searched on another thread, since a client can name any prefix as a
+    /// queue, however many keys it has.
     pub(super) async fn search<T: Send + 'static>(
         &self,
-        keys: Keys,
-        search: impl FnOnce(&Keys) -> T + Send + 'static,
+        keys: QueueView,
+        search: impl FnOnce(&QueueView) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        if keys.view.count(&keys.range) <= SHORT_QUEUE {
+        if keys.view.count(&keys.range) <= MAX_INLINE_SEARCH_KEYS {
             return Ok(search(&keys));
         }
-        Ok(self
-            .searches
-            .run(self.local.environment.workers, move || search(&keys))
-            .await?)
+
+        let workers = self.local.environment.workers;
+        Ok(self.searches.run(workers, move || search(&keys)).await?)
     }
 
-    /// Returns the time after which a write normally fails.
+    /// Returns the default timeout of a write.
     pub(super) fn time_limit(&self) -> Duration {
         self.local.settings.time_limit()
     }
 
-    /// Executes an operation, unless there is a condition that doesn't hold.
+    /// Executes `operation` if `condition` holds or is `None`.
     pub(super) async fn write(
         &self,
         condition: Option<Compare>,
         operation: RequestOp,
-    ) -> Result<Outcome, Error> {
+    ) -> Result<TxnOutcome, Error> {
         let txn = TxnRequest {
             compare: Vec::from_iter(condition),
             success: vec![operation],
@@ -143,24 +144,26 @@ impl Store {
     }
 
     /// Executes a transaction within a time limit.
-    pub(super) async fn txn(&self, txn: TxnRequest, limit: Duration) -> Result<Outcome, Error> {
-        // A learner takes no writes, and may refuse the reads of the queue.
+    pub(super) async fn txn(&self, txn: TxnRequest, limit: Duration) -> Result<TxnOutcome, Error> {
+        // A learner accepts no writes, and may also refuse to read the queue.
         if self.local.is_learner() {
             return Err(EtcdError::NotSupportedForLearner.into());
         }
         check::txn(&txn, self.local.settings.max_txn_ops)?;
         self.writes.check_space(Growth::Txn(&txn)).await?;
-        let response = match self
+
+        let applied = self
             .writes
             .write_within(limit, &self.caller, Op::Txn(txn))
-            .await?
-        {
+            .await?;
+        let response = match applied {
             ApplyResponse::Txn(response) => response.read()?,
             response => {
                 bug!("unexpected response to a transaction: {response:?}");
                 return Err(ProposeError::Internal.into());
             }
         };
+
         let pair = response
             .responses
             .into_iter()
@@ -169,7 +172,7 @@ impl Store {
                 _ => None,
             });
         let revision = stored_revision(response.header.map(|header| header.revision))?;
-        Ok(Outcome {
+        Ok(TxnOutcome {
             succeeded: response.succeeded,
             revision,
             pair,
@@ -178,16 +181,16 @@ impl Store {
 
     /// Grants a lease and returns its id.
     pub(super) async fn grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
-        Ok(self
-            .leases
-            .grant(&self.caller, 0, ttl.as_secs() as i64)
-            .await?
-            .id)
+        let ttl_seconds = ttl.as_secs() as i64;
+        let granted = self.leases.grant(&self.caller, 0, ttl_seconds).await?;
+        Ok(granted.id)
     }
 
     /// Renews a lease. Returns whether it exists.
     pub(super) async fn renew(&self, lease: LeaseId) -> Result<bool, Error> {
-        Ok(self.leases.renew(&[lease.get()]).await? != [0])
+        let ttls = self.leases.renew(&[lease.get()]).await?;
+        // A TTL of 0 means that the lease doesn't exist.
+        Ok(ttls != [0])
     }
 
     /// Revokes a lease and deletes its keys.
@@ -198,13 +201,13 @@ impl Store {
         }
     }
 
-    /// Watches the changes after a revision, in order, of all keys in `ranges`. Skips changes of the kind `without`.
+    /// Watches `ranges` for changes after a revision. Events of the kind that `filter` excludes are skipped.
     pub(super) fn changes(
         &self,
         ranges: &[&KeyInterval],
         after: Revision,
-        without: Option<FilterType>,
-    ) -> Changes {
+        filter: Option<FilterType>,
+    ) -> QueueChanges {
         let now = (self.local.environment.wall_unix_ms)();
         let label = StreamLabel {
             user_agent: "Lock or Election call".to_owned(),
@@ -219,10 +222,11 @@ impl Store {
             authority,
             ..StreamOptions::default()
         };
+
         let mut stream = WatchStream::open(&self.hub, options);
         for range in ranges {
             let (key, range_end) = range.to_wire();
-            let filters = without.map(Into::into).into_iter().collect();
+            let filters = filter.map(Into::into).into_iter().collect();
             let start_revision = after.next().get();
             stream.create(WatchCreateRequest {
                 key,
@@ -232,7 +236,8 @@ impl Store {
                 ..Default::default()
             });
         }
-        Changes {
+
+        QueueChanges {
             stream,
             workers: self.local.environment.workers,
         }
@@ -248,7 +253,7 @@ pub(super) fn stored_revision(revision: Option<i64>) -> Result<Revision, Error> 
 }
 
 /// The result of a transaction.
-pub(super) struct Outcome {
+pub(super) struct TxnOutcome {
     pub(super) succeeded: bool,
     /// Revision of the store after the transaction.
     pub(super) revision: Revision,
@@ -256,13 +261,13 @@ pub(super) struct Outcome {
     pub(super) pair: Option<KeyValue>,
 }
 
-/// The keys of a range at one revision. Compaction keeps them while this exists, so it shouldn't be held while waiting.
-pub(super) struct Keys {
-    view: View,
+/// The keys of a range at one revision. A view holds back compaction, so drop it before waiting.
+pub(super) struct QueueView {
+    view: StateView,
     range: KeyInterval,
 }
 
-impl Keys {
+impl QueueView {
     pub(super) fn revision(&self) -> Revision {
         self.view.revision()
     }
@@ -284,12 +289,11 @@ impl Keys {
 
     /// Returns the revision that created a key, if it exists.
     pub(super) fn created(&self, key: &[u8]) -> Option<Revision> {
-        let found = self
-            .view
-            .index()
-            .get(key, self.view.revision())
-            .filter(|_| self.range.contains(key));
-        Some(found?.newest?.create)
+        let found = self.view.index().get(key, self.view.revision())?;
+        if !self.range.contains(key) {
+            return None;
+        }
+        Some(found.newest?.create)
     }
 
     /// Returns the oldest key as of a revision.
@@ -310,17 +314,18 @@ impl Keys {
             sort_order: SortOrder::Ascend.into(),
             ..RangeRequest::default()
         };
+
         Ok(self.view.range(&request)?.kvs.into_iter().next())
     }
 }
 
-/// Changes of keys.
-pub(super) struct Changes {
+/// A watch on some keys of a queue.
+pub(super) struct QueueChanges {
     stream: WatchStream,
     workers: Workers,
 }
 
-impl Changes {
+impl QueueChanges {
     /// Waits for the next changes. Returns `None` if some may be missing, for example because of a compaction. The
     /// caller then has to read the keys again.
     pub(super) async fn next(&mut self) -> Option<Vec<Event>> {
@@ -334,8 +339,8 @@ impl Changes {
                 Some(response) if !response.canceled && response.events.is_empty() => {}
                 Some(response) if !response.canceled => return Some(response.events),
                 _ => {
-                    // Limits the rate if the caller watches again in vain.
-                    sleep(RETRY).await;
+                    // The delay prevents a busy loop if the caller's next watch is cancelled too.
+                    sleep(RETRY_DELAY).await;
                     return None;
                 }
             }
@@ -365,7 +370,7 @@ pub(super) fn modified_at(key: &Bytes, revision: Revision) -> Compare {
     }
 }
 
-/// Returns an operation that puts a key with a lease. Without one, the key keeps its lease.
+/// Returns an operation that puts a key. If `lease` is `None`, the key keeps its current lease.
 pub(super) fn put(key: &Bytes, value: Bytes, lease: Option<LeaseId>) -> RequestOp {
     let request = PutRequest {
         key: key.clone(),

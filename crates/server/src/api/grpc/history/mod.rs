@@ -11,13 +11,11 @@ use stentor_mvcc::{ChangeId, Record};
 use stentor_node::{History, LocalState, Reads, store_status};
 use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::historypb::{self as pb, history_server, moment};
-use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, KeyInterval, Revision};
-use stentor_state::{Caller, View, auth};
-use stentor_transport::MemoryAccount;
+use stentor_state::{Caller, StateView, auth};
 use tonic::{Request, Response, Status};
 
-use super::call::{Reply, split};
+use super::call::{Reply, account, split};
 use crate::ops::row_limits::Rows;
 
 /// Number of items in a page.
@@ -38,14 +36,14 @@ trait HistoryRequest: Send + 'static {
     fn keys(&self) -> Option<KeyInterval>;
 
     /// Reads the response. Blocks.
-    fn read(&self, call: &Call<'_>) -> Result<Self::Response, Error>;
+    fn read(&self, call: &HistoryCall<'_>) -> Result<Self::Response, Error>;
 }
 
 /// Context in which a request is served.
-struct Call<'a> {
+struct HistoryCall<'a> {
     history: &'a History,
     caller: &'a Caller,
-    view: &'a View,
+    view: &'a StateView,
     timeline: &'a Timeline<'a>,
     header: Option<ResponseHeader>,
     now_unix_ms: u64,
@@ -92,33 +90,34 @@ impl history_server::History for HistoryService {
 impl HistoryService {
     /// Serves a request on a blocking thread, under the same limits as other reads.
     async fn serve<R: HistoryRequest>(&self, request: Request<R>) -> Reply<R::Response> {
-        let account = request
-            .extensions()
-            .get::<MemoryAccount>()
-            .cloned()
-            .unwrap_or_default();
+        let account = account(&request);
         let (caller, request) = split(request);
         let keys = request.keys();
         if keys.as_ref().is_some_and(|keys| keys.start().is_empty()) {
             return Err(EtcdError::EmptyKey.into());
         }
-        // Like a watch, each method shows the changes of its range.
-        let access = keys
-            .as_ref()
-            .filter(|_| !R::SKIPS_FORBIDDEN)
-            .map_or(auth::Request::Any, auth::Request::Watch);
+
+        // Each method reveals the changes of its range, so it needs the same permission as a watch.
+        let access = match &keys {
+            Some(keys) if !R::SKIPS_FORBIDDEN => auth::AccessRequest::Watch(keys),
+            _ => auth::AccessRequest::Any,
+        };
         self.reads.authorize(&caller, &access).await?;
-        // A view that waits for its turn would delay compaction.
+
+        // Wait for the connection's turn to build a large response before taking a view, since an open view delays
+        // compaction.
         let _turn = account.turn().await;
         let view = self.history.read().await?;
+        // Permissions may have changed during the wait.
         view.authorize(&caller, &access)?;
+
         let local = self.local.clone();
         let history = self.history.clone();
-        let read = move || {
+        let reading = self.reads.admission().run(PAGE_BYTES as u64, move || {
             let header = Some(local.header(view.revision()));
             let now_unix_ms = (local.environment.wall_unix_ms)();
             history.with_timeline(&view, |timeline| {
-                request.read(&Call {
+                request.read(&HistoryCall {
                     history: &history,
                     caller: &caller,
                     view: &view,
@@ -127,13 +126,8 @@ impl HistoryService {
                     now_unix_ms,
                 })
             })
-        };
-        self.reads
-            .admission()
-            .run(PAGE_BYTES as u64, read)
-            .await?
-            .map(Response::new)
-            .map_err(status)
+        });
+        reading.await?.map(Response::new).map_err(status)
     }
 }
 
@@ -141,15 +135,12 @@ impl HistoryService {
 pub(super) fn status(error: Error) -> Status {
     match error {
         Error::TooOld { oldest } => {
-            let time = i64::try_from(oldest.unix_ms)
-                .ok()
-                .filter(|unix_ms| *unix_ms > 0);
-            let time = time.and_then(|unix_ms| jiff::Timestamp::from_millisecond(unix_ms).ok());
+            let time = time_of(oldest).map(|time| format!(" ({time})"));
             Status::out_of_range(format!(
                 "stentor: history starts at revision {}{}: choose that revision or a later moment. The server's \
                  --history-retention determines how far back it goes",
                 oldest.revision,
-                time.map(|time| format!(" ({time})")).unwrap_or_default(),
+                time.unwrap_or_default(),
             ))
         }
         Error::Future { .. } | Error::Skipped { .. } => {
@@ -159,37 +150,56 @@ pub(super) fn status(error: Error) -> Status {
     }
 }
 
-impl Call<'_> {
+/// Returns the time of a revision, unless it is unknown.
+fn time_of(stamp: Stamp) -> Option<jiff::Timestamp> {
+    if stamp.unix_ms == 0 {
+        return None;
+    }
+    jiff::Timestamp::from_millisecond(stamp.unix_ms.try_into().ok()?).ok()
+}
+
+impl HistoryCall<'_> {
+    /// Resolves a moment to a revision. Also returns the stamp (revision and time) for the response.
     fn resolve(&self, moment: Option<pb::Moment>) -> Result<(Revision, Option<pb::Stamp>), Error> {
-        let exactly = |revision| Resolved {
-            revision,
-            is_reliable: true,
+        let resolved = self.revision_at(moment)?;
+
+        let stamp = pb::Stamp {
+            unreliable: !resolved.is_reliable,
+            ..stamp_to_wire(self.timeline.stamp(resolved.revision)?)
         };
-        let at_time = |unix_ms| self.history.revision_at(self.view, self.timeline, unix_ms);
-        let Resolved {
-            revision,
-            is_reliable,
-        } = match moment.and_then(|moment| moment.at) {
-            None => exactly(self.timeline.newest()),
+        Ok((resolved.revision, Some(stamp)))
+    }
+
+    /// Converts a revision, an absolute time or an age to a revision. `None` means the newest revision.
+    fn revision_at(&self, moment: Option<pb::Moment>) -> Result<Resolved, Error> {
+        let revision = match moment.and_then(|moment| moment.at) {
+            Some(moment::At::UnixMs(unix_ms)) => return self.revision_at_time(unix_ms),
+            Some(moment::At::AgoMs(ago_ms)) => {
+                return self.revision_at_time(self.now_unix_ms.saturating_sub(ago_ms));
+            }
             Some(moment::At::Revision(revision)) => match Revision::new(revision) {
-                Some(revision) if revision > Revision::ZERO => exactly(revision),
+                Some(revision) if revision > Revision::ZERO => revision,
                 _ => {
-                    return Err(Error::TooOld {
-                        oldest: self.timeline.oldest()?,
-                    });
+                    let oldest = self.timeline.oldest()?;
+                    return Err(Error::TooOld { oldest });
                 }
             },
-            Some(moment::At::UnixMs(unix_ms)) => at_time(unix_ms)?,
-            Some(moment::At::AgoMs(ago_ms)) => at_time(self.now_unix_ms.saturating_sub(ago_ms))?,
+            None => self.timeline.newest(),
         };
-        let found = stamp(self.timeline.stamp(revision)?);
-        Ok((
+
+        Ok(Resolved {
             revision,
-            found.map(|found| pb::Stamp {
-                unreliable: !is_reliable,
-                ..found
-            }),
-        ))
+            is_reliable: true,
+        })
+    }
+
+    fn revision_at_time(&self, unix_ms: u64) -> Result<Resolved, Error> {
+        self.history.revision_at(self.view, self.timeline, unix_ms)
+    }
+
+    /// Returns the stamp of the oldest revision that can be read.
+    fn oldest(&self) -> Result<pb::Stamp, Error> {
+        Ok(stamp_to_wire(self.timeline.oldest()?))
     }
 }
 
@@ -200,11 +210,11 @@ impl HistoryRequest for pb::ResolveRequest {
         None
     }
 
-    fn read(&self, call: &Call<'_>) -> Result<pb::ResolveResponse, Error> {
+    fn read(&self, call: &HistoryCall<'_>) -> Result<pb::ResolveResponse, Error> {
         Ok(pb::ResolveResponse {
             header: call.header,
             at: call.resolve(self.at)?.1,
-            oldest: stamp(call.timeline.oldest()?),
+            oldest: Some(call.oldest()?),
             newest: call.resolve(None)?.1,
             compact_revision: call.view.compacted().map_or(0, Revision::get),
             now_unix_ms: call.now_unix_ms,
@@ -219,17 +229,19 @@ impl HistoryRequest for pb::VersionsRequest {
         Some(KeyInterval::key(self.key.clone()))
     }
 
-    fn read(&self, call: &Call<'_>) -> Result<pb::VersionsResponse, Error> {
-        let before = Revision::new(self.before_revision).filter(|before| *before > Revision::ZERO);
-        let up_to = before.map_or(Revision::MAX, Revision::previous);
-        let page = call
-            .timeline
-            .versions(&self.key, up_to, ROWS.limit(self.limit))?;
+    fn read(&self, call: &HistoryCall<'_>) -> Result<pb::VersionsResponse, Error> {
+        let up_to = match Revision::new(self.before_revision) {
+            Some(before) if before > Revision::ZERO => before.previous(),
+            _ => Revision::MAX,
+        };
+        let limit = ROWS.limit(self.limit);
+        let page = call.timeline.versions(&self.key, up_to, limit)?;
+
         Ok(pb::VersionsResponse {
             header: call.header,
             versions: versions(&page.items, self.keys_only)?,
             more: page.next.is_some(),
-            oldest: stamp(call.timeline.oldest()?),
+            oldest: Some(call.oldest()?),
         })
     }
 }
@@ -241,13 +253,12 @@ impl HistoryRequest for pb::RangeAtRequest {
         Some(range(&self.key, &self.range_end))
     }
 
-    fn read(&self, call: &Call<'_>) -> Result<pb::RangeAtResponse, Error> {
+    fn read(&self, call: &HistoryCall<'_>) -> Result<pb::RangeAtResponse, Error> {
         let (revision, at) = call.resolve(self.at)?;
-        let page = call.timeline.range(
-            &range(&self.key, &self.range_end),
-            revision,
-            ROWS.limit(self.limit),
-        )?;
+        let keys = range(&self.key, &self.range_end);
+        let limit = ROWS.limit(self.limit);
+        let page = call.timeline.range(&keys, revision, limit)?;
+
         Ok(pb::RangeAtResponse {
             header: call.header,
             at,
@@ -264,31 +275,29 @@ impl HistoryRequest for pb::DiffRequest {
         Some(range(&self.key, &self.range_end))
     }
 
-    fn read(&self, call: &Call<'_>) -> Result<pb::DiffResponse, Error> {
-        let (first, from) = call.resolve(self.from)?;
-        let (second, to) = call.resolve(self.to)?;
+    fn read(&self, call: &HistoryCall<'_>) -> Result<pb::DiffResponse, Error> {
+        let (from_revision, from) = call.resolve(self.from)?;
+        let (to_revision, to) = call.resolve(self.to)?;
         let keys = range(&self.key, &self.range_end);
+        let limit = ROWS.limit(self.limit);
         let page = call
             .timeline
-            .diff(&keys, first, second, ROWS.limit(self.limit))?;
-        let side = |record: &Option<Record>| {
-            record
-                .as_ref()
-                .map(|record| version(record, self.keys_only))
-                .transpose()
-        };
-        let differences = page.items.iter().map(|d| {
-            Ok(pb::Difference {
-                before: side(&d.before)?,
-                after: side(&d.after)?,
-                deletion: side(&d.deletion)?,
-            })
-        });
+            .diff(&keys, from_revision, to_revision, limit)?;
+
+        let mut differences = Vec::new();
+        for difference in &page.items {
+            differences.push(pb::Difference {
+                before: optional_version(difference.before.as_ref(), self.keys_only)?,
+                after: optional_version(difference.after.as_ref(), self.keys_only)?,
+                deletion: optional_version(difference.deletion.as_ref(), self.keys_only)?,
+            });
+        }
+
         Ok(pb::DiffResponse {
             header: call.header,
             from,
             to,
-            differences: differences.collect::<Result<_, Error>>()?,
+            differences,
             next_key: page.next.unwrap_or_default(),
         })
     }
@@ -301,55 +310,43 @@ impl HistoryRequest for pb::ChangesRequest {
         Some(range(&self.key, &self.range_end))
     }
 
-    fn read(&self, call: &Call<'_>) -> Result<pb::ChangesResponse, Error> {
+    fn read(&self, call: &HistoryCall<'_>) -> Result<pb::ChangesResponse, Error> {
         let timeline = call.timeline;
         let keys = range(&self.key, &self.range_end);
         let limit = ROWS.limit(self.limit);
-        let position = |pb::Position { revision, sub }| ChangeId {
-            revision: Revision::new(revision).unwrap_or_default(),
-            sub,
-        };
+
+        // On the last page, `next` points to the end of history in the direction of reading.
         let after_newest = ChangeId::from(timeline.newest().next());
-        let (page, end) = if self.newest_first {
-            let before = self.start.map_or(after_newest, position);
-            (
-                timeline.changes_before(&keys, before, self.prev_kv, limit)?,
-                timeline.start(),
-            )
+        let (page, end_of_history) = if self.newest_first {
+            let before = self.start.map_or(after_newest, change_id);
+            let page = timeline.changes_before(&keys, before, self.prev_kv, limit)?;
+            (page, timeline.start())
         } else {
-            (
-                timeline.changes(
-                    &keys,
-                    position(self.start.unwrap_or_default()),
-                    self.prev_kv,
-                    limit,
-                )?,
-                after_newest,
-            )
+            let from = change_id(self.start.unwrap_or_default());
+            let page = timeline.changes(&keys, from, self.prev_kv, limit)?;
+            (page, after_newest)
         };
-        let changes = page.items.iter().map(|change| {
-            let replaced = change
-                .replaced
-                .as_ref()
-                .map(|record| version(record, self.keys_only))
-                .transpose()?;
-            let version = Some(version(&change.record, self.keys_only)?);
-            Ok(pb::Change {
-                version,
+        let next = page.next.unwrap_or(end_of_history);
+
+        let mut changes = Vec::new();
+        for change in &page.items {
+            let replaced = optional_version(change.replaced.as_ref(), self.keys_only)?;
+            changes.push(pb::Change {
+                version: Some(version(&change.record, self.keys_only)?),
                 prev_kv: replaced.and_then(|replaced| replaced.kv),
-            })
-        });
-        let next = page.next.unwrap_or(end);
+            });
+        }
+
         Ok(pb::ChangesResponse {
             header: call.header,
-            changes: changes.collect::<Result<_, Error>>()?,
+            changes,
             next: Some(pb::Position {
                 revision: next.revision.get(),
                 sub: next.sub,
             }),
             more: page.next.is_some(),
             oldest: if self.newest_first {
-                stamp(timeline.oldest()?)
+                Some(call.oldest()?)
             } else {
                 None
             },
@@ -364,7 +361,7 @@ impl HistoryRequest for pb::BrowseRequest {
         Some(KeyInterval::prefix(self.prefix.clone()))
     }
 
-    fn read(&self, call: &Call<'_>) -> Result<pb::BrowseResponse, Error> {
+    fn read(&self, call: &HistoryCall<'_>) -> Result<pb::BrowseResponse, Error> {
         let (revision, at) = call.resolve(self.at)?;
         let page = call.timeline.browse(
             &self.prefix,
@@ -372,6 +369,7 @@ impl HistoryRequest for pb::BrowseRequest {
             revision,
             ROWS.limit(self.limit),
         )?;
+
         Ok(pb::BrowseResponse {
             header: call.header,
             at,
@@ -385,12 +383,26 @@ fn range(key: &Bytes, range_end: &Bytes) -> KeyInterval {
     KeyInterval::from_wire(key.clone(), range_end.clone())
 }
 
-fn stamp(stamp: Stamp) -> Option<pb::Stamp> {
-    Some(pb::Stamp {
+fn change_id(position: pb::Position) -> ChangeId {
+    ChangeId {
+        revision: Revision::new(position.revision).unwrap_or_default(),
+        sub: position.sub,
+    }
+}
+
+fn stamp_to_wire(stamp: Stamp) -> pb::Stamp {
+    pb::Stamp {
         revision: stamp.revision.get(),
         unix_ms: stamp.unix_ms,
         unreliable: false,
-    })
+    }
+}
+
+fn optional_version(
+    record: Option<&Record>,
+    keys_only: bool,
+) -> Result<Option<pb::Version>, Error> {
+    record.map(|record| version(record, keys_only)).transpose()
 }
 
 fn versions(records: &[Record], keys_only: bool) -> Result<Vec<pb::Version>, Error> {
@@ -401,20 +413,18 @@ fn versions(records: &[Record], keys_only: bool) -> Result<Vec<pb::Version>, Err
 }
 
 fn version(record: &Record, keys_only: bool) -> Result<pb::Version, Error> {
-    let pair = record.pair()?;
+    let mut pair = record.pair()?;
+    let value_bytes = pair.value.len() as u64;
+    if keys_only {
+        pair.value = Bytes::new();
+    }
+
     Ok(pb::Version {
         deleted: record.is_delete(),
         unix_ms: record.time_unix_ms,
-        value_bytes: pair.value.len() as u64,
+        value_bytes,
         user: record.user.as_deref().unwrap_or_default().to_owned(),
-        kv: Some(if keys_only {
-            KeyValue {
-                value: Bytes::new(),
-                ..pair
-            }
-        } else {
-            pair
-        }),
+        kv: Some(pair),
     })
 }
 

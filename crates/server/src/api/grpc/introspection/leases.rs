@@ -1,5 +1,5 @@
-//! Lists leases, and the locks and elections that they hold. The store keeps leases in no order, so each page visits
-//! all of them.
+//! Lists leases, and the locks and elections that they hold. The store's leases are unordered, so building a page
+//! visits all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +13,8 @@ use stentor_proto::introspectionpb::{
     Lease, LeasesRequest, LeasesResponse, Queue, QueuesRequest, QueuesResponse,
 };
 use stentor_proto::mvccpb::KeyValue;
-use stentor_state::auth::Request as Access;
-use stentor_state::{Caller, View};
+use stentor_state::auth::AccessRequest;
+use stentor_state::{Caller, StateView};
 
 use crate::ops::row_limits::{Rows, beginning};
 
@@ -27,108 +27,136 @@ const ROWS: Rows = Rows {
 /// Number of keys that are shown of a lease or a queue.
 const SHOWN_KEYS: usize = 10;
 
-/// [Work](work) for its queues after which a page ends.
-const PAGE_WORK: u64 = 50_000_000;
+/// A page of queues ends once reading them has taken this much [work](work).
+const MAX_PAGE_WORK: u64 = 50_000_000;
 
-/// Returns a page of leases, without their remaining times. Blocks.
-pub(super) fn leases(view: &View, caller: &Caller, request: &LeasesRequest) -> LeasesResponse {
-    let attachments = view.attachments();
-    let prefix = &request.key_prefix;
+/// Value of `remaining_ms` until the leader has reported the remaining time of a lease.
+const UNKNOWN_REMAINING_MS: i64 = -1;
+
+/// Returns a page of leases, without their remaining times, which only the leader knows. Blocks.
+pub(super) fn leases(view: &StateView, caller: &Caller, request: &LeasesRequest) -> LeasesResponse {
     let limit = ROWS.limit(request.limit);
-    let restricted = view.authorize(caller, &Access::Administration).is_err();
+    let restricted = view
+        .authorize(caller, &AccessRequest::Administration)
+        .is_err();
     let mut page = LeasesResponse {
         restricted,
         ..LeasesResponse::default()
     };
-    let mut lowest = BTreeMap::new();
+
+    // Collect the `limit + 1` lowest ids from `start_id` on. The extra lease tells where the next page starts.
+    let mut candidates = BTreeMap::new();
     for (id, lease) in view.leases().iter() {
         work::add(work::LOOKUP);
-        let has_prefix = prefix.is_empty()
-            || attachments
-                .first_key_from(id, prefix)
-                .is_some_and(|key| key.starts_with(prefix));
-        if !has_prefix
-            || restricted
-                && view
-                    .authorize(caller, &Access::ShowLease(id.get()))
-                    .is_err()
-        {
+        if !has_key_with_prefix(view, id, &request.key_prefix) {
             continue;
         }
+        let access = AccessRequest::ShowLease(id.get());
+        if restricted && view.authorize(caller, &access).is_err() {
+            continue;
+        }
+
         page.total += 1;
-        if id.get() as u64 >= request.start_id as u64 {
-            lowest.insert(id.get() as u64, (id, lease.ttl_seconds));
-            if lowest.len() > limit + 1 {
-                lowest.pop_last();
+
+        // Ids are ordered as unsigned numbers, so that the default `start_id` of 0 also precedes negative ids.
+        let unsigned_id = id.get() as u64;
+        if unsigned_id >= request.start_id as u64 {
+            candidates.insert(unsigned_id, (id, lease.ttl_seconds));
+            if candidates.len() > limit + 1 {
+                candidates.pop_last();
             }
         }
     }
-    let mut bytes = 0;
-    for (id, ttl_seconds) in lowest.into_values() {
-        if page.leases.len() == limit || bytes >= PAGE_BYTES {
+
+    let mut page_bytes = 0;
+    for (id, ttl_seconds) in candidates.into_values() {
+        if page.leases.len() == limit || page_bytes >= PAGE_BYTES {
             page.next_id = id.get();
             break;
         }
-        let after = |key: &&Bytes| attachments.first_key_from(id, &[&key[..], &[0]].concat());
-        let keys = std::iter::successors(attachments.first_key_from(id, prefix), after);
-        let keys = keys.take(SHOWN_KEYS).cloned().map(beginning).collect();
-        let key_count = attachments.count_of(id) as u64;
+
         let lease = Lease {
             id: id.get(),
             ttl_seconds,
-            remaining_ms: -1,
-            key_count,
-            keys,
+            remaining_ms: UNKNOWN_REMAINING_MS,
+            key_count: view.attachments().count_of(id) as u64,
+            keys: shown_keys(view, id, &request.key_prefix),
         };
-        bytes += lease.encoded_len();
+        page_bytes += lease.encoded_len();
         page.leases.push(lease);
     }
     page
 }
 
+/// Returns whether a lease has a key with this prefix. The empty prefix also matches leases without keys.
+fn has_key_with_prefix(view: &StateView, lease: LeaseId, prefix: &[u8]) -> bool {
+    if prefix.is_empty() {
+        return true;
+    }
+    let first = view.attachments().first_key_from(lease, prefix);
+    first.is_some_and(|key| key.starts_with(prefix))
+}
+
+/// Returns up to [`SHOWN_KEYS`] keys of a lease, starting at `from`. Long keys are truncated.
+fn shown_keys(view: &StateView, lease: LeaseId, from: &[u8]) -> Vec<Bytes> {
+    let attachments = view.attachments();
+    let keys = std::iter::successors(attachments.first_key_from(lease, from), |key| {
+        let next_possible = [&key[..], &[0]].concat();
+        attachments.first_key_from(lease, &next_possible)
+    });
+    keys.take(SHOWN_KEYS).cloned().map(beginning).collect()
+}
+
 /// Returns a page of locks and elections. Blocks.
 pub(super) fn queues(
-    view: &View,
+    view: &StateView,
     caller: &Caller,
     request: &QueuesRequest,
 ) -> Result<QueuesResponse, Error> {
-    let restricted = view.authorize(caller, &Access::Administration).is_err();
+    let restricted = view
+        .authorize(caller, &AccessRequest::Administration)
+        .is_err();
     let limit = ROWS.limit(request.limit);
+
+    // Collect the `limit + 1` lowest names from `start_name` on. The extra name tells where the next page starts.
     let mut names = BTreeSet::new();
     for (key, lease) in view.attachments().iter() {
         work::add(work::LOOKUP);
         let Some(name) = queue_name(key, lease).filter(|name| *name >= request.start_name) else {
             continue;
         };
-        if !restricted
-            || view
-                .authorize(caller, &Access::Watch(&KeyInterval::prefix(name.clone())))
-                .is_ok()
-        {
+        if !restricted || may_read_prefix(view, caller, &name) {
             names.insert(name);
             if names.len() > limit + 1 {
                 names.pop_last();
             }
         }
     }
+
     let mut page = QueuesResponse {
         restricted,
         ..QueuesResponse::default()
     };
-    let mut bytes = 0;
-    let mut done = 0;
+    let mut page_bytes = 0;
+    let mut page_work = 0;
     for name in names {
-        if page.queues.len() == limit || bytes >= PAGE_BYTES || done >= PAGE_WORK {
+        if page.queues.len() == limit || page_bytes >= PAGE_BYTES || page_work >= MAX_PAGE_WORK {
             page.next_name = name;
             break;
         }
-        let (queue, work) = work::measure(|| queue(view, name));
+
+        let (queue, work) = work::measure(|| read_queue(view, name));
         let queue = queue?;
-        bytes += queue.encoded_len();
-        done += work;
+        page_bytes += queue.encoded_len();
+        page_work += work;
         page.queues.push(queue);
     }
     Ok(page)
+}
+
+fn may_read_prefix(view: &StateView, caller: &Caller, prefix: &Bytes) -> bool {
+    let keys = KeyInterval::prefix(prefix.clone());
+    view.authorize(caller, &AccessRequest::Watch(&keys)).is_ok()
 }
 
 /// Returns `NAME/` if the key is `NAME/LEASE`.
@@ -138,31 +166,32 @@ fn queue_name(key: &Bytes, lease: LeaseId) -> Option<Bytes> {
     (id == lease.get()).then(|| key.slice(..end))
 }
 
-/// Reads a queue. As for locks, every key below the name has a place in it, and the oldest one is the first.
-fn queue(view: &View, name: Bytes) -> Result<Queue, Error> {
-    let mut oldest = BTreeSet::new();
+/// Reads the length of a queue and its [`SHOWN_KEYS`] oldest keys. As in the Lock service, every key with the prefix
+/// `name` is part of the queue.
+fn read_queue(view: &StateView, name: Bytes) -> Result<Queue, Error> {
+    let keys = KeyInterval::prefix(name.clone());
+    let mut oldest_keys = BTreeSet::new();
     let mut length = 0;
-    for (key, found) in view
-        .index()
-        .range(&KeyInterval::prefix(name.clone()), view.revision())
-    {
+    for (key, found) in view.index().range(&keys, view.revision()) {
         length += 1;
-        oldest.insert((found.newest.map(|generation| generation.create), key));
-        if oldest.len() > SHOWN_KEYS {
-            oldest.pop_last();
+        oldest_keys.insert((found.newest.map(|generation| generation.create), key));
+        if oldest_keys.len() > SHOWN_KEYS {
+            oldest_keys.pop_last();
         }
     }
+
     let mut first = Vec::new();
-    for (_, key) in oldest {
-        let pair = view.pair_at(key, view.revision())?;
-        // Copied, since a slice would keep the whole value in memory.
-        let short = |pair: KeyValue| KeyValue {
-            key: key.to_vec().into(),
-            value: beginning(pair.value),
-            ..pair
-        };
-        first.extend(pair.map(short));
+    for (_, key) in oldest_keys {
+        if let Some(pair) = view.pair_at(key, view.revision())? {
+            first.push(KeyValue {
+                // The key is copied, since a slice would keep the whole value in memory.
+                key: key.to_vec().into(),
+                value: beginning(pair.value),
+                ..pair
+            });
+        }
     }
+
     Ok(Queue {
         name,
         length,

@@ -1,7 +1,8 @@
 //! Introspection service, which is specific to Stentor. It lists the slowest watchers, the largest prefixes, the
 //! members, leases and locks, and reports facts for `stentorctl doctor`.
 //!
-//! Where a figure differs between members, all of them are asked, and the response names those that are missing.
+//! For figures that differ between members, the service asks all members. The response's `coverage` names the members
+//! that didn't respond.
 
 mod leases;
 mod read_access;
@@ -36,7 +37,8 @@ use super::history;
 use crate::ops::prefix_usage;
 use crate::ops::watchers::{self, Query};
 
-/// Timeout for another member. It is fixed, so that the caller gets the other responses before its deadline.
+/// Timeout for asking a member. It is short, so that the caller still gets the other members' responses before its own
+/// deadline.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// gRPC service `Introspection`.
@@ -46,38 +48,41 @@ pub(crate) struct IntrospectionService {
     writes: Arc<Writes>,
     leadership: Arc<Leadership>,
     membership: Arc<Membership>,
-    own: Arc<Reporter>,
+    reporter: Arc<Reporter>,
     /// Serializes measurements of prefixes.
     measurements: FairThreads,
 }
 
 impl IntrospectionService {
-    /// Creates the service, which from now on also serves the other members. `hub` must observe the store of `node`.
+    /// Creates the service, and registers it to answer the questions of other members. `hub` must observe the store of
+    /// `node`.
     pub(crate) fn new(
         node: &Node,
         hub: Arc<Hub>,
         diagnostics: Diagnostics,
     ) -> IntrospectionService {
-        let own = Arc::new(Reporter {
+        let reporter = Arc::new(Reporter {
             local: node.local.clone(),
             leases: node.leases.clone(),
             hub,
             diagnostics,
             surveys: FairThreads::new(1),
         });
-        // A strong reference would let the node keep itself alive.
-        let reporter = Arc::downgrade(&own);
+
+        // The node owns the handler, so a strong reference would form a cycle.
+        let weak_reporter = Arc::downgrade(&reporter);
         node.membership.set_query_handler(Box::new(move |question| {
-            let reporter = reporter.upgrade();
+            let reporter = weak_reporter.upgrade();
             Box::pin(async move { reporter.ok_or(EtcdError::Stopped)?.respond(question).await })
         }));
+
         IntrospectionService {
             local: node.local.clone(),
             reads: node.reads.clone(),
             writes: node.writes.clone(),
             leadership: node.leadership.clone(),
             membership: node.membership.clone(),
-            own,
+            reporter,
             measurements: FairThreads::new(1),
         }
     }
@@ -85,10 +90,12 @@ impl IntrospectionService {
     /// Asks any member, including this one. Returns the encoded response, or why there is none.
     fn ask(&self, member: u64, about: About) -> BoxFuture<'_, Result<Bytes, String>> {
         let question = Question { about: Some(about) }.encode_to_vec().into();
-        let asking: BoxFuture<'_, _> = match member == self.local.identity.member_id {
-            true => Box::pin(self.own.respond(question)),
-            false => self.membership.ask(member, question),
+        let asking: BoxFuture<'_, _> = if member == self.local.identity.member_id {
+            Box::pin(self.reporter.respond(question))
+        } else {
+            self.membership.ask(member, question)
         };
+
         Box::pin(async move {
             match timeout(MEMBER_TIMEOUT, asking).await {
                 Ok(response) => {
@@ -99,48 +106,94 @@ impl IntrospectionService {
         })
     }
 
-    /// Returns all members, and the responses of the other ones if there is a question. Each has the index of its
-    /// member.
+    /// Asks all other members concurrently. If `about` is `None`, marks them as "not asked" instead.
+    ///
+    /// Returns the list of all members, with an error for each one that didn't respond, and the encoded responses. Each
+    /// response comes with the index of its member in that list.
     async fn ask_others(&self, about: Option<About>) -> (pb::Coverage, Vec<(usize, Bytes)>) {
-        let (mut members, is_relay) = {
-            let view = self.local.view();
-            let covered = view.members().iter().map(|member| pb::CoveredMember {
+        let mut coverage = self.all_members();
+
+        let mut asking = Vec::new();
+        for (index, member) in coverage.members.iter_mut().enumerate() {
+            if member.id == self.local.identity.member_id {
+                continue;
+            }
+            match &about {
+                Some(about) => {
+                    let response = self.ask(member.id, about.clone());
+                    asking.push(async move { (index, response.await) });
+                }
+                None => member.error = "not asked".to_owned(),
+            }
+        }
+
+        let mut responses = Vec::new();
+        for (index, response) in join_all(asking).await {
+            match response {
+                Ok(encoded) => responses.push((index, encoded)),
+                Err(error) => coverage.members[index].error = error,
+            }
+        }
+        (coverage, responses)
+    }
+
+    /// Lists the members, ordered by name.
+    fn all_members(&self) -> pb::Coverage {
+        let view = self.local.view();
+
+        let mut members = Vec::new();
+        for member in view.members().iter() {
+            let name = if member.name.is_empty() {
+                format!("{:x}", member.id)
+            } else {
+                member.name.clone()
+            };
+            members.push(pb::CoveredMember {
                 id: member.id,
-                name: if member.name.is_empty() {
-                    format!("{:x}", member.id)
-                } else {
-                    member.name.clone()
-                },
+                name,
                 ..pb::CoveredMember::default()
             });
-            (covered.collect::<Vec<_>>(), view.is_relay())
+        }
+        members.sort_by(|a, b| a.name.cmp(&b.name));
+
+        pb::Coverage {
+            members,
+            is_relay: view.is_relay(),
+        }
+    }
+
+    async fn details_of(&self, member: u64) -> Option<pb::MemberDetails> {
+        let encoded = self.ask(member, About::Details(true)).await.ok()?;
+        pb::MemberDetails::decode(encoded).ok()
+    }
+
+    fn client_urls_of(&self, member: u64) -> Vec<String> {
+        match self.local.view().members().get(member) {
+            Some(member) => member.client_urls.clone(),
+            None => Vec::new(),
+        }
+    }
+
+    /// Asks the leader how long the leases have left. Without a response, the times remain unknown.
+    async fn add_remaining_times(&self, leases: &mut [pb::Lease]) {
+        let Some(leader) = self.leadership.leader() else {
+            return;
         };
-        members.sort_by_cached_key(|member| member.name.clone());
-        let others = members
-            .iter_mut()
-            .enumerate()
-            .filter(|(_, member)| member.id != self.local.identity.member_id);
-        let about = &about;
-        let asking = others.map(|(index, member)| async move {
-            let response = match about {
-                Some(about) => self.ask(member.id, about.clone()).await,
-                None => Err("not asked".to_owned()),
-            };
-            response
-                .map(|response| (index, response))
-                .map_err(|error| member.error = error)
-                .ok()
-        });
-        let responses = join_all(asking.collect::<Vec<_>>())
-            .await
-            .into_iter()
-            .flatten()
-            .collect();
-        (pb::Coverage { members, is_relay }, responses)
+        if leases.is_empty() {
+            return;
+        }
+
+        let ids = leases.iter().map(|lease| lease.id).collect();
+        let encoded = self.ask(leader, About::LeaseTimes(LeaseIds { ids })).await;
+        let times = LeaseTimes::decode(encoded.unwrap_or_default()).unwrap_or_default();
+
+        for (lease, remaining_ms) in leases.iter_mut().zip(times.remaining_ms) {
+            lease.remaining_ms = i64::try_from(remaining_ms).unwrap_or(i64::MAX);
+        }
     }
 }
 
-/// Decodes the response of a member, or notes that it is missing.
+/// Decodes the response of a member. If it is malformed, records the error in `member` and returns an empty message.
 fn decode<A: Message + Default>(response: Bytes, member: &mut pb::CoveredMember) -> A {
     A::decode(response).unwrap_or_else(|error| {
         member.error = format!("unreadable response: {error}");
@@ -150,18 +203,16 @@ fn decode<A: Message + Default>(response: Bytes, member: &mut pb::CoveredMember)
 
 #[tonic::async_trait]
 impl Introspection for IntrospectionService {
+    /// Tells whether this cluster was restored from a backup of one of the request's `ancestors`.
     async fn descent(&self, request: Request<pb::DescentRequest>) -> Reply<pb::DescentResponse> {
-        let pb::DescentRequest {
-            cluster_id,
-            ancestors,
-        } = request.into_inner();
-        let descends = cluster_id == self.local.identity.cluster_id
-            && self
-                .local
-                .view()
+        let request = request.into_inner();
+        let view = self.local.view();
+
+        let descends = request.cluster_id == self.local.identity.cluster_id
+            && view
                 .ancestors()
                 .iter()
-                .any(|id| ancestors.contains(id));
+                .any(|id| request.ancestors.contains(id));
         Ok(Response::new(pb::DescentResponse { descends }))
     }
 
@@ -184,24 +235,31 @@ impl Introspection for IntrospectionService {
     async fn watchers(&self, request: Request<WatchersRequest>) -> Reply<WatchersResponse> {
         let request = request.into_inner();
         let query = Query::new(&request)?;
+
         let about = request.cluster.then_some(About::Watchers(request));
-        let (all, (mut coverage, responses)) =
-            join(self.own.watchers(query.clone()), self.ask_others(about)).await;
-        let mut all = all?;
+        let (local_watchers, (mut coverage, responses)) = join(
+            self.reporter.watchers(query.clone()),
+            self.ask_others(about),
+        )
+        .await;
+
+        let mut merged = local_watchers?;
         for (index, response) in responses {
             let member = &mut coverage.members[index];
             let other: WatchersResponse = decode(response, member);
+            // A member that had to shorten its response says so in that response's coverage.
             member.truncated = other
                 .coverage
                 .iter()
-                .flat_map(|own| &own.members)
-                .any(|own| own.truncated);
-            watchers::merge(&mut all, other);
+                .flat_map(|coverage| &coverage.members)
+                .any(|covered| covered.truncated);
+            watchers::merge(&mut merged, other);
         }
-        query.keep_slowest(&mut all, query.limit);
+
+        query.keep_slowest(&mut merged, query.limit);
         Ok(Response::new(WatchersResponse {
             coverage: Some(coverage),
-            ..all
+            ..merged
         }))
     }
 
@@ -212,22 +270,26 @@ impl Introspection for IntrospectionService {
         } else {
             Precision::Sampled
         };
-        let local = self.local.clone();
+
+        // Each member knows only its own watchers.
         let prefix = request.prefix.clone();
         let others = self.ask_others(Some(About::WatchedPrefix(prefix.clone())));
-        let (own, (mut coverage, responses)) = join(self.own.watched(prefix.clone()), others).await;
-        let mut watched: Vec<WatchedRanges> = vec![own?];
-        watched.extend(
-            responses
-                .into_iter()
-                .map(|(index, response)| decode(response, &mut coverage.members[index])),
-        );
-        let measure = move || prefix_usage::measure(&local, &prefix, precision, &watched);
+        let (local_ranges, (mut coverage, responses)) =
+            join(self.reporter.watched(prefix.clone()), others).await;
+        let mut watched: Vec<WatchedRanges> = vec![local_ranges?];
+        for (index, response) in responses {
+            watched.push(decode(response, &mut coverage.members[index]));
+        }
+
+        let local = self.local.clone();
         let measured = self
             .measurements
-            .run(self.local.environment.workers, measure)
+            .run(self.local.environment.workers, move || {
+                prefix_usage::measure(&local, &prefix, precision, &watched)
+            })
             .await?;
         let measured = measured.map_err(history::status)?;
+
         let are_members_missing = coverage
             .members
             .iter()
@@ -248,17 +310,15 @@ impl Introspection for IntrospectionService {
         request: Request<pb::ReplicationRequest>,
     ) -> Reply<pb::ReplicationResponse> {
         let wants_details = request.into_inner().details;
-        let members = self
-            .membership
-            .progress()
-            .await
-            .into_iter()
-            .map(|member| async move {
-                let details = match wants_details && member.is_reachable {
-                    true => self.ask(member.id, About::Details(true)).await.ok(),
-                    false => None,
+
+        let mut members = Vec::new();
+        for member in self.membership.progress().await {
+            members.push(async move {
+                let details = if wants_details && member.is_reachable {
+                    self.details_of(member.id).await
+                } else {
+                    None
                 };
-                let view = self.local.view();
                 pb::MemberProgress {
                     id: member.id,
                     name: member.name,
@@ -267,24 +327,20 @@ impl Introspection for IntrospectionService {
                     reachable: member.is_reachable,
                     lag_entries: member.lag_entries.unwrap_or(0),
                     lag_unknown: member.lag_entries.is_none(),
-                    client_urls: view
-                        .members()
-                        .get(member.id)
-                        .map(|known| known.client_urls.clone())
-                        .unwrap_or_default(),
-                    details: details.and_then(|details| pb::MemberDetails::decode(details).ok()),
+                    client_urls: self.client_urls_of(member.id),
+                    details,
                 }
             });
-        let members = join_all(members.collect::<Vec<_>>()).await;
+        }
+        let members = join_all(members).await;
+
         let header = Some(self.local.current_header());
         let view = self.local.view();
-        let lineage_id = view.lineage().id;
-        let cluster_version = view.version();
         Ok(Response::new(pb::ReplicationResponse {
             header,
             members,
-            lineage_id,
-            cluster_version,
+            lineage_id: view.lineage().id,
+            cluster_version: view.version(),
         }))
     }
 
@@ -294,22 +350,22 @@ impl Introspection for IntrospectionService {
     ) -> Reply<pb::DiagnosticsResponse> {
         // The certificate of a proxy doesn't identify its caller.
         let is_forwarded = request.metadata().contains_key("grpcgateway-accept");
-        let certificate = request
-            .extensions()
-            .get()
-            .filter(|_| !is_forwarded)
-            .map(|CertificateName(name)| name.clone());
-        Ok(Response::new(
-            self.own
-                .run(|own| own.diagnostics.collect(certificate))
-                .await?,
-        ))
+        let certificate = match request.extensions().get() {
+            Some(CertificateName(name)) if !is_forwarded => Some(name.clone()),
+            _ => None,
+        };
+
+        let collecting = self
+            .reporter
+            .run(|reporter| reporter.diagnostics.collect(certificate));
+        Ok(Response::new(collecting.await?))
     }
 
     async fn leases(&self, request: Request<pb::LeasesRequest>) -> Reply<pb::LeasesResponse> {
         let (caller, request) = split(request);
         let view = self.reads.read(Consistency::Linearizable).await?;
         let header = Some(self.local.header(view.revision()));
+
         let mut page = self
             .reads
             .admission()
@@ -317,18 +373,8 @@ impl Introspection for IntrospectionService {
                 leases::leases(&view, &caller, &request)
             })
             .await?;
-        if let Some(leader) = self.leadership.leader().filter(|_| !page.leases.is_empty()) {
-            let ids = page.leases.iter().map(|lease| lease.id).collect();
-            // Without a response, the times remain unknown.
-            let encoded = self
-                .ask(leader, About::LeaseTimes(LeaseIds { ids }))
-                .await
-                .unwrap_or_default();
-            let times = LeaseTimes::decode(encoded).unwrap_or_default();
-            for (lease, remaining_ms) in page.leases.iter_mut().zip(times.remaining_ms) {
-                lease.remaining_ms = i64::try_from(remaining_ms).unwrap_or(i64::MAX);
-            }
-        }
+        self.add_remaining_times(&mut page.leases).await;
+
         Ok(Response::new(pb::LeasesResponse { header, ..page }))
     }
 
@@ -336,6 +382,7 @@ impl Introspection for IntrospectionService {
         let (caller, request) = split(request);
         let view = self.reads.read(Consistency::Linearizable).await?;
         let header = Some(self.local.header(view.revision()));
+
         let page = self
             .reads
             .admission()
@@ -343,6 +390,7 @@ impl Introspection for IntrospectionService {
                 leases::queues(&view, &caller, &request)
             })
             .await?;
+
         Ok(Response::new(pb::QueuesResponse {
             header,
             ..page.map_err(store_status)?

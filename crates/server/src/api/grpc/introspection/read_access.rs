@@ -2,21 +2,23 @@
 
 use stentor_proto::introspectionpb::{Account, ReadAccessRequest, ReadAccessResponse};
 use stentor_proto::{EtcdError, KeyInterval};
-use stentor_state::auth::Request;
-use stentor_state::{Caller, View};
+use stentor_state::auth::AccessRequest;
+use stentor_state::{Caller, StateView};
 
-/// Returns the response without its header.
+/// Checks which of the ranges the request's account may read. Without an account, checks the caller. The response has
+/// no header yet.
 ///
 /// # Errors
 /// Returns the reason why `caller` itself may not read one of the ranges.
 pub(super) fn check(
-    view: &View,
+    view: &StateView,
     caller: &Caller,
     request: ReadAccessRequest,
 ) -> Result<ReadAccessResponse, EtcdError> {
-    // The user may have been replaced since the call arrived, and the caller must not get the new one's account.
-    view.authorize(caller, &Request::Any)?;
-    let own_account = match caller.user() {
+    // Check the caller again. Its user may have been deleted and recreated since the call arrived, and the caller must
+    // not receive the new user's account.
+    view.authorize(caller, &AccessRequest::Any)?;
+    let caller_account = match caller.user() {
         Some(name) if view.auth().is_enabled() => Some(Account {
             name: name.to_owned(),
             auth_revision: view.auth().revision(),
@@ -34,13 +36,16 @@ pub(super) fn check(
     let mut permitted = Vec::new();
     for range in request.ranges {
         let range = KeyInterval::from_wire(range.key, range.range_end);
-        view.authorize(caller, &Request::Watch(&range))?;
-        permitted.push(view.authorize(&reader, &Request::Watch(&range)).is_ok());
+        view.authorize(caller, &AccessRequest::Watch(&range))?;
+        permitted.push(
+            view.authorize(&reader, &AccessRequest::Watch(&range))
+                .is_ok(),
+        );
     }
 
     Ok(ReadAccessResponse {
         header: None,
-        caller: own_account,
+        caller: caller_account,
         permitted,
     })
 }

@@ -25,7 +25,8 @@ pub(super) struct Reporter {
     pub(super) leases: Arc<Leases>,
     pub(super) hub: Arc<Hub>,
     pub(super) diagnostics: Diagnostics,
-    /// Serializes surveys, which need processor time and memory, and diagnostics, which read files.
+    /// Runs watcher surveys and diagnostics one at a time, off the async threads. Surveys need CPU time and memory, and
+    /// diagnostics read files.
     pub(super) surveys: FairThreads,
 }
 
@@ -35,74 +36,66 @@ impl Reporter {
         self: &Arc<Self>,
         work: impl FnOnce(&Reporter) -> T + Send + 'static,
     ) -> Result<T, EtcdError> {
-        let own = self.clone();
+        let reporter = self.clone();
         self.surveys
-            .run(self.local.environment.workers, move || work(&own))
+            .run(self.local.environment.workers, move || work(&reporter))
             .await
     }
 
+    /// Lists this member's watchers that match `query`.
     pub(super) async fn watchers(
         self: &Arc<Self>,
         query: Query,
     ) -> Result<WatchersResponse, EtcdError> {
         let now_unix_ms = (self.local.environment.wall_unix_ms)();
         let (response, revision) = self
-            .run(move |own| survey(&*own.hub, &query, now_unix_ms, own.local.identity.member_id))
+            .run(move |reporter| {
+                survey(
+                    &*reporter.hub,
+                    &query,
+                    now_unix_ms,
+                    reporter.local.identity.member_id,
+                )
+            })
             .await?;
+
         Ok(WatchersResponse {
             header: Some(self.local.header(revision)),
             ..response
         })
     }
 
+    /// Counts this member's watchers below `prefix`, by range.
     pub(super) async fn watched(
         self: &Arc<Self>,
         prefix: Bytes,
     ) -> Result<WatchedRanges, EtcdError> {
-        self.run(move |own| prefix_usage::watched(&own.local, &own.hub, &prefix))
+        self.run(move |reporter| prefix_usage::watched(&reporter.local, &reporter.hub, &prefix))
             .await
     }
 
     /// Responds to an encoded [`Question`] with at most [`MAX_ASK_BYTES`].
     pub(super) async fn respond(self: &Arc<Self>, question: Bytes) -> Result<Bytes, Status> {
-        let about = Question::decode(question)
-            .ok()
-            .and_then(|question| question.about);
-        let encoded = match about
-            .ok_or_else(|| Status::unimplemented("its version doesn't know this question"))?
-        {
+        let Ok(Question { about: Some(about) }) = Question::decode(question) else {
+            return Err(Status::unimplemented(
+                "its version doesn't know this question",
+            ));
+        };
+
+        let encoded = match about {
             About::Watchers(request) => {
                 let query = Query::new(&request)?;
                 let mut response = self.watchers(query.clone()).await?;
-                while response.encoded_len() > MAX_RESPONSE_BYTES {
-                    let rows = if query.streams_only {
-                        response.streams.len()
-                    } else {
-                        response.watchers.len()
-                    };
-                    query.keep_slowest(&mut response, rows * 3 / 4);
-                    let members = vec![CoveredMember {
-                        truncated: true,
-                        ..CoveredMember::default()
-                    }];
-                    response.coverage = Some(Coverage {
-                        members,
-                        is_relay: false,
-                    });
-                }
+                shorten_watchers(&mut response, &query);
                 response.encode_to_vec()
             }
             About::WatchedPrefix(prefix) => {
                 let mut watched = self.watched(prefix).await?;
-                while watched.encoded_len() > MAX_RESPONSE_BYTES {
-                    let omitted = watched.ranges.split_off(watched.ranges.len() * 3 / 4);
-                    watched.others += omitted.iter().map(|range| range.watchers).sum::<u64>();
-                    watched.truncated = true;
-                }
+                shorten_watched(&mut watched);
                 watched.encode_to_vec()
             }
             About::Details(_) => self
-                .run(|own| own.diagnostics.details())
+                .run(|reporter| reporter.diagnostics.details())
                 .await?
                 .encode_to_vec(),
             About::LeaseTimes(leases) => {
@@ -116,5 +109,35 @@ impl Reporter {
             }
         };
         Ok(encoded.into())
+    }
+}
+
+/// Drops the least lagging watchers or streams until the response fits into a message to another member.
+fn shorten_watchers(response: &mut WatchersResponse, query: &Query) {
+    while response.encoded_len() > MAX_RESPONSE_BYTES {
+        let rows = if query.streams_only {
+            response.streams.len()
+        } else {
+            response.watchers.len()
+        };
+        query.keep_slowest(response, rows * 3 / 4);
+
+        let members = vec![CoveredMember {
+            truncated: true,
+            ..CoveredMember::default()
+        }];
+        response.coverage = Some(Coverage {
+            members,
+            is_relay: false,
+        });
+    }
+}
+
+/// Drops the last ranges until the response fits into a message to another member. Their watchers are still counted.
+fn shorten_watched(watched: &mut WatchedRanges) {
+    while watched.encoded_len() > MAX_RESPONSE_BYTES {
+        let omitted = watched.ranges.split_off(watched.ranges.len() * 3 / 4);
+        watched.others += omitted.iter().map(|range| range.watchers).sum::<u64>();
+        watched.truncated = true;
     }
 }

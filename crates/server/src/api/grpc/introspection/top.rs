@@ -1,8 +1,8 @@
-//! Converts the usage of prefixes.
+//! Builds the response of the method Top from the measured usage of prefixes.
 
 use std::cmp::Reverse;
 
-use stentor_mvcc::history::{Breakdown, Usage};
+use stentor_mvcc::history::{Breakdown, KeyspaceUsage};
 use stentor_proto::introspectionpb::top_request::Order;
 use stentor_proto::introspectionpb::{PrefixUsage, TopRequest, TopResponse};
 
@@ -14,7 +14,8 @@ const ROWS: Rows = Rows {
     max: 1_000,
 };
 
-/// Returns the requested rows, the total, and the sum of what is left out.
+/// Returns the largest rows in the requested order, the total, and the sum of the omitted rows. Watcher counts are
+/// marked as estimates if some members didn't respond.
 pub(super) fn response(
     request: &TopRequest,
     breakdown: Breakdown,
@@ -26,6 +27,7 @@ pub(super) fn response(
         mut others,
         unexplained_bytes,
     } = breakdown;
+
     rows.sort_by_cached_key(|row| {
         Reverse((sort_key(row, request.order()), row.stored_bytes.value))
     });
@@ -33,7 +35,21 @@ pub(super) fn response(
     for row in rows.drain(limit.min(rows.len())..) {
         others += &row;
     }
-    let to_wire = |usage: Usage| PrefixUsage {
+
+    TopResponse {
+        total: Some(to_wire(total, are_members_missing)),
+        rows: rows
+            .into_iter()
+            .map(|row| to_wire(row, are_members_missing))
+            .collect(),
+        others: (others.versions > 0).then(|| to_wire(others, are_members_missing)),
+        unexplained_bytes,
+        ..TopResponse::default()
+    }
+}
+
+fn to_wire(usage: KeyspaceUsage, are_members_missing: bool) -> PrefixUsage {
+    PrefixUsage {
         key: beginning(usage.key),
         is_prefix: usage.is_prefix,
         keys: usage.keys,
@@ -48,17 +64,10 @@ pub(super) fn response(
         writes_estimated: usage.writes_per_minute.is_estimate,
         watchers: usage.watchers.value,
         watchers_estimated: usage.watchers.is_estimate || are_members_missing,
-    };
-    TopResponse {
-        total: Some(to_wire(total)),
-        rows: rows.into_iter().map(to_wire).collect(),
-        others: (others.versions > 0).then(|| to_wire(others)),
-        unexplained_bytes,
-        ..TopResponse::default()
     }
 }
 
-fn sort_key(usage: &Usage, order: Order) -> u64 {
+fn sort_key(usage: &KeyspaceUsage, order: Order) -> u64 {
     match order {
         Order::Bytes => usage.stored_bytes.value,
         Order::Current => usage.stored_bytes.value - usage.history_bytes.value,

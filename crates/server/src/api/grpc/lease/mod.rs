@@ -3,8 +3,10 @@
 mod renewals;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_stream::try_stream;
+use bytes::Bytes;
 use futures::stream::BoxStream;
 use stentor_mvcc::LeaseId;
 use stentor_mvcc::internal::work;
@@ -16,15 +18,14 @@ use stentor_proto::etcdserverpb::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use stentor_state::auth::Request as Access;
-use stentor_state::{AlarmKind, Caller};
-use stentor_transport::MemoryAccount;
+use stentor_state::auth::AccessRequest;
+use stentor_state::{AlarmKind, Caller, StateView};
 use tokio::task::consume_budget;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::renewals::Renewals;
-use super::call::{Replies, Reply, caller, split};
+use super::call::{Replies, Reply, account, caller, split};
 
 /// gRPC service `Lease`.
 #[derive(Clone)]
@@ -32,13 +33,13 @@ pub(crate) struct LeaseService {
     pub(crate) local: Arc<LocalState>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) leases: Arc<Leases>,
-    /// Ends the streams.
+    /// Cancelled at shutdown, to end the keep-alive streams.
     pub(crate) stop: CancellationToken,
 }
 
 impl LeaseService {
     /// Returns the ids of the leases to renew, and fails at the first one that the caller may not renew.
-    fn permitted(
+    fn authorized_ids(
         &self,
         caller: Caller,
         mut requests: Streaming<LeaseKeepAliveRequest>,
@@ -47,9 +48,9 @@ impl LeaseService {
         Box::pin(try_stream! {
             while let Some(LeaseKeepAliveRequest { id }) = requests.message().await? {
                 local.ensure_unexpired(&caller)?;
-                reads.authorize(&caller, &Access::ChangeLease(id)).await?;
+                reads.authorize(&caller, &AccessRequest::ChangeLease(id)).await?;
                 yield id;
-                // Lets other tasks run, since the check visits every key of the lease.
+                // Yield to other tasks now and then, since the permission check visits every key of the lease.
                 consume_budget().await;
             }
         })
@@ -65,6 +66,7 @@ impl Lease for LeaseService {
             ttl_seconds,
             revision,
         } = self.leases.grant(&caller, id, ttl).await?;
+
         let header = Some(self.local.header(revision));
         Ok(Response::new(LeaseGrantResponse {
             header,
@@ -92,26 +94,25 @@ impl Lease for LeaseService {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Reply<Self::LeaseKeepAliveStream> {
         let caller = caller(request.extensions());
-        let charge = request
-            .extensions()
-            .get::<MemoryAccount>()
-            .cloned()
-            .unwrap_or_default()
-            .for_request();
-        let mut renewals = Renewals::new(self.permitted(caller, request.into_inner()), charge);
+        let charge = account(&request).for_request();
+        let mut renewals = Renewals::new(self.authorized_ids(caller, request.into_inner()), charge);
+
         let LeaseService {
             local,
             leases,
             stop,
             ..
         } = self.clone();
-        let stopped = || Status::from(EtcdError::Stopped);
         let responses = try_stream! {
-            while let Some(ids) = stop.run_until_cancelled(renewals.next_batch()).await.ok_or_else(stopped)?? {
+            loop {
+                let batch = stop.run_until_cancelled(renewals.next_batch()).await.ok_or_else(stopped)?;
+                let Some(ids) = batch? else { break };
+
                 // The header is created before the renewal, so that its revision is never newer than the renewal.
                 let header = Some(local.current_header());
                 let renewed = stop.run_until_cancelled(renewals.gather_during(leases.renew(&ids))).await;
-                for (id, ttl) in ids.into_iter().zip(renewed.ok_or_else(stopped)??) {
+                let ttls = renewed.ok_or_else(stopped)??;
+                for (id, ttl) in ids.into_iter().zip(ttls) {
                     yield LeaseKeepAliveResponse { header, id, ttl };
                 }
             }
@@ -126,44 +127,39 @@ impl Lease for LeaseService {
         let (caller, LeaseTimeToLiveRequest { id, keys }) = split(request);
         let view = self.reads.read(Consistency::Linearizable).await?;
         if keys {
-            view.authorize(&caller, &Access::ShowLease(id))?;
+            view.authorize(&caller, &AccessRequest::ShowLease(id))?;
         }
+
         let header = Some(self.local.header(view.revision()));
         let lease = LeaseId::new(id).and_then(|id| Some((id, view.leases().get(id)?)));
         let remaining = self.leases.time_left(id).await?;
-        // An expired lease stays while a CORRUPT alarm blocks its revocation. As in etcd, its TTL is then negative.
-        let is_blocked = view
-            .all_alarms()
-            .any(|alarm| alarm.kind == AlarmKind::Corrupt);
-        let response = match (lease, remaining) {
-            (Some((lease_id, lease)), Some(remaining)) => LeaseTimeToLiveResponse {
-                header,
-                id,
-                ttl: if is_blocked && remaining.is_zero() {
-                    -1
-                } else {
-                    remaining.as_secs() as i64
-                },
-                granted_ttl: lease.ttl_seconds,
-                keys: if keys {
-                    let view = view.clone();
-                    let list = move || {
-                        work::add(view.attachments().count_of(lease_id) as u64 * work::LOOKUP);
-                        view.attachments().keys_of(lease_id).cloned().collect()
-                    };
-                    self.reads.admission().run(SMALL_BYTES, list).await?
-                } else {
-                    Vec::new()
-                },
-            },
-            _ => LeaseTimeToLiveResponse {
+        let (Some((lease_id, lease)), Some(remaining)) = (lease, remaining) else {
+            // As in etcd, a TTL of -1 means that the lease doesn't exist.
+            return Ok(Response::new(LeaseTimeToLiveResponse {
                 header,
                 id,
                 ttl: -1,
                 ..Default::default()
-            },
+            }));
         };
-        Ok(Response::new(response))
+
+        let keys = if keys {
+            let view = view.clone();
+            self.reads
+                .admission()
+                .run(SMALL_BYTES, move || attached_keys(&view, lease_id))
+                .await?
+        } else {
+            Vec::new()
+        };
+
+        Ok(Response::new(LeaseTimeToLiveResponse {
+            header,
+            id,
+            ttl: reported_ttl(&view, remaining),
+            granted_ttl: lease.ttl_seconds,
+            keys,
+        }))
     }
 
     async fn lease_leases(
@@ -173,20 +169,50 @@ impl Lease for LeaseService {
         let caller = caller(request.extensions());
         let view = self.reads.read(Consistency::Linearizable).await?;
         let header = Some(self.local.header(view.revision()));
-        let list = move || {
-            work::add(view.leases().len() as u64 * work::LOOKUP);
-            view.leases()
-                .iter()
-                .try_for_each(|(id, _)| view.authorize(&caller, &Access::ShowLease(id.get())))?;
-            let mut leases: Vec<_> = view
-                .leases()
-                .iter()
-                .map(|(id, _)| LeaseStatus { id: id.get() })
-                .collect();
-            leases.sort_unstable_by_key(|lease| lease.id);
-            Ok::<_, EtcdError>(leases)
-        };
-        let leases = self.reads.admission().run(SMALL_BYTES, list).await??;
+
+        let leases = self
+            .reads
+            .admission()
+            .run(SMALL_BYTES, move || all_leases(&view, &caller))
+            .await??;
         Ok(Response::new(LeaseLeasesResponse { header, leases }))
     }
+}
+
+fn stopped() -> Status {
+    EtcdError::Stopped.into()
+}
+
+/// Converts the time that a lease has left to the TTL of a response.
+fn reported_ttl(view: &StateView, remaining: Duration) -> i64 {
+    // An expired lease stays while a CORRUPT alarm blocks its revocation. As in etcd, its TTL is then negative.
+    let is_blocked = view
+        .all_alarms()
+        .any(|alarm| alarm.kind == AlarmKind::Corrupt);
+    if is_blocked && remaining.is_zero() {
+        -1
+    } else {
+        remaining.as_secs() as i64
+    }
+}
+
+fn attached_keys(view: &StateView, lease: LeaseId) -> Vec<Bytes> {
+    work::add(view.attachments().count_of(lease) as u64 * work::LOOKUP);
+    view.attachments().keys_of(lease).cloned().collect()
+}
+
+/// Lists all leases, sorted by id. Fails unless the caller may see all of them.
+fn all_leases(view: &StateView, caller: &Caller) -> Result<Vec<LeaseStatus>, EtcdError> {
+    work::add(view.leases().len() as u64 * work::LOOKUP);
+    for (id, _) in view.leases().iter() {
+        view.authorize(caller, &AccessRequest::ShowLease(id.get()))?;
+    }
+
+    let mut leases: Vec<_> = view
+        .leases()
+        .iter()
+        .map(|(id, _)| LeaseStatus { id: id.get() })
+        .collect();
+    leases.sort_unstable_by_key(|lease| lease.id);
+    Ok(leases)
 }

@@ -1,7 +1,8 @@
-//! Groups the renewals of a stream: those that arrive while one batch is under way form the next one.
+//! Batches the renewals of a keep-alive stream. Renewals that arrive while a batch is in flight form the next batch.
 //!
-//! A batch grows with the time that the previous one has taken, so the distance to the leader doesn't limit the number
-//! of leases. Falling behind would be fatal: Go's client repeats each pending renewal twice a second.
+//! The longer a batch takes, the larger the next one is, so the round trip to the leader doesn't limit the number of
+//! leases. A stream that fell behind would never recover, since Go's client repeats each pending renewal twice a
+//! second.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -12,8 +13,8 @@ use futures::stream::BoxStream;
 use stentor_transport::Charge;
 use tonic::Status;
 
-/// Maximum number of renewals in a batch, whose message to the leader then stays below 1 MiB. Further ones wait under
-/// flow control.
+/// Maximum number of renewals in a batch, which keeps the message to the leader below 1 MiB. Further renewals are held
+/// back by flow control.
 const MAX_BATCH: usize = 65_536;
 
 /// Memory of a renewal in bytes: its id, its TTL, and their copies in a call to the leader.
@@ -24,9 +25,10 @@ pub(super) struct Renewals {
     ids: BoxStream<'static, Result<i64, Status>>,
     /// Result of `ids`, once it has ended or failed.
     end: Option<Result<(), Status>>,
+    /// Lease ids for the next batch.
     gathered: Vec<i64>,
-    /// Number of renewals in the batch that is under way.
-    under_way: usize,
+    /// Number of renewals in the batch that is in flight.
+    in_flight: usize,
     charge: Charge,
 }
 
@@ -36,7 +38,7 @@ impl Renewals {
             ids,
             end: None,
             gathered: Vec::new(),
-            under_way: 0,
+            in_flight: 0,
             charge,
         }
     }
@@ -44,21 +46,25 @@ impl Renewals {
     /// Waits for a renewal, and returns the ids of all that have arrived, or `None` at the end. Cancel safe.
     ///
     /// # Errors
-    /// Returns the failure of the stream, after the renewals before it.
+    /// Returns the stream's error, once all renewals that preceded the error have been returned.
     pub(super) async fn next_batch(&mut self) -> Result<Option<Vec<i64>>, Status> {
-        self.under_way = 0;
-        poll_fn(|cx| {
-            self.gather(cx);
-            if self.gathered.is_empty() {
-                return self
-                    .end
-                    .clone()
-                    .map_or(Poll::Pending, |end| Poll::Ready(end.map(|()| None)));
-            }
-            self.under_way = self.gathered.len();
-            Poll::Ready(Ok(Some(std::mem::take(&mut self.gathered))))
-        })
-        .await
+        self.in_flight = 0;
+        poll_fn(|cx| self.poll_batch(cx)).await
+    }
+
+    fn poll_batch(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Vec<i64>>, Status>> {
+        self.gather(cx);
+        if !self.gathered.is_empty() {
+            self.in_flight = self.gathered.len();
+            return Poll::Ready(Ok(Some(std::mem::take(&mut self.gathered))));
+        }
+
+        match &self.end {
+            Some(Ok(())) => Poll::Ready(Ok(None)),
+            Some(Err(status)) => Poll::Ready(Err(status.clone())),
+            // `gather` polled the stream until it was pending, which registered the waker.
+            None => Poll::Pending,
+        }
     }
 
     /// Runs `work`, and gathers the next batch while it waits.
@@ -74,17 +80,20 @@ impl Renewals {
         .await
     }
 
+    /// Adds the renewals that have arrived to the next batch, and updates the memory charge.
     fn gather(&mut self, cx: &mut Context<'_>) {
         while self.end.is_none()
             && self.gathered.len() < MAX_BATCH
             && let Poll::Ready(next) = self.ids.poll_next_unpin(cx)
         {
-            match next.transpose() {
-                Ok(Some(id)) => self.gathered.push(id),
-                end => self.end = Some(end.map(drop)),
+            match next {
+                Some(Ok(id)) => self.gathered.push(id),
+                Some(Err(status)) => self.end = Some(Err(status)),
+                None => self.end = Some(Ok(())),
             }
         }
-        self.charge
-            .set((self.under_way + self.gathered.len()) * RENEWAL_BYTES);
+
+        let renewals = self.in_flight + self.gathered.len();
+        self.charge.set(renewals * RENEWAL_BYTES);
     }
 }

@@ -6,12 +6,12 @@ use axum::body::Body;
 use futures::future::BoxFuture;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, TE};
 use http::request::Parts;
-use http::{Extensions, Method, Request, Response};
+use http::{Extensions, HeaderMap, Method, Request, Response};
 use stentor_transport::{LocalGrpc, MemoryAccount};
 use tonic::Status;
 
 /// Prefix of HTTP headers that become metadata.
-const METADATA: &str = "grpc-metadata-";
+const METADATA_PREFIX: &str = "grpc-metadata-";
 
 const TOKEN: HeaderName = HeaderName::from_static("token");
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -19,7 +19,7 @@ const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// Service that handles gRPC requests, and runs the tasks that serve WebSockets. The gateway finds it among the
 /// extensions of each HTTP request.
 ///
-/// The fuzzer has its own.
+/// This is a trait so that the fuzzer can provide its own implementation.
 pub trait GrpcService: Send + Sync + 'static {
     /// Handles a gRPC request.
     fn call(&self, request: Request<Body>) -> BoxFuture<'static, Response<Body>>;
@@ -44,7 +44,7 @@ pub(super) type Grpc = Arc<dyn GrpcService>;
 /// Finds the gRPC services among the extensions of a request.
 pub(super) type FindGrpc = fn(&Extensions) -> Option<Grpc>;
 
-/// Returns the account of the client that has sent a request.
+/// Returns the memory account of the client that sent a request.
 pub(super) fn account(extensions: &Extensions) -> MemoryAccount {
     extensions.get().cloned().unwrap_or_default()
 }
@@ -62,25 +62,31 @@ pub(super) fn request(
     *request.method_mut() = Method::POST;
     *request.uri_mut() = http::Uri::from_static(path);
     *request.extensions_mut() = http.extensions;
-    let metadata = request.headers_mut();
-    if let Some(token) = http.headers.get(AUTHORIZATION) {
+    *request.headers_mut() = metadata(&http.headers)?;
+    Ok(request)
+}
+
+/// Converts the headers of an HTTP request to the metadata of a gRPC call.
+fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
+    let mut metadata = HeaderMap::new();
+    if let Some(token) = headers.get(AUTHORIZATION) {
         metadata.insert(TOKEN, token.clone());
     }
     for name in ["traceparent", "tracestate", "user-agent"] {
-        if let Some(value) = http.headers.get(name) {
+        if let Some(value) = headers.get(name) {
             metadata.insert(name, value.clone());
         }
     }
-    for (name, value) in &http.headers {
-        if let Some(Ok(name)) = name
-            .as_str()
-            .strip_prefix(METADATA)
-            .map(HeaderName::try_from)
+
+    for (name, value) in headers {
+        if let Some(name) = name.as_str().strip_prefix(METADATA_PREFIX)
+            && let Ok(name) = HeaderName::try_from(name)
         {
             metadata.insert(name, value.clone());
         }
     }
-    if let Some(timeout) = http.headers.get(TIMEOUT) {
+
+    if let Some(timeout) = headers.get(TIMEOUT) {
         if !is_valid_timeout(timeout.as_bytes()) {
             let text = String::from_utf8_lossy(timeout.as_bytes());
             return Err(Status::invalid_argument(format!(
@@ -89,12 +95,14 @@ pub(super) fn request(
         }
         metadata.insert(TIMEOUT, timeout.clone());
     }
+
     metadata.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     metadata.insert(TE, HeaderValue::from_static("trailers"));
-    Ok(request)
+    Ok(metadata)
 }
 
-/// Checks that a timeout has up to eight digits and a unit, since the services ignore others.
+/// Returns whether a timeout consists of one to eight digits and a unit. The services would silently ignore a malformed
+/// timeout.
 fn is_valid_timeout(timeout: &[u8]) -> bool {
     let [digits @ .., b'H' | b'M' | b'S' | b'm' | b'u' | b'n'] = timeout else {
         return false;

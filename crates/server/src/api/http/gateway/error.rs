@@ -66,21 +66,21 @@ pub(super) fn stream_json(status: &Status) -> String {
     let (http_status, name) = http_status(status.code());
     let http_code = http_status.as_u16();
     let message = Value::from(message(status));
+
     // etcd 3.7 sends only the first two fields; etcd 3.5 also sends the others.
-    let others = format!(r#""grpc_code":{code},"http_code":{http_code},"http_status":"{name}""#);
-    format!(r#"{{"error":{{"code":{code},"message":{message},{others}}}}}"#)
+    let legacy_fields =
+        format!(r#""grpc_code":{code},"http_code":{http_code},"http_status":"{name}""#);
+    format!(r#"{{"error":{{"code":{code},"message":{message},{legacy_fields}}}}}"#)
 }
 
 fn respond(status: &Status, body: String) -> Response {
-    let reason = HeaderValue::try_from(message(status))
-        .ok()
-        .filter(|_| status.code() == Code::Unauthenticated);
-    let challenge = reason.map(|reason| [(WWW_AUTHENTICATE, reason)]);
-    (
-        http_status(status.code()).0,
-        [(CONTENT_TYPE, "application/json")],
-        challenge,
-        body,
-    )
-        .into_response()
+    let (http_status, _) = http_status(status.code());
+    let mut response = (http_status, [(CONTENT_TYPE, "application/json")], body).into_response();
+
+    if status.code() == Code::Unauthenticated
+        && let Ok(reason) = HeaderValue::try_from(message(status))
+    {
+        response.headers_mut().insert(WWW_AUTHENTICATE, reason);
+    }
+    response
 }

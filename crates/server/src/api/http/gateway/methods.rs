@@ -14,7 +14,7 @@ use http::request::Parts;
 use http::{Method, Request, StatusCode};
 use http_body_util::BodyExt as _;
 use percent_encoding::percent_decode_str;
-use stentor_proto::bug;
+use stentor_conventions::bug;
 use stentor_proto::grpc::framing;
 use stentor_proto::grpc::methods::METHODS;
 use stentor_proto::json::from_json::{self, JsonError};
@@ -24,15 +24,15 @@ use stentor_transport::{Charge, JSON_FACTOR};
 use tonic::{Code, Status};
 
 use super::call::{self, FindGrpc, Grpc};
-use super::responses::{PIECE_BYTES, Responses};
+use super::responses::{CallResponses, PIECE_BYTES};
 use super::{error, websocket};
 
-/// Responses above this size in bytes are converted while they are sent, so that they take little memory. Their length
-/// isn't known in advance. While memory is short, this applies to all responses with several pieces.
-const WHOLE_BYTES: usize = 1 << 20;
+/// Maximum size of a unary response that is converted completely before it is sent. Larger responses are streamed to
+/// save memory, and so have no Content-Length. While memory is short, the limit is [`PIECE_BYTES`] instead.
+const MAX_BUFFERED_BYTES: usize = 1 << 20;
 
 /// HTTP clients receive errors of these services without their codes, as in etcd.
-const WITHOUT_CODES: [&str; 2] = ["/v3lockpb.Lock/", "/v3electionpb.Election/"];
+const SERVICES_WITHOUT_CODES: [&str; 2] = ["/v3lockpb.Lock/", "/v3electionpb.Election/"];
 
 /// Converts between HTTP requests and gRPC calls.
 #[derive(Debug)]
@@ -46,23 +46,23 @@ pub(super) struct Gateway {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Route {
     pub(super) grpc_path: &'static str,
-    pub(super) method: schema::Method,
+    pub(super) method: schema::MethodSchema,
 }
 
 /// A part of the JSON for a response of a stream.
 pub(super) struct Piece {
     pub(super) json: Vec<u8>,
     pub(super) is_last: bool,
-    /// Charge for `json`.
+    /// Charges the client for the memory of `json`.
     pub(super) charge: Charge,
 }
 
 /// Determines when a response of a stream is split into pieces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Splitting {
-    /// Every large response is split, since the client can't notice it.
+    /// Split every large response. For WebSockets, where fragments are invisible to the client.
     Always,
-    /// A response is split only if it is larger than a request may be, and the memory budget has little room.
+    /// Split a response only if it exceeds the maximum request size and memory is short.
     IfMemoryIsShort,
 }
 
@@ -71,18 +71,14 @@ impl Gateway {
         let mut routes = HashMap::new();
         for row in METHODS {
             for json_path in row.json_paths {
-                let Some(method) = schema::Method::at(row.path) else {
+                let Some(method) = schema::MethodSchema::at(row.path) else {
                     panic!("{} is not declared", row.path)
                 };
-                routes.insert(
-                    *json_path,
-                    Route {
-                        grpc_path: row.path,
-                        method,
-                    },
-                );
+                let grpc_path = row.path;
+                routes.insert(*json_path, Route { grpc_path, method });
             }
         }
+
         Gateway {
             routes,
             max_message_bytes,
@@ -98,7 +94,7 @@ impl Gateway {
         })
     }
 
-    /// Returns the method of a path, with or without escapes.
+    /// Returns the route for a path, which may be percent-encoded.
     fn route(&self, path: &str) -> Option<Route> {
         let path = percent_decode_str(path).decode_utf8().ok()?;
         let method = path
@@ -107,29 +103,34 @@ impl Gateway {
         self.routes.get(method).copied()
     }
 
-    /// Converts the responses of a stream while they arrive. The result ends after its first error.
+    /// Converts each response of a stream to `{"result":...}` as it arrives. The returned stream ends after its first
+    /// error.
     pub(super) fn results(
         self: Arc<Self>,
         message: MessageId,
-        mut responses: Responses,
+        mut responses: CallResponses,
         splitting: Splitting,
     ) -> BoxStream<'static, Result<Piece, Status>> {
         Box::pin(async_stream::try_stream! {
             let account = responses.account.clone();
             while let Some(length) = responses.begin().await? {
-                let mut json = buffer(length);
+                let mut json = json_buffer(length);
                 let mut charge = account.for_response();
                 json.extend_from_slice(br#"{"result":"#);
                 let mut writer = PieceWriter::new(message, length, Style::Compact, &mut json);
-                let mut is_whole = splitting == Splitting::IfMemoryIsShort;
+
+                // Collect the JSON in a single piece while `splitting` allows it. After the first split, send each
+                // piece as soon as it is converted.
+                let mut keeps_whole = splitting == Splitting::IfMemoryIsShort;
                 while !responses.convert(&mut writer, &mut json).await? {
                     charge.set(json.len());
-                    is_whole &= length <= self.max_message_bytes || account.has_plenty();
-                    if !is_whole {
+                    keeps_whole &= length <= self.max_message_bytes || account.has_plenty();
+                    if !keeps_whole {
                         let charge = std::mem::replace(&mut charge, account.for_response());
                         yield Piece { json: std::mem::take(&mut json), is_last: false, charge };
                     }
                 }
+
                 json.push(b'}');
                 charge.set(json.len());
                 yield Piece { json, is_last: true, charge };
@@ -142,23 +143,21 @@ impl Gateway {
         self.max_message_bytes.saturating_mul(JSON_FACTOR)
     }
 
-    /// Makes a call with any number of responses. The headers wait for the first one, so that a refused call gets the
-    /// HTTP status of its error.
+    /// Makes a streaming call. The HTTP headers are delayed until the first response arrives, so that a refused call
+    /// gets the HTTP status of its error.
     async fn stream(
         self: Arc<Self>,
         grpc: Grpc,
         route: Route,
         request: Request<Body>,
     ) -> Result<Response, Status> {
-        let mut responses = Responses::of(grpc, request).await?;
+        let mut responses = CallResponses::of(grpc, request).await?;
         if responses.next_length().await?.is_none() {
             return Ok(Response::default());
         }
-        Ok(json_response(Body::from_stream(lines(self.results(
-            route.method.output,
-            responses,
-            Splitting::IfMemoryIsShort,
-        )))))
+
+        let pieces = self.results(route.method.output, responses, Splitting::IfMemoryIsShort);
+        Ok(json_response(Body::from_stream(lines(pieces))))
     }
 }
 
@@ -174,16 +173,19 @@ async fn handle(gateway: Arc<Gateway>, request: Request<Body>) -> Result<Respons
     if let Some(location) = redirect(parts.uri.path()) {
         return Ok(location);
     }
+
     let grpc = gateway.grpc(&parts)?;
     let route = gateway.route(parts.uri.path());
-    // Before the checks below: a WebSocket begins with GET, and gets its errors as messages.
+    // A WebSocket skips the checks below: it begins with GET, and gets its errors as messages.
     if websocket::is_requested(&parts.headers) {
         return Ok(websocket::accept(gateway, grpc, route, parts));
     }
+
     let route = route.ok_or_else(|| Status::not_found("Not Found"))?;
     if parts.method != Method::POST {
         return Err(Status::unimplemented("Method Not Allowed"));
     }
+
     let request = grpc_request(route, parts, body).await?;
     if route.method.client_streams || route.method.server_streams {
         let response = gateway.stream(grpc, route, request).await;
@@ -196,7 +198,7 @@ async fn handle(gateway: Arc<Gateway>, request: Request<Body>) -> Result<Respons
 }
 
 /// Converts the first object in `json` to a framed message. Empty input is treated as an empty object.
-fn message(id: MessageId, json: &[u8]) -> Result<Vec<u8>, Status> {
+fn frame_first_message(id: MessageId, json: &[u8]) -> Result<Vec<u8>, Status> {
     let mut framed = Vec::with_capacity(json.len());
     framing::append(&mut framed, |to| {
         if json.trim_ascii().is_empty() {
@@ -212,40 +214,45 @@ fn message(id: MessageId, json: &[u8]) -> Result<Vec<u8>, Status> {
 pub(super) fn messages(id: MessageId, mut json: &[u8]) -> Result<Vec<u8>, Status> {
     let mut framed = Vec::with_capacity(json.len());
     while !json.trim_ascii().is_empty() {
-        let used = framing::append(&mut framed, |to| from_json::convert(id, json, to))
+        let consumed_bytes = framing::append(&mut framed, |to| from_json::convert(id, json, to))
             .map_err(malformed_request)?;
-        json = json.get(used..).unwrap_or_default();
+        json = json.get(consumed_bytes..).unwrap_or_default();
     }
     Ok(framed)
 }
 
 /// Converts an HTTP request to a gRPC request.
 async fn grpc_request(route: Route, parts: Parts, body: Body) -> Result<Request<Body>, Status> {
-    // The transport has received the body, within its limits.
+    // The transport has already received the body and enforced its size limit.
     let json = body
         .collect()
         .await
         .map_err(|error| Status::from_error(error.into()))?
         .to_bytes();
-    let messages = match route.method.client_streams {
-        true => messages(route.method.input, &json)?,
-        false => message(route.method.input, &json)?,
+
+    let messages = if route.method.client_streams {
+        messages(route.method.input, &json)?
+    } else {
+        frame_first_message(route.method.input, &json)?
     };
     call::request(parts, route.grpc_path, Body::from(messages))
 }
 
 /// Makes a call with one response.
 async fn unary(grpc: Grpc, route: Route, request: Request<Body>) -> Result<Response, Status> {
-    let mut responses = Responses::of(grpc, request).await?;
+    let mut responses = CallResponses::of(grpc, request).await?;
     let Some(length) = responses.begin().await? else {
         return Err(Status::internal("the service sent no response"));
     };
+
     let mut charge = responses.account.for_response();
-    let is_whole = length <= PIECE_BYTES || length <= WHOLE_BYTES && responses.account.has_plenty();
-    let mut pieces = convert_only_response(route.method.output, responses, length);
-    if !is_whole {
+    let is_buffered =
+        length <= PIECE_BYTES || (length <= MAX_BUFFERED_BYTES && responses.account.has_plenty());
+    let mut pieces = convert_unary_response(route.method.output, responses, length);
+    if !is_buffered {
         return Ok(json_response(Body::from_stream(pieces)));
     }
+
     charge.set(length);
     let mut json = pieces.next().await.transpose()?.unwrap_or_default();
     while let Some(piece) = pieces.next().await {
@@ -255,28 +262,30 @@ async fn unary(grpc: Grpc, route: Route, request: Request<Body>) -> Result<Respo
     Ok(json_response(Body::from(json)))
 }
 
-/// Replaces the code of an error by Unknown if etcd's service has no codes. Clients need some codes nevertheless: they
-/// try another member if one is unavailable.
+/// Replaces the code of an error with Unknown for the [`SERVICES_WITHOUT_CODES`]. Codes that clients act on are kept:
+/// for example, Unavailable makes them try another member.
 fn without_code(route: Route, status: Status) -> Status {
-    let is_kept = matches!(
+    let is_essential = matches!(
         status.code(),
         Code::DeadlineExceeded | Code::Unavailable | Code::Unimplemented
     );
-    let has_codes = !WITHOUT_CODES
+    let has_codes = !SERVICES_WITHOUT_CODES
         .iter()
         .any(|service| route.grpc_path.starts_with(service));
-    if is_kept || has_codes {
+
+    if is_essential || has_codes {
         status
     } else {
         Status::unknown(status.message())
     }
 }
 
-/// Redirects a path with superfluous slashes, or without the last one, as Go's HTTP server does.
+/// Redirects a path with repeated slashes to its clean form, and `/v3` to `/v3/`, as Go's HTTP server does.
 fn redirect(path: &str) -> Option<Response> {
     if path != "/v3" && !path.contains("//") {
         return None;
     }
+
     let mut clean = path.to_owned();
     while clean.contains("//") {
         clean = clean.replace("//", "/");
@@ -284,6 +293,7 @@ fn redirect(path: &str) -> Option<Response> {
     if clean == "/v3" {
         clean.push('/');
     }
+
     Some((StatusCode::TEMPORARY_REDIRECT, [(LOCATION, clean)]).into_response())
 }
 
@@ -301,24 +311,25 @@ fn malformed_request(error: JsonError) -> Status {
 }
 
 /// Returns a buffer for the first piece of a response of `length` bytes.
-fn buffer(length: usize) -> Vec<u8> {
+fn json_buffer(length: usize) -> Vec<u8> {
     Vec::with_capacity(length.min(PIECE_BYTES) * 2 + 128)
 }
 
-/// Converts the only response of a call, which has `length` bytes, while it arrives.
-fn convert_only_response(
+/// Converts the response of a unary call to pieces of JSON as it arrives. `length` is its encoded size in bytes.
+fn convert_unary_response(
     message: MessageId,
-    mut responses: Responses,
+    mut responses: CallResponses,
     length: usize,
 ) -> BoxStream<'static, Result<Vec<u8>, Status>> {
     Box::pin(async_stream::try_stream! {
-        let mut json = buffer(length);
+        let mut json = json_buffer(length);
         let mut writer = PieceWriter::new(message, length, Style::Spaced, &mut json);
         while !responses.convert(&mut writer, &mut json).await? {
             yield std::mem::take(&mut json);
         }
-        // The status follows the response. Wait for it first, or a failed call would leave the client with complete
-        // JSON.
+
+        // Hold back the last piece until the call's status has arrived. Otherwise the client of a failed call would
+        // receive complete JSON.
         responses.begin().await?;
         yield json;
     })
@@ -338,12 +349,13 @@ fn lines(
                     piece.json
                 }
                 Err(status) if is_within_line => {
-                    // The connection is broken off, so that the client doesn't take the part for the whole.
+                    // Abort the connection, so that the client doesn't mistake the partial line for a complete one.
                     yield Err(status);
                     break;
                 }
                 Err(status) => error::stream_json(&status).into(),
             };
+
             if !is_within_line {
                 json.push(b'\n');
             }

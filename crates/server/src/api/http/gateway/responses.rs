@@ -17,41 +17,39 @@ pub(super) const PIECE_BYTES: usize = 32 << 10;
 
 /// The responses of a call. Dropping it cancels the call. All methods are cancel safe.
 #[derive(Debug)]
-pub(super) struct Responses {
+pub(super) struct CallResponses {
     body: Body,
     /// The part of the last frame that was not moved to `received` yet.
     frame: Bytes,
-    /// Bytes that have not been taken.
+    /// Bytes that were received but not consumed yet.
     received: BytesMut,
-    /// Number of bytes of the current response that have not been taken.
-    left: usize,
+    /// Number of bytes of the current response that were not consumed yet.
+    remaining_bytes: usize,
     has_ended: bool,
     pub(super) account: MemoryAccount,
-    /// Charge for the most that `frame` and `received` have held since both were last empty.
+    /// Memory charge for the peak size of `frame` and `received` since both were last empty.
     charge: Charge,
 }
 
-impl Responses {
+impl CallResponses {
     /// Starts a call.
     ///
     /// # Errors
     /// Returns the status of a call that was refused.
-    pub(super) async fn of(grpc: Grpc, request: Request<Body>) -> Result<Responses, Status> {
+    pub(super) async fn of(grpc: Grpc, request: Request<Body>) -> Result<CallResponses, Status> {
         let account = call::account(request.extensions());
         let response = grpc.call(request).await;
         // A call without responses may have its status in the headers.
-        let has_ended = checked(response.headers())?;
-        let frame = Bytes::new();
-        let received = BytesMut::new();
-        let charge = account.for_response();
-        Ok(Responses {
+        let has_ended = has_status(response.headers())?;
+
+        Ok(CallResponses {
             body: response.into_body(),
-            frame,
-            received,
-            left: 0,
+            frame: Bytes::new(),
+            received: BytesMut::new(),
+            remaining_bytes: 0,
             has_ended,
+            charge: account.for_response(),
             account,
-            charge,
         })
     }
 
@@ -68,23 +66,26 @@ impl Responses {
                 return if self.received.is_empty() {
                     Ok(None)
                 } else {
-                    Err(truncated())
+                    Err(truncated_call_status())
                 };
             }
         }
     }
 
-    /// Like [`Responses::next_length`], and makes that response the current one. The previous one must have been taken.
+    /// Like [`CallResponses::next_length`], but also consumes the length prefix, which makes the response the current
+    /// one. The previous response must have been consumed completely.
     pub(super) async fn begin(&mut self) -> Result<Option<usize>, Status> {
         let Some(length) = self.next_length().await? else {
             return Ok(None);
         };
+
         self.received.advance(PREFIX_BYTES);
-        self.left = length;
+        self.remaining_bytes = length;
         Ok(Some(length))
     }
 
-    /// Appends the next piece of the current response to `json`. Returns whether that completes it.
+    /// Converts the next piece of the current response, and appends it to `json`. Returns true if the response is now
+    /// complete.
     ///
     /// # Errors
     /// Returns the status of a failed call.
@@ -93,12 +94,15 @@ impl Responses {
         writer: &mut PieceWriter,
         json: &mut Vec<u8>,
     ) -> Result<bool, Status> {
-        let enough = json.len() + PIECE_BYTES;
+        let target_length = json.len() + PIECE_BYTES;
         loop {
-            let used = writer.push(&self.received, json).map_err(|_| malformed())?;
-            self.received.advance(used);
-            self.left -= used;
-            if writer.is_complete() || json.len() >= enough {
+            let consumed_bytes = writer
+                .push(&self.received, json)
+                .map_err(|_| malformed_response_status())?;
+            self.received.advance(consumed_bytes);
+            self.remaining_bytes -= consumed_bytes;
+
+            if writer.is_complete() || json.len() >= target_length {
                 return Ok(writer.is_complete());
             }
             self.receive_more().await?;
@@ -110,12 +114,18 @@ impl Responses {
     /// # Errors
     /// Returns the status of a failed call.
     pub(super) async fn merge_field(&mut self, message: &mut impl Message) -> Result<bool, Status> {
-        while self.left > 0 {
-            if let Some(length) = to_json::field_length(&self.received).map_err(|_| malformed())? {
-                self.left = self.left.checked_sub(length).ok_or_else(malformed)?;
+        while self.remaining_bytes > 0 {
+            if let Some(length) =
+                to_json::field_length(&self.received).map_err(|_| malformed_response_status())?
+            {
+                self.remaining_bytes = self
+                    .remaining_bytes
+                    .checked_sub(length)
+                    .ok_or_else(malformed_response_status)?;
+                let field = self.received.split_to(length).freeze();
                 message
-                    .merge(self.received.split_to(length).freeze())
-                    .map_err(|_| malformed())?;
+                    .merge(field)
+                    .map_err(|_| malformed_response_status())?;
                 return Ok(true);
             }
             self.receive_more().await?;
@@ -123,43 +133,43 @@ impl Responses {
         Ok(false)
     }
 
-    /// Waits for more bytes of a response.
+    /// Waits for more bytes in the middle of a response, where the end of the call is an error.
     async fn receive_more(&mut self) -> Result<(), Status> {
         if self.receive().await? {
             Ok(())
         } else {
-            Err(truncated())
+            Err(truncated_call_status())
         }
     }
 
-    /// Waits for more bytes. Returns false at the end of a successful call.
+    /// Appends up to [`PIECE_BYTES`] to `received`, waiting for a frame if necessary. Returns false at the end of a
+    /// successful call.
     async fn receive(&mut self) -> Result<bool, Status> {
         while self.frame.is_empty() {
+            // Empty buffers can still own an allocation. Replace them, so that an idle stream holds no memory.
             self.frame = Bytes::new();
             if self.received.is_empty() {
-                // An idle stream holds no memory.
                 self.received = BytesMut::new();
                 self.charge.set(0);
             }
+
             if self.has_ended {
                 return Ok(false);
             }
             let Some(frame) = self.body.frame().await else {
-                return Err(truncated());
+                return Err(truncated_call_status());
             };
-            match frame
-                .map_err(|error| Status::from_error(error.into()))?
-                .into_data()
-            {
-                Ok(data) => self.frame = data,
-                Err(frame) => self.has_ended = frame.trailers_ref().map_or(Ok(false), checked)?,
+
+            let frame = frame.map_err(|error| Status::from_error(error.into()))?;
+            match frame.trailers_ref() {
+                Some(trailers) => self.has_ended = has_status(trailers)?,
+                None => self.frame = frame.into_data().unwrap_or_default(),
             }
         }
-        self.charge.set(
-            self.charge
-                .bytes()
-                .max(self.received.len() + self.frame.len()),
-        );
+
+        let held_bytes = self.received.len() + self.frame.len();
+        self.charge.set(self.charge.bytes().max(held_bytes));
+
         let piece = self.frame.split_to(self.frame.len().min(PIECE_BYTES));
         self.received.extend_from_slice(&piece);
         Ok(true)
@@ -170,7 +180,7 @@ impl Responses {
 ///
 /// # Errors
 /// Returns the status unless it is OK.
-fn checked(headers: &HeaderMap) -> Result<bool, Status> {
+fn has_status(headers: &HeaderMap) -> Result<bool, Status> {
     match Status::from_header_map(headers) {
         Some(status) if status.code() == Code::Ok => Ok(true),
         Some(status) => Err(status),
@@ -178,10 +188,10 @@ fn checked(headers: &HeaderMap) -> Result<bool, Status> {
     }
 }
 
-fn truncated() -> Status {
+fn truncated_call_status() -> Status {
     Status::internal("the service ended the call without a status")
 }
 
-fn malformed() -> Status {
+fn malformed_response_status() -> Status {
     Status::internal("the service returned an invalid response")
 }

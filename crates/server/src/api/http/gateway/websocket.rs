@@ -14,7 +14,7 @@ use http::header::{
 };
 use http::request::Parts;
 use http::{Response, StatusCode};
-use hyper::upgrade::OnUpgrade;
+use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use tokio::io::AsyncWriteExt as _;
 use tokio_tungstenite::WebSocketStream;
@@ -29,9 +29,9 @@ use tonic::Status;
 use super::call::{self, Grpc};
 use super::error;
 use super::methods::{Gateway, Piece, Route, Splitting, messages};
-use super::responses::Responses;
+use super::responses::CallResponses;
 
-/// Subprotocol that announces a token. Browsers can't set other headers.
+/// Subprotocol name that precedes a token. Browsers can't set any other header on a WebSocket request.
 const BEARER: HeaderValue = HeaderValue::from_static("Bearer");
 
 /// Maximum size of a frame that is sent, and initial size of the buffer for those that are received. The library's
@@ -64,6 +64,7 @@ pub(super) fn accept(
             "the request can't be upgraded to a websocket",
         ));
     };
+
     let headers = [
         (UPGRADE, "websocket"),
         (CONNECTION, "Upgrade"),
@@ -76,58 +77,85 @@ pub(super) fn accept(
             .headers_mut()
             .insert(SEC_WEBSOCKET_PROTOCOL, BEARER);
     }
+
     let spawner = grpc.clone();
     spawner.spawn(Box::pin(async move {
         if let Ok(connection) = upgrade.await {
-            let limit = Some(gateway.max_body_bytes());
-            let config = WebSocketConfig::default()
-                .max_message_size(limit)
-                .max_frame_size(limit)
-                .read_buffer_size(FRAME_BYTES)
-                .write_buffer_size(0)
-                // Bounds the responses to the pings of a client that reads nothing.
-                .max_write_buffer_size(FRAME_BYTES * 4);
-            // Number of bytes that were read since the last complete message.
-            let unfinished = AtomicUsize::new(0);
-            let mut charge = call::account(&request.extensions).for_request();
-            let connection = InspectReader::new(TokioIo::new(connection), |read: &[u8]| {
-                let bytes = unfinished.fetch_add(read.len(), Relaxed) + read.len();
-                // The buffer keeps the size of the largest message, and a converted copy may wait for the service.
-                charge.set(charge.bytes().max(bytes * 2));
-            });
-            let mut socket =
-                WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await;
-            let metered = (&mut socket).inspect(|message| match message {
-                // These may arrive between the frames of a message.
-                Ok(Message::Ping(data) | Message::Pong(data)) => {
-                    unfinished.store(
-                        unfinished
-                            .load(Relaxed)
-                            .saturating_sub(CONTROL_HEADER_BYTES + data.len()),
-                        Relaxed,
-                    );
-                }
-                _ => unfinished.store(0, Relaxed),
-            });
-            serve(&gateway, grpc, route, request, metered).await;
-            // The response to a close message has been written, but not flushed.
-            let _ = socket.get_mut().shutdown().await;
+            serve_upgraded(&gateway, grpc, route, request, connection).await;
         }
     }));
     response
 }
 
+/// Serves a WebSocket on an upgraded connection, and charges the client for the buffer of its messages.
+async fn serve_upgraded(
+    gateway: &Arc<Gateway>,
+    grpc: Grpc,
+    route: Option<Route>,
+    request: Parts,
+    connection: Upgraded,
+) {
+    let unfinished = UnfinishedBytes::default();
+    let mut charge = call::account(&request.extensions).for_request();
+    let connection = InspectReader::new(TokioIo::new(connection), |read: &[u8]| {
+        let bytes = unfinished.add(read.len());
+        // Charge twice the peak size: the read buffer never shrinks, and a converted copy of the message may be waiting
+        // for the service.
+        charge.set(charge.bytes().max(bytes * 2));
+    });
+
+    let config = socket_config(gateway.max_body_bytes());
+    let mut socket = WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await;
+    let metered = (&mut socket).inspect(|message| unfinished.remove(message));
+    serve(gateway, grpc, route, request, metered).await;
+
+    // Flush the reply to the client's close message, which the library has written but not flushed.
+    let _ = socket.get_mut().shutdown().await;
+}
+
+fn socket_config(max_message_bytes: usize) -> WebSocketConfig {
+    WebSocketConfig::default()
+        .max_message_size(Some(max_message_bytes))
+        .max_frame_size(Some(max_message_bytes))
+        .read_buffer_size(FRAME_BYTES)
+        .write_buffer_size(0)
+        // This limits the pongs that pile up for a client that sends pings but never reads.
+        .max_write_buffer_size(FRAME_BYTES * 4)
+}
+
+/// Number of bytes that were read since the last complete message.
+#[derive(Default)]
+struct UnfinishedBytes(AtomicUsize);
+
+impl UnfinishedBytes {
+    /// Counts bytes that were read, and returns the new total.
+    fn add(&self, bytes: usize) -> usize {
+        self.0.fetch_add(bytes, Relaxed) + bytes
+    }
+
+    /// Stops counting the bytes of a message that the library has completed.
+    fn remove(&self, message: &Result<Message, Error>) {
+        let still_unfinished = match message {
+            // Pings and pongs may arrive between the frames of another message.
+            Ok(Message::Ping(data) | Message::Pong(data)) => {
+                let frame_bytes = CONTROL_HEADER_BYTES + data.len();
+                self.0.load(Relaxed).saturating_sub(frame_bytes)
+            }
+            _ => 0,
+        };
+        self.0.store(still_unfinished, Relaxed);
+    }
+}
+
 /// Returns the token that follows [`BEARER`] in the list of subprotocols.
 fn token(headers: &HeaderMap) -> Option<HeaderValue> {
-    let (bearer, token) = headers
-        .get(SEC_WEBSOCKET_PROTOCOL)?
-        .to_str()
-        .ok()?
-        .split_once(',')?;
-    let is_bearer = bearer.trim().as_bytes() == BEARER.as_bytes();
-    HeaderValue::try_from(token.trim())
-        .ok()
-        .filter(|_| is_bearer)
+    let protocols = headers.get(SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?;
+    let (first, token) = protocols.split_once(',')?;
+    if first.trim().as_bytes() != BEARER.as_bytes() {
+        return None;
+    }
+
+    HeaderValue::try_from(token.trim()).ok()
 }
 
 /// Serves a connection until the call ends or the client leaves.
@@ -141,7 +169,7 @@ async fn serve<S>(
     S: Stream<Item = Result<Message, Error>> + Sink<Message, Error = Error> + Send,
 {
     let (mut to_client, from_client) = socket.split();
-    let last = match route {
+    let error_message = match route {
         None => Some(error::json(&Status::not_found("Not Found"))),
         Some(route) if !route.method.client_streams => Some(error::json(&Status::unimplemented(
             "only streams are available through a websocket: use POST",
@@ -156,7 +184,8 @@ async fn serve<S>(
             }
         }
     };
-    if let Some(text) = last {
+
+    if let Some(text) = error_message {
         // The client may have left.
         let _ = to_client.send(Message::text(text)).await;
     }
@@ -178,7 +207,10 @@ async fn receive(
     }
 }
 
-/// Sends the responses of a call, and returns its status unless the client can't be told.
+/// Makes the call, and sends each response as a text message, in fragments if it is large.
+///
+/// # Errors
+/// Returns the status of a failed call, provided that it can still be sent to the client.
 async fn respond(
     gateway: &Arc<Gateway>,
     grpc: Grpc,
@@ -187,11 +219,13 @@ async fn respond(
     requests: Body,
     to_client: &mut (impl Sink<Message, Error = Error> + Unpin),
 ) -> Result<(), Status> {
-    let responses = Responses::of(grpc, call::request(request, route.grpc_path, requests)?).await?;
+    let request = call::request(request, route.grpc_path, requests)?;
+    let responses = CallResponses::of(grpc, request).await?;
     let mut pieces = gateway
         .clone()
         .results(route.method.output, responses, Splitting::Always);
-    let mut kind = Data::Text;
+
+    let mut frame_kind = Data::Text;
     while let Some(piece) = pieces.next().await {
         let Piece {
             json,
@@ -199,25 +233,19 @@ async fn respond(
             charge: _charge,
         } = match piece {
             // An error message can't be sent between the fragments of another message (RFC 6455, section 5.4).
-            Err(_) if kind == Data::Continue => break,
+            Err(_) if frame_kind == Data::Continue => break,
             piece => piece?,
         };
+
         let mut json = Bytes::from(json);
         while !json.is_empty() {
             let data = json.split_to(json.len().min(FRAME_BYTES));
             let is_final = is_last && json.is_empty();
-            if to_client
-                .send(Message::Frame(Frame::message(
-                    data,
-                    OpCode::Data(kind),
-                    is_final,
-                )))
-                .await
-                .is_err()
-            {
+            let frame = Frame::message(data, OpCode::Data(frame_kind), is_final);
+            if to_client.send(Message::Frame(frame)).await.is_err() {
                 return Ok(());
             }
-            kind = if is_final { Data::Text } else { Data::Continue };
+            frame_kind = if is_final { Data::Text } else { Data::Continue };
         }
     }
     Ok(())

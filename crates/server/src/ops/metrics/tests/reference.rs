@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use stentor_mvcc::history::Usage;
+use stentor_mvcc::history::KeyspaceUsage;
 
-use super::{Metrics, MetricsLevel};
+use super::{MemberMetrics, MetricsLevel};
 
 const INTRODUCTION: &str = "\
 # Metrics of the server
@@ -51,6 +51,7 @@ fn parse(text: &str) -> BTreeMap<&str, Metric<'_>> {
             ));
             continue;
         }
+
         let (_, metric) = metrics.last_mut().unwrap();
         if let Some((_, kind)) = line
             .strip_prefix("# TYPE ")
@@ -68,26 +69,27 @@ fn parse(text: &str) -> BTreeMap<&str, Metric<'_>> {
 }
 
 /// Gives a value to each metric that is missing without one.
-fn add_examples(metrics: &Metrics) {
+fn add_examples(metrics: &MemberMetrics) {
     metrics.node.add_examples();
     metrics.transport.add_examples();
     metrics
         .clients
         .received(stentor_proto::grpc::MethodKind::Unary, None);
-    metrics.prefixes.set(vec![Usage {
+    metrics.prefixes.set(vec![KeyspaceUsage {
         key: "/".into(),
         is_prefix: true,
-        ..Usage::default()
+        ..KeyspaceUsage::default()
     }]);
 }
 
 #[test]
 fn the_reference_is_current() {
-    let metrics = Metrics::new(MetricsLevel::Extensive);
+    let metrics = MemberMetrics::new(MetricsLevel::Extensive);
     let at_first = metrics.text();
     add_examples(&metrics);
     let complete = metrics.text();
-    let (at_first, mut all) = (parse(&at_first), parse(&complete));
+    let at_first = parse(&at_first);
+    let mut all = parse(&complete);
 
     // Only the debug output of a registry shows the metrics that have no value.
     let registry = format!("{:?}", metrics.registry);
@@ -133,6 +135,7 @@ fn the_reference_is_current() {
             !is_here
         });
     }
+
     assert!(all.is_empty(), "no section has {:?}", all.keys());
     stentor_harness::assert_current(
         &Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/metrics.md"),

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use stentor_proto::{KeyInterval, Revision};
 use stentor_watch::engine::StoreRevisions;
 
-use super::streams::{OpenStream, Streams};
+use super::streams::{MonitoredStream, Streams};
 use stentor_watch::engine::{StreamReport, WatcherReport, WatcherState};
 
 /// Current time in milliseconds since 1970.
@@ -96,7 +96,7 @@ impl Streams for Fake {
     }
 }
 
-impl OpenStream for FakeStream {
+impl MonitoredStream for FakeStream {
     fn report(&self) -> StreamReport {
         let count = |state| self.watchers.iter().filter(|w| w.state == state).count() as u64;
         StreamReport {

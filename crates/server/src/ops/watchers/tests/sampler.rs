@@ -11,7 +11,7 @@ use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use super::super::sampler::Sampler;
 use super::*;
 use crate::config::MetricsLevel;
-use crate::ops::metrics::Metrics;
+use crate::ops::metrics::MemberMetrics;
 
 /// Records the log lines of this thread.
 #[derive(Clone, Default)]
@@ -88,7 +88,7 @@ impl Streams for Changing {
 
 struct Watched {
     streams: Arc<Changing>,
-    metrics: Metrics,
+    metrics: MemberMetrics,
     lines: Lines,
     stop: tokio_util::sync::CancellationToken,
     _log: tracing::subscriber::DefaultGuard,
@@ -100,7 +100,7 @@ impl Watched {
         let lines = Lines::default();
         let log =
             tracing::subscriber::set_default(tracing_subscriber::registry().with(lines.clone()));
-        let metrics = Metrics::new(MetricsLevel::Basic);
+        let metrics = MemberMetrics::new(MetricsLevel::Basic);
         let environment = Environment {
             wall_unix_ms: Arc::new(|| NOW),
             random: Arc::new(|| 0),
@@ -148,12 +148,14 @@ async fn slow_watchers_and_their_recovery_are_logged() {
             .set([stalled(1, 0..1, second), stalled(2, 0..3, 0)]);
         watched.sample().await;
     }
+
     assert_eq!(watched.metric("stentor_watch_slow_watchers"), "1");
     assert_eq!(
         watched.metric("stentor_watch_slowest_lag_seconds"),
         "20.001"
     );
     assert_eq!(watched.metric("stentor_watch_slowest_lag_revisions"), "1");
+
     let lines = watched.lines.take();
     assert_eq!(lines.len(), 1, "{lines:?}");
     let fields = "stream=1 remote=\"10.0.0.7:1001\" user=\"alice\" user_agent=\"test/1\" slow_watchers=1 worst_watch_id=0 \
@@ -162,12 +164,14 @@ async fn slow_watchers_and_their_recovery_are_logged() {
         lines[0].starts_with(&format!("WARN watchers are slow {fields}")),
         "{lines:?}"
     );
+
     for _ in 0..3 {
         watched
             .streams
             .set([stalled(1, 0..1, 0), stalled(2, 0..3, 0)]);
         watched.sample().await;
     }
+
     let lines = watched.lines.take();
     assert_eq!(lines.len(), 1, "{lines:?}");
     assert!(
@@ -220,6 +224,7 @@ async fn watcher_metrics_exist_under_both_names() {
         .streams
         .set([(1, behind), stalled(2, 0..5, 0), (3, vec![])]);
     watched.sample().await;
+
     for (series, value) in [
         ("stentor_watch_streams", "3"),
         ("stentor_watch_watchers{state=\"synced\"}", "6"),

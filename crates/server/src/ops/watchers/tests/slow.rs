@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use super::super::lag::Now;
-use super::super::slow::{Change, SlowWatchers};
+use super::super::slow::{SlowWatchers, SlownessChange};
 use super::*;
 
 /// Takes a sample every second.
@@ -32,8 +32,9 @@ impl Samples {
             sample.add_stream(&stream, &stream.report());
         }
         let (count, changes) = sample.end();
+
         let text = |change| match change {
-            Change::Slow {
+            SlownessChange::Slow {
                 stream,
                 count,
                 worst,
@@ -44,13 +45,15 @@ impl Samples {
                     stream.id, worst.id, lag.ms
                 )
             }
-            Change::Recovered { stream, period } => {
+            SlownessChange::Recovered { stream, period } => {
                 format!(
                     "{} recovered: {} by {} ms for {} ms",
                     stream.id, period.count, period.lag.ms, period.lasted_ms
                 )
             }
-            Change::Ended { stream, period } => format!("{} ended: {}", stream.id, period.count),
+            SlownessChange::Ended { stream, period } => {
+                format!("{} ended: {}", stream.id, period.count)
+            }
         };
         (count, changes.into_iter().map(text).collect())
     }
@@ -72,11 +75,13 @@ fn slow_watchers_are_reported_once_with_their_recovery() {
         told,
         [(10, "1 slow: 10000, worst 0 by 10001 ms".to_owned())]
     );
+
     // The period continues as long as the lag exceeds half the limit.
     assert_eq!(
         samples.next(&Fake::of([stalled(1, 0..10_000, 6)])),
         (10_000, vec![])
     );
+
     let (count, changes) = samples.next(&Fake::of([stalled(1, 0..10_000, 0)]));
     assert_eq!(
         (count, changes),

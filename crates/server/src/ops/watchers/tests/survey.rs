@@ -49,6 +49,7 @@ fn surveys_return_the_slowest_watchers_first() {
         rows(&found),
         [(2, 5), (3, 0), (3, 1), (1, 0), (1, 1), (2, 3)]
     );
+
     let lags: Vec<_> = found
         .watchers
         .iter()
@@ -56,6 +57,7 @@ fn surveys_return_the_slowest_watchers_first() {
         .map(|row| (row.lag_revisions, row.lag_ms))
         .collect();
     assert_eq!(lags, [(900, 30), (12, 4_000), (12, 70), (0, 0)]);
+
     let streams: Vec<_> = found.streams.iter().map(|row| row.id).collect();
     assert_eq!(streams, [1, 2, 3], "only streams with rows are listed");
     assert_eq!(
@@ -72,6 +74,7 @@ fn surveys_return_the_slowest_watchers_first() {
             compact_revision: 7,
         }
     );
+
     let by_time = survey(
         &some(),
         &WatchersRequest {
@@ -145,6 +148,7 @@ fn surveys_can_list_streams() {
             .map(|row| (row.id, row.lag_revisions, row.matching))
             .collect::<Vec<_>>()
     };
+
     let only = WatchersRequest {
         streams_only: true,
         ..all()
@@ -180,6 +184,7 @@ fn surveys_of_a_million_watchers_are_limited() {
     let fake = Fake::of(
         (0..1_000).map(|stream| (stream, (0..1_000).map(|id| behind(stream, id)).collect())),
     );
+
     let found = survey(&fake, &WatchersRequest { limit: 5, ..all() });
     assert_eq!(rows(&found), [(500, 7), (17, 3), (0, 0), (0, 1), (0, 2)]);
     assert_eq!(
@@ -191,6 +196,7 @@ fn surveys_of_a_million_watchers_are_limited() {
         3_000,
         "streams that can't add a row must not be visited"
     );
+
     let found = survey(
         &fake,
         &WatchersRequest {

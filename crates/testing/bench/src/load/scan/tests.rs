@@ -51,8 +51,8 @@ fn with_events() -> WatchResponse {
     }
 }
 
-fn events(message: &[u8]) -> Result<Vec<Event>> {
-    let mut response = Response::read(message)?;
+fn events(message: &[u8]) -> Result<Vec<ScannedEvent>> {
+    let mut response = ScannedResponse::read(message)?;
     std::iter::from_fn(|| response.next_event().transpose()).collect()
 }
 
@@ -64,11 +64,12 @@ fn finds_messages_in_pieces_of_any_size() {
         let mut frames = Frames::default();
         let mut found = Vec::new();
         for piece in bytes.chunks(size) {
-            let each = |message: &[u8]| {
-                found.push(WatchResponse::decode(message)?);
-                Ok(())
-            };
-            frames.push(piece, each).unwrap();
+            frames
+                .push(piece, |message| {
+                    found.push(WatchResponse::decode(message)?);
+                    Ok(())
+                })
+                .unwrap();
         }
         assert_eq!(found, responses, "pieces of {size} bytes");
     }
@@ -76,13 +77,13 @@ fn finds_messages_in_pieces_of_any_size() {
 
 #[test]
 fn reads_watch_responses() {
-    let put = Event {
+    let put = ScannedEvent {
         deleted: false,
         mod_revision: 8,
         timestamp: 900,
         has_prev: true,
     };
-    let delete = Event {
+    let delete = ScannedEvent {
         deleted: true,
         mod_revision: 9,
         timestamp: 0,
@@ -92,6 +93,7 @@ fn reads_watch_responses() {
         events(&with_events().encode_to_vec()).unwrap(),
         [put, delete]
     );
+
     let message = WatchResponse {
         header: header(7),
         watch_id: -1,
@@ -99,7 +101,7 @@ fn reads_watch_responses() {
         ..Default::default()
     }
     .encode_to_vec();
-    let read = Response::read(&message).unwrap();
+    let read = ScannedResponse::read(&message).unwrap();
     assert_eq!((read.revision, read.watch_id), (7, -1));
     assert!(read.created && !read.canceled && !read.has_events());
 }
@@ -122,6 +124,7 @@ fn reads_ranges_and_transactions() {
         UnaryResponse::read(&range.encode_to_vec()).unwrap(),
         expected
     );
+
     for succeeded in [false, true] {
         let responses = vec![ResponseOp {
             response: Some(ResponseRange(range.clone())),
@@ -152,6 +155,7 @@ fn invalid_data_returns_an_error_without_panicking() {
             .is_err()
     );
     assert!(UnaryResponse::read(&[0xff; 12]).is_err() && UnaryResponse::read(&[0x0b]).is_err());
+
     let message = with_events().encode_to_vec();
     let detected = (0..message.len())
         .filter(|end| events(&message[..*end]).is_err())

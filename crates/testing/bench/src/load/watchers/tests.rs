@@ -15,39 +15,43 @@ fn progress(watch_id: i64, revision: i64) -> WatchResponse {
     }
 }
 
-fn events(id: i64, kind: EventType, revisions: &[i64]) -> WatchResponse {
-    let pair = |mod_revision| KeyValue {
+fn event(kind: EventType, mod_revision: i64) -> Event {
+    let pair = KeyValue {
         mod_revision,
         value: 40_u64.to_le_bytes().to_vec().into(),
         ..Default::default()
     };
-    let event = |revision: &i64| Event {
+    Event {
         r#type: kind.into(),
-        kv: Some(pair(*revision)),
+        kv: Some(pair),
         prev_kv: None,
-    };
+    }
+}
+
+fn events(id: i64, kind: EventType, revisions: &[i64]) -> WatchResponse {
     WatchResponse {
-        events: revisions.iter().map(event).collect(),
+        events: revisions
+            .iter()
+            .map(|&revision| event(kind, revision))
+            .collect(),
         ..progress(id, 1)
     }
 }
 
 /// Lets responses arrive at time 100, on a stream with two watchers and a progress request from time 10.
-fn seen(responses: &[WatchResponse]) -> Result<Seen> {
-    let mut seen = Seen {
+fn seen(responses: &[WatchResponse]) -> Result<WatchObservations> {
+    let mut seen = WatchObservations {
         timed: true,
-        ..Seen::default()
+        ..WatchObservations::default()
     };
     let state = StreamState::default();
     state.progress_requests.borrow_mut().push(10);
-    for response in [0, 1]
-        .map(|id| WatchResponse {
-            created: true,
-            ..progress(id, 1)
-        })
-        .iter()
-        .chain(responses)
-    {
+
+    let created = [0, 1].map(|id| WatchResponse {
+        created: true,
+        ..progress(id, 1)
+    });
+    for response in created.iter().chain(responses) {
         state.check(&response.encode_to_vec(), 100, &mut seen)?;
     }
     Ok(seen)
@@ -71,9 +75,12 @@ fn ordered_events_are_counted_and_timed() {
     );
 }
 
+fn disordered(responses: &[WatchResponse]) -> u64 {
+    seen(responses).unwrap().events.disordered
+}
+
 #[test]
 fn repeated_or_late_events_are_detected() {
-    let disordered = |responses: &[WatchResponse]| seen(responses).unwrap().events.disordered;
     assert_eq!(
         disordered(&[events(0, Put, &[5, 6]), events(0, Put, &[6])]),
         1
@@ -83,6 +90,7 @@ fn repeated_or_late_events_are_detected() {
         1
     );
     assert_eq!(disordered(&[events(0, Put, &[5, 7, 6])]), 1);
+
     assert_eq!(disordered(&[progress(-1, 8), events(0, Put, &[8, 9])]), 1);
     assert_eq!(disordered(&[progress(0, 8), events(0, Put, &[8, 9])]), 1);
     assert_eq!(

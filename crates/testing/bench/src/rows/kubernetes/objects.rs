@@ -83,15 +83,15 @@ impl Objects {
     /// another revision, the transaction returns it.
     pub(crate) fn write(&self, index: u64, now: u64) -> TxnRequest {
         let key = self.keys.get(index);
+        let known_revision = self.revision(index).load(Ordering::Relaxed);
         let compare = Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Mod.into(),
             key: key.clone(),
-            target_union: Some(TargetUnion::ModRevision(
-                self.revision(index).load(Ordering::Relaxed),
-            )),
+            target_union: Some(TargetUnion::ModRevision(known_revision)),
             ..Default::default()
         };
+
         let put = Request::RequestPut(self.put(index, now));
         let read = Request::RequestRange(RangeRequest {
             key,
@@ -102,6 +102,7 @@ impl Objects {
                 request: Some(request),
             }]
         });
+
         TxnRequest {
             compare: vec![compare],
             success,
@@ -125,36 +126,32 @@ impl Objects {
 mod tests {
     use super::*;
 
+    /// Returns the revision that the next write of object 1 expects.
+    fn compared(objects: &Objects) -> Option<TargetUnion> {
+        objects.write(1, 0).compare[0].target_union.clone()
+    }
+
     #[test]
     fn objects_are_updated_at_their_known_revision() {
         let pods = Objects::new("/registry/pods/", 3, 100..=200);
-        let compared = || pods.write(1, 0).compare[0].target_union.clone();
-        assert_eq!(compared(), Some(TargetUnion::ModRevision(0)));
+        assert_eq!(compared(&pods), Some(TargetUnion::ModRevision(0)));
+
+        let success = UnaryResponse {
+            revision: 8,
+            succeeded: true,
+            ..UnaryResponse::default()
+        };
+        assert_eq!(pods.written(1, &success), Check::Right);
+        assert_eq!(compared(&pods), Some(TargetUnion::ModRevision(8)));
+
+        let conflict = UnaryResponse {
+            revision: 12,
+            found: 9,
+            ..UnaryResponse::default()
+        };
+        assert_eq!(pods.written(1, &conflict), Check::Conflict);
         assert_eq!(
-            pods.written(
-                1,
-                &UnaryResponse {
-                    revision: 8,
-                    succeeded: true,
-                    ..UnaryResponse::default()
-                }
-            ),
-            Check::Right
-        );
-        assert_eq!(compared(), Some(TargetUnion::ModRevision(8)));
-        assert_eq!(
-            pods.written(
-                1,
-                &UnaryResponse {
-                    revision: 12,
-                    found: 9,
-                    ..UnaryResponse::default()
-                }
-            ),
-            Check::Conflict
-        );
-        assert_eq!(
-            compared(),
+            compared(&pods),
             Some(TargetUnion::ModRevision(9)),
             "the revision of the object, not of the store"
         );

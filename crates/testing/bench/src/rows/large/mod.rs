@@ -14,10 +14,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::{ValueEnum, value_parser};
 
-use self::report::Report;
-use self::store::Store;
+use self::report::LargeReport;
+use self::store::LargeStore;
 use crate::account::{STOLEN, Steal};
-use crate::driver::{Benchmark, Driver, Peer, Subject};
+use crate::driver::{BenchDriver, Benchmark, PeerArgs, ServerArgs};
 use crate::figures::{Figures, Unit};
 use crate::report::{with_generated_part, write};
 use crate::size::Size;
@@ -27,9 +27,9 @@ use crate::target::{Setup, Target};
 const MAX_KEYS: u64 = 99_000_000;
 
 #[derive(clap::Args)]
-pub(crate) struct Options {
+pub(crate) struct LargeOptions {
     /// Steps to run instead of all
-    steps: Vec<Step>,
+    steps: Vec<LargeStep>,
     /// Sizes of the store in ascending order, such as 500k,2M
     #[arg(long, value_delimiter = ',', default_value = "1M,4M,10M", value_parser = parse_keys)]
     keys: Vec<u64>,
@@ -55,7 +55,7 @@ pub(crate) struct Options {
     #[arg(long, default_value_t = 600, value_parser = value_parser!(u32).range(1..))]
     swap_seconds: u32,
     #[command(flatten)]
-    subject: Subject,
+    subject: ServerArgs,
     /// Binary of stentorctl [default: beside the server]
     #[arg(long, value_name = "PATH")]
     ctl: Option<PathBuf>,
@@ -65,7 +65,7 @@ pub(crate) struct Options {
 }
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
-enum Step {
+enum LargeStep {
     /// Add a member
     Member,
     /// Save a snapshot, and restore it
@@ -80,13 +80,18 @@ enum Step {
 
 /// Parses a number of keys, such as `1500`, `500k` or `2.5M`.
 fn parse_keys(text: &str) -> Result<u64> {
-    let scaled = |suffix, factor| text.strip_suffix(suffix).map(|number| (number, factor));
-    let (number, factor) = scaled('k', 1e3).or(scaled('M', 1e6)).unwrap_or((text, 1.0));
-    let keys = (number
-        .parse::<f64>()
-        .context("expected a number such as 500k or 4M")?
-        * factor)
-        .round() as u64;
+    let (number, factor) = if let Some(thousands) = text.strip_suffix('k') {
+        (thousands, 1e3)
+    } else if let Some(millions) = text.strip_suffix('M') {
+        (millions, 1e6)
+    } else {
+        (text, 1.0)
+    };
+    let number: f64 = number
+        .parse()
+        .context("expected a number such as 500k or 4M")?;
+
+    let keys = (number * factor).round() as u64;
     ensure!(
         (1_000..=MAX_KEYS).contains(&keys),
         "expected 1k to 99M keys"
@@ -94,8 +99,8 @@ fn parse_keys(text: &str) -> Result<u64> {
     Ok(keys)
 }
 
-impl Options {
-    fn includes(&self, step: Step) -> bool {
+impl LargeOptions {
+    fn includes(&self, step: LargeStep) -> bool {
         self.steps.is_empty() || self.steps.contains(&step)
     }
 
@@ -114,7 +119,7 @@ impl Options {
         // The history of two periods, and as much again that RocksDB hasn't reclaimed yet.
         let swaps = 4.0 * self.period().as_secs_f64() * f64::from(self.swap_rate);
         let keys = self.largest() as f64;
-        let beside = if self.includes(Step::Swaps) {
+        let beside = if self.includes(LargeStep::Swaps) {
             keys.max(swaps)
         } else {
             keys
@@ -128,20 +133,26 @@ impl Options {
             "--keys must ascend, since one store grows through all sizes"
         );
         ensure!(
-            !self.on_follower || self.steps == [Step::Swaps],
+            !self.on_follower || self.steps == [LargeStep::Swaps],
             "only the step `swaps` works with --on-follower"
         );
+
         if self.subject.endpoint.is_some() {
             ensure!(
                 self.subject.pid.is_some(),
                 "--endpoint needs --pid, to measure the server's memory"
             );
             ensure!(
-                self.steps == [Step::Swaps],
+                self.steps == [LargeStep::Swaps],
                 "only the step `swaps` works on a running server"
             );
             return Ok(());
         }
+
+        self.check_disk_space()
+    }
+
+    fn check_disk_space(&self) -> Result<()> {
         let directory = std::env::temp_dir();
         let space = rustix::fs::statvfs(&directory)?;
         let free = space.f_bavail as f64 * space.f_frsize as f64 / 1e9;
@@ -156,37 +167,37 @@ impl Options {
 }
 
 /// Measures and prints the results. After an error, it prints what it has measured so far.
-pub(crate) async fn run(options: &Options, size: Size) -> Result<()> {
+pub(crate) async fn run(options: &LargeOptions, size: Size) -> Result<()> {
     options.check()?;
-    let driver = Driver::new(options.subject.clone(), Peer::default(), size)?;
+
+    let driver = BenchDriver::new(options.subject.clone(), PeerArgs::default(), size)?;
     let large = Large {
         options,
         report: RefCell::default(),
     };
     let outcome = driver.measure(&large).await;
+
     let report = large.report.into_inner();
-    report
-        .tables(options)
-        .iter()
-        .for_each(|table| println!("\n{}", table.aligned()));
+    for table in report.tables(options) {
+        println!("\n{}", table.aligned());
+    }
     ensure!(
         outcome.failures.is_empty(),
         "{}",
         outcome.failures.join("; ")
     );
-    let Some(page) = &options.docs else {
-        return Ok(());
-    };
-    write(
-        page,
-        &with_generated_part(page, &report.summary(options, &driver.run.origin)?)?,
-    )
+
+    if let Some(page) = &options.docs {
+        let summary = report.summary(options, &driver.run.origin)?;
+        write(page, &with_generated_part(page, &summary)?)?;
+    }
+    Ok(())
 }
 
 struct Large<'a> {
-    options: &'a Options,
+    options: &'a LargeOptions,
     /// The figures of each size and period, even if the run has failed.
-    report: RefCell<Report>,
+    report: RefCell<LargeReport>,
 }
 
 impl Benchmark for Large<'_> {
@@ -203,8 +214,8 @@ impl Benchmark for Large<'_> {
     }
 
     async fn run(&self, target: &mut Target, size: Size) -> Result<Figures> {
-        let mut store = Store::new(std::mem::take(target), self.options, size)?;
-        let mut report = Report::default();
+        let mut store = LargeStore::new(std::mem::take(target), self.options, size)?;
+        let mut report = LargeReport::default();
         let result = measure(&mut store, self.options, &mut report).await;
         *target = store.target;
         let swaps = report.swaps.clone();
@@ -213,21 +224,28 @@ impl Benchmark for Large<'_> {
     }
 }
 
-async fn measure(store: &mut Store, options: &Options, report: &mut Report) -> Result<()> {
-    if options.steps != [Step::Swaps] {
+async fn measure(
+    store: &mut LargeStore,
+    options: &LargeOptions,
+    report: &mut LargeReport,
+) -> Result<()> {
+    if options.steps != [LargeStep::Swaps] {
         for &keys in &options.keys {
-            let mut figures = Costs {
+            let mut costs = Costs {
                 figures: Figures::default(),
                 keys,
             };
             let steal = Steal::start()?;
-            let result = Box::pin(operations::measure(store, options, &mut figures)).await;
-            figures.push(STOLEN, Unit::Ratio, steal.share()?);
-            report.sizes.push(figures);
+            let result = Box::pin(operations::measure(store, options, &mut costs)).await;
+
+            // The figures up to a failure are reported too.
+            costs.push(STOLEN, Unit::Ratio, steal.share()?);
+            report.sizes.push(costs);
             result.with_context(|| format!("with {} keys", report::short(keys)))?;
         }
     }
-    if options.includes(Step::Swaps) {
+
+    if options.includes(LargeStep::Swaps) {
         store.grow(options.largest()).await?;
         let steal = Steal::start()?;
         Box::pin(sustained::measure(store, options, report)).await?;

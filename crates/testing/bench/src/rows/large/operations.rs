@@ -14,10 +14,12 @@ use stentor_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, MemberAddRequest, MemberAddResponse,
     MemberPromoteRequest, MemberRemoveRequest, RangeRequest,
 };
+use tempfile::TempDir;
 use tokio::time::sleep;
 
-use super::store::{Store, Tool, hash, limited};
-use super::{Costs, Options, Step};
+use super::store::ReadMode::{Linearizable, Serializable};
+use super::store::{LargeStore, OwnedProcess, hash, limited};
+use super::{Costs, LargeOptions, LargeStep};
 use crate::account;
 use crate::figures::Unit;
 use crate::load::clients::{Clients, Done, Pace, Until, Writers};
@@ -44,6 +46,25 @@ struct Baseline {
 }
 
 impl Baseline {
+    /// Measures the store at rest, and a plain copy of its files.
+    async fn measure(store: &LargeStore, costs: &mut Costs) -> Result<Baseline> {
+        let put_p99 = put_p99_alone(store).await?;
+        costs.growing("data directory", Unit::Bytes, store.target.on_disk()?);
+        costs.growing("quota used", Unit::Bytes, store.quota_used().await?);
+        costs.growing("memory", Unit::Bytes, store.target.resident()?);
+
+        let cpu_before = account::ended_children_cpu(std::process::id())?;
+        let copy = copy(store).await?;
+        costs.push("put p99, alone", Unit::Micros, put_p99);
+        costs.time("copy of the data directory", copy);
+
+        let copy_cpu = account::ended_children_cpu(std::process::id())? - cpu_before;
+        let cpu_per_gb = copy_cpu.as_secs_f64() * 1e9 / store.target.on_disk()?;
+        costs.push("copy: CPU per GB", Unit::Seconds, cpu_per_gb);
+
+        Ok(Baseline { copy, put_p99 })
+    }
+
     fn time(&self, costs: &mut Costs, operation: &str, time: Duration) {
         costs.time(operation, time);
         costs.push(
@@ -70,7 +91,7 @@ impl Baseline {
 }
 
 /// Returns the lowest p99 of three phases, in microseconds. A baseline with a stall in it would let any operation pass.
-async fn put_p99_alone(store: &Store) -> Result<f64> {
+async fn put_p99_alone(store: &LargeStore) -> Result<f64> {
     let mut lowest = f64::INFINITY;
     for _ in 0..3 {
         let phase = puts(store)
@@ -84,47 +105,39 @@ async fn put_p99_alone(store: &Store) -> Result<f64> {
 }
 
 /// Grows the store to the size of `costs`, and runs the chosen steps.
-pub(super) async fn measure(store: &mut Store, options: &Options, costs: &mut Costs) -> Result<()> {
+pub(super) async fn measure(
+    store: &mut LargeStore,
+    options: &LargeOptions,
+    costs: &mut Costs,
+) -> Result<()> {
     store.grow(costs.keys).await?;
-    let put_p99 = put_p99_alone(store).await?;
-    costs.growing("data directory", Unit::Bytes, store.target.on_disk()?);
-    costs.growing("quota used", Unit::Bytes, store.quota_used().await?);
-    costs.growing("memory", Unit::Bytes, store.target.resident()?);
-    let before = account::ended_children_cpu(std::process::id())?;
-    let baseline = Baseline {
-        copy: copy(store).await?,
-        put_p99,
-    };
-    costs.push("put p99, alone", Unit::Micros, baseline.put_p99);
-    costs.time("copy of the data directory", baseline.copy);
-    let copying = account::ended_children_cpu(std::process::id())? - before;
-    costs.push(
-        "copy: CPU per GB",
-        Unit::Seconds,
-        copying.as_secs_f64() * 1e9 / store.target.on_disk()?,
-    );
-    if options.includes(Step::Member) || options.includes(Step::Backup) {
+    let baseline = Baseline::measure(store, costs).await?;
+
+    if options.includes(LargeStep::Member) || options.includes(LargeStep::Backup) {
         let revision = store.check_keys().await?;
         forget(store)?;
         let (hash, took) = timed(hash(&store.target, revision)).await?;
         costs.time("hash of all keys", took);
-        if options.includes(Step::Member) {
-            Box::pin(add_member(store, &baseline, (revision, hash), costs))
+
+        let original = HistoryHash { revision, hash };
+        if options.includes(LargeStep::Member) {
+            Box::pin(add_member(store, &baseline, original, costs))
                 .await
                 .context("adding a member")?;
         }
-        if options.includes(Step::Backup) {
-            Box::pin(back_up(store, &baseline, (revision, hash), costs))
+        if options.includes(LargeStep::Backup) {
+            Box::pin(back_up(store, &baseline, original, costs))
                 .await
                 .context("backup and restore")?;
         }
     }
-    if options.includes(Step::Restart) {
+
+    if options.includes(LargeStep::Restart) {
         Box::pin(restart(store, costs))
             .await
             .context("restarting")?;
     }
-    if options.includes(Step::Delete) {
+    if options.includes(LargeStep::Delete) {
         Box::pin(delete(store, &baseline, costs))
             .await
             .context("deleting")?;
@@ -132,7 +145,7 @@ pub(super) async fn measure(store: &mut Store, options: &Options, costs: &mut Co
     Ok(())
 }
 
-async fn puts(store: &Store) -> Result<Writers> {
+async fn puts(store: &LargeStore) -> Result<Writers> {
     writers(
         &store.target,
         16,
@@ -151,13 +164,24 @@ fn timed<T>(work: impl Future<Output = Result<T>>) -> impl Future<Output = Resul
 }
 
 /// Evicts the store from the page cache, and lets the file system finish earlier work, such as deleting files.
-fn forget(store: &Store) -> Result<()> {
+fn forget(store: &LargeStore) -> Result<()> {
     let directory = store.target.server()?.data_dir();
     account::sync_file_system(&directory)?;
     account::forget(&directory)
 }
 
-async fn check_hash(member: &Target, (revision, wanted): (i64, u32)) -> Result<()> {
+/// The hash of a store's history up to a revision, which every copy of the store must have too.
+#[derive(Clone, Copy)]
+struct HistoryHash {
+    revision: i64,
+    hash: u32,
+}
+
+async fn check_hash(member: &Target, original: HistoryHash) -> Result<()> {
+    let HistoryHash {
+        revision,
+        hash: wanted,
+    } = original;
     let found = hash(member, revision).await?;
     ensure!(
         found == wanted,
@@ -167,12 +191,14 @@ async fn check_hash(member: &Target, (revision, wanted): (i64, u32)) -> Result<(
 }
 
 /// Returns how long it takes to copy the data directory and sync the copy.
-async fn copy(store: &Store) -> Result<Duration> {
+async fn copy(store: &LargeStore) -> Result<Duration> {
     let server = store.target.server()?;
     let copy = tempfile::tempdir()?;
+
     // Pause the server, so that its files don't change during the copy.
     server.signal(Signal::STOP)?;
     forget(store)?;
+
     let mut command = Command::new("cp");
     let start = Instant::now();
     command
@@ -180,22 +206,18 @@ async fn copy(store: &Store) -> Result<Duration> {
         .arg(server.data_dir())
         .arg(copy.path());
     ensure!(
-        Tool(command.spawn()?).succeeds().await?,
+        OwnedProcess(command.spawn()?).succeeds().await?,
         "cannot copy the data directory"
     );
     account::sync_file_system(copy.path())?;
     let took = start.elapsed();
+
     server.signal(Signal::CONT)?;
     Ok(took)
 }
 
-/// Adds a learner, and removes it after comparing its keys.
-async fn add_member(
-    store: &Store,
-    baseline: &Baseline,
-    hash: (i64, u32),
-    costs: &mut Costs,
-) -> Result<()> {
+/// Adds a learner to the membership. Returns its id, and its server, which isn't started yet.
+async fn register_learner(store: &LargeStore) -> Result<(u64, Server)> {
     let leader = store.target.server()?;
     let peer = Peer::alone("new", &free_url());
     let add = MemberAddRequest {
@@ -207,25 +229,37 @@ async fn add_member(
         .change_members("Cluster/MemberAdd", add)
         .await?;
     let id = added.member.context("no member was added")?.id;
-    let cluster = format!(
-        "{},{}",
-        leader.peer.as_ref().context("no peer URL")?.cluster,
-        peer.cluster
-    );
+
+    let leader_peer = leader.peer.as_ref().context("no peer URL")?;
+    let cluster = format!("{},{}", leader_peer.cluster, peer.cluster);
     let mut server = Server::new(
         &leader.binary,
         &[LARGE_QUOTA, "--initial-cluster-state=existing"],
     )?;
     server.peer = Some(Peer { cluster, ..peer });
+    Ok((id, server))
+}
+
+/// Adds a learner, and removes it after comparing its keys.
+async fn add_member(
+    store: &LargeStore,
+    baseline: &Baseline,
+    original: HistoryHash,
+    costs: &mut Costs,
+) -> Result<()> {
+    let (id, mut server) = register_learner(store).await?;
     forget(store)?;
     let writers = puts(store).await?;
     let before = store.target.resident()?;
+
     server.spawn()?;
     let member = Target::of_servers(vec![server])?;
-    let joined = with_peak(&store.target, timed(store.serving(&member, hash.0, true)));
-    let (puts, ((((), took), of_leader), peak)) =
-        writers.during(with_peak(&member, joined)).await?;
+    let join = timed(store.serving(&member, original.revision, Serializable));
+    let join = with_peak(&member, with_peak(&store.target, join));
+    let (puts, (joined, peak)) = writers.during(join).await?;
+    let (((), took), leader_peak) = joined;
     let (steady, later_peak) = with_peak(&member, settled(&member, store.size)).await?;
+
     baseline.time(costs, "new member", took);
     costs.growing("new member: steady memory", Unit::Bytes, steady);
     costs.growing(
@@ -236,16 +270,20 @@ async fn add_member(
     costs.push(
         "new member: more memory at the leader",
         Unit::Bytes,
-        (of_leader - before).max(0.0),
+        (leader_peak - before).max(0.0),
     );
     baseline.puts(costs, "new member", &puts);
-    // A learner computes no hashes.
+
+    // A learner computes no hashes, so it is promoted first.
     store
         .target
         .change_members::<()>("Cluster/MemberPromote", MemberPromoteRequest { id })
         .await?;
-    store.serving(&member, hash.0, false).await?;
-    check_hash(&member, hash).await?;
+    store
+        .serving(&member, original.revision, Linearizable)
+        .await?;
+    check_hash(&member, original).await?;
+
     store
         .target
         .change_members("Cluster/MemberRemove", MemberRemoveRequest { id })
@@ -253,7 +291,7 @@ async fn add_member(
 }
 
 /// Receives the beginning of a snapshot.
-async fn first_bytes(store: &Store) -> Result<()> {
+async fn first_bytes(store: &LargeStore) -> Result<()> {
     let (response, mut sender) = Call::connect(store.target.endpoint(), "Maintenance/Snapshot")
         .await?
         .open()
@@ -271,51 +309,82 @@ async fn first_bytes(store: &Store) -> Result<()> {
 
 /// Saves a snapshot, and replaces the server by one that is restored from it.
 async fn back_up(
-    store: &mut Store,
+    store: &mut LargeStore,
     baseline: &Baseline,
-    hash: (i64, u32),
+    original: HistoryHash,
     costs: &mut Costs,
 ) -> Result<()> {
     forget(store)?;
-    costs.push(
-        "backup: first 64 KiB",
-        Unit::Seconds,
-        timed(limited(first_bytes(store))).await?.1.as_secs_f64(),
-    );
+    let ((), took) = timed(limited(first_bytes(store))).await?;
+    costs.push("backup: first 64 KiB", Unit::Seconds, took.as_secs_f64());
+
     store.rest().await?;
     forget(store)?;
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("snapshot").display().to_string();
     let writers = puts(store).await?;
     let before = store.target.resident()?;
+
     let save = ["snapshot", "save", &file];
     let (puts, (((), took), peak)) = writers
         .during(with_peak(&store.target, timed(store.ctl(&save))))
         .await?;
+
     let bytes = std::fs::metadata(&file)?.len() as f64;
     baseline.time(costs, "backup", took);
     costs.growing("backup: file", Unit::Bytes, bytes);
     costs.push("backup: more memory", Unit::Bytes, (peak - before).max(0.0));
     baseline.puts(costs, "backup", &puts);
 
+    let backup = SavedBackup {
+        directory,
+        file,
+        bytes,
+    };
+    restore(store, backup, original.revision, costs).await?;
+    check_hash(&store.target, original).await
+}
+
+/// A snapshot file in a directory of its own.
+struct SavedBackup {
+    directory: TempDir,
+    file: String,
+    bytes: f64,
+}
+
+/// Replaces the server by one that is restored from a backup, and waits until that serves `revision`.
+async fn restore(
+    store: &mut LargeStore,
+    backup: SavedBackup,
+    revision: i64,
+    costs: &mut Costs,
+) -> Result<()> {
+    let SavedBackup {
+        directory,
+        file,
+        bytes,
+    } = backup;
     let server = Server::new(&store.target.server()?.binary, &[LARGE_QUOTA])?;
     let data_dir = format!("--data-dir={}", server.data_dir().display());
     // This deletes the original.
     store.target = Target::of_servers(vec![server])?;
     account::forget(directory.path())?;
+
     let before = account::ended_children_cpu(std::process::id())?;
     // Without new revisions, the hashes can be compared.
     let ((), preparing) =
         timed(store.ctl(&["snapshot", "restore", &file, &data_dir, "--bump-revision=0"])).await?;
     let of_tool = account::ended_children_cpu(std::process::id())? - before;
     directory.close()?;
+
     store.target.first()?.spawn()?;
     let load = async {
-        let ((), took) = timed(store.serving(&store.target, hash.0, false)).await?;
+        let took = time_until_serving(store, revision).await?;
         store.rest().await?;
         Ok(took)
     };
     let ((loading, peak), used) = store.target.measure(with_peak(&store.target, load)).await?;
+
     costs.time("restore", preparing + loading);
     costs.push(
         "restore: CPU per GB",
@@ -323,26 +392,27 @@ async fn back_up(
         (of_tool + used.server()).as_secs_f64() * 1e9 / bytes,
     );
     costs.growing("restore: peak memory", Unit::Bytes, peak);
-    check_hash(&store.target, hash).await
+    Ok(())
+}
+
+/// Returns the time until a server that was just started serves all keys, and at least this revision.
+async fn time_until_serving(store: &LargeStore, revision: i64) -> Result<Duration> {
+    let ((), took) = timed(store.serving(&store.target, revision, Linearizable)).await?;
+    Ok(took)
 }
 
 /// Kills the server repeatedly during writes, so that at least one kill comes long after a checkpoint of the index.
-async fn restart(store: &mut Store, costs: &mut Costs) -> Result<()> {
+async fn restart(store: &mut LargeStore, costs: &mut Costs) -> Result<()> {
     let order = shuffled(0..store.end);
+    let parts = order.chunks(order.len() / (4 * KILLS));
+
     let mut slowest = Duration::ZERO;
     let mut revision = 0;
-    for part in order
-        .chunks(order.len() / (4 * KILLS))
-        .take(store.size.or_tiny(KILLS, 1))
-    {
+    for part in parts.take(store.size.or_tiny(KILLS, 1)) {
         store.put(part).await?;
         revision = kill_during_swaps(store).await?;
         store.target.first()?.spawn()?;
-        slowest = slowest.max(
-            timed(store.serving(&store.target, revision, false))
-                .await?
-                .1,
-        );
+        slowest = slowest.max(time_until_serving(store, revision).await?);
     }
     costs.time("restart after kill -9", slowest);
     costs.push("first page", Unit::Seconds, page(store).await?);
@@ -350,12 +420,8 @@ async fn restart(store: &mut Store, costs: &mut Costs) -> Result<()> {
     store.target.kill()?;
     forget(store)?;
     store.target.first()?.spawn()?;
-    costs.time(
-        "restart, cold page cache",
-        timed(store.serving(&store.target, revision, false))
-            .await?
-            .1,
-    );
+    let took = time_until_serving(store, revision).await?;
+    costs.time("restart, cold page cache", took);
     costs.push(
         "first page, cold page cache",
         Unit::Seconds,
@@ -365,8 +431,8 @@ async fn restart(store: &mut Store, costs: &mut Costs) -> Result<()> {
 }
 
 /// Returns the highest revision that was acknowledged before the kill.
-async fn kill_during_swaps(store: &mut Store) -> Result<i64> {
-    // Just below the number of log entries after which the server flushes.
+async fn kill_during_swaps(store: &mut LargeStore) -> Result<i64> {
+    // Stay just below the number of log entries after which the server flushes.
     let enough = store.check_keys().await? + store.size.or_tiny(8_000, 50);
     let acknowledged = Arc::new(AtomicI64::new(0));
     let highest = Arc::clone(&acknowledged);
@@ -375,12 +441,14 @@ async fn kill_during_swaps(store: &mut Store) -> Result<i64> {
     });
     let clients = Clients::connect(store.target.endpoints(), store.size.or_tiny(100, 5)).await?;
     let mut load = Box::pin(clients.start(&work, Pace::Closed, Until::Count(u64::MAX)));
+
     while acknowledged.load(Ordering::Relaxed) < enough {
         if let Ok(result) = tokio::time::timeout(Duration::from_millis(1), &mut load).await {
             result?;
             bail!("the writes have ended");
         }
     }
+
     store.target.kill()?;
     // The clients fail when they have read the last responses.
     load.await.ok();
@@ -388,7 +456,7 @@ async fn kill_during_swaps(store: &mut Store) -> Result<i64> {
 }
 
 /// Returns the seconds that the first page of a list takes.
-async fn page(store: &Store) -> Result<f64> {
+async fn page(store: &LargeStore) -> Result<f64> {
     let work = Work::range(
         RangeRequest {
             limit: PAGE,
@@ -407,7 +475,7 @@ async fn page(store: &Store) -> Result<f64> {
 /// Deletes the keys before `store.first` with one request, and waits until they are gone.
 ///
 /// Returns false if the request has timed out. The server still applies it then.
-async fn delete_first_keys(store: &Store) -> Result<bool> {
+async fn delete_first_keys(store: &LargeStore) -> Result<bool> {
     let keys = &store.objects.keys;
     let request = DeleteRangeRequest {
         key: keys.get(0),
@@ -415,6 +483,7 @@ async fn delete_first_keys(store: &Store) -> Result<bool> {
         prev_kv: false,
     };
     let call = Call::connect(store.target.endpoint(), "KV/DeleteRange").await?;
+
     match limited(call.send(&request)).await {
         Ok(DeleteRangeResponse { deleted, .. }) => {
             ensure!(
@@ -424,12 +493,11 @@ async fn delete_first_keys(store: &Store) -> Result<bool> {
             );
             Ok(true)
         }
-        Err(error)
-            if error
-                .downcast_ref::<Refused>()
-                .is_some_and(Refused::is_busy) =>
-        {
-            store.serving(&store.target, 0, true).await.context(error)?;
+        Err(error) if error.downcast_ref().is_some_and(Refused::is_busy) => {
+            store
+                .serving(&store.target, 0, Serializable)
+                .await
+                .context(error)?;
             Ok(false)
         }
         Err(error) => Err(error),
@@ -437,11 +505,12 @@ async fn delete_first_keys(store: &Store) -> Result<bool> {
 }
 
 /// Deletes the first half of the keys with one request, and frees their space.
-async fn delete(store: &mut Store, baseline: &Baseline, costs: &mut Costs) -> Result<()> {
+async fn delete(store: &mut LargeStore, baseline: &Baseline, costs: &mut Costs) -> Result<()> {
     store.rest().await?;
     store.first = store.end / 2;
     let writers = puts(store).await?;
     let before = store.target.resident()?;
+
     let delete = async {
         let result = timed(delete_first_keys(store)).await?;
         // Writes may also stall after the response.
@@ -451,11 +520,13 @@ async fn delete(store: &mut Store, baseline: &Baseline, costs: &mut Costs) -> Re
     let (puts, ((is_acknowledged, took), peak)) = writers
         .during_stall(with_peak(&store.target, delete))
         .await?;
+
     let mut slowest = puts.latency.micros(100.0) / 1e6;
     if puts.refused > 0 {
-        // Their clients had to wait until the end, which the latencies don't show.
+        // The clients of refused puts had to wait until the end, which the latencies don't show.
         slowest = slowest.max(took.as_secs_f64());
     }
+
     costs.time("deleting half", took);
     costs.growing("deleting half: slowest put", Unit::Seconds, slowest);
     costs.push(
@@ -469,16 +540,29 @@ async fn delete(store: &mut Store, baseline: &Baseline, costs: &mut Costs) -> Re
         (peak - before).max(0.0),
     );
 
+    free_space(store, &writers, baseline, costs).await
+}
+
+/// Compacts and defragments the store after a deletion, beside puts.
+async fn free_space(
+    store: &LargeStore,
+    writers: &Writers,
+    baseline: &Baseline,
+    costs: &mut Costs,
+) -> Result<()> {
     store.rest().await?;
     // A compaction keeps what the change at its own revision has replaced, so that must not be the deletion.
     writers.run(Until::Count(1)).await?;
     let revision = store.check_keys().await?;
+
     let (puts, ((), took)) = writers.during(timed(store.compact(revision))).await?;
     costs.time("compaction", took);
     baseline.puts(costs, "compaction", &puts);
+
     let (puts, ((), took)) = writers.during(timed(store.ctl(&["defrag"]))).await?;
     costs.time("defragmentation", took);
     baseline.puts(costs, "defragmentation", &puts);
+
     costs.growing(
         "data directory afterwards",
         Unit::Bytes,

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 
-use super::{Costs, Options, PER_MILLION};
+use super::{Costs, LargeOptions, PER_MILLION};
 use crate::figures::Figures;
 use crate::goals::Goal;
 use crate::goals::Limit::{AtLeast, AtMost};
@@ -65,7 +65,7 @@ const SUMMARY: &[(&str, &str)] = &[
 ];
 
 #[derive(Default)]
-pub(super) struct Report {
+pub(super) struct LargeReport {
     pub(super) sizes: Vec<Costs>,
     /// Figures of each period of the step `swaps`.
     pub(super) periods: Vec<Figures>,
@@ -73,27 +73,15 @@ pub(super) struct Report {
     pub(super) swaps: Figures,
 }
 
-impl Report {
+impl LargeReport {
     /// Returns the tables that have figures.
-    pub(super) fn tables(&self, options: &Options) -> Vec<Table> {
+    pub(super) fn tables(&self, options: &LargeOptions) -> Vec<Table> {
         let sizes: Vec<_> = self
             .sizes
             .iter()
             .map(|costs| (costs.keys, &costs.figures))
             .collect();
-        let names: Vec<_> = self
-            .periods
-            .iter()
-            .take(1)
-            .flat_map(|first| &first.0)
-            .map(|f| f.name.as_str())
-            .collect();
-        let mut periods = Table::new(&names);
-        periods.0.extend(
-            self.periods
-                .iter()
-                .map(|period| period.0.iter().map(ToString::to_string).collect()),
-        );
+
         let tables = [
             side_by_side("whole store", &sizes, |name| {
                 (!name.ends_with(PER_MILLION)).then_some(name)
@@ -106,19 +94,36 @@ impl Report {
                 &[(options.largest(), &self.swaps)],
                 |name| Some(name),
             ),
-            periods,
+            self.periods_table(),
         ];
+
         tables
             .into_iter()
             .filter(|table| table.0.len() > 1)
             .collect()
     }
 
+    /// Returns a table with one line for each period of the step `swaps`.
+    fn periods_table(&self) -> Table {
+        let Some(Figures(first)) = self.periods.first() else {
+            return Table::new(&[]);
+        };
+        let names: Vec<_> = first.iter().map(|figure| figure.name.as_str()).collect();
+
+        let mut table = Table::new(&names);
+        for Figures(period) in &self.periods {
+            let cells = period.iter().map(ToString::to_string).collect();
+            table.0.push(cells);
+        }
+        table
+    }
+
     /// Returns the generated part of the guide to sizing.
-    pub(super) fn summary(&self, options: &Options, origin: &Origin) -> Result<String> {
+    pub(super) fn summary(&self, options: &LargeOptions, origin: &Origin) -> Result<String> {
         let keys: Vec<_> = self.sizes.iter().map(|costs| short(costs.keys)).collect();
         let mut table = Table::new(&["Keys"]);
         table.0[0].extend(keys.clone());
+
         for (name, label) in SUMMARY {
             let mut cells = vec![label.to_string()];
             for costs in &self.sizes {
@@ -130,6 +135,7 @@ impl Report {
             }
             table.0.push(cells);
         }
+
         let command = format!(
             "cargo xtask bench large --keys {} --value-bytes {}",
             keys.join(","),
@@ -144,47 +150,49 @@ impl Report {
 
 /// Lists the figures for which `label` returns something, with a column for each size and one for the goal.
 fn side_by_side(title: &str, sizes: &[(u64, &Figures)], label: fn(&str) -> Option<&str>) -> Table {
-    let columns = sizes
-        .iter()
-        .map(|(keys, _)| format!("{} keys", short(*keys)));
-    let mut table = Table(vec![
-        [title.to_owned()]
-            .into_iter()
-            .chain(columns)
-            .chain(["goal".to_owned()])
-            .collect(),
-    ]);
-    for figure in sizes.iter().take(1).flat_map(|(_, first)| &first.0) {
+    let mut head = vec![title.to_owned()];
+    for (keys, _) in sizes {
+        head.push(format!("{} keys", short(*keys)));
+    }
+    head.push("goal".to_owned());
+    let mut table = Table(vec![head]);
+
+    let Some((_, Figures(first))) = sizes.first() else {
+        return table;
+    };
+    for figure in first {
         let Some(label) = label(&figure.name) else {
             continue;
         };
         let goal = GOALS.iter().find(|goal| goal.0 == figure.name);
-        let cells = sizes.iter().map(|(_, figures)| {
-            let is_missed =
-                goal.and_then(|goal| goal.is_reached(figures, &Figures::default())) == Some(false);
-            let value = figures
-                .find(&figure.name)
-                .map(ToString::to_string)
-                .unwrap_or_default();
-            if is_missed {
-                value + " (missed)"
-            } else {
-                value
-            }
-        });
-        let goal = match goal {
+
+        let mut cells = vec![label.to_owned()];
+        for (_, figures) in sizes {
+            cells.push(value_cell(figures, &figure.name, goal));
+        }
+        cells.push(match goal {
             Some(Goal(_, AtMost(limit))) => format!("at most {}", figure.unit.show(*limit)),
-            other => other.map(|goal| goal.1.describe("")).unwrap_or_default(),
-        };
-        table.0.push(
-            [label.to_owned()]
-                .into_iter()
-                .chain(cells)
-                .chain([goal])
-                .collect(),
-        );
+            Some(Goal(_, limit)) => limit.describe(""),
+            None => String::new(),
+        });
+        table.0.push(cells);
     }
     table
+}
+
+/// Shows a figure, and marks it if it misses its goal.
+fn value_cell(figures: &Figures, name: &str, goal: Option<&Goal>) -> String {
+    let Some(figure) = figures.find(name) else {
+        return String::new();
+    };
+
+    if let Some(goal) = goal
+        && goal.is_reached(figures, &Figures::default()) == Some(false)
+    {
+        format!("{figure} (missed)")
+    } else {
+        figure.to_string()
+    }
 }
 
 /// Writes a number of keys as `--keys` takes it.

@@ -11,17 +11,16 @@ use anyhow::{Context, Result, ensure};
 use stentor_harness::process::Server;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    CompactionRequest, HashKvRequest, HashKvResponse, RangeRequest, RequestOp, StatusRequest,
-    StatusResponse, TxnRequest,
+    CompactionRequest, HashKvRequest, HashKvResponse, RangeRequest, StatusRequest, StatusResponse,
 };
 use tokio::time::{sleep, timeout};
 
-use super::{Options, Step};
+use super::{LargeOptions, LargeStep};
 use crate::load::clients::{Clients, Until};
 use crate::load::connection::{Call, Protocol, framed};
 use crate::load::keys::{pseudo_random, shuffled};
 use crate::load::scan::UnaryResponse;
-use crate::load::work::{Check, Turn, Work};
+use crate::load::work::{CallTurn, Check, Work, transaction};
 use crate::rows::kubernetes::objects::Objects;
 use crate::size::Size;
 use crate::target::Target;
@@ -32,7 +31,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum time for an operation on the whole store.
 const LIMIT: Duration = Duration::from_secs(3_600);
 
-pub(super) struct Store {
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum ReadMode {
+    Linearizable,
+    Serializable,
+}
+
+pub(super) struct LargeStore {
     pub(super) target: Target,
     pub(super) objects: Arc<Objects>,
     /// The objects that exist are those from `first` to just below `end`.
@@ -43,18 +48,19 @@ pub(super) struct Store {
     puts_per_load: usize,
 }
 
-impl Store {
-    pub(super) fn new(target: Target, options: &Options, size: Size) -> Result<Store> {
+impl LargeStore {
+    pub(super) fn new(target: Target, options: &LargeOptions, size: Size) -> Result<LargeStore> {
         let binary = options.subject.server.clone().unwrap_or_default();
         let ctl = options
             .ctl
             .clone()
             .unwrap_or_else(|| binary.with_file_name("stentorctl"));
         ensure!(
-            options.steps == [Step::Swaps] || ctl.is_file(),
+            options.steps == [LargeStep::Swaps] || ctl.is_file(),
             "there is no {}: pass --ctl",
             ctl.display()
         );
+
         let bytes = options.value_bytes as usize;
         // The extra key is never written. It serves as the end of the last range.
         let objects = Objects::new(
@@ -64,7 +70,8 @@ impl Store {
         )
         .incompressible();
         let puts_per_load = (LOAD_BYTES / options.value_bytes).clamp(1, 100) as usize;
-        Ok(Store {
+
+        Ok(LargeStore {
             target,
             objects: Arc::new(objects),
             first: 0,
@@ -90,32 +97,24 @@ impl Store {
     /// Puts the objects with these distinct indexes.
     pub(super) async fn put(&self, indexes: &[u64]) -> Result<()> {
         let indexes = Arc::<[u64]>::from(indexes);
-        let objects = Arc::clone(&self.objects);
-        let each = self.puts_per_load;
-        let turns = indexes.len().div_ceil(each);
-        let written = (Arc::clone(&indexes), Arc::clone(&objects));
-        let of_turn = move |turn: Turn, total: usize| {
-            let first = turn.number as usize * each;
-            first..total.min(first + each)
-        };
-        let request = move |turn: Turn| {
-            let put = |index: &u64| RequestOp {
-                request: Some(Request::RequestPut(objects.put(*index, turn.start))),
-            };
-            TxnRequest {
-                success: indexes[of_turn(turn, indexes.len())]
-                    .iter()
-                    .map(put)
-                    .collect(),
-                ..Default::default()
+        let batch_size = self.puts_per_load;
+        let turns = indexes.len().div_ceil(batch_size);
+
+        let work = Work::new("KV/Txn", {
+            let indexes = Arc::clone(&indexes);
+            let objects = Arc::clone(&self.objects);
+            move |turn| {
+                let puts =
+                    batch(&indexes, batch_size, turn).map(|index| objects.put(index, turn.start));
+                transaction(puts.map(Request::RequestPut))
             }
-        };
-        let (indexes, objects) = written;
-        let work = Work::new("KV/Txn", request).checked(move |turn, response| {
-            indexes[of_turn(turn, indexes.len())]
-                .iter()
-                .all(|index| objects.written(*index, response) == Check::Right)
         });
+        let objects = Arc::clone(&self.objects);
+        let work = work.checked(move |turn, response| {
+            batch(&indexes, batch_size, turn)
+                .all(|index| objects.written(index, response) == Check::Right)
+        });
+
         let clients = Clients::connect_with(self.target.endpoints(), 64, 4, Protocol::Grpc).await?;
         clients
             .run(&work, Until::Count(turns as u64))
@@ -124,7 +123,7 @@ impl Store {
     }
 
     /// Returns compare-and-swaps of random objects. `succeeded` gets the turn and the revision of each one.
-    pub(super) fn swaps(&self, succeeded: impl Fn(Turn, i64) + Send + Sync + 'static) -> Work {
+    pub(super) fn swaps(&self, succeeded: impl Fn(CallTurn, i64) + Send + Sync + 'static) -> Work {
         let objects = Arc::clone(&self.objects);
         let written = Arc::clone(&self.objects);
         let end = self.end;
@@ -145,10 +144,10 @@ impl Store {
     }
 
     /// Counts the objects at `member`.
-    async fn count(&self, member: &Target, serializable: bool) -> Result<UnaryResponse> {
+    async fn count(&self, member: &Target, mode: ReadMode) -> Result<UnaryResponse> {
         let count = RangeRequest {
             count_only: true,
-            serializable,
+            serializable: mode == ReadMode::Serializable,
             ..self.objects.keys.all()
         };
         Call::connect(member.endpoint(), "KV/Range")
@@ -159,7 +158,7 @@ impl Store {
 
     /// Checks the number of objects, and returns the current revision.
     pub(super) async fn check_keys(&self) -> Result<i64> {
-        let response = self.count(&self.target, false).await?;
+        let response = self.count(&self.target, ReadMode::Linearizable).await?;
         let wanted = self.end - self.first;
         ensure!(
             response.count == wanted,
@@ -174,31 +173,36 @@ impl Store {
         &self,
         member: &Target,
         revision: i64,
-        serializable: bool,
+        mode: ReadMode,
     ) -> Result<()> {
-        let serves = async {
-            loop {
-                member.resident().context("the server has ended")?;
-                if let Ok(response) = self.count(member, serializable).await {
-                    if response.revision >= revision && response.count == self.end - self.first {
-                        return Ok(());
-                    }
-                    // Only a serializable read may be behind.
-                    ensure!(
-                        serializable,
-                        "writes up to revision {revision} were acknowledged, but read {response:?}"
-                    );
-                }
+        let result = limited(async {
+            while !self.is_serving(member, revision, mode).await? {
                 sleep(POLL_INTERVAL).await;
             }
-        };
-        let result = limited(serves).await;
-        result.with_context(|| {
-            format!(
-                "the server doesn't serve the expected keys; its log ends:\n{}",
-                member.server().map(Server::log_tail).unwrap_or_default()
-            )
+            Ok(())
         })
+        .await;
+
+        result.with_context(|| {
+            let log = member.server().map(Server::log_tail).unwrap_or_default();
+            format!("the server doesn't serve the expected keys; its log ends:\n{log}")
+        })
+    }
+
+    /// Reads once for [`LargeStore::serving`]. Fails if the server has ended or has lost writes.
+    async fn is_serving(&self, member: &Target, revision: i64, mode: ReadMode) -> Result<bool> {
+        member.resident().context("the server has ended")?;
+        let Ok(response) = self.count(member, mode).await else {
+            return Ok(false);
+        };
+
+        // Only a serializable read may be behind.
+        let is_current = response.revision >= revision && response.count == self.end - self.first;
+        ensure!(
+            is_current || mode == ReadMode::Serializable,
+            "writes up to revision {revision} were acknowledged, but read {response:?}"
+        );
+        Ok(is_current)
     }
 
     /// Compacts the history, and waits until the server has removed it.
@@ -223,18 +227,15 @@ impl Store {
     /// Runs stentorctl with its default timeouts. Cancelling kills it.
     pub(super) async fn ctl(&self, arguments: &[&str]) -> Result<()> {
         let mut errors: File = tempfile::tempfile()?;
-        let mut command = Command::new(&self.ctl);
-        command
+        let child = Command::new(&self.ctl)
             .arg(format!("--endpoints={}", self.target.endpoint().address))
-            .args(arguments);
-        let mut tool = Tool(
-            command
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .stderr(errors.try_clone()?)
-                .spawn()?,
-        );
-        let is_success = tool.succeeds().await?;
+            .args(arguments)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(errors.try_clone()?)
+            .spawn()?;
+        let is_success = OwnedProcess(child).succeeds().await?;
+
         let mut text = String::new();
         errors.rewind()?;
         errors.read_to_string(&mut text)?;
@@ -247,10 +248,16 @@ impl Store {
     }
 }
 
-/// A process that is killed when this is dropped.
-pub(super) struct Tool(pub(super) Child);
+/// Returns the indexes that one turn writes.
+fn batch(indexes: &[u64], size: usize, turn: CallTurn) -> impl Iterator<Item = u64> {
+    let first = turn.number as usize * size;
+    indexes[first..].iter().copied().take(size)
+}
 
-impl Tool {
+/// A process that is killed when this is dropped.
+pub(super) struct OwnedProcess(pub(super) Child);
+
+impl OwnedProcess {
     /// Waits for the end of the process without blocking the thread.
     pub(super) async fn succeeds(&mut self) -> Result<bool> {
         limited(async {
@@ -265,7 +272,7 @@ impl Tool {
     }
 }
 
-impl Drop for Tool {
+impl Drop for OwnedProcess {
     fn drop(&mut self) {
         // Both fail only if the process has already ended.
         let _ = self.0.kill();

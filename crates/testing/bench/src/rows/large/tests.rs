@@ -5,11 +5,11 @@ use super::*;
 use crate::load::block_on;
 use crate::origin::Origin;
 
-fn options(line: &str) -> Result<Options> {
+fn options(line: &str) -> Result<LargeOptions> {
     #[derive(Parser)]
     struct Cli {
         #[command(flatten)]
-        options: Options,
+        options: LargeOptions,
     }
     let options = Cli::try_parse_from(format!("large {line}").split(' '))?.options;
     options.check()?;
@@ -20,12 +20,12 @@ fn options(line: &str) -> Result<Options> {
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn every_step_runs_and_measures_its_goals() {
     let options = options("--server a --keys 1k,2k --swap-rate 300 --swap-seconds 1").unwrap();
-    let subject = Subject {
+    let subject = ServerArgs {
         server: Some(programs::stentor().into()),
-        ..Subject::default()
+        ..ServerArgs::default()
     };
-    let driver = Driver::new(subject.clone(), Peer::default(), Size::Tiny).unwrap();
-    let options = Options {
+    let driver = BenchDriver::new(subject.clone(), PeerArgs::default(), Size::Tiny).unwrap();
+    let options = LargeOptions {
         subject,
         ctl: Some(programs::stentorctl().into()),
         ..options
@@ -34,12 +34,10 @@ fn every_step_runs_and_measures_its_goals() {
         options: &options,
         report: RefCell::default(),
     };
-    assert_eq!(
-        block_on(async { Ok(driver.measure(&large).await) })
-            .unwrap()
-            .failures,
-        [""; 0]
-    );
+
+    let outcome = block_on(async { Ok(driver.measure(&large).await) }).unwrap();
+    assert_eq!(outcome.failures, [""; 0]);
+
     let report = large.report.into_inner();
     for goal in report::GOALS {
         let value = report.sizes[1]
@@ -48,16 +46,11 @@ fn every_step_runs_and_measures_its_goals() {
             .or(report.swaps.get(goal.0));
         assert!(value.is_some_and(f64::is_finite), "{}: {value:?}", goal.0);
     }
-    assert_eq!(
-        (report.tables(&options).len(), report.periods.len()),
-        (4, 4)
-    );
-    assert!(
-        report
-            .summary(&options, &Origin::default())
-            .unwrap()
-            .starts_with("| Keys | 1k | 2k |")
-    );
+
+    assert_eq!(report.tables(&options).len(), 4);
+    assert_eq!(report.periods.len(), 4);
+    let summary = report.summary(&options, &Origin::default()).unwrap();
+    assert!(summary.starts_with("| Keys | 1k | 2k |"));
 }
 
 #[test]

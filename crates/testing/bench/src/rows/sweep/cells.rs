@@ -6,7 +6,7 @@ use crate::size::Size;
 
 /// What the clients of a cell do.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Operation {
+pub(super) enum CellOperation {
     Get,
     List,
     Put,
@@ -31,12 +31,12 @@ pub(super) enum Operation {
         watchers: usize,
     },
     /// On a store whose keys were written in random order, with values like those of Kubernetes.
-    Scattered(Access),
+    Scattered(ScatteredAccess),
 }
 
 /// What clients do with a scattered store.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Access {
+pub(super) enum ScatteredAccess {
     /// Lists 150 keys at a random place.
     Lists,
     /// Reads all keys in pages of 5,000.
@@ -51,7 +51,7 @@ pub(super) enum Access {
 
 /// The size of a load.
 #[derive(Clone, Copy)]
-pub(super) struct Shape {
+pub(super) struct LoadShape {
     /// Concurrent calls on each connection.
     pub(super) calls: usize,
     pub(super) connections: usize,
@@ -69,7 +69,7 @@ pub(super) struct Shape {
     pub(super) rate: Option<f64>,
 }
 
-pub(super) const USUAL: Shape = Shape {
+pub(super) const USUAL: LoadShape = LoadShape {
     calls: 2,
     connections: 2,
     keys: 100,
@@ -81,11 +81,11 @@ pub(super) const USUAL: Shape = Shape {
     rate: None,
 };
 
-impl Shape {
+impl LoadShape {
     /// Returns this shape, or at the tiny size one that only shows whether an operation works.
-    pub(super) fn at(self, size: Size) -> Shape {
+    pub(super) fn at(self, size: Size) -> LoadShape {
         match size {
-            Size::Tiny => Shape {
+            Size::Tiny => LoadShape {
                 distance: self.distance,
                 read_rate: self.read_rate,
                 time: Duration::ZERO,
@@ -100,79 +100,83 @@ impl Shape {
 pub(crate) const ROUND_TRIP: Duration = Duration::from_millis(20);
 
 /// A name, and the usual shape with this dimension raised by a factor.
-type Dimension = (&'static str, fn(u16) -> Shape);
+type Dimension = (&'static str, fn(u16) -> LoadShape);
 
-const CALLS: Dimension = ("calls", |factor| Shape {
+const CALLS: Dimension = ("calls", |factor| LoadShape {
     calls: USUAL.calls * usize::from(factor),
     ..USUAL
 });
-const CONNECTIONS: Dimension = ("connections", |factor| Shape {
+const CONNECTIONS: Dimension = ("connections", |factor| LoadShape {
     connections: USUAL.connections * usize::from(factor),
     ..USUAL
 });
-const VALUES: Dimension = ("values", |factor| Shape {
+const VALUES: Dimension = ("values", |factor| LoadShape {
     value_bytes: USUAL.value_bytes * usize::from(factor),
     ..USUAL
 });
-const HISTORY: Dimension = ("history", |factor| Shape {
+const HISTORY: Dimension = ("history", |factor| LoadShape {
     versions: factor.into(),
     ..USUAL
 });
-const DISTANCE: Dimension = ("distance", |factor| Shape {
+const DISTANCE: Dimension = ("distance", |factor| LoadShape {
     distance: Some(Duration::from_micros(100) * u32::from(factor)),
     ..USUAL
 });
-const SLOWNESS: Dimension = ("slowness", |factor| Shape {
+const SLOWNESS: Dimension = ("slowness", |factor| LoadShape {
     read_rate: Some(100_000_000 / u32::from(factor)),
     ..USUAL
 });
 
 /// The ordinary operations, each with the dimensions that can affect it.
-const GRID: [(&str, Operation, &[Dimension]); 8] = [
+const GRID: [(&str, CellOperation, &[Dimension]); 8] = [
     (
         "get",
-        Operation::Get,
+        CellOperation::Get,
         &[CALLS, CONNECTIONS, VALUES, HISTORY, DISTANCE, SLOWNESS],
     ),
     (
         "list",
-        Operation::List,
+        CellOperation::List,
         &[CALLS, CONNECTIONS, VALUES, HISTORY, DISTANCE, SLOWNESS],
     ),
     (
         "put",
-        Operation::Put,
+        CellOperation::Put,
         &[CALLS, CONNECTIONS, VALUES, DISTANCE],
     ),
     (
         "txn",
-        Operation::Txn,
+        CellOperation::Txn,
         &[CALLS, CONNECTIONS, VALUES, HISTORY, DISTANCE],
     ),
     (
         "resume",
-        Operation::Resume,
+        CellOperation::Resume,
         &[CALLS, CONNECTIONS, VALUES, HISTORY, SLOWNESS],
     ),
     (
         "renew",
-        Operation::Renew { ttl_seconds: 600 },
+        CellOperation::Renew { ttl_seconds: 600 },
         &[CALLS, CONNECTIONS, DISTANCE],
     ),
-    ("lock", Operation::Lock, &[CALLS, CONNECTIONS, DISTANCE]),
-    ("login", Operation::Login, &[CALLS, CONNECTIONS, DISTANCE]),
+    ("lock", CellOperation::Lock, &[CALLS, CONNECTIONS, DISTANCE]),
+    (
+        "login",
+        CellOperation::Login,
+        &[CALLS, CONNECTIONS, DISTANCE],
+    ),
 ];
 
-/// A stream of renewals has this many leases for each of [`Shape::calls`].
+/// A stream of renewals has this many leases for each of [`LoadShape::calls`].
 pub(super) const LEASES_PER_CALL: usize = 25;
 
-const ONCE: Shape = Shape {
+const ONCE: LoadShape = LoadShape {
     calls: 1,
     keys: 1,
     time: Duration::ZERO,
     ..USUAL
 };
-const APART: Shape = Shape {
+const APART: LoadShape = LoadShape {
     calls: 1,
     connections: 200,
     keys: 10,
@@ -182,42 +186,46 @@ const APART: Shape = Shape {
 
 /// Loads that are large in several dimensions, and that a limit of the server has once failed or delayed.
 #[rustfmt::skip]
-const BURSTS: [(&str, Operation, Shape); 8] = [
-    ("leases", Operation::Renew { ttl_seconds: 10 },
-        Shape { calls: 600 / LEASES_PER_CALL, connections: 1, time: Duration::from_secs(11), ..APART }),
-    ("herd", Operation::GetAfterEvent, Shape { connections: 2_000, value_bytes: 100_000, ..ONCE }),
-    ("mutex", Operation::Lock, Shape { calls: 20, connections: 100, ..ONCE }),
-    ("uploads", Operation::Put, Shape { connections: 500, value_bytes: 1_000_000, ..ONCE }),
-    ("downloads", Operation::GetBesideFastClient,
-        Shape { connections: 200, value_bytes: 1_000_000, read_rate: Some(100_000), ..ONCE }),
-    ("ignore-value", Operation::PutIgnoringValue, APART),
-    ("prefix-guard", Operation::TxnOverPrefix, APART),
-    ("old-password", Operation::LoginBesideOldPasswords, Shape { connections: 10, ..ONCE }),
+const BURSTS: [(&str, CellOperation, LoadShape); 8] = [
+    ("leases", CellOperation::Renew { ttl_seconds: 10 },
+        LoadShape { calls: 600 / LEASES_PER_CALL, connections: 1, time: Duration::from_secs(11), ..APART }),
+    ("herd", CellOperation::GetAfterEvent, LoadShape { connections: 2_000, value_bytes: 100_000, ..ONCE }),
+    ("mutex", CellOperation::Lock, LoadShape { calls: 20, connections: 100, ..ONCE }),
+    ("uploads", CellOperation::Put, LoadShape { connections: 500, value_bytes: 1_000_000, ..ONCE }),
+    ("downloads", CellOperation::GetBesideFastClient,
+        LoadShape { connections: 200, value_bytes: 1_000_000, read_rate: Some(100_000), ..ONCE }),
+    ("ignore-value", CellOperation::PutIgnoringValue, APART),
+    ("prefix-guard", CellOperation::TxnOverPrefix, APART),
+    ("old-password", CellOperation::LoginBesideOldPasswords, LoadShape { connections: 10, ..ONCE }),
 ];
 
-const LARGE: Shape = Shape {
+const LARGE: LoadShape = LoadShape {
     keys: 150_000,
     value_bytes: 3_000,
     time: Duration::from_secs(4),
     ..USUAL
 };
-const ONE_CLIENT: Shape = Shape {
+const ONE_CLIENT: LoadShape = LoadShape {
     calls: 1,
     connections: 1,
     ..LARGE
 };
 
 /// Ordinary work on stores that exceed the caches.
-const UNCACHED: [(&str, Access, Shape); 7] = [
-    ("lists", Access::Lists, LARGE),
-    ("pages", Access::Pages, ONE_CLIENT),
-    ("gets", Access::Gets, Shape { calls: 16, ..LARGE }),
-    ("replay", Access::Replay, ONE_CLIENT),
-    ("hash", Access::Hash, ONE_CLIENT),
+const UNCACHED: [(&str, ScatteredAccess, LoadShape); 7] = [
+    ("lists", ScatteredAccess::Lists, LARGE),
+    ("pages", ScatteredAccess::Pages, ONE_CLIENT),
+    (
+        "gets",
+        ScatteredAccess::Gets,
+        LoadShape { calls: 16, ..LARGE },
+    ),
+    ("replay", ScatteredAccess::Replay, ONE_CLIENT),
+    ("hash", ScatteredAccess::Hash, ONE_CLIENT),
     (
         "megabytes",
-        Access::Gets,
-        Shape {
+        ScatteredAccess::Gets,
+        LoadShape {
             keys: 450,
             value_bytes: 1_000_000,
             ..LARGE
@@ -225,8 +233,8 @@ const UNCACHED: [(&str, Access, Shape); 7] = [
     ),
     (
         "swaps",
-        Access::Swaps,
-        Shape {
+        ScatteredAccess::Swaps,
+        LoadShape {
             keys: 300_000,
             value_bytes: 2 << 10,
             time: Duration::from_secs(15),
@@ -235,7 +243,7 @@ const UNCACHED: [(&str, Access, Shape); 7] = [
     ),
 ];
 
-const ONE_WRITER: Shape = Shape {
+const ONE_WRITER: LoadShape = LoadShape {
     connections: 1,
     keys: 100,
     time: Duration::from_secs(5),
@@ -243,13 +251,13 @@ const ONE_WRITER: Shape = Shape {
 };
 
 /// A writer that has no part in the backlog of watchers, with their number. In a cluster, they are on a follower.
-const BYSTANDERS: [(&str, usize, Shape); 4] = [
+const BYSTANDERS: [(&str, usize, LoadShape); 4] = [
     ("alone", 0, ONE_WRITER),
     ("txn", 300, ONE_WRITER),
     (
         "follower",
         300,
-        Shape {
+        LoadShape {
             distance: Some(Duration::ZERO),
             ..ONE_WRITER
         },
@@ -259,40 +267,41 @@ const BYSTANDERS: [(&str, usize, Shape); 4] = [
 
 pub(super) struct Cell {
     pub(super) name: String,
-    pub(super) operation: Operation,
-    pub(super) shape: Shape,
+    pub(super) operation: CellOperation,
+    pub(super) shape: LoadShape,
 }
 
 impl Cell {
-    pub(super) fn all() -> Vec<Cell> {
-        let burst = |(name, operation, shape)| Cell {
-            name: format!("burst/{name}"),
+    fn new(name: String, operation: CellOperation, shape: LoadShape) -> Cell {
+        Cell {
+            name,
             operation,
             shape,
-        };
-        let mut cells = Vec::from(BURSTS.map(burst));
+        }
+    }
+
+    pub(super) fn all() -> Vec<Cell> {
+        let mut cells = Vec::new();
+        for (name, operation, shape) in BURSTS {
+            cells.push(Cell::new(format!("burst/{name}"), operation, shape));
+        }
+
         for (name, access, shape) in UNCACHED {
-            cells.push(Cell {
-                name: format!("uncached/{name}"),
-                operation: Operation::Scattered(access),
-                shape,
-            });
+            let operation = CellOperation::Scattered(access);
+            cells.push(Cell::new(format!("uncached/{name}"), operation, shape));
         }
+
         for (name, watchers, shape) in BYSTANDERS {
-            cells.push(Cell {
-                name: format!("bystander/{name}"),
-                operation: Operation::Bystander { watchers },
-                shape,
-            });
+            let operation = CellOperation::Bystander { watchers };
+            cells.push(Cell::new(format!("bystander/{name}"), operation, shape));
         }
+
         for (name, operation, dimensions) in GRID {
             for (dimension, raise) in dimensions {
-                let cell = |factor| Cell {
-                    name: format!("{name}/{dimension}/{factor}"),
-                    operation,
-                    shape: raise(factor),
-                };
-                cells.extend([30, 1_000].map(cell));
+                for factor in [30, 1_000] {
+                    let name = format!("{name}/{dimension}/{factor}");
+                    cells.push(Cell::new(name, operation, raise(factor)));
+                }
             }
         }
         cells

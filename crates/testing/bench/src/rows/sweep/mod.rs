@@ -12,9 +12,9 @@ use anyhow::{Context, Result, ensure};
 use tokio::time::timeout;
 
 pub(super) use self::cells::ROUND_TRIP;
-use self::cells::{Cell, Shape};
-use self::tally::Tally;
-use crate::driver::{Benchmark, Driver, Outcome};
+use self::cells::{Cell, LoadShape};
+use self::tally::CellTally;
+use crate::driver::{BenchDriver, Benchmark, RowOutcome};
 use crate::figures::{Figures, Unit};
 use crate::load::TIMEOUT;
 use crate::report::{self, Table};
@@ -39,16 +39,15 @@ impl Benchmark for Cell {
     }
 
     async fn run(&self, target: &mut Target, size: Size) -> Result<Figures> {
-        let tally = timeout(
-            TIMEOUT * 2,
-            scene::measure(target, self.operation, self.shape.at(size)),
-        )
-        .await;
-        let tally = tally
-            .map_err(anyhow::Error::from)
-            .flatten()
-            .context("cannot prepare the cell");
-        let tally = tally.unwrap_or_else(Tally::of_failure);
+        let measurement = scene::measure(target, self.operation, self.shape.at(size));
+        let result = match timeout(TIMEOUT * 2, measurement).await {
+            Ok(result) => result,
+            Err(elapsed) => Err(elapsed.into()),
+        };
+        let tally = result
+            .context("cannot prepare the cell")
+            .unwrap_or_else(CellTally::of_failure);
+
         let mut figures = Figures::default();
         for (name, time) in [(TIME, tally.time), (CPU, tally.cpu)] {
             if let Some(time) = time {
@@ -62,38 +61,21 @@ impl Benchmark for Cell {
 }
 
 /// Measures the cells that match the patterns, and lists them worst first. Fails if only the server has errors in one.
-pub(crate) async fn run(driver: &mut Driver, patterns: &[String]) -> Result<()> {
+pub(crate) async fn run(driver: &mut BenchDriver, patterns: &[String]) -> Result<()> {
     for cell in select(patterns)? {
-        let mut outcome = driver.measure(&cell).await;
-        // A second run must not hide the errors of the first.
-        if !server_has_errors(&outcome) && slowdown(&outcome) > SUSPECT_RATIO {
-            println!(
-                "\n{} took {:.2} times as long as on the peer, and is repeated",
-                cell.name,
-                slowdown(&outcome)
-            );
-            outcome = driver.measure(&cell).await;
-        }
-        for (side, figures) in [("server", &outcome.server), ("peer", &outcome.peer)] {
-            let error = figures
-                .find(FAILED)
-                .and_then(|failed| failed.first_error.as_ref());
-            outcome
-                .remarks
-                .extend(error.map(|error| format!("{side}: {error}")));
-        }
+        let outcome = measure_cell(driver, &cell).await;
         driver.record(outcome)?;
     }
+
     let outcomes = &mut driver.run.outcomes;
     sort_worst_first(outcomes);
     println!("\nWorst first:\n\n{}", summary(outcomes).aligned());
     for outcome in outcomes.iter() {
-        outcome
-            .failures
-            .iter()
-            .chain(&outcome.remarks)
-            .for_each(|note| println!("  {}, {note}", outcome.row));
+        for note in outcome.failures.iter().chain(&outcome.remarks) {
+            println!("  {}, {note}", outcome.row);
+        }
     }
+
     let failed: Vec<_> = outcomes
         .iter()
         .filter(|outcome| fails_alone(outcome))
@@ -107,13 +89,38 @@ pub(crate) async fn run(driver: &mut Driver, patterns: &[String]) -> Result<()> 
     Ok(())
 }
 
+/// Measures a cell, and again if the server seems slow. The first error of each side becomes a remark.
+async fn measure_cell(driver: &BenchDriver, cell: &Cell) -> RowOutcome {
+    let mut outcome = driver.measure(cell).await;
+
+    // A second run must not hide the errors of the first.
+    if !server_has_errors(&outcome) && slowdown(&outcome) > SUSPECT_RATIO {
+        println!(
+            "\n{} took {:.2} times as long as on the peer, and is repeated",
+            cell.name,
+            slowdown(&outcome)
+        );
+        outcome = driver.measure(cell).await;
+    }
+
+    for (side, figures) in [("server", &outcome.server), ("peer", &outcome.peer)] {
+        if let Some(failed) = figures.find(FAILED)
+            && let Some(error) = &failed.first_error
+        {
+            outcome.remarks.push(format!("{side}: {error}"));
+        }
+    }
+    outcome
+}
+
 /// Prints all cells.
 pub(crate) fn list() {
     println!(
         "\nCells of the sweep. A name such as get/calls/30 raises one dimension of an operation by a factor.\n"
     );
+
     for Cell { name, shape, .. } in Cell::all() {
-        let Shape {
+        let LoadShape {
             connections,
             calls,
             keys,
@@ -125,8 +132,13 @@ pub(crate) fn list() {
         } = shape;
         print!("{name:<24}connections: {connections}, calls on each: {calls}, ");
         print!("keys: {keys} of {value_bytes} B, versions: {versions}");
-        distance.inspect(|distance| print!(", round trip between three members: {distance:?}"));
-        read_rate.inspect(|rate| print!(", clients read {rate} B/s"));
+
+        if let Some(distance) = distance {
+            print!(", round trip between three members: {distance:?}");
+        }
+        if let Some(rate) = read_rate {
+            print!(", clients read {rate} B/s");
+        }
         println!();
     }
 }
@@ -139,23 +151,19 @@ pub(super) async fn row(target: &Target, size: Size, names: &[&str]) -> Result<F
             .into_iter()
             .find(|cell| cell.name == *name)
             .context("there is no such cell")?;
-        let shape = cell.shape.at(size);
-        let rate = format!("operations per second, {name}");
-        let tally = scene::measure(
-            target,
-            cell.operation,
-            Shape {
-                rate: target.offered(&rate),
-                ..shape
-            },
-        )
-        .await?;
-        figures.push(
-            rate,
-            Unit::PerSecond,
-            f64::from(tally.succeeded) / tally.elapsed.as_secs_f64(),
-        );
-        tally.first_error.map_or(Ok(()), Err)?;
+        let rate_name = format!("operations per second, {name}");
+        let shape = LoadShape {
+            rate: target.offered(&rate_name),
+            ..cell.shape.at(size)
+        };
+
+        let tally = scene::measure(target, cell.operation, shape).await?;
+        if let Some(error) = tally.first_error {
+            return Err(error);
+        }
+
+        let rate = f64::from(tally.succeeded) / tally.elapsed.as_secs_f64();
+        figures.push(rate_name, Unit::PerSecond, rate);
         for (figure, time) in [("server CPU", tally.cpu), ("mean latency", tally.time)] {
             let time = time.context("no operation has finished")?;
             figures.push(
@@ -165,6 +173,7 @@ pub(super) async fn row(target: &Target, size: Size, names: &[&str]) -> Result<F
             );
         }
     }
+
     figures.push("server RSS", Unit::Bytes, target.resident()?);
     Ok(figures)
 }
@@ -185,7 +194,7 @@ fn select(patterns: &[String]) -> Result<Vec<Cell>> {
 }
 
 /// Returns how many times as long an operation takes as on the peer, or 0 if that is unknown.
-fn slowdown(outcome: &Outcome) -> f64 {
+fn slowdown(outcome: &RowOutcome) -> f64 {
     outcome
         .server
         .compared_with(&outcome.peer, TIME)
@@ -199,25 +208,25 @@ fn has_errors(figures: &Figures) -> bool {
         .is_some_and(|failed| failed.spread.map_or(failed.value, |[_, highest]| highest) > 0.0)
 }
 
-fn server_has_errors(outcome: &Outcome) -> bool {
+fn server_has_errors(outcome: &RowOutcome) -> bool {
     // A server that doesn't start has no figures.
     outcome.server.0.is_empty() || has_errors(&outcome.server)
 }
 
-fn fails_alone(outcome: &Outcome) -> bool {
+fn fails_alone(outcome: &RowOutcome) -> bool {
     server_has_errors(outcome) && !has_errors(&outcome.peer)
 }
 
-fn sort_worst_first(outcomes: &mut [Outcome]) {
-    let errors = |outcome: &Outcome| (fails_alone(outcome), server_has_errors(outcome));
+fn sort_worst_first(outcomes: &mut [RowOutcome]) {
     outcomes.sort_by(|a, b| {
-        errors(b)
-            .cmp(&errors(a))
+        fails_alone(b)
+            .cmp(&fails_alone(a))
+            .then(server_has_errors(b).cmp(&server_has_errors(a)))
             .then(slowdown(b).total_cmp(&slowdown(a)))
     });
 }
 
-fn summary(outcomes: &[Outcome]) -> Table {
+fn summary(outcomes: &[RowOutcome]) -> Table {
     let mut table = Table::new(&[
         "cell",
         "server",
@@ -227,6 +236,7 @@ fn summary(outcomes: &[Outcome]) -> Table {
         "errors",
         "peer's errors",
     ]);
+
     for outcome in outcomes {
         let [_, server, peer, ratio] = report::cells(outcome, TIME);
         let [.., cpu_ratio] = report::cells(outcome, CPU);
@@ -250,7 +260,7 @@ mod tests {
 
     use stentor_harness::programs;
 
-    use super::cells::{Access, Operation};
+    use super::cells::{CellOperation, ScatteredAccess};
     use super::*;
     use crate::load::block_on;
 
@@ -259,19 +269,18 @@ mod tests {
     fn every_operation_runs() {
         let mut cells = Cell::all();
         cells.dedup_by_key(|cell| cell.operation);
+
         for cell in cells {
             let stentor = programs::stentor();
             let run = async {
-                cell.run(
-                    &mut Target::start(stentor, cell.setup(), stentor).await?,
-                    Size::Tiny,
-                )
-                .await
+                let mut target = Target::start(stentor, cell.setup(), stentor).await?;
+                cell.run(&mut target, Size::Tiny).await
             };
             let figures = block_on(run).expect(&cell.name);
+
             let clients = match cell.operation {
-                Operation::Renew { .. } => 2.0,
-                Operation::Scattered(Access::Swaps) => 1.0,
+                CellOperation::Renew { .. } => 2.0,
+                CellOperation::Scattered(ScatteredAccess::Swaps) => 1.0,
                 _ => 4.0,
             };
             let counts = [SUCCEEDED, FAILED].map(|name| figures.get(name));
@@ -287,19 +296,15 @@ mod tests {
     #[test]
     #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
     fn refused_calls_are_counted() {
-        let client = |is_refused: bool| {
+        let clients = [true, false, true].map(|is_refused| {
             async move |_| {
-                if is_refused {
-                    anyhow::bail!("refused")
-                } else {
-                    Ok(())
-                }
+                ensure!(!is_refused, "refused");
+                Ok(())
             }
-        };
-        let tally = block_on(async {
-            Ok(tally::repeat(Duration::ZERO, None, [true, false, true].map(client)).await)
-        })
-        .unwrap();
+        });
+
+        let tally =
+            block_on(async { Ok(tally::repeat(Duration::ZERO, None, clients).await) }).unwrap();
         assert_eq!((tally.succeeded, tally.failed), (1, 2));
     }
 
@@ -319,26 +324,28 @@ mod tests {
         assert!(select(&["lock/values".into()]).is_err());
     }
 
+    fn figures((time, failed): (f64, u32)) -> Figures {
+        let mut figures = Figures::default();
+        figures.push(TIME, Unit::Micros, time);
+        figures.errors(FAILED, failed, None);
+        figures
+    }
+
     #[test]
     fn errors_are_worse_than_slowness() {
-        let figures = |(time, failed)| {
-            let mut figures = Figures::default();
-            figures.push(TIME, Unit::Micros, time);
-            figures.errors(FAILED, failed, None);
-            figures
-        };
         let cells = [
             ("fast", (1.0, 0), (2.0, 1)),
             ("slow", (9.0, 0), (2.0, 0)),
             ("both fail", (2.0, 1), (2.0, 1)),
             ("fails", (1.0, 1), (2.0, 0)),
         ];
-        let mut outcomes = cells.map(|(name, server, peer)| Outcome {
+        let mut outcomes = cells.map(|(name, server, peer)| RowOutcome {
             row: name.to_owned(),
             server: figures(server),
             peer: figures(peer),
-            ..Outcome::default()
+            ..RowOutcome::default()
         });
+
         sort_worst_first(&mut outcomes);
         assert_eq!(
             outcomes.map(|outcome| outcome.row),

@@ -8,16 +8,16 @@ use stentor_proto::etcdserverpb::{
     CompactionRequest, HashKvRequest, RangeRequest, WatchCreateRequest,
 };
 
-use super::cells::{Access, Shape};
-use super::scene::Scene;
-use super::steps::Watcher;
-use super::tally::Tally;
+use super::cells::{LoadShape, ScatteredAccess};
+use super::scene::CellScene;
+use super::tally::CellTally;
 use crate::load::clients::{Clients, Pace, Until};
-use crate::load::connection::{Call, Connection, framed};
-use crate::load::keys::{pseudo_random, shuffled};
-use crate::load::watchers::{Streams, watch_all};
-use crate::load::work::{Turn, Work};
+use crate::load::connection::{Call, framed};
+use crate::load::keys::{Keys, pseudo_random, shuffled};
+use crate::load::watchers::{WatchStreams, watch_all};
+use crate::load::work::Work;
 use crate::rows::kubernetes::objects::Objects;
+use crate::target::Target;
 
 const LIST_KEYS: u64 = 150;
 const PAGE_KEYS: u64 = 5_000;
@@ -25,158 +25,180 @@ const SWAP_RATE: u32 = 1_500;
 const WATCHERS: usize = 3;
 
 /// Writes the store unless an earlier cell has left it there, and measures an access.
-pub(super) async fn measure(scene: &Scene<'_>, access: Access) -> Result<Tally> {
-    let Scene {
-        target,
-        shape:
-            Shape {
-                keys: count,
-                value_bytes,
-                time,
-                ..
-            },
-        ..
-    } = scene;
-    let count = *count;
-    let objects = Arc::new(Objects::new(
-        "/registry/pods/",
-        count,
-        *value_bytes..=*value_bytes,
-    ));
-    let keys = objects.keys.clone();
-    let writers = Clients::connect(target.endpoints(), (count as usize / 30).min(512)).await?;
-    let order = shuffled(0..count);
-    let first = framed(&RangeRequest {
+pub(super) async fn measure(scene: &CellScene<'_>, access: ScatteredAccess) -> Result<CellTally> {
+    let store = ScatteredStore::prepare(scene.target, scene.shape, access).await?;
+    let keys = store.keys.clone();
+
+    Ok(match access {
+        ScatteredAccess::Gets => scene.call(Work::gets(&keys)).await,
+        ScatteredAccess::Lists => scene.call(lists(keys)).await,
+        ScatteredAccess::Pages => scene.call(pages(keys)).await,
+        ScatteredAccess::Replay => scene.replay(&store.watch(), replayed_changes(&keys)).await,
+        ScatteredAccess::Hash => hash(scene).await,
+        ScatteredAccess::Swaps => store.swap(scene.target, scene.shape.time).await?,
+    })
+}
+
+/// A store that has all of its keys, and the clients that change it.
+struct ScatteredStore {
+    keys: Keys,
+    /// The revision at which the last key was created; 0 if an earlier cell has written the store.
+    loaded: i64,
+    writers: Clients,
+    /// Replaces each key once, in another order than that of their creation.
+    changes: Work,
+    compaction: Call,
+}
+
+impl ScatteredStore {
+    async fn prepare(
+        target: &Target,
+        shape: LoadShape,
+        access: ScatteredAccess,
+    ) -> Result<ScatteredStore> {
+        let count = shape.keys;
+        let sizes = shape.value_bytes..=shape.value_bytes;
+        let objects = Arc::new(Objects::new("/registry/pods/", count, sizes));
+        let keys = objects.keys.clone();
+        let writers = Clients::connect(target.endpoints(), (count as usize / 30).min(512)).await?;
+
+        let order = shuffled(0..count);
+        let is_new = !has_first_key(target, &keys).await?;
+        let missing = if is_new { count } else { 0 };
+        let creation = swaps(&objects, order.clone());
+        let loaded = writers
+            .run(&creation, Until::Count(missing))
+            .await?
+            .revision;
+
+        let changes = swaps(&objects, shuffled(order));
+        if access == ScatteredAccess::Replay {
+            let until = Until::Count(replayed_changes(&keys));
+            writers.run(&changes, until).await?;
+        }
+
+        let store = ScatteredStore {
+            keys,
+            loaded,
+            writers,
+            changes,
+            compaction: Call::connect(target.endpoint(), "KV/Compact").await?,
+        };
+        if is_new {
+            store.compact(loaded).await?;
+        }
+        target.idle_for(shape.time / 16).await?;
+        Ok(store)
+    }
+
+    async fn compact(&self, revision: i64) -> Result<()> {
+        let request = CompactionRequest {
+            revision,
+            physical: true,
+        };
+        self.compaction.send(&request).await
+    }
+
+    /// Returns a watch of all changes since the keys were created, with previous values.
+    fn watch(&self) -> WatchCreateRequest {
+        WatchCreateRequest {
+            prev_kv: true,
+            ..watch_all(&self.keys, self.loaded + 1)
+        }
+    }
+
+    /// Measures [`ScatteredAccess::Swaps`], including the compaction and the server's background work.
+    async fn swap(&self, target: &Target, time: Duration) -> Result<CellTally> {
+        let mut watchers = WatchStreams::open(target.endpoints(), WATCHERS, WATCHERS).await?;
+        watchers.create(WATCHERS, |_| self.watch()).await?;
+
+        let total = (SWAP_RATE * time.as_secs() as u32).max(1);
+        let pace = Pace::Open(SWAP_RATE.into());
+        let until = Until::Count(total.into());
+        let load = async {
+            let swaps = self.writers.start(&self.changes, pace, until);
+            let done = swaps.await?.all_right()?;
+            watchers.expect(done.calls * WATCHERS as u64).await?;
+            self.compact(done.revision).await?;
+            target.idle_for(time / 16).await?;
+            Ok(done)
+        };
+        let (done, used) = target.measure(load).await?;
+
+        ensure!(
+            watchers.seen().with_prev == watchers.seen().events.received,
+            "previous values are missing"
+        );
+        Ok(CellTally {
+            succeeded: total,
+            time: Some(Duration::from_secs_f64(done.latency.micros(50.0) / 1e6)),
+            cpu: Some(used.server() / total),
+            ..CellTally::default()
+        })
+    }
+}
+
+async fn has_first_key(target: &Target, keys: &Keys) -> Result<bool> {
+    let get = framed(&RangeRequest {
         key: keys.get(0),
         ..Default::default()
     });
-    let is_new = Call::connect(target.endpoint(), "KV/Range")
-        .await?
-        .scan(first)
-        .await?
-        .pairs
-        == 0;
-    let missing = if is_new { count } else { 0 };
-    let loaded = writers
-        .run(&swaps(&objects, order.clone()), Until::Count(missing))
-        .await?
-        .revision;
-    let changes = swaps(&objects, shuffled(order));
-    let changed = count / 3;
-    if access == Access::Replay {
-        writers.run(&changes, Until::Count(changed)).await?;
-    }
-    let compaction = Call::connect(target.endpoint(), "KV/Compact").await?;
-    let compact = async |revision| {
-        compaction
-            .send::<()>(&CompactionRequest {
-                revision,
-                physical: true,
-            })
-            .await
-    };
-    if is_new {
-        compact(loaded).await?;
-    }
-    target.idle_for(*time / 16).await?;
+    let call = Call::connect(target.endpoint(), "KV/Range").await?;
+    Ok(call.scan(get).await?.pairs > 0)
+}
 
-    let create = WatchCreateRequest {
-        prev_kv: true,
-        ..watch_all(&keys, loaded + 1)
-    };
-    Ok(match access {
-        Access::Gets => scene.call(Work::gets(&keys)).await,
-        Access::Lists => {
-            let length = LIST_KEYS.min(count / 4);
-            let list = move |turn: Turn| {
-                let first = pseudo_random(turn.number) % (count / length - 1) * length;
-                RangeRequest {
-                    key: keys.get(first),
-                    range_end: keys.get(first + length),
-                    ..Default::default()
-                }
-            };
-            scene.call(Work::ranges(list, move |_| Some(length))).await
-        }
-        Access::Pages => {
-            let limit = PAGE_KEYS.cast_signed();
-            let page = move |turn: Turn| RangeRequest {
-                key: keys.get(turn.number * PAGE_KEYS),
-                limit,
-                ..keys.all()
-            };
-            scene
-                .call(Work::ranges(page, move |turn| {
-                    Some(count - turn.number * PAGE_KEYS % count)
-                }))
-                .await
-        }
-        Access::Replay => {
-            let client = |connection| {
-                let create = create.clone();
-                async move |_| {
-                    Watcher::open(&connection, create.clone())
-                        .await?
-                        .expect(changed)
-                        .await
-                }
-            };
-            scene.repeat(scene.clients().map(client)).await
-        }
-        Access::Hash => {
-            let client = |connection: Connection| {
-                async move |_| {
-                    connection
-                        .method("Maintenance/HashKV")?
-                        .send(&HashKvRequest::default())
-                        .await
-                }
-            };
-            scene.repeat(scene.clients().map(client)).await
-        }
-        Access::Swaps => {
-            let mut watchers = Streams::open(target.endpoints(), WATCHERS, WATCHERS).await?;
-            watchers.create(WATCHERS, |_| create.clone()).await?;
-            let total = (SWAP_RATE * time.as_secs() as u32).max(1);
-            let load = async {
-                let done = writers
-                    .start(
-                        &changes,
-                        Pace::Open(SWAP_RATE.into()),
-                        Until::Count(total.into()),
-                    )
-                    .await?
-                    .all_right()?;
-                watchers.expect(done.calls * WATCHERS as u64).await?;
-                compact(done.revision).await?;
-                target.idle_for(*time / 16).await.map(|()| done)
-            };
-            let (done, used) = target.measure(load).await?;
-            ensure!(
-                watchers.seen().with_prev == watchers.seen().events.received,
-                "previous values are missing"
-            );
-            let time = Some(Duration::from_secs_f64(done.latency.micros(50.0) / 1e6));
-            Tally {
-                succeeded: total,
-                time,
-                cpu: Some(used.server() / total),
-                ..Tally::default()
+/// Returns the number of changes in [`ScatteredAccess::Replay`].
+fn replayed_changes(keys: &Keys) -> u64 {
+    keys.count() / 3
+}
+
+fn lists(keys: Keys) -> Work {
+    let count = keys.count();
+    let length = LIST_KEYS.min(count / 4);
+    Work::ranges(
+        move |turn| {
+            let first = pseudo_random(turn.number) % (count / length - 1) * length;
+            RangeRequest {
+                key: keys.get(first),
+                range_end: keys.get(first + length),
+                ..Default::default()
             }
+        },
+        move |_| Some(length),
+    )
+}
+
+fn pages(keys: Keys) -> Work {
+    let count = keys.count();
+    Work::ranges(
+        move |turn| RangeRequest {
+            key: keys.get(turn.number * PAGE_KEYS),
+            limit: PAGE_KEYS.cast_signed(),
+            ..keys.all()
+        },
+        move |turn| Some(count - turn.number * PAGE_KEYS % count),
+    )
+}
+
+async fn hash(scene: &CellScene<'_>) -> CellTally {
+    let clients = scene.clients().map(|connection| {
+        async move |_| {
+            let call = connection.method("Maintenance/HashKV")?;
+            call.send(&HashKvRequest::default()).await
         }
-    })
+    });
+    scene.repeat(clients).await
 }
 
 /// Creates or replaces the objects in this order.
 fn swaps(objects: &Arc<Objects>, order: Vec<u64>) -> Work {
     let order = Arc::<[u64]>::from(order);
-    let index = move |turn: Turn| order[turn.number as usize];
-    let request = {
-        let objects = objects.clone();
-        let index = index.clone();
-        move |turn| objects.write(index(turn), turn.start)
-    };
-    let objects = objects.clone();
-    Work::new("KV/Txn", request)
-        .checked(move |turn, response| objects.written(index(turn), response))
+    let work = Work::new("KV/Txn", {
+        let objects = Arc::clone(objects);
+        let order = Arc::clone(&order);
+        move |turn| objects.write(order[turn.number as usize], turn.start)
+    });
+
+    let objects = Arc::clone(objects);
+    work.checked(move |turn, response| objects.written(order[turn.number as usize], response))
 }

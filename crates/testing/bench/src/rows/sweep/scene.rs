@@ -14,37 +14,37 @@ use stentor_proto::etcdserverpb::{
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::cells::{LEASES_PER_CALL, Operation, Shape};
+use super::cells::{CellOperation, LEASES_PER_CALL, LoadShape};
 use super::scattered;
-use super::steps::{self, Watcher};
-use super::tally::{Tally, repeat};
+use super::steps::{self, OnDemandWatcher};
+use super::tally::{CellTally, repeat};
 use crate::load::clients::{Clients, Pace, Until, Writers};
 use crate::load::connection::{Call, Connection, Endpoint, Protocol, framed};
 use crate::load::keys::Keys;
 use crate::load::users::{Administrator, PASSWORD};
-use crate::load::watchers::{Streams, watch_all, watch_key};
-use crate::load::work::{Check, Turn, Work, put};
+use crate::load::watchers::{WatchStreams, watch_all, watch_key};
+use crate::load::work::{CallTurn, Check, Work, put};
 use crate::target::Target;
 
 /// Time for which a client beside the load waits for a response: the default of etcdctl.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Writes the keys, and measures an operation. Only a failure of the preparation is an error.
-pub(super) async fn measure(target: &Target, operation: Operation, shape: Shape) -> Result<Tally> {
+pub(super) async fn measure(
+    target: &Target,
+    operation: CellOperation,
+    shape: LoadShape,
+) -> Result<CellTally> {
     let keys = Keys::new("sweep/", shape.keys);
-    if !matches!(operation, Operation::Scattered(_)) {
-        let writers = Clients::connect(
-            target.endpoints(),
-            if shape.versions > 1 { 256 } else { 32 },
-        )
-        .await?;
+    if !matches!(operation, CellOperation::Scattered(_)) {
+        let count = if shape.versions > 1 { 256 } else { 32 };
+        let writers = Clients::connect(target.endpoints(), count).await?;
+        let until = Until::Count(shape.keys * shape.versions);
         writers
-            .run(
-                &Work::puts(&keys, shape.value_bytes),
-                Until::Count(shape.keys * shape.versions),
-            )
+            .run(&Work::puts(&keys, shape.value_bytes), until)
             .await?;
     }
+
     let proxy;
     let connections = if let Some(rate) = shape.read_rate {
         proxy = Proxy::start(&target.endpoint().address.to_string())?;
@@ -58,69 +58,49 @@ pub(super) async fn measure(target: &Target, operation: Operation, shape: Shape)
     } else {
         Connection::open_many(target.endpoints(), shape.connections, Protocol::Grpc).await?
     };
-    Scene {
+
+    let scene = CellScene {
         target,
         shape,
         keys,
         connections,
-    }
-    .run(operation)
-    .await
+    };
+    scene.run(operation).await
 }
 
 /// Servers that have their keys, and the connections of the clients.
-pub(super) struct Scene<'a> {
+pub(super) struct CellScene<'a> {
     pub(super) target: &'a Target,
-    pub(super) shape: Shape,
+    pub(super) shape: LoadShape,
     keys: Keys,
     connections: Vec<Connection>,
 }
 
-impl Scene<'_> {
-    async fn run(&self, operation: Operation) -> Result<Tally> {
+impl CellScene<'_> {
+    async fn run(&self, operation: CellOperation) -> Result<CellTally> {
         let keys = self.keys.clone();
         Ok(match operation {
-            Operation::Get => self.call(Work::gets(&keys)).await,
-            Operation::List => self.call(Work::range(keys.all(), keys.count())).await,
-            Operation::Put => self.call(Work::puts(&keys, self.shape.value_bytes)).await,
-            Operation::PutIgnoringValue => {
-                let put = move |number| PutRequest {
-                    key: keys.get(number),
-                    ignore_value: true,
-                    ..Default::default()
-                };
-                self.call(Work::new("KV/Put", move |turn| put(turn.number)))
-                    .await
-            }
-            Operation::Txn => {
+            CellOperation::Get => self.call(Work::gets(&keys)).await,
+            CellOperation::List => self.call(Work::range(keys.all(), keys.count())).await,
+            CellOperation::Put => self.call(Work::puts(&keys, self.shape.value_bytes)).await,
+            CellOperation::PutIgnoringValue => self.put_ignoring_value().await,
+            CellOperation::Txn => {
                 self.put_if_present(|keys, number| RangeRequest {
                     key: keys.get(number),
                     ..Default::default()
                 })
                 .await
             }
-            Operation::TxnOverPrefix => self.put_if_present(|keys, _| keys.all()).await,
-            Operation::Resume => self.resume().await,
-            Operation::Renew { ttl_seconds } => {
-                let count = self
-                    .grant(self.shape.calls * LEASES_PER_CALL, ttl_seconds)
-                    .await?;
-                let client = |connection| async move |_| steps::renew(&connection, count).await;
-                self.repeat(self.connections.iter().cloned().map(client))
-                    .await
-            }
-            Operation::Lock => {
-                self.grant(self.clients().count(), 600).await?;
-                let client =
-                    |(connection, lease)| async move |_| steps::lock(&connection, lease).await;
-                self.repeat(self.clients().zip(1..).map(client)).await
-            }
-            Operation::Login => self.log_in_beside(0).await?,
-            Operation::LoginBesideOldPasswords => self.log_in_beside(15).await?,
-            Operation::GetAfterEvent => self.get_after_event().await?,
-            Operation::GetBesideFastClient => self.get_beside_fast_client().await,
-            Operation::Bystander { watchers } => self.write_beside(watchers).await?,
-            Operation::Scattered(access) => Box::pin(scattered::measure(self, access)).await?,
+            CellOperation::TxnOverPrefix => self.put_if_present(|keys, _| keys.all()).await,
+            CellOperation::Resume => self.resume().await,
+            CellOperation::Renew { ttl_seconds } => self.renew(ttl_seconds).await?,
+            CellOperation::Lock => self.lock().await?,
+            CellOperation::Login => self.log_in_beside(0).await?,
+            CellOperation::LoginBesideOldPasswords => self.log_in_beside(15).await?,
+            CellOperation::GetAfterEvent => self.get_after_event().await?,
+            CellOperation::GetBesideFastClient => self.get_beside_fast_client().await,
+            CellOperation::Bystander { watchers } => self.write_beside(watchers).await?,
+            CellOperation::Scattered(access) => Box::pin(scattered::measure(self, access)).await?,
         })
     }
 
@@ -134,25 +114,22 @@ impl Scene<'_> {
     }
 
     /// [Repeats](repeat) the turns of clients, and measures the CPU time of the servers.
-    pub(super) async fn repeat<C: AsyncFnMut(Turn) -> Result<()> + 'static>(
+    pub(super) async fn repeat<C: AsyncFnMut(CallTurn) -> Result<()> + 'static>(
         &self,
         clients: impl IntoIterator<Item = C>,
-    ) -> Tally {
-        match self
-            .target
-            .measure(async { Ok(repeat(self.shape.time, self.shape.rate, clients).await) })
-            .await
-        {
-            Ok((tally, used)) => Tally {
+    ) -> CellTally {
+        let load = async { Ok(repeat(self.shape.time, self.shape.rate, clients).await) };
+        match self.target.measure(load).await {
+            Ok((tally, used)) => CellTally {
                 cpu: used.server().checked_div(tally.succeeded),
                 ..tally
             },
-            Err(error) => Tally::of_failure(error),
+            Err(error) => CellTally::of_failure(error),
         }
     }
 
-    pub(super) async fn call(&self, work: Work) -> Tally {
-        let client = |connection: Connection| {
+    pub(super) async fn call(&self, work: Work) -> CellTally {
+        let clients = self.clients().map(|connection| {
             let work = work.clone();
             async move |turn| {
                 let response = connection
@@ -165,12 +142,22 @@ impl Scene<'_> {
                 );
                 Ok(())
             }
-        };
-        self.repeat(self.clients().map(client)).await
+        });
+        self.repeat(clients).await
+    }
+
+    async fn put_ignoring_value(&self) -> CellTally {
+        let keys = self.keys.clone();
+        let work = Work::new("KV/Put", move |turn| PutRequest {
+            key: keys.get(turn.number),
+            ignore_value: true,
+            ..Default::default()
+        });
+        self.call(work).await
     }
 
     /// Puts each key if the keys of its guard exist.
-    async fn put_if_present(&self, guard: fn(&Keys, u64) -> RangeRequest) -> Tally {
+    async fn put_if_present(&self, guard: fn(&Keys, u64) -> RangeRequest) -> CellTally {
         let keys = self.keys.clone();
         let value_bytes = self.shape.value_bytes;
         let work = Work::new("KV/Txn", move |turn| {
@@ -183,36 +170,58 @@ impl Scene<'_> {
                 target_union,
                 ..Default::default()
             };
-            steps::guarded(
-                exist,
-                [Request::RequestPut(put(
-                    keys.get(turn.number),
-                    value_bytes,
-                    turn,
-                ))],
-            )
+            let put = put(keys.get(turn.number), value_bytes, turn);
+            steps::guarded(exist, [Request::RequestPut(put)])
         });
+
         self.call(work.checked(|_, response| response.succeeded))
             .await
     }
 
     /// Replays the whole history of a tenth of the keys.
-    async fn resume(&self) -> Tally {
+    async fn resume(&self) -> CellTally {
         let watched = self.shape.keys / 10;
-        let events = watched * self.shape.versions;
-        let client = |connection| {
-            let create = WatchCreateRequest {
-                range_end: self.keys.get(watched),
-                ..watch_all(&self.keys, 1)
-            };
-            async move |_| {
-                Watcher::open(&connection, create.clone())
-                    .await?
-                    .expect(events)
-                    .await
-            }
+        let watch = WatchCreateRequest {
+            range_end: self.keys.get(watched),
+            ..watch_all(&self.keys, 1)
         };
-        self.repeat(self.clients().map(client)).await
+        self.replay(&watch, watched * self.shape.versions).await
+    }
+
+    /// Opens a new watcher in each turn, and waits for this many events.
+    pub(super) async fn replay(&self, watch: &WatchCreateRequest, events: u64) -> CellTally {
+        let clients = self.clients().map(|connection| {
+            let watch = watch.clone();
+            async move |_| {
+                let mut watcher = OnDemandWatcher::open(&connection, watch.clone()).await?;
+                watcher.expect(events).await
+            }
+        });
+        self.repeat(clients).await
+    }
+
+    /// Renews the same leases on every connection.
+    async fn renew(&self, ttl_seconds: i64) -> Result<CellTally> {
+        let leases = self.shape.calls * LEASES_PER_CALL;
+        let last_id = self.grant(leases, ttl_seconds).await?;
+
+        let clients = self
+            .connections
+            .iter()
+            .cloned()
+            .map(|connection| async move |_| steps::renew(&connection, last_id).await);
+        Ok(self.repeat(clients).await)
+    }
+
+    /// Lets all clients compete for one mutex, each with a lease of its own.
+    async fn lock(&self) -> Result<CellTally> {
+        self.grant(self.clients().count(), 600).await?;
+
+        let clients = self
+            .clients()
+            .zip(1..)
+            .map(|(connection, lease)| async move |_| steps::lock(&connection, lease).await);
+        Ok(self.repeat(clients).await)
     }
 
     /// Grants leases with ids from 1, and returns the last id.
@@ -229,75 +238,62 @@ impl Scene<'_> {
     }
 
     /// Logs in, while some programs at the same address retry an old password once a second.
-    async fn log_in_beside(&self, outdated_programs: usize) -> Result<Tally> {
-        let login = |password: &str| AuthenticateRequest {
-            name: "root".into(),
-            password: password.into(),
-        };
+    async fn log_in_beside(&self, outdated_programs: usize) -> Result<CellTally> {
         Administrator::create(self.target.endpoint())
             .await?
             .enable("root")
             .await?;
+
         let mut programs = JoinSet::new();
         for _ in 0..outdated_programs {
-            let endpoint = self.target.endpoint().clone();
-            programs.spawn_local(async move {
-                while let Ok(call) = Call::connect(&endpoint, "Auth/Authenticate").await {
-                    // The program tries again however this fails.
-                    let _ = timeout(CALL_TIMEOUT, call.send::<()>(&login("old"))).await;
-                    sleep(Duration::from_secs(1)).await;
-                }
-            });
+            programs.spawn_local(retry_old_password(self.target.endpoint().clone()));
             sleep(Duration::from_millis(200)).await;
         }
-        Ok(self
-            .call(Work::new("Auth/Authenticate", move |_| login(PASSWORD)))
-            .await)
+
+        let logins = Work::new("Auth/Authenticate", |_| login(PASSWORD));
+        Ok(self.call(logins).await)
     }
 
     /// Writes unwatched keys, while 16 clients put a key that has `watchers` on one stream of the last member.
-    async fn write_beside(&self, watchers: usize) -> Result<Tally> {
+    async fn write_beside(&self, watchers: usize) -> Result<CellTally> {
         let fill = Work::fill(&self.keys);
         let first = fill.request.clone();
         let work = Work {
-            request: Arc::new(move |turn| first(Turn { number: 0, ..turn })),
+            request: Arc::new(move |turn| first(CallTurn { number: 0, ..turn })),
             ..fill
         };
         if watchers == 0 {
             return Ok(self.call(work).await);
         }
+
         let hot = Keys::new("hot/", 1);
         let endpoints = self.target.endpoints();
-        let mut streams = Streams::open(&endpoints[endpoints.len() - 1..], 1, 1).await?;
+        let mut streams = WatchStreams::open(&endpoints[endpoints.len() - 1..], 1, 1).await?;
         streams.create(watchers, |_| watch_key(hot.get(0))).await?;
+
         let puts = Work::puts(&hot, self.shape.value_bytes);
         let flood = Writers::connect(&endpoints[..1], 16, puts, Pace::Closed).await?;
         let (_, tally) = flood.during(async { Ok(self.call(work).await) }).await?;
         Ok(tally)
     }
 
-    async fn get_after_event(&self) -> Result<Tally> {
+    async fn get_after_event(&self) -> Result<CellTally> {
         let mut clients = Vec::new();
         for connection in self.clients() {
-            let mut watcher = Watcher::open(&connection, watch_key("changed".into())).await?;
+            let mut watcher =
+                OnDemandWatcher::open(&connection, watch_key("changed".into())).await?;
             let get = framed(&RangeRequest {
                 key: self.keys.get(0),
                 ..Default::default()
             });
             clients.push(async move |_| {
                 watcher.expect(1).await?;
-                ensure!(
-                    connection
-                        .method("KV/Range")?
-                        .scan(get.clone())
-                        .await?
-                        .pairs
-                        == 1,
-                    "the key is missing"
-                );
+                let response = connection.method("KV/Range")?.scan(get.clone()).await?;
+                ensure!(response.pairs == 1, "the key is missing");
                 Ok(())
             });
         }
+
         let change = PutRequest {
             key: "changed".into(),
             ..Default::default()
@@ -309,7 +305,7 @@ impl Scene<'_> {
         Ok(self.repeat(clients).await)
     }
 
-    async fn get_beside_fast_client(&self) -> Tally {
+    async fn get_beside_fast_client(&self) -> CellTally {
         let mut slow = std::pin::pin!(self.call(Work::gets(&self.keys)));
         tokio::select! {
             tally = &mut slow => tally,
@@ -333,5 +329,21 @@ impl Scene<'_> {
                 .context("the fast client got no response in time")??;
             sleep(Duration::from_millis(100)).await;
         }
+    }
+}
+
+fn login(password: &str) -> AuthenticateRequest {
+    AuthenticateRequest {
+        name: "root".into(),
+        password: password.into(),
+    }
+}
+
+/// Tries an old password once a second, each time on a new connection.
+async fn retry_old_password(endpoint: Endpoint) {
+    while let Ok(call) = Call::connect(&endpoint, "Auth/Authenticate").await {
+        // The program tries again however this fails.
+        let _ = timeout(CALL_TIMEOUT, call.send::<()>(&login("old"))).await;
+        sleep(Duration::from_secs(1)).await;
     }
 }

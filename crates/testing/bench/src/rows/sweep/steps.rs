@@ -10,37 +10,35 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest,
-    RangeRequest, RangeResponse, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+    RangeRequest, RangeResponse, TxnRequest, WatchCreateRequest, WatchRequest,
 };
 
 use crate::load::connection::{Body, Connection, framed};
 use crate::load::keys::Keys;
-use crate::load::scan::{Frames, Response};
+use crate::load::scan::{Frames, ScannedResponse};
 use crate::load::watchers::watch_key;
+use crate::load::work::transaction;
 
 /// A stream with one watcher, which is read only on demand.
-pub(super) struct Watcher {
+pub(super) struct OnDemandWatcher {
     _requests: SendStream<Bytes>,
     body: Body,
     frames: Frames,
     events: u64,
 }
 
-impl Watcher {
+impl OnDemandWatcher {
     /// Creates a watcher, and waits for the first response.
     pub(super) async fn open(
         connection: &Connection,
         create: WatchCreateRequest,
-    ) -> Result<Watcher> {
+    ) -> Result<OnDemandWatcher> {
         let (response, mut requests) = connection.method("Watch/Watch")?.open().await?;
-        requests.send_data(
-            framed(&WatchRequest {
-                request_union: Some(RequestUnion::CreateRequest(create)),
-            }),
-            false,
-        )?;
+        let request_union = Some(RequestUnion::CreateRequest(create));
+        requests.send_data(framed(&WatchRequest { request_union }), false)?;
+
         let body = Body::accept(response).await?;
-        let mut watcher = Watcher {
+        let mut watcher = OnDemandWatcher {
             _requests: requests,
             body,
             frames: Frames::default(),
@@ -61,7 +59,7 @@ impl Watcher {
     async fn read(&mut self) -> Result<()> {
         let bytes = self.body.next().await?.context("a watch stream ended")?;
         self.frames.push(&bytes, |message| {
-            let mut response = Response::read(message)?;
+            let mut response = ScannedResponse::read(message)?;
             ensure!(!response.canceled, "a watcher was cancelled");
             while response.next_event()?.is_some() {
                 self.events += 1;
@@ -74,9 +72,11 @@ impl Watcher {
 /// Renews the leases from 1 to `count` on one stream, with a frame for each as in Go's client.
 pub(super) async fn renew(connection: &Connection, count: i64) -> Result<()> {
     let (response, mut requests) = connection.method("Lease/LeaseKeepAlive")?.open().await?;
-    (1..=count).try_for_each(|id| {
-        requests.send_data(framed(&LeaseKeepAliveRequest { id }), id == count)
-    })?;
+    for id in 1..=count {
+        let is_last = id == count;
+        requests.send_data(framed(&LeaseKeepAliveRequest { id }), is_last)?;
+    }
+
     let mut body = Body::accept(response).await?;
     let mut frames = Frames::default();
     let mut renewed = 0;
@@ -89,6 +89,7 @@ pub(super) async fn renew(connection: &Connection, count: i64) -> Result<()> {
             Ok(())
         })?;
     }
+
     ensure!(
         renewed == count,
         "only {renewed} of {count} renewals were acknowledged"
@@ -101,7 +102,8 @@ pub(super) async fn lock(connection: &Connection, lease: i64) -> Result<()> {
     let queue = Keys::new("lock/", u64::MAX);
     let key = queue.get(lease.cast_unsigned());
     let locked = acquire(connection, &queue, key.clone(), lease).await;
-    // Also after a failure, which would otherwise fail all who wait behind this key.
+
+    // Delete the key after a failure too, or all clients that wait behind it would fail.
     let unlocked = connection
         .method("KV/DeleteRange")?
         .send(&DeleteRangeRequest {
@@ -112,13 +114,18 @@ pub(super) async fn lock(connection: &Connection, lease: i64) -> Result<()> {
     locked.and(unlocked)
 }
 
-async fn acquire(connection: &Connection, queue: &Keys, key: Bytes, lease: i64) -> Result<()> {
-    let first = |order: SortOrder| RangeRequest {
+/// Returns a request for the key at one end of the queue.
+fn first_by_creation(queue: &Keys, order: SortOrder) -> RangeRequest {
+    RangeRequest {
         sort_target: SortTarget::Create.into(),
         sort_order: order.into(),
         limit: 1,
         ..queue.all()
-    };
+    }
+}
+
+/// Adds a key to the queue, and waits until it is the oldest one.
+async fn acquire(connection: &Connection, queue: &Keys, key: Bytes, lease: i64) -> Result<()> {
     let is_new = Compare {
         key: key.clone(),
         target: CompareTarget::Create.into(),
@@ -130,52 +137,50 @@ async fn acquire(connection: &Connection, queue: &Keys, key: Bytes, lease: i64) 
         lease,
         ..Default::default()
     });
-    let enter = guarded(
-        is_new,
-        [put, Request::RequestRange(first(SortOrder::Ascend))],
-    );
+    let get_owner = Request::RequestRange(first_by_creation(queue, SortOrder::Ascend));
+    let enter = guarded(is_new, [put, get_owner]);
+
     let entered = connection.method("KV/Txn")?.scan(framed(&enter)).await?;
     ensure!(
         entered.succeeded,
         "the key of an unlocked mutex still exists"
     );
-    if entered.found == entered.revision {
-        return Ok(());
+
+    let is_owner = entered.found == entered.revision;
+    if !is_owner {
+        wait_for_predecessors(connection, queue, entered.revision).await?;
     }
+    Ok(())
+}
+
+/// Waits until the queue has no key that was created before this revision.
+async fn wait_for_predecessors(connection: &Connection, queue: &Keys, revision: i64) -> Result<()> {
     let predecessor = RangeRequest {
-        max_create_revision: entered.revision - 1,
-        ..first(SortOrder::Descend)
+        max_create_revision: revision - 1,
+        ..first_by_creation(queue, SortOrder::Descend)
     };
+
     loop {
         let RangeResponse {
             header, mut kvs, ..
         } = connection.method("KV/Range")?.send(&predecessor).await?;
         let Some(pair) = kvs.pop() else { return Ok(()) };
-        let start_revision = header.context("a response without a header")?.revision + 1;
-        Watcher::open(
-            connection,
-            WatchCreateRequest {
-                start_revision,
-                ..watch_key(pair.key)
-            },
-        )
-        .await?
-        .expect(1)
-        .await?;
+
+        let watch = WatchCreateRequest {
+            start_revision: header.context("a response without a header")?.revision + 1,
+            ..watch_key(pair.key)
+        };
+        OnDemandWatcher::open(connection, watch)
+            .await?
+            .expect(1)
+            .await?;
     }
 }
 
 /// Returns a transaction that makes requests if a compare holds.
 pub(super) fn guarded(compare: Compare, requests: impl IntoIterator<Item = Request>) -> TxnRequest {
-    let success = requests
-        .into_iter()
-        .map(|request| RequestOp {
-            request: Some(request),
-        })
-        .collect();
     TxnRequest {
         compare: vec![compare],
-        success,
-        failure: Vec::new(),
+        ..transaction(requests.into_iter())
     }
 }

@@ -9,14 +9,14 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep_until, timeout};
 
 use crate::load::latency::now;
-use crate::load::work::Turn;
+use crate::load::work::CallTurn;
 
 /// Time after which a client gives up an operation.
 const DEADLINE: Duration = Duration::from_secs(30);
 
 /// Result of a cell on one server.
 #[derive(Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct CellTally {
     pub(super) succeeded: u32,
     pub(super) failed: u32,
     pub(super) elapsed: Duration,
@@ -27,12 +27,12 @@ pub(super) struct Tally {
     pub(super) cpu: Option<Duration>,
 }
 
-impl Tally {
-    pub(super) fn of_failure(error: anyhow::Error) -> Tally {
-        Tally {
+impl CellTally {
+    pub(super) fn of_failure(error: anyhow::Error) -> CellTally {
+        CellTally {
             failed: 1,
             first_error: Some(error),
-            ..Tally::default()
+            ..CellTally::default()
         }
     }
 
@@ -48,54 +48,79 @@ pub(super) async fn repeat<C>(
     time: Duration,
     rate: Option<f64>,
     clients: impl IntoIterator<Item = C>,
-) -> Tally
+) -> CellTally
 where
-    C: AsyncFnMut(Turn) -> Result<()> + 'static,
+    C: AsyncFnMut(CallTurn) -> Result<()> + 'static,
 {
-    let tally = Rc::new(RefCell::new(Tally::default()));
-    let next = Rc::new(Cell::new(0));
-    let start = Instant::now();
+    let repetition = Rc::new(Repetition {
+        time,
+        rate,
+        start: Instant::now(),
+        next_turn: Cell::new(0),
+        tally: RefCell::default(),
+    });
+
     let mut tasks = JoinSet::new();
-    for mut client in clients {
-        let tally = tally.clone();
-        let next = next.clone();
-        tasks.spawn_local(async move {
-            let mut idle = Duration::ZERO;
-            for turns in 1.. {
-                let number = next.replace(next.get() + 1);
-                let due = rate.map_or(start, |rate| {
-                    start + Duration::from_secs_f64(number as f64 / rate)
-                });
-                let ready = Instant::now();
-                if due > ready {
-                    sleep_until(due.into()).await;
-                    idle += ready.elapsed();
-                }
-                let turn = Turn {
-                    number,
-                    start: now(),
-                };
-                match timeout(DEADLINE, client(turn))
-                    .await
-                    .context("no response in time")
-                    .flatten()
-                {
-                    Ok(()) => tally.borrow_mut().succeeded += 1,
-                    Err(error) => return tally.borrow_mut().fail(error),
-                }
-                if start.elapsed() >= time {
-                    let mut tally = tally.borrow_mut();
-                    tally.time = tally
-                        .time
-                        .max(Some(start.elapsed().saturating_sub(idle) / turns));
-                    return;
-                }
-            }
-        });
+    for client in clients {
+        tasks.spawn_local(Rc::clone(&repetition).run_client(client));
     }
     tasks.join_all().await;
-    Tally {
-        elapsed: start.elapsed(),
-        ..tally.take()
+
+    CellTally {
+        elapsed: repetition.start.elapsed(),
+        ..repetition.tally.take()
+    }
+}
+
+/// State shared by the clients of [`repeat`].
+struct Repetition {
+    time: Duration,
+    rate: Option<f64>,
+    start: Instant,
+    next_turn: Cell<u64>,
+    tally: RefCell<CellTally>,
+}
+
+impl Repetition {
+    async fn run_client(self: Rc<Self>, mut client: impl AsyncFnMut(CallTurn) -> Result<()>) {
+        let mut idle = Duration::ZERO;
+        for turns in 1.. {
+            let number = self.next_turn.replace(self.next_turn.get() + 1);
+            idle += self.wait_until_due(number).await;
+
+            let turn = CallTurn {
+                number,
+                start: now(),
+            };
+            let result = timeout(DEADLINE, client(turn)).await;
+
+            let mut tally = self.tally.borrow_mut();
+            match result.context("no response in time").flatten() {
+                Ok(()) => tally.succeeded += 1,
+                Err(error) => return tally.fail(error),
+            }
+
+            if self.start.elapsed() >= self.time {
+                let mean = self.start.elapsed().saturating_sub(idle) / turns;
+                tally.time = tally.time.max(Some(mean));
+                return;
+            }
+        }
+    }
+
+    /// Waits until the turn with this number is due, and returns how long that took.
+    async fn wait_until_due(&self, number: u64) -> Duration {
+        let Some(rate) = self.rate else {
+            return Duration::ZERO;
+        };
+
+        let due = self.start + Duration::from_secs_f64(number as f64 / rate);
+        let ready = Instant::now();
+        if due <= ready {
+            return Duration::ZERO;
+        }
+
+        sleep_until(due.into()).await;
+        ready.elapsed()
     }
 }

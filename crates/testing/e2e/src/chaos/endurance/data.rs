@@ -15,7 +15,7 @@ use stentor_checks::random::Random;
 use stentor_proto::etcdserverpb::RangeRequest;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::samples::{Call, Samples};
+use super::samples::{BulkCall, Samples};
 use crate::chaos::digest;
 use crate::chaos::load::{RESPONSE_TIMEOUT, Shared};
 use crate::client::Client;
@@ -34,7 +34,7 @@ const CALLS_PER_DELETION: u64 = 500;
 
 /// Content of the values.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-pub(super) enum Values {
+pub(super) enum ValueContent {
     /// Random bytes
     Incompressible,
     /// Random bytes, repeated four times
@@ -44,13 +44,13 @@ pub(super) enum Values {
 /// Numbered keys with large values, outside the keys of chaos' workload.
 pub(super) struct Data {
     pub(super) keys: u64,
-    values: Values,
+    values: ValueContent,
     /// The source of all values. It is far larger than the blocks that are compressed.
     noise: Vec<u8>,
 }
 
 impl Data {
-    pub(super) fn new(megabytes: u64, values: Values) -> Data {
+    pub(super) fn new(megabytes: u64, values: ValueContent) -> Data {
         let mut random = Random::new(0);
         let noise = (0..1 << 20)
             .flat_map(|_| random.next().to_le_bytes())
@@ -70,8 +70,8 @@ impl Data {
 
     fn value(&self, beginning: &[u8], random: &mut Random) -> Bytes {
         let repeats = match self.values {
-            Values::Incompressible => 1,
-            Values::Compressible => 4,
+            ValueContent::Incompressible => 1,
+            ValueContent::Compressible => 4,
         };
         let bytes =
             random.between(MEAN_VALUE_BYTES / 4, MEAN_VALUE_BYTES * 7 / 4) as usize / repeats;
@@ -112,24 +112,33 @@ impl Data {
         }
     }
 
-    async fn call(&self, shared: &Shared, mut random: Random) -> (Call, Duration) {
+    async fn call(&self, shared: &Shared, mut random: Random) -> (BulkCall, Duration) {
         let client = shared.client(&mut random);
         let call = if random.one_in(3) {
-            Call::Read
+            BulkCall::Read
         } else {
-            Call::Write
+            BulkCall::Write
         };
-        let request = |number: Bytes| match call {
-            Call::Read => ClientRequest::Read {
-                keys: self.range(KEYS_PER_CALL, &mut random),
-                serializable: false,
-            },
-            Call::Write => self.write(&number, &mut random),
-        };
+
         let begun = Instant::now();
-        let result = shared.operate(&client, "bulk", request).await;
+        let result = shared
+            .operate(&client, "bulk", |number| {
+                self.request(call, &number, &mut random)
+            })
+            .await;
+
         // A call that fails at once must not count as a fast one.
         (call, result.map_or(RESPONSE_TIMEOUT, |()| begun.elapsed()))
+    }
+
+    fn request(&self, call: BulkCall, number: &Bytes, random: &mut Random) -> ClientRequest {
+        match call {
+            BulkCall::Read => ClientRequest::Read {
+                keys: self.range(KEYS_PER_CALL, random),
+                serializable: false,
+            },
+            BulkCall::Write => self.write(number, random),
+        }
     }
 
     /// Returns a write of random keys. Since some keys stay for long, no old file becomes obsolete as a whole.
@@ -137,6 +146,7 @@ impl Data {
         if random.one_in(CALLS_PER_DELETION) {
             return ClientRequest::Delete(Keys::Prefix(SHORT_LIVED.to_owned()));
         }
+
         let keys: BTreeSet<_> = (0..KEYS_PER_CALL)
             .map(|_| key(random.below(self.keys)))
             .collect();
@@ -169,6 +179,7 @@ pub(super) async fn read_all(client: &Client, revision: i64) -> Result<Pairs> {
         serializable: true,
         ..RangeRequest::default()
     };
+
     let mut all = Pairs::new();
     loop {
         let response = client.kv.clone().range(request.clone()).await?.into_inner();
@@ -176,6 +187,7 @@ pub(super) async fn read_all(client: &Client, revision: i64) -> Result<Pairs> {
             return Ok(all);
         };
         request.key = [&last.key[..], b"\0"].concat().into();
+
         let mut page = pairs(&response.kvs)?;
         digest::pairs(&mut page);
         all.extend(page);

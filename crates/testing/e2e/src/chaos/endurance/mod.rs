@@ -28,13 +28,12 @@ use stentor_proto::etcdserverpb::{HashKvRequest, MoveLeaderRequest};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::faults::{self, Fault, FaultTarget, SLOW_LINK, Targets};
-use super::load::{self, Compaction, Settings, in_time};
-use super::testbed::{MEMBERS, Metrics, POLL_INTERVAL, Setup, TIMEOUT, Testbed};
+use super::faults::{self, ClusterFault, FaultTarget, SLOW_LINK, Targets};
+use super::load::{self, ChaosLoad, Compaction, LoadSettings, Shared, in_time};
+use super::testbed::{MEMBERS, Metrics, POLL_INTERVAL, TIMEOUT, Testbed, TestbedSetup};
 use super::{ending, unless_interrupted};
-use crate::client::Client;
 use crate::report::Report;
-use data::{Data, Values};
+use data::{Data, ValueContent};
 use samples::Samples;
 
 /// A restart hides leaks, so only this member is ever restarted.
@@ -55,7 +54,7 @@ enum Length {
 }
 
 /// The fault of a round.
-type Plan = (Fault, Targets, Length);
+type RoundPlan = (ClusterFault, Targets, Length);
 
 const AS_USUAL: Targets = Targets {
     leader: LEADER,
@@ -71,38 +70,50 @@ const RESTARTED_LEADS: Targets = Targets {
 };
 
 /// The quarters that are compared have the same faults.
-const COMPARED: [Plan; 3] = [
+const COMPARED: [RoundPlan; 3] = [
     (
-        Fault::Kill(FaultTarget::Leader),
+        ClusterFault::Kill(FaultTarget::Leader),
         RESTARTED_LEADS,
         Length::Long,
     ),
-    (Fault::Isolate(FaultTarget::Leader), AS_USUAL, Length::Brief),
-    (Fault::Pause(FaultTarget::Other), AS_USUAL, Length::Long),
+    (
+        ClusterFault::Isolate(FaultTarget::Leader),
+        AS_USUAL,
+        Length::Brief,
+    ),
+    (
+        ClusterFault::Pause(FaultTarget::Other),
+        AS_USUAL,
+        Length::Long,
+    ),
 ];
 
-const QUARTERS: [[Plan; 3]; 4] = [
+const QUARTERS: [[RoundPlan; 3]; 4] = [
     [
         (
-            Fault::Kill(FaultTarget::Other),
+            ClusterFault::Kill(FaultTarget::Other),
             RESTARTED_FOLLOWS,
             Length::Brief,
         ),
-        (Fault::OneWay(SLOW_LINK), AS_USUAL, Length::Long),
-        (Fault::DisconnectAll, AS_USUAL, Length::Brief),
+        (ClusterFault::OneWay(SLOW_LINK), AS_USUAL, Length::Long),
+        (ClusterFault::DisconnectAll, AS_USUAL, Length::Brief),
     ],
     COMPARED,
     [
-        (Fault::Stop, RESTARTED_LEADS, Length::Brief),
-        (Fault::OneWay(Mode::Held), AS_USUAL, Length::Long),
-        (Fault::Pause(FaultTarget::Leader), AS_USUAL, Length::Brief),
+        (ClusterFault::Stop, RESTARTED_LEADS, Length::Brief),
+        (ClusterFault::OneWay(Mode::Held), AS_USUAL, Length::Long),
+        (
+            ClusterFault::Pause(FaultTarget::Leader),
+            AS_USUAL,
+            Length::Brief,
+        ),
     ],
     COMPARED,
 ];
 
 const ROUNDS: u32 = QUARTERS.as_flattened().len() as u32;
 
-const SETUP: Setup = Setup {
+const SETUP: TestbedSetup = TestbedSetup {
     flags: &[
         "--snapshot-retention=1",
         "--watch-progress-notify-interval=1s",
@@ -138,8 +149,8 @@ pub struct Options {
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(10..=4000))]
     megabytes: u64,
     /// Content of the values
-    #[arg(long, value_enum, default_value_t = Values::Incompressible)]
-    values: Values,
+    #[arg(long, value_enum, default_value_t = ValueContent::Incompressible)]
+    values: ValueContent,
     /// Seed of the load
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -155,13 +166,13 @@ impl Options {
         (self.round() / 5).max(4 * BRIEF_FAULT)
     }
 
-    fn load(&self) -> Settings {
+    fn load(&self) -> LoadSettings {
         // Waiting for the last lease must not take up most of a short round.
-        let renewed_ttl = Settings::default()
+        let renewed_ttl = LoadSettings::default()
             .renewed_ttl
             .min(self.round().as_secs() as i64 / 6);
         // These pauses leave nearly half of two cores idle.
-        Settings {
+        LoadSettings {
             compaction: Compaction::ByClock(self.retention()),
             renewed_ttl,
             max_pause_ms: 150,
@@ -206,7 +217,8 @@ pub async fn run(options: &Options) -> Result<()> {
     let directory = tempfile::tempdir().context("cannot create a directory")?;
     let mut testbed = new_testbed(options, directory.path())?;
     let samples = Arc::new(Samples::create(&options.output, &testbed)?);
-    let mut run = Run {
+
+    let mut run = EnduranceRun {
         options,
         testbed: &mut testbed,
         data: Arc::new(Data::new(options.megabytes, options.values)),
@@ -216,27 +228,27 @@ pub async fn run(options: &Options) -> Result<()> {
         failures: Vec::new(),
     };
     let ended = unless_interrupted(run.run()).await;
-    let Run {
+    let EnduranceRun {
         report,
         mut failures,
         ..
     } = run;
     failures.extend(ended.err());
+
     print!("{report}");
     if !failures.is_empty() {
         testbed.keep(directory.path());
         println!("data: {}", directory.keep().display());
     }
     for (member, server) in testbed.members.iter().zip(&testbed.processes.servers) {
-        let copied = fs::copy(
-            server.log_file(),
-            options.output.join(format!("{}.log", member.name)),
-        );
+        let copy = options.output.join(format!("{}.log", member.name));
+        let copied = fs::copy(server.log_file(), copy);
         failures.extend(copied.context("cannot copy a log").err());
     }
     failures.extend(samples.judge().err());
     failures.extend(samples.plot().err());
     println!("samples, plot and logs: {}", options.output.display());
+
     let failures: Vec<_> = failures
         .iter()
         .map(|failure| format!("{failure:#}"))
@@ -260,6 +272,7 @@ fn new_testbed(options: &Options, directory: &Path) -> Result<Testbed> {
         postgres: None,
     };
     let mut testbed = Testbed::new(&cluster, &SETUP, directory)?;
+
     for server in &mut testbed.processes.servers {
         server.flags.extend(options.flags());
         server.flags.push(format!(
@@ -270,7 +283,7 @@ fn new_testbed(options: &Options, directory: &Path) -> Result<Testbed> {
     Ok(testbed)
 }
 
-struct Run<'a> {
+struct EnduranceRun<'a> {
     options: &'a Options,
     testbed: &'a mut Testbed,
     data: Arc<Data>,
@@ -280,54 +293,54 @@ struct Run<'a> {
     failures: Vec<Error>,
 }
 
-impl Run<'_> {
+impl EnduranceRun<'_> {
     async fn run(&mut self) -> Result<()> {
         self.testbed.start().await?;
-        let clients = self.clients();
+        let clients = self.testbed.clients();
         self.data
             .fill(&clients[LEADER])
             .await
             .context("cannot fill the store")?;
+
         auth::set_up(clients[LEADER].channel.clone()).await;
         let mut logins = JoinSet::new();
         for client in clients {
             logins.spawn(users::stay_logged_in(client));
         }
-        let mut log = self.read_store().await?;
 
+        let log = self.all_rounds().await?;
+        timeout(10 * TIMEOUT, self.check_members(&log))
+            .await
+            .context("the final checks hang")?
+    }
+
+    /// Runs all rounds while samples are taken. Returns a log that begins with the final content of the store.
+    async fn all_rounds(&mut self) -> Result<Log> {
+        let mut log = self.read_store().await?;
         let round = self.options.round();
         let mut expiry = JoinSet::new();
         let mut sampler = JoinSet::new();
         sampler.spawn(self.samples.clone().take_every(round / 60));
+
         let begun = Instant::now();
         for (number, plan) in (0..ROUNDS).zip(QUARTERS.into_iter().flatten()) {
             let name = format!("round {} of {ROUNDS} ({})", number + 1, plan.0.name());
             println!("{:5.1} min: {name}", begun.elapsed().as_secs_f64() / 60.0);
             self.samples
                 .enter_quarter(1 + number as usize / COMPARED.len());
+
             // This member never restarts, which would make it forget tokens too.
             let endpoint = self.testbed.members[LEADER].endpoint.clone();
             expiry.spawn(users::check_token_expires(
                 endpoint,
                 self.options.token_ttl(),
             ));
-            let ended = timeout(
-                round + 5 * TIMEOUT,
-                self.round(log, plan, begun + round * (number + 1)),
-            )
-            .await;
-            log = match ended
-                .context("it hangs")
-                .and_then(|ended| ended)
-                .context(name)
-            {
+
+            let end = begun + round * (number + 1);
+            let ended = timeout(round + 5 * TIMEOUT, self.round(log, plan, end)).await;
+            log = match ended.context("it hangs").flatten() {
                 Ok(log) => log,
-                Err(failure) => {
-                    println!("FAILED: {failure:#}");
-                    self.failures.push(failure);
-                    self.testbed.processes.network().heal();
-                    self.read_store().await?
-                }
+                Err(failure) => self.continue_after(failure.context(name)).await?,
             };
         }
         sampler.shutdown().await;
@@ -336,17 +349,16 @@ impl Run<'_> {
             expired?;
             self.report.add("expired tokens", 1);
         }
-        timeout(10 * TIMEOUT, self.check_members(&log))
-            .await
-            .context("the final checks hang")?
+        Ok(log)
     }
 
-    fn clients(&self) -> Vec<Client> {
-        self.testbed
-            .members
-            .iter()
-            .map(|member| member.client.clone())
-            .collect()
+    /// Records the failure of a round, and heals the network. Returns the log with which the next round begins.
+    async fn continue_after(&mut self, failure: Error) -> Result<Log> {
+        println!("FAILED: {failure:#}");
+        self.failures.push(failure);
+
+        self.testbed.processes.network().heal();
+        self.read_store().await
     }
 
     /// Returns a log that begins with the current content of the store.
@@ -363,58 +375,11 @@ impl Run<'_> {
     }
 
     /// Runs the load with one fault until `end`, and checks it. Returns the log with which the next round begins.
-    async fn round(
-        &mut self,
-        log: Log,
-        (fault, targets, length): Plan,
-        end: Instant,
-    ) -> Result<Log> {
+    async fn round(&mut self, log: Log, plan: RoundPlan, end: Instant) -> Result<Log> {
         self.samples.set_processes(self.testbed);
-        let mut load = load::start_with(
-            &[],
-            &self.clients(),
-            log,
-            self.options.load(),
-            self.rng.random(),
-        );
-        let mut random = Random::new(self.rng.random());
-        let endpoints: Vec<_> = self
-            .testbed
-            .members
-            .iter()
-            .map(|member| member.endpoint.clone())
-            .collect();
-        for _ in 0..users::VISITORS {
-            load.watchers.spawn(users::visit(
-                load.shared.clone(),
-                endpoints.clone(),
-                self.data.clone(),
-                random.fork(),
-            ));
-        }
-        let mut writer = JoinSet::new();
-        writer.spawn(self.data.clone().overwrite(
-            load.shared.clone(),
-            self.samples.clone(),
-            random.fork(),
-        ));
+        let (mut load, mut writer) = self.start_load(log);
 
-        self.make_leader(targets.leader).await?;
-        sleep(self.options.round() / 20).await;
-        let lasts = match length {
-            Length::Brief => BRIEF_FAULT,
-            Length::Long => self.options.round() / 10,
-        };
-        faults::inject_at(self.testbed, &load, fault, targets, lasts, &mut self.rng).await?;
-        self.samples.set_processes(self.testbed);
-        let repaired = Instant::now();
-        self.testbed.wait_until_healthy().await?;
-        println!(
-            "{:11}all members respond {:.1?} after the fault",
-            "",
-            repaired.elapsed()
-        );
-        self.make_leader(LEADER).await?;
+        self.inject(&load, plan).await?;
         sleep_until(end).await;
 
         load.stop_programs().await?;
@@ -424,19 +389,74 @@ impl Run<'_> {
             load.shared.put_until_acknowledged(member, "/c").await?;
         }
         let shared = load.stop_watchers().await?;
+
+        self.check_round(shared).await
+    }
+
+    /// Starts the load with its visitors, and the task that overwrites the large values.
+    fn start_load(&mut self, log: Log) -> (ChaosLoad, JoinSet<()>) {
+        let clients = self.testbed.clients();
+        let mut load = load::start_with(&[], &clients, log, self.options.load(), self.rng.random());
+
+        let mut random = Random::new(self.rng.random());
+        let endpoints = self.testbed.endpoints();
+        for _ in 0..users::VISITORS {
+            load.watchers.spawn(users::visit(
+                load.shared.clone(),
+                endpoints.clone(),
+                self.data.clone(),
+                random.fork(),
+            ));
+        }
+
+        let mut writer = JoinSet::new();
+        writer.spawn(self.data.clone().overwrite(
+            load.shared.clone(),
+            self.samples.clone(),
+            random.fork(),
+        ));
+        (load, writer)
+    }
+
+    /// Injects the fault of a round, and waits until the cluster has recovered and has its usual leader.
+    async fn inject(
+        &mut self,
+        load: &ChaosLoad,
+        (fault, targets, length): RoundPlan,
+    ) -> Result<()> {
+        self.make_leader(targets.leader).await?;
+        sleep(self.options.round() / 20).await;
+
+        let lasts = match length {
+            Length::Brief => BRIEF_FAULT,
+            Length::Long => self.options.round() / 10,
+        };
+        faults::inject_at(self.testbed, load, fault, targets, lasts, &mut self.rng).await?;
+
+        self.samples.set_processes(self.testbed);
+        let repaired = Instant::now();
+        self.testbed.wait_until_healthy().await?;
+        println!(
+            "{:11}all members respond {:.1?} after the fault",
+            "",
+            repaired.elapsed()
+        );
+        self.make_leader(LEADER).await
+    }
+
+    /// Checks all responses and events of a round. Returns the log with which the next round begins.
+    async fn check_round(&mut self, shared: Arc<Shared>) -> Result<Log> {
         let mut report = std::mem::take(&mut self.report);
-        // Sampling continues meanwhile.
+
+        // The checkers run on another thread, so that sampling continues.
         let check = spawn_blocking(move || {
-            ending::load_effects(&shared)
-                .into_iter()
-                .for_each(|(name, count)| report.add(name, count as usize));
+            ending::report_load_effects(&shared, &mut report);
             let checked = ending::check_observations(&shared, &mut report);
             let log = &shared.lock().log;
-            (
-                report,
-                checked.map(|()| Log::with_pairs(log.revision, log.pairs().clone())),
-            )
+            let next_log = checked.map(|()| Log::with_pairs(log.revision, log.pairs().clone()));
+            (report, next_log)
         });
+
         let (report, log) = check.await?;
         self.report = report;
         log
@@ -453,20 +473,16 @@ impl Run<'_> {
                 Instant::now() < deadline,
                 "m{member} hasn't taken over from m{leader} within {TIMEOUT:?}"
             );
-            if let Some(header) = self
-                .testbed
-                .processes
-                .status(member)
-                .await
-                .ok()
-                .and_then(|status| status.header)
+
+            if let Ok(status) = self.testbed.processes.status(member).await
+                && let Some(header) = status.header
             {
                 let mut maintenance = self.testbed.members[leader].client.maintenance.clone();
-                // The next iteration shows whether it has worked.
-                let _ = in_time(maintenance.move_leader(MoveLeaderRequest {
+                let request = MoveLeaderRequest {
                     target_id: header.member_id,
-                }))
-                .await;
+                };
+                // The next iteration shows whether the transfer has worked.
+                let _ = in_time(maintenance.move_leader(request)).await;
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -474,59 +490,61 @@ impl Run<'_> {
 
     /// Checks what the members contain and have logged in the end.
     async fn check_members(&mut self, log: &Log) -> Result<()> {
-        for (name, message) in LOGGED {
-            self.report
-                .add(name, self.testbed.logged(message)? as usize);
+        let levels = [
+            ("warnings in the logs", r#""level":"warn""#),
+            ("errors in the logs", r#""level":"error""#),
+        ];
+        for (name, message) in LOGGED.into_iter().chain(levels) {
+            let lines = self.testbed.logged(message)?;
+            self.report.add(name, lines as usize);
         }
-        self.report.add(
-            "warnings in the logs",
-            self.testbed.logged(r#""level":"warn""#)? as usize,
-        );
-        self.report.add(
-            "errors in the logs",
-            self.testbed.logged(r#""level":"error""#)? as usize,
-        );
+
         let mut hashes = Vec::new();
-        for (member, server) in self
-            .testbed
-            .members
-            .iter()
-            .zip(&self.testbed.processes.servers)
-        {
-            let name = &member.name;
-            let backup = Metrics::fetch(&server.address())
-                .await?
-                .get("stentor_snapshot_last_success_timestamp_seconds");
-            let age = SystemTime::UNIX_EPOCH.elapsed()?.as_secs_f64() - backup.unwrap_or_default();
-            ensure!(
-                age < 2.0 * self.options.backup_interval().as_secs_f64(),
-                "{name} has no backup for {age:.0} s"
-            );
-            let pairs = data::read_all(&member.client, log.revision)
-                .await
-                .context(name.clone())?;
-            log.check_pairs(log.revision, &pairs)
-                .map_err(Error::msg)
-                .context(name.clone())?;
-            let hash = member
-                .client
-                .maintenance
-                .clone()
-                .hash_kv(HashKvRequest::default())
-                .await?;
-            hashes.push(hash.into_inner().hash);
+        for member in 0..MEMBERS {
+            self.check_backup(member).await?;
+            hashes.push(self.check_content(member, log).await?);
         }
         ensure!(
             hashes.windows(2).all(|pair| pair[0] == pair[1]),
             "HashKV differs: {hashes:?}"
         );
+
         ensure!(
             self.testbed.logged("internal error")? == 0,
             "a member has violated an invariant: see the logs"
         );
-        LOGGED.iter().try_for_each(|(name, _)| {
+        for (name, _) in LOGGED {
             ensure!(self.report.count(name) > 0, "never reached: {name}");
-            Ok(())
-        })
+        }
+        Ok(())
+    }
+
+    /// Checks that a member has saved a backup within the last two intervals.
+    async fn check_backup(&self, member: usize) -> Result<()> {
+        let metrics = Metrics::fetch(&self.testbed.processes[member].address()).await?;
+        let saved_at = metrics.get("stentor_snapshot_last_success_timestamp_seconds");
+        let age = SystemTime::UNIX_EPOCH.elapsed()?.as_secs_f64() - saved_at.unwrap_or_default();
+
+        let name = &self.testbed.members[member].name;
+        ensure!(
+            age < 2.0 * self.options.backup_interval().as_secs_f64(),
+            "{name} has no backup for {age:.0} s"
+        );
+        Ok(())
+    }
+
+    /// Compares all pairs of a member with the log. Returns the member's hash of its store.
+    async fn check_content(&self, member: usize, log: &Log) -> Result<u32> {
+        let member = &self.testbed.members[member];
+        let pairs = data::read_all(&member.client, log.revision)
+            .await
+            .context(member.name.clone())?;
+        log.check_pairs(log.revision, &pairs)
+            .map_err(Error::msg)
+            .context(member.name.clone())?;
+
+        let mut maintenance = member.client.maintenance.clone();
+        let response = maintenance.hash_kv(HashKvRequest::default()).await?;
+        Ok(response.into_inner().hash)
     }
 }

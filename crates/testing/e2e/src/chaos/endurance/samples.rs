@@ -46,13 +46,13 @@ const LEVEL_OF_LOAD: [&str; 5] = [
 
 /// A kind of call whose latency is sampled.
 #[derive(Clone, Copy)]
-pub(super) enum Call {
+pub(super) enum BulkCall {
     Write,
     Read,
 }
 
 /// A row of samples.csv, with the names of its columns. A value is missing if its member didn't respond.
-struct Sample {
+struct SampleRow {
     quarter: usize,
     values: Vec<(String, Option<f64>)>,
 }
@@ -63,16 +63,16 @@ pub(super) struct Samples {
     file: File,
     /// The client address and the data directory of each member.
     members: Vec<(String, PathBuf)>,
-    state: Mutex<State>,
+    state: Mutex<SamplerState>,
 }
 
 #[derive(Default)]
-struct State {
+struct SamplerState {
     quarter: usize,
     processes: [Option<u32>; MEMBERS],
-    /// Latencies since the last sample, by [`Call`].
+    /// Latencies since the last sample, by [`BulkCall`].
     latencies: [Vec<Duration>; 2],
-    samples: Vec<Sample>,
+    samples: Vec<SampleRow>,
 }
 
 impl Samples {
@@ -82,12 +82,14 @@ impl Samples {
             .arg("--version")
             .output()
             .context("cannot start gnuplot")?;
+
         fs::create_dir_all(directory)
             .with_context(|| format!("cannot create {}", directory.display()))?;
         fs::write(
             directory.join("endurance.gnuplot"),
             include_str!("endurance.gnuplot"),
         )?;
+
         Ok(Samples {
             directory: directory.to_owned(),
             file: File::create(directory.join("samples.csv"))?,
@@ -111,7 +113,7 @@ impl Samples {
         self.state.lock().processes = std::array::from_fn(|member| testbed.processes[member].pid());
     }
 
-    pub(super) fn record(&self, call: Call, latency: Duration) {
+    pub(super) fn record(&self, call: BulkCall, latency: Duration) {
         self.state.lock().latencies[call as usize].push(latency);
     }
 
@@ -120,64 +122,65 @@ impl Samples {
         let begun = Instant::now();
         let mut ticks = interval(period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
         loop {
             ticks.tick().await;
-            let mut values = vec![(
-                "minutes".to_owned(),
-                Some(begun.elapsed().as_secs_f64() / 60.0),
-            )];
-            values.extend(
-                self.of_load()
-                    .into_iter()
-                    .map(|(name, value)| (name.to_owned(), value)),
-            );
-            values.extend(
-                join_all((0..MEMBERS).map(|member| self.of_member(member)))
-                    .await
-                    .into_iter()
-                    .flatten(),
-            );
-            let mut state = self.state.lock();
-            let sample = Sample {
-                quarter: state.quarter,
-                values,
-            };
-            let header = if state.samples.is_empty() {
-                sample.header()
-            } else {
-                String::new()
-            };
-            if let Err(error) = writeln!(&self.file, "{header}{}", sample.row()) {
-                // The verdict doesn't need the file.
-                eprintln!("cannot write a sample: {error}");
-            }
-            state.samples.push(sample);
+            let values = self.measure(begun.elapsed()).await;
+            self.append(values);
         }
+    }
+
+    /// Returns the current value of each column.
+    async fn measure(&self, elapsed: Duration) -> Vec<(String, Option<f64>)> {
+        let mut values = vec![("minutes".to_owned(), Some(elapsed.as_secs_f64() / 60.0))];
+        values.extend(self.of_load().map(|(name, value)| (name.to_owned(), value)));
+
+        let of_members = join_all((0..MEMBERS).map(|member| self.of_member(member))).await;
+        values.extend(of_members.into_iter().flatten());
+        values
+    }
+
+    /// Adds a sample to the current quarter and to the file.
+    fn append(&self, values: Vec<(String, Option<f64>)>) {
+        let mut state = self.state.lock();
+        let sample = SampleRow {
+            quarter: state.quarter,
+            values,
+        };
+
+        let header = if state.samples.is_empty() {
+            sample.header()
+        } else {
+            String::new()
+        };
+        if let Err(error) = writeln!(&self.file, "{header}{}", sample.row()) {
+            // The verdict doesn't need the file.
+            eprintln!("cannot write a sample: {error}");
+        }
+
+        state.samples.push(sample);
     }
 
     fn of_load(&self) -> [(&'static str, Option<f64>); 7] {
         let [mut writes, mut reads] = std::mem::take(&mut self.state.lock().latencies);
         writes.sort_unstable();
         reads.sort_unstable();
-        let percentile =
-            |all: &[Duration], percent: usize| all.get(all.len() * percent / 100).map(millis);
+
         let responses = writes
             .iter()
             .chain(&reads)
             .filter(|latency| **latency < RESPONSE_TIMEOUT)
             .count();
+        let memory_kib = process_status(std::process::id(), "VmRSS:").ok();
+        let memory_mb = memory_kib.map(|kib| (kib << 10) as f64 / MB);
+
         [
             ("responses", Some(responses as f64)),
             ("write_p50_ms", percentile(&writes, 50)),
             ("write_p99_ms", percentile(&writes, 99)),
             ("read_p50_ms", percentile(&reads, 50)),
             ("read_p99_ms", percentile(&reads, 99)),
-            (
-                "tool_memory_MB",
-                process_status(std::process::id(), "VmRSS:")
-                    .ok()
-                    .map(|kib| (kib << 10) as f64 / MB),
-            ),
+            ("tool_memory_MB", memory_mb),
             ("tool_cpu_s", own_cpu_seconds()),
         ]
     }
@@ -186,6 +189,7 @@ impl Samples {
         let (address, directory) = &self.members[member];
         let metrics = timeout(RESPONSE_TIMEOUT, Metrics::fetch(address)).await;
         let metrics = metrics.ok().and_then(Result::ok).unwrap_or_default();
+
         let process = self.state.lock().processes[member];
         let threads = process.and_then(|process| process_status(process, "Threads:").ok());
         let values = [
@@ -195,6 +199,7 @@ impl Samples {
             ),
             ("threads", threads.map(|threads| threads as f64)),
         ];
+
         let scraped = METRICS
             .map(|(name, metric, unit)| (name, metrics.get(metric).map(|value| value / unit)));
         values
@@ -210,62 +215,10 @@ impl Samples {
     /// Something hasn't levelled off, or has no samples.
     pub(super) fn judge(&self) -> Result<()> {
         let samples = &self.state.lock().samples;
-        let column = |name: &str, quarters: &[usize]| -> Vec<f64> {
-            let chosen = samples
-                .iter()
-                .filter(|sample| quarters.contains(&sample.quarter));
-            chosen.filter_map(|sample| sample.get(name)).collect()
-        };
-        let of_members = LEVEL_OF_MEMBERS
-            .iter()
-            .flat_map(|name| (0..MEMBERS).map(move |n| format!("m{n}_{name}")));
-        let mut unsteady = Vec::new();
-        println!("\n{:16}{:>12}{:>12}", "quarter", "second", "last");
-        for name in of_members.chain(LEVEL_OF_LOAD.map(String::from)) {
-            let [second, last] = [2, 4].map(|quarter| typical(column(&name, &[quarter])));
-            println!(
-                "{name:16}{second:12.1}{last:12.1}{:+8.1} %",
-                (last / second - 1.0) * 100.0
-            );
-            if !is_level(second, last) {
-                unsteady.push(name);
-            }
-        }
+        let unsteady = compare_quarters(samples);
+        print_file_sizes(samples);
+        print_cpu_times(samples);
 
-        println!("\nafter the first quarter, typically and at most:");
-        for member in 0..MEMBERS {
-            let [files, data] = ["files_MB", "data_MB"]
-                .map(|name| column(&format!("m{member}_{name}"), &[2, 3, 4]));
-            let most = files.iter().copied().fold(f64::NAN, f64::max);
-            let (files, data) = (typical(files), typical(data));
-            println!(
-                "m{member}: files are {:.2} and {:.2} times the {data:.0} MB in use",
-                files / data,
-                most / data
-            );
-        }
-
-        let seconds = 60.0
-            * column("minutes", &[1, 2, 3, 4])
-                .last()
-                .copied()
-                .unwrap_or_default();
-        println!("\nCPU time in {seconds:.0} s:");
-        for name in (0..MEMBERS)
-            .map(|member| format!("m{member}"))
-            .chain(["tool".to_owned()])
-        {
-            let counter = column(&format!("{name}_cpu_s"), &[1, 2, 3, 4]);
-            // A restart resets the counter.
-            let used = counter.windows(2).map(|pair| {
-                if pair[1] < pair[0] {
-                    pair[1]
-                } else {
-                    pair[1] - pair[0]
-                }
-            });
-            println!("{name}: {:.0} s", used.sum::<f64>());
-        }
         ensure!(
             unsteady.is_empty(),
             "not level, or without samples: {}",
@@ -285,7 +238,7 @@ impl Samples {
     }
 }
 
-impl Sample {
+impl SampleRow {
     fn get(&self, column: &str) -> Option<f64> {
         self.values.iter().find(|(name, _)| name == column)?.1
     }
@@ -303,6 +256,78 @@ impl Sample {
             .collect();
         format!("{},{}", self.quarter, values.join(","))
     }
+}
+
+/// Returns the values of a column in these quarters.
+fn column(samples: &[SampleRow], name: &str, quarters: &[usize]) -> Vec<f64> {
+    samples
+        .iter()
+        .filter(|sample| quarters.contains(&sample.quarter))
+        .filter_map(|sample| sample.get(name))
+        .collect()
+}
+
+/// Prints the second quarter beside the last. Returns the columns that haven't levelled off.
+fn compare_quarters(samples: &[SampleRow]) -> Vec<String> {
+    let of_members = LEVEL_OF_MEMBERS
+        .iter()
+        .flat_map(|name| (0..MEMBERS).map(move |n| format!("m{n}_{name}")));
+
+    let mut unsteady = Vec::new();
+    println!("\n{:16}{:>12}{:>12}", "quarter", "second", "last");
+    for name in of_members.chain(LEVEL_OF_LOAD.map(String::from)) {
+        let second = typical(column(samples, &name, &[2]));
+        let last = typical(column(samples, &name, &[4]));
+        let percent = (last / second - 1.0) * 100.0;
+        println!("{name:16}{second:12.1}{last:12.1}{percent:+8.1} %");
+
+        if !is_level(second, last) {
+            unsteady.push(name);
+        }
+    }
+    unsteady
+}
+
+/// Prints the size of each member's files, relative to the data in use.
+fn print_file_sizes(samples: &[SampleRow]) {
+    println!("\nafter the first quarter, typically and at most:");
+    for member in 0..MEMBERS {
+        let files = column(samples, &format!("m{member}_files_MB"), &[2, 3, 4]);
+        let most = files.iter().copied().fold(f64::NAN, f64::max);
+        let data = typical(column(samples, &format!("m{member}_data_MB"), &[2, 3, 4]));
+        println!(
+            "m{member}: files are {:.2} and {:.2} times the {data:.0} MB in use",
+            typical(files) / data,
+            most / data
+        );
+    }
+}
+
+fn print_cpu_times(samples: &[SampleRow]) {
+    let minutes = column(samples, "minutes", &[1, 2, 3, 4]);
+    let seconds = 60.0 * minutes.last().copied().unwrap_or_default();
+    println!("\nCPU time in {seconds:.0} s:");
+
+    let members = (0..MEMBERS).map(|member| format!("m{member}"));
+    for name in members.chain(["tool".to_owned()]) {
+        let counter = column(samples, &format!("{name}_cpu_s"), &[1, 2, 3, 4]);
+        let used = counter.windows(2).map(|pair| increase(pair[0], pair[1]));
+        println!("{name}: {:.0} s", used.sum::<f64>());
+    }
+}
+
+/// Returns the growth of a counter, which a restart may have reset.
+fn increase(before: f64, after: f64) -> f64 {
+    if after < before {
+        after
+    } else {
+        after - before
+    }
+}
+
+/// Returns a percentile of sorted latencies, in milliseconds.
+fn percentile(sorted: &[Duration], percent: usize) -> Option<f64> {
+    sorted.get(sorted.len() * percent / 100).map(millis)
 }
 
 fn millis(time: &Duration) -> f64 {
@@ -334,14 +359,17 @@ fn is_level(second: f64, last: f64) -> bool {
 mod tests {
     use super::*;
 
+    fn stays_at_100(last: &[f64]) -> bool {
+        is_level(100.0, typical(last.to_vec()))
+    }
+
     #[test]
     fn growth_and_missing_samples_are_detected() {
-        let is_level = |last: &[f64]| is_level(100.0, typical(last.to_vec()));
         assert!(
-            is_level(&[105.0, 2_000.0, 0.0, 110.0]),
+            stays_at_100(&[105.0, 2_000.0, 0.0, 110.0]),
             "a fault doesn't count"
         );
-        assert!(!is_level(&[100.0, 110.0, 120.0, 130.0]));
-        assert!(!is_level(&[]));
+        assert!(!stays_at_100(&[100.0, 110.0, 120.0, 130.0]));
+        assert!(!stays_at_100(&[]));
     }
 }

@@ -13,8 +13,9 @@ use tonic::Status;
 use super::data::Data;
 use crate::chaos::load::{Shared, count, in_time};
 use crate::chaos::testbed::{POLL_INTERVAL, TIMEOUT};
-use crate::chaos::watches;
+use crate::chaos::watches::{self, AfterStream};
 use crate::client::Client;
+use crate::watch::WithoutLeader;
 
 /// Number of visitors at a time. Together they open about five connections per second.
 pub(super) const VISITORS: usize = 30;
@@ -50,7 +51,9 @@ pub(super) async fn check_token_expires(endpoint: String, ttl: Duration) -> Resu
         ensure!(Instant::now() < deadline, "cannot log in: {error}");
         sleep(POLL_INTERVAL).await;
     }
+
     sleep(ttl + Duration::from_secs(1)).await;
+
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match in_time(client.revision()).await {
@@ -74,35 +77,15 @@ pub(super) async fn visit(
 ) -> Result<()> {
     while !shared.is_over() {
         let leave = Instant::now() + random.millis(1_000, 10_000);
-        let at = {
-            let mut state = shared.lock();
-            let (key, range_end) = data.range(data.keys / PARTS, &mut random).range();
-            // Some start anywhere in this round, so they read history from the disk, or find it compacted.
-            let past = random.between(state.log.base as u64, state.log.revision as u64) as i64 + 1;
-            let start_revision = if random.one_in(10) { past } else { 0 };
-            let prev_kv = random.one_in(2);
-            let create = WatchCreateRequest {
-                key,
-                range_end,
-                start_revision,
-                prev_kv,
-                ..Default::default()
-            };
-            watches::add(
-                &mut state,
-                WatchCreateRequest {
-                    progress_notify: true,
-                    ..create
-                },
-            )
-        };
+        let at = add_watch(&shared, &data, &mut random);
+
         loop {
             let client = Client::lazy(random.pick(&endpoints).context("no members")?)?;
             if in_time(client.log_in("alice")).await.is_ok() {
-                if !watches::follow(&shared, &client, at, leave, false)
+                let next = watches::follow(&shared, &client, at, leave, WithoutLeader::Wait)
                     .await
-                    .context("a visitor")?
-                {
+                    .context("a visitor")?;
+                if next == AfterStream::Stop {
                     break;
                 }
                 count(&shared.reached.resumed);
@@ -111,4 +94,24 @@ pub(super) async fn visit(
         }
     }
     Ok(())
+}
+
+/// Adds the record of a watch of a random part of the data, and returns its index.
+fn add_watch(shared: &Shared, data: &Data, random: &mut Random) -> usize {
+    let mut state = shared.lock();
+    let (key, range_end) = data.range(data.keys / PARTS, random).range();
+
+    // Some watches start anywhere in this round, so they read history from the disk, or find it compacted.
+    let past = random.between(state.log.base as u64, state.log.revision as u64) as i64 + 1;
+    let start_revision = if random.one_in(10) { past } else { 0 };
+
+    let create = WatchCreateRequest {
+        key,
+        range_end,
+        start_revision,
+        prev_kv: random.one_in(2),
+        progress_notify: true,
+        ..Default::default()
+    };
+    watches::add(&mut state, create)
 }

@@ -15,6 +15,7 @@ mod steady;
 mod thread;
 
 use std::fmt;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -28,10 +29,10 @@ use stentor_harness::process::Server;
 use stentor_proto::peerpb::Sender;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::load::{self, Load};
-use super::testbed::{self, MEMBERS, Setup, Testbed};
+use super::load::{self, ChaosLoad};
+use super::testbed::{self, MEMBERS, Testbed, TestbedSetup};
 use super::{Options, ending, unless_interrupted};
-use crate::attacks::cluster::{self, OPEN_FILES, Peer};
+use crate::attacks::cluster::{self, ForgedPeer, OPEN_FILES};
 use crate::attacks::{ATTACKS, Attack, Port, Scope, Victim, port_of};
 use crate::client::Client;
 use crate::report::Report;
@@ -72,7 +73,7 @@ const BRIEF: Periods = Periods {
 const RESPONSE_TIME: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-const SETUP: Setup = Setup {
+const SETUP: TestbedSetup = TestbedSetup {
     flags: &[
         // Write the store to disk often, so that a full disk has an effect within a second.
         "--snapshot-count=200",
@@ -101,20 +102,21 @@ pub async fn run(options: &Options, only: Option<&str>, max_slowdown: u32) -> Re
 
 /// Returns the selected attacks that are possible in this environment.
 fn selected_attacks(options: &Options, only: Option<&str>) -> Result<Vec<&'static Attack>> {
-    let all = || {
-        ATTACKS
-            .iter()
-            .filter(|attack| attack.scope != Scope::Endpoints)
-    };
-    let mut selected: Vec<_> = all()
-        .filter(|attack| only.is_none_or(|only| only == attack.name))
+    let mut selected: Vec<_> = ATTACKS
+        .iter()
+        .filter(|attack| attack.scope != Scope::Endpoints)
         .collect();
-    let names: Vec<_> = all().map(|attack| attack.name).collect();
+    let names: Vec<_> = selected.iter().map(|attack| attack.name).collect();
+
+    if let Some(only) = only {
+        selected.retain(|attack| attack.name == only);
+    }
     ensure!(
         !selected.is_empty(),
         "unknown attack; available attacks: {}",
         names.join(", ")
     );
+
     selected.retain(|attack| options.own_mounts || attack.scope != Scope::Disks);
     Ok(selected)
 }
@@ -127,6 +129,7 @@ fn allow_open_files() -> Result<()> {
         maximum.is_none_or(|maximum| maximum >= needed),
         "raise the hard limit of open files to {needed}"
     );
+
     setrlimit(
         Resource::Nofile,
         Rlimit {
@@ -142,63 +145,119 @@ async fn run_attacks(
     attacks: &[&'static Attack],
     max_slowdown: u32,
 ) -> Result<()> {
-    let mut rng = StdRng::seed_from_u64(options.seed);
-    let until = Instant::now() + Duration::from_secs(options.seconds);
-    let periods = if options.is_short() { BRIEF } else { LONG };
-    let mut left = Vec::new();
-    let mut made = 0;
-    let mut violations = Vec::new();
-    let is_over = |made, violations: &[String]| {
-        made >= attacks.len() && (!violations.is_empty() || Instant::now() >= until)
+    let mut run = SoakRun {
+        options,
+        attacks,
+        max_slowdown,
+        rng: StdRng::seed_from_u64(options.seed),
+        until: Instant::now() + Duration::from_secs(options.seconds),
+        queue: Vec::new(),
+        attacks_made: 0,
+        violations: Vec::new(),
     };
-    while !is_over(made, &violations) {
+    while !run.is_over() {
+        run.attack_new_cluster().await?;
+    }
+
+    ensure!(
+        run.violations.is_empty(),
+        "seed {}, violated guarantees:\n{}",
+        options.seed,
+        run.violations.join("\n")
+    );
+    Ok(())
+}
+
+/// The progress of a run, which may use several clusters.
+struct SoakRun<'a> {
+    options: &'a Options,
+    attacks: &'a [&'static Attack],
+    max_slowdown: u32,
+    rng: StdRng,
+    until: Instant,
+    /// The attacks that must be made before any is repeated.
+    queue: Vec<&'static Attack>,
+    attacks_made: usize,
+    violations: Vec<String>,
+}
+
+impl SoakRun<'_> {
+    /// Returns whether every attack was made, and either a guarantee was violated or the time is up.
+    fn is_over(&self) -> bool {
+        self.attacks_made >= self.attacks.len()
+            && (!self.violations.is_empty() || Instant::now() >= self.until)
+    }
+
+    /// Takes the next attack from the queue, unless the run is over.
+    fn next_attack(&mut self) -> Option<&'static Attack> {
+        if self.is_over() {
+            return None;
+        }
+
+        if self.queue.is_empty() {
+            self.queue = self.attacks.to_vec();
+            self.queue.shuffle(&mut self.rng);
+        }
+        self.queue.pop()
+    }
+
+    /// Starts a cluster, and attacks it until the run is over or the cluster doesn't recover.
+    async fn attack_new_cluster(&mut self) -> Result<()> {
+        let options = self.options;
+        let periods = if options.is_short() { BRIEF } else { LONG };
         let directory = tempfile::tempdir().context("cannot create a directory")?;
         let mut testbed = Testbed::new(options, &SETUP, directory.path())?;
         let mut attacked =
-            AttackedCluster::start(options, &mut testbed, periods, rng.random()).await?;
+            AttackedCluster::start(options, &mut testbed, periods, self.rng.random()).await?;
+
+        let violations_before = self.violations.len();
         let mut names = Vec::new();
-        let violations_before = violations.len();
         let mut has_recovered = true;
-        while has_recovered && !is_over(made, &violations) {
-            if left.is_empty() {
-                left = attacks.to_vec();
-                left.shuffle(&mut rng);
-            }
-            let Some(attack) = left.pop() else { break };
-            let outcome = attacked.run_attack(attack, max_slowdown).await?;
-            println!("{outcome}");
-            made += 1;
+        while has_recovered && let Some(attack) = self.next_attack() {
+            let outcome = attacked.run_attack(attack, self.max_slowdown).await?;
+            self.record(&outcome);
             names.push(attack.name);
-            violations.extend(
-                outcome
-                    .violations
-                    .iter()
-                    .map(|violation| format!("{}: {violation}", attack.name)),
-            );
             has_recovered = outcome.recovery.is_some();
         }
+
         let relay_log = attacked.relay.log();
-        if !has_recovered {
-            attacked.abandon();
-        } else {
+        if has_recovered {
             match attacked.finish().await {
                 Ok(report) => print!("{report}"),
-                Err(error) => violations.push(format!("after {}: {error:#}", names.join(", "))),
+                Err(error) => self
+                    .violations
+                    .push(format!("after {}: {error:#}", names.join(", "))),
             }
+        } else {
+            attacked.abandon();
         }
-        if violations.len() > violations_before {
+
+        if self.violations.len() > violations_before {
             testbed.keep(directory.path());
             std::fs::write(directory.path().join("relay.log"), relay_log)?;
             println!("data and logs: {}", directory.keep().display());
         }
+        Ok(())
     }
-    ensure!(
-        violations.is_empty(),
-        "seed {}, violated guarantees:\n{}",
-        options.seed,
-        violations.join("\n")
-    );
-    Ok(())
+
+    fn record(&mut self, outcome: &AttackOutcome) {
+        println!("{outcome}");
+        self.attacks_made += 1;
+        for violation in &outcome.violations {
+            self.violations
+                .push(format!("{}: {violation}", outcome.attack));
+        }
+    }
+}
+
+/// How long an attack lasts, and how much it may disturb the well-behaved clients.
+struct AttackLimits {
+    duration: Duration,
+    /// Maximum p99 latency at the members, and through the relay.
+    max_p99: [Duration; 2],
+    /// Length of a single pause that doesn't count towards the latency.
+    pause: Duration,
+    max_recovery: Duration,
 }
 
 /// A cluster under attack, with its well-behaved client.
@@ -207,7 +266,7 @@ struct AttackedCluster<'a> {
     relay: Server,
     /// The client URL of the relay with TLS.
     relay_tls: Option<String>,
-    load: Load,
+    load: ChaosLoad,
     /// A client of the members, and a client of the relay.
     steady: [SteadyClient; 2],
     periods: Periods,
@@ -216,7 +275,7 @@ struct AttackedCluster<'a> {
 }
 
 /// Result of an attack.
-struct Outcome {
+struct AttackOutcome {
     attack: &'static str,
     /// Bytes that the attacker has sent and received.
     bytes: usize,
@@ -237,30 +296,25 @@ impl AttackedCluster<'_> {
         seed: u64,
     ) -> Result<AttackedCluster<'a>> {
         testbed.start().await?;
-        let clients: Vec<Client> = testbed
-            .members
-            .iter()
-            .map(|member| member.client.clone())
-            .collect();
+        let clients = testbed.clients();
         let base = cluster::fill(&clients[0])
             .await
             .context("cannot fill the store")?;
         // Wait until every member has applied these writes, so that no watch starts before them.
         testbed.wait_until_healthy().await?;
-        let endpoints: Vec<_> = testbed
-            .members
-            .iter()
-            .map(|member| member.endpoint.clone())
-            .collect();
+
+        let endpoints = testbed.endpoints();
         let mut relay = Server::new(&options.server, &[])?;
         relay.source = Some(endpoints.join(","));
         let relay_tls = SETUP.apply(&mut relay);
         relay.restart()?;
+
         let load = load::start(&clients, Log::after(base), seed);
         let steady = [
             SteadyClient::start(&load.shared, &endpoints)?,
             SteadyClient::start(&load.shared, &[relay.endpoint()])?,
         ];
+
         let begun = Instant::now();
         sleep(periods.baseline + RESPONSE_TIME).await;
         let p99 = steady.each_ref().map(|steady| {
@@ -272,6 +326,7 @@ impl AttackedCluster<'_> {
             bail!("a client gets no responses: {p99:?}")
         };
         println!("baseline p99 {direct:.1?}, through the relay {relayed:.1?}");
+
         Ok(AttackedCluster {
             testbed,
             relay,
@@ -284,90 +339,47 @@ impl AttackedCluster<'_> {
     }
 
     /// Runs an attack, and checks all guarantees.
-    async fn run_attack(&mut self, attack: &'static Attack, max_slowdown: u32) -> Result<Outcome> {
-        let mut limits = self
-            .current_baseline()
-            .await
-            .map(|baseline| baseline * max_slowdown);
-        if attack.scope == Scope::Disks {
-            limits[1] += full_disk::MAX_RELAY_LATENCY;
-        }
+    async fn run_attack(
+        &mut self,
+        attack: &'static Attack,
+        max_slowdown: u32,
+    ) -> Result<AttackOutcome> {
+        let limits = self.limits(attack.scope, max_slowdown).await;
         let targets = self.targets(attack.scope).await?;
-        let (lasts, pause, max_recovery) = match attack.scope {
-            Scope::Disks => (
-                full_disk::DURATION,
-                full_disk::PAUSE,
-                full_disk::MAX_RECOVERY,
-            ),
-            _ => (self.periods.attack, Duration::ZERO, MAX_RECOVERY),
-        };
+        let mut violations = Vec::new();
+
+        // 1. The attack.
         let begun = Instant::now();
         let logs_before = self.log_sizes()?;
         let attacker = AttackThread::start(attack, targets)?;
-        let mut memory = 0;
-        let mut violations = Vec::new();
-        while begun.elapsed() < lasts {
-            sleep(POLL_INTERVAL).await;
-            let Ok(most) = self.memory() else { break };
-            memory = memory.max(most);
-            if memory > MAX_MEMORY {
-                // Stop here, before the machine runs out of memory.
-                break;
-            }
-        }
+        let memory = self.peak_memory_until(begun + limits.duration).await;
         let lasted = begun.elapsed();
-        let bytes = attacker
-            .end()
-            .await
-            .map_err(|error| violations.push(format!("{error:#}")))
-            .unwrap_or(0);
-        let recovery = self.recover(max_recovery).await;
-        let logs = self.log_sizes()?;
-        if let Err(error) = self.load.check().await {
-            violations.push(format!("{error:#}"));
-        }
+        let bytes = record_error(attacker.end().await, &mut violations).unwrap_or(0);
+
+        // 2. The recovery.
+        let recovery = self.recover(limits.max_recovery).await;
+        let logs_after = self.log_sizes()?;
+        record_error(self.load.check().await, &mut violations);
         if recovery.is_ok() {
             sleep(RESPONSE_TIME).await;
         }
+
+        // 3. The limits.
         let p99 = self
             .steady
             .each_ref()
-            .map(|steady| steady.latencies(begun, lasted).p99(pause));
-        for ((place, p99), limit) in ["at the members", "through the relay"]
-            .into_iter()
-            .zip(p99)
-            .zip(limits)
-        {
-            if p99.is_none_or(|p99| p99 > limit) {
-                violations.push(format!(
-                    "the p99 {place} is {}, but at most {limit:.0?} is allowed",
-                    DisplayLatency(p99)
-                ));
-            }
+            .map(|steady| steady.latencies(begun, lasted).p99(limits.pause));
+        for checked in [
+            check_latency("at the members", p99[0], limits.max_p99[0]),
+            check_latency("through the relay", p99[1], limits.max_p99[1]),
+            check_memory(memory),
+            check_log_rate(&logs_before, &logs_after, lasted),
+        ] {
+            record_error(checked, &mut violations);
         }
-        if memory > MAX_MEMORY {
-            violations.push(format!(
-                "a server uses {} MiB, but at most {} are allowed",
-                memory >> 20,
-                MAX_MEMORY >> 20
-            ));
-        }
-        let grown = logs
-            .iter()
-            .zip(&logs_before)
-            .map(|(after, before)| after - before)
-            .max()
-            .unwrap_or_default();
-        let rate = grown * 1000 / lasted.as_millis().max(1000) as u64;
-        if rate > MAX_LOG_RATE {
-            violations.push(format!(
-                "a server logs {rate} bytes per second, but at most {MAX_LOG_RATE} are allowed"
-            ));
-        }
-        let recovery = recovery
-            .map_err(|error| violations.push(format!("{error:#}")))
-            .ok();
-        Ok(Outcome {
+        let recovery = record_error(recovery, &mut violations);
+
+        Ok(AttackOutcome {
             attack: attack.name,
             bytes,
             p99,
@@ -375,6 +387,41 @@ impl AttackedCluster<'_> {
             recovery,
             violations,
         })
+    }
+
+    /// Measures the baseline, and returns the limits for an attack that starts now.
+    async fn limits(&self, scope: Scope, max_slowdown: u32) -> AttackLimits {
+        let [direct, relayed] = self.current_baseline().await.map(|p99| p99 * max_slowdown);
+
+        match scope {
+            Scope::Disks => AttackLimits {
+                duration: full_disk::DURATION,
+                max_p99: [direct, relayed + full_disk::MAX_RELAY_LATENCY],
+                pause: full_disk::PAUSE,
+                max_recovery: full_disk::MAX_RECOVERY,
+            },
+            _ => AttackLimits {
+                duration: self.periods.attack,
+                max_p99: [direct, relayed],
+                pause: Duration::ZERO,
+                max_recovery: MAX_RECOVERY,
+            },
+        }
+    }
+
+    /// Returns the highest memory usage of any server until `end`. Returns early if a server is gone or uses too much.
+    async fn peak_memory_until(&self, end: Instant) -> u64 {
+        let mut peak = 0;
+        while Instant::now() < end {
+            sleep(POLL_INTERVAL).await;
+            let Ok(memory) = self.memory() else { break };
+            peak = peak.max(memory);
+            if peak > MAX_MEMORY {
+                // Stop here, before the machine runs out of memory.
+                break;
+            }
+        }
+        peak
     }
 
     /// Returns the p99 latencies with which those of an attack are compared, if it starts now.
@@ -404,48 +451,35 @@ impl AttackedCluster<'_> {
             Scope::LeaderAndRelay => leader..leader + 1,
             Scope::Relay => 0..0,
         };
+
         let mut victims = vec![victim(&self.relay, self.relay_tls.as_deref())?];
         for number in members {
             let member = &self.testbed.members[number];
-            let mut victim = victim(
-                &self.testbed.processes[number],
-                member.tls_endpoint.as_deref(),
-            )?;
-            victim
-                .ports
-                .insert(Port::Peer, port_of(&member.peer_endpoint)?);
-            victim.peer = Some(
-                self.peer(if number == leader { follower } else { leader }, number)
-                    .await?,
-            );
+            let server = &self.testbed.processes[number];
+            let mut victim = victim(server, member.tls_endpoint.as_deref())?;
+
+            let peer_port = port_of(&member.peer_endpoint)?;
+            let impersonated = if number == leader { follower } else { leader };
+            victim.ports.insert(Port::Peer, peer_port);
+            victim.peer = Some(self.peer(impersonated, number).await?);
             victims.push(victim);
         }
         Ok(Targets::Servers(victims))
     }
 
     /// Returns the identity with which one member sends Raft messages to another.
-    async fn peer(&self, from: usize, to: usize) -> Result<Peer> {
-        let from = self
-            .testbed
-            .processes
-            .status(from)
-            .await?
-            .header
-            .context("no header")?;
-        let to = self
-            .testbed
-            .processes
-            .status(to)
-            .await?
-            .header
-            .context("no header")?;
+    async fn peer(&self, from: usize, to: usize) -> Result<ForgedPeer> {
+        let processes = &self.testbed.processes;
+        let from = processes.status(from).await?.header.context("no header")?;
+        let to = processes.status(to).await?.header.context("no header")?;
+
         let sender = Sender {
             cluster_id: to.cluster_id,
             member_id: from.member_id,
             to: to.member_id,
             lineage: None,
         };
-        Ok(Peer {
+        Ok(ForgedPeer {
             sender,
             term: to.raft_term,
         })
@@ -504,6 +538,48 @@ impl AttackedCluster<'_> {
     }
 }
 
+/// Returns the value of a result, or adds its error to the violations.
+fn record_error<T>(result: Result<T>, violations: &mut Vec<String>) -> Option<T> {
+    if let Err(error) = &result {
+        violations.push(format!("{error:#}"));
+    }
+    result.ok()
+}
+
+fn check_latency(place: &str, p99: Option<Duration>, limit: Duration) -> Result<()> {
+    ensure!(
+        p99.is_some_and(|p99| p99 <= limit),
+        "the p99 {place} is {}, but at most {limit:.0?} is allowed",
+        DisplayLatency(p99)
+    );
+    Ok(())
+}
+
+fn check_memory(bytes: u64) -> Result<()> {
+    ensure!(
+        bytes <= MAX_MEMORY,
+        "a server uses {} MiB, but at most {} are allowed",
+        bytes >> 20,
+        MAX_MEMORY >> 20
+    );
+    Ok(())
+}
+
+/// Checks the growth of the servers' logs, given their sizes before and after an attack.
+fn check_log_rate(before: &[u64], after: &[u64], lasted: Duration) -> Result<()> {
+    let grown = after
+        .iter()
+        .zip(before)
+        .map(|(after, before)| after - before);
+    let rate = grown.max().unwrap_or_default() * 1000 / lasted.as_millis().max(1000) as u64;
+
+    ensure!(
+        rate <= MAX_LOG_RATE,
+        "a server logs {rate} bytes per second, but at most {MAX_LOG_RATE} are allowed"
+    );
+    Ok(())
+}
+
 /// Describes a server's ports for clients.
 fn victim(server: &Server, tls_url: Option<&str>) -> Result<Victim> {
     let tls = port_of(tls_url.context("no port for TLS")?)?;
@@ -517,7 +593,7 @@ fn victim(server: &Server, tls_url: Option<&str>) -> Result<Victim> {
 async fn recover(
     testbed: &mut Testbed,
     relay: &mut Server,
-    load: &Load,
+    load: &ChaosLoad,
     missing: &mut String,
 ) -> Result<()> {
     let names = testbed
@@ -530,24 +606,23 @@ async fn recover(
         loop {
             let ended = server.exit_status()?;
             ensure!(ended.is_none(), "{name} has ended unexpectedly: {ended:?}");
-            match load
-                .shared
-                .put(&Client::lazy(&server.endpoint())?, "/c")
-                .await
-            {
+
+            let client = Client::lazy(&server.endpoint())?;
+            match load.shared.put(&client, "/c").await {
                 Ok(()) => break,
                 Err(error) => *missing = format!("{name} accepts no writes ({})", error.message()),
             }
             sleep(POLL_INTERVAL).await;
         }
     }
+
     let newest = load.shared.lock().history.known;
     *missing = "watchers lag".to_owned();
     while load
         .shared
         .next
         .iter()
-        .any(|next| next.load(std::sync::atomic::Ordering::SeqCst) <= newest)
+        .any(|next| next.load(Ordering::SeqCst) <= newest)
     {
         sleep(POLL_INTERVAL).await;
     }
@@ -566,9 +641,9 @@ impl fmt::Display for DisplayLatency {
     }
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for AttackOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Outcome {
+        let AttackOutcome {
             attack,
             bytes,
             p99,
@@ -576,6 +651,7 @@ impl fmt::Display for Outcome {
             recovery,
             violations,
         } = self;
+
         let [direct, relayed] = p99.map(|p99| DisplayLatency(p99).to_string());
         write!(f, "{attack:<24} moved {:>8} KiB, ", bytes >> 10)?;
         write!(
@@ -583,13 +659,15 @@ impl fmt::Display for Outcome {
             "p99 {direct:>9} (relay {relayed:>9}), {:>5} MiB, ",
             memory >> 20
         )?;
+
         match recovery {
             Some(recovery) => write!(f, "recovered after {recovery:.1?}")?,
             None => f.write_str("NOT RECOVERED")?,
         }
-        violations
-            .iter()
-            .try_for_each(|violation| write!(f, "\n    VIOLATED: {violation}"))
+        for violation in violations {
+            write!(f, "\n    VIOLATED: {violation}")?;
+        }
+        Ok(())
     }
 }
 
@@ -607,14 +685,13 @@ mod tests {
         }
     }
 
+    fn names(only: Option<&str>, own_mounts: bool) -> Result<Vec<&'static str>> {
+        let attacks = selected_attacks(&options(own_mounts), only)?;
+        Ok(attacks.iter().map(|attack| attack.name).collect())
+    }
+
     #[test]
     fn attacks_can_be_selected() {
-        let names = |only, own_mounts| -> Result<Vec<_>> {
-            Ok(selected_attacks(&options(own_mounts), only)?
-                .iter()
-                .map(|attack| attack.name)
-                .collect())
-        };
         let all = names(None, true).unwrap().len();
         assert_eq!(
             all,
@@ -623,12 +700,14 @@ mod tests {
                 .filter(|attack| attack.scope != Scope::Endpoints)
                 .count()
         );
+
         assert_eq!(names(Some("full-disk"), true).unwrap(), ["full-disk"]);
         assert_eq!(
             names(None, false).unwrap().len(),
             all - 1,
             "a disk can't be filled without mounts"
         );
+
         let unknown = names(Some("full"), true).unwrap_err().to_string();
         assert!(unknown.contains("full-disk"), "{unknown}");
     }

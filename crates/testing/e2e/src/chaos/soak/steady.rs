@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use stentor_checks::history::ClientRequest;
 use stentor_checks::keys::Keys;
@@ -25,7 +26,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// The running client.
 pub(super) struct SteadyClient {
-    samples: Arc<Mutex<Vec<Sample>>>,
+    samples: Arc<Mutex<Vec<LatencySample>>>,
     is_over: Arc<AtomicBool>,
     tasks: JoinSet<()>,
 }
@@ -33,7 +34,7 @@ pub(super) struct SteadyClient {
 /// Duration of an operation. An operation that takes longer than [`INTERVAL`] also counts for the operations that were
 /// due meanwhile. Otherwise a server that stops responding would delay only a single operation (coordinated omission).
 #[derive(Clone, Copy, Debug)]
-struct Sample {
+struct LatencySample {
     due: Instant,
     latency: Duration,
 }
@@ -92,27 +93,18 @@ async fn work(
     shared: Arc<Shared>,
     clients: Vec<Client>,
     number: usize,
-    samples: Arc<Mutex<Vec<Sample>>>,
+    samples: Arc<Mutex<Vec<LatencySample>>>,
     is_over: Arc<AtomicBool>,
 ) {
-    let key = KEYS[number % KEYS.len()].to_owned();
-    let request = |value| match number % 2 {
-        0 => ClientRequest::Put {
-            key: key.clone(),
-            value,
-            lease: 0,
-        },
-        _ => ClientRequest::Read {
-            keys: Keys::One(key.clone()),
-            serializable: false,
-        },
-    };
     let mut member = number;
     let mut due = Instant::now();
     while !is_over.load(Ordering::Relaxed) {
         sleep_until(due).await;
+
         while shared
-            .operate(&clients[member % clients.len()], "steady", request)
+            .operate(&clients[member % clients.len()], "steady", |value| {
+                request(number, value)
+            })
             .await
             .is_err()
         {
@@ -122,15 +114,32 @@ async fn work(
             member += 1;
             sleep(RETRY_DELAY).await;
         }
+
         let completed = Instant::now();
         let mut samples = samples.lock();
         while due < completed {
-            samples.push(Sample {
+            samples.push(LatencySample {
                 due,
                 latency: completed - due,
             });
             due += INTERVAL;
         }
+    }
+}
+
+/// Returns the request that a task repeats. Tasks with an even number write, and the others read.
+fn request(task: usize, value: Bytes) -> ClientRequest {
+    let key = KEYS[task % KEYS.len()].to_owned();
+    match task % 2 {
+        0 => ClientRequest::Put {
+            key,
+            value,
+            lease: 0,
+        },
+        _ => ClientRequest::Read {
+            keys: Keys::One(key),
+            serializable: false,
+        },
     }
 }
 
@@ -172,13 +181,13 @@ mod tests {
         Latencies::new([slow, fast].concat(), DURATION)
     }
 
+    /// Returns the p99 in milliseconds.
+    fn p99(fast: usize, slow: usize) -> Option<u128> {
+        Some(latencies(fast, slow).p99(Duration::ZERO)?.as_millis())
+    }
+
     #[test]
     fn p99_counts_slow_and_missing_responses() {
-        let p99 = |fast, slow| {
-            latencies(fast, slow)
-                .p99(Duration::ZERO)
-                .map(|latency| latency.as_millis())
-        };
         assert_eq!(operations_in(DURATION), 1600);
         assert_eq!(p99(1600, 0), Some(1));
         assert_eq!(p99(1584, 16), Some(1), "1 % of the operations may be slow");
@@ -188,12 +197,8 @@ mod tests {
 
     #[test]
     fn p99_excludes_one_pause() {
-        let p99 = |slow| {
-            latencies(1600 - slow, slow)
-                .p99(Duration::from_secs(1))
-                .map(|latency| latency.as_millis())
-        };
-        assert_eq!(p99(160), Some(1));
-        assert_eq!(p99(200), Some(1000));
+        let pause = Duration::from_secs(1);
+        assert_eq!(latencies(1440, 160).p99(pause).unwrap().as_millis(), 1);
+        assert_eq!(latencies(1400, 200).p99(pause).unwrap().as_millis(), 1000);
     }
 }

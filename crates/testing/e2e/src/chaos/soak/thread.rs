@@ -51,6 +51,7 @@ fn run(attack: &Attack, targets: Targets, stopped: oneshot::Receiver<()>) -> Res
         Targets::Servers(victims) => victims,
         Targets::Disks(disks) => return full_disk::run(&disks).map(|()| 0),
     };
+
     // Dropping the runtime at the end of this function cancels all tasks and closes all connections.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -61,7 +62,10 @@ fn run(attack: &Attack, targets: Targets, stopped: oneshot::Receiver<()>) -> Res
             .map(|victim| Attacker::start(attack, victim))
             .collect();
         let _ = stopped.await;
-        attackers.iter().try_for_each(Attacker::check_refusals)?;
+
+        for attacker in &attackers {
+            attacker.check_refusals()?;
+        }
         ensure!(
             attackers.iter().any(Attacker::has_begun),
             "no call of the attack has arrived"

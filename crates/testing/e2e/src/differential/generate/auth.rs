@@ -30,6 +30,7 @@ impl Generator {
         if !accounts.enabled && self.chance(40) {
             return (Credentials::Missing, Request::Auth(self.towards_enabled()));
         }
+
         // Requests of the test itself need an administrator at any time.
         if self.world.accounts.enabled && self.world.accounts.login(ROOT).is_none() {
             return (Credentials::Missing, self.login_of(ROOT));
@@ -40,37 +41,47 @@ impl Generator {
         {
             return (Credentials::Missing, self.login_of(&user));
         }
+
         // These leases must be revoked before they expire.
         if !self.world.short.is_empty() {
             return (self.world.accounts.administrator(), self.request());
         }
+
         match self.rng.random_range(0..100) {
-            0..20 => {
-                let by = if self.chance(75) {
-                    self.world.accounts.administrator()
-                } else {
-                    self.anyone()
-                };
-                let user = self.world.accounts.user(by).map(str::to_owned);
-                let request = match user {
-                    Some(user) if self.chance(20) => self.about(user),
-                    _ => self.auth(),
-                };
-                (by, Request::Auth(request))
-            }
+            0..20 => self.auth_call(),
             20..23 => self.manage(),
             23..27 => (self.anyone(), self.reopen()),
-            _ => {
-                let request = self.request();
-                let by_administrator = matches!(request, Request::Expire(_)) || self.chance(15);
-                let by = if by_administrator {
-                    self.world.accounts.administrator()
-                } else {
-                    self.anyone()
-                };
-                (by, request)
-            }
+            _ => self.store_call(),
         }
+    }
+
+    /// Returns a request to the Auth service, mostly by an administrator.
+    fn auth_call(&mut self) -> (Credentials, Request) {
+        let by = if self.chance(75) {
+            self.world.accounts.administrator()
+        } else {
+            self.anyone()
+        };
+
+        let user = self.world.accounts.user(by).map(str::to_owned);
+        let request = match user {
+            Some(user) if self.chance(20) => self.about(user),
+            _ => self.auth(),
+        };
+        (by, Request::Auth(request))
+    }
+
+    /// Returns a request about keys, leases or watches, mostly by a random user.
+    fn store_call(&mut self) -> (Credentials, Request) {
+        let request = self.request();
+
+        let by_administrator = matches!(request, Request::Expire(_)) || self.chance(15);
+        let by = if by_administrator {
+            self.world.accounts.administrator()
+        } else {
+            self.anyone()
+        };
+        (by, request)
     }
 
     /// Returns a login of an administrator with the right password.
@@ -83,6 +94,7 @@ impl Generator {
         let accounts = &self.world.accounts;
         let exists = accounts.password(ROOT).is_some();
         let is_administrator = accounts.is_administrator(ROOT);
+
         if exists && self.chance(25) {
             AuthRequest::UserDelete(AuthUserDeleteRequest { name: ROOT.into() })
         } else if self.chance(20) {
@@ -115,53 +127,23 @@ impl Generator {
             28..31 => AuthRequest::UserGet(AuthUserGetRequest { name: self.user() }),
             31..34 => AuthRequest::UserList,
             34..37 => AuthRequest::UserDelete(AuthUserDeleteRequest { name: self.user() }),
-            37..40 => {
-                let name = self.user();
-                let password = self.password();
-                let change = AuthUserChangePasswordRequest {
-                    name,
-                    password,
-                    ..Default::default()
-                };
-                AuthRequest::UserChangePassword(change)
-            }
+            37..40 => AuthRequest::UserChangePassword(AuthUserChangePasswordRequest {
+                name: self.user(),
+                password: self.password(),
+                ..Default::default()
+            }),
             40..54 => AuthRequest::UserGrantRole(AuthUserGrantRoleRequest {
                 user: self.user(),
                 role: self.role(),
             }),
-            54..60 => {
-                let name = self.user();
-                let roles = self.world.accounts.roles_of(&name);
-                let role = if self.chance(70) {
-                    self.one_of(roles)
-                } else {
-                    self.role()
-                };
-                AuthRequest::UserRevokeRole(AuthUserRevokeRoleRequest { name, role })
-            }
+            54..60 => AuthRequest::UserRevokeRole(self.revoked_role()),
             60..67 => AuthRequest::RoleAdd(AuthRoleAddRequest {
                 name: self.new_role(),
             }),
             67..71 => AuthRequest::RoleGet(AuthRoleGetRequest { role: self.role() }),
             71..73 => AuthRequest::RoleList,
             73..75 => AuthRequest::RoleDelete(AuthRoleDeleteRequest { role: self.role() }),
-            75..94 => {
-                let name = self.role();
-                let mut perm = if self.chance(3) {
-                    None
-                } else {
-                    Some(self.permission())
-                };
-                let existing = self.world.accounts.permissions(&name);
-                // Known difference `permission-twice`.
-                if let Some(perm) = &mut perm
-                    && let Some(same_key) =
-                        existing.iter().find(|existing| existing.key == perm.key)
-                {
-                    perm.range_end = same_key.range_end.clone();
-                }
-                AuthRequest::RoleGrantPermission(AuthRoleGrantPermissionRequest { name, perm })
-            }
+            75..94 => AuthRequest::RoleGrantPermission(self.granted_permission()),
             _ => AuthRequest::RoleRevokePermission(self.revoked_permission()),
         }
     }
@@ -192,6 +174,7 @@ impl Generator {
         } else {
             self.password()
         };
+
         AuthUserAddRequest {
             name,
             password,
@@ -262,6 +245,36 @@ impl Generator {
         }
     }
 
+    fn revoked_role(&mut self) -> AuthUserRevokeRoleRequest {
+        let name = self.user();
+        let roles = self.world.accounts.roles_of(&name);
+        let role = if self.chance(70) {
+            self.one_of(roles)
+        } else {
+            self.role()
+        };
+        AuthUserRevokeRoleRequest { name, role }
+    }
+
+    fn granted_permission(&mut self) -> AuthRoleGrantPermissionRequest {
+        let name = self.role();
+        let mut perm = if self.chance(3) {
+            None
+        } else {
+            Some(self.permission())
+        };
+
+        // Two permissions that start at the same key would lead to the known difference `permission-twice`.
+        let existing = self.world.accounts.permissions(&name);
+        if let Some(perm) = &mut perm
+            && let Some(same_key) = existing.iter().find(|existing| existing.key == perm.key)
+        {
+            perm.range_end = same_key.range_end.clone();
+        }
+
+        AuthRoleGrantPermissionRequest { name, perm }
+    }
+
     fn revoked_permission(&mut self) -> AuthRoleRevokePermissionRequest {
         let role = self.role();
         let permissions = self.world.accounts.permissions(&role).to_vec();
@@ -312,6 +325,7 @@ impl Generator {
             ],
             Header::Token,
         );
+
         match self.rng.random_range(0..100) {
             0..92 => {
                 let logins = self.world.accounts.logged_in();

@@ -13,6 +13,7 @@ impl Generator {
             range_end,
             ..RangeRequest::default()
         };
+
         range.revision = if self.chance(60) { 0 } else { self.revision() };
         range.serializable = self.chance(30);
         range.keys_only = self.chance(20);
@@ -20,6 +21,7 @@ impl Generator {
         if self.chance(40) {
             range.limit = self.pick(&[1, 1, 2, 3, 5, 100, i64::MAX, -1, i64::MIN], 0);
         }
+
         if self.chance(45) {
             range.sort_order = self.pick(&[0, 1, 2, 1, 2, 1, 2, 3, -1], 0);
             range.sort_target = self.pick(&[0, 1, 2, 3, 4, 0, 1, 2, 3, 4, 5, -1], 0);
@@ -27,6 +29,7 @@ impl Generator {
         if self.old_etcd {
             range.sort_target = range.sort_target.clamp(0, 4);
         }
+
         if self.chance(15) {
             range.min_mod_revision = self.odd_revision();
         }
@@ -52,6 +55,7 @@ impl Generator {
         if self.chance(25) {
             put.lease = self.lease();
         }
+
         if self.chance(10) {
             put.ignore_value = true;
             if self.chance(80) {

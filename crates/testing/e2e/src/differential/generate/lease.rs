@@ -36,6 +36,7 @@ impl Generator {
                 self.world.next_lease
             }
         };
+
         // Use few short TTLs, since those leases must be revoked before they expire.
         let ttl = match self.rng.random_range(0..100) {
             0..70 => self.rng.random_range(6_000..7_000),
@@ -47,6 +48,7 @@ impl Generator {
             95 => i64::MIN,
             _ => 1,
         };
+
         Request::Grant(LeaseGrantRequest { ttl, id })
     }
 

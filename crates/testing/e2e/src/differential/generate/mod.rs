@@ -18,7 +18,7 @@ use stentor_proto::etcdserverpb::{CompactionRequest, PutRequest};
 use super::accounts::Accounts;
 use super::credentials::Credentials;
 use super::request::Request;
-use super::response::Response;
+use super::response::ComparedResponse;
 use super::side::STREAMS;
 use crate::stream::Stream;
 
@@ -26,7 +26,7 @@ use crate::stream::Stream;
 const MAX_WATCHERS: usize = 12;
 
 /// State of the store as derived from the responses. New requests use values from it.
-pub(crate) struct World {
+pub(crate) struct KnownStore {
     /// The store's revision.
     pub(crate) revision: i64,
     /// The compacted revision, or 0.
@@ -41,14 +41,14 @@ pub(crate) struct World {
     short: Vec<i64>,
     /// Lease ids that may be granted again.
     next_lease: i64,
-    streams: Vec<Watchers>,
+    streams: Vec<StreamWatchIds>,
     /// Users, roles and logins.
     pub(crate) accounts: Accounts,
 }
 
 /// Watchers of a stream according to its responses.
 #[derive(Default)]
-struct Watchers {
+struct StreamWatchIds {
     live: Vec<i64>,
     gone: Vec<i64>,
     /// Credentials that the stream was opened with.
@@ -61,14 +61,14 @@ pub(crate) struct Generator {
     /// Avoid requests that break an etcd before 3.7, or make its state diverge.
     old_etcd: bool,
     /// Known state of the store.
-    pub(crate) world: World,
+    pub(crate) world: KnownStore,
 }
 
 impl Generator {
     /// Creates a generator. `old_etcd` avoids requests that an etcd before 3.7 doesn't survive.
     pub(crate) fn new(seed: u64, old_etcd: bool) -> Generator {
-        let streams = (0..STREAMS).map(|_| Watchers::default()).collect();
-        let world = World {
+        let streams = (0..STREAMS).map(|_| StreamWatchIds::default()).collect();
+        let world = KnownStore {
             revision: 1,
             compacted: 0,
             fragile: BTreeSet::new(),
@@ -91,6 +91,7 @@ impl Generator {
         if let Some(id) = self.world.short.pop() {
             return Request::Revoke(id);
         }
+
         match self.rng.random_range(0..1000) {
             0..170 => Request::Range(self.range()),
             170..230 => Request::RangeStream(self.range()),
@@ -117,39 +118,43 @@ impl Generator {
         &mut self,
         by: Credentials,
         request: &Request,
-        response: &Response,
+        response: &ComparedResponse,
         streams: &[Stream],
     ) {
         let world = &mut self.world;
         if let Some(revision) = response.revision() {
             world.revision = world.revision.max(revision);
         }
+
         match (request, response) {
-            (Request::Compact(compact), Response::Compact(_)) => {
+            (Request::Compact(compact), ComparedResponse::Compact(_)) => {
                 world.compacted = world.compacted.max(compact.revision);
             }
-            (Request::Put(put), Response::Put(_)) if put.lease != 0 => {
+            (Request::Put(put), ComparedResponse::Put(_)) if put.lease != 0 => {
                 world.lease_with_keys = put.lease
             }
-            (Request::Grant(_), Response::Grant(grant)) if grant.ttl < 60 => {
+            (Request::Grant(_), ComparedResponse::Grant(grant)) if grant.ttl < 60 => {
                 world.short.push(grant.id)
             }
-            (Request::Grant(_), Response::Grant(grant)) => world.leases.push(grant.id),
-            (Request::Revoke(id), Response::Revoke(_)) => world.leases.retain(|lease| lease != id),
+            (Request::Grant(_), ComparedResponse::Grant(grant)) => world.leases.push(grant.id),
+            (Request::Revoke(id), ComparedResponse::Revoke(_)) => {
+                world.leases.retain(|lease| lease != id)
+            }
             (Request::Auth(auth), response) => world
                 .accounts
-                .learn(auth, matches!(response, Response::Auth(_))),
+                .learn(auth, matches!(response, ComparedResponse::Auth(_))),
             // Watch ids start again.
             (Request::Reopen(stream), _) => {
                 if let Some(watchers) = world.streams.get_mut(*stream) {
-                    *watchers = Watchers {
+                    *watchers = StreamWatchIds {
                         opened_by: by,
-                        ..Watchers::default()
+                        ..StreamWatchIds::default()
                     };
                 }
             }
             _ => {}
         }
+
         for (watchers, stream) in world.streams.iter_mut().zip(streams) {
             let mut live = stream.live();
             live.sort_unstable();
@@ -225,12 +230,15 @@ impl Generator {
             95..98 => return (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
             _ => return (Bytes::from_static(b"\0"), Bytes::new()),
         };
-        // Known difference `empty-range-permission`.
+
+        // With users, an empty range would lead to the known difference `empty-range-permission`.
         let is_empty = !end.is_empty() && end != b"\0"[..] && end <= key;
-        match is_empty && self.world.accounts.has_users() {
-            true if end == key => (key, Bytes::new()),
-            true => (end, key),
-            false => (key, end),
+        if !is_empty || !self.world.accounts.has_users() {
+            (key, end)
+        } else if end == key {
+            (key, Bytes::new())
+        } else {
+            (end, key)
         }
     }
 
@@ -255,11 +263,12 @@ impl Generator {
     }
 
     fn odd_revision(&mut self) -> i64 {
-        let World {
+        let KnownStore {
             revision,
             compacted,
             ..
         } = self.world;
+
         match self.rng.random_range(0..100) {
             0..40 => self
                 .rng
@@ -280,11 +289,12 @@ impl Generator {
     }
 
     fn compact(&mut self) -> CompactionRequest {
-        let World {
+        let KnownStore {
             revision,
             compacted,
             ..
         } = self.world;
+
         let revision = match self.rng.random_range(0..100) {
             // Slightly above the last one, to keep much history.
             0..55 => self
@@ -300,6 +310,7 @@ impl Generator {
             96..98 => 1,
             _ => self.odd_revision(),
         };
+
         CompactionRequest {
             revision,
             physical: self.chance(40),

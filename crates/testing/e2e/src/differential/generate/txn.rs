@@ -23,6 +23,7 @@ impl Generator {
                 ..TxnRequest::default()
             },
         };
+
         // A put with `ignore_value` of a key that the same transaction deletes crashes an etcd: it is checked against
         // the state before the transaction, but applied to the state at that point.
         if deletes(&txn) {
@@ -99,6 +100,7 @@ impl Generator {
         if self.chance(60) {
             range_end.clear();
         }
+
         let result = if self.chance(2) {
             9
         } else {
@@ -109,6 +111,7 @@ impl Generator {
         } else {
             self.rng.random_range(0..5)
         };
+
         // A union that doesn't match the target, or a missing one, counts as zero.
         let union = if self.chance(5) {
             self.rng.random_range(0..6)
@@ -123,6 +126,7 @@ impl Generator {
             4 => Some(TargetUnion::Lease(self.lease_to_compare(result))),
             _ => None,
         };
+
         Compare {
             result,
             target,
@@ -162,26 +166,18 @@ impl Generator {
     /// Creates a transaction near the limit of 128 operations, on one or two levels.
     fn long(&mut self) -> TxnRequest {
         let count = self.pick(&[127, 128, 129, 130], 128);
-        let put = |n: usize| {
-            let put = PutRequest {
-                key: format!("long/{n:03}").into(),
-                ..PutRequest::default()
-            };
-            RequestOp {
-                request: Some(Op::RequestPut(put)),
-            }
-        };
+
         let mut txn = TxnRequest::default();
         match self.rng.random_range(0..4) {
-            0 => txn.success = (0..count).map(put).collect(),
-            1 => txn.failure = (0..count).map(put).collect(),
+            0 => txn.success = (0..count).map(numbered_put).collect(),
+            1 => txn.failure = (0..count).map(numbered_put).collect(),
             2 => txn.compare = (0..count).map(|_| self.compare()).collect(),
             _ => {
                 let inner = TxnRequest {
-                    success: (0..64).map(put).collect(),
+                    success: (0..64).map(numbered_put).collect(),
                     ..TxnRequest::default()
                 };
-                txn.success = (64..count).map(put).collect();
+                txn.success = (64..count).map(numbered_put).collect();
                 txn.success.push(RequestOp {
                     request: Some(Op::RequestTxn(inner)),
                 });
@@ -209,27 +205,38 @@ impl Generator {
             prev_kv: true,
             ..DeleteRangeRequest::default()
         };
-        let nested = |op: Op| {
-            let success = vec![RequestOp { request: Some(op) }];
-            Op::RequestTxn(TxnRequest {
-                success,
-                ..TxnRequest::default()
-            })
-        };
+
         let ops = match self.rng.random_range(0..4) {
             0 => vec![Op::RequestDeleteRange(from_key), put],
             1 => vec![put, Op::RequestDeleteRange(from_key)],
             2 => vec![nested(put), nested(Op::RequestDeleteRange(one))],
             _ => vec![nested(Op::RequestDeleteRange(one)), nested(put)],
         };
-        let success = ops
-            .into_iter()
-            .map(|op| RequestOp { request: Some(op) })
-            .collect();
-        TxnRequest {
-            success,
-            ..TxnRequest::default()
-        }
+        unconditional(ops)
+    }
+}
+
+fn numbered_put(n: usize) -> RequestOp {
+    let put = PutRequest {
+        key: format!("long/{n:03}").into(),
+        ..PutRequest::default()
+    };
+    RequestOp {
+        request: Some(Op::RequestPut(put)),
+    }
+}
+
+/// Wraps an operation in a transaction of its own.
+fn nested(op: Op) -> Op {
+    Op::RequestTxn(unconditional(vec![op]))
+}
+
+/// Returns a transaction without compares.
+fn unconditional(ops: Vec<Op>) -> TxnRequest {
+    let success = ops.into_iter().map(|op| RequestOp { request: Some(op) });
+    TxnRequest {
+        success: success.collect(),
+        ..TxnRequest::default()
     }
 }
 

@@ -9,20 +9,19 @@ use crate::differential::request::Request;
 impl Generator {
     pub(super) fn watch(&mut self) -> Request {
         let stream = self.stream();
-        if self
-            .world
-            .streams
-            .get(stream)
-            .is_some_and(|watchers| watchers.live.len() >= MAX_WATCHERS)
+        if let Some(watchers) = self.world.streams.get(stream)
+            && watchers.live.len() >= MAX_WATCHERS
         {
             return self.cancel();
         }
+
         let (key, range_end) = self.interval();
         let mut create = WatchCreateRequest {
             key,
             range_end,
             ..WatchCreateRequest::default()
         };
+
         create.start_revision = self.start();
         create.prev_kv = self.rng.random();
         create.fragment = self.chance(30);
@@ -37,6 +36,7 @@ impl Generator {
         if self.chance(20) {
             create.watch_id = self.watch_id(stream);
         }
+
         Request::Watch(stream, create)
     }
 

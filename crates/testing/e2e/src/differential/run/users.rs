@@ -1,25 +1,25 @@
 //! The parts of a run that depend on users: logins, permissions, and their revocation.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
 
-use super::Run;
+use super::DifferentialRun;
 use crate::differential::credentials::Credentials;
 use crate::differential::differences::keeps_revoked;
 use crate::differential::request::Request;
-use crate::differential::response::Response;
-use crate::differential::side::STREAMS;
-use crate::differential::watcher::Watcher;
+use crate::differential::response::ComparedResponse;
+use crate::differential::side::{ComparedServer, STREAMS};
+use crate::differential::watcher::WatcherModel;
 
-impl Run {
+impl DifferentialRun {
     /// Counts whether a user other than an administrator was permitted to do something, and checks the known
     /// permissions against the response.
     pub(super) fn check_permission(
         &mut self,
         by: Credentials,
         request: &Request,
-        response: &Response,
+        response: &ComparedResponse,
     ) {
         let accounts = &self.generator.world.accounts;
         let by = if let Request::Watch(stream, _) = request {
@@ -27,26 +27,22 @@ impl Run {
         } else {
             by
         };
-        let Some(user) = accounts
-            .user(by)
-            .filter(|user| accounts.enabled && !accounts.is_administrator(user))
-        else {
+        let Some(user) = accounts.user(by) else {
             return;
         };
-        let text = match response {
-            Response::Watch(responses) => responses
-                .first()
-                .map_or("", |response| &response.cancel_reason),
-            Response::Failed { text, .. } => text,
-            _ => "",
-        };
-        // The reason of a refused watch contains the text.
-        let refused = text.contains(EtcdError::PermissionDenied.text());
-        if refused || text.is_empty() {
-            self.coverage.count_permission(request, refused);
+        if !accounts.enabled || accounts.is_administrator(user) {
+            return;
         }
+
+        // The reason of a refused watch contains the text of the error. Other errors say nothing about permissions.
+        let error = error_text(response);
+        let refused = error.contains(EtcdError::PermissionDenied.text());
+        if !refused && !error.is_empty() {
+            return;
+        }
+        self.coverage.count_permission(request, refused);
+
         if let Request::Range(RangeRequest { key, range_end, .. }) = request
-            && (refused || text.is_empty())
             && (range_end.is_empty() || range_end[..] == b"\0"[..] || key < range_end)
             && refused == accounts.may_read(user, key, range_end)
         {
@@ -107,23 +103,14 @@ impl Run {
             if !accounts.enabled || accounts.owner(by).is_some() {
                 continue;
             }
+
             let has_watchers = self.watchers.iter().any(|watcher| watcher.stream == stream);
-            for side in self
-                .sides
-                .iter_mut()
-                .filter(|side| has_watchers && keeps_revoked(side.version).is_none())
-            {
-                let ended = side.streams[stream].confirmation().await;
-                if !ended
-                    .as_ref()
-                    .is_err_and(|error| format!("{error:#}").contains("log in again"))
-                {
-                    bail!(
-                        "{}: instead of the end of a deleted user's stream: {ended:?}",
-                        side.version
-                    );
+            for side in &mut self.sides {
+                if has_watchers && keeps_revoked(side.version).is_none() {
+                    await_end_of_stream(side, stream).await?;
                 }
             }
+
             self.step_boxed(by, &Request::Reopen(stream)).await?;
         }
         Ok(())
@@ -131,20 +118,14 @@ impl Run {
 
     /// Ends watchers without permission. A server that doesn't do so by itself gets a cancel request.
     pub(super) async fn end_revoked(&mut self) -> Result<()> {
-        let accounts = &self.generator.world.accounts;
-        let is_revoked = |watcher: &&Watcher| {
-            let (key, range_end) = watcher.range();
-            let opened_by = self.generator.opened_by(watcher.stream);
-            let user = accounts.owner(opened_by);
-            user.is_some_and(|user| !accounts.may_read(user, key, range_end))
-        };
         let mut revoked: Vec<_> = self
             .watchers
             .iter()
-            .filter(is_revoked)
-            .map(|w| (w.stream, w.id))
+            .filter(|watcher| self.is_revoked(watcher))
+            .map(|watcher| (watcher.stream, watcher.id))
             .collect();
         revoked.sort_unstable();
+
         for side in &mut self.sides {
             let mut ended = Vec::new();
             for (stream, id) in &revoked {
@@ -154,33 +135,69 @@ impl Run {
                         .await?;
                     ended.push((*stream, *id));
                 } else {
-                    let response = side.streams[*stream]
-                        .confirmation()
-                        .await
-                        .context("a watcher without permission")?;
-                    if !response.canceled
-                        || !response
-                            .cancel_reason
-                            .contains(EtcdError::PermissionDenied.text())
-                    {
-                        bail!(
-                            "{}: instead of the end of a watcher without permission: {response:?}",
-                            side.version
-                        );
-                    }
-                    ended.push((*stream, response.watch_id));
+                    ended.push((*stream, await_revoked_watcher(side, *stream).await?));
                 }
             }
+
             ended.sort_unstable();
-            if ended != revoked {
-                bail!(
-                    "{}: ended the watchers {ended:?} instead of {revoked:?}",
-                    side.version
-                );
-            }
+            ensure!(
+                ended == revoked,
+                "{}: ended the watchers {ended:?} instead of {revoked:?}",
+                side.version
+            );
         }
+
         self.watchers
             .retain(|watcher| !revoked.contains(&(watcher.stream, watcher.id)));
         Ok(())
     }
+
+    /// Returns whether the user of a watcher still exists, but may no longer read its range.
+    fn is_revoked(&self, watcher: &WatcherModel) -> bool {
+        let accounts = &self.generator.world.accounts;
+        let Some(user) = accounts.owner(self.generator.opened_by(watcher.stream)) else {
+            return false;
+        };
+
+        let (key, range_end) = watcher.range();
+        !accounts.may_read(user, key, range_end)
+    }
+}
+
+/// Returns the text of an error or the reason of a refused watch, and an empty text for a success.
+fn error_text(response: &ComparedResponse) -> &str {
+    match response {
+        ComparedResponse::Watch(responses) => responses
+            .first()
+            .map_or("", |response| &response.cancel_reason),
+        ComparedResponse::Failed { text, .. } => text,
+        _ => "",
+    }
+}
+
+/// Waits until the server ends a stream because its user was deleted.
+async fn await_end_of_stream(side: &mut ComparedServer, stream: usize) -> Result<()> {
+    let ended = side.streams[stream].confirmation().await;
+    ensure!(
+        matches!(&ended, Err(error) if format!("{error:#}").contains("log in again")),
+        "{}: instead of the end of a deleted user's stream: {ended:?}",
+        side.version
+    );
+    Ok(())
+}
+
+/// Waits until the server cancels a watcher for lack of permission. Returns the watcher's id.
+async fn await_revoked_watcher(side: &mut ComparedServer, stream: usize) -> Result<i64> {
+    let response = side.streams[stream]
+        .confirmation()
+        .await
+        .context("a watcher without permission")?;
+
+    let denied = EtcdError::PermissionDenied.text();
+    ensure!(
+        response.canceled && response.cancel_reason.contains(denied),
+        "{}: instead of the end of a watcher without permission: {response:?}",
+        side.version
+    );
+    Ok(response.watch_id)
 }

@@ -8,11 +8,11 @@ use stentor_mvcc::LogPosition;
 use stentor_proto::peerpb::{CompareLogsResponse, LogMark, LogSummary};
 use stentor_proto::storagepb::{BeginLineage, Identity, Repair, log_entry::Op};
 use stentor_raft::Role;
-use stentor_state::View;
+use stentor_state::StateView;
 use tracing::warn;
 
 use super::Driver;
-use crate::cluster;
+use crate::bootstrap;
 use crate::error::{Damage, Halt};
 use crate::integrity::{Evidence, PeerReport, Promises, ReplicaState};
 
@@ -27,18 +27,24 @@ impl Driver {
     fn replica_state(&self) -> ReplicaState {
         let status = self.replica.status();
         let committed = self.replica.committed_position();
-        // Knowing a leader isn't enough: a heartbeat names one even to a member that has lost entries.
+
+        // A follower names its leader only after it has committed a new entry in this run. Heartbeats alone
+        // prove nothing, since they also reach a member that has lost entries.
         let takes_part = committed > self.last_at_start && committed.term == status.term;
+        let leader = if takes_part || status.role == Role::Leader {
+            status.leader
+        } else {
+            None
+        };
+
         ReplicaState {
             term: status.term,
             last: self.replica.log().last(),
             committed,
-            floor: self.replica.floor().index,
+            min_vote_index: self.replica.min_vote_position().index,
             voters: self.replica.membership().voters.iter().copied().collect(),
             lineage: self.local.view().lineage().id,
-            leader: status
-                .leader
-                .filter(|_| takes_part || status.role == Role::Leader),
+            leader,
         }
     }
 
@@ -53,20 +59,17 @@ impl Driver {
     pub(super) fn report_to(
         &mut self,
         id: u64,
-        theirs: &LogSummary,
+        their_log: &LogSummary,
     ) -> Result<CompareLogsResponse, Halt> {
         self.run_detector(None)?;
-        let ReplicaState {
-            floor,
-            voters,
-            leader,
-            ..
-        } = self.replica_state();
+        let own_state = self.replica_state();
+
         let log = Some(self.replica.summary());
-        let conflicts = self.replica.contradicts(theirs);
+        let conflicts = self.replica.contradicts(their_log);
         if conflicts {
             self.peers.compare_logs_again();
         }
+
         let durable_index = self.durable_index_of(id);
         let view = self.local.view();
         let detector = self.integrity.detector();
@@ -74,9 +77,9 @@ impl Driver {
             durable_index,
             conflicts,
             log,
-            floor_index: floor,
-            voters,
-            leader,
+            min_vote_index: own_state.min_vote_index,
+            voters: own_state.voters,
+            leader: own_state.leader,
             is_outdated: detector.is_outdated(),
             has_all_reports: detector.has_all_reports(),
             lineage_id: view.lineage().id,
@@ -85,8 +88,9 @@ impl Driver {
         })
     }
 
-    /// Passes the report of member `id` to the detector. That member had the entry `durable_index` before it was asked.
-    /// Returns whether the logs conflict.
+    /// Passes the report of member `id` to the detector, and returns whether the two logs conflict.
+    /// `durable_index` is an entry that the member was known to have before it was asked: if it lacks that
+    /// entry, it has lost data.
     pub(super) fn receive_report(
         &mut self,
         id: u64,
@@ -94,20 +98,21 @@ impl Driver {
         response: CompareLogsResponse,
     ) -> Result<bool, Halt> {
         let log = response.log.unwrap_or_default();
-        // Only the member with the longer log can compare the logs.
+        // Either member may detect the conflict, but usually only the one with the longer log can.
         let conflicts = response.conflicts
             || self.replica.contradicts(&log)
             || stores_conflict(&self.local.view(), &response);
-        let position = |LogMark { term, index, .. }| LogPosition { term, index };
+
         let replica = ReplicaState {
             term: log.term,
-            last: position(log.last.unwrap_or_default()),
-            committed: position(log.committed.unwrap_or_default()),
-            floor: response.floor_index,
+            last: position_of(log.last.unwrap_or_default()),
+            committed: position_of(log.committed.unwrap_or_default()),
+            min_vote_index: response.min_vote_index,
             voters: response.voters,
             lineage: response.lineage_id,
             leader: response.leader,
         };
+
         let is_outdated =
             response.is_outdated || (response.log.is_some() && replica.lacks(durable_index));
         let report = PeerReport {
@@ -117,6 +122,7 @@ impl Driver {
             is_outdated,
             has_all_reports: response.has_all_reports,
         };
+
         self.run_detector(Some(Evidence::Report(id, report)))?;
         Ok(conflicts)
     }
@@ -127,9 +133,10 @@ impl Driver {
         // look lost.
         self.integrity
             .observe(Evidence::Local(self.replica_state()));
-        evidence
-            .into_iter()
-            .for_each(|evidence| self.integrity.observe(evidence));
+        if let Some(evidence) = evidence {
+            self.integrity.observe(evidence);
+        }
+
         if self.broken_lineage.is_none() && self.integrity.detector().has_lost_writes() {
             warn!(
                 "members went back to older copies of their data, so writes may be lost: a new lineage will begin, and \
@@ -140,6 +147,7 @@ impl Driver {
                 proposed_in: 0,
             });
         }
+
         let promises = self.integrity.detector().promises();
         if let Some(promises) = promises {
             self.restore_promises(promises)?;
@@ -149,61 +157,63 @@ impl Driver {
         Ok(())
     }
 
-    /// Lets an outdated member take part again, by storing a term and a floor that cover the votes and acknowledgements
-    /// that it has forgotten. If the disk is full, it stays outdated.
+    /// Lets an outdated member take part again, by storing a term and a minimum vote position that cover the votes and
+    /// acknowledgements that it has forgotten. If the disk is full, it stays outdated.
     pub(super) fn restore_promises(&mut self, promises: Promises) -> Result<(), Halt> {
         if self.retry.is_some() || !self.integrity.detector().is_outdated() {
             return Ok(());
         }
         if self.replica.lacks_store() {
-            // The floor is kept in the store, so without one it wouldn't survive a crash.
+            // The minimum vote position is kept in the store, so without a store it wouldn't survive a crash.
             let cause: Box<dyn std::error::Error + Send + Sync> =
                 "the store is damaged, and the log is an older copy".into();
             return Err(Halt::Damaged(Damage::Log(cause.into())));
         }
-        // Store the term first. After a crash, a member that has the floor no longer counts as outdated, and could vote
-        // twice in that term.
+
+        // Store the term first. After a crash, a member that has the minimum vote position no longer counts as
+        // outdated, and could vote twice in that term.
         self.replica.forfeit_vote(promises.term);
         self.promises = Some(promises);
         self.advance()
     }
 
     /// Completes [`Driver::restore_promises`], once the replica has advanced and the term is on disk.
-    pub(super) fn store_floor(&mut self) -> Result<(), Halt> {
+    pub(super) fn store_min_vote_position(&mut self) -> Result<(), Halt> {
         if self.replica.is_saving() {
             return Ok(());
         }
-        let Some(Promises { floor, .. }) = self.promises.take() else {
+        let Some(Promises {
+            min_vote_position, ..
+        }) = self.promises.take()
+        else {
             return Ok(());
         };
 
         let time_unix_ms = self.local.clock.unix_ms();
         let repair = Some(Repair {
-            floor_term: floor.term,
-            floor_index: floor.index,
+            min_vote_term: min_vote_position.term,
+            min_vote_index: min_vote_position.index,
             time_unix_ms,
         });
-        match self
-            .local
-            .store
-            .set_identity(&Identity {
-                repair,
-                ..self.local.identity
-            })
-            .map_err(Halt::Store)
-        {
+        let identity = Identity {
+            repair,
+            ..self.local.identity
+        };
+        let stored = self.local.store.set_identity(&identity);
+        match stored.map_err(Halt::Store) {
             Err(halt) if halt.is_transient() => return Ok(()),
             stored => stored?,
         }
-        // Take part again only once the floor is on disk. The member may soon receive the entry that revealed its loss,
-        // and after a crash nothing else would restrict its votes.
-        self.replica.set_floor(floor);
+
+        // Take part again only once the minimum vote position is on disk. The member may soon receive the entry that
+        // revealed its loss, and after a crash nothing else would restrict its votes.
+        self.replica.set_min_vote_position(min_vote_position);
         self.local
             .metrics
             .corruption
             .last_repair
             .set((time_unix_ms / 1000) as i64);
-        self.integrity.observe(Evidence::FloorStored);
+        self.integrity.observe(Evidence::MinVotePositionStored);
         Ok(())
     }
 
@@ -218,39 +228,50 @@ impl Driver {
         };
         if lineage != self.local.view().lineage().id {
             self.broken_lineage = None;
-        } else if proposed_in < self.replica.term() {
-            let id = cluster::new_lineage_id(&self.local.environment);
-            let bump_unix_ms = Some(self.local.clock.unix_ms());
-            if self.propose_own(Op::BeginLineage(BeginLineage {
-                id,
-                bump_unix_ms,
-                is_fork: false,
-                parent: lineage,
-            })) {
-                self.broken_lineage = Some(BrokenLineage {
-                    lineage,
-                    proposed_in: self.replica.term(),
-                });
-            }
+            return;
+        }
+        if proposed_in >= self.replica.term() {
+            return;
+        }
+
+        let successor = BeginLineage {
+            id: bootstrap::new_lineage_id(&self.local.environment),
+            bump_unix_ms: Some(self.local.clock.unix_ms()),
+            is_fork: false,
+            parent: lineage,
+        };
+        if self.propose_own(Op::BeginLineage(successor)) {
+            self.broken_lineage = Some(BrokenLineage {
+                lineage,
+                proposed_in: self.replica.term(),
+            });
         }
     }
 }
 
-/// Returns whether the newer of two stores lacks a `durable_index` that the older one has. Members publish that index
-/// at each start, so this reveals diverged histories even if the logs no longer overlap.
-fn stores_conflict(own: &View, theirs: &CompareLogsResponse) -> bool {
+fn position_of(mark: LogMark) -> LogPosition {
+    LogPosition {
+        term: mark.term,
+        index: mark.index,
+    }
+}
+
+/// Returns whether two stores have diverged, even if their logs no longer overlap.
+///
+/// Every member publishes a growing `durable_index` at each start. Within one history, the store that has
+/// applied more entries can't have a lower `durable_index` for any member.
+fn stores_conflict(own_store: &StateView, their_report: &CompareLogsResponse) -> bool {
     // An empty store has only a copy of the list of members.
-    if own.applied().index == 0 || theirs.applied == 0 {
+    if own_store.applied().index == 0 || their_report.applied == 0 {
         return false;
     }
-    let expected = own.applied().index.cmp(&theirs.applied);
-    let mut orders = theirs.members.iter().filter_map(|member| {
-        Some(
-            own.members()
-                .get(member.id)?
-                .durable_index
-                .cmp(&member.durable_index),
-        )
-    });
-    orders.any(|order| order != Ordering::Equal && order != expected)
+
+    let order_of_stores = own_store.applied().index.cmp(&their_report.applied);
+    their_report.members.iter().any(|their_record| {
+        let Some(own_record) = own_store.members().get(their_record.id) else {
+            return false;
+        };
+        let order = own_record.durable_index.cmp(&their_record.durable_index);
+        order != Ordering::Equal && order != order_of_stores
+    })
 }

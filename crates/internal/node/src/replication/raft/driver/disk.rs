@@ -1,4 +1,4 @@
-//! Runs the replica's writes and reads beside the driver, which goes on meanwhile.
+//! Runs the replica's writes and reads in separate tasks, so that the driver doesn't wait for the disk.
 
 use std::future::pending;
 use std::panic::resume_unwind;
@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use stentor_raft::{Fetched, LogRead, LogWrite, Written};
+use stentor_raft::{FinishedRead, FinishedWrite, LogRead, LogWrite};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::environment::{BlockingMonitor, Stopping};
-use crate::local::LocalState;
+use crate::local_state::LocalState;
 
 /// Duration of a write beyond which waking another thread is cheap in comparison.
 const SLOW_WRITE: Duration = Duration::from_millis(1);
@@ -22,15 +22,15 @@ pub(super) struct DiskTasks {
     local: Arc<LocalState>,
     blocking_monitor: BlockingMonitor,
     /// Returns the result of the write, and its duration.
-    write: Option<AbortOnDropHandle<(Written, Duration)>>,
-    reads: JoinSet<Result<Fetched, Stopping>>,
+    write: Option<AbortOnDropHandle<(FinishedWrite, Duration)>>,
+    reads: JoinSet<Result<FinishedRead, Stopping>>,
     is_slow: bool,
 }
 
 /// The result of one of the [`DiskTasks`].
 pub(super) enum Completion {
-    Write(Written),
-    Read(Fetched),
+    Write(FinishedWrite),
+    Read(FinishedRead),
 }
 
 impl DiskTasks {
@@ -74,11 +74,11 @@ impl DiskTasks {
             biased;
             Some(joined) = OptionFuture::from(self.write.as_mut()) => {
                 self.write = None;
-                let (written, took) = output(joined).await;
+                let (written, took) = task_output(joined).await;
                 self.is_slow = took > SLOW_WRITE;
                 Completion::Write(written)
             }
-            Some(joined) = self.reads.join_next() => match output(joined).await {
+            Some(joined) = self.reads.join_next() => match task_output(joined).await {
                 Ok(fetched) => Completion::Read(fetched),
                 Err(Stopping) => panic!("a read of the log has panicked"),
             },
@@ -98,7 +98,7 @@ async fn run_write(
     write: LogWrite,
     local: Arc<LocalState>,
     blocking_monitor: BlockingMonitor,
-) -> (Written, Duration) {
+) -> (FinishedWrite, Duration) {
     let begun = Instant::now();
     let delay = (local.environment.log_write_delay)();
     if !delay.is_zero() {
@@ -116,7 +116,7 @@ async fn run_write(
 }
 
 /// Returns the output of a task, or passes its panic on.
-async fn output<T>(joined: Result<T, JoinError>) -> T {
+async fn task_output<T>(joined: Result<T, JoinError>) -> T {
     match joined.map_err(JoinError::try_into_panic) {
         Ok(output) => output,
         Err(Ok(panic)) => resume_unwind(panic),

@@ -31,7 +31,7 @@ use stentor_proto::peerpb::{FollowerProgress, ProgressResponse};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_proto::{EtcdError, log_entry};
 use stentor_raft::{
-    Change, Follower, Membership, Message, Refused, Replica, ReplicaError, Role, Written,
+    FinishedWrite, MembershipChange, ProposalRefusal, Replica, ReplicaError, ReplicaMessage, Role,
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -43,14 +43,14 @@ use self::purge::CatchingUp;
 use self::revocations::Revocations;
 pub(crate) use self::start::join;
 use self::unsynced::Unsynced;
-use super::peers::{Event, Peers};
-use crate::apply::{Work, halt_member};
-use crate::backend::Backend as _;
+use super::peers::{Event, Peers, StoreOffer};
+use crate::apply::{ApplierCommand, halt_member};
 use crate::environment::yield_to_ready_tasks;
 use crate::error::Halt;
 use crate::integrity::{Evidence, Integrity, Promises};
-use crate::local::{LocalState, Part, Retry};
-use crate::propose::{Proposal, Stage};
+use crate::local_state::{LocalState, WriteRetry, WriteTarget};
+use crate::log_backend::Backend as _;
+use crate::propose::{ProposalStage, QueuedProposal};
 use crate::read_barrier::Waiter;
 use crate::replication::Feed;
 use crate::storage::ReceivedStore;
@@ -76,10 +76,10 @@ struct Driver {
     /// Control messages of other members, and events about them.
     events: mpsc::Receiver<Event>,
     /// Appends and proposals of other members.
-    entries: mpsc::Receiver<Vec<Message>>,
+    entries: mpsc::Receiver<Vec<ReplicaMessage>>,
     peers: Arc<Peers>,
     /// Received store that the replica has yet to see.
-    offered: Option<Offer>,
+    offered: Option<StoreOffer>,
     /// Received store, set just before its message is passed to the replica.
     received: Option<ReceivedStore>,
     catching_up: CatchingUp,
@@ -87,38 +87,31 @@ struct Driver {
     unsynced: Unsynced,
     /// Index after which the log should be checked for entries to delete.
     purge_after: u64,
-    /// Last entry beyond the limit `catch_up_bytes` at the last check. The log is checked again when this changes.
+    /// The last entry that exceeded the size limit `catch_up_bytes` at the last purge check. A change
+    /// triggers another check.
     checked_excess: u64,
     /// True if the last group had several proposals.
     is_busy: bool,
     has_proposed_in_tick: bool,
     /// Retry schedule while the log lacks disk space or file descriptors.
-    retry: Option<Retry>,
+    retry: Option<WriteRetry>,
     disk: DiskTasks,
-    /// What this outdated member may have promised, while the term is being written.
+    /// Bounds for the votes and acknowledgements that this outdated member has forgotten. Set while their
+    /// term is being written; see [`Driver::restore_promises`].
     promises: Option<Promises>,
     /// True once this member is about to stop. It then refuses to take over leadership.
     declines_leadership: bool,
     /// End of the log when this member started.
     last_at_start: LogPosition,
     broken_lineage: Option<data_loss::BrokenLineage>,
-    /// Floors that aren't committed yet, by the id of the rejoining member that waits for each.
-    floors: BTreeMap<u64, (LogPosition, oneshot::Sender<LogPosition>)>,
-}
-
-/// A store that another member has sent.
-struct Offer {
-    /// The leader's message, unless this member has asked for the store.
-    message: Option<Message>,
-    position: LogPosition,
-    membership: Membership,
-    store: ReceivedStore,
+    /// Minimum vote positions that aren't committed yet, by the id of the rejoining member that waits for each.
+    rejoins: BTreeMap<u64, (LogPosition, oneshot::Sender<LogPosition>)>,
 }
 
 /// Next event of the driver.
-enum Input {
+enum RaftInput {
     Event(Event),
-    Entries(Vec<Message>),
+    Entries(Vec<ReplicaMessage>),
     Stop,
     /// The tick that was due at this time.
     Tick(Instant),
@@ -126,8 +119,8 @@ enum Input {
     Applied,
     /// The log is due for a retry.
     Retry,
-    Changed(u64, Change),
-    Propose(Proposal),
+    Changed(u64, MembershipChange),
+    Propose(QueuedProposal),
     Read(Waiter),
 }
 
@@ -140,19 +133,21 @@ impl Driver {
                 &self.local,
                 &self.integrity,
                 &self.feed.pending,
-                Part::Log,
+                WriteTarget::Log,
                 &halt,
             );
             if self.has_others() {
                 // Publish that there is no leader, so that clients move to other members.
                 self.feed.publish_no_leader();
             }
+
             if let Some(message) = self.replica.timeout_now_message() {
                 self.peers.send(vec![message]);
                 // If the links were closed at once, the message would be lost.
                 sleep(self.local.settings.heartbeat_interval).await;
             }
         }
+
         self.peers.close();
         self.disk.close().await;
     }
@@ -172,23 +167,22 @@ impl Driver {
             op: Some(op),
             ..LogEntry::default()
         };
-        self.replica
-            .propose(
-                Bytes::new(),
-                log_entry::encode(self.feed.pending.next_id(), &entry),
-            )
-            .is_ok()
+
+        let data = log_entry::encode(self.feed.pending.next_id(), &entry);
+        self.replica.propose(Bytes::new(), data).is_ok()
     }
 
     /// Applies a membership change to the replica. An invalid change has no effect on any member.
-    fn apply_change(&mut self, index: u64, change: Change) {
+    fn apply_change(&mut self, index: u64, change: MembershipChange) {
         if index <= self.installed {
             // The change is older than a received store, which already contains it.
             return;
         }
+
         if let Err(error) = self.replica.apply_change(change) {
             warn!(?change, %error, "ignored an invalid membership change");
         }
+
         if self.has_others() {
             // Clear this before other members learn of the change. From then on, they may acknowledge writes that this
             // member hasn't applied, so its reads need the barrier.
@@ -196,57 +190,63 @@ impl Driver {
         }
     }
 
+    /// Waits for an input, adds whatever else has arrived, and lets the replica advance, until the member stops.
     async fn drive(&mut self, stop: &CancellationToken) -> Result<(), Halt> {
         let mut ticks = interval(self.local.settings.heartbeat_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stop_deadline = None;
         let mut damaged = pin!(self.integrity.damaged());
+
         loop {
             let input = tokio::select! {
                 biased;
                 damage = &mut damaged => return Err(Halt::Damaged(damage)),
-                () = stop.cancelled(), if stop_deadline.is_none() => Input::Stop,
-                () = self.local.progress.reached() => Input::Applied,
-                Some((index, change)) = self.feed.changes.recv() => Input::Changed(index, change),
-                () = until_instant(self.retry.as_ref().map(|retry| retry.at)), if !self.disk.is_writing() => Input::Retry,
+                () = stop.cancelled(), if stop_deadline.is_none() => RaftInput::Stop,
+                () = self.local.progress.reached() => RaftInput::Applied,
+                Some((index, change)) = self.feed.changes.recv() => RaftInput::Changed(index, change),
+                () = until_instant(self.retry.as_ref().map(|retry| retry.at)), if !self.disk.is_writing() => RaftInput::Retry,
                 // Ticks have priority over inputs that may always be ready.
-                due = ticks.tick(), if !self.is_alone() => Input::Tick(due),
-                completion = self.disk.next() => Input::Disk(completion),
+                due = ticks.tick(), if !self.is_alone() => RaftInput::Tick(due),
+                completion = self.disk.next() => RaftInput::Disk(completion),
                 proposal = self.feed.proposals.recv(), if self.takes_proposals() => match proposal {
-                    Some(proposal) => Input::Propose(proposal),
+                    Some(proposal) => RaftInput::Propose(proposal),
                     None => return Ok(()),
                 },
-                Some(read) = self.feed.reads.queue.recv() => Input::Read(read),
-                Some(event) = self.events.recv() => Input::Event(event),
-                Some(messages) = self.entries.recv(), if self.takes_entries() => Input::Entries(messages),
+                Some(read) = self.feed.reads.queue.recv() => RaftInput::Read(read),
+                Some(event) = self.events.recv() => RaftInput::Event(event),
+                Some(messages) = self.entries.recv(), if self.takes_entries() => RaftInput::Entries(messages),
                 // Stop at once if the accepted proposals can't be logged or applied any more.
                 () = std::future::ready(()), if stop_deadline.is_some_and(|at| !self.can_finish(at)) => return Ok(()),
             };
+
             match input {
-                Input::Stop => {
+                RaftInput::Stop => {
                     // Accepted proposals are still logged, but no new ones are accepted.
                     self.feed.proposals.close();
                     // Proposals wait during a leadership transfer, which may never complete.
                     self.replica.cancel_transfer();
                     stop_deadline = Some(Instant::now() + self.local.settings.election_timeout);
                 }
-                Input::Tick(due) => self.tick(due)?,
-                Input::Disk(completion) => self.complete(completion)?,
-                Input::Applied | Input::Retry => {}
-                Input::Event(event) => self.handle(event)?,
-                Input::Entries(messages) => self.step_entries(messages),
-                Input::Changed(index, change) => self.apply_change(index, change),
-                Input::Propose(proposal) => {
+                RaftInput::Tick(due) => self.tick(due)?,
+                RaftInput::Disk(completion) => self.finish_disk_task(completion)?,
+                RaftInput::Applied | RaftInput::Retry => {}
+                RaftInput::Event(event) => self.handle_event(event)?,
+                RaftInput::Entries(messages) => self.step_entries(messages),
+                RaftInput::Changed(index, change) => self.apply_change(index, change),
+                RaftInput::Propose(proposal) => {
+                    // Under load or on a slow disk, let ready tasks run before the write begins, so that
+                    // their proposals join the batch.
                     if self.is_busy || self.disk.is_slow() {
-                        // Let ready tasks run before the write begins, so that their proposals join the
-                        // batch. This also wakes another thread, so a single writer on a fast disk skips it.
+                        // Yielding also wakes another thread, which a single writer on a fast disk shouldn't
+                        // pay for.
                         yield_to_ready_tasks().await;
                     }
                     self.propose_group(proposal);
                 }
-                Input::Read(read) => self.feed.reads.rounds.add(read),
+                RaftInput::Read(read) => self.feed.reads.rounds.add(read),
             }
 
+            // Take everything else that is queued, so that it shares the next write.
             self.feed.reads.gather();
             self.take_queued_messages()?;
             if let Some(offer) = self.offered.take() {
@@ -269,7 +269,7 @@ impl Driver {
             let Ok(event) = self.events.try_recv() else {
                 break;
             };
-            self.handle(event)?;
+            self.handle_event(event)?;
         }
 
         // Take only the batches that are queued now. `takes_entries` doesn't see their size until the replica advances.
@@ -283,7 +283,7 @@ impl Driver {
         Ok(())
     }
 
-    fn step_entries(&mut self, messages: Vec<Message>) {
+    fn step_entries(&mut self, messages: Vec<ReplicaMessage>) {
         for message in messages {
             // A member that can't write must not become the leader, since it would have to hand over at once.
             let is_declined = message.is_timeout_now()
@@ -298,15 +298,11 @@ impl Driver {
         if !self.disk.is_writing() {
             self.local.progress.count_log_pulse();
         }
-        // A member that was alone has had no ticks, but no follower has acknowledged anything then.
+
+        // Ticks pause while this member is alone, so the first one afterwards is late too. It isn't counted,
+        // since no follower has acknowledged anything by then.
         let is_late = due.elapsed() > self.local.settings.heartbeat_interval;
-        if is_late
-            && self
-                .replica
-                .followers()
-                .iter()
-                .any(|follower| follower.matched > 0)
-        {
+        if is_late && self.has_acknowledging_follower() {
             self.local.metrics.server.heartbeat_send_failures.inc();
         }
 
@@ -319,12 +315,18 @@ impl Driver {
         self.has_proposed_in_tick = false;
         self.feed.reads.rounds.tick(READ_ROUND_TIMEOUT_TICKS);
         self.feed.reads.rounds.retain(|read| !read.is_closed());
-        // The log is checked again, since more entries may be on disk by now.
+        // Force a purge check, since the store may have flushed more entries by now.
         self.purge_after = 0;
         Ok(())
     }
 
-    fn handle(&mut self, event: Event) -> Result<(), Halt> {
+    fn has_acknowledging_follower(&self) -> bool {
+        let followers = self.replica.followers();
+        followers.iter().any(|follower| follower.matched > 0)
+    }
+
+    /// Handles an event. Replies may fail to be sent, since their callers may be gone.
+    fn handle_event(&mut self, event: Event) -> Result<(), Halt> {
         match event {
             Event::Message(message) => self.step(message),
             Event::Validate(message, reply) => {
@@ -332,18 +334,9 @@ impl Driver {
                 if valid.is_err() {
                     self.peers.compare_logs_again();
                 }
-                // The caller may be gone.
                 let _ = reply.send(valid);
             }
-            Event::Received(message, content, received) => {
-                let (position, membership) = *content;
-                self.offered = Some(Offer {
-                    message,
-                    position,
-                    membership,
-                    store: received,
-                });
-            }
+            Event::Received(offer) => self.offered = Some(*offer),
             Event::Unreachable(id) => {
                 self.replica.unreachable(id);
                 self.run_detector(Some(Evidence::Unreachable(id)))?;
@@ -357,52 +350,61 @@ impl Driver {
             Event::DeclineLeadership => self.declines_leadership = true,
             Event::Purge => self.purge_after = 0,
             Event::Followers(reply) => {
-                let progress = |Follower {
-                                    id,
-                                    matched,
-                                    recent,
-                                    ..
-                                }| FollowerProgress {
-                    id,
-                    matched,
-                    // A member answers heartbeats without its disk, but can't lead or vote without it.
-                    recent: recent && !self.peers.is_log_stalled(id),
-                };
-                let followers = self.replica.followers().into_iter().map(progress).collect();
-                // The caller may be gone.
-                let _ = reply.send(ProgressResponse {
-                    committed: self.replica.committed(),
-                    followers,
-                });
+                let _ = reply.send(self.follower_progress());
             }
             Event::Rejoin(id, reply) => {
-                if let Ok(floor) = self.replica.propose_floor(id) {
-                    self.floors.insert(id, (floor, reply));
+                if let Ok(position) = self.replica.propose_min_vote_position(id) {
+                    self.rejoins.insert(id, (position, reply));
                 }
             }
-            // The callers may be gone.
             Event::Summary(id, reply) => {
-                _ = reply.send((self.replica.summary(), self.durable_index_of(id)))
+                let _ = reply.send((self.replica.summary(), self.durable_index_of(id)));
             }
-            Event::CompareLogs(id, log, reply) => _ = reply.send(self.report_to(id, &log)?),
+            Event::CompareLogs(id, log, reply) => {
+                let report = self.report_to(id, &log)?;
+                let _ = reply.send(report);
+            }
             Event::Report {
                 peer,
                 durable_index,
                 response,
                 reply,
-            } => _ = reply.send(self.receive_report(peer, durable_index, *response)?),
-            Event::Floor(floor) => self.restore_promises(Promises {
-                floor,
-                term: floor.term,
+            } => {
+                let conflicts = self.receive_report(peer, durable_index, *response)?;
+                let _ = reply.send(conflicts);
+            }
+            Event::MinVotePosition(position) => self.restore_promises(Promises {
+                min_vote_position: position,
+                term: position.term,
             })?,
         }
         Ok(())
     }
 
+    /// Returns the commit index, and the progress of the other members if this one leads.
+    fn follower_progress(&self) -> ProgressResponse {
+        let followers = self
+            .replica
+            .followers()
+            .into_iter()
+            .map(|follower| FollowerProgress {
+                id: follower.id,
+                matched: follower.matched,
+                // A member answers heartbeats without its disk, but can't lead or vote without it.
+                recent: follower.recent && !self.peers.is_log_stalled(follower.id),
+            })
+            .collect();
+
+        ProgressResponse {
+            committed: self.replica.committed(),
+            followers,
+        }
+    }
+
     /// Offers a received store to the replica. Unlike other inputs, this waits for the disk, since
     /// the replica takes no messages while it resets its log.
-    async fn offer_store(&mut self, offer: Offer) -> Result<(), Halt> {
-        let Offer {
+    async fn offer_store(&mut self, offer: StoreOffer) -> Result<(), Halt> {
+        let StoreOffer {
             message,
             position,
             membership,
@@ -416,17 +418,21 @@ impl Driver {
             received.refuse();
             return Ok(());
         }
+
         // Mark the store before the replica sees it. Even a failed reset of the log may reach the disk, and then the
         // next start needs this store.
         let received = received.offered();
         match self.replica.adopt_store(position, membership) {
             Ok(true) => {
                 self.installed = position.index;
-                self.feed.send(Work::Install(received, position));
+                self.feed.send(ApplierCommand::Install(received, position));
             }
+            // The store doesn't replace a lost one. Keep it, in case the replica accepts the snapshot message
+            // below.
             Ok(false) | Err(ReplicaError::Stalled(_)) => self.received = Some(received),
             Err(error) => return Err(Arc::new(error).into()),
         }
+
         if let Some(message) = message {
             self.step(message);
         }
@@ -434,12 +440,13 @@ impl Driver {
     }
 
     /// Passes a message to the replica, unless it is invalid or this member is outdated.
-    fn step(&mut self, message: Message) {
+    fn step(&mut self, message: ReplicaMessage) {
         // A member with an older copy of its data has forgotten votes and acknowledgements, which Raft relies on
         // (section 3.8 of the thesis). It could vote twice in a term, or for a log that lacks a committed entry.
         if self.integrity.detector().is_outdated() {
             return;
         }
+
         let from = message.from();
         if let Err(invalid) = self.replica.step(message, self.local.clock.unix_ms()) {
             self.peers.rejections.add(from, invalid.name(), &invalid);
@@ -453,6 +460,7 @@ impl Driver {
         while let Some(read) = self.replica.next_read() {
             self.disk.start_read(read);
         }
+
         if !self.awaits_retry()
             && let Some(write) = self.replica.next_write()
         {
@@ -475,12 +483,13 @@ impl Driver {
             if !self.disk.is_writing() {
                 return Ok(());
             }
+
             let completion = self.disk.next().await;
-            self.complete(completion)?;
+            self.finish_disk_task(completion)?;
         }
     }
 
-    fn complete(&mut self, completion: Completion) -> Result<(), Halt> {
+    fn finish_disk_task(&mut self, completion: Completion) -> Result<(), Halt> {
         match completion {
             Completion::Write(written) => self.finish_write(written),
             Completion::Read(fetched) => Ok(self.replica.finish_read(fetched).map_err(Arc::new)?),
@@ -492,6 +501,7 @@ impl Driver {
         if !self.replica.needs_preparation() || !self.is_idle() {
             return;
         }
+
         // Let the applier and the callers that it has woken run first.
         yield_to_ready_tasks().await;
         if self.is_idle()
@@ -507,7 +517,7 @@ impl Driver {
 
     /// Returns true if accepted proposals can still be logged and applied.
     fn can_finish(&self, deadline: Instant) -> bool {
-        // The room for them may depend on the disks of other members.
+        // With other members, progress may depend on their disks, so the wait is limited.
         let has_time = self.is_alone() || Instant::now() < deadline;
         has_time && self.retry.is_none() && self.has_leader() && !self.feed.work.is_closed()
     }
@@ -521,12 +531,14 @@ impl Driver {
         membership.voters.len() + membership.learners.len() > 1
     }
 
+    /// Returns whether this member is the only one, leads, and is up to date. It then needs neither ticks nor
+    /// a read barrier.
     fn is_alone(&self) -> bool {
         self.feed.reads.alone.load(Ordering::SeqCst)
     }
 
     /// Proposes the queued proposals that fit into a group.
-    fn propose_group(&mut self, first: Proposal) {
+    fn propose_group(&mut self, first: QueuedProposal) {
         let mut bytes = 0;
         let mut count = 0;
         let mut next = Some(first);
@@ -537,35 +549,37 @@ impl Driver {
                 count += 1;
                 self.propose(proposal);
             }
-            next = if bytes < MAX_GROUP_BYTES {
-                self.feed.proposals.try_recv().ok()
-            } else {
-                None
-            };
+
+            if bytes >= MAX_GROUP_BYTES {
+                break;
+            }
+            next = self.feed.proposals.try_recv().ok();
         }
+
         self.is_busy = count > 1;
         self.has_proposed_in_tick = true;
     }
 
-    fn propose(
-        &mut self,
-        Proposal {
+    fn propose(&mut self, proposal: QueuedProposal) {
+        let QueuedProposal {
             id, change, data, ..
-        }: Proposal,
-    ) {
+        } = proposal;
         let proposed = match change {
             Some(change) => self.replica.propose_change(Bytes::new(), change, data),
             None => self.replica.propose(Bytes::new(), data),
         };
+
         match proposed {
             Ok(()) if self.is_alone() => {}
-            Ok(()) => self.feed.pending.stamp(Stage::Proposed, [id]),
-            Err(Refused::Overloaded) => self
+            Ok(()) => self.feed.pending.stamp(ProposalStage::Proposed, [id]),
+            Err(ProposalRefusal::Overloaded) => self
                 .feed
                 .pending
                 .refuse(id, EtcdError::RequestTooManyRequests),
             // This leader is being removed.
-            Err(Refused::NoLeader) => self.feed.pending.refuse(id, EtcdError::LeaderChanged),
+            Err(ProposalRefusal::NoLeader) => {
+                self.feed.pending.refuse(id, EtcdError::LeaderChanged)
+            }
         }
     }
 
@@ -576,13 +590,16 @@ impl Driver {
             self.feed.reads.serve(self.local.progress.applied());
             return Ok(());
         }
+
         self.record_applied();
         self.end_broken_lineage();
         if let Some(round) = self.feed.reads.rounds.next() {
             self.replica.read_index(round);
         }
+
         self.with_outputs(|replica, sink| replica.advance(sink))?;
-        self.store_floor()?;
+        self.store_min_vote_position()?;
+        // A received store that is still here after all writes was not installed by the replica.
         if !self.replica.is_saving()
             && let Some(unused) = self.received.take()
         {
@@ -593,33 +610,36 @@ impl Driver {
             // A member that can't apply entries must not lead, so the others take over.
             return self.local.health.failure().map_or(Ok(()), Err);
         }
+
         self.feed.publish_committed(self.replica.committed());
-        self.local
-            .progress
-            .set_log_start(self.replica.log().start().index);
+        let log_start = self.replica.log().start().index;
+        self.local.progress.set_log_start(log_start);
         self.feed.reads.serve(self.local.progress.applied());
-        self.serve_floors();
-        let before_alone = self.awaited_before_alone();
-        let is_alone = self.is_sole_leader() && before_alone.is_none();
-        if is_alone != self.is_alone() {
-            self.feed.reads.alone.store(is_alone, Ordering::SeqCst);
-        }
-        // The applier wakes the driver when it reaches the first entry that anything waits for.
-        self.local.progress.set_awaited(
-            [
-                before_alone,
-                self.awaited_for_room(),
-                self.feed.reads.rounds.awaited(),
-                self.replica.blocking_change(),
-            ]
-            .into_iter()
-            .flatten()
-            .min(),
-        );
+        self.serve_rejoins();
+        self.follow_applier();
         Ok(())
     }
 
-    fn finish_write(&mut self, written: Written) -> Result<(), Halt> {
+    /// Decides whether reads may skip the barrier, and tells the applier when to wake the driver.
+    fn follow_applier(&self) {
+        let awaited_before_alone = self.awaited_before_alone();
+        let is_alone = self.is_sole_leader() && awaited_before_alone.is_none();
+        if is_alone != self.is_alone() {
+            self.feed.reads.alone.store(is_alone, Ordering::SeqCst);
+        }
+
+        // The applier wakes the driver when it reaches the first entry that anything waits for.
+        let awaited = [
+            awaited_before_alone,
+            self.awaited_for_room(),
+            self.feed.reads.rounds.awaited(),
+            self.replica.blocking_change(),
+        ];
+        let first_awaited = awaited.into_iter().flatten().min();
+        self.local.progress.set_awaited(first_awaited);
+    }
+
+    fn finish_write(&mut self, written: FinishedWrite) -> Result<(), Halt> {
         self.local.progress.count_log_pulse();
         if let Err(halt) = self.with_outputs(|replica, sink| replica.finish_write(written, sink)) {
             return self.on_log_failure(halt);
@@ -638,12 +658,15 @@ impl Driver {
         if !halt.is_transient() {
             return Err(halt);
         }
-        self.retry = Some(Retry::schedule(
+
+        let retry = WriteRetry::schedule(
             self.retry.take(),
-            Part::Log,
+            WriteTarget::Log,
             &halt,
             &self.local.health,
-        ));
+        );
+        self.retry = Some(retry);
+
         if self.has_others() {
             // If this member is the leader, the others elect another one.
             self.feed.publish_no_leader();
@@ -653,37 +676,41 @@ impl Driver {
 
     /// Records the applied index, and deletes log entries that are no longer needed.
     fn record_applied(&mut self) {
-        // Read the index before taking the changes, which the applier sends in the opposite order. Otherwise the
-        // replica could count a change as applied that it hasn't made, and begin the next one. Only one at a time is
-        // safe (section 4.1 of the thesis).
+        // Read the applied index first and the membership changes second, since the applier publishes them in
+        // the opposite order. Otherwise the replica could count a change as applied before it has received
+        // it, and begin the next one. Only one change at a time is safe (section 4.1 of the thesis).
         let applied = self.local.progress.applied();
         while let Ok((index, change)) = self.feed.changes.try_recv() {
             self.apply_change(index, change);
         }
+
         if let Ok(term) = self.replica.log().term(applied) {
             self.replica.applied(LogPosition {
                 term,
                 index: applied,
             });
         }
+
         self.revocations.forget_through(applied);
         self.purge_log(applied);
     }
 
-    /// Responds to each request for a floor once that is committed, and drops the request if it never will be.
-    fn serve_floors(&mut self) {
-        if self.floors.is_empty() {
+    /// Responds to each request for a minimum vote position once that is committed, and drops the request if it never
+    /// will be.
+    fn serve_rejoins(&mut self) {
+        if self.rejoins.is_empty() {
             return;
         }
+
         let status = self.replica.status();
-        for (id, (floor, reply)) in std::mem::take(&mut self.floors) {
-            // A committed floor is in the logs of a majority. A candidate that holds a forgotten vote of the rejoining
-            // member lacks it, and so can't win.
-            if self.replica.has_committed(floor) {
+        for (id, (position, reply)) in std::mem::take(&mut self.rejoins) {
+            // A committed minimum vote position is in the logs of a majority. A candidate that holds a forgotten vote
+            // of the rejoining member lacks it, and so can't win.
+            if self.replica.has_committed(position) {
                 // The caller may be gone.
-                let _ = reply.send(floor);
-            } else if status.role == Role::Leader && status.term == floor.term {
-                self.floors.insert(id, (floor, reply));
+                let _ = reply.send(position);
+            } else if status.role == Role::Leader && status.term == position.term {
+                self.rejoins.insert(id, (position, reply));
             }
         }
     }
@@ -700,8 +727,11 @@ impl Driver {
     /// Returns the entry that must be applied before reads may skip the barrier: the last one that may have been
     /// acknowledged in an earlier term. From then on, reads skip it until another member is added.
     fn awaited_before_alone(&self) -> Option<u64> {
-        let lacks_some =
-            !self.is_alone() && self.local.progress.applied() < self.replica.committed();
-        (self.is_sole_leader() && lacks_some).then(|| self.replica.committed())
+        if self.is_alone() || !self.is_sole_leader() {
+            return None;
+        }
+
+        let committed = self.replica.committed();
+        (self.local.progress.applied() < committed).then_some(committed)
     }
 }

@@ -4,25 +4,25 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use stentor_conventions::bug;
 use stentor_mvcc::LogPosition;
-use stentor_proto::bug;
 use stentor_raft::{
-    Committed, Membership, Message, Outputs, RaftStatus, Replica, ReplicaError, Role,
+    CommittedEntry, Membership, Outputs, RaftStatus, Replica, ReplicaError, ReplicaMessage, Role,
 };
 
 use super::Driver;
 use super::purge::CatchingUp;
 use super::revocations::Revocations;
 use super::unsynced::Unsynced;
-use crate::apply::Work;
+use crate::apply::ApplierCommand;
 use crate::error::Halt;
-use crate::read_barrier::Scope;
+use crate::read_barrier::BarrierScope;
 use crate::replication::Feed;
 use crate::replication::raft::peers::Peers;
 use crate::storage::ReceivedStore;
 
 /// The parts of the driver that outputs affect, borrowed while the replica advances.
-pub(super) struct Sink<'a> {
+pub(super) struct OutputSink<'a> {
     feed: &'a mut Feed,
     /// Set if an output can't be processed.
     halt: Option<Halt>,
@@ -35,12 +35,12 @@ pub(super) struct Sink<'a> {
 }
 
 impl Driver {
-    /// Makes a call of the replica that has outputs.
+    /// Calls a method of the replica with a sink for its outputs. Fails if the method or the sink fails.
     pub(super) fn with_outputs(
         &mut self,
-        call: impl FnOnce(&mut Replica, &mut Sink<'_>) -> Result<(), ReplicaError>,
+        call: impl FnOnce(&mut Replica, &mut OutputSink<'_>) -> Result<(), ReplicaError>,
     ) -> Result<(), Halt> {
-        let mut sink = Sink {
+        let mut sink = OutputSink {
             halt: None,
             feed: &mut self.feed,
             peers: &self.peers,
@@ -50,13 +50,14 @@ impl Driver {
             received: &mut self.received,
             installed: &mut self.installed,
         };
+
         call(&mut self.replica, &mut sink).map_err(Arc::new)?;
         sink.halt.map_or(Ok(()), Err)
     }
 }
 
-impl Outputs for Sink<'_> {
-    fn send(&mut self, messages: Vec<Message>) {
+impl Outputs for OutputSink<'_> {
+    fn send(&mut self, messages: Vec<ReplicaMessage>) {
         self.catching_up.track_snapshots(&messages);
         self.peers.send(messages);
     }
@@ -71,14 +72,16 @@ impl Outputs for Sink<'_> {
         }
     }
 
-    fn commit(&mut self, entries: Vec<Committed>) {
-        self.feed.send(Work::Apply(entries));
+    fn commit(&mut self, entries: Vec<CommittedEntry>) {
+        self.feed.send(ApplierCommand::Apply(entries));
     }
 
     fn may_read(&mut self, round: u64, index: u64) {
         let rounds = &mut self.feed.reads.rounds;
         rounds.confirm_each(round, |read| match &read.scope {
-            Scope::RevocationsOf(leases) if !self.revocations.contains_any(leases) => 0,
+            // No unapplied entry revokes these leases. Index 0 lets their renewal pass without waiting for
+            // the applier.
+            BarrierScope::RevocationsOf(leases) if !self.revocations.contains_any(leases) => 0,
             _ => index,
         });
     }
@@ -90,6 +93,7 @@ impl Outputs for Sink<'_> {
             // The new leader sends missing data itself.
             self.peers.stop_snapshots();
         }
+
         // A new leader doesn't know the read index requests that the old one received.
         self.feed.reads.rounds.give_up();
         self.feed.raft_status.send_replace(status);
@@ -105,7 +109,8 @@ impl Outputs for Sink<'_> {
             self.halt = Some(Halt::Internal("the log was reset without a store"));
             return;
         };
+
         *self.installed = position.index;
-        self.feed.send(Work::Install(received, position));
+        self.feed.send(ApplierCommand::Install(received, position));
     }
 }

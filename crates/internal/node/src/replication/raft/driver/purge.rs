@@ -6,11 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use stentor_raft::{Follower, Message};
+use stentor_raft::{FollowerStatus, ReplicaMessage};
 use tokio::time::Instant;
 
 use super::Driver;
-use crate::local::LocalState;
 
 /// Maximum number of applied entries between two purges of the log.
 const MAX_PURGE_STEP: u64 = 4_096;
@@ -19,44 +18,52 @@ const MAX_PURGE_STEP: u64 = 4_096;
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Driver {
-    /// Deletes the obsolete entries, if a check is due. `applied` is the index of the last applied entry.
+    /// Deletes obsolete log entries, if a check is due. `applied` is the index of the last applied entry.
+    ///
+    /// The log is limited both by the number of entries and by its size. Each limit yields an index up to
+    /// which entries can go, and the higher one wins.
     pub(super) fn purge_log(&mut self, applied: u64) {
-        let LocalState {
-            settings,
-            store,
-            progress,
-            ..
-        } = &*self.local;
-        let excess_beyond = |bytes| self.replica.log().excess(bytes).min(applied);
-        let excess = excess_beyond(settings.catch_up_bytes());
-        if applied < self.purge_after && excess == self.checked_excess {
+        let settings = &self.local.settings;
+        let over_catch_up_limit = self.purgeable_keeping_bytes(settings.catch_up_bytes(), applied);
+        if applied < self.purge_after && over_catch_up_limit == self.checked_excess {
             return;
         }
-        self.checked_excess = excess;
+        self.checked_excess = over_catch_up_limit;
         self.purge_after = applied + settings.snapshot_catchup_entries.clamp(1, MAX_PURGE_STEP);
 
-        // Applied entries aren't enough: a crash sets the store back to `durable`, and the log must continue from
-        // there.
-        let durable = progress.durable();
-        let obsolete = durable.min(applied.saturating_sub(settings.snapshot_catchup_entries));
+        // By count: keep `snapshot_catchup_entries`. Never go beyond `durable`, since a crash sets the store
+        // back to there, and the log must continue from it.
+        let durable = self.local.progress.durable();
         let followers = self.replica.followers();
-        let obsolete = self.catching_up.purgeable(obsolete, &followers);
-        // A snapshot would lack compacted events that the follower's watchers can still get from the log.
-        let replicated = followers
+        let old_enough = durable.min(applied.saturating_sub(settings.snapshot_catchup_entries));
+        let purgeable_by_count = self.catching_up.purgeable(old_enough, &followers);
+
+        // By size: keep as many bytes as the store has. Also keep what a follower lacks, up to
+        // `catch_up_bytes`, since a snapshot would lack compacted events that its watchers can still get from
+        // the log.
+        let replicated_to_all = followers
             .iter()
             .map(|follower| follower.matched)
             .fold(applied, u64::min);
-        let excess = excess
-            .max(replicated)
-            .min(excess_beyond(store.view().used_bytes()));
-        if excess > durable {
-            // Large requests that write little, such as failed transactions, don't make the engine flush by itself.
-            progress.request_flush();
+        let over_store_size = self.purgeable_keeping_bytes(self.local.view().used_bytes(), applied);
+        let purgeable_by_size = over_catch_up_limit
+            .max(replicated_to_all)
+            .min(over_store_size);
+        if purgeable_by_size > durable {
+            // Only a flush lets the log shrink further. Large requests that write little, such as failed
+            // transactions, don't make the engine flush by itself.
+            self.local.progress.request_flush();
         }
-        let obsolete = obsolete.max(excess.min(durable));
-        if obsolete > self.replica.log().start().index {
-            self.replica.purge(obsolete);
+
+        let purge_through = purgeable_by_count.max(purgeable_by_size.min(durable));
+        if purge_through > self.replica.log().start().index {
+            self.replica.purge(purge_through);
         }
+    }
+
+    /// Returns the last entry, up to `applied`, that the log can delete and still keep at least `bytes`.
+    fn purgeable_keeping_bytes(&self, bytes: u64, applied: u64) -> u64 {
+        self.replica.log().excess(bytes).min(applied)
     }
 }
 
@@ -73,7 +80,7 @@ struct Retained {
 
 impl CatchingUp {
     /// Starts to track the receivers of the snapshots among these messages.
-    pub(super) fn track_snapshots(&mut self, sent: &[Message]) {
+    pub(super) fn track_snapshots(&mut self, sent: &[ReplicaMessage]) {
         for message in sent {
             if let Some((position, _)) = message.snapshot() {
                 self.begin(message.to(), position.index);
@@ -82,32 +89,31 @@ impl CatchingUp {
     }
 
     fn begin(&mut self, to: u64, index: u64) {
-        self.0.insert(
-            to,
-            Retained {
-                index,
-                since: Instant::now(),
-            },
-        );
+        let since = Instant::now();
+        self.0.insert(to, Retained { index, since });
     }
 
     /// Returns the index of the last entry that the log can delete. Entries up to `obsolete` could go if no member were
     /// catching up.
-    fn purgeable(&mut self, obsolete: u64, followers: &[Follower]) -> u64 {
+    fn purgeable(&mut self, obsolete: u64, followers: &[FollowerStatus]) -> u64 {
         let now = Instant::now();
         self.0.retain(|id, retained| {
             let Some(follower) = followers.iter().find(|follower| follower.id == *id) else {
                 return false;
             };
+
+            // The timeout doesn't run during the transfer, and starts again whenever the follower advances.
             if follower.needs_snapshot || follower.matched > retained.index {
                 *retained = Retained {
                     index: retained.index.max(follower.matched),
                     since: now,
                 };
             }
-            follower.matched < retained.index.max(obsolete)
-                && now - retained.since < PROGRESS_TIMEOUT
+
+            let has_caught_up = follower.matched >= retained.index.max(obsolete);
+            !has_caught_up && now - retained.since < PROGRESS_TIMEOUT
         });
+
         self.0
             .values()
             .map(|retained| retained.index)
@@ -119,8 +125,8 @@ impl CatchingUp {
 mod tests {
     use super::*;
 
-    fn follower(matched: u64, needs_snapshot: bool) -> [Follower; 1] {
-        [Follower {
+    fn follower(matched: u64, needs_snapshot: bool) -> [FollowerStatus; 1] {
+        [FollowerStatus {
             id: 2,
             matched,
             recent: true,
@@ -142,12 +148,14 @@ mod tests {
             90,
             "the sent store contains these entries"
         );
+
         tokio::time::advance(PROGRESS_TIMEOUT * 10).await;
         assert_eq!(
             catching_up.purgeable(5_000, &follower(0, true)),
             100,
             "entries are kept however long the transfer takes"
         );
+
         assert_eq!(
             catching_up.purgeable(5_000, &follower(0, false)),
             100,

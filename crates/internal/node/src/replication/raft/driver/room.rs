@@ -33,12 +33,12 @@ impl Driver {
             return false;
         }
 
-        // The leader's window limits what a follower holds. A limit here could keep out the very
-        // entries that commit or replace it.
+        // Only a leader applies this limit. A follower's pending entries are bounded by the leader's window,
+        // and refusing appends could block the very message that commits or replaces them.
         self.replica.status().role != Role::Leader || self.pending_windows() < 2
     }
 
-    /// Returns the entry at which the applier may have made room, if that is lacking.
+    /// If proposals wait because the applier lags, returns the applied index at which to check again.
     pub(super) fn awaited_for_room(&self) -> Option<u64> {
         if self.is_applier_keeping_up() {
             return None;

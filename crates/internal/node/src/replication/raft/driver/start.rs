@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use stentor_mvcc::LogPosition;
 use stentor_raft::log::{Durability, Log};
-use stentor_raft::{Membership, Options, Replica, ReplicaError};
+use stentor_raft::{Membership, Replica, ReplicaError, ReplicaOptions};
 use tokio::sync::mpsc;
 
 use super::Driver;
@@ -14,12 +14,13 @@ use super::disk::DiskTasks;
 use super::purge::CatchingUp;
 use crate::apply::Applier;
 use crate::apply::flush::publish_durable;
-use crate::cluster;
+use crate::bootstrap;
 use crate::error::Halt;
-use crate::local::LocalState;
+use crate::local_state::LocalState;
 use crate::node::Node;
+use crate::replication::raft::membership_of;
 use crate::replication::raft::peers::{Peers, durable_indexes_in_log};
-use crate::replication::{self, Parts, Replication};
+use crate::replication::{self, DriverDependencies, Replication};
 
 /// Maximum number of queued batches of entries from other members, each of about a megabyte at most.
 const MAX_QUEUED_BATCHES: usize = 4;
@@ -32,22 +33,24 @@ const MAX_QUEUED_EVENTS: usize = 4_096;
 ///
 /// # Errors
 /// Returns an error if the log doesn't match the state of the store, or if it can't be continued.
-pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
-    let local = parts.local.clone();
-    let stop = parts.stop.clone();
+pub(crate) fn join(dependencies: DriverDependencies, log: Log) -> Result<Replication, Halt> {
+    let local = dependencies.local.clone();
+    let stop = dependencies.stop.clone();
     let view = local.view();
+
     let (event_queue, events) = mpsc::channel(MAX_QUEUED_EVENTS);
     let (entry_queue, entries) = mpsc::channel(MAX_QUEUED_BATCHES);
     let durable_indexes = durable_indexes_in_log(&log, view.applied().index)
-        .map_err(|e| Arc::new(ReplicaError::Read(e)))?;
+        .map_err(|error| Arc::new(ReplicaError::Read(error)))?;
     let peers = Arc::new(Peers::new(
         local.clone(),
-        parts.integrity.clone(),
+        dependencies.integrity.clone(),
         event_queue,
         entry_queue,
         durable_indexes,
     ));
     peers.update_members();
+
     // A member that forks a new cluster ignores the membership changes that are still in its log.
     let members_from = if view.fork().is_some() {
         log.last().index + 1
@@ -57,9 +60,10 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
     let random = local.environment.random.clone();
     let replica =
         Replica::new(log, options(&local), Box::new(move || random())).map_err(Arc::new)?;
-    parts.raft_status.send_replace(replica.status());
-    let (handle, feed, mut applier) = replication::connect(parts, peers.clone());
+    dependencies.raft_status.send_replace(replica.status());
+    let (handle, feed, mut applier) = replication::connect(dependencies, peers.clone());
     applier.members_from = members_from;
+
     let mut driver = Driver {
         last_at_start: replica.log().last(),
         replica,
@@ -84,18 +88,20 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
         broken_lineage: None,
         revocations: Default::default(),
         unsynced: Default::default(),
-        floors: BTreeMap::new(),
+        rejoins: BTreeMap::new(),
     };
+
     publish_durable(&driver.local)?;
     driver.elect_alone(&mut applier)?;
     driver.begin_lineage_alone(&mut applier)?;
-    let fetch = driver
-        .replica
-        .lacks_store()
-        .then(|| ("fetch", peers.clone().fetch_store().boxed()));
-    let tasks = Box::new(|node: Arc<Node>| {
-        let publish = ("publish", node.membership.clone().publish().boxed());
-        [publish].into_iter().chain(fetch).collect()
+
+    let lacks_store = driver.replica.lacks_store();
+    let tasks = Box::new(move |node: Arc<Node>| {
+        let mut tasks = vec![("publish", node.membership.clone().publish().boxed())];
+        if lacks_store {
+            tasks.push(("fetch", peers.fetch_store().boxed()));
+        }
+        tasks
     });
     Ok(Replication {
         handle,
@@ -106,34 +112,39 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
 }
 
 /// Returns the options of the replica, derived from the state of the store.
-fn options(local: &LocalState) -> Options {
+fn options(local: &LocalState) -> ReplicaOptions {
     let view = local.view();
     let settings = &local.settings;
     let applied = view.applied();
+
     // A joining member knows the others but doesn't take part before it has received its first snapshot.
     let takes_part = applied != LogPosition::default();
     let membership = if takes_part {
-        cluster::membership(view.members())
+        membership_of(view.members())
     } else {
         Membership::default()
     };
-    Options {
-        durability: if settings.unsafe_no_fsync {
-            Durability::Buffered
-        } else {
-            Durability::Synced
-        },
-        // A forked cluster has no earlier votes or acknowledgements to honour.
-        floor: if view.fork().is_some() {
-            LogPosition::default()
-        } else {
-            cluster::floor(&local.identity)
-        },
+
+    // A forked cluster has no earlier votes or acknowledgements to honour.
+    let min_vote_position = if view.fork().is_some() {
+        LogPosition::default()
+    } else {
+        bootstrap::min_vote_position(&local.identity)
+    };
+
+    let durability = if settings.unsafe_no_fsync {
+        Durability::Buffered
+    } else {
+        Durability::Synced
+    };
+    ReplicaOptions {
+        durability,
+        min_vote_position,
         election_ticks: settings.election_ticks(),
         max_inflight_bytes: settings.memory.replication_window_bytes() as u64,
         // The driver lets proposals wait instead: see `room.rs`.
         max_uncommitted_bytes: u64::MAX,
-        ..Options::new(local.id(), applied, membership)
+        ..ReplicaOptions::new(local.id(), applied, membership)
     }
 }
 
@@ -161,6 +172,7 @@ impl Driver {
             if has_applied {
                 continue;
             }
+
             let is_only_voter = self.replica.membership().is_only_voter(self.replica.id());
             if has_campaigned || self.is_alone() || !is_only_voter {
                 return Ok(());
@@ -176,14 +188,17 @@ impl Driver {
         if !self.replica.membership().is_only_voter(self.replica.id()) {
             return Ok(());
         }
-        let Some(op) = cluster::awaited_lineage(&self.local.view(), &self.local.environment) else {
+        let Some(op) = bootstrap::awaited_lineage(&self.local.view(), &self.local.environment)
+        else {
             return Ok(());
         };
+
         self.propose_own(op);
         self.elect_alone(applier)?;
         if self.local.view().awaits_lineage() {
             return Err(Halt::Internal("the only voter can't begin its lineage"));
         }
+
         // Without a flush, a crash would repeat a fork, and drop the members that were added since.
         self.local.store.flush()?;
         publish_durable(&self.local)?;

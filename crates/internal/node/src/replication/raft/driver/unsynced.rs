@@ -1,9 +1,10 @@
-//! Follows this member's proposals to its disk, so that a slow call can tell a sync from replication.
+//! Records when this member's proposals reach its disk, so that the report of a slow call can tell the sync
+//! from replication.
 
 use bytes::Bytes;
 use stentor_proto::log_entry::ProposalId;
 
-use crate::propose::{Pending, Stage};
+use crate::propose::{Pending, ProposalStage};
 
 /// This member's proposals that are in its log, but not on its disk.
 #[derive(Default)]
@@ -15,7 +16,7 @@ pub(super) struct Unsynced {
 impl Unsynced {
     pub(super) fn append(&mut self, entry: &Bytes, pending: &Pending) {
         if let Some(id) = pending.own_id(entry) {
-            pending.stamp(Stage::Appended, [id]);
+            pending.stamp(ProposalStage::Appended, [id]);
             self.next_write.push(id);
         }
     }
@@ -26,7 +27,7 @@ impl Unsynced {
 
     pub(super) fn finish_write(&mut self, pending: &Pending) {
         if !self.current_write.is_empty() {
-            pending.stamp(Stage::Synced, self.current_write.drain(..));
+            pending.stamp(ProposalStage::Synced, self.current_write.drain(..));
         }
     }
 }

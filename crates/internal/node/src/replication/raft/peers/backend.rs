@@ -14,24 +14,27 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{Event, Link, Peers, lineage};
-use crate::backend::Backend;
+use super::{Event, PeerLink, Peers, lineage};
 use crate::error::Halt;
-use crate::local::Part;
+use crate::local_state::WriteTarget;
+use crate::log_backend::Backend;
 
 impl Peers {
-    /// Asks another member for the membership.
-    pub(super) async fn members(&self, of: u64) -> Result<MembersResponse, Status> {
+    /// Asks another member for the membership, and stops this member if the response shows that it was removed or is
+    /// too old.
+    pub(super) async fn members(&self, member: u64) -> Result<MembersResponse, Status> {
         let response = self
-            .client(of)?
+            .client(member)?
             .members(MembersRequest {})
             .await?
             .into_inner();
+
         let local = &self.local;
-        lineage::check(&local.view(), of, response.lineage)?;
+        lineage::check(&local.view(), member, response.lineage)?;
         if response.cluster_id != local.identity.cluster_id {
             return Ok(response);
         }
+
         if response.removed.contains(&local.id()) {
             // A removed member may never receive the log entry about its removal.
             local.removed.cancel();
@@ -39,16 +42,16 @@ impl Peers {
         if let Err(error) = version::check(response.version, local.settings.supported_version) {
             // This member may never apply the entry that raised the version, since it rejects any message or snapshot
             // that it can't read completely.
-            local.health.fail(Part::Store, &Halt::Store(error));
+            local.health.fail(WriteTarget::Store, &Halt::Store(error));
         }
         Ok(response)
     }
 
     pub(super) fn client(&self, id: u64) -> Result<PeerClient<Channel>, Status> {
-        let channel = self.links.lock().get(&id).map(Link::channel);
-        channel
-            .unwrap_or_else(|| Err(Status::unavailable("not connected to this member")))
-            .map(PeerClient::new)
+        let Some(channel) = self.links.lock().get(&id).map(PeerLink::channel) else {
+            return Err(Status::unavailable("not connected to this member"));
+        };
+        Ok(PeerClient::new(channel?))
     }
 }
 
@@ -60,6 +63,7 @@ impl Backend for Peers {
             // response too.
             return self.members(to).await.map(Response::Members);
         }
+
         let call = PeerCall {
             sender: Some(self.context.sender(to)),
             request: Some(request),
@@ -71,29 +75,31 @@ impl Backend for Peers {
     }
 
     fn is_active(&self, id: u64) -> bool {
-        id == self.local.id() || self.links.lock().get(&id).is_some_and(Link::is_active)
+        id == self.local.id() || self.links.lock().get(&id).is_some_and(PeerLink::is_active)
     }
 
     fn is_log_stalled(&self, id: u64) -> bool {
         if id == self.local.id() {
             return self.local.progress.is_log_stalled();
         }
-        self.links.lock().get(&id).is_some_and(Link::is_log_stalled)
+        self.links
+            .lock()
+            .get(&id)
+            .is_some_and(PeerLink::is_log_stalled)
     }
 
-    async fn clocks(&self, of: u64) -> Option<(Clocks, Range<Instant>)> {
+    async fn clocks(&self, member: u64) -> Option<(Clocks, Range<Instant>)> {
         let local = &self.local;
         let begun = Instant::now();
         // This call measures only the round trip, since it needs neither a disk nor a third member. Other calls report
         // failures.
-        let response = self.members(of).await.ok()?;
-        local.metrics.network.round_trip(of, begun.elapsed());
-        let is_expected =
-            (response.cluster_id, response.member_id) == (local.identity.cluster_id, of);
-        Some((
-            response.clocks.filter(|_| is_expected)?,
-            begun..Instant::now(),
-        ))
+        let response = self.members(member).await.ok()?;
+        local.metrics.network.round_trip(member, begun.elapsed());
+
+        if response.cluster_id != local.identity.cluster_id || response.member_id != member {
+            return None;
+        }
+        Some((response.clocks?, begun..Instant::now()))
     }
 
     fn timekeepers(&self) -> Vec<u64> {

@@ -9,17 +9,17 @@ use std::collections::BTreeMap;
 
 use stentor_proto::log_entry;
 use stentor_proto::peerpb::peer_client::PeerClient;
-use stentor_proto::peerpb::{CompareLogsRequest, RejoinRequest, RejoinResponse};
+use stentor_proto::peerpb::{CompareLogsRequest, RejoinRequest, Sender};
 use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{MemberChange, MemberRecord, log_entry::Op};
 use stentor_raft::Payload;
-use stentor_raft::log::{Entry, Log, LogPosition, ReadError};
+use stentor_raft::log::{Log, LogPosition, RaftLogEntry, ReadError};
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{Event, LinkContext, Peers};
-use crate::cluster::says_empty;
+use crate::bootstrap::says_empty;
 
 /// Maximum size in bytes of the entries that are read from the log at a time.
 const READ_BYTES: u64 = 4 << 20;
@@ -40,8 +40,10 @@ pub(super) enum Blocker {
 }
 
 impl LinkContext {
-    /// Compares this member's log with that of `peer`, and passes the peer's report to the driver. If this member turns
-    /// out to be outdated and the peer leads, also asks it for a floor. Cancel safe.
+    /// Compares this member's log with that of `peer`, and passes the peer's report to the driver. Returns
+    /// the reason why no Raft messages may be sent to the peer, if any. Cancel safe.
+    ///
+    /// If this member turns out to be outdated and the peer leads, also asks it for a minimum vote position.
     pub(super) async fn compare_logs(
         &self,
         peer: u64,
@@ -50,14 +52,13 @@ impl LinkContext {
         // Take `durable_index` before the call. A later value could name an entry that the peer stored after it
         // responded, and make it look outdated.
         let (log, durable_index) = self.ask(|reply| Event::Summary(peer, reply)).await?;
-        let sender = Some(self.sender(peer));
-        let response = match self
-            .first_response(client.compare_logs(CompareLogsRequest {
-                sender,
-                log: Some(log),
-            }))
-            .await
-        {
+
+        let sender = self.sender(peer);
+        let request = CompareLogsRequest {
+            sender: Some(sender),
+            log: Some(log),
+        };
+        let response = match self.first_response(client.compare_logs(request)).await {
             Err(status) if says_empty(&status, self.local.identity.cluster_id, peer) => {
                 self.send(Event::Empty(peer)).await?;
                 return Ok(Some(Blocker::PeerEmpty));
@@ -65,39 +66,46 @@ impl LinkContext {
             response => Box::new(response?),
         };
         self.refusals.accepted(&self.local, peer);
-        let leads = response.leader == Some(peer);
-        let blocker = response.is_outdated.then_some(Blocker::PeerOutdated);
-        if self
+
+        let is_peer_leader = response.leader == Some(peer);
+        let is_peer_outdated = response.is_outdated;
+        let conflicts = self
             .ask(|reply| Event::Report {
                 peer,
                 durable_index,
                 response,
                 reply,
             })
-            .await?
-        {
+            .await?;
+        if conflicts {
             return Ok(Some(Blocker::Conflict));
         }
-        if !self.integrity.detector().is_outdated() {
-            return Ok(blocker);
+
+        if self.integrity.detector().is_outdated() {
+            if is_peer_leader {
+                self.request_min_vote_position(sender, client).await;
+            }
+            return Ok(Some(Blocker::Outdated));
         }
-        // If this fails, the link asks again.
-        if leads
-            && let Ok(Ok(granted)) = timeout(
-                self.local.settings.time_limit(),
-                client.rejoin(RejoinRequest { sender }),
-            )
-            .await
-        {
-            let RejoinResponse {
-                floor_term: term,
-                floor_index: index,
-                ..
-            } = granted.into_inner();
-            // The driver may have stopped.
-            let _ = self.send(Event::Floor(LogPosition { term, index })).await;
-        }
-        Ok(Some(Blocker::Outdated))
+        Ok(is_peer_outdated.then_some(Blocker::PeerOutdated))
+    }
+
+    /// Asks the leader for a minimum vote position, and passes it to the driver. If that fails, the link asks again.
+    async fn request_min_vote_position(&self, sender: Sender, leader: &mut PeerClient<Channel>) {
+        let call = leader.rejoin(RejoinRequest {
+            sender: Some(sender),
+        });
+        let Ok(Ok(response)) = timeout(self.local.settings.time_limit(), call).await else {
+            return;
+        };
+
+        let response = response.into_inner();
+        let position = LogPosition {
+            term: response.min_vote_term,
+            index: response.min_vote_index,
+        };
+        // The driver may have stopped.
+        let _ = self.send(Event::MinVotePosition(position)).await;
     }
 }
 
@@ -110,20 +118,21 @@ impl Peers {
     /// Returns a committed entry that another member has published as being on its disk, or 0.
     pub(crate) fn durable_index_of(&self, id: u64) -> u64 {
         let view = self.local.view();
-        // Only a forged entry can name an index that comes after its own.
-        let in_store = view
-            .members()
-            .get(id)
-            .map(|member| member.durable_index)
-            .filter(|index| *index < view.applied().index);
-        in_store
-            .max(self.durable_indexes_in_log.get(&id).copied())
-            .unwrap_or(0)
+        let in_store = match view.members().get(id) {
+            // A member can only publish an index before that of the publishing entry. Anything else is
+            // forged.
+            Some(member) if member.durable_index < view.applied().index => member.durable_index,
+            _ => 0,
+        };
+
+        let in_log = self.durable_indexes_in_log.get(&id).copied().unwrap_or(0);
+        in_store.max(in_log)
     }
 }
 
-/// Returns the durable indexes that members have published in the uncommitted end of the log, by member. After a crash,
-/// the last entries are usually not known to be committed. What they say is true even if they never will be.
+/// Returns the durable indexes that members have published in the uncommitted end of the log, by member.
+/// After a crash, the last entries are usually not known to be committed. A published index is valid even if
+/// its entry never gets committed.
 ///
 /// # Errors
 /// Returns an error if the log can't be read.
@@ -133,24 +142,25 @@ pub(crate) fn durable_indexes_in_log(
 ) -> Result<BTreeMap<u64, u64>, ReadError> {
     let mut indexes = BTreeMap::new();
     let mut next = applied.max(log.hard_state().commit).max(log.start().index) + 1;
+
     while next <= log.last().index {
         let entries = log.entries(next, log.last().index + 1, READ_BYTES)?;
         next += entries.len().max(1) as u64;
-        indexes.extend(
-            entries
-                .into_iter()
-                .filter_map(published)
-                .map(|member| (member.id, member.durable_index)),
-        );
+
+        for member in entries.into_iter().filter_map(published_record) {
+            indexes.insert(member.id, member.durable_index);
+        }
     }
     Ok(indexes)
 }
 
-fn published(entry: Entry) -> Option<MemberRecord> {
+/// Returns the record that a member has published with this entry, if it is plausible.
+fn published_record(entry: RaftLogEntry) -> Option<MemberRecord> {
     let index = entry.position.index;
     let Payload::Entry(data) = Payload::of(entry).ok()? else {
         return None;
     };
+
     let (_, body) = log_entry::split(data).ok()?;
     match log_entry::decode(body).ok()?.op? {
         Op::Member(MemberChange {

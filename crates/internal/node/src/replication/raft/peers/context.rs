@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::Sender;
-use stentor_raft::{Lane, Message};
+use stentor_raft::{Lane, ReplicaMessage};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tonic::transport::Channel;
@@ -15,7 +15,7 @@ use tonic::{Response, Status};
 use super::event::Event;
 use super::lineage::Refusals;
 use crate::integrity::Integrity;
-use crate::local::LocalState;
+use crate::local_state::LocalState;
 use crate::replication::calls::describe_lineage;
 
 /// Message that tells a member of its removal.
@@ -34,7 +34,7 @@ pub(crate) struct LinkContext {
     /// Queue of the driver.
     pub(crate) events: mpsc::Sender<Event>,
     /// The driver's queue for messages of [`Lane::Entries`], which it reads only while it has room for them.
-    pub(super) entries: mpsc::Sender<Vec<Message>>,
+    pub(super) entries: mpsc::Sender<Vec<ReplicaMessage>>,
     pub(super) refusals: Refusals,
     /// Number of consecutive failed snapshot transfers, by receiver.
     pub(super) failed_transfers: parking_lot::Mutex<BTreeMap<u64, u32>>,
@@ -68,10 +68,10 @@ impl LinkContext {
         &self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Status> {
-        let response = timeout(self.local.settings.first_response_timeout(), call).await;
-        Ok(response
-            .map_err(|_| Status::deadline_exceeded("no response in time"))??
-            .into_inner())
+        match timeout(self.local.settings.first_response_timeout(), call).await {
+            Ok(response) => Ok(response?.into_inner()),
+            Err(_) => Err(Status::deadline_exceeded("no response in time")),
+        }
     }
 
     /// Sends an event to the driver.
@@ -83,7 +83,7 @@ impl LinkContext {
     }
 
     /// Passes received messages to the driver. While entries wait here, flow control holds up their connection.
-    pub(crate) async fn deliver(&self, mut messages: Vec<Message>) -> Result<(), EtcdError> {
+    pub(crate) async fn deliver(&self, mut messages: Vec<ReplicaMessage>) -> Result<(), EtcdError> {
         for message in messages.extract_if(.., |message| message.lane() == Lane::Control) {
             self.send(Event::Message(message)).await?;
         }

@@ -2,7 +2,7 @@
 
 use stentor_proto::peerpb::{CompareLogsResponse, LogSummary, ProgressResponse};
 use stentor_raft::log::LogPosition;
-use stentor_raft::{InvalidMessage, Membership, Message};
+use stentor_raft::{InvalidMessage, Membership, ReplicaMessage};
 use tokio::sync::oneshot;
 
 use crate::storage::ReceivedStore;
@@ -10,16 +10,11 @@ use crate::storage::ReceivedStore;
 /// An input of the driver. A `u64` is the id of the other member.
 pub(crate) enum Event {
     /// A control message of Raft.
-    Message(Message),
+    Message(ReplicaMessage),
     /// Asks whether the replica would accept this message now.
-    Validate(Message, oneshot::Sender<Result<(), InvalidMessage>>),
-    /// A received store, complete on disk, with its position and membership. It has no message if this member has
-    /// asked for it.
-    Received(
-        Option<Message>,
-        Box<(LogPosition, Membership)>,
-        ReceivedStore,
-    ),
+    Validate(ReplicaMessage, oneshot::Sender<Result<(), InvalidMessage>>),
+    /// A store was received.
+    Received(Box<StoreOffer>),
     /// The member can't be reached.
     Unreachable(u64),
     /// The member has responded that it has no data at all.
@@ -34,7 +29,8 @@ pub(crate) enum Event {
     Purge,
     /// Requests the progress of the other members. Empty unless this is the leader.
     Followers(oneshot::Sender<ProgressResponse>),
-    /// Requests a floor for a member that has lost its data. The sender is dropped if this member can't commit one.
+    /// Requests a minimum vote position for a member that has lost its data. The sender is dropped if this member can't
+    /// commit one.
     Rejoin(u64, oneshot::Sender<LogPosition>),
     /// Requests a summary of the log, and a committed entry that the given member is known to have had.
     Summary(u64, oneshot::Sender<(LogSummary, u64)>),
@@ -48,6 +44,15 @@ pub(crate) enum Event {
         response: Box<CompareLogsResponse>,
         reply: oneshot::Sender<bool>,
     },
-    /// The leader has committed a floor for this member.
-    Floor(LogPosition),
+    /// The leader has committed a minimum vote position for this member.
+    MinVotePosition(LogPosition),
+}
+
+/// A store that another member has sent, and that is complete on disk.
+pub(crate) struct StoreOffer {
+    /// The leader's message, unless this member has asked for the store.
+    pub(crate) message: Option<ReplicaMessage>,
+    pub(crate) position: LogPosition,
+    pub(crate) membership: Membership,
+    pub(crate) store: ReceivedStore,
 }

@@ -113,7 +113,7 @@ impl LaneReceiver {
     }
 }
 
-/// The sending half of a call `Messages`.
+/// The sending half of a `Messages` RPC.
 pub(super) struct LaneStream<'a> {
     context: &'a LinkContext,
     requests: mpsc::Sender<MessagesRequest>,
@@ -134,7 +134,7 @@ impl<'a> LaneStream<'a> {
             sender: Some(announced),
             ..MessagesRequest::default()
         };
-        requests.try_send(first).map_err(|_| closed())?;
+        requests.try_send(first).map_err(|_| closed_status())?;
 
         let mut client = PeerClient::new(channel);
         let call = client.messages(ReceiverStream::new(outgoing));
@@ -152,7 +152,7 @@ impl<'a> LaneStream<'a> {
     pub(super) async fn send_all(mut self, queue: &mut LaneReceiver) -> Result<(), Status> {
         loop {
             // Reserve a slot first, so that all messages that arrive meanwhile share a request.
-            let slot = self.requests.reserve().await.map_err(|_| closed())?;
+            let slot = self.requests.reserve().await.map_err(|_| closed_status())?;
             let Some(messages) = queue.next_batch().await else {
                 return Ok(());
             };
@@ -176,6 +176,6 @@ impl<'a> LaneStream<'a> {
     }
 }
 
-fn closed() -> Status {
+fn closed_status() -> Status {
     Status::unavailable("the connection was closed")
 }

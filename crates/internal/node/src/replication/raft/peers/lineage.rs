@@ -6,12 +6,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::Lineage;
-use stentor_state::View;
+use stentor_state::StateView;
 use tokio::time::Instant;
 use tonic::Status;
 use tracing::{error, warn};
 
-use crate::local::{LineageStatus, LocalState};
+use crate::local_state::{LineageStatus, LocalState};
 use crate::replication::calls::describe_lineage;
 
 /// Message for a member of another lineage.
@@ -32,28 +32,33 @@ const HELP: &str = "a member was restored from a backup, started with --force-ne
     the data directories of the others away, and add them again (`stentorctl member add`). To go back to a backup, stop \
     ALL members and restore the same file on each";
 
-/// Checks that member `from`, which has sent `theirs`, shares the lineage of a member with this state.
+/// Checks that the lineage which member `from` has sent is compatible with that of the store `view`.
 ///
 /// # Errors
 /// Returns the status with which it is refused.
-pub(crate) fn check(view: &View, from: u64, theirs: Option<Lineage>) -> Result<(), Status> {
-    if is_shared(describe_lineage(view, from), theirs.unwrap_or_default()) {
+pub(crate) fn check(
+    view: &StateView,
+    from: u64,
+    their_lineage: Option<Lineage>,
+) -> Result<(), Status> {
+    if is_shared(
+        describe_lineage(view, from),
+        their_lineage.unwrap_or_default(),
+    ) {
         return Ok(());
     }
-    Err(Status::failed_precondition(
-        if view.members().is_removed(from) {
-            SUPERSEDED
-        } else {
-            FOREIGN
-        },
-    ))
+
+    let reason = if view.members().is_removed(from) {
+        SUPERSEDED
+    } else {
+        FOREIGN
+    };
+    Err(Status::failed_precondition(reason))
 }
 
+/// Returns whether two lineages are equal, or one directly continues the other. Id 0 means that a member has
+/// none yet.
 fn is_shared(a: Lineage, b: Lineage) -> bool {
-    // A member whose lineage is 0 hasn't applied its first entry yet, and may join any lineage. The exception is a
-    // restored member that its peer already knows. A member stores its lineage before it announces itself, so this one
-    // was restored a second time, with the same ids as before.
-    let may_follow = |new: Lineage, old: Lineage| !(new.is_restored && old.knows_receiver);
     match (a.id, b.id) {
         (0, 0) => true,
         (0, _) => may_follow(a, b),
@@ -62,51 +67,48 @@ fn is_shared(a: Lineage, b: Lineage) -> bool {
     }
 }
 
+/// Returns whether a `new` member, which hasn't applied its first entry yet, may join the lineage of an `old` one.
+///
+/// It may, unless it is a restored member that its peer already knows. A member stores its lineage before it announces
+/// itself, so such a member was restored a second time, with the same ids as before.
+fn may_follow(new: Lineage, old: Lineage) -> bool {
+    !(new.is_restored && old.knows_receiver)
+}
+
 /// The peers that refuse this member. Only responses on its outgoing connections count, since anybody can connect to
 /// it.
 #[derive(Default)]
 pub(super) struct Refusals {
     /// A refusal lasts until the other member accepts this one, even if it becomes unreachable.
-    by_member: Mutex<BTreeMap<u64, Refusal>>,
+    by_member: Mutex<BTreeMap<u64, LineageRefusal>>,
 }
 
-struct Refusal {
+struct LineageRefusal {
     is_superseded: bool,
-    logged: Instant,
+    logged_at: Instant,
 }
 
 impl Refusals {
     /// Records that the link to a member has failed with `status`, which may be a refusal.
-    pub(super) fn failed(&self, local: &LocalState, by: u64, status: &Status) {
+    pub(super) fn failed(&self, local: &LocalState, peer: u64, status: &Status) {
         let reason = status.message();
         if ![FOREIGN, SUPERSEDED, EtcdError::ClusterIDMismatch.text()].contains(&reason) {
             return;
         }
-        let now = Instant::now();
+
         let was_refused = local.lineage_status.borrow().is_refused;
-        let mut by_member = self.by_member.lock();
-        let recent = by_member
-            .get(&by)
-            .map(|last| last.logged)
-            .filter(|logged| now < *logged + LOG_INTERVAL);
-        by_member.insert(
-            by,
-            Refusal {
-                is_superseded: reason == SUPERSEDED,
-                logged: recent.unwrap_or(now),
-            },
-        );
-        drop(by_member);
+        let is_log_due = self.record(peer, reason);
         self.update(local);
-        let name = local.name_of(by);
+
+        let name = local.name_of(peer);
         let is_refused = local.lineage_status.borrow().is_refused;
-        if is_refused && (recent.is_none() || !was_refused) {
+        if is_refused && (is_log_due || !was_refused) {
             error!(
                 reason,
                 help = HELP,
                 "not serving clients, because {name} has the data of another lineage"
             );
-        } else if recent.is_none() {
+        } else if is_log_due {
             warn!(
                 reason,
                 help = HELP,
@@ -115,9 +117,30 @@ impl Refusals {
         }
     }
 
+    /// Records a refusal, and returns whether a log line about that member is due.
+    fn record(&self, peer: u64, reason: &str) -> bool {
+        let now = Instant::now();
+        let is_superseded = reason == SUPERSEDED;
+        let mut by_member = self.by_member.lock();
+
+        if let Some(last) = by_member.get_mut(&peer)
+            && now < last.logged_at + LOG_INTERVAL
+        {
+            last.is_superseded = is_superseded;
+            return false;
+        }
+
+        let refusal = LineageRefusal {
+            is_superseded,
+            logged_at: now,
+        };
+        by_member.insert(peer, refusal);
+        true
+    }
+
     /// Records that a member has accepted this one.
-    pub(super) fn accepted(&self, local: &LocalState, by: u64) {
-        self.by_member.lock().remove(&by);
+    pub(super) fn accepted(&self, local: &LocalState, peer: u64) {
+        self.by_member.lock().remove(&peer);
         self.update(local);
     }
 
@@ -126,23 +149,27 @@ impl Refusals {
         // The view is taken under the lock, so that an older state never overwrites a newer one.
         let by_member = self.by_member.lock();
         let view = local.view();
+
         let voters = view.members().voters().count();
         let accepting = view
             .members()
             .voters()
             .filter(|id| !by_member.contains_key(id))
             .count();
+        // The first condition exempts an empty list of voters, where nobody refuses this member.
+        let lacks_majority = accepting < voters && accepting <= voters / 2;
         let is_superseded = by_member
             .iter()
             .any(|(id, refusal)| refusal.is_superseded && view.members().get(*id).is_some());
-        let now = LineageStatus {
+
+        let new_status = LineageStatus {
             has_begun: view.lineage().id != 0,
             is_awaited: view.awaits_lineage(),
-            is_refused: is_superseded || (accepting < voters && accepting <= voters / 2),
+            is_refused: is_superseded || lacks_majority,
         };
         local
             .lineage_status
-            .send_if_modified(|status| std::mem::replace(status, now) != now);
+            .send_if_modified(|status| std::mem::replace(status, new_status) != new_status);
     }
 }
 
@@ -163,6 +190,7 @@ mod tests {
             is_restored: true,
             knows_receiver,
         };
+
         for (a, b, expected) in [
             (of(1, 0), of(1, 0), true),
             (of(1, 0), of(2, 0), false),

@@ -20,10 +20,10 @@ use super::context::{LinkContext, REMOVED};
 use super::event::Event;
 use super::lane::{self, LaneReceiver, LaneSender, LaneStream};
 use crate::environment::KEEPALIVE;
-use crate::settings::Settings;
+use crate::settings::NodeSettings;
 
 /// A link to one member; its task ends when this is dropped.
-pub(super) struct Link {
+pub(super) struct PeerLink {
     remote: Arc<Remote>,
     control: LaneSender,
     entries: LaneSender,
@@ -53,21 +53,23 @@ impl Remote {
     /// Reads the keepalives of one lane until its stream ends.
     ///
     /// # Errors
-    /// Also fails if they go on while the other lane is silent. The member is reachable then, so a new connection is
-    /// likely to work, and there is no reason to wait for the old one's ping to time out.
+    /// Fails if the stream does, or if this lane keeps receiving keepalives while the other one is silent.
+    /// The member is reachable then, so reconnecting is faster than waiting for the silent connection's ping
+    /// to time out.
     async fn read_keepalives(
         &self,
         lane: Lane,
         mut keepalives: Streaming<MessagesResponse>,
-        settings: &Settings,
+        settings: &NodeSettings,
     ) -> Result<(), Status> {
         let silence_timeout = KEEPALIVE + settings.response_timeout();
-        let mut alone_since = None;
+        let mut other_silent_since = None;
+
         loop {
             let keepalive = timeout(silence_timeout, keepalives.message()).await;
             self.silent_lanes[lane as usize].store(keepalive.is_err(), Ordering::Relaxed);
             let Ok(response) = keepalive else {
-                alone_since = None;
+                other_silent_since = None;
                 continue;
             };
             let Some(response) = response? else {
@@ -78,12 +80,15 @@ impl Remote {
                     .store(response.is_log_stalled, Ordering::Relaxed);
             }
 
-            // After a blackout, one connection recovers first, so the other gets some time.
+            // After a network outage, one connection recovers first, so the other gets some time.
             if !self.has_silent_lane() {
-                alone_since = None;
-            } else if alone_since.get_or_insert_with(Instant::now).elapsed()
-                >= settings.response_timeout()
-            {
+                other_silent_since = None;
+                continue;
+            }
+            let other_silent_for = other_silent_since
+                .get_or_insert_with(Instant::now)
+                .elapsed();
+            if other_silent_for >= settings.response_timeout() {
                 return Err(Status::unavailable(
                     "one of the two connections has fallen silent",
                 ));
@@ -108,8 +113,8 @@ impl UnaryChannel {
     }
 }
 
-impl Link {
-    pub(super) fn open(context: Arc<LinkContext>, to: u64, urls: Vec<String>) -> Link {
+impl PeerLink {
+    pub(super) fn open(context: Arc<LinkContext>, to: u64, urls: Vec<String>) -> PeerLink {
         let metrics = &context.local.metrics.network;
         let (control, control_queue) = lane::queue(metrics.outgoing(to));
         let (entries, entries_queue) = lane::queue(metrics.outgoing(to));
@@ -131,7 +136,7 @@ impl Link {
             control: control_queue,
             entries: entries_queue,
         };
-        Link {
+        PeerLink {
             remote,
             control,
             entries,
@@ -177,16 +182,18 @@ struct LinkTask {
 }
 
 impl LinkTask {
+    /// Connects again whenever the link breaks, trying the member's URLs in turn.
     async fn run(mut self) {
         let mut failures = 0_usize;
         loop {
             let url = self.next_url(failures);
-            let error = self
-                .connect(&url)
-                .await
-                .err()
-                .unwrap_or_else(|| Status::unavailable("closed by the other member"));
-            if self.remote.is_open.swap(false, Ordering::Relaxed) {
+            let error = match self.connect(&url).await {
+                Ok(()) => Status::unavailable("closed by the other member"),
+                Err(error) => error,
+            };
+
+            let was_open = self.remote.is_open.swap(false, Ordering::Relaxed);
+            if was_open {
                 *self.remote.unary.lock() = UnaryChannel::new(&self.context, &url);
                 warn!(
                     url,
@@ -204,19 +211,26 @@ impl LinkTask {
                 );
             }
             failures += 1;
-            self.context
-                .refusals
-                .failed(&self.context.local, self.to, &error);
-            if error.code() == Code::FailedPrecondition && error.message() == REMOVED {
-                self.context.local.removed.cancel();
-            }
-            // An error means that the driver has ended. Then this task ends soon, too.
-            let _ = self.context.send(Event::Unreachable(self.to)).await;
+
+            self.report_failure(&error).await;
             self.pause().await;
         }
     }
 
-    /// Returns the URL for the next attempt. Calls move there too if their URL was replaced.
+    /// Tells the driver that the member is unreachable, and notes if it has refused this one or reported its removal.
+    async fn report_failure(&self, error: &Status) {
+        let context = &self.context;
+        context.refusals.failed(&context.local, self.to, error);
+        if error.code() == Code::FailedPrecondition && error.message() == REMOVED {
+            context.local.removed.cancel();
+        }
+
+        // An error means that the driver has ended. Then this task ends soon, too.
+        let _ = context.send(Event::Unreachable(self.to)).await;
+    }
+
+    /// Returns the URL for the next attempt. Unary calls switch to it too, if the member no longer has their
+    /// URL.
     fn next_url(&self, failures: usize) -> String {
         let urls = self.remote.urls.lock();
         let url = urls
@@ -247,9 +261,10 @@ impl LinkTask {
         let control = context.channel(url)?;
         let mut client = PeerClient::new(control.clone());
         let mut compare_again = context.compare_again.subscribe();
-        let mut logged = None;
+
+        let mut logged_blocker = None;
         while let Some(blocker) = context.compare_logs(to, &mut client).await? {
-            if logged.replace(blocker) != Some(blocker) {
+            if logged_blocker.replace(blocker) != Some(blocker) {
                 warn!(reason = %blocker, "sending no messages to {}", context.local.name_of(to));
             }
             self.pause().await;
@@ -297,7 +312,7 @@ impl LinkTask {
             url, "established TCP streaming connection with remote peer"
         );
 
-        // The keepalives come first, since their error has the other member's reason.
+        // Poll the keepalives first: if the other member ends a stream, its reason arrives there.
         let settings = &context.local.settings;
         tokio::select! {
             biased;

@@ -4,7 +4,7 @@
 //! - `lane.rs`: one of the two connections of a link.
 //! - `context.rs`: the state that all links share.
 //! - `event.rs`: what links and the service tell the driver.
-//! - `backend.rs`: calls to other members, and the rest of Raft's [`Backend`](crate::backend::Backend).
+//! - `backend.rs`: calls to other members, and the rest of Raft's [`Backend`](crate::log_backend::Backend).
 //! - `compare_logs.rs`: compares the logs of two members before they exchange messages.
 //! - `lineage.rs`: keeps members of different lineages apart.
 //! - `rejections.rs`: counts and logs invalid messages.
@@ -29,9 +29,8 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use stentor_proto::peerpb::MembersResponse;
-use stentor_proto::storagepb::MemberRecord;
-use stentor_raft::{Lane, Message};
-use stentor_state::Store;
+use stentor_raft::{Lane, ReplicaMessage};
+use stentor_state::StateStore;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -39,15 +38,15 @@ use tracing::{debug, warn};
 
 pub(crate) use self::compare_logs::durable_indexes_in_log;
 pub(crate) use self::context::REMOVED;
-pub(crate) use self::event::Event;
+pub(crate) use self::event::{Event, StoreOffer};
 use context::LinkContext;
 use lineage::Refusals;
-use link::Link;
+use link::PeerLink;
 use rejections::Rejections;
 
 use crate::effects::{Effect, Subscriber};
 use crate::integrity::Integrity;
-use crate::local::LocalState;
+use crate::local_state::LocalState;
 
 /// The links to the other members.
 pub(crate) struct Peers {
@@ -55,7 +54,7 @@ pub(crate) struct Peers {
     pub(crate) context: Arc<LinkContext>,
     /// Result of [`durable_indexes_in_log`] at the start.
     durable_indexes_in_log: BTreeMap<u64, u64>,
-    links: Mutex<BTreeMap<u64, Link>>,
+    links: Mutex<BTreeMap<u64, PeerLink>>,
     /// Tasks that send a store, by receiver.
     snapshots: Mutex<BTreeMap<u64, AbortOnDropHandle<()>>>,
     pub(crate) rejections: Rejections,
@@ -70,7 +69,7 @@ impl Peers {
         local: Arc<LocalState>,
         integrity: Arc<Integrity>,
         events: mpsc::Sender<Event>,
-        entries: mpsc::Sender<Vec<Message>>,
+        entries: mpsc::Sender<Vec<ReplicaMessage>>,
         durable_indexes_in_log: BTreeMap<u64, u64>,
     ) -> Peers {
         Peers {
@@ -97,7 +96,7 @@ impl Peers {
         self.context.refusals.update(&self.local);
         let view = self.local.view();
         let members = view.members();
-        let own = self.local.id();
+        let own_id = self.local.id();
 
         // A link that works outlasts a change of its URLs. The member listens at the new ones only
         // after its restart, and would be cut off until then.
@@ -107,19 +106,19 @@ impl Peers {
                 .get(*id)
                 .is_some_and(|member| link.is_active() || member.peer_urls == link.urls())
         });
-        for member in members.iter().filter(|member| member.id != own) {
+        for member in members.iter().filter(|member| member.id != own_id) {
             links
                 .entry(member.id)
                 .and_modify(|link| link.set_urls(member.peer_urls.clone()))
                 .or_insert_with(|| {
-                    Link::open(self.context.clone(), member.id, member.peer_urls.clone())
+                    PeerLink::open(self.context.clone(), member.id, member.peer_urls.clone())
                 });
         }
 
         self.snapshots
             .lock()
             .retain(|id, _| members.get(*id).is_some());
-        if members.is_removed(own) {
+        if members.is_removed(own_id) {
             self.local.removed.cancel();
         }
     }
@@ -131,7 +130,11 @@ impl Peers {
 
     /// Returns the URLs of all links.
     pub(crate) fn urls(&self) -> Vec<String> {
-        self.links.lock().values().flat_map(Link::urls).collect()
+        self.links
+            .lock()
+            .values()
+            .flat_map(PeerLink::urls)
+            .collect()
     }
 
     /// Returns whether `id` is another member of this cluster. The store may not contain a member that joined a moment
@@ -144,24 +147,36 @@ impl Peers {
         if local.view().members().get(id).is_some() || self.knows(id) {
             return true;
         }
+
         self.look_up(id).await;
         self.knows(id)
     }
 
-    /// Looks up a member that the store doesn't know yet, by asking the known members. A member that was offline may
-    /// have missed how the leader joined, and must respond to the leader to receive that entry. Cancel safe.
+    /// Asks the known members about a member that the store doesn't contain yet, and opens links to any new
+    /// ones. Cancel safe.
+    ///
+    /// The leader may have been added while this member was offline. This member needs a link to it in order
+    /// to receive the entry that adds it.
     pub(crate) async fn look_up(&self, id: u64) {
-        let arrived = Instant::now();
+        let called_at = Instant::now();
         let mut last_lookup = self.last_lookup.lock().await;
+
+        // Another lookup that began while this call waited for the lock is recent enough.
+        let was_looked_up = last_lookup.is_some_and(|began| began > called_at);
         let is_removed = self.local.view().members().is_removed(id);
-        if self.knows(id) || is_removed || last_lookup.is_some_and(|began| began > arrived) {
+        if self.knows(id) || is_removed || was_looked_up {
             return;
         }
+
         let began = Instant::now();
-        let known: Vec<u64> = self.links.lock().keys().copied().collect();
+        let known_ids: Vec<u64> = self.links.lock().keys().copied().collect();
+        let time_limit = self.local.settings.response_timeout();
         // The members are asked in parallel, since some may be down and the new member doesn't wait long.
-        let ask = |other| timeout(self.local.settings.response_timeout(), self.members(other));
-        let mut responses: FuturesUnordered<_> = known.into_iter().map(ask).collect();
+        let mut responses: FuturesUnordered<_> = known_ids
+            .into_iter()
+            .map(|other| timeout(time_limit, self.members(other)))
+            .collect();
+
         while !self.knows(id)
             && let Some(response) = responses.next().await
         {
@@ -169,6 +184,7 @@ impl Peers {
                 self.link_to_new(response);
             }
         }
+
         *last_lookup = Some(began);
     }
 
@@ -180,15 +196,16 @@ impl Peers {
         if response.cluster_id != identity.cluster_id {
             return;
         }
+
         let view = store.view();
-        let is_new = |member: &MemberRecord| {
-            member.id != identity.member_id && !view.members().is_removed(member.id)
-        };
         let mut links = self.links.lock();
-        for member in response.members.into_iter().filter(is_new) {
-            links
-                .entry(member.id)
-                .or_insert_with(|| Link::open(self.context.clone(), member.id, member.peer_urls));
+        for member in response.members {
+            if member.id == identity.member_id || view.members().is_removed(member.id) {
+                continue;
+            }
+            links.entry(member.id).or_insert_with(|| {
+                PeerLink::open(self.context.clone(), member.id, member.peer_urls)
+            });
         }
     }
 
@@ -204,23 +221,16 @@ impl Peers {
     }
 
     /// Sends messages. A message is dropped if it has no link or the link's queue is full, and Raft repeats it.
-    pub(crate) fn send(&self, messages: Vec<Message>) {
+    pub(crate) fn send(&self, messages: Vec<ReplicaMessage>) {
         let links = self.links.lock();
         for message in messages {
             let to = message.to();
             if message.is_snapshot() {
-                let urls = links.get(&to).map(Link::urls).unwrap_or_default();
-                let sending = tokio::spawn(send_store::send_snapshot(
-                    self.context.clone(),
-                    to,
-                    urls,
-                    message,
-                ));
-                self.snapshots
-                    .lock()
-                    .insert(to, AbortOnDropHandle::new(sending));
+                let urls = links.get(&to).map(PeerLink::urls).unwrap_or_default();
+                self.start_snapshot(urls, message);
                 continue;
             }
+
             let Some(link) = links.get(&to) else {
                 debug!(to = format!("{to:x}"), "no connection to a member");
                 continue;
@@ -230,6 +240,14 @@ impl Peers {
                 Err(error) => warn!(%error, "can't encode a message to another member"),
             }
         }
+    }
+
+    /// Starts to send the store that `message` announces, and aborts any earlier transfer to the same member.
+    fn start_snapshot(&self, urls: Vec<String>, message: ReplicaMessage) {
+        let to = message.to();
+        let sending = send_store::send_snapshot(self.context.clone(), to, urls, message);
+        let task = AbortOnDropHandle::new(tokio::spawn(sending));
+        self.snapshots.lock().insert(to, task);
     }
 
     /// Returns the size in bytes of the entries and proposals that wait for the link to a member.
@@ -246,14 +264,14 @@ impl Peers {
             .links
             .lock()
             .get(&to)
-            .map(Link::urls)
+            .map(PeerLink::urls)
             .unwrap_or_default();
         send_store::send(&self.context, to, &urls, None).await
     }
 }
 
 impl Subscriber for Peers {
-    fn notify(&self, effect: Effect<'_>, _: &Store) {
+    fn notify(&self, effect: Effect<'_>, _: &StateStore) {
         if matches!(
             effect,
             Effect::MembersChanged | Effect::LineageBegun | Effect::StoreReplaced

@@ -8,14 +8,14 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::metrics::Metrics;
+use crate::metrics::NodeMetrics;
 
 /// Minimum interval between log lines for the same reason, since anybody with access to the peer port can cause them.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Counts and logs rejected messages.
 pub(crate) struct Rejections {
-    metrics: Metrics,
+    metrics: NodeMetrics,
     by_reason: Mutex<HashMap<&'static str, Logged>>,
 }
 
@@ -27,7 +27,7 @@ struct Logged {
 }
 
 impl Rejections {
-    pub(super) fn new(metrics: Metrics) -> Rejections {
+    pub(super) fn new(metrics: NodeMetrics) -> Rejections {
         Rejections {
             metrics,
             by_reason: Mutex::default(),
@@ -47,23 +47,19 @@ impl Rejections {
     fn suppressed(&self, reason: &'static str) -> Option<u64> {
         let now = Instant::now();
         let mut by_reason = self.by_reason.lock();
-        match by_reason.get_mut(reason) {
-            Some(logged) if now < logged.at + LOG_INTERVAL => {
-                logged.suppressed += 1;
-                None
-            }
-            _ => Some(
-                by_reason
-                    .insert(
-                        reason,
-                        Logged {
-                            at: now,
-                            suppressed: 0,
-                        },
-                    )
-                    .map_or(0, |last| last.suppressed),
-            ),
+        if let Some(last) = by_reason.get_mut(reason)
+            && now < last.at + LOG_INTERVAL
+        {
+            last.suppressed += 1;
+            return None;
         }
+
+        let logged = Logged {
+            at: now,
+            suppressed: 0,
+        };
+        let last = by_reason.insert(reason, logged);
+        Some(last.map_or(0, |last| last.suppressed))
     }
 }
 
@@ -86,7 +82,10 @@ mod tests {
         );
         tokio::time::advance(LOG_INTERVAL).await;
         assert_eq!(rejections.suppressed("term"), Some(1));
-        (0..3).for_each(|_| rejections.add(1, "term", &"wrong"));
+
+        for _ in 0..3 {
+            rejections.add(1, "term", &"wrong");
+        }
         assert!(
             text(&registry).contains("stentor_peer_rejected_messages_total{reason=\"term\"} 3")
         );

@@ -9,7 +9,7 @@ use prometheus_client::metrics::counter::Counter;
 use stentor_mvcc::snapshot::SnapshotReader;
 use stentor_proto::peerpb::SnapshotRequest;
 use stentor_proto::peerpb::peer_client::PeerClient;
-use stentor_raft::Message;
+use stentor_raft::ReplicaMessage;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -18,9 +18,9 @@ use tracing::{info, warn};
 
 use super::context::LinkContext;
 use super::event::Event;
-use crate::cluster::membership;
-use crate::environment::Workers;
-use crate::status::internal;
+use crate::environment::{Stopping, Workers};
+use crate::grpc_status::internal;
+use crate::replication::raft::membership_of;
 
 /// Maximum number of bytes of the store in one request.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -35,9 +35,10 @@ pub(super) async fn send_snapshot(
     context: Arc<LinkContext>,
     to: u64,
     urls: Vec<String>,
-    message: Message,
+    message: ReplicaMessage,
 ) {
     let sent = send(&context, to, &urls, Some(message)).await;
+
     let failures = context.failed_transfers.lock().remove(&to).unwrap_or(0);
     if let Err(error) = &sent {
         context
@@ -48,6 +49,7 @@ pub(super) async fn send_snapshot(
         warn!(error = error.message(), retry_in = ?pause, "can't send the store to {}", context.local.name_of(to));
         sleep(pause).await;
     }
+
     // The driver may have stopped.
     let _ = context.send(Event::SnapshotSent(to, sent.is_ok())).await;
 }
@@ -57,7 +59,7 @@ pub(super) async fn send(
     context: &LinkContext,
     to: u64,
     urls: &[String],
-    message: Option<Message>,
+    message: Option<ReplicaMessage>,
 ) -> Result<(), Status> {
     let mut reasons = Vec::new();
     for url in urls {
@@ -72,11 +74,12 @@ pub(super) async fn send(
     Err(Status::unavailable(reasons.join("; ")))
 }
 
+/// Sends the current store to one URL, and returns the index of its last entry.
 async fn try_send(
     context: &LinkContext,
     to: u64,
     url: &str,
-    mut message: Option<Message>,
+    mut message: Option<ReplicaMessage>,
 ) -> Result<u64, Status> {
     let local = &context.local;
     if context.integrity.is_disputed() {
@@ -87,20 +90,21 @@ async fn try_send(
         .environment
         .dialer
         .bulk_channel(url, &local.settings)?;
+
     let store = local.store.clone();
     let workers = local.environment.workers;
-    let begun = workers
+    let opened = workers
         .blocking(move || store.member_snapshot(env!("CARGO_PKG_VERSION")))
         .await;
-    let (view, reader) = begun
-        .map_err(|e| Status::unavailable(e.to_string()))?
-        .map_err(internal)?;
+    let (view, reader) = opened.map_err(stopping_status)?.map_err(internal)?;
+
     // The store may have advanced since the message was created, so the message gets the position of this view.
     let applied = view.applied();
     if let Some(message) = &mut message {
-        message.set_snapshot(applied, &membership(view.members()));
+        message.set_snapshot(applied, &membership_of(view.members()));
     }
     drop(view);
+
     let message = message
         .map(|message| message.to_wire())
         .transpose()
@@ -116,29 +120,32 @@ async fn try_send(
         "sending the store to {}",
         context.local.name_of(to)
     );
+
     let (requests, queued) = mpsc::channel(2);
-    let sent = local.metrics.network.outgoing(to).bytes;
+    let sent_bytes = local.metrics.network.outgoing(to).bytes;
     let mut client = PeerClient::new(channel);
+    // The response ends the transfer. If sending the chunks succeeds, its branch is disabled, and the wait
+    // continues.
     tokio::select! {
         biased;
         response = client.snapshot(ReceiverStream::new(queued)) => response.map(|_| applied.index),
-        Err(error) = feed(first, reader, requests, workers, sent) => Err(error),
+        Err(error) = send_chunks(first, reader, requests, workers, sent_bytes) => Err(error),
     }
 }
 
-/// Sends the chunks of the store as requests. The request stream must not own the reader: the connection keeps a
-/// stalled stream alive, which would block compaction.
-async fn feed(
+/// Sends `request`, and then the chunks of the store. The reader stays here instead of moving into the
+/// request stream: the connection keeps a stalled stream alive, and the reader would then block compaction.
+async fn send_chunks(
     mut request: SnapshotRequest,
     mut reader: SnapshotReader,
     requests: mpsc::Sender<SnapshotRequest>,
     workers: Workers,
-    sent: Counter,
+    sent_bytes: Counter,
 ) -> Result<(), Status> {
     loop {
         let len = request.chunk.len();
         match timeout(STALL_TIMEOUT, requests.send(request)).await {
-            Ok(Ok(())) => sent.inc_by(len as u64),
+            Ok(Ok(())) => sent_bytes.inc_by(len as u64),
             // The call has ended, and its status says why.
             Ok(Err(_)) => return Ok(()),
             Err(_) => {
@@ -147,8 +154,9 @@ async fn feed(
                 ));
             }
         };
+
         let step = workers.blocking(move || (reader.next_chunk(CHUNK_BYTES), reader));
-        let (chunk, rest) = step.await.map_err(|e| Status::unavailable(e.to_string()))?;
+        let (chunk, returned_reader) = step.await.map_err(stopping_status)?;
         let Some(chunk) = chunk.map_err(internal)? else {
             return Ok(());
         };
@@ -156,8 +164,12 @@ async fn feed(
             chunk,
             ..SnapshotRequest::default()
         };
-        reader = rest;
+        reader = returned_reader;
     }
+}
+
+fn stopping_status(error: Stopping) -> Status {
+    Status::unavailable(error.to_string())
 }
 
 #[cfg(test)]
@@ -178,9 +190,10 @@ mod tests {
         let reader = store.snapshot("test").unwrap();
         store.compact(store.view().revision()).unwrap();
         assert_eq!(store.compact_step(1).unwrap(), CompactionStep::Waiting);
+
         let (requests, _unread) = mpsc::channel(1);
         let begun = Instant::now();
-        let fed = feed(
+        let fed = send_chunks(
             SnapshotRequest::default(),
             reader,
             requests,
@@ -188,6 +201,7 @@ mod tests {
             Counter::default(),
         )
         .await;
+
         assert_eq!(
             (fed.unwrap_err().code(), begun.elapsed()),
             (tonic::Code::DeadlineExceeded, STALL_TIMEOUT)

@@ -6,9 +6,9 @@ use stentor_proto::EtcdError;
 use stentor_proto::log_entry::{self, LogEntryError};
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::storagepb::member_change::Change;
-use stentor_raft::{Message, Payload, ReplicaError};
+use stentor_raft::{Payload, ReplicaError, ReplicaMessage};
 
-use crate::cluster;
+use crate::propose::membership_change_of;
 
 /// Reason for rejecting the entries of a message.
 #[derive(Debug, thiserror::Error)]
@@ -26,7 +26,7 @@ pub(super) enum EntryError {
 }
 
 /// Checks that this member can apply all entries of a message.
-pub(super) fn check_entries(message: &Message) -> Result<(), EntryError> {
+pub(super) fn check_entries(message: &ReplicaMessage) -> Result<(), EntryError> {
     for payload in message.payloads() {
         let (change, data) = match payload? {
             Payload::NoOp => continue,
@@ -35,7 +35,9 @@ pub(super) fn check_entries(message: &Message) -> Result<(), EntryError> {
         };
         let (_, body) = log_entry::split(data)?;
         let entry = log_entry::decode(body)?;
-        if cluster::change_of(&entry) != change || entry.op.as_ref().is_some_and(is_of_journal) {
+
+        if membership_change_of(&entry) != change || entry.op.as_ref().is_some_and(is_journal_only)
+        {
             return Err(EntryError::Mismatch);
         }
         if message.is_proposal()
@@ -48,7 +50,7 @@ pub(super) fn check_entries(message: &Message) -> Result<(), EntryError> {
 }
 
 /// Returns whether only members on a journal use an operation.
-fn is_of_journal(op: &Op) -> bool {
+fn is_journal_only(op: &Op) -> bool {
     match op {
         Op::Member(member) => matches!(member.change, Some(Change::Arrive(_) | Change::Depart(_))),
         op => matches!(op, Op::JournalCursor(_)),
@@ -99,7 +101,7 @@ mod tests {
             ..RaftEntry::default()
         }];
         check_entries(
-            &Message::from_wire(RaftMessage {
+            &ReplicaMessage::from_wire(RaftMessage {
                 kind: PROPOSE,
                 entries,
                 ..RaftMessage::default()

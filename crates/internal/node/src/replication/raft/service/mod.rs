@@ -1,17 +1,16 @@
 //! The gRPC service that other members call: the receiving side of the links in `../peers/`.
 //!
 //! - `entries.rs`: validates received log entries.
+//! - `receive_store.rs`: receives the store of another member.
 
 mod entries;
+mod receive_store;
 
 use std::any::Any;
 use std::fmt::Display;
 use std::sync::Arc;
 
-use futures::TryStreamExt as _;
 use prometheus_client::metrics::counter::Counter;
-use scopeguard::ScopeGuard;
-use stentor_mvcc::engine::Engine;
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::peer_server::{Peer, PeerServer};
 use stentor_proto::peerpb::{
@@ -19,30 +18,25 @@ use stentor_proto::peerpb::{
     MessagesRequest, MessagesResponse, PeerCall, PeerReply, RaftMessage, RejoinRequest,
     RejoinResponse, SendStoreRequest, SendStoreResponse, Sender, SnapshotRequest, SnapshotResponse,
 };
-use stentor_proto::storagepb::LineageRecord;
-use stentor_raft::Message;
-use stentor_state::version;
-use stentor_transport::metrics::GaugeGuard;
-use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::time::{Instant, sleep};
+use stentor_raft::ReplicaMessage;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
-use tracing::{info, warn};
+use tracing::info;
 
 use self::entries::check_entries;
 use super::peers::{Event, Peers, REMOVED, lineage};
-use crate::backend::Backend as _;
-use crate::cluster;
 use crate::environment::KEEPALIVE;
 use crate::error::ProposeError;
-use crate::integrity::Mark;
-use crate::local::Progress;
+use crate::integrity::ChecksumMark;
+use crate::local_state::LogProgress;
+use crate::log_backend::Backend as _;
 use crate::node::Node;
-use crate::replication::{calls, snapshot};
-use crate::status::{internal, store_status};
-use crate::storage::{Received, ReceivedStore};
+use crate::replication::calls;
+use crate::storage::Received;
 
 /// Returns the gRPC service for the other members, which serves `node` until `stop`. The stores that they send are
 /// written to `received`. A node on a journal has no such service, so its routes are empty.
@@ -55,6 +49,7 @@ pub fn peer_service(
     let Ok(peers) = backend.downcast::<Peers>() else {
         return Routes::default();
     };
+
     let limit = node.local.settings.max_message_bytes();
     let service = PeerService {
         node,
@@ -84,17 +79,16 @@ struct PeerService {
 impl PeerService {
     /// Checks that the sender is another member of this cluster and lineage, and that the request is addressed to this
     /// member. Returns the sender's id.
-    async fn check(&self, sender: Option<&Sender>) -> Result<u64, Status> {
+    async fn check_sender(&self, sender: Option<&Sender>) -> Result<u64, Status> {
         self.check_integrity()?;
         let sender = sender.ok_or_else(|| {
             Status::invalid_argument("stentor: the request doesn't name its sender")
         })?;
+
         let identity = self.node.identity();
         if sender.cluster_id != identity.cluster_id {
-            let other = "it belongs to another cluster. If it should not, one of the two was restored or has lost its data";
-            self.peers
-                .rejections
-                .add(sender.member_id, "cluster", &other);
+            let error = "it belongs to another cluster. If it should not, one of the two was restored or has lost its data";
+            self.count_rejection(sender.member_id, "cluster", &error);
             return Err(EtcdError::ClusterIDMismatch.into());
         }
         self.check_lineage(sender.member_id, sender.lineage)?;
@@ -103,63 +97,26 @@ impl PeerService {
                 "stentor: the request is for another member",
             ));
         }
+
         if self.node.view().members().is_removed(sender.member_id) {
             return Err(Status::failed_precondition(REMOVED));
         }
         if !self.peers.is_member(sender.member_id).await {
-            let unknown = "stentor: the sender is no member of this cluster";
-            self.peers
-                .rejections
-                .add(sender.member_id, "sender", &unknown);
-            return Err(Status::permission_denied(unknown));
+            let message = "stentor: the sender is no member of this cluster";
+            self.count_rejection(sender.member_id, "sender", &message);
+            return Err(Status::permission_denied(message));
         }
         Ok(sender.member_id)
     }
 
-    fn check_lineage(&self, from: u64, theirs: Option<Lineage>) -> Result<(), Status> {
-        let checked = lineage::check(&self.node.view(), from, theirs);
-        checked.inspect_err(|status| {
-            self.peers
-                .rejections
-                .add(from, "lineage", &status.message())
-        })
+    fn check_lineage(&self, from: u64, their_lineage: Option<Lineage>) -> Result<(), Status> {
+        let checked = lineage::check(&self.node.view(), from, their_lineage);
+        checked.inspect_err(|status| self.count_rejection(from, "lineage", &status.message()))
     }
 
-    /// Tells the operator how to make room if a store didn't fit on the disk. The transfer is repeated until it does.
-    ///
-    /// The member deletes nothing itself: even if all others are intact, they may have lost writes that its old store has.
-    fn report_full_disk(&self, status: &Status) {
-        if !snapshot::is_disk_full(status) {
-            return;
-        }
-
-        let folders = self.received.movable_folders();
-        let folders: Vec<_> = folders.iter().map(|path| path.to_string_lossy()).collect();
-        warn!(
-            movable = folders.join(", "),
-            help = "enlarge the disk, or move any folders that `movable` names to another disk, and this member continues \
-                    by itself. Don't delete them: they may have writes that the cluster lacks",
-            "the disk has no room for the store of another member"
-        );
-    }
-
-    /// Checks that this member may use a store that another one has sent.
-    fn check_received(&self, from: u64, engine: &dyn Engine) -> Result<(), Status> {
-        let LineageRecord { id, parent, .. } =
-            stentor_state::lineage(engine).map_err(store_status)?;
-        self.check_lineage(
-            from,
-            Some(Lineage {
-                id,
-                parent,
-                ..Lineage::default()
-            }),
-        )?;
-        let checked = version::of(engine)
-            .and_then(|of| version::check(of, self.node.local.settings.supported_version));
-        checked
-            .inspect_err(|error| self.peers.rejections.add(from, "version", error))
-            .map_err(store_status)
+    /// Counts a rejected request or message under the label `reason`, and sometimes logs `error`.
+    fn count_rejection(&self, from: u64, reason: &'static str, error: &dyn Display) {
+        self.peers.rejections.add(from, reason, error);
     }
 
     fn check_integrity(&self) -> Result<(), ProposeError> {
@@ -173,72 +130,90 @@ impl PeerService {
         is_member.then(|| self.node.local.metrics.network.incoming(id))
     }
 
-    fn is_for_us(&self, message: &Message, from: u64) -> bool {
+    fn is_for_us(&self, message: &ReplicaMessage, from: u64) -> bool {
         message.to() == self.node.local.id() && message.from() == from
     }
 
     /// Converts and checks a received message, or returns `None` if it is rejected. The replica checks it further.
-    fn checked(&self, from: u64, wire: RaftMessage) -> Option<Message> {
-        let reject = |reason, error: &dyn Display| self.peers.rejections.add(from, reason, error);
-        match Message::from_wire(wire) {
-            Err(error) => reject("unreadable", &error),
-            // Snapshots arrive in a separate call, together with the store.
-            Ok(message) if message.is_snapshot() || !self.is_for_us(&message, from) => {
-                reject(
-                    "address",
-                    &"it is not from the sender of the stream to this member",
-                );
+    fn decode_and_check(&self, from: u64, wire: RaftMessage) -> Option<ReplicaMessage> {
+        let message = match ReplicaMessage::from_wire(wire) {
+            Ok(message) => message,
+            Err(error) => {
+                self.count_rejection(from, "unreadable", &error);
+                return None;
             }
-            Ok(message) => match check_entries(&message) {
-                Ok(()) => return Some(message),
-                Err(error) => reject("entry", &error),
-            },
+        };
+
+        // Snapshots arrive in a separate call, together with the store.
+        if message.is_snapshot() || !self.is_for_us(&message, from) {
+            let error = "it is not from the sender of the stream to this member";
+            self.count_rejection(from, "address", &error);
+            return None;
         }
-        None
+
+        if let Err(error) = check_entries(&message) {
+            self.count_rejection(from, "entry", &error);
+            return None;
+        }
+        Some(message)
     }
 
-    /// Asks the replica whether it would take a message.
-    async fn validate(&self, from: u64, message: &Message) -> Result<(), Status> {
-        let valid = self
-            .peers
-            .context
-            .ask(|reply| Event::Validate(message.clone(), reply))
-            .await?;
-        valid.map_err(|invalid| {
-            self.peers.rejections.add(from, invalid.name(), &invalid);
-            Status::invalid_argument(format!("stentor: the message is rejected: {invalid}"))
-        })
+    /// Returns why this member doesn't send its store on request, in words for the log of the member that asks.
+    fn reason_not_to_send(&self, request: &SendStoreRequest) -> Option<&'static str> {
+        let node = &self.node;
+        let applied = node.view().applied().index;
+
+        if applied == 0 {
+            Some("it has no store either")
+        } else if applied < request.log_start {
+            Some("its store is older than the first entry of this log")
+        } else if node.local.is_leader() && request.committed < node.leadership.log_start() {
+            Some("it sends a snapshot anyway, since this log is too far behind")
+        } else {
+            None
+        }
     }
 
     /// Receives messages until the stream ends.
     async fn receive_messages(
         &self,
         from: u64,
-        mut theirs: Option<Lineage>,
+        mut their_lineage: Option<Lineage>,
         mut requests: Streaming<MessagesRequest>,
     ) -> Result<(), Status> {
-        let mut received = None;
-        let mut waiting = None;
+        let mut received_bytes = None;
+        let mut awaited_mark = None;
+
         while let Some(request) = requests.message().await? {
             // Either member may have begun a lineage since the stream was opened.
-            theirs = request.sender.map_or(theirs, |sender| sender.lineage);
-            self.check_lineage(from, theirs)?;
+            if let Some(sender) = request.sender {
+                their_lineage = sender.lineage;
+            }
+            self.check_lineage(from, their_lineage)?;
             if !self.peers.knows(from) {
                 self.peers.look_up(from).await;
             }
-            received = received.or_else(|| self.bytes_from(from));
-            if let Some(received) = &received {
-                received.inc_by(prost::Message::encoded_len(&request) as u64);
+
+            // A new member has no counter until the store contains it.
+            if received_bytes.is_none() {
+                received_bytes = self.bytes_from(from);
             }
-            let mark = Mark {
+            if let Some(counter) = &received_bytes {
+                counter.inc_by(prost::Message::encoded_len(&request) as u64);
+            }
+
+            let mark = ChecksumMark {
                 index: request.applied,
                 checksum: request.checksum,
             };
-            self.node.integrity.checksums.compare(mark, &mut waiting);
+            self.node
+                .integrity
+                .checksums
+                .compare(mark, &mut awaited_mark);
 
             let messages = request.messages.into_iter();
             let valid = messages
-                .filter_map(|wire| self.checked(from, wire))
+                .filter_map(|wire| self.decode_and_check(from, wire))
                 .collect();
             self.peers.context.deliver(valid).await?;
         }
@@ -249,7 +224,7 @@ impl PeerService {
 /// Sends responses until the stream ends, so that the sender never needs a keepalive ping. On a slow network, its
 /// ping would queue behind its own entries, and time out.
 async fn send_keepalives(
-    progress: &Progress,
+    progress: &LogProgress,
     responses: &mpsc::Sender<Result<MessagesResponse, Status>>,
 ) {
     while !responses.is_closed() {
@@ -270,23 +245,26 @@ impl Peer for PeerService {
     ) -> Result<Response<Self::MessagesStream>, Status> {
         let mut requests = request.into_inner();
         let sender = requests.message().await?.and_then(|first| first.sender);
-        let from = self.check(sender.as_ref()).await?;
-        let (end, ended) = mpsc::channel(1);
+        let from = self.check_sender(sender.as_ref()).await?;
+        let lineage = sender.and_then(|sender| sender.lineage);
+
+        let (responses, response_stream) = mpsc::channel(1);
         let service = self.clone();
-        // Ends with the request stream or with the server.
+        // The task ends with the request stream or with the server.
         tokio::spawn(async move {
             let result = tokio::select! {
-                result = service.receive_messages(from, sender.and_then(|sender| sender.lineage), requests) => result,
+                result = service.receive_messages(from, lineage, requests) => result,
                 () = service.stop.cancelled() => Err(EtcdError::Stopped.into()),
-                () = end.closed() => Ok(()),
-                () = send_keepalives(&service.node.local.progress, &end) => Ok(()),
+                () = responses.closed() => Ok(()),
+                () = send_keepalives(&service.node.local.progress, &responses) => Ok(()),
             };
             if let Err(status) = result {
                 // The sender may be gone.
-                let _ = end.send(Err(status)).await;
+                let _ = responses.send(Err(status)).await;
             }
         });
-        Ok(Response::new(ReceiverStream::new(ended)))
+
+        Ok(Response::new(ReceiverStream::new(response_stream)))
     }
 
     async fn snapshot(
@@ -295,101 +273,11 @@ impl Peer for PeerService {
     ) -> Result<Response<SnapshotResponse>, Status> {
         let mut requests = request.into_inner();
         let first = requests.message().await?.unwrap_or_default();
-        let from = self.check(first.sender.as_ref()).await?;
-        let mismatch =
-            || Status::invalid_argument("stentor: the store was sent without its Raft message");
-        let message = first.message.map(Message::from_wire).transpose();
-        let message = message.map_err(|e| Status::invalid_argument(e.to_string()))?;
-        // Checked before any byte is stored, so that an impossible message costs no transfer and no disk space.
-        match &message {
-            Some(message) if message.is_snapshot() && self.is_for_us(message, from) => {
-                self.validate(from, message).await?
-            }
-            // A link opens only if the logs of both members agree.
-            None if self.node.view().applied().index == 0 && self.peers.is_active(from) => {}
-            _ => return Err(mismatch()),
-        }
-        let receiving = self.receiving.clone();
-        let disk_permit = receiving.try_acquire_owned().map_err(|_| {
-            Status::unavailable("stentor: this member is already receiving a store")
-        })?;
-        let _receiving =
-            GaugeGuard::increment(&self.node.local.metrics.server.snapshot_apply_in_progress);
-        info!(
-            from = format!("{from:x}"),
-            "receiving the store of another member"
-        );
-        // If the transfer ends early, the received part is removed, since the current store may need its space. The
-        // guard is dropped after the engine, and before another store may be received.
-        let reject = scopeguard::guard(&self.received, |received| received.reject());
-        let engine = self
-            .received
-            .begin()
-            .map_err(snapshot::refused)
-            .inspect_err(|status| self.report_full_disk(status))?;
-        // The stored identity may have a newer floor.
-        let identity = self
-            .node
-            .store()
-            .identity()
-            .map_err(store_status)?
-            .unwrap_or(*self.node.identity());
-        // A snapshot contains no identity, and a start uses a received store only if its identity names the log.
-        stentor_state::set_identity(&*engine, &identity)
-            .map_err(snapshot::refused)
-            .inspect_err(|status| self.report_full_disk(status))?;
-        let workers = self.node.local.environment.workers;
-        let bytes = self.bytes_from(from).unwrap_or_default();
-        let begun = Instant::now();
-        let chunks = requests.map_ok(move |request| {
-            bytes.inc_by(request.chunk.len() as u64);
-            request.chunk
-        });
-        let restored = snapshot::receive(
-            Box::pin(chunks),
-            engine.clone(),
-            workers,
-            Default::default(),
-        )
-        .await
-        .inspect_err(|status| self.report_full_disk(status))?;
-        self.check_received(from, &*engine)?;
-        let stored = stentor_state::members(&*engine).map_err(internal)?;
-        let content = (restored.applied, cluster::membership(&stored));
-        if message
-            .as_ref()
-            .and_then(Message::snapshot)
-            .is_some_and(|announced| announced != content)
-        {
-            return Err(mismatch());
-        }
-        let received = Instant::now();
-        // The store must be complete on disk before the replica resets the log to it. After that, the old store no
-        // longer fits the log, and a start deletes an incomplete one.
-        self.received.complete().map_err(internal)?;
-        let disk = &self.node.local.metrics.disk;
-        disk.snap_db_fsync_duration
-            .observe(received.elapsed().as_secs_f64());
-        disk.snap_db_save_duration
-            .observe(begun.elapsed().as_secs_f64());
-        let (done, is_done) = oneshot::channel();
-        // Reserve a slot first. If the call were cancelled between disarming the guard and sending, nobody would own
-        // the store.
-        let event = self
-            .peers
-            .context
-            .events
-            .reserve()
-            .await
-            .map_err(|_| EtcdError::Stopped)?;
-        // The log may be reset to this store from now on, so the store must not be removed.
-        ScopeGuard::into_inner(reject);
-        event.send(Event::Received(
-            message,
-            Box::new(content),
-            ReceivedStore::new(engine, self.received.clone(), disk_permit, done),
-        ));
-        is_done.await.map_err(|_| EtcdError::Stopped)?;
+        let from = self.check_sender(first.sender.as_ref()).await?;
+
+        // Check the message before any byte is stored, so that an impossible one costs no transfer and no disk space.
+        let message = self.check_announcement(from, first.message).await?;
+        self.receive_store(from, message, requests).await?;
         Ok(Response::new(SnapshotResponse {}))
     }
 
@@ -397,27 +285,14 @@ impl Peer for PeerService {
         &self,
         request: Request<SendStoreRequest>,
     ) -> Result<Response<SendStoreResponse>, Status> {
-        let SendStoreRequest {
-            sender,
-            log_start,
-            committed,
-        } = request.into_inner();
-        let to = self.check(sender.as_ref()).await?;
-        let refusal = match self.node.view().applied().index {
-            0 => "it has no store either",
-            applied if applied < log_start => "its store is older than the first entry of this log",
-            _ if self.node.local.is_leader() && committed < self.node.leadership.log_start() => {
-                "it sends a snapshot anyway, since this log is too far behind"
-            }
-            _ => {
-                return self
-                    .peers
-                    .send_store(to)
-                    .await
-                    .map(|()| Response::new(SendStoreResponse {}));
-            }
-        };
-        Err(Status::unavailable(refusal))
+        let request = request.into_inner();
+        let to = self.check_sender(request.sender.as_ref()).await?;
+        if let Some(reason) = self.reason_not_to_send(&request) {
+            return Err(Status::unavailable(reason));
+        }
+
+        self.peers.send_store(to).await?;
+        Ok(Response::new(SendStoreResponse {}))
     }
 
     async fn members(
@@ -432,12 +307,15 @@ impl Peer for PeerService {
         &self,
         request: Request<RejoinRequest>,
     ) -> Result<Response<RejoinResponse>, Status> {
-        let id = self.check(request.into_inner().sender.as_ref()).await?;
+        let id = self
+            .check_sender(request.into_inner().sender.as_ref())
+            .await?;
         if !self.node.local.is_leader() {
             return Err(EtcdError::NotLeader.into());
         }
+
         // If the member is still active, the request is forged or comes from a second process with the same id. The
-        // first process would go on to cast votes and acknowledge entries that the floor doesn't cover.
+        // first process would go on to cast votes and acknowledge entries that the minimum vote position doesn't cover.
         if self.peers.is_active(id) {
             // If the running member confirms that it is outdated, the link closes.
             self.peers.compare_logs_again();
@@ -445,22 +323,24 @@ impl Peer for PeerService {
                 "stentor: a member with this id is still running",
             ));
         }
-        // The driver drops the request if it can't commit the floor as the leader.
-        let floor = self
+
+        // The driver drops the request if it can't commit the minimum vote position as the leader.
+        let min_vote_position = self
             .peers
             .context
             .ask(|reply| Event::Rejoin(id, reply))
-            .await;
-        let floor = floor.map_err(|_| EtcdError::LeaderChanged)?;
+            .await
+            .map_err(|_| EtcdError::LeaderChanged)?;
+
         info!(
-            floor = floor.index,
+            min_vote_index = min_vote_position.index,
             "{} has lost its data, and rejoins the cluster",
             self.node.local.name_of(id)
         );
         let members = self.node.view().members().iter().cloned().collect();
         Ok(Response::new(RejoinResponse {
-            floor_term: floor.term,
-            floor_index: floor.index,
+            min_vote_term: min_vote_position.term,
+            min_vote_index: min_vote_position.index,
             members,
         }))
     }
@@ -470,7 +350,8 @@ impl Peer for PeerService {
         request: Request<CompareLogsRequest>,
     ) -> Result<Response<CompareLogsResponse>, Status> {
         let request = request.into_inner();
-        let id = self.check(request.sender.as_ref()).await?;
+        let id = self.check_sender(request.sender.as_ref()).await?;
+
         let report = self
             .peers
             .context
@@ -481,7 +362,7 @@ impl Peer for PeerService {
 
     async fn call(&self, request: Request<PeerCall>) -> Result<Response<PeerReply>, Status> {
         let PeerCall { sender, request } = request.into_inner();
-        self.check(sender.as_ref()).await?;
+        self.check_sender(sender.as_ref()).await?;
         calls::serve(&self.node, request).await.map(Response::new)
     }
 }

@@ -1,6 +1,8 @@
-//! Decides what a follower gets: what has changed since its position, or else a reset.
+//! Produces the updates for a follower, which is a client of `/watch`: the changes since its position if they are
+//! known, and otherwise a reset followed by all keys.
 //!
-//! It keeps no keys and retries nothing. After an error, the client comes back with its last position.
+//! The server stores no keys for a follower and retries nothing. After an error, the client reconnects with its last
+//! position.
 
 use std::time::Duration;
 
@@ -16,27 +18,31 @@ use tonic::Status;
 
 use super::query::Query;
 use super::revision;
-use super::store::{List, Store};
-use super::watcher::{WatchItem, Watcher};
+use super::store::{FollowedStore, PairReader};
+use super::watcher::{WatchItem, WatchReader};
 
-/// Minimum time between two lists for one request. A relay that replaces its copy may cancel every new watcher.
+/// Minimum time between two lists for one request. This prevents a busy loop while a relay replaces its copy of the
+/// keys, during which it may cancel every new watcher.
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a follower is told; see `docs/guides/agents.md`.
-pub(super) enum Update {
-    /// Its position leads to another reset.
+/// An event that is sent to a follower; see `docs/guides/agents.md`.
+pub(super) enum FollowerUpdate {
+    /// The follower must forget its keys. Resuming from this position leads to another reset.
     Reset(ResetCause, Position),
     Put(KeyValue),
     Delete(KeyValue),
+    /// History after this revision was compacted, so the next updates are net changes.
     Gap {
         after: Revision,
     },
-    /// A part of a backlog is complete. Without it, a client whose connections are short might never catch up.
+    /// A position in the middle of a backlog from which the client can resume. Without checkpoints, a client with
+    /// short-lived connections might never catch up.
     Checkpoint(Position),
+    /// The follower's keys now equal the store's keys at this position.
     Synced(Position),
 }
 
-/// The reason why the deletes that a follower has missed can't be known.
+/// Why a follower must start over. In each case, the server can't tell which deletes the follower missed.
 #[derive(Clone, Copy)]
 pub(super) enum ResetCause {
     NoPosition,
@@ -45,54 +51,58 @@ pub(super) enum ResetCause {
     HistoryReset,
 }
 
-enum State {
+enum FollowerState {
+    /// The client's position has to be checked.
     Resuming,
+    /// A reset has to be sent.
     Resetting(ResetCause),
-    Listing(List),
-    /// The follower is in step once it has reached this revision.
+    /// All keys of the range are being sent.
+    Listing(PairReader),
+    /// A watch has to be opened. The follower has caught up once it reaches this revision.
     Opening(Revision),
-    Watching(Box<Watcher>),
+    /// Changes are being sent.
+    Watching(Box<WatchReader>),
 }
 
-/// The next state, and the update on the way there.
-type Step = (State, Option<Update>);
+/// The next state, and the update to send with the transition, if any.
+type FollowerStep = (FollowerState, Option<FollowerUpdate>);
 
-struct Follower {
-    store: Store,
+struct HttpFollower {
+    store: FollowedStore,
     query: Query,
     tracker: Tracker,
-    /// The lowest revision at which to send a mark.
-    next_mark: Revision,
-    next_list: Instant,
+    /// The lowest revision at which [`FollowerUpdate::Synced`] may be sent.
+    min_synced_revision: Revision,
+    next_list_at: Instant,
 }
 
 /// Returns the updates for a query, which end only with an error.
 ///
 /// # Errors
-/// Fails if the position is of another range.
+/// Fails if the query's position belongs to another range.
 pub(super) fn updates(
-    store: Store,
+    store: FollowedStore,
     mut query: Query,
-) -> Result<impl Stream<Item = Result<Update, Status>>, Status> {
+) -> Result<impl Stream<Item = Result<FollowerUpdate, Status>>, Status> {
     let range = KeyRange::from_interval(query.range.clone());
     let (tracker, state) = match query.position.take() {
         Some(position) => {
             let tracker = Tracker::resume(position, &range)
                 .map_err(|error| Status::invalid_argument(error.to_string()))?;
-            (tracker, State::Resuming)
+            (tracker, FollowerState::Resuming)
         }
         None => (
             Tracker::new(&range, 0),
-            State::Resetting(ResetCause::NoPosition),
+            FollowerState::Resetting(ResetCause::NoPosition),
         ),
     };
 
-    let follower = Box::new(Follower {
+    let follower = Box::new(HttpFollower {
         store,
         query,
         tracker,
-        next_mark: Revision::ZERO,
-        next_list: Instant::now(),
+        min_synced_revision: Revision::ZERO,
+        next_list_at: Instant::now(),
     });
     Ok(stream::try_unfold(
         (follower, state),
@@ -103,17 +113,22 @@ pub(super) fn updates(
     ))
 }
 
-impl Follower {
-    async fn next(&mut self, mut state: State) -> Result<(State, Update), Status> {
+impl HttpFollower {
+    /// Advances the state machine until it produces an update.
+    async fn next(
+        &mut self,
+        mut state: FollowerState,
+    ) -> Result<(FollowerState, FollowerUpdate), Status> {
         loop {
             // The rare steps are boxed, so that they don't enlarge every idle stream.
             let step = match state {
-                State::Resuming => Box::pin(self.resume()).await?,
-                State::Resetting(cause) => Box::pin(self.reset(cause)).await?,
-                State::Listing(list) => self.list(list).await?,
-                State::Opening(target) => Box::pin(self.open(target)).await?,
-                State::Watching(watcher) => self.watch(watcher).await?,
+                FollowerState::Resuming => Box::pin(self.resume()).await?,
+                FollowerState::Resetting(cause) => Box::pin(self.reset(cause)).await?,
+                FollowerState::Listing(list) => self.list(list).await?,
+                FollowerState::Opening(target) => Box::pin(self.open(target)).await?,
+                FollowerState::Watching(watcher) => self.watch(watcher).await?,
             };
+
             match step {
                 (next, Some(update)) => return Ok((next, update)),
                 (next, None) => state = next,
@@ -122,26 +137,28 @@ impl Follower {
     }
 
     /// Checks that the position is part of this store's history.
-    async fn resume(&mut self) -> Result<Step, Status> {
+    async fn resume(&mut self) -> Result<FollowerStep, Status> {
         let header = self.store.header(&self.query.range).await?;
-        let now = revision(header.revision);
+        let current_revision = revision(header.revision);
 
-        let is_continued = self.is_own_cluster(header.cluster_id)
-            && self.tracker.revision() <= now
+        let can_resume = self.matches_cluster(header.cluster_id)
+            && self.tracker.revision() <= current_revision
             && self.tracker.is_part_of(&self.store).await?;
-        if !is_continued {
-            return Ok((State::Resetting(ResetCause::HistoryReset), None));
+        if !can_resume {
+            return Ok((FollowerState::Resetting(ResetCause::HistoryReset), None));
         }
 
         self.tracker.set_cluster_id(header.cluster_id);
-        // A client that has crashed may be ahead of its position, so an earlier mark would be false.
-        self.next_mark = now;
-        Ok((State::Opening(now), None))
+        // A client that crashed may have applied changes beyond its saved position. Its keys are only known to match
+        // the store once it reaches the current revision.
+        self.min_synced_revision = current_revision;
+        Ok((FollowerState::Opening(current_revision), None))
     }
 
-    async fn reset(&mut self, cause: ResetCause) -> Result<Step, Status> {
-        sleep_until(self.next_list).await;
-        self.next_list = Instant::now() + LIST_INTERVAL;
+    /// Starts to list the range, and tells the follower to forget its keys.
+    async fn reset(&mut self, cause: ResetCause) -> Result<FollowerStep, Status> {
+        sleep_until(self.next_list_at).await;
+        self.next_list_at = Instant::now() + LIST_INTERVAL;
 
         let list = self.store.list(&self.query.range).await?;
         let cluster_id = list.header.cluster_id;
@@ -149,90 +166,95 @@ impl Follower {
 
         let range = KeyRange::from_interval(self.query.range.clone());
         self.tracker = Tracker::new(&range, cluster_id);
-        self.next_mark = Revision::ZERO;
-        let reset = Update::Reset(cause, self.tracker.position());
-        Ok((State::Listing(list), Some(reset)))
+        self.min_synced_revision = Revision::ZERO;
+        let reset = FollowerUpdate::Reset(cause, self.tracker.position());
+        Ok((FollowerState::Listing(list), Some(reset)))
     }
 
-    async fn list(&mut self, mut list: List) -> Result<Step, Status> {
+    async fn list(&mut self, mut list: PairReader) -> Result<FollowerStep, Status> {
         let Some(pair) = list.next().await? else {
             let listed = revision(list.header.revision);
-            return Ok((State::Opening(listed), self.reached(listed)));
+            return Ok((FollowerState::Opening(listed), self.reached(listed)));
         };
 
         self.tracker.put(&pair);
-        Ok((State::Listing(list), Some(Update::Put(pair))))
+        Ok((
+            FollowerState::Listing(list),
+            Some(FollowerUpdate::Put(pair)),
+        ))
     }
 
-    async fn open(&self, target: Revision) -> Result<Step, Status> {
+    async fn open(&self, target: Revision) -> Result<FollowerStep, Status> {
         let after = self.tracker.revision();
         let watcher = self.store.watch(&self.query.range, after, target).await?;
-        Ok((State::Watching(Box::new(watcher)), None))
+        Ok((FollowerState::Watching(Box::new(watcher)), None))
     }
 
-    async fn watch(&mut self, mut watcher: Box<Watcher>) -> Result<Step, Status> {
+    async fn watch(&mut self, mut watcher: Box<WatchReader>) -> Result<FollowerStep, Status> {
         let item = watcher.next().await?;
-        if !self.is_own_cluster(watcher.cluster_id) {
-            return Ok((State::Resetting(ResetCause::HistoryReset), None));
+        if !self.matches_cluster(watcher.cluster_id) {
+            return Ok((FollowerState::Resetting(ResetCause::HistoryReset), None));
         }
 
         let update = match item {
             WatchItem::Event(event) => Some(self.changed(event)),
-            WatchItem::Gap => Some(Update::Gap {
+            WatchItem::Gap => Some(FollowerUpdate::Gap {
                 after: self.tracker.revision(),
             }),
             WatchItem::Reached(revision) => self.reached(revision),
-            WatchItem::Compacted => return Ok((State::Resetting(ResetCause::Compacted), None)),
+            WatchItem::Compacted => {
+                return Ok((FollowerState::Resetting(ResetCause::Compacted), None));
+            }
         };
-        Ok((State::Watching(watcher), update))
+        Ok((FollowerState::Watching(watcher), update))
     }
 
-    fn changed(&mut self, event: Event) -> Update {
+    fn changed(&mut self, event: Event) -> FollowerUpdate {
         let kind = event.r#type();
         let pair = Namespace::default().pair(event.kv.unwrap_or_default());
         match kind {
             EventType::Put => {
                 self.tracker.put(&pair);
-                Update::Put(pair)
+                FollowerUpdate::Put(pair)
             }
             EventType::Delete => {
                 self.tracker.delete(&pair);
-                Update::Delete(pair)
+                FollowerUpdate::Delete(pair)
             }
         }
     }
 
-    /// Records that no change up to `revision` is missing, and returns a mark or a checkpoint if one is due.
-    fn reached(&mut self, revision: Revision) -> Option<Update> {
+    /// Records that all changes up to `revision` were sent. Returns `Synced` or `Checkpoint` if one is due.
+    fn reached(&mut self, revision: Revision) -> Option<FollowerUpdate> {
         let has_advanced = revision > self.tracker.revision();
         self.tracker.reached(revision);
-        if revision < self.next_mark {
-            return has_advanced.then(|| Update::Checkpoint(self.tracker.position()));
+        if revision < self.min_synced_revision {
+            return has_advanced.then(|| FollowerUpdate::Checkpoint(self.tracker.position()));
         }
 
-        self.next_mark = revision.next();
-        Some(Update::Synced(self.tracker.position()))
+        self.min_synced_revision = revision.next();
+        Some(FollowerUpdate::Synced(self.tracker.position()))
     }
 
-    /// Returns false if both this cluster and that of the position are known, and differ.
-    fn is_own_cluster(&self, cluster_id: u64) -> bool {
-        let own = self.tracker.cluster_id();
-        own == 0 || cluster_id == 0 || own == cluster_id
+    /// Returns whether `cluster_id` matches the cluster of the follower's position. An unknown id, 0, matches any.
+    fn matches_cluster(&self, cluster_id: u64) -> bool {
+        let position_cluster_id = self.tracker.cluster_id();
+        position_cluster_id == 0 || cluster_id == 0 || position_cluster_id == cluster_id
     }
 
     /// Refuses an unrelated cluster, whose keys would replace the follower's.
     async fn check_cluster(&self, cluster_id: u64) -> Result<(), Status> {
-        let own = self.tracker.cluster_id();
-        if self.is_own_cluster(cluster_id)
+        let position_cluster_id = self.tracker.cluster_id();
+        if self.matches_cluster(cluster_id)
             || self.query.accepts_replaced_cluster
-            || self.store.descends(cluster_id, own).await?
+            || self.store.descends(cluster_id, position_cluster_id).await?
         {
             return Ok(());
         }
 
         Err(Status::aborted(format!(
-            "the position is of cluster {own:x}, but this is cluster {cluster_id:x}, which has no record of being \
-             restored from it. Check the address. To replace your keys with this cluster's, add \
+            "the position is of cluster {position_cluster_id:x}, but this is cluster {cluster_id:x}, which has no \
+             record of being restored from it. Check the address. To replace your keys with this cluster's, add \
              accept_replaced_cluster=true"
         )))
     }

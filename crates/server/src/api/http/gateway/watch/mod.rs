@@ -1,6 +1,7 @@
 //! `GET /watch`: follows a range of keys as server-sent events, with the contract of `docs/guides/agents.md`.
 //!
-//! The response's body drives everything, so a client that stops reading holds only a piece of it.
+//! All work happens while the response's body is polled, so a client that stops reading pins only one piece of the body
+//! in memory.
 
 mod events;
 mod follower;
@@ -28,16 +29,16 @@ use crate::api::http::gateway::error;
 use crate::api::http::gateway::methods::Gateway;
 use crate::api::http::gateway::responses::PIECE_BYTES;
 
-use follower::Update;
+use follower::FollowerUpdate;
 use query::{Encoding, Query};
-use store::Store;
+use store::FollowedStore;
 
-/// The longest silence of a stream. Clients and proxies rely on it.
+/// Maximum time for which a stream stays silent. Clients and proxies base their timeouts on it.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 const EVENT_STREAM: &str = "text/event-stream";
 
-type Updates = BoxStream<'static, Result<Update, Status>>;
+type Updates = BoxStream<'static, Result<FollowerUpdate, Status>>;
 
 /// Handles a request for `/watch`.
 pub(super) async fn serve(State(gateway): State<Arc<Gateway>>, request: Request<Body>) -> Response {
@@ -50,11 +51,11 @@ async fn handle(gateway: &Gateway, request: Parts) -> Result<Response, Status> {
     if request.method != Method::GET {
         return Err(Status::unimplemented("Method Not Allowed"));
     }
-    let query = Query::parse(
-        request.uri.query().unwrap_or_default(),
-        request.headers.get("last-event-id"),
-    )
-    .map_err(|error| Status::invalid_argument(error.to_string()))?;
+
+    let parameters = request.uri.query().unwrap_or_default();
+    let last_event = request.headers.get("last-event-id");
+    let query = Query::parse(parameters, last_event)
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
     let Query {
         encoding, waits, ..
     } = query;
@@ -64,19 +65,21 @@ async fn handle(gateway: &Gateway, request: Parts) -> Result<Response, Status> {
         .is_some_and(|accepted| accepted == EVENT_STREAM);
 
     let grpc = gateway.grpc(&request)?;
-    let mut updates = follower::updates(Store { grpc, request }, query)?.boxed();
+    let mut updates = follower::updates(FollowedStore { grpc, request }, query)?.boxed();
     if waits {
         updates = until_changed(updates);
     }
 
-    // The first update decides the status. An `EventSource` reconnects after the end of a stream, but not after a status
-    // other than 200.
-    let first = match timeout(HEARTBEAT_INTERVAL, updates.next()).await {
-        Ok(Some(Err(status))) if !(is_event_source && is_outage(&status)) => return Err(status),
-        first => first.ok().flatten(),
+    // Wait for the first update, so that an early error becomes the HTTP status. An `EventSource` gets outages as an
+    // event instead, since it reconnects when a stream ends, but gives up after any status other than 200.
+    let in_time = timeout(HEARTBEAT_INTERVAL, updates.next()).await;
+    let first_update = match in_time.unwrap_or(None) {
+        Some(Err(status)) if !(is_event_source && is_outage(&status)) => return Err(status),
+        first_update => first_update,
     };
-    let heartbeat = first.is_none().then(|| events::HEARTBEAT.to_vec());
-    let updates = stream::iter(first).chain(updates).fuse().boxed();
+
+    let heartbeat = first_update.is_none().then(|| events::HEARTBEAT.to_vec());
+    let updates = stream::iter(first_update).chain(updates).fuse().boxed();
     let body = stream::iter(heartbeat).chain(pieces(updates, encoding));
 
     let headers = [
@@ -95,17 +98,17 @@ fn is_outage(status: &Status) -> bool {
     )
 }
 
-/// Ends the updates at the first mark that follows another kind of update.
+/// Ends the stream at the first `Synced` that follows another kind of update. This implements long polling.
 fn until_changed(updates: Updates) -> Updates {
     Box::pin(async_stream::stream! {
         let mut has_changed = false;
         for await update in updates {
-            let is_mark = matches!(update, Ok(Update::Synced(_)));
+            let is_synced = matches!(update, Ok(FollowerUpdate::Synced(_)));
             yield update;
-            if is_mark && has_changed {
+            if is_synced && has_changed {
                 break;
             }
-            has_changed |= !is_mark;
+            has_changed |= !is_synced;
         }
     })
 }
@@ -117,6 +120,7 @@ fn pieces(updates: Updates, encoding: Encoding) -> impl Stream<Item = Vec<u8>> {
             return Some((events::HEARTBEAT.to_vec(), updates));
         };
 
+        // Add the updates that are ready without waiting, so that a backlog is sent in large pieces.
         let mut piece = Vec::new();
         append(&first?, encoding, &mut piece);
         while piece.len() < PIECE_BYTES
@@ -125,24 +129,24 @@ fn pieces(updates: Updates, encoding: Encoding) -> impl Stream<Item = Vec<u8>> {
             append(&update, encoding, &mut piece);
         }
 
-        // The transport charges a piece by its length.
+        // The transport charges the client for a piece's length, so spare capacity would be unaccounted memory.
         piece.shrink_to_fit();
         Some((piece, updates))
     })
 }
 
-fn append(update: &Result<Update, Status>, encoding: Encoding, piece: &mut Vec<u8>) {
+fn append(update: &Result<FollowerUpdate, Status>, encoding: Encoding, piece: &mut Vec<u8>) {
     match update {
         Ok(update) => events::update(update, encoding, piece),
         Err(status) => events::failure(status, piece),
     }
 }
 
-/// Converts a revision in a service's response, where none is negative.
+/// Converts a revision from a service's response, which is never negative.
 fn revision(number: i64) -> Revision {
     Revision::new(number).unwrap_or(Revision::ZERO)
 }
 
-fn ended() -> Status {
+fn call_ended_status() -> Status {
     Status::unavailable("the service has ended the call")
 }

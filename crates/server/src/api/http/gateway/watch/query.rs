@@ -45,7 +45,7 @@ pub(super) struct Query {
 
 impl Query {
     /// Parses the query of a request. `last_event` is the id of the last event that a browser has received, and takes
-    /// precedence over `position`, as that does over `rev`.
+    /// precedence over the parameter `position`, which in turn takes precedence over `rev`.
     pub(super) fn parse(
         query: &str,
         last_event: Option<&HeaderValue>,
@@ -53,11 +53,12 @@ impl Query {
         let mut key = None;
         let mut end = None;
         let mut prefix = None;
-        let mut start = None;
+        let mut position_from_rev = None;
         let mut position = None;
         let mut accepts_replaced_cluster = false;
         let mut waits = false;
         let mut encoding = Encoding::Text;
+
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let value = decoded(value);
@@ -65,7 +66,7 @@ impl Query {
                 "key" => key = Some(value),
                 "range_end" => end = Some(value),
                 "prefix" => prefix = Some(value),
-                "rev" => start = position_before(&value)?,
+                "rev" => position_from_rev = position_before(&value)?,
                 "position" => position = saved_position("position", &value)?,
                 "accept_replaced_cluster" => {
                     accepts_replaced_cluster = boolean("accept_replaced_cluster", &value)?
@@ -92,7 +93,7 @@ impl Query {
         let last_event = saved_position("Last-Event-ID", last_event)?;
         Ok(Query {
             range,
-            position: last_event.or(position).or(start),
+            position: last_event.or(position).or(position_from_rev),
             accepts_replaced_cluster,
             waits,
             encoding,
@@ -121,7 +122,8 @@ fn boolean(name: &'static str, value: &[u8]) -> Result<bool, QueryError> {
     parsed(value).ok_or_else(|| invalid(name, value, "true or false"))
 }
 
-/// Parses the first revision that is wanted. As in gRPC, 0 names none.
+/// Parses the parameter `rev`, the first revision to send, and returns the position just before it. As in gRPC, 0 means
+/// that no revision is given.
 fn position_before(value: &[u8]) -> Result<Option<Position>, QueryError> {
     let first = parsed(value)
         .and_then(Revision::new)
@@ -129,11 +131,12 @@ fn position_before(value: &[u8]) -> Result<Option<Position>, QueryError> {
     Ok((first > Revision::ZERO).then(|| first.previous().into()))
 }
 
-/// Parses a position. A client that has none yet may send an empty one.
+/// Parses a position. An empty value means that the client has no position yet.
 fn saved_position(name: &'static str, value: &[u8]) -> Result<Option<Position>, QueryError> {
     if value.is_empty() {
         return Ok(None);
     }
+
     let expected = "the id of a synced event, or none to get all keys again";
     parsed(value)
         .map(Some)

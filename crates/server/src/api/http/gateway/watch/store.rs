@@ -1,4 +1,4 @@
-//! The calls that a follower makes. They have the credentials and the limits of its HTTP request.
+//! The gRPC calls that are made for a follower, with the credentials and limits of its HTTP request.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -23,9 +23,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::watcher::{WatchItem, Watcher};
+use super::watcher::{WatchItem, WatchReader};
 use crate::api::http::gateway::call::{self, Grpc};
-use crate::api::http::gateway::responses::Responses;
+use crate::api::http::gateway::responses::CallResponses;
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -34,17 +34,17 @@ const DESCENT: &str = "/stentor.introspection.v1.Introspection/Descent";
 /// Metadata key with which clients require a member that has a leader.
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
-/// Time between the progress requests of a watcher that is catching up. One isn't enough: a relay may be behind the
-/// revision that a read has returned, and etcd ignores requests while it replays.
+/// Interval between the progress requests of a watcher that is catching up. A single request isn't enough: a relay may
+/// lag behind the revision that a read returned, and etcd ignores progress requests while it replays history.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The store, as the sender of an HTTP request may see it.
-pub(super) struct Store {
+/// Access to the store with the permissions of an HTTP request.
+pub(super) struct FollowedStore {
     pub(super) grpc: Grpc,
     pub(super) request: Parts,
 }
 
-impl Store {
+impl FollowedStore {
     /// Returns the header of a linearizable read, for which the permission to read `range` is enough.
     pub(super) async fn header(&self, range: &KeyInterval) -> Result<ResponseHeader, Status> {
         let request = RangeRequest {
@@ -52,14 +52,16 @@ impl Store {
             count_only: true,
             ..Default::default()
         };
+
         let mut list = self.range(&request).await?;
+        // There are no pairs, but this reads the call's status.
         list.next().await?;
         Ok(list.header)
     }
 
-    /// Starts to read a range in a single response. The service produces that piece by piece, and unlike a series of
-    /// pages, it outlasts compactions.
-    pub(super) async fn list(&self, range: &KeyInterval) -> Result<List, Status> {
+    /// Starts to read a range in a single response, which the service streams piece by piece. Unlike a series of pages,
+    /// a single response can't be interrupted by a compaction.
+    pub(super) async fn list(&self, range: &KeyInterval) -> Result<PairReader, Status> {
         let (key, range_end) = range.to_wire();
         let request = RangeRequest {
             key,
@@ -69,13 +71,14 @@ impl Store {
         self.range(&request).await
     }
 
-    /// Watches the changes `after` a revision. The watcher reports soon when it has reached `target`.
+    /// Watches the changes after the revision `after`. Requests progress notifications until the watcher reaches
+    /// `target`, so that the caller soon learns when it has caught up.
     pub(super) async fn watch(
         &self,
         range: &KeyInterval,
         after: Revision,
         target: Revision,
-    ) -> Result<Watcher, Status> {
+    ) -> Result<WatchReader, Status> {
         let (key, range_end) = range.to_wire();
         let create = watch_request(RequestUnion::CreateRequest(WatchCreateRequest {
             key,
@@ -95,7 +98,7 @@ impl Store {
         let body = Body::from_stream(requests.map(Ok::<_, Infallible>));
 
         let responses = self.call(WATCH, body).await?;
-        Ok(Watcher::new(responses, after, target, caught_up))
+        Ok(WatchReader::new(responses, after, target, caught_up))
     }
 
     /// Returns whether this is the cluster `cluster_id`, and was restored from a backup of `ancestor`.
@@ -110,13 +113,15 @@ impl Store {
             responses => responses?,
         };
 
+        // Decode the response, and then read the call's status.
         let mut response = DescentResponse::default();
         while responses.merge_field(&mut response).await? {}
         responses.begin().await?;
         Ok(response.descends)
     }
 
-    async fn range(&self, request: &RangeRequest) -> Result<List, Status> {
+    /// Starts a Range call, and reads its response up to the end of the header.
+    async fn range(&self, request: &RangeRequest) -> Result<PairReader, Status> {
         let mut responses = self.call(RANGE, framed(request)?.into()).await?;
 
         let mut first = RangeResponse::default();
@@ -124,30 +129,33 @@ impl Store {
         let header = first
             .header
             .ok_or_else(|| Status::internal("a response doesn't begin with its header"))?;
-        Ok(List { header, responses })
+        Ok(PairReader { header, responses })
     }
 
     /// Starts a call, and waits until its first response begins.
-    async fn call(&self, path: &'static str, body: Body) -> Result<Responses, Status> {
+    async fn call(&self, path: &'static str, body: Body) -> Result<CallResponses, Status> {
         let mut request = call::request(self.request.clone(), path, body)?;
-        // A member without a leader would send nothing but heartbeats.
+        // Require a leader, since a member without one would send nothing but heartbeats.
         request
             .headers_mut()
             .insert(HAS_LEADER, HeaderValue::from_static("true"));
 
-        let mut responses = match Responses::of(self.grpc.clone(), request).await {
-            // Its own code would tell the client to give up, instead of trying another member.
+        let mut responses = match CallResponses::of(self.grpc.clone(), request).await {
+            // Report a learner's refusal as Unavailable, so that the client tries another member instead of giving up.
             Err(status) if status.message() == EtcdError::NotSupportedForLearner.text() => {
                 return Err(Status::unavailable(status.message()));
             }
             responses => responses?,
         };
-        responses.begin().await?.ok_or_else(super::ended)?;
+        responses
+            .begin()
+            .await?
+            .ok_or_else(super::call_ended_status)?;
         Ok(responses)
     }
 }
 
-impl Past for Store {
+impl Past for FollowedStore {
     type Error = Status;
 
     async fn read(&self, key: &Bytes, at: Revision) -> Result<Stored, Status> {
@@ -190,12 +198,12 @@ impl Past for Store {
 }
 
 /// The pairs of a range, which are decoded one at a time.
-pub(super) struct List {
+pub(super) struct PairReader {
     pub(super) header: ResponseHeader,
-    responses: Responses,
+    responses: CallResponses,
 }
 
-impl List {
+impl PairReader {
     pub(super) async fn next(&mut self) -> Result<Option<KeyValue>, Status> {
         let mut response = RangeResponse::default();
         while self.responses.merge_field(&mut response).await? {
@@ -204,7 +212,7 @@ impl List {
             }
         }
 
-        // A call whose status isn't read would count as cancelled.
+        // Read the call's status, or the call would count as cancelled.
         self.responses.begin().await?;
         Ok(None)
     }

@@ -7,49 +7,50 @@ use stentor_proto::mvccpb::Event;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::{ended, revision};
-use crate::api::http::gateway::responses::Responses;
+use super::{call_ended_status, revision};
+use crate::api::http::gateway::responses::CallResponses;
 
-/// Item of a [`Watcher`].
+/// Item of a [`WatchReader`].
 pub(super) enum WatchItem {
     Event(Event),
-    /// The events up to the next `Reached` are net changes.
+    /// History was compacted. The events up to the next `Reached` are net changes, with at most one event for each key.
     Gap,
-    /// No change up to this revision is missing.
+    /// All changes up to this revision have been returned.
     Reached(Revision),
-    /// The watcher was cancelled, since not even its net changes are known.
+    /// The watcher was cancelled because history was compacted, and net changes aren't available either.
     Compacted,
 }
 
 /// A watch call with one watcher.
-pub(super) struct Watcher {
-    responses: Responses,
+pub(super) struct WatchReader {
+    responses: CallResponses,
     /// The fields of the current response that have arrived, with at most one event. `None` between two responses.
     response: Option<WatchResponse>,
     /// The revision of the last event, until that revision is known to be complete.
-    unfinished: Option<Revision>,
+    unfinished_revision: Option<Revision>,
     is_in_gap: bool,
-    /// The revision before its start.
+    /// The revision before the first one that is watched.
     after: Revision,
+    /// The revision at which the watcher has caught up.
     target: Revision,
     /// Ends the call's progress requests once `target` is reached.
     caught_up: CancellationToken,
-    /// The cluster of the last response. That of a relay changes with its source.
+    /// The cluster id in the last response. A relay's id changes if its source is replaced.
     pub(super) cluster_id: u64,
 }
 
-impl Watcher {
-    /// Takes a call whose first response has begun.
+impl WatchReader {
+    /// Wraps a call on which [`CallResponses::begin`] has returned the first response.
     pub(super) fn new(
-        responses: Responses,
+        responses: CallResponses,
         after: Revision,
         target: Revision,
         caught_up: CancellationToken,
-    ) -> Watcher {
-        Watcher {
+    ) -> WatchReader {
+        WatchReader {
             responses,
             response: Some(WatchResponse::default()),
-            unfinished: None,
+            unfinished_revision: None,
             is_in_gap: false,
             after,
             target,
@@ -61,7 +62,7 @@ impl Watcher {
     /// Waits for the next item.
     ///
     /// # Errors
-    /// Returns the status with which the call has ended, or the reason for which the watcher was cancelled.
+    /// Returns the status with which the call ended, or the reason why the watcher was cancelled.
     pub(super) async fn next(&mut self) -> Result<WatchItem, Status> {
         loop {
             let mut response = self.read_to_event().await?;
@@ -82,7 +83,10 @@ impl Watcher {
     /// Reads a response up to its next event, or else to its end.
     async fn read_to_event(&mut self) -> Result<WatchResponse, Status> {
         if self.response.is_none() {
-            self.responses.begin().await?.ok_or_else(ended)?;
+            self.responses
+                .begin()
+                .await?
+                .ok_or_else(call_ended_status)?;
         }
 
         let mut response = self.response.take().unwrap_or_default();
@@ -91,16 +95,17 @@ impl Watcher {
         Ok(response)
     }
 
-    /// Returns the event, unless the end of the previous revision has to be reported first.
+    /// Returns the event as an item. If the event starts a new revision, returns `Reached` for the previous revision
+    /// instead, and puts the event back for the next call.
     fn take_event(&mut self, event: Event, response: WatchResponse) -> WatchItem {
         let response = self.response.insert(response);
         if self.is_in_gap {
             return WatchItem::Event(event);
         }
 
-        let changed = revision(event.kv.as_ref().map_or(0, |pair| pair.mod_revision));
-        match self.unfinished.replace(changed) {
-            Some(previous) if previous != changed => {
+        let event_revision = revision(event.kv.as_ref().map_or(0, |pair| pair.mod_revision));
+        match self.unfinished_revision.replace(event_revision) {
+            Some(previous) if previous != event_revision => {
                 response.events.push(event);
                 WatchItem::Reached(previous)
             }
@@ -108,11 +113,11 @@ impl Watcher {
         }
     }
 
-    /// Returns what a complete response says apart from its events.
+    /// Handles the end of a response, after all its events were returned.
     fn finish(&mut self, response: &WatchResponse) -> Result<Option<WatchItem>, Status> {
         if response.canceled {
             return match response.compact_revision {
-                0 => Err(refusal(&response.cancel_reason)),
+                0 => Err(cancellation_status(&response.cancel_reason)),
                 _ => Ok(Some(WatchItem::Compacted)),
             };
         }
@@ -121,9 +126,10 @@ impl Watcher {
         }
 
         self.is_in_gap = matches!(response.gap(), GapPart::Begin | GapPart::Changes);
-        // The header of a response with events has the store's revision, which may be ahead of events still to come.
-        let in_header = revision(response.header.unwrap_or_default().revision);
-        let reached = self.unfinished.take().unwrap_or(in_header);
+        // Prefer the revision of the last event. The header of a response with events carries the store's revision,
+        // which may be ahead of events that are still to come.
+        let header_revision = revision(response.header.unwrap_or_default().revision);
+        let reached = self.unfinished_revision.take().unwrap_or(header_revision);
         Ok(match response.gap() {
             GapPart::Begin => Some(WatchItem::Gap),
             GapPart::Changes => None,
@@ -132,12 +138,13 @@ impl Watcher {
     }
 }
 
-/// Returns the status that the server has written into the reason of a cancellation.
-fn refusal(reason: &str) -> Status {
+/// Parses the reason of a cancellation, `rpc error: code = CODE desc = MESSAGE`, into a status.
+fn cancellation_status(reason: &str) -> Status {
     let status = reason
         .strip_prefix("rpc error: code = ")
         .and_then(|status| status.split_once(" desc = "));
     let (code, message) = status.unwrap_or(("", reason));
+
     let code = match code {
         "PermissionDenied" => Code::PermissionDenied,
         "Unauthenticated" => Code::Unauthenticated,

@@ -1,0 +1,24 @@
+//! Rules that all parts of Stentor must follow alike, each implemented once.
+//!
+//! - **Faults.** [`bug!`] reports a violated invariant, and [`failpoints!`] declares where tests may inject a crash.
+//! - **Security.** [`debug_fields!`] keeps secrets out of logs, and `tls` decides which certificates are accepted.
+//! - **Files.** [`durable`] changes files so that they survive a power failure. [`layout`] and [`placeholder`] describe
+//!   the data directory, which both the server and `stentorctl` write.
+//! - **Units.** [`parse_duration`] and [`parse_size`] define the notation of all flags.
+//!
+//! Code belongs here only if several crates must agree on it, and none of them can own it. This crate depends on no
+//! other part of Stentor, and knows nothing about the protocol or the store.
+
+mod debug;
+pub mod durable;
+mod duration;
+pub mod failpoints;
+pub mod invariants;
+pub mod layout;
+pub mod placeholder;
+mod size;
+#[cfg(feature = "tls")]
+pub mod tls;
+
+pub use duration::{ParseDurationError, parse_duration};
+pub use size::{ParseSizeError, parse_size};
