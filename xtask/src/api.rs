@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
 use crate::args::Args;
@@ -37,28 +37,24 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let check = args.flag("--check");
     let semver = args.flag("--semver");
     args.finish()?;
+
     let json = document(&machine::workspace_root(), "current-target")?;
     let format = format_of(&json[0])?;
-    if format != FORMAT {
-        println!(
-            "SKIPPED: the API of {PACKAGE}: this Rust writes format {format} of rustdoc's JSON instead of {FORMAT}"
-        );
-        return Ok(());
-    }
+    ensure!(
+        format == FORMAT,
+        "this Rust writes format {format} of rustdoc's JSON instead of {FORMAT}: use Rust 1.95, or update the crate \
+         public-api and FORMAT in xtask/src/api.rs"
+    );
     if semver {
         return check_compatibility(&json);
     }
-    let [client, types] = json.map(|json| machine::capture(cargo::codegen().arg("api").arg(json)));
-    let mut new = client?;
-    new.extend(
-        types?
-            .split_inclusive('\n')
-            .filter(|line| TYPES.iter().any(|path| line.contains(path))),
-    );
+
+    let new = list_api(&json)?;
     let list = machine::workspace_root().join(LIST);
     if !check {
         return std::fs::write(&list, new).with_context(|| format!("cannot write {LIST}"));
     }
+
     let old = std::fs::read_to_string(&list).with_context(|| format!("cannot read {LIST}"))?;
     let changes = changes(&old, &new);
     if !changes.is_empty() {
@@ -71,6 +67,19 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     Ok(())
 }
 
+/// Returns a line for each public item of the client, including the types that it re-exports.
+fn list_api([client, types]: &[PathBuf; 2]) -> Result<String> {
+    let mut list = machine::capture(cargo::codegen().arg("api").arg(client))?;
+
+    let types = machine::capture(cargo::codegen().arg("api").arg(types))?;
+    for line in types.split_inclusive('\n') {
+        if TYPES.iter().any(|path| line.contains(path)) {
+            list += line;
+        }
+    }
+    Ok(list)
+}
+
 /// Compares the API with that of the baseline. Incompatible changes need a new version of the client.
 fn check_compatibility(json: &[PathBuf]) -> Result<()> {
     let metadata = cargo::metadata()?;
@@ -80,13 +89,11 @@ fn check_compatibility(json: &[PathBuf]) -> Result<()> {
         println!("{PACKAGE} has no release yet that it must be compatible with");
         return Ok(());
     };
+
     let sources = api_dir()?.join("baseline");
-    if !extract(baseline, &sources)? {
-        println!(
-            "SKIPPED: compatibility of {PACKAGE}: the history of this clone doesn't contain {baseline}"
-        );
-        return Ok(());
-    }
+    extract(baseline, &sources)
+        .with_context(|| format!("cannot read {baseline}: try `git fetch --tags`"))?;
+
     for (old, json) in document(&sources, "baseline-target")?.iter().zip(json) {
         let mut check = Command::new(semver_checks()?);
         check
@@ -101,13 +108,8 @@ fn check_compatibility(json: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// Writes the files of a git revision to a directory. Returns false if there is no such revision.
-fn extract(revision: &str, to: &Path) -> Result<bool> {
-    let mut git = Command::new("git");
-    git.current_dir(machine::workspace_root());
-    if machine::capture(git.args(["cat-file", "-e", &format!("{revision}^{{commit}}")])).is_err() {
-        return Ok(false);
-    }
+/// Writes the files of a git revision to a directory.
+fn extract(revision: &str, to: &Path) -> Result<()> {
     machine::remove_dir(to)?;
     std::fs::create_dir_all(to)?;
     let archive = to.with_extension("tar");
@@ -116,6 +118,7 @@ fn extract(revision: &str, to: &Path) -> Result<bool> {
         .args(["archive", "--output"])
         .arg(&archive);
     machine::run(git.arg(revision))?;
+
     // `-m` sets modification times to now, so that cargo rebuilds after the baseline has changed.
     machine::run(
         Command::new("tar")
@@ -123,8 +126,7 @@ fn extract(revision: &str, to: &Path) -> Result<bool> {
             .arg(&archive)
             .arg("-C")
             .arg(to),
-    )?;
-    Ok(true)
+    )
 }
 
 /// Returns the program cargo-semver-checks, and installs it the first time.
@@ -166,6 +168,7 @@ fn api_dir() -> Result<PathBuf> {
 /// `target` directory, or cargo would reuse the baseline's build for the current sources.
 fn document(workspace: &Path, target: &str) -> Result<[PathBuf; 2]> {
     let target = api_dir()?.join(target);
+
     for package in [&[PACKAGE, FEATURES][..], &[TYPES_PACKAGE]] {
         let mut rustdoc = cargo::cargo();
         rustdoc.current_dir(workspace);
@@ -181,6 +184,7 @@ fn document(workspace: &Path, target: &str) -> Result<[PathBuf; 2]> {
         ]);
         machine::run(rustdoc.env("RUSTC_BOOTSTRAP", "1"))?;
     }
+
     Ok([
         target.join("doc/stentor_client.json"),
         target.join("doc/stentor_proto.json"),
@@ -197,9 +201,9 @@ fn format_of(json: &Path) -> Result<u64> {
 
 /// Returns removed lines, marked with `-`, and then added ones, marked with `+`.
 fn changes(old: &str, new: &str) -> Vec<String> {
-    let lines = |text| str::lines(text).collect::<BTreeSet<_>>();
-    let old = lines(old);
-    let new = lines(new);
+    let old: BTreeSet<&str> = old.lines().collect();
+    let new: BTreeSet<&str> = new.lines().collect();
+
     let removed = old.difference(&new).map(|line| format!("- {line}"));
     removed
         .chain(new.difference(&old).map(|line| format!("+ {line}")))

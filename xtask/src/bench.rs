@@ -46,11 +46,13 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
             "choose quick, headline, fleet, kwok, delays, postgres, full, sweep, large, list or render: see --help"
         ),
     };
+
     let server = args.path("--server")?;
     let peer = args.path("--peer")?;
     let alone = args.flag("--alone");
     let rest = args.rest();
     let docs = docs.filter(|_| server.is_none() && peer.is_none() && !alone && rest.is_empty());
+
     // The peer comes first, since building takes minutes.
     let postgresql = (suite == "postgres")
         .then(postgresql::install)
@@ -72,9 +74,11 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let kwok = (suite == "kwok")
         .then(|| peers::install("kwok"))
         .transpose()?;
+
     let mut command = bench(&suite)?;
     command.envs(kwok.map(|programs| ("STENTOR_TEST_KWOK", programs)));
     command.envs(postgresql.map(|programs| ("STENTOR_TEST_POSTGRESQL", programs)));
+
     command.arg("--server");
     match server {
         Some(server) => command.arg(server),
@@ -83,6 +87,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
             command.args(commit().iter().flat_map(|commit| ["--commit", commit]))
         }
     };
+
     if let Some((flag, peer)) = peer {
         command.arg(flag).arg(peer);
     }
@@ -102,10 +107,6 @@ fn bench(suite: &str) -> Result<Command> {
 /// Returns the commit of this clone. Adds a mark if files other than documents were changed since, because measuring
 /// updates the documents.
 fn commit() -> Option<String> {
-    let git = |arguments: &[&str]| {
-        let mut git = Command::new("git");
-        machine::capture(git.current_dir(machine::workspace_root()).args(arguments)).ok()
-    };
     let commit = git(&["rev-parse", "--short", "HEAD"])?.trim().to_owned();
     let changed = git(&[
         "status",
@@ -116,9 +117,17 @@ fn commit() -> Option<String> {
         ":!docs",
         ":!README.md",
     ])?;
+
     Some(if changed.trim().is_empty() {
         commit
     } else {
         format!("{commit}-dirty")
     })
+}
+
+/// Runs git in this clone, and returns its output if it succeeds.
+fn git(arguments: &[&str]) -> Option<String> {
+    let mut git = Command::new("git");
+    git.current_dir(machine::workspace_root()).args(arguments);
+    machine::capture(&mut git).ok()
 }

@@ -10,8 +10,12 @@ use serde_json::Value;
 
 use crate::{machine, native, protoc};
 
-/// Makes `serve` and `test` compile our crates in the same way.
-pub(crate) const SHARED_PROFILE: &str = "--config=.cargo/xtask.toml";
+/// Makes a whole build faster, at the cost of the rebuild after an edit. `serve` and `test` both use these flags, so
+/// that the tests link the libraries that were compiled for the server.
+pub(crate) const NOT_INCREMENTAL: [&str; 2] = [
+    "--config=profile.dev.incremental=false",
+    "--config=profile.dev.codegen-units=1",
+];
 
 /// Returns a command for the cargo that runs this program, in the workspace.
 pub(crate) fn cargo() -> Command {
@@ -23,6 +27,7 @@ pub(crate) fn cargo() -> Command {
 /// Gives a command the directory and the environment in which cargo builds this workspace.
 pub(crate) fn in_workspace(mut command: Command) -> Command {
     command.current_dir(machine::workspace_root());
+
     // Cargo before 1.94 doesn't read `.cargo/native.toml`. Later versions have put its values into our environment,
     // where they would override the file after we have changed it.
     command.envs(native::variables());
@@ -30,6 +35,7 @@ pub(crate) fn in_workspace(mut command: Command) -> Command {
         Some(protoc) => command.env("PROTOC", protoc),
         None => command.env_remove("PROTOC"),
     };
+
     // Remove variables that describe this program's own package.
     for (name, _) in std::env::vars_os() {
         if name
@@ -45,30 +51,26 @@ pub(crate) fn in_workspace(mut command: Command) -> Command {
 /// Returns the command for the generators in `xtask/codegen`.
 pub(crate) fn codegen() -> Command {
     let mut command = cargo();
-    command.args([
-        "run",
-        "--locked",
-        "--quiet",
-        "--config=profile.dev.opt-level=0",
-        "--package=xtask-codegen",
-    ]);
+    command.args(["run", "--locked", "--quiet", "--package=xtask-codegen"]);
     command.args(["--bin=xtask-codegen", "--"]);
     command
 }
 
+/// Returns the target triple of this machine.
+pub(crate) fn host() -> Result<String> {
+    let version = machine::capture(cargo().args(["--version", "--verbose"]))?;
+    let host = version.lines().find_map(|line| line.strip_prefix("host: "));
+    Ok(host.context("cargo names no platform")?.to_owned())
+}
+
 /// Returns the output of `cargo metadata`. Downloads the dependencies for this platform.
 pub(crate) fn metadata() -> Result<Value> {
-    let version = machine::capture(cargo().args(["--version", "--verbose"]))?;
-    let host = version
-        .lines()
-        .find_map(|line| line.strip_prefix("host: "))
-        .context("cargo names no platform")?;
     let text = machine::capture(cargo().args([
         "metadata",
         "--format-version=1",
         "--locked",
         "--filter-platform",
-        host,
+        &host()?,
     ]))?;
     serde_json::from_str(&text).context("cargo metadata printed no JSON")
 }
@@ -95,17 +97,22 @@ pub(crate) fn target_dir() -> Result<PathBuf> {
 
 /// Returns the package and the name of each integration test in the workspace.
 pub(crate) fn integration_tests() -> Result<Vec<(String, String)>> {
-    let name = |item: &Value| item["name"].as_str().unwrap_or_default().to_owned();
     let mut tests = Vec::new();
     for package in workspace()?["packages"].as_array().into_iter().flatten() {
-        let targets = package["targets"].as_array().into_iter().flatten();
-        tests.extend(
-            targets
-                .filter(|target| target["kind"][0] == "test")
-                .map(|test| (name(package), name(test))),
-        );
+        for target in package["targets"].as_array().into_iter().flatten() {
+            if target["kind"][0] == "test" {
+                tests.push((name_of(package)?, name_of(target)?));
+            }
+        }
     }
     Ok(tests)
+}
+
+fn name_of(item: &Value) -> Result<String> {
+    let name = item["name"]
+        .as_str()
+        .context("cargo metadata lacks a name")?;
+    Ok(name.to_owned())
 }
 
 /// The workspace's programs that a cargo command has built.
@@ -138,6 +145,7 @@ pub(crate) fn programs_of(command: &mut Command) -> Result<Programs> {
         .spawn()
         .with_context(|| format!("cannot start {}", machine::show(command)))?;
     let output = child.stdout.take().context("cargo has no output")?;
+
     let mut programs = BTreeMap::new();
     for line in BufReader::new(output).lines() {
         let Ok(message) = serde_json::from_str::<Value>(&line?) else {
@@ -147,6 +155,7 @@ pub(crate) fn programs_of(command: &mut Command) -> Result<Programs> {
             programs.insert(name, path);
         }
     }
+
     let status = child.wait()?;
     if !status.success() {
         bail!("{} failed: {status}", machine::show(command));
@@ -165,6 +174,7 @@ fn program(message: &Value) -> Option<(String, PathBuf)> {
     {
         return None;
     }
+
     Some((
         target["name"].as_str()?.to_owned(),
         PathBuf::from(message["executable"].as_str()?),

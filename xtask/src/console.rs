@@ -23,11 +23,13 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let screenshots = args.flag("--screenshots");
     let install_only = args.flag("--install-only");
     args.finish()?;
+
     install_chromium()?;
     let tools = Tools::prepare()?;
     if install_only {
         return Ok(());
     }
+
     let mut tests = tools.tests(&server.map_or_else(e2e::server, Ok)?);
     if firefox {
         packages::install_programs(&["firefox-esr"])?;
@@ -70,6 +72,7 @@ impl Tools {
         }
         let chromium =
             find_chromium().context("missing: Chromium, which `cargo xtask console` installs")?;
+
         machine::capture(npm().args([
             "ci",
             "--ignore-scripts",

@@ -25,6 +25,7 @@ pub(crate) fn dist(mut args: Args) -> Result<()> {
     let programs = args.path("--programs")?;
     let no_pack = args.flag("--no-pack");
     args.finish()?;
+
     if !no_pack {
         ensure!(
             machine::on_path("apt-get").is_some(),
@@ -32,6 +33,7 @@ pub(crate) fn dist(mut args: Args) -> Result<()> {
         );
         packages::install_programs(&["help2man", "jq", "umoci"])?;
     }
+
     let programs = match programs {
         Some(dir) => dir,
         None => {
@@ -42,6 +44,7 @@ pub(crate) fn dist(mut args: Args) -> Result<()> {
                 .to_owned()
         }
     };
+
     println!("stentor and stentorctl are in {}", programs.display());
     if no_pack {
         Ok(())
@@ -64,10 +67,12 @@ pub(crate) fn build(target: Option<&str>) -> Result<Programs> {
     packages::install_libclang()?;
     packages::install_cxx()?;
     packages::install_programs(&["make"])?;
+
     let root = machine::workspace_root();
     let mut command = cargo::cargo();
     command.args(["build", "--locked", "--profile=dist", "--bins"]);
     command.args(["--package", "stentor-server", "--package", "stentor-cli"]);
+
     // No prebuilt library may get in. Inside the clone, cargo would name one again from `.cargo/native.toml`.
     command
         .env_remove(native::ROCKSDB)
@@ -87,6 +92,7 @@ pub(crate) fn build(target: Option<&str>) -> Result<Programs> {
     if arch != std::env::consts::ARCH {
         cross_compile(arch, &mut command)?;
     }
+
     // The profile's debug information is meant for Rust.
     command.env(
         "CXXFLAGS",
@@ -113,6 +119,7 @@ fn cross_compile(arch: &str, cargo: &mut Command) -> Result<()> {
             &format!("g++-{}-linux-gnu", arch.replace('_', "-")),
         ])?;
     }
+
     cargo.args([
         "--target",
         &target,

@@ -92,12 +92,14 @@ pub(crate) fn endurance(mut args: Args) -> Result<()> {
     if machine::on_path("gnuplot").is_none() {
         packages::install(&["gnuplot-nox"])?;
     }
+
     let output = args
         .path("--output")?
         .unwrap_or(cargo::target_dir()?.join("endurance"));
     let server = args
         .path("--server")?
         .map_or_else(|| dist::build(None)?.get("stentor"), Ok)?;
+
     machine::run(
         program()?
             .arg("endurance")
@@ -120,6 +122,7 @@ pub(crate) fn failpoints(args: Args) -> Result<()> {
         "--features=server",
     ]);
     let server = cargo::programs_of(build.args(["--profile", PROFILE]))?.get("stentor-gofail")?;
+
     machine::run(
         program()?
             .arg("failpoints")
@@ -141,6 +144,7 @@ fn against_server(test: &str, mut args: Args) -> Result<Command> {
         .then(postgresql::install)
         .transpose()?;
     let server = args.path("--server")?.map_or_else(server, Ok)?;
+
     let mut command = program()?;
     command
         .arg(test)

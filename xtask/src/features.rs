@@ -34,6 +34,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let quick = args.flag("--quick");
     let handshakes = args.flag("--handshakes");
     args.finish()?;
+
     if handshakes {
         let mut tests = cargo::cargo();
         tests.args([
@@ -47,12 +48,14 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
         ]);
         return machine::run(&mut tests);
     }
+
     check(PACKAGE, &["--no-default-features"])?;
     if !quick {
         check_combinations()?;
     }
     check(PACKAGE, &["--all-features"])?;
     println!("{PACKAGE} builds without features and with all");
+
     // Check the server both with and without its binary.
     check("stentor-gofail", &["--features=server"])?;
     check(SERVER, &["--no-default-features", "--features=failpoints"])?;
@@ -70,6 +73,7 @@ fn check_combinations() -> Result<()> {
             &["--no-default-features", &format!("--features={feature}")],
         )?;
     }
+
     for provider in PROVIDERS {
         for roots in ROOTS {
             check(
@@ -81,6 +85,7 @@ fn check_combinations() -> Result<()> {
             )?;
         }
     }
+
     let combinations = PROVIDERS.len() * ROOTS.len();
     println!(
         "{PACKAGE} builds with each of {} features alone, and with {combinations} combinations of TLS",
@@ -106,6 +111,7 @@ fn check(package: &str, features: &[&str]) -> Result<()> {
     let output = command
         .output()
         .with_context(|| format!("cannot start {}", machine::show(&command)))?;
+
     let found = findings(&String::from_utf8_lossy(&output.stdout));
     ensure!(
         output.status.success() && found.is_empty(),

@@ -30,6 +30,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
         filter: args.word()?,
     };
     args.finish()?;
+
     native::ensure()?;
     if is_random {
         return random(options);
@@ -83,15 +84,12 @@ fn libfuzzer(options: &Options) -> Result<()> {
             .args(["run", "--locked", "--quiet", PACKAGE, "--"])
             .arg(&corpus),
     )?;
-    let wanted = |name: &&str| {
-        options
-            .filter
-            .as_deref()
-            .is_none_or(|filter| name.contains(filter))
-    };
-    for name in names.lines().filter(wanted) {
+
+    let filter = options.filter.as_deref().unwrap_or_default();
+    for name in names.lines().filter(|name| name.contains(filter)) {
         println!("==> {name}");
         std::fs::create_dir_all(crashes.join(name))?;
+
         let mut bolero = cargo::cargo();
         bolero.args([
             "bolero",
@@ -114,6 +112,7 @@ fn libfuzzer(options: &Options) -> Result<()> {
             .env_remove("RUSTC")
             .env_remove("RUSTDOC")
             .env_remove("RUSTUP_TOOLCHAIN");
+
         machine::run(&mut bolero).with_context(|| {
             format!(
                 "{name} has failed. Add the input in {} to the samples of the target, so that `cargo test -p \

@@ -130,20 +130,23 @@ pub(crate) fn cached(dir: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Resu
     if dir.is_dir() {
         return Ok(());
     }
-    let beside = |suffix| PathBuf::from(format!("{}.{suffix}", dir.display()));
-    let partial = beside("partial");
+
+    let partial = PathBuf::from(format!("{}.partial", dir.display()));
     std::fs::create_dir_all(&partial)
         .with_context(|| format!("cannot create {}", partial.display()))?;
-    let lock = File::create(beside("lock"))?;
+    let lock = File::create(format!("{}.lock", dir.display()))?;
     if let Err(TryLockError::WouldBlock) = lock.try_lock() {
         println!("waiting for another process that creates {}", dir.display());
     }
     lock.lock()
         .with_context(|| format!("cannot lock {}", dir.display()))?;
+
+    // Another process may have finished, or crashed, while this one was waiting for the lock.
     remove_dir(&partial)?;
     if dir.is_dir() {
         return Ok(());
     }
+
     std::fs::create_dir(&partial)?;
     fill(&partial)?;
     std::fs::rename(&partial, dir).with_context(|| format!("cannot create {}", dir.display()))

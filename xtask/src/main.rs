@@ -204,6 +204,7 @@ fn run() -> Result<()> {
     let mut words = std::env::args_os().skip(1);
     let name = words.next().unwrap_or_else(|| "help".into());
     let mut args = Args::new(words);
+
     match TASKS.iter().find(|task| name == task.name) {
         Some(task) if args.flag("--help") || args.flag("-h") => {
             println!(

@@ -26,6 +26,7 @@ pub(crate) fn run(args: Args) -> Result<()> {
     let toolchain = toolchain(&toolchains, &minimum_version).with_context(|| {
         format!("Rust {minimum_version} is missing: rustup toolchain install {minimum_version}")
     })?;
+
     let mut check = cargo::in_workspace(Command::new("rustup"));
     check.args(["run", toolchain, "cargo", "check", "--locked", FEATURES]);
     check.args(PACKAGES.map(|package| format!("--package={package}")));

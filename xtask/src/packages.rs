@@ -115,6 +115,7 @@ pub(crate) fn install_after(before: &str, missing: &[&str]) -> Result<()> {
     if missing.is_empty() {
         return Ok(());
     }
+
     let names = missing.join(" ");
     let manager = MANAGERS
         .iter()
@@ -125,6 +126,7 @@ pub(crate) fn install_after(before: &str, missing: &[&str]) -> Result<()> {
         "packages are missing; install them with `{}`",
         manager.command(missing)
     );
+
     ensure!(manager.program == APT.program && may_install(), advice);
     run_as_root(&format!(
         "{before}apt-get update && apt-get install --yes --no-install-recommends {names}"
@@ -176,13 +178,7 @@ fn has_libclang() -> bool {
     if std::env::var_os("LIBCLANG_PATH").is_some() {
         return true;
     }
-    let holds_libclang = |dir: &Path| {
-        std::fs::read_dir(dir).is_ok_and(|entries| {
-            entries
-                .flatten()
-                .any(|e| is_libclang(&e.file_name().to_string_lossy()))
-        })
-    };
+
     let system = [
         "/usr/lib",
         "/usr/lib64",
@@ -193,12 +189,22 @@ fn has_libclang() -> bool {
     if system.iter().any(|dir| holds_libclang(Path::new(dir))) {
         return true;
     }
+
     std::fs::read_dir("/usr/lib").is_ok_and(|entries| {
         entries.flatten().any(|e| {
             e.file_name().to_string_lossy().starts_with("llvm")
                 && holds_libclang(&e.path().join("lib"))
         })
     })
+}
+
+fn holds_libclang(dir: &Path) -> bool {
+    let Ok(entries) = std::fs::read_dir(dir) else {
+        return false;
+    };
+    entries
+        .flatten()
+        .any(|entry| is_libclang(&entry.file_name().to_string_lossy()))
 }
 
 /// Matches the library with the C interface in any version, but not the C++ one, which bindings can't use.

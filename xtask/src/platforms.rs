@@ -32,10 +32,12 @@ const NOTHING: &[&str] = &["rustc-cfg=[]"];
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
     let only = args.word()?;
+
     args.finish()?;
     let mut targets = TARGETS.to_vec();
     targets.retain(|(target, _)| only.as_deref().is_none_or(|only| only == *target));
     ensure!(!targets.is_empty(), "unsupported target: see --help");
+
     packages::install_libclang()?;
     let metadata = cargo::metadata()?;
     targets
@@ -48,6 +50,7 @@ fn check(metadata: &Value, target: &str, selection: &[&str]) -> Result<()> {
     command
         .args(["check", "--locked", "--keep-going", "--target", target])
         .args(selection);
+
     for (name, outputs) in BUILD_SCRIPTS {
         let links = cargo::package(metadata, name)?["links"]
             .as_str()
@@ -58,6 +61,7 @@ fn check(metadata: &Value, target: &str, selection: &[&str]) -> Result<()> {
                 .map(|output| format!("--config=target.{target}.{links}.{output}")),
         );
     }
+
     // The script of librocksdb-sys has to generate the bindings, for which clang's own headers are enough.
     command
         .env(native::ROCKSDB, "none")

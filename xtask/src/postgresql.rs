@@ -71,6 +71,7 @@ impl Local {
             programs,
             dir: parent.join("stentor-postgresql"),
         };
+
         std::fs::create_dir_all(&local.dir)
             .with_context(|| format!("cannot create {}", local.dir.display()))?;
         if !local.dir.join("data").exists() {
@@ -89,6 +90,7 @@ impl Local {
         if machine::is_root() {
             machine::run(Command::new("chown").arg("postgres:").arg(&self.dir))?;
         }
+
         let partial = self.dir.join("partial");
         machine::remove_dir(&partial)?;
         machine::capture(self.command("initdb").args([
@@ -98,6 +100,7 @@ impl Local {
             "partial",
         ]))?;
         std::fs::write(partial.join("pg_hba.conf"), ACCESS)?;
+
         let mut single = self.command("postgres");
         single.args([
             "--single",
@@ -115,6 +118,7 @@ impl Local {
             .context("no standard input")?
             .write_all(statements)?;
         ensure!(child.wait()?.success(), "cannot create the database");
+
         Ok(std::fs::rename(partial, self.dir.join("data"))?)
     }
 
@@ -133,6 +137,7 @@ impl Local {
         let log = self.dir.join("log");
         command.stdin(Stdio::null()).stderr(File::create(&log)?);
         let mut child = command.spawn().context("cannot start PostgreSQL")?;
+
         let pid = child.id().to_string();
         loop {
             let status =
@@ -158,6 +163,7 @@ impl Local {
             command.current_dir(&self.dir);
             return command;
         }
+
         let mut command = Command::new("setpriv");
         // In its own process group, it doesn't get Ctrl-C, and so outlasts the shutdown of Stentor.
         command.process_group(0);

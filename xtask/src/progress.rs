@@ -29,27 +29,26 @@ impl Progress {
     /// Announces and runs the next step.
     pub(crate) fn step<T>(&mut self, name: &str, work: impl FnOnce() -> T) -> T {
         self.started_steps += 1;
-        let announce = || {
-            let left = self
-                .expected_end
-                .map(|end| time_left(end.saturating_duration_since(Instant::now())));
-            println!(
-                "==> [{}/{}] {name}{}",
-                self.started_steps,
-                self.steps,
-                left.unwrap_or_default()
-            );
-        };
-        announce();
+        self.announce(name);
+
+        let progress = &*self;
         std::thread::scope(|scope| {
             let (_running, ended) = mpsc::channel::<()>();
             scope.spawn(move || {
                 while ended.recv_timeout(REMINDER) == Err(RecvTimeoutError::Timeout) {
-                    announce();
+                    progress.announce(name);
                 }
             });
             work()
         })
+    }
+
+    fn announce(&self, name: &str) {
+        let left = match self.expected_end {
+            Some(end) => time_left(end.saturating_duration_since(Instant::now())),
+            None => String::new(),
+        };
+        println!("==> [{}/{}] {name}{left}", self.started_steps, self.steps);
     }
 }
 

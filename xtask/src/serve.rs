@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::os::unix::process::{CommandExt, parent_id};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -13,10 +13,11 @@ use crate::args::Args;
 use crate::cargo::{self, Programs};
 use crate::native::RocksDb;
 use crate::progress::Progress;
-use crate::{machine, postgresql};
+use crate::{machine, packages, postgresql};
 
-pub(crate) const USAGE: &str = "[--postgres] [-- FLAGS]
+pub(crate) const USAGE: &str = "[--release] [--postgres] [-- FLAGS]
 
+  --release   Optimise the server and use jemalloc; the build takes much longer
   --postgres  Also run PostgreSQL, and keep the data there instead
 
 The flags are passed to the server, and override the defaults. The data is in stentor-data/,
@@ -43,71 +44,97 @@ pub(crate) const SERVER: [&str; 4] = [
      tokio/process",
 ];
 
+/// How the server is compiled.
+#[derive(Clone, Copy, PartialEq)]
+enum Profile {
+    Dev,
+    Release,
+}
+
 pub(crate) fn run(mut args: Args) -> Result<()> {
+    let profile = if args.flag("--release") {
+        Profile::Release
+    } else {
+        Profile::Dev
+    };
     // The installation may ask for a password, so it comes before the long wait.
     let postgresql = args
         .flag("--postgres")
         .then(postgresql::install)
         .transpose()?;
     let flags = args.rest();
-    let programs = cargo::target_dir()?.join("serve");
-    let server = build_server(Progress::new(
-        4,
-        (!programs.exists()).then_some(FIRST_BUILD),
-    ))?;
+    let server = build_server(profile)?;
 
     let mut command = Command::new(&server);
-    let data = if let Some(database) = postgresql.map(postgresql::Local::start).transpose()? {
-        let journal = ["--journal", &database.url()];
-        let cluster =
-            last_flag(&flags, "journal-cluster").map(|name| format!("--journal-cluster={name}"));
-        machine::run(
-            Command::new(&server)
-                .args(["journal", "create"])
-                .args(journal)
-                .args(cluster),
-        )?;
-        // Whoever deletes the database to start afresh deletes its cache too.
-        command
-            .args(journal)
-            .arg("--data-dir")
-            .arg(database.dir.join("cache"));
-        database.dir
-    } else {
-        let own_data = machine::workspace_root().join("stentor-data");
-        command.arg("--data-dir").arg(&own_data);
-        last_flag(&flags, "data-dir").map_or(own_data, PathBuf::from)
+    let data = match postgresql {
+        Some(programs) => store_in_postgresql(&mut command, programs, &flags)?,
+        None => store_in_clone(&mut command, &flags),
     };
     command.arg("--log-format=console");
     command.args(default_compaction(&flags, std::env::vars_os()));
-    command
-        .args(["listen", "advertise"].map(|kind| format!("--{kind}-client-urls={DEFAULT_URL}")))
-        .args(&flags);
-    println!("$ {}", machine::show(&command));
+    command.arg(format!("--listen-client-urls={DEFAULT_URL}"));
+    command.arg(format!("--advertise-client-urls={DEFAULT_URL}"));
+    command.args(&flags);
 
-    let urls = last_flag(&flags, "listen-client-urls").unwrap_or_else(|| DEFAULT_URL.to_owned());
-    let url = urls.split(',').next().unwrap_or_default();
-    // If another program has the port, the server says so and ends.
-    if is_listening(url) != Some(true) {
-        let mut greeter = Command::new(std::env::current_exe()?);
-        greeter
-            .args([
-                GREET,
-                "--url",
-                url,
-                "--server",
-                &std::process::id().to_string(),
-                "--data",
-            ])
-            .arg(data);
-        greeter
-            .spawn()
-            .context("cannot start the build of stentorctl")?;
+    if profile == Profile::Dev {
+        println!(
+            "note: this build is for trying things, and needs about as much CPU as etcd. \
+             For a fast one, use `cargo xtask serve --release`."
+        );
     }
+    println!("$ {}", machine::show(&command));
+    spawn_greeter(&flags, &data)?;
 
     // The server replaces this process, so that signals and the exit code need no forwarding.
     let error = command.exec();
     Err(error).with_context(|| format!("cannot start {}", machine::show(&command)))
+}
+
+/// Starts PostgreSQL, and makes the server keep its journal there. Returns the directory with the data.
+fn store_in_postgresql(
+    server: &mut Command,
+    programs: PathBuf,
+    flags: &[OsString],
+) -> Result<PathBuf> {
+    let database = postgresql::Local::start(programs)?;
+    let journal = ["--journal", &database.url()];
+
+    let mut create = Command::new(server.get_program());
+    create.args(["journal", "create"]).args(journal);
+    if let Some(name) = last_flag(flags, "journal-cluster") {
+        create.arg(format!("--journal-cluster={name}"));
+    }
+    machine::run(&mut create)?;
+
+    // Whoever deletes the database to start afresh deletes its cache too.
+    server.arg("--data-dir").arg(database.dir.join("cache"));
+    server.args(journal);
+    Ok(database.dir)
+}
+
+/// Makes the server keep its data in this clone, unless the flags name a directory. Returns the directory.
+fn store_in_clone(server: &mut Command, flags: &[OsString]) -> PathBuf {
+    let default = machine::workspace_root().join("stentor-data");
+    server.arg("--data-dir").arg(&default);
+    last_flag(flags, "data-dir").map_or(default, PathBuf::from)
+}
+
+/// Starts [`greet`] as a child process.
+fn spawn_greeter(flags: &[OsString], data: &Path) -> Result<()> {
+    let urls = last_flag(flags, "listen-client-urls").unwrap_or_else(|| DEFAULT_URL.to_owned());
+    let url = urls.split(',').next().unwrap_or_default();
+    // If another program has the port, the server says so and ends.
+    if is_listening(url) == Some(true) {
+        return Ok(());
+    }
+
+    let mut greeter = Command::new(std::env::current_exe()?);
+    greeter.args([GREET, "--url", url]).arg("--data").arg(data);
+    greeter.args(["--server", &std::process::id().to_string()]);
+    greeter
+        .spawn()
+        .context("cannot start the build of stentorctl")?;
+    Ok(())
 }
 
 /// Returns the flag that keeps the store from filling up, unless the user has configured compaction. It would override
@@ -127,21 +154,29 @@ fn default_compaction(
     (!has_flag && !has_variable).then_some("--auto-compaction-retention=1h")
 }
 
-fn build_server(mut progress: Progress) -> Result<PathBuf> {
+fn build_server(profile: Profile) -> Result<PathBuf> {
+    let is_first_build = !cargo::target_dir()?.join("serve").exists();
+    let expected_time = (is_first_build && profile == Profile::Dev).then_some(FIRST_BUILD);
+    let mut progress = Progress::new(4, expected_time);
+
     let rocksdb = progress.step(
         "installing packages and downloading crates",
         RocksDb::prepare,
     )?;
+    if profile == Profile::Release {
+        // jemalloc is built with make.
+        packages::install_programs(&["make"])?;
+    }
+
     // Only the linker needs RocksDB, so it is provided in the background.
     std::thread::scope(|scope| {
         let provided = scope.spawn(|| rocksdb.provide());
-        progress.step("compiling the crates", || build(&["--lib"]))?;
+        progress.step("compiling the crates", || build(profile, &["--lib"]))?;
         progress.step("waiting for RocksDB", || machine::join(provided))
     })?;
-    keep(
-        &progress.step("linking the server", || build(&["--bin=stentor"]))?,
-        "stentor",
-    )
+
+    let programs = progress.step("linking the server", || build(profile, &["--bin=stentor"]))?;
+    keep(&programs, "stentor")
 }
 
 /// Copies a program to target/serve, since another build would replace it.
@@ -151,6 +186,7 @@ fn keep(programs: &Programs, name: &str) -> Result<PathBuf> {
     // A running program can be replaced, but not overwritten.
     let temporary = path.with_extension("tmp");
     std::fs::create_dir_all(&dir)?;
+
     // The names of unoptimised generic functions are half of the file.
     machine::run(
         Command::new("strip")
@@ -162,10 +198,14 @@ fn keep(programs: &Programs, name: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-fn build(selection: &[&str]) -> Result<Programs> {
+fn build(profile: Profile, selection: &[&str]) -> Result<Programs> {
     let mut command = cargo::cargo();
-    command.args(["build", "--locked", cargo::SHARED_PROFILE]);
-    cargo::programs_of(command.args(SERVER).args(selection))
+    command.args(["build", "--locked"]).args(selection);
+    match profile {
+        Profile::Dev => command.args(SERVER).args(cargo::NOT_INCREMENTAL),
+        Profile::Release => command.args(["--release", "--package=stentor-server"]),
+    };
+    cargo::programs_of(&mut command)
 }
 
 /// Waits until the server listens, builds stentorctl, and says what to try.
@@ -173,6 +213,7 @@ pub(crate) fn greet(mut args: Args) -> Result<()> {
     let url: String = args.value("--url")?.context("no --url")?;
     let data: PathBuf = args.value("--data")?.context("no --data")?;
     let server: u32 = args.value("--server")?.context("no --server")?;
+
     while is_listening(&url) == Some(false) {
         // The server is the parent of this process, as long as it runs.
         if parent_id() != server {
@@ -188,10 +229,14 @@ pub(crate) fn greet(mut args: Args) -> Result<()> {
 
     let dir = cargo::target_dir()?.join("serve");
     if !dir.join("stentorctl").exists() {
-        println!("==> compiling stentorctl (under a minute); etcdctl and the console work already");
+        println!("==> compiling stentorctl; etcdctl and the console work already");
     }
-    let programs = build(&["--package=stentor-cli", "--bin=stentorctl", "--quiet"])?;
+    let programs = build(
+        Profile::Dev,
+        &["--package=stentor-cli", "--bin=stentorctl", "--quiet"],
+    )?;
     keep(&programs, "stentorctl")?;
+
     let endpoints = if url == DEFAULT_URL {
         String::new()
     } else {

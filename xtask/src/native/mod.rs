@@ -67,22 +67,14 @@ impl RocksDb {
         let (installed, metadata) = machine::both(packages::install_libclang, cargo::metadata);
         installed?;
         let metadata = metadata?;
-        let crate_dir = |name| {
-            let manifest = cargo::package(&metadata, name)?["manifest_path"]
-                .as_str()
-                .map(Path::new);
-            manifest
-                .and_then(Path::parent)
-                .map(Path::to_path_buf)
-                .context("cargo metadata has no manifest path")
-        };
-        let bindings = crate_dir("librocksdb-sys")?;
+
+        let bindings = crate_dir(&metadata, "librocksdb-sys")?;
         let version =
             version_below(&bindings.join("rocksdb")).context("librocksdb-sys has no version.h")?;
         let mut rocksdb = RocksDb {
             version,
             bindings,
-            lz4: crate_dir("lz4-sys")?,
+            lz4: crate_dir(&metadata, "lz4-sys")?,
             cache: None,
         };
 
@@ -163,6 +155,7 @@ impl RocksDb {
                 .arg(dir.join("librocksdb.so"))
                 .arg(libraries.join("librocksdb.so")),
         )?;
+
         // The system's C++ library may be missing, or too old for this build.
         Ok(std::os::unix::fs::symlink(
             libraries.join("libstdc++.so.6"),
@@ -213,14 +206,26 @@ impl RocksDb {
     }
 }
 
+/// Returns the directory with the sources of a dependency.
+fn crate_dir(metadata: &serde_json::Value, name: &str) -> Result<PathBuf> {
+    let manifest = cargo::package(metadata, name)?["manifest_path"].as_str();
+    let dir = manifest.map(Path::new).and_then(Path::parent);
+    Ok(dir.context("cargo metadata has no manifest path")?.into())
+}
+
 fn configure_cargo(library: Option<PathBuf>) -> Result<()> {
     let mut text = String::from("# Written by `cargo xtask native`.\n[env]\n");
-    // Without ROCKSDB_STATIC, the linker finds a static library too, and rustc doesn't need it before.
-    for (name, path) in [(ROCKSDB, library), ("PROTOC", protoc::substitute())] {
-        if let Some(path) = path {
-            text += &format!("{name} = {}\n", serde_json::to_string(&path)?);
-        }
+    if let Some(protoc) = protoc::substitute() {
+        text += &format!("PROTOC = {}\n", serde_json::to_string(&protoc)?);
     }
+
+    if let Some(library) = library {
+        // Without ROCKSDB_STATIC, the linker finds a static library too, and rustc doesn't need it before.
+        text += &format!("{ROCKSDB} = {}\n", serde_json::to_string(&library)?);
+        // The library brings its own LZ4. This table replaces the build script that would compile another.
+        text += &format!("\n[target.{}.lz4]\nrustc-cfg = []\n", cargo::host()?);
+    }
+
     std::fs::write(cargo_config(), text).context("cannot write .cargo/native.toml")
 }
 

@@ -5,9 +5,9 @@
 //! - Files that Stentor never calls are left out. The C API refers to them, but the linker discards those functions.
 //! - Only the files on the paths of reads, writes and compactions are optimised.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
-use std::sync::Mutex;
+use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result};
 
@@ -132,20 +132,11 @@ pub(super) fn build(root: &Path, lz4: &Path, dir: &Path) -> Result<()> {
         "compiling RocksDB with {}, once for this machine",
         compiler.join(" ")
     );
-    let list = std::fs::read_to_string(root.join("rocksdb_lib_sources.txt"))
-        .context("librocksdb-sys has no list of sources: its layout has changed")?;
-    let is_in =
-        |prefixes: &[&str], file: &str| prefixes.iter().any(|prefix| file.starts_with(prefix));
-    let used = list.split_whitespace().filter(|file| !is_in(UNUSED, file));
-    // The crate has its own copy of this file, which RocksDB's makefile generates.
-    let used = used.map(|file| {
-        if file == "util/build_version.cc" {
-            "../build_version.cc"
-        } else {
-            file
-        }
-    });
-    let (hot, cold): (Vec<&str>, Vec<&str>) = used.partition(|file| is_in(HOT, file));
+    let sources = used_sources(root)?;
+    let (hot, cold): (Vec<&str>, Vec<&str>) = sources
+        .iter()
+        .map(String::as_str)
+        .partition(|file| has_prefix(file, HOT));
 
     let work = dir.join("work");
     std::fs::create_dir(&work)?;
@@ -173,7 +164,8 @@ pub(super) fn build(root: &Path, lz4: &Path, dir: &Path) -> Result<()> {
             objects.push(unit.with_extension("o"));
         }
     }
-    // GNU ld has passed the LZ4 of lz4-sys when it comes to this library. Stentor doesn't use the high compression.
+
+    // The library includes LZ4, so that lz4-sys need not compile it. Stentor doesn't use the high compression.
     for (name, level) in [("lz4.c", "-O3"), ("lz4hc.c", "-O0")] {
         let object = work.join(name).with_extension("o");
         let mut command = compile(&compiler, &lz4.join(name), &object);
@@ -195,6 +187,23 @@ pub(super) fn build(root: &Path, lz4: &Path, dir: &Path) -> Result<()> {
             .arg(linked),
     )?;
     machine::remove_dir(&work)
+}
+
+/// Returns the source files that Stentor needs, relative to RocksDB's directory in librocksdb-sys.
+fn used_sources(root: &Path) -> Result<Vec<String>> {
+    let list = std::fs::read_to_string(root.join("rocksdb_lib_sources.txt"))
+        .context("librocksdb-sys has no list of sources: its layout has changed")?;
+    // The crate has its own copy of this file, which RocksDB's makefile generates.
+    let list = list.replace("util/build_version.cc", "../build_version.cc");
+
+    let used = list
+        .split_whitespace()
+        .filter(|file| !has_prefix(file, UNUSED));
+    Ok(used.map(str::to_owned).collect())
+}
+
+fn has_prefix(file: &str, prefixes: &[&str]) -> bool {
+    prefixes.iter().any(|prefix| file.starts_with(prefix))
 }
 
 /// Returns the command that compiles `file` to `object`.
@@ -222,38 +231,43 @@ fn compile(compiler: &[String], file: &Path, object: &Path) -> Command {
 /// Runs commands on all cores, in order. Starts no more after a failure.
 fn run_all(commands: Vec<Command>) -> Result<()> {
     let queue = Mutex::new(commands.into_iter());
-    let queue = || {
-        queue
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
-    };
-    let work = || {
-        let result = std::iter::from_fn(|| queue().next())
-            .try_for_each(|mut command| machine::run(&mut command));
-        queue().by_ref().for_each(drop);
-        result
-    };
     std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..machine::cores()).map(|_| scope.spawn(work)).collect();
+        let workers: Vec<_> = (0..machine::cores())
+            .map(|_| scope.spawn(|| run_queued(&queue)))
+            .collect();
         workers.into_iter().try_for_each(machine::join)
     })
 }
 
+/// Runs commands until the queue is empty. A failure empties the queue, which stops the other workers too.
+fn run_queued(queue: &Mutex<std::vec::IntoIter<Command>>) -> Result<()> {
+    loop {
+        let Some(mut command) = queue.lock().unwrap_or_else(PoisonError::into_inner).next() else {
+            return Ok(());
+        };
+
+        if let Err(error) = machine::run(&mut command) {
+            *queue.lock().unwrap_or_else(PoisonError::into_inner) = Default::default();
+            return Err(error);
+        }
+    }
+}
+
 /// Returns the texts of units of similar size that include the files in order.
 fn join_files(root: &Path, files: &[&str]) -> Result<Vec<String>> {
-    let sized = |file: &&str| -> Result<(PathBuf, u64)> {
+    let mut sized_files = Vec::new();
+    for file in files {
         let path = root.join(file);
-        let size = std::fs::metadata(&path)
-            .with_context(|| format!("cannot read {}", path.display()))?
-            .len();
-        Ok((path, size))
-    };
-    let files = files.iter().map(sized).collect::<Result<Vec<_>>>()?;
-    let total = files.iter().map(|(_, size)| size).sum::<u64>() + 1;
+        let metadata =
+            std::fs::metadata(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        sized_files.push((path, metadata.len()));
+    }
+
+    let total = sized_files.iter().map(|(_, size)| size).sum::<u64>() + 1;
     let count = total.div_ceil(UNIT_BYTES);
     let mut units = vec![String::new(); count as usize];
     let mut before = 0;
-    for (path, size) in files {
+    for (path, size) in sized_files {
         units[(before * count / total) as usize] += &format!("#include \"{}\"\n", path.display());
         before += size;
     }

@@ -4,26 +4,30 @@
 //! variables override them: see [`FULL_COUNTS`], and `stentor-harness` for seeds and programs.
 
 mod report;
+mod runner;
+mod skips;
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
-use self::report::Report;
+use self::report::{Report, SkipPolicy};
+use self::runner::Runner;
 use crate::args::Args;
 use crate::cargo::{self, Programs};
 use crate::{conda, console, machine, native, packages, peers, postgresql, protoc};
 
-pub(crate) const USAGE: &str = "[--ci | --full] [--seed N] [FILTER]
+pub(crate) const USAGE: &str = "[--ci | --full] [--strict] [--seed N] [FILTER]
 
-  --ci    Add the slow tests with real processes, those with etcd, PostgreSQL and a browser, thread schedules, chaos,
-          the fuzz targets and the benchmark, and run all cases of the slowest tests instead of a sample
-  --full  Also use large counts and a fresh seed, and add all etcd versions, the soak test, failpoints, semver and the
-          minimum Rust version: takes hours
-  --seed  Seed of randomized tests, as printed by a run with --full
-  FILTER  Run only tests with this text in their name
+  --ci      Add the slow tests with real processes, those with etcd, PostgreSQL and a browser, thread schedules, chaos,
+            the fuzz targets and the benchmark, and run all cases of the slowest tests instead of a sample
+  --full    Also use large counts and a fresh seed, and add all etcd versions, the soak test, failpoints, semver and the
+            minimum Rust version: takes hours
+  --strict  Fail if a test is skipped that xtask/src/test/skips.rs doesn't list
+  --seed    Seed of randomized tests, as printed by a run with --full
+  FILTER    Run only tests with this text in their name
 
 Uses cargo-nextest if it is installed, or if micromamba can install it.";
 
@@ -67,8 +71,8 @@ pub(crate) const QUICK_PACKAGES: [&str; 7] = [
 const SLOW_TARGETS: [&str; 2] = ["processes", "interleavings"];
 
 /// What the quick tier leaves out, for its last line.
-const LEFT_TO_CI: &str =
-    "the slow process tests, thread schedules, chaos, fuzzing, the benchmark and the console";
+const LEFT_TO_CI: &str = "skipped tests that need other programs, the slow process tests, thread schedules, chaos, \
+                          fuzzing, the benchmark and the console";
 
 /// How much is tested. Each tier includes the earlier ones.
 #[derive(Clone, Copy, PartialEq)]
@@ -78,68 +82,32 @@ enum Tier {
     Full,
 }
 
-pub(crate) fn run(mut args: Args) -> Result<()> {
-    let tier = match (args.flag("--full"), args.flag("--ci")) {
-        (true, _) => Tier::Full,
-        (false, true) => Tier::Ci,
-        (false, false) => Tier::Quick,
-    };
-    let seed = args
-        .value("--seed")?
-        .or((tier == Tier::Full).then(machine::fresh_seed));
-    let filter = args.word()?;
-    args.finish()?;
-    if let Some(seed) = seed {
+pub(crate) fn run(args: Args) -> Result<()> {
+    let mut suite = Suite::from_args(args)?;
+    if let Some(seed) = suite.seed {
         println!("seed {seed}: repeat this run with --seed {seed}");
     }
 
     let mut report = Report::new()?;
     report.prepare("RocksDB", native::ensure)?;
-    let mut suite = Suite {
-        tier,
-        seed,
-        filter,
-        environment: Vec::new(),
-    };
-    if tier == Tier::Full {
-        // The crate etcd-client needs protoc to build.
-        suite
-            .environment
-            .push(("PROTOC".to_owned(), protoc::build()?.into()));
-    }
-    let (programs, nextest) = report.prepare("build", || {
-        let mut build = suite.cargo(&["test", "--no-run"]);
-        build.args(suite.packages()).args(suite.targets()?);
-        let install = || {
-            install_peers(tier);
-            nextest()
-        };
-        let (programs, nextest) = machine::both(|| cargo::programs_of(&mut build), install);
-        Ok((programs?, nextest))
-    })?;
+    let programs = report.prepare("build", || suite.build())?;
     suite.configure(&programs, &report)?;
 
-    if tier == Tier::Quick {
-        suite.run_rust_tests(nextest, &mut report)?;
+    if suite.tier == Tier::Quick {
+        suite.run_rust_tests(&mut report)?;
     } else {
-        // The tests leave the cores idle for much of their time, so the second build runs beside them. If it fails, the
-        // step that needs it says why.
-        let mut second_build = suite.interleavings()?;
-        second_build.args(["--no-run", "--jobs=1"]);
-        machine::both(
-            || suite.run_rust_tests(nextest, &mut report),
-            || machine::capture(&mut second_build),
-        )
-        .0?;
-        report.run_tests(
-            "interleavings",
-            suite.interleavings()?.arg("--").args(&suite.filter),
-        )?;
+        suite.run_rust_tests_and_interleavings(&mut report)?;
     }
     if suite.filter.is_none() {
         suite.run_programs(&programs, &mut report)?;
     }
-    report.finish((tier == Tier::Quick).then_some(LEFT_TO_CI))
+
+    let totals = report.finish(suite.skip_policy)?;
+    match suite.tier {
+        Tier::Quick => println!("{totals}; left to --ci: {LEFT_TO_CI}"),
+        Tier::Ci | Tier::Full => println!("{totals}"),
+    }
+    Ok(())
 }
 
 /// Returns cargo-nextest, which runs the test programs side by side. `cargo test` runs one after another.
@@ -149,9 +117,14 @@ fn nextest() -> Option<PathBuf> {
     if installed.is_some() || !conda::is_available() {
         return installed;
     }
-    let prefix =
-        conda::install("nextest", &[NAME]).inspect_err(|error| println!("warning: {error:#}"));
-    Some(prefix.ok()?.join("bin").join(NAME))
+
+    match conda::install("nextest", &[NAME]) {
+        Ok(prefix) => Some(prefix.join("bin").join(NAME)),
+        Err(error) => {
+            println!("warning: {error:#}");
+            None
+        }
+    }
 }
 
 /// Installs what it can. The tests that need a missing peer are counted as skipped.
@@ -159,6 +132,7 @@ fn install_peers(tier: Tier) {
     if tier == Tier::Quick {
         return;
     }
+
     packages::forbid_prompts();
     for name in peers::names().filter(|name| tier == Tier::Full || peers::DOWNLOADED.contains(name))
     {
@@ -166,6 +140,7 @@ fn install_peers(tier: Tier) {
             println!("warning: {error:#}");
         }
     }
+
     // Chromium is large, so only the full tier installs it unasked.
     if tier == Tier::Full
         && let Err(error) = console::install_chromium()
@@ -179,10 +154,68 @@ struct Suite {
     tier: Tier,
     seed: Option<u64>,
     filter: Option<String>,
+    skip_policy: SkipPolicy,
+    nextest: Option<PathBuf>,
     environment: Vec<(String, OsString)>,
 }
 
 impl Suite {
+    fn from_args(mut args: Args) -> Result<Suite> {
+        let tier = match (args.flag("--full"), args.flag("--ci")) {
+            (true, _) => Tier::Full,
+            (false, true) => Tier::Ci,
+            (false, false) => Tier::Quick,
+        };
+        let is_strict = args.flag("--strict");
+        let mut seed = args.value("--seed")?;
+        let filter = args.word()?;
+        args.finish()?;
+
+        if tier == Tier::Full && seed.is_none() {
+            seed = Some(machine::fresh_seed());
+        }
+
+        let skip_policy = if tier == Tier::Quick || filter.is_some() {
+            ensure!(!is_strict, "--strict needs --ci or --full, and no filter");
+            SkipPolicy::Count
+        } else if is_strict {
+            SkipPolicy::Strict
+        } else {
+            SkipPolicy::List
+        };
+
+        Ok(Suite {
+            tier,
+            seed,
+            filter,
+            skip_policy,
+            nextest: None,
+            environment: Vec::new(),
+        })
+    }
+
+    /// Builds the tests, and meanwhile installs the programs that they need.
+    fn build(&mut self) -> Result<Programs> {
+        if self.tier == Tier::Full {
+            // The crate etcd-client needs protoc to build.
+            self.environment
+                .push(("PROTOC".to_owned(), protoc::build()?.into()));
+        }
+
+        let mut build = self.cargo(&["test", "--no-run"]);
+        build.args(self.packages()).args(self.targets()?);
+
+        let (programs, nextest) = machine::both(
+            || cargo::programs_of(&mut build),
+            || {
+                install_peers(self.tier);
+                nextest()
+            },
+        );
+        self.nextest = nextest;
+        programs
+    }
+
     /// Sets a variable for the tests, unless the caller has set it.
     fn set(&mut self, name: &str, value: impl Into<OsString>) {
         self.environment.push((
@@ -198,6 +231,7 @@ impl Suite {
         if let Some(seed) = self.seed {
             self.set("STENTOR_SEED", seed.to_string());
         }
+
         if self.tier != Tier::Quick {
             self.set("STENTOR_TEST_CI", "1");
             self.set("STENTOR_TEST_AGENT", programs.get("agent")?);
@@ -208,6 +242,7 @@ impl Suite {
                 self.set(&name, path);
             }
         }
+
         for (name, count) in self.if_full(FULL_COUNTS) {
             self.set(name, count.to_string());
         }
@@ -226,8 +261,8 @@ impl Suite {
         command
             .args(words)
             .arg("--locked")
+            .args(cargo::NOT_INCREMENTAL)
             .envs(self.environment.iter().cloned());
-        command.args((self.tier != Tier::Full).then_some(cargo::SHARED_PROFILE));
         command
     }
 
@@ -251,57 +286,77 @@ impl Suite {
         if self.tier != Tier::Quick {
             return Ok(Vec::new());
         }
-        let is_built = |package: &str| !QUICK_PACKAGES.contains(&&*format!("--exclude={package}"));
-        let tests = cargo::integration_tests()?.into_iter();
-        let quick =
-            tests.filter(|(package, name)| is_built(package) && !SLOW_TARGETS.contains(&&**name));
-        Ok(quick
-            .map(|(_, name)| format!("--test={name}"))
-            .chain(["--lib".into(), "--bins".into()])
-            .collect())
+
+        let mut flags = vec!["--lib".to_owned(), "--bins".to_owned()];
+        for (package, name) in cargo::integration_tests()? {
+            let is_excluded = QUICK_PACKAGES.contains(&format!("--exclude={package}").as_str());
+            if !is_excluded && !SLOW_TARGETS.contains(&name.as_str()) {
+                flags.push(format!("--test={name}"));
+            }
+        }
+        Ok(flags)
     }
 
-    fn run_rust_tests(&self, nextest: Option<PathBuf>, report: &mut Report) -> Result<()> {
+    fn run_rust_tests(&self, report: &mut Report) -> Result<()> {
+        let (runner, mut tests) = match &self.nextest {
+            Some(nextest) => (Runner::Nextest, self.nextest_run(nextest)?),
+            None => (Runner::Cargo, self.cargo_test()?),
+        };
         // Many tests wait for servers and timers, so more of them run at once than there are cores.
-        let threads = format!("--test-threads={}", 2 * machine::cores());
-        let mut tests;
-        if let Some(nextest) = nextest {
-            let words = [
-                "nextest",
-                "run",
-                "--no-fail-fast",
-                "--no-tests=pass",
-                "--color=never",
-            ];
-            tests = self.with_settings(cargo::in_workspace(Command::new(nextest)), &words);
-            tests
-                .arg("--config-file=.cargo/nextest.toml")
-                .args(self.if_full(&["--profile=full", "--run-ignored=all"]));
-            tests.args(
-                self.packages()
-                    .into_iter()
-                    .map(|flag| flag.replace("--profile", "--cargo-profile")),
-            );
-            tests.args(self.targets()?).arg(&threads);
-        } else {
-            tests = self.cargo(&["test", "--no-fail-fast"]);
-            tests
-                .args(self.packages())
-                .args(self.targets()?)
-                .args((self.tier != Tier::Quick).then_some("--tests"));
-            tests
-                .args(["--", &threads])
-                .args(self.if_full(&["--include-ignored"]));
-        }
-        report.run_tests("tests", tests.args(&self.filter))?;
+        tests.arg(format!("--test-threads={}", 2 * machine::cores()));
+        tests.args(&self.filter);
+        report.run_tests("tests", runner, tests)?;
+
         let mut doctests = self.cargo(&["test", "--doc", "--no-fail-fast"]);
-        report.run_tests(
-            "doctests",
-            doctests
-                .args(self.packages())
-                .args(["--", "--quiet"])
-                .args(&self.filter),
-        )
+        doctests.args(self.packages()).arg("--").args(&self.filter);
+        report.run_tests("doctests", Runner::Cargo, doctests)
+    }
+
+    fn nextest_run(&self, nextest: &Path) -> Result<Command> {
+        let nextest = cargo::in_workspace(Command::new(nextest));
+        let mut command = self.with_settings(nextest, &["nextest", "run"]);
+        command.args([
+            "--config-file=.cargo/nextest.toml",
+            "--no-fail-fast",
+            // The filter may match only a doctest.
+            "--no-tests=pass",
+            "--color=never",
+            "--status-level=skip",
+        ]);
+        command.args(self.if_full(&["--profile=full", "--run-ignored=all"]));
+
+        for flag in self.packages() {
+            command.arg(flag.replace("--profile", "--cargo-profile"));
+        }
+        command.args(self.targets()?);
+        Ok(command)
+    }
+
+    fn cargo_test(&self) -> Result<Command> {
+        let mut command = self.cargo(&["test", "--no-fail-fast"]);
+        command.args(self.packages()).args(self.targets()?);
+        if self.tier != Tier::Quick {
+            command.arg("--tests");
+        }
+
+        command.arg("--").args(self.if_full(&["--include-ignored"]));
+        Ok(command)
+    }
+
+    fn run_rust_tests_and_interleavings(&self, report: &mut Report) -> Result<()> {
+        // The tests leave the cores idle for much of their time, so the second build runs beside them. If it fails, the
+        // step that needs it says why.
+        let mut second_build = self.interleavings()?;
+        second_build.args(["--no-run", "--jobs=1"]);
+        let (tested, _built) = machine::both(
+            || self.run_rust_tests(report),
+            || machine::capture(&mut second_build),
+        );
+        tested?;
+
+        let mut interleavings = self.interleavings()?;
+        interleavings.arg("--").args(&self.filter);
+        report.run_tests("interleavings", Runner::Cargo, interleavings)
     }
 
     /// Returns the command for the tests whose thread schedules shuttle chooses.
@@ -322,89 +377,96 @@ impl Suite {
 
     /// Runs the tests that are programs of their own.
     fn run_programs(&self, programs: &Programs, report: &mut Report) -> Result<()> {
-        let server =
-            std::env::var_os("STENTOR_TEST_SERVER").map_or(programs.get("stentor")?, Into::into);
-        let seed = self.seed.unwrap_or(1).to_string();
-        let simulation = |flags: &[&str]| -> Result<Command> {
-            let mut command = Command::new(programs.get("stentor-simulation")?);
-            command.args(["--from", &seed]).args(flags);
-            Ok(command)
-        };
-        let cluster = |flags: &[&str]| -> Result<Command> {
-            let mut command = Command::new(programs.get("stentor-e2e")?);
-            command
-                .args(flags)
-                .arg("--server")
-                .arg(&server)
-                .args(["--seed", &seed]);
-            command.envs(self.environment.iter().cloned());
-            Ok(command)
-        };
+        self.run_simulations(programs, report)?;
         if self.tier == Tier::Quick {
-            report.run_program("simulation", &mut simulation(&["--seeds=2"])?)?;
-            report.run_program(
-                "simulation with relays",
-                &mut simulation(&["--seeds=2", "--relays"])?,
-            )?;
-            return report.run_program(
-                "simulation on a journal",
-                &mut simulation(&["--seeds=2", "--journal"])?,
-            );
+            return Ok(());
         }
+
+        self.run_chaos(programs, report)?;
         if self.tier == Tier::Full {
-            report.run_program("simulation", &mut simulation(&["--seeds=10000"])?)?;
-            report.run_program(
-                "simulation with relays",
-                &mut simulation(&["--seeds=5000", "--relays"])?,
-            )?;
-            report.run_program(
-                "simulation on a journal",
-                &mut simulation(&["--seeds=5000", "--journal"])?,
-            )?;
-            report.run_program("chaos", &mut cluster(&["chaos", "--minutes=60"])?)?;
-            report.run_program("soak", &mut cluster(&["soak", "--minutes=10"])?)?;
-            for words in [
-                &["failpoints"][..],
-                &["features"],
-                &["api", "--semver"],
-                &["msrv"],
-                &["platforms"],
-            ] {
-                let mut xtask = Command::new(std::env::current_exe().context("cannot find xtask")?);
-                report.run_program(
-                    words[0],
-                    xtask
-                        .args(words)
-                        .args((!packages::may_install()).then_some("--no-install")),
-                )?;
-            }
-        } else {
-            report.run_program("simulation", &mut simulation(&["--seeds=12", "--twice=1"])?)?;
-            report.run_program(
-                "simulation with relays",
-                &mut simulation(&["--seeds=12", "--twice=1", "--relays"])?,
-            )?;
-            report.run_program(
-                "simulation on a journal",
-                &mut simulation(&["--seeds=24", "--twice=1", "--journal"])?,
-            )?;
-            report.run_program("chaos", &mut cluster(&["chaos", "--seconds=20"])?)?;
+            report.run_program("soak", &mut self.e2e(programs, &["soak", "--minutes=10"])?)?;
+            run_other_tasks(report)?;
         }
-        let time = if self.tier == Tier::Full {
-            "--minutes=30"
-        } else {
-            "--seconds=20"
-        };
-        match postgresql::programs() {
-            Some(dir) => report.run_program(
-                "chaos on PostgreSQL",
-                cluster(&["chaos", time])?.arg("--postgres").arg(dir),
-            )?,
-            None => report.skip("chaos on PostgreSQL", "PostgreSQL is not installed")?,
-        }
+
         match console::Tools::prepare() {
-            Ok(tools) => report.run_program("console", &mut tools.tests(&server)),
+            Ok(tools) => report.run_program("console", &mut tools.tests(&server(programs)?))?,
             Err(error) => report.skip("console", &format!("{error:#}")),
         }
+        Ok(())
     }
+
+    fn run_simulations(&self, programs: &Programs, report: &mut Report) -> Result<()> {
+        let [raft_seeds, relay_seeds, journal_seeds] = match self.tier {
+            Tier::Quick => [2, 2, 2],
+            Tier::Ci => [12, 12, 24],
+            Tier::Full => [10_000, 5_000, 5_000],
+        };
+
+        for (name, mode, seeds) in [
+            ("simulation", None, raft_seeds),
+            ("simulation with relays", Some("--relays"), relay_seeds),
+            ("simulation on a journal", Some("--journal"), journal_seeds),
+        ] {
+            let mut command = Command::new(programs.get("stentor-simulation")?);
+            command.arg(format!("--from={}", self.seed.unwrap_or(1)));
+            command.arg(format!("--seeds={seeds}")).args(mode);
+            if self.tier == Tier::Ci {
+                command.arg("--twice=1");
+            }
+            report.run_program(name, &mut command)?;
+        }
+        Ok(())
+    }
+
+    fn run_chaos(&self, programs: &Programs, report: &mut Report) -> Result<()> {
+        let [raft_time, postgresql_time] = match self.tier {
+            Tier::Full => ["--minutes=60", "--minutes=30"],
+            Tier::Quick | Tier::Ci => ["--seconds=20"; 2],
+        };
+        report.run_program("chaos", &mut self.e2e(programs, &["chaos", raft_time])?)?;
+
+        let Some(postgresql) = postgresql::programs() else {
+            report.skip("chaos on PostgreSQL", "PostgreSQL is not installed");
+            return Ok(());
+        };
+        let mut chaos = self.e2e(programs, &["chaos", postgresql_time])?;
+        chaos.arg("--postgres").arg(postgresql);
+        report.run_program("chaos on PostgreSQL", &mut chaos)
+    }
+
+    /// Returns the command for a test of `stentor-e2e`.
+    fn e2e(&self, programs: &Programs, words: &[&str]) -> Result<Command> {
+        let mut command = Command::new(programs.get("stentor-e2e")?);
+        command.args(words).arg("--server").arg(server(programs)?);
+        command.arg(format!("--seed={}", self.seed.unwrap_or(1)));
+        command.envs(self.environment.iter().cloned());
+        Ok(command)
+    }
+}
+
+/// Returns the server under test: the one that the caller has named, or else the one that was built.
+fn server(programs: &Programs) -> Result<PathBuf> {
+    match std::env::var_os("STENTOR_TEST_SERVER") {
+        Some(server) => Ok(server.into()),
+        None => programs.get("stentor"),
+    }
+}
+
+/// Runs the checks that are commands of xtask.
+fn run_other_tasks(report: &mut Report) -> Result<()> {
+    for words in [
+        &["failpoints"][..],
+        &["features"],
+        &["api", "--semver"],
+        &["msrv"],
+        &["platforms"],
+    ] {
+        let mut xtask = Command::new(std::env::current_exe().context("cannot find xtask")?);
+        xtask.args(words);
+        if !packages::may_install() {
+            xtask.arg("--no-install");
+        }
+        report.run_program(words[0], &mut xtask)?;
+    }
+    Ok(())
 }

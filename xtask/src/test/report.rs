@@ -1,34 +1,44 @@
 //! Runs the steps of `cargo xtask test`, and adds up their results.
 
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 
+use super::runner::{OutputLine, Runner};
+use super::skips;
 use crate::machine;
+
+/// Number of passed tests after which a line of progress is printed.
+const PROGRESS_INTERVAL: usize = 200;
 
 /// The results so far. A failed test doesn't keep later steps from running.
 pub(super) struct Report {
-    steps: Vec<Step>,
-    totals: Totals,
-    /// Has a line for each test that returned early and thus looks passed: see `stentor_harness::skip`.
+    steps: Vec<FinishedStep>,
+    passed: usize,
+    failed: usize,
+    /// Has `NAME: REASON` for each test that was never started.
+    not_started: BTreeSet<String>,
+    /// Has such a line for each test that returned early and thus looks passed: see `stentor_harness::skip`.
     skips_file: PathBuf,
 }
 
-struct Step {
+struct FinishedStep {
     name: &'static str,
     seconds: u64,
     passed: bool,
 }
 
-#[derive(Debug, Default, PartialEq)]
-struct Totals {
-    passed: usize,
-    failed: usize,
-    ignored: usize,
+/// What the summary does about skipped tests.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum SkipPolicy {
+    Count,
+    List,
+    /// Lists them, and fails for each that isn't [expected](skips).
+    Strict,
 }
 
 impl Report {
@@ -36,9 +46,12 @@ impl Report {
         let skips_file = std::env::temp_dir().join(format!("stentor-skips-{}", std::process::id()));
         std::fs::write(&skips_file, "")
             .with_context(|| format!("cannot create {}", skips_file.display()))?;
+
         Ok(Report {
             steps: Vec::new(),
-            totals: Totals::default(),
+            passed: 0,
+            failed: 0,
+            not_started: BTreeSet::new(),
             skips_file,
         })
     }
@@ -55,106 +68,121 @@ impl Report {
     ) -> Result<T> {
         let start = begin(name);
         let result = work().with_context(|| format!("step failed: {name}"))?;
-        self.end(name, start, true);
+        self.end(name, start, self.failed);
         Ok(result)
     }
 
-    /// Runs cargo's or nextest's test runner, and counts its tests.
-    pub(super) fn run_tests(&mut self, name: &'static str, command: &mut Command) -> Result<()> {
+    /// Runs a test runner, and counts its tests.
+    pub(super) fn run_tests(
+        &mut self,
+        name: &'static str,
+        runner: Runner,
+        mut command: Command,
+    ) -> Result<()> {
         let start = begin(name);
+        let failed_before = self.failed;
+
         let (output, writer) = std::io::pipe()?;
         let child = command.stdout(writer.try_clone()?).stderr(writer).spawn();
         let mut child =
-            child.with_context(|| format!("cannot start {}", machine::show(command)))?;
+            child.with_context(|| format!("cannot start {}", machine::show(&command)))?;
         // The output ends only when the command has dropped its ends of the pipe too.
-        command.stdout(std::io::stdout()).stderr(std::io::stderr());
-        let mut totals = Totals::default();
-        let is_nextest = command.get_args().any(|word| word == "nextest");
-        for line in BufReader::new(output).split(b'\n') {
+        drop(command);
+        self.read_output(runner, BufReader::new(output))?;
+
+        // A test program that crashes prints no closing line.
+        if !child.wait()?.success() && self.failed == failed_before {
+            self.failed += 1;
+        }
+        self.end(name, start, failed_before);
+        Ok(())
+    }
+
+    /// Counts the tests in a runner's output, and prints progress and failures.
+    fn read_output(&mut self, runner: Runner, output: impl BufRead) -> Result<()> {
+        let mut passed_so_far = 0_usize;
+        for line in output.split(b'\n') {
             let line = line?;
             let line = String::from_utf8_lossy(&line);
-            println!("{line}");
-            totals.add(closing_figures(&line, is_nextest).unwrap_or_default());
+
+            match runner.parse(&line) {
+                OutputLine::Passed => {
+                    passed_so_far += 1;
+                    if passed_so_far.is_multiple_of(PROGRESS_INTERVAL) {
+                        println!("{passed_so_far:>12} passed so far");
+                    }
+                }
+                OutputLine::Ignored { test } => self.skip(test, "ignored"),
+                OutputLine::Closing { passed, failed } => {
+                    self.passed += passed;
+                    self.failed += failed;
+                }
+                OutputLine::Noise => {}
+                OutputLine::Other => println!("{line}"),
+            }
         }
-        let passed = child.wait()?.success();
-        self.totals.passed += totals.passed;
-        self.totals.ignored += totals.ignored;
-        // A test program that crashes prints no closing line.
-        self.totals.failed += totals.failed.max(usize::from(!passed));
-        self.end(name, start, passed);
         Ok(())
     }
 
     /// Runs a program that counts as one test.
     pub(super) fn run_program(&mut self, name: &'static str, command: &mut Command) -> Result<()> {
         let start = begin(name);
-        let passed = command
+        let failed_before = self.failed;
+
+        let status = command
             .status()
-            .with_context(|| format!("cannot start {}", machine::show(command)))?
-            .success();
-        *if passed {
-            &mut self.totals.passed
+            .with_context(|| format!("cannot start {}", machine::show(command)))?;
+        if status.success() {
+            self.passed += 1;
         } else {
-            &mut self.totals.failed
-        } += 1;
-        self.end(name, start, passed);
+            self.failed += 1;
+        }
+
+        self.end(name, start, failed_before);
         Ok(())
     }
 
-    /// Counts a program that can't run as one skipped test.
-    pub(super) fn skip(&mut self, name: &str, reason: &str) -> Result<()> {
-        self.totals.passed += 1;
-        Ok(writeln!(
-            std::fs::File::options()
-                .append(true)
-                .open(&self.skips_file)?,
-            "{name}: {reason}"
-        )?)
+    /// Records a test that isn't started.
+    pub(super) fn skip(&mut self, name: &str, reason: &str) {
+        self.not_started.insert(format!("{name}: {reason}"));
     }
 
-    fn end(&mut self, name: &'static str, start: Instant, passed: bool) {
-        self.steps.push(Step {
+    fn end(&mut self, name: &'static str, start: Instant, failed_before: usize) {
+        self.steps.push(FinishedStep {
             name,
             seconds: start.elapsed().as_secs(),
-            passed,
+            passed: self.failed == failed_before,
         });
     }
 
-    /// Prints the summary. Its last line has the totals, and what was `left_to_ci` if this tier leaves something.
-    pub(super) fn finish(self, left_to_ci: Option<&str>) -> Result<()> {
+    /// Prints the summary, and returns the totals. Fails with the totals if a test has failed, or if none has passed.
+    pub(super) fn finish(self, policy: SkipPolicy) -> Result<String> {
         println!("\n==> summary");
-        for Step {
-            name,
-            seconds,
-            passed,
-        } in &self.steps
-        {
-            println!(
-                "{seconds:>6} s  {name}{}",
-                if *passed { "" } else { ": FAILED" }
-            );
+        for step in &self.steps {
+            let mark = if step.passed { "" } else { ": FAILED" };
+            println!("{:>6} s  {}{mark}", step.seconds, step.name);
         }
-        let skips = std::fs::read_to_string(&self.skips_file)?;
-        let skips: BTreeSet<&str> = skips.lines().collect();
-        let Totals {
-            passed,
-            failed,
-            ignored,
-        } = self.totals;
-        let passed = passed.saturating_sub(skips.len());
-        let mut totals = format!(
-            "{passed} passed, {failed} failed, {} skipped",
-            ignored + skips.len()
-        );
-        match left_to_ci {
-            Some(left) => {
-                totals += &format!("; left to --ci: skipped tests that need other programs, {left}")
+
+        let returned_early = std::fs::read_to_string(&self.skips_file)?;
+        let mut skips: BTreeSet<&str> = returned_early.lines().collect();
+        let passed = self.passed.saturating_sub(skips.len());
+        skips.extend(self.not_started.iter().map(String::as_str));
+
+        let mut unexpected = 0;
+        for line in &skips {
+            if policy == SkipPolicy::Strict && !skips::is_expected(line) {
+                println!("FAILED, since xtask/src/test/skips.rs doesn't allow this skip: {line}");
+                unexpected += 1;
+            } else if policy != SkipPolicy::Count {
+                println!("SKIPPED: {line}");
             }
-            None => skips.iter().for_each(|line| println!("SKIPPED: {line}")),
         }
-        ensure!(self.steps.iter().all(|step| step.passed), "{totals}");
-        println!("{totals}");
-        Ok(())
+
+        let failed = self.failed + unexpected;
+        let skipped = skips.len() - unexpected;
+        let totals = format!("{passed} passed, {failed} failed, {skipped} skipped");
+        ensure!(failed == 0 && passed > 0, totals);
+        Ok(totals)
     }
 }
 
@@ -169,89 +197,43 @@ fn begin(name: &str) -> Instant {
     Instant::now()
 }
 
-/// Returns the figures of a runner's closing line. nextest also prints those of cargo's runner for failed tests.
-fn closing_figures(line: &str, is_nextest: bool) -> Option<&str> {
-    if is_nextest {
-        Some(
-            line.trim_start()
-                .strip_prefix("Summary [")?
-                .split_once(" run: ")?
-                .1,
-        )
-    } else {
-        Some(line.strip_prefix("test result: ")?.split_once(". ")?.1)
-    }
-}
-
-impl Totals {
-    /// Adds figures like `3 passed; 0 failed; 1 ignored`.
-    fn add(&mut self, figures: &str) {
-        for part in figures.split([';', ',']) {
-            let mut words = part.split_whitespace();
-            let Some(number) = words.next().and_then(|number| number.parse::<usize>().ok()) else {
-                continue;
-            };
-            match words.next() {
-                Some("passed") => self.passed += number,
-                Some("failed" | "timed") => self.failed += number,
-                Some("ignored" | "skipped") => self.ignored += number,
-                _ => {}
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use super::SkipPolicy::{List, Strict};
     use super::*;
 
-    #[test]
-    fn closing_lines_add_up() {
-        let mut totals = Totals::default();
-        for (line, is_nextest) in [
-            (
-                "test result: ok. 3 passed; 0 failed; 1 ignored; 0 measured; 9 filtered out; finished in 0.00s",
-                false,
-            ),
-            (
-                "test result: FAILED. 0 passed; 1 failed; 0 ignored; 0 measured; 0 filtered out",
-                true,
-            ),
-            (
-                "     Summary [  12.5s] 8 tests run: 5 passed (1 slow), 2 failed, 1 timed out, 4 skipped",
-                true,
-            ),
-            ("running 5 tests", false),
-        ] {
-            totals.add(closing_figures(line, is_nextest).unwrap_or_default());
-        }
-        assert_eq!(
-            totals,
-            Totals {
-                passed: 8,
-                failed: 3,
-                ignored: 5
-            }
-        );
+    /// Returns the totals of a runner that reports two passed tests, and then runs `script` with the file of skips as `$0`.
+    fn totals(script: &str, policy: SkipPolicy) -> Result<String, String> {
+        let mut report = Report::new().unwrap();
+        let script = format!("echo 'test result: ok. 2 passed; 0 failed'; {script}");
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &script]).arg(report.skips_file());
+
+        report.run_tests("tests", Runner::Cargo, shell).unwrap();
+        report.finish(policy).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn skipped_tests_do_not_pass_and_a_crash_fails() {
-        let mut report = Report::new().unwrap();
-        let script = "echo 'a: no etcd' >> $0; echo 'test result: ok. 3 passed; 0 failed'; exit 1";
-        let skips = report.skips_file().to_owned();
-        report
-            .run_tests(
-                "tests",
-                Command::new("sh")
-                    .args(["-c", script])
-                    .arg(skips)
-                    .env("LC_ALL", "C"),
-            )
-            .unwrap();
-        assert_eq!(
-            report.finish(None).unwrap_err().to_string(),
-            "2 passed, 1 failed, 1 skipped"
-        );
+    fn crashes_unexpected_skips_and_runs_without_tests_fail() {
+        let expected = "echo 'a: STENTOR_TEST_KINE is not set' >> $0";
+        let unexpected = "echo 'b: no etcd' >> $0";
+        let ignored = "echo 'test c ... ignored'";
+        let both = format!("{expected}; {unexpected}");
+
+        for (script, policy, result) in [
+            ("exit 1", List, Err("2 passed, 1 failed, 0 skipped")),
+            (expected, Strict, Ok("1 passed, 0 failed, 1 skipped")),
+            (unexpected, List, Ok("1 passed, 0 failed, 1 skipped")),
+            (unexpected, Strict, Err("1 passed, 1 failed, 0 skipped")),
+            (ignored, Strict, Err("2 passed, 1 failed, 0 skipped")),
+            (&both, List, Err("0 passed, 0 failed, 2 skipped")),
+        ] {
+            let totals = totals(script, policy);
+            assert_eq!(
+                totals.as_deref().map_err(String::as_str),
+                result,
+                "{script}"
+            );
+        }
     }
 }
