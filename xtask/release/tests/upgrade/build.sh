@@ -17,6 +17,6 @@ git apply xtask/release/tests/upgrade/next.patch
 # crates apart, and another target directory its programs.
 sed -i -E '/^(version|stentor-.*path) = /s/(version = "[^"]*)"/\1-next"/' Cargo.toml
 export CARGO_BUILD_BUILD_DIR=$target CARGO_TARGET_DIR=$target/next
-cargo run --config profile.dev.opt-level=0 --package xtask-codegen --bin xtask-codegen -- proto >&2
+cargo run --package xtask-codegen --bin xtask-codegen -- proto >&2
 cargo build --package stentor-server --bin stentor >&2
 echo "$CARGO_TARGET_DIR/debug/stentor"
