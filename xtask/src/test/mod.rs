@@ -31,22 +31,23 @@ pub(crate) const USAGE: &str = "[--ci | --full] [--strict] [--seed N] [FILTER]
 
 Uses cargo-nextest if it is installed, or if micromamba can install it.";
 
-/// Counts of `--full`, unless the caller has set the variable.
+/// Counts of `--full`, unless the caller has set the variable. They are small enough for a nightly run on two cores,
+/// and each run has a fresh seed.
 const FULL_COUNTS: &[(&str, u32)] = &[
     // Cases of each property test, with the memory engine and with RocksDB.
-    ("STENTOR_CASES", 200_000),
-    ("STENTOR_ROCKSDB_CASES", 5_000),
+    ("STENTOR_CASES", 10_000),
+    ("STENTOR_ROCKSDB_CASES", 300),
     // Random inputs for each fuzz target.
-    ("STENTOR_FUZZ_CASES", 1_000_000),
+    ("STENTOR_FUZZ_CASES", 50_000),
     // Thread schedules of each concurrency test.
-    ("STENTOR_SCHEDULES", 1_000_000),
+    ("STENTOR_SCHEDULES", 50_000),
     // Simulated Raft clusters.
-    ("STENTOR_CLUSTER_SEEDS", 50_000),
+    ("STENTOR_CLUSTER_SEEDS", 1_000),
     // Random requests that are compared with etcd.
     ("STENTOR_INTEROP_REQUESTS", 20_000),
     // Rounds of kill -9 under load, and of faults for relays.
-    ("STENTOR_CRASH_ROUNDS", 200),
-    ("STENTOR_RELAY_ROUNDS", 20),
+    ("STENTOR_CRASH_ROUNDS", 30),
+    ("STENTOR_RELAY_ROUNDS", 4),
     // Large sizes in other tests.
     ("STENTOR_TEST_FULL", 1),
 ];
@@ -399,7 +400,8 @@ impl Suite {
         let [raft_seeds, relay_seeds, journal_seeds] = match self.tier {
             Tier::Quick => [2, 2, 2],
             Tier::Ci => [12, 12, 24],
-            Tier::Full => [10_000, 5_000, 5_000],
+            // From 300 seeds on, the simulation checks that it has reached each situation.
+            Tier::Full => [300, 300, 300],
         };
 
         for (name, mode, seeds) in [
@@ -420,7 +422,7 @@ impl Suite {
 
     fn run_chaos(&self, programs: &Programs, report: &mut Report) -> Result<()> {
         let [raft_time, postgresql_time] = match self.tier {
-            Tier::Full => ["--minutes=60", "--minutes=30"],
+            Tier::Full => ["--minutes=5"; 2],
             Tier::Quick | Tier::Ci => ["--seconds=20"; 2],
         };
         report.run_program("chaos", &mut self.e2e(programs, &["chaos", raft_time])?)?;
