@@ -12,9 +12,11 @@ use crate::{machine, native, protoc};
 
 /// Makes a whole build faster, at the cost of the rebuild after an edit. `serve` and `test` both use these flags, so
 /// that the tests link the libraries that were compiled for the server.
-pub(crate) const NOT_INCREMENTAL: [&str; 2] = [
+pub(crate) const NOT_INCREMENTAL: [&str; 3] = [
     "--config=profile.dev.incremental=false",
     "--config=profile.dev.codegen-units=1",
+    // The server is compiled last, when the other cores are idle.
+    "--config=profile.dev.package.stentor-server.codegen-units=4",
 ];
 
 /// Returns a command for the cargo that runs this program, in the workspace.

@@ -29,7 +29,7 @@ pub(crate) const GREET: &str = "greet";
 const DEFAULT_URL: &str = "http://127.0.0.1:2379";
 
 /// CPU time of a first build. See docs/development/build.md for the measurement.
-const FIRST_BUILD: Duration = Duration::from_secs(1_000);
+const FIRST_BUILD: Duration = Duration::from_secs(600);
 
 /// Selects the server without jemalloc and OTLP, and with the features that stentorctl and the quick tests enable in its
 /// dependencies. They can then use the crates that were compiled for it. `cargo xtask layers` checks that none is missing.

@@ -145,12 +145,12 @@ fn main() -> Result<ExitCode> {
     };
 
     let millis = begun.elapsed().as_millis() as u64 / args.seeds.max(1);
-    println!(
-        "{} runs, {failed} failed, {millis} ms each; reached:",
-        args.seeds
-    );
-    for (name, count) in reached.rows_of(args.mode()) {
-        println!("  {count:>9} {name}");
+    println!("{} runs, {failed} failed, {millis} ms each", args.seeds);
+    if args.seeds >= MIN_SEEDS || args.trace {
+        println!("reached:");
+        for (name, count) in reached.rows_of(args.mode()) {
+            println!("  {count:>9} {name}");
+        }
     }
 
     let missed = if args.seeds < MIN_SEEDS {
