@@ -203,9 +203,8 @@ async fn metrics_match_the_queries_of_etcds_mixin() {
 }
 
 /// Returns what the member `asked` reports about the member `about` in its gauge of "known" or "active" peers.
-async fn peer_gauge(cluster: &TestCluster, asked: usize, kind: &str, about: usize) -> Option<f64> {
+async fn peer_gauge(cluster: &TestCluster, asked: usize, kind: &str, remote: u64) -> Option<f64> {
     let local = cluster.id(asked);
-    let remote = cluster.id(about);
     let series = format!(r#"etcd_network_{kind}_peers{{Local="{local:x}",Remote="{remote:x}"}}"#);
     cluster.scrape(asked, &series).await
 }
@@ -215,30 +214,35 @@ async fn peer_metrics_follow_reachability() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     let other = leader % 3 + 1;
+    let leader_id = cluster.id(leader);
+    let other_id = cluster.id(other);
 
     assert_eq!(
-        peer_gauge(&cluster, leader, "known", leader).await,
+        peer_gauge(&cluster, leader, "known", leader_id).await,
         Some(1.0)
     );
     assert_eq!(
-        peer_gauge(&cluster, leader, "known", other).await,
+        peer_gauge(&cluster, leader, "known", other_id).await,
         Some(1.0)
     );
     assert_eq!(
-        peer_gauge(&cluster, leader, "active", other).await,
+        peer_gauge(&cluster, leader, "active", other_id).await,
         Some(1.0)
     );
-    assert_eq!(peer_gauge(&cluster, leader, "active", leader).await, None);
+    assert_eq!(
+        peer_gauge(&cluster, leader, "active", leader_id).await,
+        None
+    );
 
     cluster.kill(other).await;
     let is_lost = async {
-        while peer_gauge(&cluster, leader, "active", other).await != Some(0.0) {
+        while peer_gauge(&cluster, leader, "active", other_id).await != Some(0.0) {
             sleep(Duration::from_millis(10)).await;
         }
     };
     timeout(Duration::from_secs(60), is_lost).await.unwrap();
     assert_eq!(
-        peer_gauge(&cluster, leader, "known", other).await,
+        peer_gauge(&cluster, leader, "known", other_id).await,
         Some(1.0)
     );
 }
