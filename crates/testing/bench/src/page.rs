@@ -1,5 +1,6 @@
 //! Generates the results in docs/reference/benchmarks.md and README.md from the saved figures of several runs.
 
+use std::cmp::Ordering;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -38,6 +39,11 @@ const SUITES: [(Suite, &str, &str); 4] = [
     ),
 ];
 
+/// Times that describe the load generator or the network, rather than a server.
+const TIMES_OF_THE_SETUP: [&str; 2] = ["sent late", "round trip of the link"];
+/// The highest ratio that the documents round to 1.0.
+const TIE: f64 = 1.05;
+
 /// The runs of those [`SUITES`] that have been measured, with their commands.
 type Runs = [(&'static str, SuiteRun)];
 
@@ -56,6 +62,22 @@ enum FigureKind {
 }
 
 impl FigureKind {
+    /// Derives a kind from the unit. Returns `None` for a figure whose ratio doesn't say which server is better.
+    fn of(figure: &Figure) -> Option<FigureKind> {
+        let name = &figure.name;
+        if TIMES_OF_THE_SETUP.iter().any(|time| name.starts_with(time)) {
+            return None;
+        }
+
+        match figure.unit {
+            Unit::Micros | Unit::Seconds => Some(Time),
+            Unit::PerSecond => Some(Rate),
+            Unit::Bytes => Some(Memory),
+            Unit::Ratio if name.starts_with("server CPUs") => Some(Cpu),
+            Unit::Ratio | Unit::Count => None,
+        }
+    }
+
     /// Returns what the documents call a figure of this kind.
     fn name(self, figure: &'static str) -> &'static str {
         match self {
@@ -84,13 +106,11 @@ const PUTS: Shown = &[
 ];
 const EVENTS: Shown = &[
     (Cpu, "server CPU per event"),
-    RSS,
-    (Median, "event p50"),
     (P99, "event p99"),
     (Rate, "events per second"),
 ];
 
-/// What the page shows: a row, a label, its figures, and the kinds that the README shows too.
+/// What the page always shows: a row, a label, its figures, and the kinds that the README shows too.
 #[rustfmt::skip]
 const CONTENTS: &[(&str, &str, Shown, &[FigureKind])] = &[
     ("kwok", "Kubernetes with 1,000 nodes", &[(Cpu, "server CPUs"), RSS], &[Cpu, Memory]),
@@ -124,7 +144,7 @@ const CONTENTS: &[(&str, &str, Shown, &[FigureKind])] = &[
     ("fanout-key", "Event, 1,000 watchers of a key", EVENTS, &[]),
     ("fanout-range", "Event, 10,000 watchers at full load", EVENTS, &[]),
     ("fanout-streams", "Event, 100 streams", EVENTS, &[]),
-    ("fanout-connections", "Event, 1,000 streams", &[(Cpu, "server CPU per event")], &[]),
+    ("fanout-connections", "Event, 1,000 streams", EVENTS, &[]),
     ("watchers", "Creating one of 200,000 watchers", &[(Cpu, "server CPU per watcher")], &[]),
     ("watchers", "200,000 watchers", &[RSS], &[]),
     ("catchup", "Event replayed from memory",
@@ -133,7 +153,6 @@ const CONTENTS: &[(&str, &str, Shown, &[FigureKind])] = &[
         &[(Cpu, "server CPU per event from disk"), (Memory, "server RSS, from disk")], &[Cpu]),
     ("resume", "500 quiet watchers resume", &[(Cpu, "server CPU, 500 agents from spread revisions")], &[Cpu]),
     ("resume", "Event, 1,000 busy watchers resume", &[(Cpu, "server CPU per event, 1,000 busy agents")], &[]),
-    ("cloud", "Put on a cloud disk", &[(Median, "put p50")], &[]),
     ("cloud", "Event on a cloud disk (10 ms)", &[(Median, "event p50")], &[Median]),
     ("cloud", "Get on a cloud disk", &[(Median, "get p50")], &[]),
     ("cloud", "Renewal on a cloud disk", &[(Median, "renewal p50")], &[]),
@@ -149,7 +168,7 @@ const CONTENTS: &[(&str, &str, Shown, &[FigureKind])] = &[
         &[(Pause, "longest pause of writes"), (Memory, "leader RSS, peak"), (Failures, "elections")], &[]),
 ];
 
-/// Returns the names of the figures of a row that the page shows.
+/// Returns the names of the figures of a row that the page always shows.
 pub(crate) fn figures_of(row: &Row) -> impl Iterator<Item = &'static str> {
     CONTENTS
         .iter()
@@ -160,6 +179,7 @@ pub(crate) fn figures_of(row: &Row) -> impl Iterator<Item = &'static str> {
 
 /// A figure of both servers.
 struct Line<'a> {
+    row: &'static str,
     label: String,
     kind: FigureKind,
     is_in_readme: bool,
@@ -178,6 +198,10 @@ impl Line<'_> {
         })
     }
 
+    fn compare_ratios(&self, other: &Self) -> Ordering {
+        f64::total_cmp(&self.ratio().unwrap_or(0.0), &other.ratio().unwrap_or(0.0))
+    }
+
     fn is_stentor_worse(&self) -> bool {
         self.ratio() > Some(1.0)
     }
@@ -188,7 +212,8 @@ fn find_outcome<'a>(runs: &'a Runs, row: &str) -> Option<&'a RowOutcome> {
     outcomes.find(|outcome| outcome.row == row)
 }
 
-fn lines(runs: &Runs) -> Vec<Line<'_>> {
+/// Returns the lines that [`CONTENTS`] lists.
+fn chosen_lines(runs: &Runs) -> Vec<Line<'_>> {
     let mut lines = Vec::new();
     for (row, label, shown, in_readme) in CONTENTS {
         let Some(outcome) = find_outcome(runs, row) else {
@@ -197,6 +222,7 @@ fn lines(runs: &Runs) -> Vec<Line<'_>> {
         for &(kind, name) in *shown {
             let figures = [outcome.server.find(name), outcome.peer.find(name)];
             lines.push(Line {
+                row,
                 label: format!("{label}: {}", kind.name(name)),
                 kind,
                 is_in_readme: in_readme.contains(&kind),
@@ -205,6 +231,38 @@ fn lines(runs: &Runs) -> Vec<Line<'_>> {
         }
     }
     lines
+}
+
+/// Returns a line for each saved figure of a row by which the servers can be compared.
+fn saved_lines<'a>(row: &'static str, outcome: &'a RowOutcome) -> impl Iterator<Item = Line<'a>> {
+    outcome.server.0.iter().filter_map(move |ours| {
+        Some(Line {
+            row,
+            label: format!("`{row}`: {}", ours.name),
+            kind: FigureKind::of(ours)?,
+            is_in_readme: false,
+            figures: [Some(ours), outcome.peer.find(&ours.name)],
+        })
+    })
+}
+
+/// Adds Stentor's greatest loss in each row unless `lines` has it, so that the choice in [`CONTENTS`] can't hide it.
+fn add_greatest_losses<'a>(lines: &mut Vec<Line<'a>>, runs: &'a Runs) {
+    for row in ROWS {
+        let Some(outcome) = find_outcome(runs, row.name) else {
+            continue;
+        };
+
+        let worst_shown = lines
+            .iter()
+            .filter(|line| line.row == row.name)
+            .filter_map(Line::ratio)
+            .fold(TIE, f64::max);
+        let greatest_loss = saved_lines(row.name, outcome)
+            .filter(|line| line.ratio() > Some(worst_shown))
+            .max_by(Line::compare_ratios);
+        lines.extend(greatest_loss);
+    }
 }
 
 /// Whether a table shows the lowest and highest value of all rounds.
@@ -287,9 +345,11 @@ fn describe(command: &str, run: &SuiteRun) -> String {
 
 /// Returns the generated parts of the page and of the README.
 fn parts(runs: &Runs) -> [String; 2] {
-    let (failures, lines): (Vec<_>, Vec<_>) = lines(runs)
+    let (failures, mut lines): (Vec<_>, Vec<_>) = chosen_lines(runs)
         .into_iter()
         .partition(|line| line.kind == Failures);
+    add_greatest_losses(&mut lines, runs);
+
     [
         page_part(runs, &lines, &failures),
         readme_part(runs, &lines),
@@ -299,7 +359,7 @@ fn parts(runs: &Runs) -> [String; 2] {
 /// Sorts lines by their ratios, beginning with the worst for Stentor.
 fn worst_first<'a>(lines: &'a [Line<'a>]) -> Vec<&'a Line<'a>> {
     let mut ranked: Vec<_> = lines.iter().collect();
-    ranked.sort_by(|a, b| f64::total_cmp(&b.ratio().unwrap_or(0.0), &a.ratio().unwrap_or(0.0)));
+    ranked.sort_by(|a, b| b.compare_ratios(a));
     ranked
 }
 
@@ -358,6 +418,7 @@ fn comparison_sections(lines: &[Line<'_>]) -> String {
 
 fn readme_part(runs: &Runs, lines: &[Line<'_>]) -> String {
     let worst = worst_first(lines)[0];
+    let worst_load = Row::named(worst.row).map_or(worst.row, |row| row.load);
     let chosen = lines
         .iter()
         .filter(|line| line.is_in_readme && !std::ptr::eq(*line, worst));
@@ -371,7 +432,8 @@ fn readme_part(runs: &Runs, lines: &[Line<'_>]) -> String {
     }
 
     format!(
-        "{}\nA ratio below 1 favours Stentor. The last row is the worst of [these runs]({PAGE}).\nMeasured with {}.\n",
+        "{}\nA ratio below 1 favours Stentor. The last row is the worst figure of [all these runs]({PAGE}).\n\
+         Its load: {worst_load}.\n\nMeasured with {}.\n",
         table(chosen.chain([worst]), SpreadDisplay::Hidden),
         sources.join(", "),
     )
@@ -469,6 +531,37 @@ mod tests {
         let [page, readme] = parts(&[("measure", run)]);
         assert!(page.contains(": sessions lost | 1 | 0 |\n"), "{page}");
         assert!(readme.contains("| 5.0 µs | 5.0 µs | 1.0 |"), "{readme}");
+    }
+
+    #[test]
+    fn the_readme_ends_with_the_worst_figure_even_if_nobody_chose_it() {
+        let mut outcome = RowOutcome {
+            row: "put-1".into(),
+            ..RowOutcome::default()
+        };
+        for (name, unit, ours) in [
+            ("put p50", Unit::Micros, 2.0),
+            ("put p90", Unit::Micros, 3.0),
+            ("put p99, at full load", Unit::Micros, 7.0),
+            // These are higher still, but none is a loss.
+            ("gets per second", Unit::PerSecond, 9.0),
+            ("responses", Unit::Count, 9.0),
+            ("generator CPUs", Unit::Ratio, 9.0),
+            ("sent late p99", Unit::Micros, 9.0),
+        ] {
+            outcome.server.push(name, unit, ours);
+            outcome.peer.push(name, unit, 1.0);
+        }
+        let run = SuiteRun {
+            origin: Origin::default(),
+            size: Size::Full,
+            outcomes: vec![outcome],
+        };
+
+        let [page, readme] = parts(&[("measure", run)]);
+        let worst = "| `put-1`: put p99, at full load | 7.0 µs | 1.0 µs | 7.0 |\n";
+        assert!(readme.contains(&format!("{worst}\n")), "{readme}");
+        assert!(page.contains(worst), "{page}");
     }
 
     #[test]

@@ -22,7 +22,6 @@ These are all flags of `stentor` and `stentor relay`, apart from `--help`, `--ve
   then ignored, as in etcd; `STENTOR_` variables override the file. Passing a `--journal` flag as well is an error.
 - A size is a number of bytes, or has a unit: `kB`, `MB`, `GB` and `TB` are powers of 1,000, and `KiB`, `MiB`, `GiB` and `TiB` of 1,024.
 - A duration has the units `ns`, `us`, `ms`, `s`, `m`, `h`, `d` (24 hours) and `w`, as in `1m30s` or `7d`.
-- Flags marked **no effect** are accepted for compatibility with etcd, and cause a warning at startup.
 - Flags marked **not supported** prevent the server from starting, unless they are empty or have their default.
   A Raft member that already has data only warns about the discovery flags.
 - With `--journal`, flags that need peers or a write-ahead log are refused.
@@ -51,8 +50,7 @@ fn row(flag: &Flag) -> String {
         format!("`{default}`")
     };
     let mark = match flag.effect {
-        Effect::Acts => "",
-        Effect::Ignored => "**No effect.** ",
+        Effect::Acts | Effect::Ignored => "",
         Effect::Unsafe => "**Not supported.** ",
     };
     let help = help.replace('<', "\\<");
@@ -71,11 +69,23 @@ fn list<'a>(names: impl IntoIterator<Item = &'a &'a str>) -> String {
 #[test]
 fn the_reference_is_current() {
     let mut text = INTRODUCTION.to_owned();
+    let mut ignored_names = Vec::new();
     for FlagSection { title, flags } in sections() {
         text += &format!("\n## {title}\n\n");
         text += "| flag and variable | value | default | meaning |\n|---|---|---|---|\n";
-        text.extend(flags.iter().map(row));
+        for flag in *flags {
+            match flag.effect {
+                Effect::Ignored => ignored_names.push(flag.name),
+                Effect::Acts | Effect::Unsafe => text += &row(flag),
+            }
+        }
     }
+
+    text += &format!(
+        "\n## Without effect\n\nThese flags of etcd are accepted, and cause a warning at startup: {}.\n\
+         \nPre-vote and `SO_REUSEADDR` are always enabled.\n",
+        list(&ignored_names),
+    );
     text += &format!(
         "\n## Feature gates\n\nThese gates of `--feature-gates` have an effect: {}. Any other is accepted with a warning.\n\
          \n## Older names\n\nThese flags are also accepted with the prefix `--experimental-`, as in etcd 3.4 to 3.6: {}.\n",
