@@ -45,7 +45,10 @@ pub(crate) const ENDURANCE: &str =
   --values     incompressible, which is the default, or compressible
   --output     Directory for the samples, their plot and the logs, instead of target/endurance
 
-Leave the machine idle meanwhile. A short run needs a small store to level off.";
+Syncs take 5 ms longer, and round trips between members 2 ms. That needs Linux 5.19, a C compiler, `unshare`, `ip`,
+/dev/net/tun, and root or user namespaces.
+
+Leave the machine idle meanwhile. A short run needs a small store to level off, and deletes longer keys.";
 
 /// The profile of these programs and their servers: optimised, with all assertions.
 const PROFILE: &str = "checked";

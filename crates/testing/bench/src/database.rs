@@ -5,10 +5,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use stentor_harness::process::delay::{SlowDisks, SlowLink};
 use stentor_harness::process::{Postgres, Server, create_journal};
 
 use crate::account;
-use crate::delay::{SlowDisks, SlowLink};
 use crate::target::QUOTA;
 
 /// By default, kine keeps only 20 idle connections, so 100 clients make it open new ones all the time. It also keeps

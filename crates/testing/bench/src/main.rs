@@ -26,6 +26,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use stentor_harness::process::delay::{is_isolated, isolated};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::driver::{BenchDriver, PeerArgs, RowOutcome, ServerArgs};
@@ -201,8 +202,8 @@ async fn run_suite(cli: Cli) -> Result<()> {
     let has_links = rows
         .iter()
         .any(|row| matches!(row.setup, Setup::Delayed(_)));
-    if has_links && cli.subject.endpoint.is_none() && !delay::is_isolated() {
-        let error = delay::isolated()?.args(std::env::args_os().skip(1)).exec();
+    if has_links && cli.subject.endpoint.is_none() && !is_isolated() {
+        let error = isolated()?.args(std::env::args_os().skip(1)).exec();
         return Err(error).context("cannot enter a network namespace");
     }
 

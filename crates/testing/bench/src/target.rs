@@ -9,6 +9,7 @@ use prost::Message;
 use rustix::process::{Pid, setpriority_process};
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::network::Mode;
+use stentor_harness::process::delay::{SlowDisks, SlowLink};
 use stentor_harness::process::{Processes, Server, disk};
 use stentor_harness::programs::Version;
 use stentor_proto::etcdserverpb::{
@@ -21,8 +22,7 @@ use crate::account::{self, Cpu};
 use crate::certificates::Certificates;
 use crate::cgroup::Cgroup;
 use crate::database::{BenchDatabase, Frontend};
-use crate::delay::servers::Delays;
-use crate::delay::{SlowDisks, SlowLink};
+use crate::delay::Delays;
 use crate::figures::Figures;
 use crate::load::TIMEOUT;
 use crate::load::connection::{Call, Endpoint};

@@ -1,6 +1,7 @@
 //! Runs the interop tests. `cargo xtask` finds the binaries and calls this program.
 
 use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -9,7 +10,7 @@ use clap::{Parser, Subcommand};
 use stentor_e2e::chaos::endurance;
 use stentor_e2e::differential::{Coverage, Options, document, run};
 use stentor_e2e::{chaos, crash, failpoints};
-use stentor_harness::process::Postgres;
+use stentor_harness::process::{Postgres, delay};
 
 #[derive(Parser)]
 struct Cli {
@@ -177,6 +178,10 @@ fn begin(command: Command) -> Result<()> {
     if command.needs_mount_namespace() {
         let again = std::env::args_os().skip(1).chain(["--own-mounts".into()]);
         chaos::enter_mount_namespace(again)?;
+    }
+    if matches!(command, Command::Endurance(_)) && !delay::is_isolated() {
+        let error = delay::isolated()?.args(std::env::args_os().skip(1)).exec();
+        return Err(error).context("cannot enter a network namespace");
     }
 
     tokio::runtime::Builder::new_current_thread()

@@ -7,7 +7,7 @@ use super::{
     Measure, Row, auth, calls, capacity, cluster, compacted, delays, disturbance, events, fleet,
     kubernetes, kwok, memory, postgres, rejoin, relay, replay, resume, sweep,
 };
-use crate::delay::servers::{Delays, Layout};
+use crate::delay::{Delays, Layout};
 use crate::goals::Goal;
 use crate::goals::Limit::{AtLeast, AtMost, AtMostOr, TimesAtLeast, TimesAtMost};
 use crate::load::watchers::Distinct;

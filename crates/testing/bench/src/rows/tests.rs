@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Mutex;
 
+use stentor_harness::process::delay;
 use stentor_harness::programs;
 
 use super::*;
@@ -11,7 +12,7 @@ use crate::database::Frontend;
 use crate::driver::{BenchDriver, PeerArgs, ServerArgs};
 use crate::load::block_on;
 use crate::load::connection::Endpoint;
-use crate::{delay, page};
+use crate::page;
 
 fn stentor() -> std::path::PathBuf {
     programs::stentor().to_owned()

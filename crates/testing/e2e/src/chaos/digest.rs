@@ -12,7 +12,7 @@ const SMALL_BYTES: usize = 256;
 /// Enough for the number of the operation, with which a value begins.
 const KEPT_BYTES: usize = 12;
 
-fn value(value: &mut Bytes) {
+pub(super) fn value(value: &mut Bytes) {
     if value.len() <= SMALL_BYTES {
         *value = Bytes::copy_from_slice(value);
         return;

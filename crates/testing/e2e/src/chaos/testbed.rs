@@ -165,13 +165,18 @@ impl Testbed {
 
     /// Waits until every member serves a linearizable read.
     pub(super) async fn wait_until_healthy(&mut self) -> Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
+        self.wait_until_healthy_within(TIMEOUT).await
+    }
+
+    /// Like [`Testbed::wait_until_healthy`], with another time limit.
+    pub(super) async fn wait_until_healthy_within(&mut self, limit: Duration) -> Result<()> {
+        let deadline = Instant::now() + limit;
         for member in 0..MEMBERS {
             while !is_serving(&self.members[member].client).await {
                 self.is_alive(member)?;
                 ensure!(
                     Instant::now() < deadline,
-                    "m{member} doesn't respond {TIMEOUT:?} after the last fault"
+                    "m{member} doesn't respond {limit:?} after the last fault"
                 );
                 sleep(POLL_INTERVAL).await;
             }
@@ -284,7 +289,7 @@ pub(super) fn process_status(process: u32, field: &str) -> Result<u64> {
 
 /// A response of /metrics.
 #[derive(Default)]
-pub(super) struct Metrics(String);
+pub(super) struct Metrics(pub(super) String);
 
 impl Metrics {
     /// Asks the server at `HOST:PORT`, for at most [`TIMEOUT`].
@@ -305,6 +310,16 @@ impl Metrics {
             .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?
             .parse()
             .ok()
+    }
+
+    /// Returns the upper bound and the count of each bucket of a histogram, whatever its other labels are.
+    pub(super) fn buckets(&self, histogram: &str) -> impl Iterator<Item = (f64, usize)> {
+        self.0.lines().filter_map(move |line| {
+            let (_, rest) = line.strip_prefix(histogram)?.split_once("le=\"")?;
+            let (bound, rest) = rest.split_once('"')?;
+            let (_, count) = rest.rsplit_once(' ')?;
+            Some((bound.parse().ok()?, count.parse().ok()?))
+        })
     }
 }
 

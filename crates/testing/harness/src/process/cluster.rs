@@ -7,6 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use tonic::transport::{Channel, Endpoint};
 
+use super::delay::SlowLink;
 use super::{READY, Server, Signal};
 use crate::auth::SharedToken;
 use crate::cluster::{BoxFuture, Cluster};
@@ -42,7 +43,17 @@ impl Processes {
     }
 
     /// Puts the links between the members under the control of [`Cluster::network`]. Call this before the first start.
-    pub fn with_network(mut self) -> Result<Processes> {
+    pub fn with_network(self) -> Result<Processes> {
+        self.with_routes(str::to_owned)
+    }
+
+    /// Like [`Processes::with_network`], whose links it replaces by ones that also lead through `link`.
+    pub fn with_slow_network(self, link: &SlowLink) -> Result<Processes> {
+        self.with_routes(|url| link.reroute(url))
+    }
+
+    /// Creates the network. `route` turns the URL on which a member listens into the one that its links lead to.
+    fn with_routes(mut self, route: impl Fn(&str) -> String) -> Result<Processes> {
         let network = Network::default();
         let mut ports = Vec::new();
         let mut peers: Vec<_> = self
@@ -51,7 +62,7 @@ impl Processes {
             .filter_map(|server| server.peer.as_mut())
             .collect();
         for (member, peer) in peers.iter_mut().enumerate() {
-            let port = network.expose(member, &peer.listen_url)?;
+            let port = network.expose(member, &route(&peer.listen_url))?;
             peer.url = port.endpoint();
             ports.push(port);
         }

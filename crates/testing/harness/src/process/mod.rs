@@ -2,6 +2,7 @@
 #![allow(clippy::expect_used, reason = "a panic fails the test")]
 
 mod cluster;
+pub mod delay;
 pub mod disk;
 mod postgres;
 mod server;

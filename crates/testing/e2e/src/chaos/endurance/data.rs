@@ -1,6 +1,7 @@
 //! The bulk of the store, and the client that keeps overwriting and reading it.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,21 +17,25 @@ use stentor_proto::etcdserverpb::RangeRequest;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::samples::{BulkCall, Samples};
+use super::tombstones;
 use crate::chaos::digest;
 use crate::chaos::load::{RESPONSE_TIMEOUT, Shared};
 use crate::client::Client;
 
 /// Values have between a quarter and seven quarters of this size.
 const MEAN_VALUE_BYTES: u64 = 4_000;
-/// Two of three calls write, so 1.6 MB per second are written: a gigabyte in about ten minutes.
+/// Two of three calls write, so 1.5 MB of values per second are written: a gigabyte in about ten minutes.
 const CALL_INTERVAL: Duration = Duration::from_micros(13_333);
 const KEYS_PER_CALL: u64 = 8;
 /// Keys per call when the store is filled, or read as a whole.
 const BATCH_KEYS: u64 = 128;
 /// Prefix of keys whose names never return, like those of Kubernetes' events.
 const SHORT_LIVED: &str = "event/";
-/// Average number of calls between two deletions of these keys.
-const CALLS_PER_DELETION: u64 = 500;
+const SHORT_LIVED_PER_WRITE: u64 = 4;
+/// One of so many writes deletes the short-lived keys that begin with some hexadecimal digit.
+const WRITES_PER_DELETION: u64 = 20;
+/// Number of keys with large values that programs follow.
+const FOLLOWED_KEYS: u64 = 200;
 
 /// Content of the values.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -47,18 +52,25 @@ pub(super) struct Data {
     values: ValueContent,
     /// The source of all values. It is far larger than the blocks that are compressed.
     noise: Vec<u8>,
+    /// The end of each short-lived key. It is so long that a run of any duration passes the bound on tombstones.
+    key_padding: String,
 }
 
 impl Data {
-    pub(super) fn new(megabytes: u64, values: ValueContent) -> Data {
+    pub(super) fn new(megabytes: u64, values: ValueContent, duration: Duration) -> Data {
         let mut random = Random::new(0);
         let noise = (0..1 << 20)
             .flat_map(|_| random.next().to_le_bytes())
             .collect();
+
+        let writes = duration.div_duration_f64(CALL_INTERVAL) as u64 * 2 / 3;
+        let puts = writes - writes / WRITES_PER_DELETION;
+        let key_bytes = tombstones::PLANNED_BYTES / (puts * SHORT_LIVED_PER_WRITE);
         Data {
             keys: megabytes * 1_000_000 / MEAN_VALUE_BYTES,
             values,
             noise,
+            key_padding: "-".repeat(key_bytes as usize),
         }
     }
 
@@ -66,6 +78,11 @@ impl Data {
     pub(super) fn range(&self, keys: u64, random: &mut Random) -> Keys {
         let first = random.below(self.keys - keys);
         Keys::Interval(key(first), key(first + keys))
+    }
+
+    /// Returns a range with the last keys that have large values, and with a sixteenth of the short-lived keys.
+    pub(super) fn followed_keys(&self) -> Range<String> {
+        key(self.keys - FOLLOWED_KEYS)..format!("{SHORT_LIVED}1")
     }
 
     fn value(&self, beginning: &[u8], random: &mut Random) -> Bytes {
@@ -143,8 +160,9 @@ impl Data {
 
     /// Returns a write of random keys. Since some keys stay for long, no old file becomes obsolete as a whole.
     fn write(&self, number: &Bytes, random: &mut Random) -> ClientRequest {
-        if random.one_in(CALLS_PER_DELETION) {
-            return ClientRequest::Delete(Keys::Prefix(SHORT_LIVED.to_owned()));
+        if random.one_in(WRITES_PER_DELETION) {
+            let prefix = format!("{SHORT_LIVED}{:x}", random.below(16));
+            return ClientRequest::Delete(Keys::Prefix(prefix));
         }
 
         let keys: BTreeSet<_> = (0..KEYS_PER_CALL)
@@ -154,10 +172,10 @@ impl Data {
             .into_iter()
             .map(|key| (key, Some(self.value(number, random))))
             .collect();
-        writes.push((
-            format!("{SHORT_LIVED}{:016x}", random.next()),
-            Some(number.clone()),
-        ));
+        for _ in 0..SHORT_LIVED_PER_WRITE {
+            let key = format!("{SHORT_LIVED}{:016x}{}", random.next(), self.key_padding);
+            writes.push((key, Some(number.clone())));
+        }
         ClientRequest::unconditional_txn(writes)
     }
 }

@@ -2,21 +2,28 @@
 //! latency level off.
 //!
 //! The load is that of chaos, with authentication. In addition, large values are overwritten at a constant rate, and
-//! visitors connect, log in, watch and leave. The members compact and take backups by the clock.
+//! visitors connect, log in, watch and leave. The members compact and take backups by the clock. Their disks and links
+//! are slow, deleted keys pass the bound on tombstones, and programs that follow some keys crash and sleep.
 //!
 //! A run has twelve rounds with one fault each. After a round, the checkers judge all its responses and events, which
 //! are then dropped. A round that fails doesn't end the run, as long as the cluster works.
 
 mod data;
+mod delays;
+mod followers;
+mod growth;
 mod samples;
+mod tombstones;
 mod users;
 
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Error, Result, ensure};
+use futures::future::try_join_all;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use stentor_checks::log::Log;
@@ -25,6 +32,7 @@ use stentor_harness::auth;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::network::Mode;
 use stentor_proto::etcdserverpb::{HashKvRequest, MoveLeaderRequest};
+use tokio::sync::Mutex;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -34,7 +42,9 @@ use super::testbed::{MEMBERS, Metrics, POLL_INTERVAL, TIMEOUT, Testbed, TestbedS
 use super::{ending, unless_interrupted};
 use crate::report::Report;
 use data::{Data, ValueContent};
-use samples::Samples;
+use delays::{ROUND_TRIP, SYNC, SlowHardware};
+use followers::{FollowingProgram, Sleep};
+use samples::{OLDEST_EVENT, Phase, Samples};
 
 /// A restart hides leaks, so only this member is ever restarted.
 const RESTARTED: usize = 2;
@@ -49,8 +59,10 @@ const BRIEF_FAULT: Duration = Duration::from_secs(4);
 #[derive(Clone, Copy)]
 enum Length {
     Brief,
-    /// A tenth of a round, after which a member needs a snapshot.
+    /// A tenth of a round.
     Long,
+    /// So long that the others compact beyond the revision of this member, which then needs a snapshot.
+    Absence(usize),
 }
 
 /// The fault of a round.
@@ -74,7 +86,7 @@ const COMPARED: [RoundPlan; 3] = [
     (
         ClusterFault::Kill(FaultTarget::Leader),
         RESTARTED_LEADS,
-        Length::Long,
+        Length::Absence(RESTARTED),
     ),
     (
         ClusterFault::Isolate(FaultTarget::Leader),
@@ -84,7 +96,7 @@ const COMPARED: [RoundPlan; 3] = [
     (
         ClusterFault::Pause(FaultTarget::Other),
         AS_USUAL,
-        Length::Long,
+        Length::Absence(FOLLOWER),
     ),
 ];
 
@@ -112,6 +124,9 @@ const QUARTERS: [[RoundPlan; 3]; 4] = [
 ];
 
 const ROUNDS: u32 = QUARTERS.as_flattened().len() as u32;
+/// The numbers of the rounds that are compared, counted from 1.
+const SECOND_QUARTER: Range<u32> = 4..7;
+const LAST_QUARTER: Range<u32> = 10..13;
 
 const SETUP: TestbedSetup = TestbedSetup {
     flags: &[
@@ -126,11 +141,17 @@ const SETUP: TestbedSetup = TestbedSetup {
     disk_size: "",
 };
 
+const SNAPSHOT_MESSAGE: &str = "switched to the received store";
+
+/// Situations in which a member has missed a compaction of its revision, and has received a snapshot.
+const OVERTAKEN_WHILE_DOWN: &str = "snapshots after a crash and compactions";
+const OVERTAKEN_WHILE_PAUSED: &str = "snapshots after a pause and compactions";
+
 /// Situations that the members log. A run must reach each of them.
 const LOGGED: [(&str, &str); 3] = [
     ("compactions", "automatic compaction started"),
     ("backups", "saved a scheduled snapshot"),
-    ("snapshots received", "switched to the received store"),
+    ("snapshots received", SNAPSHOT_MESSAGE),
 ];
 
 /// Options of a run.
@@ -142,7 +163,7 @@ pub struct Options {
     /// Directory for the samples, their plot and the logs
     #[arg(long)]
     output: PathBuf,
-    /// Duration in minutes. Faults, compactions and backups keep their share of it
+    /// Duration in minutes. Faults, compactions and backups keep their share of it, and deleted keys their total size
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u32).range(6..))]
     minutes: u32,
     /// Size of the current values
@@ -163,7 +184,16 @@ impl Options {
 
     /// Returns the retention of history. It must outlast a brief fault, which may delay all watchers.
     fn retention(&self) -> Duration {
-        (self.round() / 5).max(4 * BRIEF_FAULT)
+        (self.round() / 10).max(3 * BRIEF_FAULT)
+    }
+
+    fn fault_duration(&self, length: Length) -> Duration {
+        match length {
+            Length::Brief => BRIEF_FAULT,
+            Length::Long => self.round() / 10,
+            // A revision is compacted after little more than twice the retention, at the latest.
+            Length::Absence(_) => self.retention() * 5 / 2,
+        }
     }
 
     fn load(&self) -> LoadSettings {
@@ -171,7 +201,7 @@ impl Options {
         let renewed_ttl = LoadSettings::default()
             .renewed_ttl
             .min(self.round().as_secs() as i64 / 6);
-        // These pauses leave nearly half of two cores idle.
+        // Shorter pauses would overload two cores.
         LoadSettings {
             compaction: Compaction::ByClock(self.retention()),
             renewed_ttl,
@@ -200,28 +230,37 @@ impl Options {
                 "--snapshot-count={}",
                 10_000 * u64::from(self.minutes) / 120
             ),
-            // A long fault must outlast these entries.
+            // The log keeps up to twice this number. An absence outlasts that even at 20 writes per second.
             format!(
                 "--snapshot-catchup-entries={}",
-                1_250 * u64::from(self.minutes) / 120
+                20 * self.retention().as_secs()
             ),
         ]
     }
 }
 
 /// Runs the test, and prints its results. The output directory gets the samples and the logs even if it fails.
+/// This process must be [isolated](stentor_harness::process::delay::isolated).
 ///
 /// # Errors
-/// A checker has found a violation, the cluster hasn't recovered from a fault, or something hasn't levelled off.
+/// A checker has found a violation, the cluster hasn't recovered from a fault, a situation was never reached, or
+/// something has grown.
 pub async fn run(options: &Options) -> Result<()> {
     let directory = tempfile::tempdir().context("cannot create a directory")?;
-    let mut testbed = new_testbed(options, directory.path())?;
+    let hardware = SlowHardware::new()?;
+    let mut testbed = hardware.install(new_testbed(options, directory.path())?)?;
     let samples = Arc::new(Samples::create(&options.output, &testbed)?);
+
+    let data = Data::new(options.megabytes, options.values, options.round() * ROUNDS);
+    let programs = [Sleep::Brief, Sleep::BeyondEvents, Sleep::BeyondTombstones]
+        .map(|sleep| FollowingProgram::new(testbed.endpoints(), data.followed_keys(), sleep))
+        .map(|program| Arc::new(Mutex::new(program)));
 
     let mut run = EnduranceRun {
         options,
         testbed: &mut testbed,
-        data: Arc::new(Data::new(options.megabytes, options.values)),
+        data: Arc::new(data),
+        programs,
         samples: samples.clone(),
         rng: StdRng::seed_from_u64(options.seed),
         report: Report::default(),
@@ -287,6 +326,7 @@ struct EnduranceRun<'a> {
     options: &'a Options,
     testbed: &'a mut Testbed,
     data: Arc<Data>,
+    programs: [Arc<Mutex<FollowingProgram>>; 3],
     samples: Arc<Samples>,
     rng: StdRng,
     report: Report,
@@ -301,6 +341,10 @@ impl EnduranceRun<'_> {
             .fill(&clients[LEADER])
             .await
             .context("cannot fill the store")?;
+        // A run without its delays should end now, and not after hours.
+        self.check_delays().await?;
+        // The final check counts the same times again.
+        self.report = Report::default();
 
         auth::set_up(clients[LEADER].channel.clone()).await;
         let mut logins = JoinSet::new();
@@ -309,9 +353,9 @@ impl EnduranceRun<'_> {
         }
 
         let log = self.all_rounds().await?;
-        timeout(10 * TIMEOUT, self.check_members(&log))
+        timeout(10 * TIMEOUT, self.check_end(&log))
             .await
-            .context("the final checks hang")?
+            .context("the final checks hang")
     }
 
     /// Runs all rounds while samples are taken. Returns a log that begins with the final content of the store.
@@ -323,11 +367,9 @@ impl EnduranceRun<'_> {
         sampler.spawn(self.samples.clone().take_every(round / 60));
 
         let begun = Instant::now();
-        for (number, plan) in (0..ROUNDS).zip(QUARTERS.into_iter().flatten()) {
-            let name = format!("round {} of {ROUNDS} ({})", number + 1, plan.0.name());
+        for (number, plan) in (1..).zip(QUARTERS.into_iter().flatten()) {
+            let name = format!("round {number} of {ROUNDS} ({})", plan.0.name());
             println!("{:5.1} min: {name}", begun.elapsed().as_secs_f64() / 60.0);
-            self.samples
-                .enter_quarter(1 + number as usize / COMPARED.len());
 
             // This member never restarts, which would make it forget tokens too.
             let endpoint = self.testbed.members[LEADER].endpoint.clone();
@@ -336,8 +378,8 @@ impl EnduranceRun<'_> {
                 self.options.token_ttl(),
             ));
 
-            let end = begun + round * (number + 1);
-            let ended = timeout(round + 5 * TIMEOUT, self.round(log, plan, end)).await;
+            let end = begun + round * number;
+            let ended = timeout(round + 5 * TIMEOUT, self.round(number, log, plan, end)).await;
             log = match ended.context("it hangs").flatten() {
                 Ok(log) => log,
                 Err(failure) => self.continue_after(failure.context(name)).await?,
@@ -375,14 +417,22 @@ impl EnduranceRun<'_> {
     }
 
     /// Runs the load with one fault until `end`, and checks it. Returns the log with which the next round begins.
-    async fn round(&mut self, log: Log, plan: RoundPlan, end: Instant) -> Result<Log> {
+    async fn round(&mut self, number: u32, log: Log, plan: RoundPlan, end: Instant) -> Result<Log> {
         self.samples.set_processes(self.testbed);
+        self.samples.enter(number, Phase::Fault);
         let (mut load, mut writer) = self.start_load(log);
-
+        let programs = self.start_following(&load);
         self.inject(&load, plan).await?;
-        sleep_until(end).await;
 
+        // A round that is late still needs samples, and time for a lease to expire.
+        self.samples.enter(number, Phase::Calm);
+        sleep_until(end.max(Instant::now() + self.options.round() / 4)).await;
+
+        self.samples.enter(number, Phase::Checks);
         load.stop_programs().await?;
+        for ended in programs.join_all().await {
+            ended?;
+        }
         writer.shutdown().await;
         // A write without a response must not take effect in the next round.
         for member in 0..MEMBERS {
@@ -418,6 +468,21 @@ impl EnduranceRun<'_> {
         (load, writer)
     }
 
+    /// Starts the following programs, which end with the load.
+    fn start_following(&mut self, load: &ChaosLoad) -> JoinSet<Result<()>> {
+        let mut tasks = JoinSet::new();
+        for program in &self.programs {
+            let random = Random::new(self.rng.random());
+            tasks.spawn(followers::run(
+                program.clone(),
+                load.shared.clone(),
+                self.samples.clone(),
+                random,
+            ));
+        }
+        tasks
+    }
+
     /// Injects the fault of a round, and waits until the cluster has recovered and has its usual leader.
     async fn inject(
         &mut self,
@@ -427,21 +492,57 @@ impl EnduranceRun<'_> {
         self.make_leader(targets.leader).await?;
         sleep(self.options.round() / 20).await;
 
-        let lasts = match length {
-            Length::Brief => BRIEF_FAULT,
-            Length::Long => self.options.round() / 10,
-        };
+        let revision_before = load.shared.lock().log.revision;
+        let lasts = self.options.fault_duration(length);
         faults::inject_at(self.testbed, load, fault, targets, lasts, &mut self.rng).await?;
-
         self.samples.set_processes(self.testbed);
+
+        match length {
+            Length::Absence(member) => self.recover_absent(member, revision_before).await?,
+            Length::Brief | Length::Long => self.recover().await?,
+        }
+        self.make_leader(LEADER).await
+    }
+
+    async fn recover(&mut self) -> Result<()> {
         let repaired = Instant::now();
-        self.testbed.wait_until_healthy().await?;
+        // A member may have to receive the whole store beside the load.
+        self.testbed.wait_until_healthy_within(3 * TIMEOUT).await?;
         println!(
             "{:11}all members respond {:.1?} after the fault",
             "",
             repaired.elapsed()
         );
-        self.make_leader(LEADER).await
+        Ok(())
+    }
+
+    /// Waits for a member that left at `revision` and has just returned. Reports whether the others had overtaken it.
+    async fn recover_absent(&mut self, member: usize, revision: i64) -> Result<()> {
+        let snapshots_before = self.testbed.processes[member].logged(SNAPSHOT_MESSAGE);
+        let metrics = self.metrics(LEADER).await?;
+        let compacted = metrics
+            .get(OLDEST_EVENT)
+            .context("no metric of compaction")? as i64;
+
+        self.recover().await?;
+        let snapshots = self.testbed.processes[member].logged(SNAPSHOT_MESSAGE) - snapshots_before;
+        println!(
+            "{:11}m{member} left at revision {revision}; compacted: {compacted}, snapshots: {snapshots}",
+            ""
+        );
+
+        let situation = match member {
+            RESTARTED => OVERTAKEN_WHILE_DOWN,
+            _ => OVERTAKEN_WHILE_PAUSED,
+        };
+        if compacted > revision {
+            self.report.add(situation, snapshots);
+        }
+        Ok(())
+    }
+
+    async fn metrics(&self, member: usize) -> Result<Metrics> {
+        Metrics::fetch(&self.testbed.processes[member].address()).await
     }
 
     /// Checks all responses and events of a round. Returns the log with which the next round begins.
@@ -453,6 +554,7 @@ impl EnduranceRun<'_> {
             ending::report_load_effects(&shared, &mut report);
             let checked = ending::check_observations(&shared, &mut report);
             let log = &shared.lock().log;
+            tombstones::report_deletes(log, &mut report);
             let next_log = checked.map(|()| Log::with_pairs(log.revision, log.pairs().clone()));
             (report, next_log)
         });
@@ -488,6 +590,66 @@ impl EnduranceRun<'_> {
         }
     }
 
+    /// Runs the final checks. One that fails doesn't keep the others from running.
+    async fn check_end(&mut self, log: &Log) {
+        let results = [
+            self.check_following(log).await,
+            self.check_members(log).await,
+            self.check_hashes().await,
+            self.check_tombstones().await,
+            self.check_delays().await,
+            self.check_reached(),
+        ];
+        self.failures
+            .extend(results.into_iter().filter_map(Result::err));
+    }
+
+    async fn check_following(&mut self, log: &Log) -> Result<()> {
+        for program in &self.programs {
+            let mut program = program.lock().await;
+            program.converge(log).await.context(program.name())?;
+            for name in followers::SITUATIONS {
+                self.report.add(name, program.report.count(name) as usize);
+            }
+        }
+        Ok(())
+    }
+
+    async fn check_tombstones(&self) -> Result<()> {
+        for member in 0..MEMBERS {
+            let metrics = self.metrics(member).await?;
+            tombstones::check(&metrics, &self.report).context(format!("m{member}"))?;
+        }
+        Ok(())
+    }
+
+    async fn check_delays(&mut self) -> Result<()> {
+        for member in 0..MEMBERS {
+            let metrics = self.metrics(member).await?;
+            for delay in [SYNC, ROUND_TRIP] {
+                delay
+                    .check(&metrics, &mut self.report)
+                    .context(format!("m{member}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_reached(&self) -> Result<()> {
+        let mut missing = vec![
+            SYNC.name,
+            ROUND_TRIP.name,
+            OVERTAKEN_WHILE_DOWN,
+            OVERTAKEN_WHILE_PAUSED,
+        ];
+        missing.extend(LOGGED.map(|(name, _)| name));
+        missing.extend(followers::SITUATIONS);
+        missing.retain(|name| self.report.count(name) == 0);
+
+        ensure!(missing.is_empty(), "never reached: {}", missing.join(", "));
+        Ok(())
+    }
+
     /// Checks what the members contain and have logged in the end.
     async fn check_members(&mut self, log: &Log) -> Result<()> {
         let levels = [
@@ -499,29 +661,21 @@ impl EnduranceRun<'_> {
             self.report.add(name, lines as usize);
         }
 
-        let mut hashes = Vec::new();
         for member in 0..MEMBERS {
             self.check_backup(member).await?;
-            hashes.push(self.check_content(member, log).await?);
+            self.check_content(member, log).await?;
         }
-        ensure!(
-            hashes.windows(2).all(|pair| pair[0] == pair[1]),
-            "HashKV differs: {hashes:?}"
-        );
 
         ensure!(
             self.testbed.logged("internal error")? == 0,
             "a member has violated an invariant: see the logs"
         );
-        for (name, _) in LOGGED {
-            ensure!(self.report.count(name) > 0, "never reached: {name}");
-        }
         Ok(())
     }
 
     /// Checks that a member has saved a backup within the last two intervals.
     async fn check_backup(&self, member: usize) -> Result<()> {
-        let metrics = Metrics::fetch(&self.testbed.processes[member].address()).await?;
+        let metrics = self.metrics(member).await?;
         let saved_at = metrics.get("stentor_snapshot_last_success_timestamp_seconds");
         let age = SystemTime::UNIX_EPOCH.elapsed()?.as_secs_f64() - saved_at.unwrap_or_default();
 
@@ -533,18 +687,38 @@ impl EnduranceRun<'_> {
         Ok(())
     }
 
-    /// Compares all pairs of a member with the log. Returns the member's hash of its store.
-    async fn check_content(&self, member: usize, log: &Log) -> Result<u32> {
+    /// Compares all pairs of a member with the log.
+    async fn check_content(&self, member: usize, log: &Log) -> Result<()> {
         let member = &self.testbed.members[member];
         let pairs = data::read_all(&member.client, log.revision)
             .await
             .context(member.name.clone())?;
         log.check_pairs(log.revision, &pairs)
             .map_err(Error::msg)
-            .context(member.name.clone())?;
+            .context(member.name.clone())
+    }
 
-        let mut maintenance = member.client.maintenance.clone();
-        let response = maintenance.hash_kv(HashKvRequest::default()).await?;
-        Ok(response.into_inner().hash)
+    /// Compares the members' hashes of their stores.
+    async fn check_hashes(&self) -> Result<()> {
+        loop {
+            let calls = self.testbed.clients().into_iter().map(async |mut client| {
+                let response = client.maintenance.hash_kv(HashKvRequest::default()).await;
+                response.map(tonic::Response::into_inner)
+            });
+            let hashes = try_join_all(calls).await?;
+
+            // The members still compact for a while after the last write, which changes their hashes.
+            if hashes
+                .iter()
+                .all(|hash| hash.compact_revision == hashes[0].compact_revision)
+            {
+                ensure!(
+                    hashes.iter().all(|hash| hash.hash == hashes[0].hash),
+                    "HashKV differs: {hashes:?}"
+                );
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 }

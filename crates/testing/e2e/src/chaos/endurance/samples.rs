@@ -1,7 +1,8 @@
-//! Samples the resources of the members and the latency of calls, and decides whether they have levelled off.
+//! Samples the resources of the members and the latency of calls, and decides whether they have grown.
 
 use std::fs::{self, File};
 use std::io::Write as _;
+use std::ops::{Range, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -13,36 +14,47 @@ use parking_lot::Mutex;
 use stentor_harness::process::disk;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
+use super::{LAST_QUARTER, LEADER, SECOND_QUARTER, growth, tombstones};
 use crate::chaos::load::RESPONSE_TIMEOUT;
 use crate::chaos::testbed::{MEMBERS, Metrics, Testbed, process_status};
 
-/// Share by which the last quarter may differ from the second.
-const TOLERANCE: f64 = 0.1;
 const MB: f64 = 1e6;
 
+/// The metric of the oldest revision whose events a member has.
+pub(super) const OLDEST_EVENT: &str = r#"stentor_watch_oldest_revision{reach="events"}"#;
+
 /// Columns that each member has, with their metrics and units.
-const METRICS: [(&str, &str, f64); 9] = [
+const METRICS: [(&str, &str, f64); 12] = [
     ("memory_MB", "process_resident_memory_bytes", MB),
     ("descriptors", "process_open_fds", 1.0),
     ("tasks", "stentor_tasks", 1.0),
     ("data_MB", "etcd_mvcc_db_total_size_in_use_in_bytes", MB),
     ("cpu_s", "process_cpu_seconds_total", 1.0),
+    ("oldest_event", OLDEST_EVENT, 1.0),
+    (
+        "oldest_tombstone",
+        r#"stentor_watch_oldest_revision{reach="net_changes"}"#,
+        1.0,
+    ),
     // These help to explain any growth.
+    ("tombstones_MB", tombstones::METRIC, MB),
     ("store_MB", "stentor_store_file_bytes", MB),
     ("index_MB", r#"stentor_memory_bytes{part="index"}"#, MB),
     ("engine_MB", r#"stentor_memory_bytes{part="engine"}"#, MB),
     ("other_MB", r#"stentor_memory_bytes{part="other"}"#, MB),
 ];
 
-/// Columns that must level off, for each member and for the load.
-const LEVEL_OF_MEMBERS: [&str; 5] = ["memory_MB", "files_MB", "descriptors", "tasks", "threads"];
-const LEVEL_OF_LOAD: [&str; 5] = [
-    "responses",
-    "write_p50_ms",
-    "write_p99_ms",
-    "read_p50_ms",
-    "read_p99_ms",
-];
+/// A part of a round.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) enum Phase {
+    /// Lasts until the cluster has recovered.
+    #[default]
+    Fault,
+    /// The whole load runs on a healthy cluster. Only these samples are judged.
+    Calm,
+    /// The load stops, and the checkers run.
+    Checks,
+}
 
 /// A kind of call whose latency is sampled.
 #[derive(Clone, Copy)]
@@ -53,7 +65,8 @@ pub(super) enum BulkCall {
 
 /// A row of samples.csv, with the names of its columns. A value is missing if its member didn't respond.
 struct SampleRow {
-    quarter: usize,
+    round: u32,
+    phase: Phase,
     values: Vec<(String, Option<f64>)>,
 }
 
@@ -68,7 +81,8 @@ pub(super) struct Samples {
 
 #[derive(Default)]
 struct SamplerState {
-    quarter: usize,
+    round: u32,
+    phase: Phase,
     processes: [Option<u32>; MEMBERS],
     /// Latencies since the last sample, by [`BulkCall`].
     latencies: [Vec<Duration>; 2],
@@ -103,9 +117,19 @@ impl Samples {
         })
     }
 
-    /// Assigns the following samples to a quarter, from 1 to 4.
-    pub(super) fn enter_quarter(&self, quarter: usize) {
-        self.state.lock().quarter = quarter;
+    /// Assigns the following samples to a round, counted from 1, and to one of its phases.
+    pub(super) fn enter(&self, round: u32, phase: Phase) {
+        let mut state = self.state.lock();
+        state.round = round;
+        state.phase = phase;
+    }
+
+    /// Returns how many different revisions above `revision` a column of the usual leader has shown.
+    pub(super) fn steps_beyond(&self, name: &str, revision: i64) -> usize {
+        let mut steps = column(&self.state.lock().samples, &format!("m{LEADER}_{name}"), ..);
+        steps.retain(|step| *step > revision as f64);
+        steps.dedup();
+        steps.len()
     }
 
     /// Learns the process ids. Call this after a restart.
@@ -140,11 +164,12 @@ impl Samples {
         values
     }
 
-    /// Adds a sample to the current quarter and to the file.
+    /// Adds a sample to the current round and to the file.
     fn append(&self, values: Vec<(String, Option<f64>)>) {
         let mut state = self.state.lock();
         let sample = SampleRow {
-            quarter: state.quarter,
+            round: state.round,
+            phase: state.phase,
             values,
         };
 
@@ -212,7 +237,7 @@ impl Samples {
     /// Prints the results.
     ///
     /// # Errors
-    /// Something hasn't levelled off, or has no samples.
+    /// Something has grown, or has no samples.
     pub(super) fn judge(&self) -> Result<()> {
         let samples = &self.state.lock().samples;
         let unsteady = compare_quarters(samples);
@@ -221,7 +246,7 @@ impl Samples {
 
         ensure!(
             unsteady.is_empty(),
-            "not level, or without samples: {}",
+            "grown, or without samples: {}",
             unsteady.join(", ")
         );
         Ok(())
@@ -245,7 +270,7 @@ impl SampleRow {
 
     fn header(&self) -> String {
         let names: Vec<_> = self.values.iter().map(|(name, _)| name.as_str()).collect();
-        format!("quarter,{}\n", names.join(","))
+        format!("round,phase,{}\n", names.join(","))
     }
 
     fn row(&self) -> String {
@@ -254,34 +279,55 @@ impl SampleRow {
             .iter()
             .map(|(_, value)| format!("{:.2}", value.unwrap_or(f64::NAN)))
             .collect();
-        format!("{},{}", self.quarter, values.join(","))
+        format!("{},{:?},{}", self.round, self.phase, values.join(","))
     }
 }
 
-/// Returns the values of a column in these quarters.
-fn column(samples: &[SampleRow], name: &str, quarters: &[usize]) -> Vec<f64> {
+/// Returns the values of a column in these rounds.
+fn column(samples: &[SampleRow], name: &str, rounds: impl RangeBounds<u32>) -> Vec<f64> {
     samples
         .iter()
-        .filter(|sample| quarters.contains(&sample.quarter))
+        .filter(|sample| rounds.contains(&sample.round))
         .filter_map(|sample| sample.get(name))
         .collect()
 }
 
-/// Prints the second quarter beside the last. Returns the columns that haven't levelled off.
+/// Returns the level of a column in each of these rounds, or `None` if one has no samples.
+fn levels(samples: &[SampleRow], name: &str, rounds: Range<u32>) -> Option<Vec<f64>> {
+    growth::levels(rounds.map(|round| {
+        samples
+            .iter()
+            .filter(|sample| sample.round == round && sample.phase == Phase::Calm)
+            .filter_map(|sample| sample.get(name))
+            .collect()
+    }))
+}
+
+/// Returns the columns that must not grow, with their tolerances in percent.
+fn judged_columns() -> Vec<(String, f64)> {
+    let mut columns = Vec::new();
+    for (name, tolerance) in growth::OF_MEMBERS {
+        columns.extend((0..MEMBERS).map(|member| (format!("m{member}_{name}"), tolerance)));
+    }
+    columns.extend(growth::OF_LOAD.map(|(name, tolerance)| (name.to_owned(), tolerance)));
+    columns
+}
+
+/// Prints the second quarter beside the last. Returns the columns that have grown or lack samples.
 fn compare_quarters(samples: &[SampleRow]) -> Vec<String> {
-    let of_members = LEVEL_OF_MEMBERS
-        .iter()
-        .flat_map(|name| (0..MEMBERS).map(move |n| format!("m{n}_{name}")));
-
     let mut unsteady = Vec::new();
-    println!("\n{:16}{:>12}{:>12}", "quarter", "second", "last");
-    for name in of_members.chain(LEVEL_OF_LOAD.map(String::from)) {
-        let second = typical(column(samples, &name, &[2]));
-        let last = typical(column(samples, &name, &[4]));
-        let percent = (last / second - 1.0) * 100.0;
-        println!("{name:16}{second:12.1}{last:12.1}{percent:+8.1} %");
+    println!("\nlevels in the second quarter and in the last, and their smallest rise:");
+    for (name, tolerance) in judged_columns() {
+        let second = levels(samples, &name, SECOND_QUARTER);
+        let last = levels(samples, &name, LAST_QUARTER);
+        let Some((second, last)) = second.zip(last) else {
+            unsteady.push(name);
+            continue;
+        };
 
-        if !is_level(second, last) {
+        let percent = growth::percent(&second, &last);
+        println!("{name:16}{second:6.1?} {last:6.1?}{percent:+7.1} % (at most {tolerance})");
+        if percent > tolerance {
             unsteady.push(name);
         }
     }
@@ -292,9 +338,17 @@ fn compare_quarters(samples: &[SampleRow]) -> Vec<String> {
 fn print_file_sizes(samples: &[SampleRow]) {
     println!("\nafter the first quarter, typically and at most:");
     for member in 0..MEMBERS {
-        let files = column(samples, &format!("m{member}_files_MB"), &[2, 3, 4]);
+        let files = column(
+            samples,
+            &format!("m{member}_files_MB"),
+            SECOND_QUARTER.start..,
+        );
         let most = files.iter().copied().fold(f64::NAN, f64::max);
-        let data = typical(column(samples, &format!("m{member}_data_MB"), &[2, 3, 4]));
+        let data = typical(column(
+            samples,
+            &format!("m{member}_data_MB"),
+            SECOND_QUARTER.start..,
+        ));
         println!(
             "m{member}: files are {:.2} and {:.2} times the {data:.0} MB in use",
             typical(files) / data,
@@ -304,13 +358,13 @@ fn print_file_sizes(samples: &[SampleRow]) {
 }
 
 fn print_cpu_times(samples: &[SampleRow]) {
-    let minutes = column(samples, "minutes", &[1, 2, 3, 4]);
+    let minutes = column(samples, "minutes", ..);
     let seconds = 60.0 * minutes.last().copied().unwrap_or_default();
     println!("\nCPU time in {seconds:.0} s:");
 
     let members = (0..MEMBERS).map(|member| format!("m{member}"));
     for name in members.chain(["tool".to_owned()]) {
-        let counter = column(samples, &format!("{name}_cpu_s"), &[1, 2, 3, 4]);
+        let counter = column(samples, &format!("{name}_cpu_s"), ..);
         let used = counter.windows(2).map(|pair| increase(pair[0], pair[1]));
         println!("{name}: {:.0} s", used.sum::<f64>());
     }
@@ -351,25 +405,89 @@ fn typical(mut values: Vec<f64>) -> f64 {
     middle.iter().sum::<f64>() / middle.len() as f64
 }
 
-fn is_level(second: f64, last: f64) -> bool {
-    (last / second - 1.0).abs() <= TOLERANCE
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn stays_at_100(last: &[f64]) -> bool {
-        is_level(100.0, typical(last.to_vec()))
+    /// Judges two hours with one sample a minute. One column has a `value` for each minute, and the others are level.
+    fn fails(name: &str, value: impl Fn(u32) -> Option<f64>) -> bool {
+        let samples: Vec<_> = (0..120)
+            .map(|minute| sample(minute, name, value(minute)))
+            .collect();
+        let unsteady = compare_quarters(&samples);
+        assert!(unsteady.iter().all(|column| column == name), "{unsteady:?}");
+        !unsteady.is_empty()
+    }
+
+    fn sample(minute: u32, name: &str, value: Option<f64>) -> SampleRow {
+        let mut values = vec![(name.to_owned(), value)];
+        values.extend(
+            judged_columns()
+                .into_iter()
+                .map(|(name, _)| (name, Some(1.0))),
+        );
+        SampleRow {
+            round: 1 + minute / 10,
+            phase: if minute % 10 < 3 {
+                Phase::Fault
+            } else {
+                Phase::Calm
+            },
+            values,
+        }
+    }
+
+    /// Judges a column that is 100, except that it is `value` in these minutes.
+    fn fails_with(name: &str, value: f64, is_affected: impl Fn(u32) -> bool) -> bool {
+        fails(name, |minute| {
+            Some(if is_affected(minute) { value } else { 100.0 })
+        })
     }
 
     #[test]
-    fn growth_and_missing_samples_are_detected() {
-        assert!(
-            stays_at_100(&[105.0, 2_000.0, 0.0, 110.0]),
-            "a fault doesn't count"
-        );
-        assert!(!stays_at_100(&[100.0, 110.0, 120.0, 130.0]));
-        assert!(!stays_at_100(&[]));
+    fn the_smallest_leak_that_is_caught_adds_the_tolerance_in_an_hour() {
+        for (name, tolerance) in judged_columns() {
+            for (share, is_caught) in [(0.9, false), (1.0, true)] {
+                // The value is 100 after the first hour.
+                let per_minute = share * tolerance / 60.0;
+                let has_failed = fails(&name, |minute| {
+                    Some(100.0 + per_minute * (f64::from(minute) - 60.0))
+                });
+                assert_eq!(has_failed, is_caught, "{name} at {share}");
+            }
+        }
+    }
+
+    #[test]
+    fn peaks_and_faults_do_not_hide_a_leak() {
+        assert!(fails("m0_memory_MB", |minute| match minute % 10 {
+            0..3 => Some(1.0),
+            3..7 => Some(1_000.0),
+            _ => Some(100.0 + f64::from(minute) / 4.0),
+        }));
+    }
+
+    #[test]
+    fn a_fall_is_no_failure() {
+        assert!(!fails_with("m1_descriptors", 50.0, |minute| minute >= 90));
+    }
+
+    #[test]
+    fn warming_up_is_no_growth() {
+        assert!(!fails_with("m0_files_MB", 50.0, |minute| minute < 40));
+    }
+
+    #[test]
+    fn a_noisy_machine_is_no_growth() {
+        let name = "read_p99_ms";
+        assert!(!fails_with(name, 126.0, |minute| minute >= 90));
+        assert!(!fails_with(name, 900.0, |minute| minute >= 100));
+        assert!(!fails_with(name, 900.0, |minute| minute >= 90 && minute % 2 == 1));
+        assert!(fails_with(name, 200.0, |minute| minute >= 90));
+    }
+
+    #[test]
+    fn a_round_without_samples_is_a_failure() {
+        assert!(fails("m2_tasks", |minute| (minute < 110).then_some(100.0)));
     }
 }

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use stentor_harness::process::Server;
+use stentor_harness::process::delay::{DelayProgram, SlowDisks, SlowLink};
 use stentor_proto::etcdserverpb::PutRequest;
 
-use super::{DelayProgram, SlowDisks, SlowLink};
 use crate::database::{BenchDatabase, Frontend};
 use crate::load::connection::Call;
 use crate::target::{QUOTA, Target};

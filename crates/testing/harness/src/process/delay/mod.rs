@@ -5,9 +5,7 @@
 //! one into the page cache. Neither limits the bandwidth, and no packet or sync waits for another.
 //!
 //! Both need calls that safe Rust lacks, and the bindings of seccomp would make every build of the workspace depend
-//! on libseccomp. They are therefore in `delay.c`, which is compiled when a row needs it.
-
-pub(crate) mod servers;
+//! on libseccomp. They are therefore in `delay.c`, which is compiled when it is needed.
 
 use std::fs::{self, Permissions};
 use std::io::Read as _;
@@ -22,18 +20,18 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::geteuid;
 use tempfile::TempDir;
 
-use crate::load::TIMEOUT;
+use super::TIMEOUT;
 
 /// Environment variable that tells this program that it has a network namespace of its own.
-const ISOLATED: &str = "STENTOR_BENCH_ISOLATED";
+const ISOLATED: &str = "STENTOR_TEST_ISOLATED";
 
 /// Returns whether this process was started by [`isolated`], and may therefore open links.
-pub(crate) fn is_isolated() -> bool {
+pub fn is_isolated() -> bool {
     std::env::var_os(ISOLATED).is_some()
 }
 
 /// Returns a command that runs this program in a new network namespace, which ends with it.
-pub(crate) fn isolated() -> Result<Command> {
+pub fn isolated() -> Result<Command> {
     run(unshare().args(["ip", "tuntap", "add", "mode", "tun"])).context(
         "this machine can't delay packets: that needs `unshare`, `ip`, /dev/net/tun, and root or user namespaces",
     )?;
@@ -66,10 +64,11 @@ fn run(command: &mut Command) -> Result<()> {
 }
 
 /// The compiled `delay.c`, in a temporary directory.
-pub(crate) struct DelayProgram(TempDir);
+pub struct DelayProgram(TempDir);
 
 impl DelayProgram {
-    pub(crate) fn compile() -> Result<DelayProgram> {
+    /// Compiles the program with `cc`.
+    pub fn compile() -> Result<DelayProgram> {
         let program = DelayProgram(tempfile::tempdir()?);
         // PostgreSQL may run as another user.
         fs::set_permissions(program.0.path(), Permissions::from_mode(0o755))?;
@@ -87,13 +86,14 @@ impl DelayProgram {
 }
 
 /// A second address for all ports of 127.0.0.1, which is a round trip away. It ends with the thread that opened it.
-pub(crate) struct SlowLink {
+pub struct SlowLink {
     address: Ipv4Addr,
     process: Child,
 }
 
 impl SlowLink {
-    pub(crate) fn open(program: &DelayProgram, round_trip: Duration) -> Result<SlowLink> {
+    /// Opens a link, and checks its delay. This process must be [`isolated`].
+    pub fn open(program: &DelayProgram, round_trip: Duration) -> Result<SlowLink> {
         // Linux remembers the speed of the path to an address, so each link gets a new one.
         static NEXT: AtomicU8 = AtomicU8::new(1);
 
@@ -134,7 +134,7 @@ impl SlowLink {
     }
 
     /// Returns the time of the fastest of a few handshakes.
-    pub(crate) fn measure_round_trip(&self) -> Result<Duration> {
+    pub fn measure_round_trip(&self) -> Result<Duration> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let address = self.address(listener.local_addr()?.port());
 
@@ -148,12 +148,12 @@ impl SlowLink {
     }
 
     /// Returns the address at which a port of 127.0.0.1 is reached through this link.
-    pub(crate) fn address(&self, port: u16) -> SocketAddr {
+    pub fn address(&self, port: u16) -> SocketAddr {
         (self.address, port).into()
     }
 
     /// Makes the URLs in a text lead through this link.
-    pub(crate) fn reroute(&self, urls: &str) -> String {
+    pub fn reroute(&self, urls: &str) -> String {
         urls.replace("127.0.0.1", &self.address.to_string())
     }
 }
@@ -167,10 +167,11 @@ impl Drop for SlowLink {
 }
 
 /// A delay for `fsync`, `fdatasync`, and `pwrite` with `O_DSYNC`. It is zero at first, so that servers start quickly.
-pub(crate) struct SlowDisks(DelayProgram);
+pub struct SlowDisks(DelayProgram);
 
 impl SlowDisks {
-    pub(crate) fn new(program: DelayProgram) -> Result<SlowDisks> {
+    /// Creates the disks, and checks that this machine can delay syncs.
+    pub fn new(program: DelayProgram) -> Result<SlowDisks> {
         let disks = SlowDisks(program);
         let wrapper = disks.wrapper();
         run(Command::new(&wrapper[0]).args(&wrapper[1..]).arg("true"))
@@ -179,7 +180,7 @@ impl SlowDisks {
     }
 
     /// Returns the prefix for the command lines whose syncs are to be delayed.
-    pub(crate) fn wrapper(&self) -> Vec<String> {
+    pub fn wrapper(&self) -> Vec<String> {
         vec![
             self.0.path().display().to_string(),
             "syncs".to_owned(),
@@ -188,7 +189,7 @@ impl SlowDisks {
     }
 
     /// Adds this time to each sync from now on.
-    pub(crate) fn set_delay(&self, delay: Duration) -> Result<()> {
+    pub fn set_delay(&self, delay: Duration) -> Result<()> {
         // Renaming keeps a sync from finding an empty file.
         let new = self.setting().with_extension("new");
         fs::write(&new, delay.as_micros().to_string())?;
