@@ -675,6 +675,8 @@ impl<E: Extension> Group<'_, E> {
             index: self.index.clone(),
             attachments: self.attachments.clone(),
             logical_bytes: self.logical_bytes,
+            tombstone_bytes: self.tombstone_bytes,
+            latest_unix_ms: self.latest_unix_ms,
             sums: self.sums,
             records: self.records.len(),
             large_deletes: self.large_deletes.len(),
@@ -685,6 +687,8 @@ impl<E: Extension> Group<'_, E> {
         self.index = saved.index;
         self.attachments = saved.attachments;
         self.logical_bytes = saved.logical_bytes;
+        self.tombstone_bytes = saved.tombstone_bytes;
+        self.latest_unix_ms = saved.latest_unix_ms;
         self.sums = saved.sums;
         self.records.truncate(saved.records);
         self.large_deletes.truncate(saved.large_deletes);
@@ -702,6 +706,8 @@ struct Savepoint {
     index: KeyIndex,
     attachments: Attachments,
     logical_bytes: u64,
+    tombstone_bytes: usize,
+    latest_unix_ms: u64,
     sums: Sums,
     records: usize,
     large_deletes: usize,

@@ -102,18 +102,22 @@ fn any_ops(rng: &mut StdRng) -> Vec<Op> {
             Request::RequestDeleteRange(delete(to, KEYS)),
             Request::RequestDeleteRange(delete(0, to)),
         ]),
-        // This transaction is rolled back.
-        3 => txn(vec![
-            Request::RequestDeleteRange(delete(from, to)),
-            Request::RequestPut(PutRequest {
-                ignore_lease: true,
-                ..put(from, 0)
-            }),
-        ]),
+        3 => rolled_back_delete(from, to),
         _ => (from..to)
             .map(|n| Op::Put(put(n, rng.random_range(0..=2))))
             .collect(),
     }
+}
+
+/// Returns a transaction that deletes keys, and then fails.
+fn rolled_back_delete(from: usize, to: usize) -> Vec<Op> {
+    txn(vec![
+        Request::RequestDeleteRange(delete(from, to)),
+        Request::RequestPut(PutRequest {
+            ignore_lease: true,
+            ..put(from, 0)
+        }),
+    ])
 }
 
 /// Returns a single transaction with these operations.
@@ -149,6 +153,36 @@ fn large_deletes_have_the_same_effect_as_others() {
         disks[0].writes() > disks[1].writes() + 100,
         "too few deletes were large"
     );
+}
+
+#[test]
+fn a_rolled_back_delete_leaves_the_time_of_the_newest_change() {
+    for tombstone_bytes in [LITTLE, usize::MAX] {
+        let store = open(&Disk::new(), tombstone_bytes);
+        run(&store, &entries((0..30).map(|n| Op::Put(put(n, 0)))));
+        let newest_unix_ms = store.view().latest_unix_ms();
+
+        let mut later = entries(rolled_back_delete(0, 30));
+        later[0].time_unix_ms += 1;
+        run(&store, &later);
+
+        assert_eq!(store.view().latest_unix_ms(), newest_unix_ms);
+    }
+}
+
+#[test]
+fn a_rolled_back_delete_does_not_make_the_next_one_large() {
+    let disk = Disk::new();
+    let store = open(&disk, LITTLE);
+    run(&store, &entries((0..10).map(|n| Op::Put(put(n, 0)))));
+    let writes_before = disk.writes();
+
+    let mut ops = rolled_back_delete(0, 10);
+    ops.push(Op::DeleteRange(delete(0, 10)));
+    run(&store, &entries(ops));
+
+    assert_eq!(store.view().keys(), 0);
+    assert_eq!(disk.writes(), writes_before + 1);
 }
 
 #[test]
