@@ -1,7 +1,10 @@
 //! Logins, and how long tokens are valid.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use stentor_mvcc::{Commit, Observer};
+use stentor_node::{Accounts, TokenError};
 use stentor_proto::EtcdError;
 use stentor_proto::authpb::UserAddOptions;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
@@ -76,6 +79,39 @@ async fn tokens_expire_when_they_are_not_used() {
         kv(&server, &alice).range(get("a")).await,
         EtcdError::InvalidAuthToken,
     );
+}
+
+/// Presents a token when the store has published a group, but the applier hasn't added the group's tokens yet.
+struct EarlyCaller {
+    accounts: Arc<Accounts>,
+    token: String,
+    refusal: OnceLock<TokenError>,
+}
+
+impl Observer for EarlyCaller {
+    fn committed(&self, _: &Commit) {
+        self.refusal
+            .get_or_init(|| self.accounts.identify(&self.token).unwrap_err());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unknown_token_is_invalid_only_after_its_entry_is_fully_applied() {
+    let server = start_member(&[]).await;
+    let alice = log_in(server.channel(), "alice").await;
+    let next_index = server.node.view().applied().index + 1;
+    let caller = Arc::new(EarlyCaller {
+        accounts: server.node.accounts.clone(),
+        token: format!("abcdefghijklmnop.{next_index}"),
+        refusal: OnceLock::new(),
+    });
+    server.node.store().observe(&caller);
+
+    kv(&server, &alice).put(put("a", "1")).await.unwrap();
+
+    assert_eq!(caller.refusal.get(), Some(&TokenError::NotAppliedYet));
+    let final_refusal = caller.accounts.identify(&caller.token).unwrap_err();
+    assert_eq!(final_refusal, TokenError::Invalid);
 }
 
 /// etcd 13300 and 12088: a change of any user or role made all signed tokens invalid.

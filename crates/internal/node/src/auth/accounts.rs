@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use stentor_proto::storagepb::{AuthChange, Login, auth_change::Change, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::auth::UserIdentity;
-use stentor_state::{ApplyResponse, Auth, Caller, StateView};
+use stentor_state::{ApplyResponse, Auth, Caller};
 use tokio::sync::watch;
 
 use super::{LoginClient, Passwords, TokenError, Tokens, simple};
@@ -139,23 +139,25 @@ impl Accounts {
     /// # Errors
     /// Returns a [`TokenError`] if the token is invalid or not known yet.
     pub fn identify(&self, token: &str) -> Result<Option<Caller>, TokenError> {
-        let view = self.local.view();
-        let auth = view.auth();
-        if !auth.is_enabled() {
+        if !self.is_enabled() {
             return Ok(None);
         }
 
-        let identity = self.read_token(token, &view)?;
-        if auth.identify(&identity).is_err() {
+        let identity = self.read_token(token)?;
+        // Read the users after the token. An earlier view may lack the user or the password of its login.
+        if self.local.view().auth().identify(&identity).is_err() {
             return Err(TokenError::Invalid);
         }
         Ok(Some(Caller::User(identity)))
     }
 
     /// Returns the identity for which a token was issued. The user may have been changed or deleted since.
-    fn read_token(&self, token: &str, view: &StateView) -> Result<UserIdentity, TokenError> {
+    fn read_token(&self, token: &str) -> Result<UserIdentity, TokenError> {
         match &*self.tokens {
             Tokens::Simple(tokens) => {
+                // The store publishes a login before its token is added, but this index advances only afterwards. Read
+                // it before the lookup, or a token that is added between the two would count as invalid.
+                let applied_index = self.local.progress.applied();
                 if let Some(identity) = tokens.get(token) {
                     return Ok(identity);
                 }
@@ -163,7 +165,7 @@ impl Accounts {
                 // A token names a log index at or after its login. If that entry isn't applied here, the
                 // token may still turn out to be valid.
                 match simple::index_of(token) {
-                    Some(index) if index > view.applied().index => Err(TokenError::NotAppliedYet),
+                    Some(index) if index > applied_index => Err(TokenError::NotAppliedYet),
                     _ => Err(TokenError::Invalid),
                 }
             }
@@ -174,7 +176,7 @@ impl Accounts {
 
                 // Don't accept a token from a future auth revision: later password changes wouldn't
                 // invalidate it.
-                if claims.identity.issued_at > Some(view.auth().revision()) {
+                if claims.identity.issued_at > Some(self.local.view().auth().revision()) {
                     return Err(TokenError::NotAppliedYet);
                 }
                 Ok(claims.identity)
