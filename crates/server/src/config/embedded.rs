@@ -286,6 +286,18 @@ mod tests {
     }
 
     #[test]
+    fn a_relay_in_memory_has_the_budgets_of_a_member_in_memory() {
+        let (member, _) = load(&[]).unwrap();
+        let (relay, _) = load(&["--source=http://10.0.0.1:1"]).unwrap();
+
+        assert_eq!(relay.node.memory.unit_bytes, member.node.memory.unit_bytes);
+        assert_eq!(
+            relay.node.memory.cache_bytes,
+            member.node.memory.cache_bytes
+        );
+    }
+
+    #[test]
     fn embedded_urls_are_derived_from_each_other() {
         let (config, _) = load(&[
             "--name=a",

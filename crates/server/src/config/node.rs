@@ -22,8 +22,12 @@ impl Config {
         }
     }
 
-    /// Keeps the data in memory instead of the data directory.
+    /// Keeps the data in memory instead of the data directory. Has no effect if the data is in memory already.
     pub(super) fn keep_in_memory(&mut self) {
+        if self.node.is_in_memory {
+            return;
+        }
+
         self.data_dir.clear();
         self.node.is_in_memory = true;
 

@@ -34,8 +34,8 @@ use crate::data_dir::knows_members;
 /// which names its flag; the others are set by [`flags`](Self::flags) or a [`config_file`](Self::config_file). Errors
 /// name the flags. There are four differences from the program:
 ///
-/// - There is no default place for the data: call [`data_dir`](Self::data_dir), [`in_memory`](Self::in_memory) or
-///   [`journal`](Self::journal).
+/// - There is no default place for the data: call [`data_dir`](Self::data_dir) or [`in_memory`](Self::in_memory), even
+///   with a [`journal`](Self::journal).
 /// - No socket is opened unless a setting asks for it.
 /// - Environment variables such as `ETCD_NAME` are never read.
 /// - Settings that have no effect or that the program warns about are refused: see
