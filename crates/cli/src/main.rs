@@ -98,11 +98,7 @@ fn start() -> Result<()> {
         // Ignore any user, so that no password is read from standard input, which may carry a snapshot.
         args.globals.user = Some(String::new());
     }
-    let session = Session::new(
-        &args.globals,
-        |name| std::env::var(name).ok(),
-        password::ask,
-    )?;
+    let session = Session::new(&args.globals, |name| std::env::var_os(name), password::ask)?;
 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -1,6 +1,7 @@
 //! Connection settings from global flags and environment variables.
 
 use std::collections::HashSet;
+use std::ffi::OsString;
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -187,25 +188,27 @@ impl Setting {
 /// The global flags, and the environment variables that stand in for them.
 struct SettingSources<'a> {
     flags: &'a Globals,
-    env: &'a dyn Fn(&str) -> Option<String>,
+    env: &'a dyn Fn(&str) -> Option<OsString>,
 }
 
 impl SettingSources<'_> {
     /// Returns `flag` if it was given, or else the `ETCDCTL_` variable for `name`, or else `default`. Empty variables
     /// count as unset.
-    fn get(&self, flag: &Option<String>, name: &'static str, default: &str) -> Setting {
+    fn get(&self, flag: &Option<String>, name: &'static str, default: &str) -> Result<Setting> {
         let variable = format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_"));
         let text = match (flag, (self.env)(&variable)) {
             (Some(text), _) => text.clone(),
-            (None, Some(text)) if !text.is_empty() => text,
+            (None, Some(value)) if !value.is_empty() => value.into_string().map_err(|_| {
+                CliFailure::error(format!("the environment variable {variable} is not UTF-8"))
+            })?,
             (None, _) => default.to_owned(),
         };
-        Setting { name, text }
+        Ok(Setting { name, text })
     }
 
     /// Returns a setting that has no default, or an empty string.
-    fn text(&self, flag: &Option<String>, name: &'static str) -> String {
-        self.get(flag, name, "").text
+    fn text(&self, flag: &Option<String>, name: &'static str) -> Result<String> {
+        Ok(self.get(flag, name, "")?.text)
     }
 
     /// Refuses discovery by DNS, since ignoring its flags would contact the wrong servers.
@@ -214,7 +217,7 @@ impl SettingSources<'_> {
             (&self.flags.discovery_srv, "discovery-srv"),
             (&self.flags.discovery_srv_name, "discovery-srv-name"),
         ] {
-            if !self.text(flag, name).is_empty() {
+            if !self.text(flag, name)?.is_empty() {
                 return Err(CliFailure::unsupported(format!(
                     "--{name} is not supported yet: use --endpoints instead"
                 )));
@@ -222,36 +225,33 @@ impl SettingSources<'_> {
         }
 
         // This flag has no effect, but its value must be valid.
-        self.get(&self.flags.insecure_discovery, "insecure-discovery", "true")
+        self.get(&self.flags.insecure_discovery, "insecure-discovery", "true")?
             .boolean()?;
         Ok(())
     }
 
-    fn endpoints(&self) -> Vec<String> {
+    fn endpoints(&self) -> Result<Vec<String>> {
         if let Some(given) = &self.flags.endpoints {
-            return given
-                .iter()
-                .filter(|url| !url.is_empty())
-                .cloned()
-                .collect();
+            let urls = given.iter().filter(|url| !url.is_empty());
+            return Ok(urls.cloned().collect());
         }
 
-        let list = self.get(&None, "endpoints", "127.0.0.1:2379").text;
-        list.split(',').map(str::to_owned).collect()
+        let list = self.get(&None, "endpoints", "127.0.0.1:2379")?.text;
+        Ok(list.split(',').map(str::to_owned).collect())
     }
 
     fn printer(&self) -> Result<Printer> {
-        let format = self.get(&self.flags.write_out, "write-out", "simple");
-        let hex = self.get(&self.flags.hex, "hex", "false");
+        let format = self.get(&self.flags.write_out, "write-out", "simple")?;
+        let hex = self.get(&self.flags.hex, "hex", "false")?;
         Ok(Printer {
             format: OutputFormat::parse(&format.text)?,
             hex: hex.boolean()?,
         })
     }
 
-    fn token(&self) -> Option<String> {
-        let token = self.text(&self.flags.auth_jwt_token, "auth-jwt-token");
-        (!token.is_empty()).then_some(token)
+    fn token(&self) -> Result<Option<String>> {
+        let token = self.text(&self.flags.auth_jwt_token, "auth-jwt-token")?;
+        Ok((!token.is_empty()).then_some(token))
     }
 
     /// Returns the user and the password, unless a token replaces them.
@@ -259,35 +259,35 @@ impl SettingSources<'_> {
         &self,
         ask_password: impl FnOnce(&str) -> Result<String>,
     ) -> Result<Option<(String, String)>> {
-        if self.token().is_some() {
+        if self.token()?.is_some() {
             return Ok(None);
         }
 
-        let user = self.text(&self.flags.user, "user");
-        let password = self.text(&self.flags.password, "password");
+        let user = self.text(&self.flags.user, "user")?;
+        let password = self.text(&self.flags.password, "password")?;
         credentials(&user, &password, || ask_password("Password: "))
     }
 
     fn tls(&self) -> Result<TlsFlags> {
         let flags = self.flags;
         let settings = TlsFlags {
-            cacert: self.tls_file(&flags.cacert, "cacert", tls::CA_CERTIFICATE),
-            cert: self.tls_file(&flags.cert, "cert", tls::CERTIFICATE),
-            key: self.tls_file(&flags.key, "key", tls::KEY),
+            cacert: self.tls_file(&flags.cacert, "cacert", tls::CA_CERTIFICATE)?,
+            cert: self.tls_file(&flags.cert, "cert", tls::CERTIFICATE)?,
+            key: self.tls_file(&flags.key, "key", tls::KEY)?,
             insecure_transport: self
-                .get(&flags.insecure_transport, "insecure-transport", "true")
+                .get(&flags.insecure_transport, "insecure-transport", "true")?
                 .boolean()?,
             insecure_skip_verify: self
                 .get(
                     &flags.insecure_skip_tls_verify,
                     "insecure-skip-tls-verify",
                     "false",
-                )
+                )?
                 .boolean()?,
         }
         .checked()?;
 
-        let cert_dir = self.text(&flags.cert_dir, "cert-dir");
+        let cert_dir = self.text(&flags.cert_dir, "cert-dir")?;
         if !cert_dir.is_empty() {
             tls::refuse_directory_of_ca(cert_dir.as_ref())?;
         }
@@ -295,8 +295,8 @@ impl SettingSources<'_> {
     }
 
     /// Returns the path in the setting `name`, or else the path of `file` in `--cert-dir`.
-    fn tls_file(&self, flag: &Option<String>, name: &'static str, file: &str) -> String {
-        let cert_dir = self.text(&self.flags.cert_dir, "cert-dir");
+    fn tls_file(&self, flag: &Option<String>, name: &'static str, file: &str) -> Result<String> {
+        let cert_dir = self.text(&self.flags.cert_dir, "cert-dir")?;
         if cert_dir.is_empty() {
             return self.text(flag, name);
         }
@@ -304,9 +304,9 @@ impl SettingSources<'_> {
         // In order of precedence: the file's flag, `--cert-dir`, the file's variable, `ETCDCTL_CERT_DIR`.
         let in_dir = format!("{cert_dir}/{file}");
         if flag.is_none() && self.flags.cert_dir.is_some() {
-            in_dir
+            Ok(in_dir)
         } else {
-            self.get(flag, name, &in_dir).text
+            Ok(self.get(flag, name, &in_dir)?.text)
         }
     }
 }
@@ -316,22 +316,22 @@ impl Session {
     /// password.
     pub(crate) fn new(
         flags: &Globals,
-        env: impl Fn(&str) -> Option<String>,
+        env: impl Fn(&str) -> Option<OsString>,
         ask_password: impl FnOnce(&str) -> Result<String>,
     ) -> Result<Session> {
         let sources = SettingSources { flags, env: &env };
         sources.refuse_discovery()?;
 
-        let given_timeout = sources.text(&flags.command_timeout, "command-timeout");
-        let command_timeout = sources.get(&flags.command_timeout, "command-timeout", "5s");
-        let dial_timeout = sources.get(&flags.dial_timeout, "dial-timeout", "2s");
-        let keepalive_time = sources.get(&flags.keepalive_time, "keepalive-time", "10s");
-        let keepalive_timeout = sources.get(&flags.keepalive_timeout, "keepalive-timeout", "6s");
-        let max_request_bytes = sources.get(&flags.max_request_bytes, "max-request-bytes", "0");
-        let max_response_bytes = sources.get(&flags.max_recv_bytes, "max-recv-bytes", "0");
+        let given_timeout = sources.text(&flags.command_timeout, "command-timeout")?;
+        let command_timeout = sources.get(&flags.command_timeout, "command-timeout", "5s")?;
+        let dial_timeout = sources.get(&flags.dial_timeout, "dial-timeout", "2s")?;
+        let keepalive_time = sources.get(&flags.keepalive_time, "keepalive-time", "10s")?;
+        let keepalive_timeout = sources.get(&flags.keepalive_timeout, "keepalive-timeout", "6s")?;
+        let max_request_bytes = sources.get(&flags.max_request_bytes, "max-request-bytes", "0")?;
+        let max_response_bytes = sources.get(&flags.max_recv_bytes, "max-recv-bytes", "0")?;
 
         let session = Session {
-            endpoints: sources.endpoints(),
+            endpoints: sources.endpoints()?,
             printer: sources.printer()?,
             command_timeout: command_timeout.parse(go::parse_duration)?,
             is_timeout_given: !given_timeout.is_empty(),
@@ -341,13 +341,13 @@ impl Session {
             keepalive_time: keepalive_time.time_limit()?,
             keepalive_timeout: keepalive_timeout.time_limit()?,
             credentials: sources.credentials(ask_password)?,
-            token: sources.token(),
+            token: sources.token()?,
             max_request_bytes: max_request_bytes.size_limit()?,
             max_response_bytes: max_response_bytes.size_limit()?,
             tls: sources.tls()?,
         };
 
-        if sources.get(&flags.debug, "debug", "false").boolean()? {
+        if sources.get(&flags.debug, "debug", "false")?.boolean()? {
             session.print_settings();
         }
         Ok(session)
@@ -727,7 +727,7 @@ mod tests {
         let env = |name: &str| {
             env.iter()
                 .find(|(n, _)| *n == name)
-                .map(|(_, v)| (*v).to_owned())
+                .map(|(_, v)| OsString::from(v))
         };
         Session::new(&flags, env, |_| Ok(entered.to_owned()))
     }
@@ -758,6 +758,24 @@ mod tests {
             .filter_map(|event| outage.report(event))
             .collect();
         assert_eq!(lines, ["a:1: no leader"; 2]);
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_variable_that_is_not_text_is_refused() {
+        use std::os::unix::ffi::OsStringExt as _;
+
+        let session = Session::new(
+            &Globals::default(),
+            |name| (name == "ETCDCTL_ENDPOINTS").then(|| OsString::from_vec(vec![0xff])),
+            |_| unreachable!(),
+        );
+
+        let failure = format!("{:?}", session.err());
+        assert!(
+            failure.contains("ETCDCTL_ENDPOINTS is not UTF-8"),
+            "{failure}"
+        );
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! The command line and the environment.
 
+use std::ffi::{OsStr, OsString};
+
 use super::error::{ConfigError, usage};
 use super::flags::{Flag, ValueSyntax, did_you_mean, find};
 use super::values::{Values, parse_bool};
@@ -113,7 +115,7 @@ pub(super) const STENTOR: &str = "STENTOR_";
 /// Returns a warning for each unknown name. Unknown names aren't errors, since orchestrators set variables of their
 /// own: a Kubernetes service called `etcd` or `stentor` creates `ETCD_PORT` or `STENTOR_PORT`.
 pub(crate) fn read_env(
-    env: &[(String, String)],
+    env: &[(String, OsString)],
     prefixes: &[&str],
     values: &mut Values,
 ) -> Result<Vec<String>, ConfigError> {
@@ -132,7 +134,7 @@ pub(crate) fn read_env(
                 .replace('_', "-");
             match find(&flag_name) {
                 Some(flag) if prefix == STENTOR || !flag.is_own() => {
-                    values.set(flag, value.clone(), name)?
+                    values.set(flag, variable_text(name, value)?, name)?
                 }
                 // etcd reads this variable, although it has no such flag.
                 _ if name == "ETCD_UNSUPPORTED_ARCH" => {}
@@ -147,6 +149,14 @@ pub(crate) fn read_env(
     }
 
     Ok(warnings)
+}
+
+/// Returns the value of a variable as text. The error leaves the value out, since it may contain a password.
+pub(super) fn variable_text(name: &str, value: &OsStr) -> Result<String, ConfigError> {
+    match value.to_str() {
+        Some(text) => Ok(text.to_owned()),
+        None => Err(usage!("the environment variable {name} is not UTF-8")),
+    }
 }
 
 /// Returns the name of the variable that stands for a flag.

@@ -124,10 +124,10 @@ pub(crate) fn load_with(
         })
         .collect::<Result<Vec<_>, _>>();
 
-    // Variables that are not valid text are skipped, since other programs may have set them.
+    // A value is checked only when it is used, since the variables of other programs need not be text.
     let env: Vec<_> = env
         .into_iter()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .map(|(name, value)| (name.to_string_lossy().into_owned(), value))
         .collect();
 
     args.and_then(|args| parse(args, &env, knows_members))
@@ -234,12 +234,12 @@ struct ProgramInput<'a> {
     args: Vec<String>,
     /// The values given in `args`, without those from variables or the file.
     flag_values: Values,
-    env: &'a [(String, String)],
+    env: &'a [(String, OsString)],
 }
 
 fn parse(
     mut args: Vec<String>,
-    env: &[(String, String)],
+    env: &[(String, OsString)],
     knows_members: KnowsMembers,
 ) -> Result<ServerCommand, ConfigError> {
     if args.first().is_some_and(|first| first == "demo") {
@@ -277,29 +277,32 @@ fn parse(
 }
 
 impl ProgramInput<'_> {
-    fn variable(&self, wanted: &str) -> Option<String> {
+    fn variable(&self, wanted: &str) -> Option<OsString> {
         let (_, value) = self.env.iter().find(|(name, _)| name == wanted)?;
         Some(value.clone())
     }
 
     /// Returns the path of the configuration file, if there is one.
-    fn config_file(&self) -> Option<String> {
+    fn config_file(&self) -> Result<Option<String>, ConfigError> {
         if self.flag_values.is_given(flags::CONFIG_FILE) {
-            return self
-                .flag_values
-                .non_empty(flags::CONFIG_FILE)
-                .map(str::to_owned);
+            let path = self.flag_values.non_empty(flags::CONFIG_FILE);
+            return Ok(path.map(str::to_owned));
         }
 
-        [args::STENTOR, args::ETCD]
-            .into_iter()
-            .filter_map(|prefix| self.variable(&args::variable(flags::CONFIG_FILE, prefix)))
-            .find(|path| !path.is_empty())
+        for prefix in [args::STENTOR, args::ETCD] {
+            let name = args::variable(flags::CONFIG_FILE, prefix);
+            if let Some(path) = self.variable(&name)
+                && !path.is_empty()
+            {
+                return args::variable_text(&name, &path).map(Some);
+            }
+        }
+        Ok(None)
     }
 
     /// Reads all sources into `values`, from the lowest precedence to the highest. Returns the warnings.
     fn read_values(&self, values: &mut Values) -> Result<Vec<String>, ConfigError> {
-        let Some(path) = self.config_file() else {
+        let Some(path) = self.config_file()? else {
             let warnings = args::read_env(self.env, &[args::ETCD, args::STENTOR], values)?;
             args::read_args(&self.args, values)?;
             return Ok(warnings);
@@ -355,7 +358,7 @@ impl ProgramInput<'_> {
         journal::check_flags(values, role)?;
 
         cert_dir::derive(values)?;
-        if self.config_file().is_some() {
+        if self.config_file()?.is_some() {
             // On the command line, etcd requires this flag with --listen-client-urls, but not in a file.
             let flag = flags::ADVERTISE_CLIENT_URLS;
             values.derive(flag, flag.default);

@@ -1,5 +1,6 @@
 //! Settings of a member on a journal: `--journal` and `--journal-cluster`.
 
+use std::ffi::OsString;
 use std::fmt;
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use super::values::Values;
 const MAX_NAME_BYTES: usize = 200;
 
 /// Returns the value of an environment variable.
-pub(super) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
+pub(super) type Variables<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
 /// Settings of a member that keeps its log in a database, the journal, instead of using Raft. `Display` and `Debug`
 /// omit the password.

@@ -919,3 +919,30 @@ fn the_url_of_the_console_is_one_that_a_browser_can_open() {
         );
     }
 }
+
+#[cfg(unix)]
+#[test]
+fn variables_that_are_not_text_are_refused_if_they_are_used() {
+    use std::os::unix::ffi::OsStringExt as _;
+
+    let value = OsString::from_vec(b"caf\xe9".to_vec());
+    for name in ["ETCD_DATA_DIR", "STENTOR_DATA_DIR", "ETCD_CONFIG_FILE"] {
+        let error = load([], [(name.into(), value.clone())]).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            format!("the environment variable {name} is not UTF-8")
+        );
+    }
+
+    for name in ["OTHER", "ETCD_PORT", "PGPASSWORD"] {
+        assert!(load([], [(name.into(), value.clone())]).is_ok(), "{name}");
+    }
+
+    if cfg!(feature = "postgres") {
+        let args = [OsString::from("--journal=postgres://u@h")];
+        assert!(load(args.clone(), [("HOME".into(), value.clone())]).is_ok());
+
+        let error = load(args, [("PGDATABASE".into(), value)]).unwrap_err();
+        assert!(error.to_string().contains("PGDATABASE"), "{error}");
+    }
+}

@@ -5,7 +5,7 @@
 //! use stentor_journal::Database;
 //! use stentor_journal::postgres::{Postgres, PostgresSettings};
 //!
-//! let settings = PostgresSettings::parse("postgres://stentor@db1,db2/stentor", &|name| std::env::var(name).ok())?;
+//! let settings = PostgresSettings::parse("postgres://stentor@db1,db2/stentor", &|name| std::env::var_os(name))?;
 //! let database: Arc<dyn Database> = Arc::new(Postgres::new(settings, "default"));
 //! # Ok::<(), stentor_journal::postgres::SettingsError>(())
 //! ```

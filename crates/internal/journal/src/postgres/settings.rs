@@ -21,6 +21,7 @@ mod syntax;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fmt;
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -96,6 +97,9 @@ pub enum SettingsError {
     /// A keyword or an environment variable isn't supported.
     #[error("{0} isn't supported for connections to PostgreSQL: see docs/reference/postgresql.md")]
     Unsupported(String),
+    /// The value of this environment variable isn't text.
+    #[error("the environment variable {0} is not UTF-8")]
+    NotText(&'static str),
     /// A keyword has an invalid value, in the text or in its environment variable.
     #[error("`{keyword}` of the connection to PostgreSQL must be {expected}")]
     Value {
@@ -189,7 +193,7 @@ impl PostgresSettings {
     /// The text is invalid, or asks for something that isn't supported.
     pub fn parse(
         text: &str,
-        environment: &dyn Fn(&str) -> Option<String>,
+        environment: &dyn Fn(&str) -> Option<OsString>,
     ) -> Result<PostgresSettings, SettingsError> {
         let values = KeywordValues::collect(text, environment)?;
 
@@ -415,7 +419,7 @@ fn check_value(keyword: &'static str, value: &str) -> Result<(), SettingsError> 
 }
 
 /// Returns the value of an environment variable. An empty one counts as unset.
-fn variable(environment: &dyn Fn(&str) -> Option<String>, name: &str) -> Option<String> {
+fn variable(environment: &dyn Fn(&str) -> Option<OsString>, name: &str) -> Option<OsString> {
     environment(name).filter(|value| !value.is_empty())
 }
 
@@ -436,7 +440,7 @@ struct KeywordValues {
 impl KeywordValues {
     fn collect(
         text: &str,
-        environment: &dyn Fn(&str) -> Option<String>,
+        environment: &dyn Fn(&str) -> Option<OsString>,
     ) -> Result<KeywordValues, SettingsError> {
         let mut values = KeywordValues::from_environment(environment)?;
         for parameter in syntax::split(text)? {
@@ -446,7 +450,7 @@ impl KeywordValues {
     }
 
     fn from_environment(
-        environment: &dyn Fn(&str) -> Option<String>,
+        environment: &dyn Fn(&str) -> Option<OsString>,
     ) -> Result<KeywordValues, SettingsError> {
         for name in UNSUPPORTED_VARIABLES {
             if variable(environment, name).is_some() {
@@ -458,7 +462,10 @@ impl KeywordValues {
         let mut by_keyword = BTreeMap::new();
         for (keyword, name) in KEYWORDS {
             if let Some(value) = variable(environment, name) {
-                by_keyword.insert(*keyword, value);
+                let text = value
+                    .into_string()
+                    .map_err(|_| SettingsError::NotText(name))?;
+                by_keyword.insert(*keyword, text);
             }
         }
 

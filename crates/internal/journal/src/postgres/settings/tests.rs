@@ -5,7 +5,7 @@ fn parse_with(text: &str, variables: &[(&str, &str)]) -> Result<PostgresSettings
         variables
             .iter()
             .find(|(known, _)| *known == name)
-            .map(|(_, value)| value.to_string())
+            .map(|(_, value)| value.into())
     })
 }
 

@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 fn connect(url: &str, cluster: &str) -> Postgres {
     // The default time limit is too short for a busy machine.
     let environment =
-        |name: &str| (name == "PGCONNECT_TIMEOUT").then(|| TIMEOUT.as_secs().to_string());
+        |name: &str| (name == "PGCONNECT_TIMEOUT").then(|| TIMEOUT.as_secs().to_string().into());
     Postgres::new(PostgresSettings::parse(url, &environment).unwrap(), cluster)
 }
 
