@@ -132,6 +132,8 @@ struct Hub {
     /// Oldest first. The fixed order keeps simulations reproducible.
     groups: BTreeMap<GroupId, GroupDriver>,
     groups_created: GroupId,
+    /// The last group of each watch. An entry stays until its watch is cancelled or dropped, even if the watcher has
+    /// left the group, so the entries also count the watches.
     group_of: HashMap<WatcherId, GroupId>,
     /// Highest sequence number among the authentication tokens seen so far.
     newest_token: u64,
@@ -499,7 +501,6 @@ impl Hub {
                         "watcher refused; retrying with a new token"
                     );
                     let token = driver.token;
-                    self.group_of.remove(&watcher_id);
                     self.fetch_token(watcher_id, watcher, &error, token, pause);
                 }
                 Action::Distant(watcher_id, watcher) => self.assign(watcher_id, *watcher),

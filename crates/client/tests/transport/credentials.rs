@@ -217,6 +217,23 @@ async fn watches_and_reflectors_wait_for_a_new_token() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_watch_that_waits_for_a_token_counts_until_it_is_dropped() {
+    let gate = Gate::new("", "jwt-2");
+    let vault = Vault::default();
+    vault.put(Secret::token("jwt-1"));
+    let refuses = Refuses::Watchers(EtcdError::InvalidAuthToken);
+    let client = with_vault(refused(&gate, refuses), &vault);
+
+    let watch = client.watch(KeyRange::key("k")).ready_timeout(None);
+    let waiting = tokio::spawn(watch.into_future());
+    until(|| vault.asked.load(Ordering::Relaxed) > 1).await;
+    assert_eq!(client.status().watchers, 1);
+
+    waiting.abort();
+    until(|| client.status().watchers == 0).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_denied_permission_does_not_refresh_the_token() {
     let gate = Gate::new("", "another");
     let vault = Vault::default();
