@@ -522,13 +522,14 @@ fn find_unprotected_listeners(
 }
 
 fn check_disk(cluster: &Cluster, findings: &mut Findings) -> String {
-    let mut threshold_ms = 0;
+    let mut max_threshold_ms = 0;
     for (server, report) in findings.collect_reports(cluster) {
         let slow_syncs = report.slow_log_syncs;
         let total_syncs = report.log_syncs;
         // Tolerate slow syncs up to 1 % of the total, and at least two.
         let is_slow = slow_syncs > (total_syncs / 100).max(2);
-        threshold_ms = threshold_ms.max(report.slow_log_sync_ms);
+        let threshold_ms = report.slow_log_sync_ms;
+        max_threshold_ms = max_threshold_ms.max(threshold_ms);
 
         if !report.journal.is_empty() {
             if !report.journal_warning.is_empty() {
@@ -553,8 +554,7 @@ fn check_disk(cluster: &Cluster, findings: &mut Findings) -> String {
             findings.add_unknown(server, "it has written nothing since its start");
         } else if is_slow {
             let message = format!(
-                "{slow_syncs} of {total_syncs} syncs since its start took more than {} ms",
-                report.slow_log_sync_ms
+                "{slow_syncs} of {total_syncs} syncs since its start took more than {threshold_ms} ms"
             );
             let advice = "Slow syncs delay writes and cause elections. Keep other work off its disk, or use an SSD.";
             findings.add_problem(server, message, advice);
@@ -566,7 +566,7 @@ fn check_disk(cluster: &Cluster, findings: &mut Findings) -> String {
     } else {
         "syncs of the log"
     };
-    format!("{operations} rarely or never take more than {threshold_ms} ms")
+    format!("{operations} rarely or never take more than {max_threshold_ms} ms")
 }
 
 /// Compares each server's clock with the median clock, and the median clock with this machine's.

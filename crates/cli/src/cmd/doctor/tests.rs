@@ -351,6 +351,20 @@ fn members_on_a_journal_get_no_advice_about_a_majority_or_their_disks() {
 }
 
 #[test]
+fn a_slow_member_is_reported_with_its_own_threshold() {
+    for journal in ["", "DB"] {
+        let mut cluster = sound();
+        let report = cluster.servers[1].diagnostics.as_mut().unwrap();
+        report.journal = journal.into();
+        report.slow_log_syncs = 500;
+        report.slow_log_sync_ms = 32;
+
+        let found = checks::run(DoctorCheck::Disk, &cluster);
+        assert!(found[0].message.ends_with("more than 32 ms"), "{found:?}");
+    }
+}
+
+#[test]
 fn watches_reach_as_far_back_as_on_every_member() {
     let mut cluster = sound();
     cluster.servers[1].diagnostics.as_mut().unwrap().watch_reach = Some(WatchReach {
