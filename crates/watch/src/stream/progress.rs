@@ -61,6 +61,11 @@ impl ProgressNotifier {
         self.requested = Some(ProgressRequests { first, last: now });
     }
 
+    /// Forgets the pending request for the whole stream. Returns whether there was one.
+    pub(super) fn withdraw_request(&mut self) -> bool {
+        self.requested.take().is_some()
+    }
+
     /// Schedules notifications for watchers that received no event since the last tick.
     pub(super) fn tick(&mut self, watchers: &mut Watchers, now: Revision) {
         self.schedule(Notification::IfIdle, now, watchers);

@@ -18,7 +18,7 @@ use super::watchers::Watchers;
 use crate::engine::{PermissionCheck, RelaySource, SourceItem, SourceWatch, StreamOptions};
 use crate::overtaken::SourceQuery;
 use crate::sync::Mutex;
-use crate::watcher::Watcher;
+use crate::watcher::{Notification, Watcher};
 
 /// Upper bounds in bytes for a response without events, and for the tag and length of each event.
 const HEAD_BYTES: usize = 64;
@@ -48,8 +48,19 @@ pub(super) struct RemoteWatcher {
     min_progress_revision: Revision,
     /// True if the next progress from the source is sent to the client.
     pub(super) wants_progress: bool,
+    /// Revision at which the watcher gets the notification that was requested while it was behind.
+    progress_due_at: Option<Revision>,
     source_watch: Box<dyn SourceWatch>,
     waker: Waker,
+}
+
+impl RemoteWatcher {
+    /// Returns the watcher's position if that answers a pending request for progress, and then forgets the request.
+    pub(super) fn take_due_progress(&mut self) -> Option<Revision> {
+        let position = self.watcher.from.previous();
+        self.progress_due_at.take_if(|due_at| *due_at <= position)?;
+        Some(position)
+    }
 }
 
 /// Ids of the watchers for which the source may have an item.
@@ -141,14 +152,20 @@ impl Remote {
             query,
             min_progress_revision,
             wants_progress: false,
+            progress_due_at: None,
             source_watch,
             waker,
         };
         self.watchers.insert(id, remote);
     }
 
+    /// Removes a watcher. A notification that it still waits for stays due, in case it continues as a local watcher.
     pub(super) fn remove(&mut self, id: i64) -> Option<Watcher> {
-        self.watchers.remove(&id).map(|remote| remote.watcher)
+        let mut remote = self.watchers.remove(&id)?;
+        if remote.progress_due_at.is_some() {
+            remote.watcher.notification = Notification::Always;
+        }
+        Some(remote.watcher)
     }
 
     /// Polls the woken watchers round-robin, and returns the first item. After `None`, the next item wakes the stream.
@@ -191,8 +208,8 @@ impl Remote {
             remote.wants_progress = true;
             remote.source_watch.request_progress();
 
-            let position = remote.watcher.from.previous();
-            if position >= now.max(remote.min_progress_revision) {
+            remote.progress_due_at = Some(now.max(remote.min_progress_revision));
+            if let Some(position) = remote.take_due_progress() {
                 reached.push((*id, position));
             }
         }

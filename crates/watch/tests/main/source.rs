@@ -114,3 +114,71 @@ fn the_source_serves_only_what_the_copy_may_lack() {
         [false, true, true]
     );
 }
+
+/// Returns a copy at revision 4 that is compacted at 3. Its source has one event at `mod_revision`, and never reports
+/// progress.
+fn copy_with_source_event(mod_revision: i64) -> Run {
+    let event = Event {
+        kv: Some(KeyValue {
+            mod_revision,
+            ..KeyValue::default()
+        }),
+        ..Event::default()
+    };
+    let options = StreamOptions {
+        source: Some(Arc::new(OneEvent(Some(event)))),
+        ..StreamOptions::default()
+    };
+    let mut run = Run::new(HubOptions::default(), options);
+
+    for _ in 0..3 {
+        run.put("copied/busy", "");
+    }
+    run.compact(3);
+    run
+}
+
+/// Reads all responses, and returns the watch id and the revision of each progress notification.
+fn notifications(run: &mut Run, client: usize) -> Vec<(i64, i64)> {
+    std::iter::from_fn(|| run.response(client))
+        .filter(|response| !response.created && response.events.is_empty())
+        .map(|response| (response.watch_id, response.header.unwrap().revision))
+        .collect()
+}
+
+#[test]
+fn requested_progress_follows_the_event_with_which_a_remote_watcher_catches_up() {
+    for (mod_revision, expected) in [(3, vec![]), (4, vec![(0, 4)])] {
+        let mut run = copy_with_source_event(mod_revision);
+        let client = run.client();
+        run.create(client, from(2, key("other")));
+        run.clients[client].stream.request_progress();
+
+        assert_eq!(notifications(&mut run, client), expected);
+    }
+}
+
+#[test]
+fn requested_progress_survives_the_return_of_a_watcher_to_the_copy() {
+    let mut run = copy_with_source_event(4);
+    run.put("copied/busy", "");
+    run.compact(4);
+
+    let client = run.client();
+    run.create(client, from(2, key("copied/busy")));
+    run.create(client, from(2, key("other")));
+    run.clients[client].stream.request_progress();
+
+    assert_eq!(notifications(&mut run, client), [(0, 5)]);
+}
+
+#[test]
+fn requested_progress_survives_a_new_watcher_outside_the_copy() {
+    let mut run = copy_with_source_event(3);
+    let client = run.client();
+    run.create(client, key("copied/busy"));
+    run.clients[client].stream.request_progress();
+    run.create(client, from(2, key("other")));
+
+    assert_eq!(notifications(&mut run, client), [(0, 4)]);
+}

@@ -11,7 +11,7 @@ use crate::overtaken::SourceQuery;
 use crate::stream::SharedStream;
 use crate::stream::remote::{self, RemoteWatcher};
 use crate::stream::reply::Reply;
-use crate::watcher::{Notification, StartPosition, SyncState, Watcher, WatcherKey};
+use crate::watcher::{StartPosition, SyncState, Watcher, WatcherKey};
 
 impl Core {
     /// Returns the watchers that receive their events from the source.
@@ -53,8 +53,13 @@ impl Core {
         {
             watcher.from = start.from;
             watcher.state = SyncState::Synced;
-            watcher.notification = Notification::None;
+            let is_copied = remote.is_copied(&watcher.span.range());
             remote.add(watcher, start.min_progress_revision, query);
+
+            // A request for the whole stream would wait for ever, since this watcher never becomes synced.
+            if !is_copied && self.progress.withdraw_request() {
+                self.request_progress();
+            }
         }
     }
 
@@ -98,7 +103,8 @@ impl Core {
             SourceItem::Progress(revision) if revision < watcher.from => {}
             SourceItem::Progress(revision) => {
                 watcher.from = revision.next();
-                if std::mem::take(&mut remote.wants_progress) {
+                let is_due = remote.take_due_progress().is_some();
+                if std::mem::take(&mut remote.wants_progress) || is_due {
                     self.output.reply(Reply::Progress { id, revision });
                 }
             }
@@ -119,7 +125,13 @@ impl Core {
             SourceItem::Lost => return self.close_with_positions(shared, tip),
         }
 
-        let has_reached_copy = remote.is_copied && remote::is_in_copy(watcher.from, tip.compacted);
+        // The source reports no progress to a watcher whose events have brought it to the newest revision.
+        if let Some(revision) = remote.take_due_progress() {
+            self.output.reply(Reply::Progress { id, revision });
+        }
+
+        let has_reached_copy =
+            remote.is_copied && remote::is_in_copy(remote.watcher.from, tip.compacted);
         if has_reached_copy && let Some(watcher) = remotes.remove(id) {
             self.make_local(shared, watcher);
         }
@@ -144,6 +156,10 @@ impl Core {
         let start = StartPosition::continuing_at(watcher.from);
         let key = self.register(shared, watcher);
         self.start(shared, key, start, self.hub.announced());
+
+        if let Some(watcher) = self.watchers.get(key) {
+            self.progress.resume(key, watcher);
+        }
         key
     }
 
