@@ -113,10 +113,9 @@ impl Target {
             Setup::Large => Target::single(binary, LARGE_QUOTA)?,
             Setup::LargeCluster => Target::cluster(binary, LARGE_QUOTA)?,
             Setup::Delayed(delays) => delays.start(binary, is_stentor).await?,
-            // No row starts relays in front of the remaining setups.
-            Setup::Apart(distance) => return Target::apart(binary, distance).await,
-            Setup::SmallLeader => return Target::with_small_leader(binary, is_stentor).await,
-            Setup::Postgres => return Target::on_database(binary, Frontend::Stentor),
+            Setup::Apart(distance) => Target::apart(binary, distance).await?,
+            Setup::SmallLeader => Target::with_small_leader(binary, is_stentor).await?,
+            Setup::Postgres => Target::on_database(binary, Frontend::Stentor)?,
         };
 
         Ok(Target {
@@ -176,7 +175,6 @@ impl Target {
 
     async fn with_small_leader(binary: &Path, is_stentor: bool) -> Result<Target> {
         let mut target = Target::of_servers(Server::new_cluster(binary, 3, &[QUOTA])?)?;
-        target.is_stentor = is_stentor;
         if is_stentor {
             let leader = &mut target.servers[0];
             leader.flags.push(format!("--memory-bytes={LEADER_BYTES}"));

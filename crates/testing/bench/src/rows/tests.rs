@@ -24,6 +24,7 @@ fn faults(row: &Row, binary: &Path) -> Vec<String> {
     let stentor = stentor();
     let run = async {
         let mut target = Target::start(binary, row.setup, &stentor).await?;
+        assert_eq!(target.is_stentor, binary == stentor, "{name}");
         row.run(&mut target, Size::Tiny).await
     };
     let figures = block_on(run).unwrap_or_else(|error| panic!("{name}: {error:#}"));
