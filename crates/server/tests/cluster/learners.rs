@@ -129,6 +129,8 @@ async fn learners_serve_few_calls() {
         (unsupported.code() as i32, unsupported.text())
     );
     assert_eq!(cluster.list(learner, true).await.kvs.len(), 1);
+    let for_reads = cluster.http(learner, "/readyz?exclude=non_learner").await;
+    assert!(for_reads.contains("[-]linearizable_read"), "{for_reads}");
 
     // Operators find the learner through the other members, and can see its progress.
     until(|| knows_all_client_urls(&cluster, 1)).await;
@@ -186,6 +188,12 @@ async fn learners_can_serve_watches_and_ranges() {
         cluster.kv(learner).put(put("k", "v")).await,
         EtcdError::NotSupportedForLearner,
     );
+
+    // A load balancer would send writes too, so it has to opt in to learners.
+    let for_all_calls = cluster.http(learner, "/readyz").await;
+    assert!(for_all_calls.contains("[-]non_learner"), "{for_all_calls}");
+    let for_reads = cluster.http(learner, "/readyz?exclude=non_learner").await;
+    assert!(for_reads.starts_with("HTTP/1.1 200"), "{for_reads}");
 
     // A write doesn't wait for the learner, but a linearizable read does.
     cluster.set_sync_time(learner, Duration::from_millis(300));

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use futures::{SinkExt as _, StreamExt as _};
+use stentor_proto::introspectionpb::WatchersRequest;
+use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
 use tokio::io::{AsyncWriteExt as _, DuplexStream};
 use tokio::time::timeout;
 use tokio_tungstenite::tungstenite::Message;
@@ -195,4 +197,17 @@ async fn websockets_end_with_the_server() {
             .await
             .contains("etcdserver: server stopped")
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_json_call_keeps_its_user_agent() {
+    let server = TestMember::start(&[]).await;
+    let headers = [("User-Agent", "billing/1.2")];
+    let mut watch = Response::to(&server, "POST /v3/watch", &headers, WATCH_A).await;
+    watch.chunk().await;
+
+    let mut introspection = IntrospectionClient::new(server.channel());
+    let report = introspection.watchers(WatchersRequest::default()).await;
+    let streams = report.unwrap().into_inner().streams;
+    assert_eq!(streams[0].user_agent, "billing/1.2");
 }
