@@ -7,7 +7,7 @@ use std::io::{self, Read};
 
 use sha2::{Digest as _, Sha256};
 pub use stentor_mvcc::internal::snapshot_header::MAGIC;
-use stentor_mvcc::internal::snapshot_header::{BLOCK, HASH, read_header};
+use stentor_mvcc::internal::snapshot_header::{BLOCK, HASH, HeaderError, read_header};
 use stentor_proto::storagepb::SnapshotHeader;
 use stentor_state::etcd_snapshot::is_bbolt;
 
@@ -43,15 +43,18 @@ pub enum SnapshotError {
 pub enum SnapshotFormat {
     /// A snapshot of Stentor.
     Stentor,
+    /// A snapshot of a newer version of Stentor, which this one can save but not read.
+    Newer,
     /// A snapshot of etcd.
     Etcd,
-    /// Neither of them.
+    /// None of them.
     Unknown,
 }
 
 impl SnapshotFormat {
     fn of(first_bytes: &[u8]) -> SnapshotFormat {
-        match first_bytes {
+        match read_header(&mut &*first_bytes) {
+            Err(HeaderError::TooNew { .. }) => SnapshotFormat::Newer,
             _ if first_bytes.starts_with(MAGIC) => SnapshotFormat::Stentor,
             _ if is_bbolt(first_bytes) => SnapshotFormat::Etcd,
             _ => SnapshotFormat::Unknown,

@@ -126,7 +126,7 @@ pub enum ErrorKind {
     Cancelled,
     /// The client was closed, or the runtime that drove it is gone.
     Closed,
-    /// The server doesn't implement the call.
+    /// The server doesn't implement the call, or a saved position is from a newer version.
     Unsupported,
     /// An address is invalid, or there are no endpoints.
     InvalidEndpoint,

@@ -50,13 +50,8 @@ impl Position {
         self.point.revision
     }
 
-    /// Parses `REVISION.CLUSTER.RANGE[.reset | .KEY.REVISION.CHANGE].CHECKSUM`.
+    /// Parses `REVISION.CLUSTER.RANGE[.reset | .KEY.REVISION.CHANGE]`.
     fn parse(text: &str) -> Option<Position> {
-        let (text, checksum) = text.rsplit_once('.')?;
-        if parse_hex(checksum)? != digest(text.as_bytes(), &[]) {
-            return None;
-        }
-
         let fields: Vec<_> = text.split('.').collect();
         let [revision, cluster, range, rest @ ..] = &fields[..] else {
             return None;
@@ -85,6 +80,13 @@ impl Position {
             is_in_reset: rest == ["reset"],
         })
     }
+}
+
+/// Returns the fields of `FIELDS.CHECKSUM` if the checksum is right. Later formats must keep this frame, so that this
+/// version can tell them from damage.
+fn verified_fields(text: &str) -> Option<&str> {
+    let (fields, checksum) = text.rsplit_once('.')?;
+    (parse_hex(checksum)? == digest(fields.as_bytes(), &[])).then_some(fields)
 }
 
 fn parse_hex(text: &str) -> Option<u64> {
@@ -136,10 +138,17 @@ impl FromStr for Position {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Position, Error> {
-        Position::parse(text.trim()).ok_or_else(|| {
+        let fields = verified_fields(text.trim()).ok_or_else(|| {
             Error::with(
                 ErrorKind::InvalidArgument,
                 "the text is not a saved position, or is damaged",
+            )
+        })?;
+
+        Position::parse(fields).ok_or_else(|| {
+            Error::with_full_message(
+                ErrorKind::Unsupported,
+                "the position was saved by a newer version: keep it, and use that version",
             )
         })
     }

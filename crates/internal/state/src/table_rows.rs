@@ -24,7 +24,7 @@ impl TableRows {
     /// Adds a record of a snapshot, given its key and value.
     ///
     /// # Errors
-    /// The record is invalid, or of an unknown kind.
+    /// The record is invalid, is of an unknown kind, or names a newer cluster version.
     pub fn add_record(&mut self, key: &[u8], value: Bytes) -> Result<(), RestoreError> {
         if key.starts_with(lease::PREFIX) {
             self.leases.push(decode(key, value)?);
@@ -34,6 +34,14 @@ impl TableRows {
             self.users.push(decode(key, value)?);
         } else if key.starts_with(auth::ROLE_PREFIX) {
             self.roles.push(decode(key, value)?);
+        } else if key == version::KEY {
+            // The other records of a newer version may have fields that would be dropped, such as a limit on a role.
+            let found = version::decode(&value)?;
+            if found > version::SUPPORTED {
+                return Err(RestoreError::UnknownRecord(format!(
+                    "cluster version {found}"
+                )));
+            }
         } else if !stentor_mvcc::is_own_record(key) && version::introduced_in(key).is_none() {
             return Err(RestoreError::UnknownRecord(key.escape_ascii().to_string()));
         }

@@ -52,11 +52,15 @@ pub(crate) fn introduced_in(key: &[u8]) -> Option<u32> {
 /// # Errors
 /// Fails if the storage engine fails, or if the record can't be read.
 pub fn of(engine: &dyn Engine) -> Result<u32, Error> {
-    let Some(stored) = engine.get(Family::Meta, KEY)? else {
-        return Ok(FIRST);
-    };
+    match engine.get(Family::Meta, KEY)? {
+        Some(stored) => decode(&stored),
+        None => Ok(FIRST),
+    }
+}
 
-    let bytes = stored[..]
+/// Decodes the value of the record.
+pub(crate) fn decode(stored: &[u8]) -> Result<u32, Error> {
+    let bytes = stored
         .try_into()
         .map_err(|_| Error::inconsistent("the record of the cluster version"))?;
     Ok(u32::from_be_bytes(bytes))

@@ -14,6 +14,8 @@ pub const MAGIC: &[u8] = b"STENTORSNAP1\n";
 const RESTORE_MAGIC: &[u8] = b"STENTORRESTORE1\n";
 /// First bytes of a snapshot in any format version.
 const ANY_VERSION: &[u8] = b"STENTORSNAP";
+/// First bytes of restore options in any format version.
+const ANY_RESTORE_VERSION: &[u8] = b"STENTORRESTORE";
 /// The format version written by this release, and the newest it can read.
 pub const FORMAT: u32 = 1;
 /// A snapshot's data is padded with zeros to a multiple of this size in bytes.
@@ -73,7 +75,10 @@ pub fn read_header(reader: &mut impl io::Read) -> Result<SnapshotHeader, HeaderE
         io::ErrorKind::UnexpectedEof => HeaderError::NotASnapshot,
         _ => HeaderError::Io(e),
     })?;
-    check_magic(&magic)?;
+    if magic != MAGIC {
+        refuse_other_version(&magic, ANY_VERSION)?;
+        return Err(HeaderError::NotASnapshot);
+    }
 
     let header: SnapshotHeader = decode(&magic, reader)?;
     match header.format {
@@ -95,7 +100,7 @@ pub fn encode_restore(restore: &Restore) -> Vec<u8> {
 /// are none.
 ///
 /// # Errors
-/// The options are corrupt, or reading failed.
+/// The options are corrupt or have a newer format version, or reading failed.
 ///
 /// ```
 /// use std::io::Cursor;
@@ -118,6 +123,7 @@ pub fn read_restore(
         .read_to_end(&mut magic)?;
 
     if magic != RESTORE_MAGIC {
+        refuse_other_version(&magic, ANY_RESTORE_VERSION)?;
         reader.seek(io::SeekFrom::Start(begin))?;
         return Ok(None);
     }
@@ -159,18 +165,15 @@ fn decode<M: Message + Default>(
     M::decode(&message[..]).map_err(|_| HeaderError::Damaged("its header is malformed"))
 }
 
-fn check_magic(magic: &[u8]) -> Result<(), HeaderError> {
-    if magic == MAGIC {
-        return Ok(());
-    }
-
-    match magic.strip_prefix(ANY_VERSION) {
+/// Fails if `magic`, which isn't that of this version, consists of `prefix` and a version.
+fn refuse_other_version(magic: &[u8], prefix: &[u8]) -> Result<(), HeaderError> {
+    match magic.strip_prefix(prefix) {
         // A version of two or more digits is newer as well.
         Some([digit @ b'0'..=b'9', ..]) => Err(HeaderError::TooNew {
             found: u32::from(digit - b'0').max(FORMAT + 1),
             supported: FORMAT,
         }),
-        _ => Err(HeaderError::NotASnapshot),
+        _ => Ok(()),
     }
 }
 

@@ -15,7 +15,7 @@ use stentor_node::{MemorySizes, Storage};
 use super::files::{create_private, unless_missing};
 use super::{
     Contents, DataDirError, DataDirFault, IfMissing, MEMBER, aside, default_log, history,
-    lock_and_keep_etcd_out, stores,
+    lock_and_keep_etcd_out, stores, versions,
 };
 use crate::os::fd_limit::DescriptorShare;
 
@@ -37,10 +37,12 @@ pub(crate) struct CacheDir {
 }
 
 impl CacheDir {
-    /// Checks that a directory is new, or has a cache. Changes nothing.
+    /// Checks that a directory is new, or has a cache in a format that this version reads. Changes nothing.
     pub(crate) fn check(path: &Path) -> Result<(), DataDirError> {
         let contents = match Contents::of(path, &default_log(path)) {
-            Err(DataDirError::OfJournal { .. }) => return Ok(()),
+            Err(DataDirError::OfJournal { .. }) => {
+                return versions::refuse_newer_stores(&path.join(MEMBER).join(CACHE));
+            }
             contents => contents?,
         };
 

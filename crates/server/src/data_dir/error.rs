@@ -84,7 +84,7 @@ pub(crate) enum DataDirError {
         .names.join(" ")
     )]
     Misplaced { path: PathBuf, names: Vec<String> },
-    /// The directory was written by a later version.
+    /// The directory or a part of it was written by a later version.
     #[error(
         "{path} has format {found}, but this version supports only format {supported}: use the version that wrote it"
     )]

@@ -24,6 +24,7 @@ pub(crate) mod salvage;
 mod stores;
 #[cfg(target_os = "linux")]
 mod uncopyable;
+mod versions;
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Seek as _};
@@ -92,13 +93,25 @@ pub(crate) struct DataDir {
 }
 
 impl DataDir {
+    /// Checks that the directories are new, or those of a member in formats that this version reads. Changes nothing.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Contents::of`].
+    pub(crate) fn check(path: &Path, log_path: &Path) -> Result<(), DataDirError> {
+        Contents::of(path, log_path)?;
+
+        let member = path.join(MEMBER);
+        versions::refuse_newer_stores(&member)?;
+        versions::refuse_newer_log(log_path, &member)
+    }
+
     /// Locks the directories, and creates them if they are missing.
     ///
     /// # Errors
-    /// Returns the errors of [`Contents::of`], and [`DataDirError::InUse`].
+    /// Returns the errors of [`DataDir::check`], and [`DataDirError::InUse`].
     pub(crate) fn lock(path: &Path, log_path: &Path) -> Result<DataDir, DataDirError> {
         // Refuse a directory of etcd or of a newer version before creating any file in it.
-        Contents::of(path, log_path)?;
+        DataDir::check(path, log_path)?;
 
         DataDir::lock_unchecked(path, log_path)
             .map_err(|error| error.or_wrong_owner(&[path, log_path]))
@@ -167,6 +180,7 @@ impl DataDir {
         };
         let options = stores::options(memory, descriptors);
         let (engine, received) = stores::open(&self.path, &self.member, if_missing, options)?;
+        versions::refuse_newer_records(&*engine)?;
         check_identity(contents.ownership(), &*engine, mode)?;
 
         if let Some(damage) = self.read()?.store_damage {
@@ -311,7 +325,7 @@ impl DataDir {
             return Ok(file.member);
         }
 
-        Ok(match (file.member, self.stored_ownership()) {
+        Ok(match (file.member, self.stored_ownership()?) {
             (Some(in_file), Some(in_store))
                 if (in_file.cluster_id, in_file.id) != (in_store.cluster_id, in_store.id) =>
             {
@@ -326,11 +340,19 @@ impl DataDir {
         })
     }
 
-    /// Returns the member that the store names, if the store can be read.
-    fn stored_ownership(&self) -> Option<Ownership> {
+    /// Returns the member that the store names, if the store can be read. Fails if the store is too new, so that damage
+    /// elsewhere doesn't make a repair move it aside.
+    fn stored_ownership(&self) -> Result<Option<Ownership>, DataDirError> {
         let options = stores::options(MemorySizes::of(0), DescriptorShare::All);
-        let (engine, _) = stores::open(&self.path, &self.member, IfMissing::Fail, options).ok()?;
-        Ownership::stored(&*engine).ok()?
+        let opened = stores::open(&self.path, &self.member, IfMissing::Fail, options);
+        let Ok((engine, _)) = opened else {
+            return Ok(None);
+        };
+
+        match versions::refuse_newer_records(&*engine) {
+            Err(error @ stentor_mvcc::Error::TooNew { .. }) => Err(error.into()),
+            _ => Ok(Ownership::stored(&*engine).ok().flatten()),
+        }
     }
 
     /// Returns the folders with the files that earlier repairs have moved aside, oldest first.
@@ -596,10 +618,19 @@ pub(crate) fn awaits_repair(storage: &Storage) -> Result<bool, DataDirError> {
 }
 
 /// Builds a store in the directory `restoring` from the snapshot file `source`, and syncs it to disk. `path` is the
-/// directory to name in errors.
+/// directory to name in errors. If that fails, the incomplete store is removed.
 fn build_store(path: &Path, source: &Path, restoring: &Path) -> Result<(), DataDirError> {
     files::remove_all(restoring).in_directory(path)?;
 
+    let filled = fill_store(path, source, restoring);
+    if filled.is_err() {
+        // The next attempt removes whatever is left.
+        let _ = files::remove_all(restoring);
+    }
+    filled
+}
+
+fn fill_store(path: &Path, source: &Path, restoring: &Path) -> Result<(), DataDirError> {
     let file = File::open(source).in_directory(path)?;
     let mut source = BufReader::with_capacity(1 << 20, Uncached::new(&file));
     // `stentorctl snapshot restore` puts its options into a header in front of the snapshot.

@@ -31,6 +31,7 @@ use stentor_state::{StateStore, Tables};
 use super::contents::has_log_files;
 use super::error::InDirectory as _;
 use super::member_file::{MemberFile, MemberFileState};
+use super::versions::refuse_newer_records;
 use super::{Contents, DataDir, DataDirError, STORE, aside, compare, default_log, files, stores};
 use crate::config::{AuthState, Config};
 
@@ -437,8 +438,9 @@ impl Salvage<'_> {
             stentor_mvcc::internal::salvage::<Tables>(&original, &scratch, &engine, &|position| {
                 self.has_entries_after(position)
             });
-        let opened =
-            losses.and_then(|losses| Ok((losses, StateStore::open(engine, store_options())?)));
+        let opened = refuse_newer_records(&engine)
+            .and(losses)
+            .and_then(|losses| Ok((losses, StateStore::open(engine, store_options())?)));
 
         match opened {
             Ok((losses, store)) => Ok(Some(CandidateStore {
@@ -886,6 +888,7 @@ fn store_options() -> StoreOptions {
 /// Opens a store, after reading all of it.
 fn open_verified(path: &Path) -> Result<StateStore, stentor_mvcc::Error> {
     let engine = RocksDbEngine::open_existing(path, &Options::replayed())?;
+    refuse_newer_records(&engine)?;
     stentor_mvcc::verify(&engine)?;
     StateStore::open(engine, store_options())
 }

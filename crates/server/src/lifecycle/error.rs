@@ -177,6 +177,11 @@ impl ServerFailure {
     /// Returns true if the store or the log needs a newer release.
     pub(super) fn is_too_new(&self) -> bool {
         match self {
+            #[cfg(feature = "rocksdb")]
+            ServerFailure::DataDir(
+                DataDirError::TooNew { .. }
+                | DataDirError::Store(stentor_mvcc::Error::TooNew { .. }),
+            ) => true,
             ServerFailure::Member(StartError::Store(error)) => {
                 matches!(error, stentor_mvcc::Error::TooNew { .. })
             }

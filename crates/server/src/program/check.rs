@@ -16,7 +16,7 @@ use super::output::{complain, print};
 use crate::config::cert_dir::{MEMBER_NAME, is_certified};
 use crate::config::flags::{self, Flag, Urls};
 use crate::config::{Config, LogOutput};
-use crate::data_dir::{CacheDir, Contents, CopyDir};
+use crate::data_dir::{CacheDir, CopyDir, DataDir};
 use crate::lifecycle::relay;
 
 type CheckResult = Result<(), Box<dyn Error>>;
@@ -230,7 +230,7 @@ fn check_data_dir(config: &Config, warnings: &mut Vec<String>) -> CheckResult {
     } else if config.journal.is_some() {
         CacheDir::check(&config.data_dir)?;
     } else {
-        Contents::of(&config.data_dir, &config.wal_dir)?;
+        DataDir::check(&config.data_dir, &config.wal_dir)?;
     }
     Ok(())
 }

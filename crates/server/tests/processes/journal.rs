@@ -11,18 +11,18 @@ use crate::harness::{get, put, revision};
 
 const WAITING: &str = "waiting for the journal";
 
-fn postgres() -> Option<Postgres> {
+pub(super) fn postgres() -> Option<Postgres> {
     Some(Postgres::start(&programs::postgresql_or_skip()?, &[]).unwrap())
 }
 
-fn member(url: &str, flags: &[&str]) -> Server {
+pub(super) fn member(url: &str, flags: &[&str]) -> Server {
     let mut server = unstarted(flags);
     server.set_variable("STENTOR_JOURNAL", Some(url));
     server
 }
 
 /// Runs `stentor journal`. Returns its output, which is an error if it has failed.
-fn journal(url: &str, args: &[&str]) -> Result<String, String> {
+pub(super) fn journal(url: &str, args: &[&str]) -> Result<String, String> {
     let output = output(&[&["journal"], args, &["--journal", url]].concat());
     if output.status.success() {
         Ok(to_text(&output.stdout))

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use stentor_cli::snapshot::SnapshotFormat;
 use stentor_mvcc::internal::Uncached;
 
-use super::file::{PartialFile, SnapshotInput, io_failure, read_summary};
+use super::file::{PartialFile, SnapshotInput, io_failure, read_summary, too_new};
 use crate::failure::{CliFailure, Result};
 use crate::print::show;
 
@@ -79,6 +79,7 @@ fn verify_source(input: &SnapshotInput, stop: &AtomicBool) -> Result<()> {
 
     let problem = match summary.format {
         SnapshotFormat::Stentor => return Ok(()),
+        SnapshotFormat::Newer => return Err(too_new(&input.name)),
         SnapshotFormat::Etcd => "is a snapshot of etcd already",
         SnapshotFormat::Unknown => "is not a snapshot of Stentor",
     };

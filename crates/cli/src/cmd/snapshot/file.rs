@@ -200,6 +200,13 @@ pub(super) fn unreadable(path: &Path, error: impl Display) -> CliFailure {
     CliFailure::error(format!("cannot read {}: {error}", path.display()))
 }
 
+pub(super) fn too_new(path: &Path) -> CliFailure {
+    unreadable(
+        path,
+        "the snapshot has a newer format: use the version that wrote it",
+    )
+}
+
 /// Returns a function that describes the failure of an operation on a file.
 pub(super) fn io_failure(action: &str, path: &Path) -> impl Fn(io::Error) -> CliFailure + Copy {
     move |error| {

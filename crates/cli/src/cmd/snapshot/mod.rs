@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use stentor_cli::snapshot::SnapshotFormat;
 
-use self::file::{SnapshotInput, open_etcd, read_summary};
+use self::file::{SnapshotInput, open_etcd, read_summary, too_new};
 use crate::failure::{CliFailure, Exit, Result};
 use crate::interrupts::Interrupts;
 use crate::print::{OutputFormat, show};
@@ -88,6 +88,9 @@ fn status(path: &Path, session: &Session) -> Result<()> {
         summary.verify().map_err(CliFailure::error)?;
     }
 
+    if summary.format == SnapshotFormat::Newer {
+        return Err(too_new(&input.name));
+    }
     if summary.format == SnapshotFormat::Etcd {
         summary.head = Some(open_etcd(&input, "reading", &stop)?.header().clone());
     }

@@ -16,7 +16,9 @@ use stentor_mvcc::internal::Uncached;
 use stentor_mvcc::internal::snapshot_header::encode_restore;
 use stentor_proto::storagepb::{self, MemberRecord};
 
-use super::file::{PartialFile, SnapshotInput, io_failure, open_etcd, read_summary, unreadable};
+use super::file::{
+    PartialFile, SnapshotInput, io_failure, open_etcd, read_summary, too_new, unreadable,
+};
 use crate::failure::{CliFailure, Result};
 use crate::print::show;
 
@@ -188,6 +190,7 @@ fn install_snapshot(
                 Ok(())
             })
         }
+        SnapshotFormat::Newer => Err(too_new(file)),
         SnapshotFormat::Unknown => Err(CliFailure::error(format!(
             "{} is not a snapshot of Stentor or etcd",
             file.display()

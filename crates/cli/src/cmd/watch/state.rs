@@ -4,7 +4,7 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use stentor_client::Position;
+use stentor_client::{ErrorKind, Position};
 
 use crate::failure::{CliFailure, Exit, Result, io_text};
 
@@ -34,14 +34,17 @@ impl StateFile {
             Err(error) => return Err(failure("read", &self.path, &error)),
         };
 
-        let position = String::from_utf8_lossy(&content).parse().map_err(|_| {
-            let message = format!(
-                "{} is damaged, or is not a state file. If --state names the right file, delete it to begin with a reset",
-                self.path.display()
-            );
-            CliFailure::new(Exit::Io, message)
-        })?;
-        Ok(Some(position))
+        let path = self.path.display();
+        let message = match String::from_utf8_lossy(&content).parse::<Position>() {
+            Ok(position) => return Ok(Some(position)),
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                format!("cannot read the state file {path}: {error}")
+            }
+            Err(_) => format!(
+                "{path} is damaged, or is not a state file. If --state names the right file, delete it to begin with a reset"
+            ),
+        };
+        Err(CliFailure::new(Exit::Io, message))
     }
 
     /// Replaces the position atomically.

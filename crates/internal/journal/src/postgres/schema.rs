@@ -143,7 +143,8 @@ async fn check_version(connection: &mut PostgresConnection) -> Result<(), Databa
         Some(VERSION) => Ok(()),
         Some(version) => {
             let advice = format!(
-                "its tables have version {version}, and this release of Stentor needs {VERSION}"
+                "its tables have version {version}, and this release of Stentor needs {VERSION}: keep them as they are, \
+                 and use the version that wrote them"
             );
             Err(DatabaseError::new(DatabaseErrorKind::Refused, advice))
         }

@@ -63,6 +63,9 @@ pub enum JournalError {
          from a member that still runs, or take its cache, and restore that as a new cluster"
     )]
     Unreadable(#[source] JournalFault),
+    /// A row is intact, but has a newer format.
+    #[error("{0}: keep the database as it is, and run that version")]
+    TooNew(#[source] JournalFault),
     /// A snapshot wasn't published.
     #[error("the snapshot wasn't published: {0}")]
     Snapshot(&'static str),
@@ -86,9 +89,10 @@ impl From<JournalFault> for JournalError {
         match fault {
             JournalFault::Replaced(_) | JournalFault::Diverged => JournalError::Replaced(fault),
             JournalFault::Lost { .. } | JournalFault::MarkedLost => JournalError::Lost(fault),
-            JournalFault::DamagedHead
-            | JournalFault::DamagedRow { .. }
-            | JournalFault::TooNew { .. } => JournalError::Unreadable(fault),
+            JournalFault::DamagedHead | JournalFault::DamagedRow { .. } => {
+                JournalError::Unreadable(fault)
+            }
+            JournalFault::TooNew { .. } => JournalError::TooNew(fault),
         }
     }
 }

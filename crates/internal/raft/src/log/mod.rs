@@ -74,6 +74,7 @@ pub use error::{LogError, ReadError, Unavailable};
 pub(crate) use read::LimitedEntries;
 pub use read::LogReader;
 pub use read_only::{ReadOnlyLog, Span};
+pub use recovery::check_format;
 pub use salvage::SalvagedLog;
 pub use stentor_proto::LogPosition;
 

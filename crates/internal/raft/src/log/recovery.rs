@@ -64,6 +64,21 @@ pub(super) enum RecoveryScope {
     Files,
 }
 
+/// Checks that no segment has a newer format, even if others are damaged. Reads only headers, and changes nothing.
+///
+/// # Errors
+/// [`LogError::Version`], or [`LogError::Io`] if the files can't be listed.
+pub fn check_format(disk: &dyn LogDisk) -> Result<(), LogError> {
+    for (name, kind) in list(disk)? {
+        if let Name::Segment(_) = kind
+            && let Err(error @ LogError::Version { .. }) = SegmentCandidate::open(disk, name)
+        {
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
 /// Finds, verifies and replays the whole log, without changing any file. Returns `None` if there has never
 /// been a log.
 pub(super) fn find(

@@ -1,4 +1,5 @@
-//! The file with the format of a data directory: a single line.
+//! The file with the format of a data directory: a single line. Later formats may change only its number, so that this
+//! version can tell them from damage.
 
 const PREFIX: &str = "stentor data format ";
 const WITHOUT_LOG: &str = " without a log";

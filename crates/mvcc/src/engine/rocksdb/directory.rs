@@ -337,9 +337,25 @@ fn write_format(path: &Path, has_log: bool) -> Result<(), EngineError> {
     durable::replace(path, line.as_bytes(), 0o666).map_err(io_error("write", path))
 }
 
+/// Checks the format of a data directory without opening it. Changes nothing.
+///
+/// # Errors
+/// Returns [`EngineError::TooNew`] or [`EngineError::TooOld`], or another error if the format can't be read.
+pub fn check_format(directory: &Path) -> Result<(), EngineError> {
+    let path = directory.join(FORMAT_FILE);
+    // `io_error` would wait to see whether the file stays unreadable, which only matters when opening.
+    let content = fs::read(&path)
+        .map_err(|error| EngineError::from_io(&format!("read {}", path.display()), &error))?;
+    parse_format(&path, &content).map(drop)
+}
+
 fn read_format(path: &Path) -> Result<DirectoryFormat, EngineError> {
     let content = fs::read(path).map_err(io_error("read", path))?;
-    match format::parse(&content) {
+    parse_format(path, &content)
+}
+
+fn parse_format(path: &Path, content: &[u8]) -> Result<DirectoryFormat, EngineError> {
+    match format::parse(content) {
         Some(format) if format.version == VERSION => Ok(format),
         Some(format) if format.version > VERSION => Err(EngineError::TooNew {
             found: format.version,
@@ -350,7 +366,7 @@ fn read_format(path: &Path) -> Result<DirectoryFormat, EngineError> {
             supported: VERSION,
         }),
         _ => {
-            let start = String::from_utf8_lossy(content.get(..80).unwrap_or(&content)).into_owned();
+            let start = String::from_utf8_lossy(content.get(..80).unwrap_or(content)).into_owned();
             Err(EngineError::Corrupt(format!(
                 "{} says {start:?}, which is no format of ours",
                 path.display()

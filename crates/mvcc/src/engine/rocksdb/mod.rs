@@ -35,6 +35,7 @@ use super::{
     Family, Read, Sizes,
 };
 pub(crate) use directory::blob;
+pub use directory::check_format;
 use directory::{DatabaseDirectory, IfMissing};
 pub use errors::stays_unreadable;
 use errors::{engine_error, io_error, is_no_space, is_stall};

@@ -151,7 +151,7 @@ fn connect(server: &Server) -> Channel {
         .connect_lazy()
 }
 
-fn start_three() -> Vec<Server> {
+pub(super) fn start_three() -> Vec<Server> {
     Server::start_cluster(stentor(), 3, &QUICK).unwrap()
 }
 
@@ -161,7 +161,7 @@ fn set_aside(server: &Server) -> Vec<PathBuf> {
 }
 
 /// Copies a directory to a path that doesn't exist.
-fn copy(from: &Path, to: &Path) {
+pub(super) fn copy(from: &Path, to: &Path) {
     assert!(
         Command::new("cp")
             .arg("-a")
@@ -196,7 +196,7 @@ async fn failure(server: &mut Server) -> Result<String> {
 }
 
 /// Starts a server that must refuse to run, and returns its explanation.
-async fn refusal(server: &mut Server) -> String {
+pub(super) async fn refusal(server: &mut Server) -> String {
     server.spawn().unwrap();
     failure(server)
         .await

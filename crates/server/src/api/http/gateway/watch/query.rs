@@ -5,7 +5,7 @@ use std::str::FromStr;
 use bytes::Bytes;
 use http::HeaderValue;
 use percent_encoding::percent_decode_str;
-use stentor_client::Position;
+use stentor_client::{ErrorKind, Position};
 use stentor_proto::{KeyInterval, Revision};
 
 /// The request can't be understood.
@@ -17,6 +17,8 @@ pub(super) enum QueryError {
     Unknown(String),
     #[error("say what to watch: key=KEY, key=KEY&range_end=KEY, or prefix=PREFIX")]
     NoRange,
+    #[error("{0} comes from a newer version: keep it, and ask a member that runs that version")]
+    NewerPosition(&'static str),
     #[error("{name} can't be {value:?}: use {expected}")]
     Invalid {
         name: &'static str,
@@ -138,9 +140,13 @@ fn saved_position(name: &'static str, value: &[u8]) -> Result<Option<Position>, 
     }
 
     let expected = "the id of a synced event, or none to get all keys again";
-    parsed(value)
-        .map(Some)
-        .ok_or_else(|| invalid(name, value, expected))
+    match String::from_utf8_lossy(value).parse::<Position>() {
+        Ok(position) => Ok(Some(position)),
+        Err(error) if error.kind() == ErrorKind::Unsupported => {
+            Err(QueryError::NewerPosition(name))
+        }
+        Err(_) => Err(invalid(name, value, expected)),
+    }
 }
 
 #[cfg(test)]
