@@ -12,7 +12,7 @@ use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    LeaseKeepAliveRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest,
+    DeleteRangeRequest, LeaseKeepAliveRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest,
 };
 use stentor_proto::grpc::framing;
 use stentor_proto::historypb::VersionsRequest;
@@ -77,6 +77,56 @@ async fn others_are_served(pair: &Pair) {
         .expect("the relay has stalled");
 }
 
+fn transaction_of(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
+    let ops = requests.into_iter().map(|request| RequestOp {
+        request: Some(request),
+    });
+    TxnRequest {
+        success: ops.collect(),
+        ..TxnRequest::default()
+    }
+}
+
+/// Returns a transaction that lists the keys below `big/`. It may write, so a relay forwards it.
+fn write_and_list() -> TxnRequest {
+    let delete = Request::RequestDeleteRange(delete("none"));
+    let range = Request::RequestRange(RangeRequest {
+        range_end: "big0".into(),
+        ..get("big/")
+    });
+    transaction_of([delete, range])
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_returns_a_list_delays_no_small_call() {
+    let take_all = DeleteRangeRequest {
+        range_end: "big0".into(),
+        prev_kv: true,
+        ..delete("big/")
+    };
+    let inner = transaction_of([Request::RequestDeleteRange(take_all.clone())]);
+    let nested = transaction_of([Request::RequestTxn(inner)]);
+
+    for (name, method, request) in [
+        ("a range", "Txn", framed(&write_and_list())),
+        ("a delete", "DeleteRange", framed(&take_all)),
+        ("a nested delete", "Txn", framed(&nested)),
+    ] {
+        let pair = Pair::start().await;
+        pair.source.put("big/1", vec![0; 800_000]).await;
+        pair.caught_up().await;
+
+        // At this rate, a full buffer of the link delays the rest of its connection by over 600 ms.
+        pair.link.set(Mode::Throttled(100_000));
+        let path = format!("/etcdserverpb.KV/{method}");
+        let list = call(&pair.relay.channel(), &path, request).await;
+
+        let served = timeout(Duration::from_millis(500), others_are_served(&pair)).await;
+        assert!(served.is_ok(), "small calls wait behind {name}");
+        assert!(list.collect().await.unwrap().to_bytes().len() > 800_000);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn unread_responses_stop_only_their_client() {
     // The source has room for all responses, so no call waits there until the first ones count as stalled.
@@ -86,21 +136,7 @@ async fn unread_responses_stop_only_their_client() {
         pair.source.put(key, vec![0; 800_000]).await;
     }
 
-    let delete = Request::RequestDeleteRange(delete("none"));
-    let range = Request::RequestRange(RangeRequest {
-        range_end: "big0".into(),
-        ..get("big/")
-    });
-    let success = [delete, range]
-        .map(|request| RequestOp {
-            request: Some(request),
-        })
-        .into();
-    let transaction = TxnRequest {
-        success,
-        ..TxnRequest::default()
-    };
-
+    let transaction = write_and_list();
     let slow = call(
         &pair.relay.channel(),
         "/etcdserverpb.KV/Txn",

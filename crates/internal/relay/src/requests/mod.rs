@@ -173,6 +173,9 @@ impl RelayLayer {
             }
             Handling::Range => self.range(call).await,
             Handling::Transaction => self.transaction(call).await,
+            Handling::Write if call.received.uri().path() == write::DELETE_RANGE => {
+                self.delete_range(call).await
+            }
             Handling::Write => self.write(call, Purpose::Call).await,
             Handling::WaitingWrite => self.write(call, Purpose::Waiting).await,
             Handling::Compaction => self.compact(call).await,

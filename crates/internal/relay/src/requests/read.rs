@@ -20,6 +20,7 @@ use tonic::Status;
 
 use super::credentials::Credentials;
 use super::permissions::{MAX_RANGES, UNVERIFIED, WireRange, interval_of};
+use super::write::returns_list;
 use super::{CallResult, RelayLayer, UnaryCall, messages};
 
 /// Maximum time for the local store to reach the revision of a linearizable read, which is then forwarded.
@@ -36,7 +37,8 @@ struct ReadSummary {
 /// What the message of a call asks for.
 enum CallIntent {
     Read(ReadSummary),
-    Write,
+    /// A write, and the connection that suits its response.
+    Write(Purpose),
     /// The local service reports what is wrong with the message.
     Invalid,
 }
@@ -62,7 +64,8 @@ impl CallIntent {
                 revisions: named_revisions(&request),
                 ranges: distinct_ranges(request),
             }),
-            Some(_) => CallIntent::Write,
+            Some(request) if returns_list(&request) => CallIntent::Write(Purpose::Relayed),
+            Some(_) => CallIntent::Write(Purpose::Call),
             None => CallIntent::Invalid,
         }
     }
@@ -83,7 +86,7 @@ impl RelayLayer {
     async fn serve_intent(&self, call: &UnaryCall, intent: CallIntent) -> CallResult {
         match &intent {
             CallIntent::Read(read) => self.read(call, read).await,
-            CallIntent::Write => self.write(call, Purpose::Call).await,
+            CallIntent::Write(purpose) => self.write(call, *purpose).await,
             CallIntent::Invalid => Ok(call.serve_locally().await),
         }
     }
