@@ -44,7 +44,7 @@ pub(crate) fn start(binary: &Path, flags: &[&str]) -> Server {
     Server::start_with(binary, flags, use_same_ids).unwrap()
 }
 
-/// Gives all servers the same advertised peer URL, from which their ids are derived.
+/// Gives all servers the same advertised peer URL, from which etcd derives its ids.
 fn use_same_ids(server: &mut Server) {
     let peer = Peer::alone("default", "http://127.0.0.1:2380");
     server.peer = server.peer.take().map(|own| Peer {

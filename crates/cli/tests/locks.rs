@@ -4,8 +4,9 @@ use std::time::Instant;
 
 use serde_json::Value;
 use stentor_harness::process::{Run, Running, Server, Signal, TIMEOUT};
+use stentor_harness::programs::Release;
 
-use crate::harness::{Tool, available_etcdctls, each_server_or_skip, stentor, words};
+use crate::harness::{Tool, available_etcdctls, each_server, stentor, words};
 use crate::stentor_only::UNREACHABLE;
 
 fn start(tool: &Tool, server: &Server, line: &str) -> Running {
@@ -225,8 +226,12 @@ fn command_output(tool: &Tool, server: &Server) -> Run {
 
 #[test]
 fn locks_interoperate_with_etcdctl() {
+    if Release::since_or_skip(35).is_empty() {
+        return;
+    }
+
     let ours = Tool::ours();
-    for server in each_server_or_skip() {
+    for server in each_server() {
         for theirs in available_etcdctls() {
             if theirs.version < 35 {
                 continue;

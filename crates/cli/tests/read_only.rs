@@ -4,9 +4,10 @@
 use std::time::Instant;
 
 use stentor_harness::process::{Run, Server, TIMEOUT};
+use stentor_harness::programs::{self, Release};
 
 use crate::compare::{Ignored, normal};
-use crate::harness::{Tool, available_etcdctls, each_server_or_skip, etcd_or_skip, words};
+use crate::harness::{Tool, available_etcdctls, each_server_or_skip, start, words};
 
 /// Runs a command, and normalizes its result.
 fn run(server: &Server, tool: &Tool, line: &str, leave: Ignored) -> Run {
@@ -103,12 +104,20 @@ fn compare_formats_of_37(server: &Server, theirs: &Tool) {
 
 #[test]
 fn alarm_output_matches_etcdctl() {
-    let Some(server) = etcd_or_skip(&["--quota-backend-bytes=200000"]) else {
+    if Release::newest_or_skip().is_none() {
         return;
-    };
+    }
 
-    let value = "v".repeat(100_000);
-    // The server updates its size only periodically.
+    for binary in programs::stentor_and_etcd() {
+        raise_and_disarm_alarm(&start(&binary, &["--quota-backend-bytes=200000"]));
+    }
+}
+
+/// Fills a server's quota, and compares the tools while the alarm is active.
+fn raise_and_disarm_alarm(server: &Server) {
+    // Stentor raises the alarm only if the store is nearly full, so each value is a small part of the quota.
+    let value = "v".repeat(15_000);
+    // etcd updates its size only periodically.
     let deadline = Instant::now() + TIMEOUT;
     let puts =
         std::iter::repeat_with(|| Tool::ours().run(&server.address(), &["put", "k", &value], ""));
@@ -121,7 +130,7 @@ fn alarm_output_matches_etcdctl() {
     );
 
     for theirs in available_etcdctls() {
-        compare_with_alarm(&server, &theirs);
+        compare_with_alarm(server, &theirs);
     }
 
     let disarmed = Tool::ours().ok(&server.address(), &["alarm", "disarm"]);

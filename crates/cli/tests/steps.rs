@@ -8,6 +8,9 @@ use stentor_harness::programs::{self, Release};
 use crate::compare::{Ignored, normal};
 use crate::harness::{Tool, available_etcdctls, start};
 
+/// Gives both Stentor servers the same ids. Unlike etcd, a lone Stentor chooses them at random.
+const FIXED_IDS: &[&str] = &["--cluster-id=0xc1", "--member-id=0xa1"];
+
 /// Command to run.
 pub(crate) struct CommandStep {
     args: &'static str,
@@ -64,16 +67,16 @@ fn compare_but(leave: Ignored, steps: &[CommandStep]) {
     };
 
     for theirs in available_etcdctls() {
-        compare_on(&newest.etcd, &theirs, leave, steps);
+        compare_on(&newest.etcd, &[], &theirs, leave, steps);
         if theirs.version == newest.number {
-            compare_on(programs::stentor(), &theirs, leave, steps);
+            compare_on(programs::stentor(), FIXED_IDS, &theirs, leave, steps);
         }
     }
 }
 
-fn compare_on(binary: &Path, theirs: &Tool, leave: Ignored, steps: &[CommandStep]) {
-    let mut our_side = ToolServer::start(binary, leave);
-    let mut their_side = ToolServer::start(binary, leave);
+fn compare_on(binary: &Path, flags: &[&str], theirs: &Tool, leave: Ignored, steps: &[CommandStep]) {
+    let mut our_side = ToolServer::start(binary, flags, leave);
+    let mut their_side = ToolServer::start(binary, flags, leave);
 
     for step in steps {
         let ours = our_side.run(&Tool::ours(), step);
@@ -101,9 +104,9 @@ struct ToolServer {
 }
 
 impl ToolServer {
-    fn start(binary: &Path, leave: Ignored) -> ToolServer {
+    fn start(binary: &Path, flags: &[&str], leave: Ignored) -> ToolServer {
         ToolServer {
-            server: start(binary, &[]),
+            server: start(binary, flags),
             id: String::new(),
             leave,
         }
