@@ -5,10 +5,12 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
 use stentor_e2e::chaos::endurance;
-use stentor_e2e::differential::{Coverage, Options, document, run};
+use stentor_e2e::differential::{
+    Coverage, MIN_REQUESTS, MIN_REQUESTS_WITH_AUTH, Options, document, run,
+};
 use stentor_e2e::{chaos, crash, failpoints};
 use stentor_harness::process::{Postgres, delay};
 
@@ -82,11 +84,11 @@ struct Differential {
     /// Run the server under test on PostgreSQL, whose programs are in this directory
     #[arg(long, value_name = "DIRECTORY")]
     postgres: Option<PathBuf>,
-    /// Number of requests per seed
-    #[arg(long, default_value_t = 3000)]
-    requests: u64,
+    /// Number of requests per seed; by default, enough to reach every required situation
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    requests: Option<u64>,
     /// Number of seeds
-    #[arg(long, default_value_t = 1)]
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
     /// The first seed
     #[arg(long, default_value_t = 1)]
@@ -108,7 +110,7 @@ struct Crash {
     #[arg(long)]
     server: PathBuf,
     /// Number of rounds
-    #[arg(long, default_value_t = 10)]
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     rounds: u64,
     /// Seed of the load, and of the time of each kill
     #[arg(long, default_value_t = 1)]
@@ -265,12 +267,18 @@ impl Chaos {
 
 impl Differential {
     fn options(&self, seed: u64) -> Options {
+        let enough_requests = if self.auth {
+            MIN_REQUESTS_WITH_AUTH
+        } else {
+            MIN_REQUESTS
+        };
+
         Options {
             reference: self.peer.clone(),
             subject: self.server.clone(),
             postgres: self.postgres.clone(),
             seed,
-            requests: self.requests,
+            requests: self.requests.unwrap_or(enough_requests),
             auth: self.auth,
             keep_going: self.keep_going,
             trace: self.trace,
@@ -306,12 +314,6 @@ async fn differential(args: Differential) -> Result<()> {
     }
 
     println!("{coverage}");
-    let missing = coverage.missing();
-    if !missing.is_empty() {
-        bail!("never reached: {}", missing.join(", "));
-    }
-    if found > 0 {
-        bail!("{found} differences");
-    }
-    Ok(())
+    ensure!(found == 0, "{found} differences");
+    coverage.check()
 }

@@ -54,7 +54,7 @@ pub(super) struct AttackCall {
     pub(super) addresses: &'static [Ipv4Addr],
     /// Time between the starts of two copies. In gRPC, it applies to each connection.
     pub(super) stagger: Duration,
-    /// Whether a copy in gRPC waits until the response to the previous one on its connection has begun.
+    /// Whether a copy in gRPC waits until the previous one on its connection is sent, and its response has begun.
     pub(super) is_sequential: bool,
     /// Time after which the call is cancelled.
     pub(super) timeout: Option<Duration>,
@@ -438,7 +438,8 @@ impl Caller {
     }
 
     async fn stream(&self, sender: SendRequest<Bytes>, turns: &Semaphore) -> Result<()> {
-        let turn = turns.acquire().await?;
+        // The turn ends when both directions have dropped it.
+        let turn = Arc::new(turns.acquire().await?);
 
         let mut head = http::Request::post(format!("http://localhost{}", self.call.endpoint.path));
         for (name, value) in &self.call.headers {
@@ -450,11 +451,19 @@ impl Caller {
 
         let (response, mut body) = sender.ready().await?.send_request(head, false)?;
         // Sending fails whenever the server responds early.
-        let (_sent, received) = join(self.send(&mut body), self.receive(response, turn)).await;
+        let (_sent, received) = join(
+            self.send(&mut body, turn.clone()),
+            self.receive(response, turn),
+        )
+        .await;
         received
     }
 
-    async fn send(&self, body: &mut SendStream<Bytes>) -> Result<()> {
+    async fn send(
+        &self,
+        body: &mut SendStream<Bytes>,
+        _turn: Arc<SemaphorePermit<'_>>,
+    ) -> Result<()> {
         let mut sent = 0;
         let all = self.call.pieces.iter().map(Bytes::len).sum::<usize>();
         for mut rest in self.call.pieces.iter().cloned() {
@@ -481,7 +490,11 @@ impl Caller {
         Ok(())
     }
 
-    async fn receive(&self, response: ResponseFuture, turn: SemaphorePermit<'_>) -> Result<()> {
+    async fn receive(
+        &self,
+        response: ResponseFuture,
+        turn: Arc<SemaphorePermit<'_>>,
+    ) -> Result<()> {
         let (head, mut body) = response.await?.into_parts();
         drop(turn);
 

@@ -161,7 +161,7 @@ pub(super) fn lease_grants() -> AttackCall {
 }
 
 /// Sends Raft messages in the name of another member: one with the maximum term, and two with an index beyond the end
-/// of the log. The member may accept or refuse them.
+/// of the log.
 pub(super) fn forged_messages(peer: &ForgedPeer) -> [AttackCall; 3] {
     // Message types in eraftpb.
     const APPEND_RESPONSE: u32 = 4;
@@ -211,7 +211,8 @@ fn raft_stream(peer: &ForgedPeer, message: RaftMessage) -> AttackCall {
     AttackCall {
         timeout: millis(1_000),
         repeat: millis(100),
-        proof: Proof::Noticed,
+        // A refusal would concern the stream, and its message would never reach Raft.
+        proof: Proof::Served,
         ..call
     }
 }
@@ -263,7 +264,8 @@ pub(super) fn huge_watch_keys() -> AttackCall {
         is_complete: false,
         copies: 2_000,
         connections: 4,
-        stagger: Duration::from_millis(5),
+        // Concurrent requests would share the connection, and none would be complete before the attack ends.
+        is_sequential: true,
         ..call
     }
 }

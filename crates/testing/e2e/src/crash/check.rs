@@ -8,6 +8,7 @@ use stentor_checks::keys::Keys;
 use stentor_checks::ledger::revision_of;
 use stentor_checks::log::Log;
 use stentor_proto::etcdserverpb::{HashKvRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest};
+use tonic::Code;
 
 use super::load::Observations;
 use crate::client::Client;
@@ -44,7 +45,7 @@ pub(super) async fn round(
     observed.history.known = revision;
     responses(&history, &log.since(base), report)?;
 
-    hashes(client, &mut observed.hashes, report).await?;
+    hashes(client, &mut observed.hashes, compacted, report).await?;
     let found = leases(client, &observed.leases, log.pairs()).await?;
     report.add("leases found", found);
     Ok(())
@@ -124,12 +125,13 @@ fn responses(history: &History, log: &Log, report: &mut Report) -> Result<()> {
 async fn hashes(
     client: &mut Client,
     before: &mut VecDeque<(i64, u32)>,
+    compacted: i64,
     report: &mut Report,
 ) -> Result<()> {
     for (revision, hash) in before.drain(..) {
-        // The revision may have been compacted since.
-        let Ok(response) = client.maintenance.hash_kv(HashKvRequest { revision }).await else {
-            continue;
+        let response = match client.maintenance.hash_kv(HashKvRequest { revision }).await {
+            Err(status) if revision <= compacted && status.code() == Code::OutOfRange => continue,
+            response => response.with_context(|| format!("HashKV at {revision}"))?,
         };
         ensure!(
             response.get_ref().hash == hash,

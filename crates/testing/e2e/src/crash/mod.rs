@@ -44,10 +44,11 @@ pub async fn run(options: &Options) -> Result<Report> {
     let mut observed = prepare(&server).await?;
 
     for round in 0..options.rounds {
+        // Every round has the load, so a short run loses least if the round with nothing else comes last.
         let during = match round % 3 {
-            0 => KillDuring::Load,
-            1 => KillDuring::Compaction,
-            _ => KillDuring::Defragment,
+            0 => KillDuring::Compaction,
+            1 => KillDuring::Defragment,
+            _ => KillDuring::Load,
         };
 
         for attempt in 0..ATTEMPTS {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use anyhow::{Result, ensure};
 use stentor_proto::EtcdError;
 
 use super::request::Request;
@@ -10,9 +11,9 @@ use super::response::ComparedResponse;
 use crate::stream::Confirmation;
 
 /// Number of requests after which everything must have been reached.
-const MIN_REQUESTS: u64 = 3000;
+pub const MIN_REQUESTS: u64 = 3000;
 /// Like [`MIN_REQUESTS`], for runs with authentication: each situation is rarer, because there are more of them.
-const MIN_REQUESTS_WITH_AUTH: u64 = 20_000;
+pub const MIN_REQUESTS_WITH_AUTH: u64 = 20_000;
 
 /// Number of occurrences of each situation.
 #[derive(Clone, Debug, Default)]
@@ -94,22 +95,35 @@ impl Coverage {
             .sum()
     }
 
-    /// Returns required situations that were not reached, unless there were too few requests to reach them.
-    pub fn missing(&self) -> Vec<String> {
-        let (min_requests, mut required) = if self.0.contains_key(WITH_AUTH) {
+    /// Returns whether a situation has occurred.
+    pub fn has_reached(&self, what: &str) -> bool {
+        self.0.contains_key(what)
+    }
+
+    /// Checks that all required situations were reached. A run that is too short for that prints the missing ones.
+    ///
+    /// # Errors
+    /// A situation is missing although there were enough requests.
+    pub fn check(&self) -> Result<()> {
+        let (min_requests, mut missing) = if self.has_reached(WITH_AUTH) {
             (MIN_REQUESTS_WITH_AUTH, required_with_auth())
         } else {
             (MIN_REQUESTS, required())
         };
-        if self.requests() < min_requests {
-            return Vec::new();
+        if self.has_reached(OLD_ETCD) {
+            missing.retain(|what| !not_sent_to_old().contains(what));
+        }
+        missing.retain(|what| !self.has_reached(what));
+        if missing.is_empty() {
+            return Ok(());
         }
 
-        if self.0.contains_key(OLD_ETCD) {
-            required.retain(|what| !not_sent_to_old().contains(what));
-        }
-        required.retain(|what| !self.0.contains_key(what));
-        required
+        let missing = missing.join(", ");
+        ensure!(self.requests() < min_requests, "never reached: {missing}");
+        println!(
+            "never reached, which is a failure only from {min_requests} requests on: {missing}"
+        );
+        Ok(())
     }
 }
 

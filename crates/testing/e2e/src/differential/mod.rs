@@ -21,7 +21,7 @@ mod run;
 mod side;
 mod watcher;
 
-pub use coverage::Coverage;
+pub use coverage::{Coverage, MIN_REQUESTS, MIN_REQUESTS_WITH_AUTH};
 pub use document::{document, document_matches};
 pub use report::FoundDifference;
 pub use run::{DifferentialReport, Options, run};

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use stentor_e2e::client::Client;
 use stentor_e2e::stream::{Stream, revision_of};
+use stentor_harness::network::{Mode, Proxy};
 use stentor_harness::process::Server;
 use stentor_harness::programs;
 use stentor_proto::EtcdError;
@@ -453,16 +454,25 @@ async fn etcd_22139_nested_puts_count_against_the_quota() -> Result<()> {
 
 #[tokio::test]
 async fn etcd_18879_a_vanished_client_delays_nobody() -> Result<()> {
+    const WATCHERS: usize = 5000;
+
     let mut tested = start(&[]).await?;
-    for n in 0..20 {
-        tested.put("a", &n.to_string()).await?;
+    let proxy = Proxy::start(&tested.server.endpoint())?;
+    let mut vanishing = Stream::open(&Client::connect(&proxy.endpoint()).await?);
+    for _ in 0..WATCHERS {
+        vanishing.create(watch_of("a", 0)).await?;
     }
-    let other = Client::connect(&tested.server.endpoint()).await?;
-    let stream = Stream::open(&other);
-    for _ in 0..5000 {
-        stream.create(watch_of("a", 1)).await?;
+    for _ in 0..WATCHERS {
+        let created = vanishing.confirmation().await?;
+        ensure!(created.created && !created.canceled, "{created:?}");
     }
-    drop((stream, other));
+
+    // The connection stays open, so the server keeps the watchers. Their 100 MB of events exceed all buffers.
+    proxy.set(Mode::Held);
+    for _ in 0..20 {
+        tested.put("a", &"v".repeat(1000)).await?;
+    }
+
     let (mut stream, id) = tested.watch(watch_of("a", 2)).await?;
     let last = tested.put("a", "last").await?;
     stream.await_revision(id, last).await?;

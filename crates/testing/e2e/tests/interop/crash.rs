@@ -1,4 +1,4 @@
-//! Kills the server under load with `kill -9`. `STENTOR_CRASH_ROUNDS` sets the number of rounds (default 2),
+//! Kills the server under load with `kill -9`. `STENTOR_CRASH_ROUNDS` sets the number of rounds (2 or more),
 //! `STENTOR_SEED` the seed.
 //!
 //! A third of the rounds kill the server during a compaction (etcd issue 17780), and a third during a defragmentation
@@ -27,13 +27,12 @@ async fn acknowledged_writes_survive_random_kills() -> Result<()> {
         "unacknowledged writes",
         "events of history checked",
         "leases found",
+        "killed in compaction",
+        "killed in defragment",
     ];
+    // In a short run, compactions may have removed the revisions of all hashes.
     if rounds >= 10 {
-        reached.extend([
-            "killed in compaction",
-            "killed in defragment",
-            "hashes compared",
-        ]);
+        reached.push("hashes compared");
     }
     for what in reached {
         assert!(report.count(what) > 0, "{what} never reached:\n{report}");

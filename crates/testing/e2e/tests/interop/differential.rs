@@ -11,6 +11,22 @@ use stentor_harness::settings::{count, seed};
 /// Maximum number of runs if the machine stalls, because leases may then expire at different times.
 const ATTEMPTS: usize = 5;
 
+/// Situations that even the default number of requests must reach. That number is too small for the rare ones.
+const COMMON: &[&str] = &[
+    "txn succeeded",
+    "txn failed",
+    "event put",
+    "event delete",
+    "event replayed",
+    "watch canceled",
+];
+const COMMON_WITH_AUTH: &[&str] = &[
+    "Range permitted",
+    "Range refused",
+    "Put permitted",
+    "Put refused",
+];
+
 async fn against(reference: Release, auth: bool, postgres: Option<PathBuf>) -> Result<()> {
     let subject = programs::stentor().to_owned();
     let reference = reference.etcd;
@@ -44,12 +60,12 @@ async fn against(reference: Release, auth: bool, postgres: Option<PathBuf>) -> R
         "{}",
         report.coverage
     );
-    assert_eq!(
-        report.coverage.missing(),
-        Vec::<String>::new(),
-        "never reached"
-    );
-    Ok(())
+
+    let common = if auth { COMMON_WITH_AUTH } else { COMMON };
+    for what in common {
+        assert!(report.coverage.has_reached(what), "never reached: {what}");
+    }
+    report.coverage.check()
 }
 
 #[tokio::test]

@@ -328,7 +328,10 @@ fn performance_checks_remove_their_keys() -> Result<()> {
     let server = Server::start(programs::stentor(), &[])?;
     let tool = CtlRunner::new(&release.etcdctl, &server.endpoint());
     // Its result depends on the machine.
-    tool.run_with(&["check", "perf", "--load=s"], "");
+    let check = tool.run_with(&["check", "perf", "--load=s"], "");
+
+    let revision = number(&tool.json(&["get", "any"])?, "/header/revision")?;
+    assert!(revision > 1, "no key was written: {check:?}");
     tool.prints(
         &["get", "/etcdctl-check-perf/", "--prefix", "--keys-only"],
         "",

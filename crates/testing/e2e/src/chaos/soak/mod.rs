@@ -73,6 +73,10 @@ const BRIEF: Periods = Periods {
 const RESPONSE_TIME: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Makes a server log the steps of each call that may violate the limit, which is by default at least ten times
+/// [`MIN_BASELINE_P99`].
+const LOG_SLOW_CALLS: &str = "--warning-unary-request-duration=100ms";
+
 const SETUP: TestbedSetup = TestbedSetup {
     flags: &[
         // Write the store to disk often, so that a full disk has an effect within a second.
@@ -81,6 +85,7 @@ const SETUP: TestbedSetup = TestbedSetup {
         "--watch-progress-notify-interval=300ms",
         // The default depends on the machine.
         "--memory-bytes=768MiB",
+        LOG_SLOW_CALLS,
     ],
     has_tls: true,
     open_files: Some(OPEN_FILES),
@@ -92,8 +97,8 @@ const SETUP: TestbedSetup = TestbedSetup {
 /// The client's p99 latency may grow by the factor `max_slowdown` during an attack.
 ///
 /// # Errors
-/// An attack has violated a guarantee, or `only` is not the name of an attack. The error lists the violations, and the
-/// run prints where the members' logs are.
+/// An attack has violated a guarantee, or `only` is not the name of a possible attack. The error lists the violations,
+/// and the run prints where the members' logs are.
 pub async fn run(options: &Options, only: Option<&str>, max_slowdown: u32) -> Result<()> {
     let attacks = selected_attacks(options, only)?;
     allow_open_files()?;
@@ -118,6 +123,10 @@ fn selected_attacks(options: &Options, only: Option<&str>) -> Result<Vec<&'stati
     );
 
     selected.retain(|attack| options.own_mounts || attack.scope != Scope::Disks);
+    ensure!(
+        !selected.is_empty(),
+        "this attack needs a mount namespace for the disks that it fills"
+    );
     Ok(selected)
 }
 
@@ -304,7 +313,7 @@ impl AttackedCluster<'_> {
         testbed.wait_until_healthy().await?;
 
         let endpoints = testbed.endpoints();
-        let mut relay = Server::new(&options.server, &[])?;
+        let mut relay = Server::new(&options.server, &[LOG_SLOW_CALLS])?;
         relay.source = Some(endpoints.join(","));
         let relay_tls = SETUP.apply(&mut relay);
         relay.restart()?;
@@ -707,6 +716,9 @@ mod tests {
             all - 1,
             "a disk can't be filled without mounts"
         );
+
+        let impossible = names(Some("full-disk"), false).unwrap_err().to_string();
+        assert!(impossible.contains("mount namespace"), "{impossible}");
 
         let unknown = names(Some("full"), true).unwrap_err().to_string();
         assert!(unknown.contains("full-disk"), "{unknown}");

@@ -38,7 +38,7 @@ impl AttackThread {
     /// Stops the attack and closes its connections. Returns the number of bytes that it has sent and received.
     ///
     /// # Errors
-    /// A server has accepted a call that it must refuse, or no call has arrived.
+    /// A server has accepted a call that it must refuse, or a call hasn't arrived.
     pub(super) async fn end(self) -> Result<usize> {
         drop(self.stop);
         self.ended.await.context("the attack has panicked")?
@@ -65,10 +65,12 @@ fn run(attack: &Attack, targets: Targets, stopped: oneshot::Receiver<()>) -> Res
 
         for attacker in &attackers {
             attacker.check_refusals()?;
+            let missing = attacker.missing();
+            ensure!(missing.is_empty(), "calls haven't arrived: {missing:?}");
         }
         ensure!(
             attackers.iter().any(Attacker::has_begun),
-            "no call of the attack has arrived"
+            "the attack has no call for these servers"
         );
         Ok(attackers.iter().map(Attacker::bytes).sum())
     })
