@@ -55,6 +55,9 @@ const FOLLOWER: usize = 1;
 /// Long enough for an election.
 const BRIEF_FAULT: Duration = Duration::from_secs(4);
 
+/// A member may have to receive the whole store. With all cores busy, that has run at only 6 MB per second.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
 /// Duration of a fault.
 #[derive(Clone, Copy)]
 enum Length {
@@ -379,7 +382,8 @@ impl EnduranceRun<'_> {
             ));
 
             let end = begun + round * number;
-            let ended = timeout(round + 5 * TIMEOUT, self.round(number, log, plan, end)).await;
+            let limit = round + RECOVERY_TIMEOUT + 5 * TIMEOUT;
+            let ended = timeout(limit, self.round(number, log, plan, end)).await;
             log = match ended.context("it hangs").flatten() {
                 Ok(log) => log,
                 Err(failure) => self.continue_after(failure.context(name)).await?,
@@ -506,8 +510,9 @@ impl EnduranceRun<'_> {
 
     async fn recover(&mut self) -> Result<()> {
         let repaired = Instant::now();
-        // A member may have to receive the whole store beside the load.
-        self.testbed.wait_until_healthy_within(3 * TIMEOUT).await?;
+        self.testbed
+            .wait_until_healthy_within(RECOVERY_TIMEOUT)
+            .await?;
         println!(
             "{:11}all members respond {:.1?} after the fault",
             "",
