@@ -5,7 +5,7 @@ use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use stentor_conventions::durable;
@@ -140,7 +140,6 @@ pub(super) fn open(
         record_current(path, &present)?;
     }
 
-    stores.track_engine(present, &engine);
     Ok((engine, stores))
 }
 
@@ -176,8 +175,6 @@ struct StoreRoles {
     candidate: Option<PathBuf>,
     /// Stores that were found and rejected.
     rejected: Vec<PathBuf>,
-    /// The engines that were opened, by directory. A store is still open while its engine is alive.
-    engines: Vec<(PathBuf, Weak<dyn Engine>)>,
 }
 
 impl Stores {
@@ -212,14 +209,6 @@ impl Stores {
             }
             _ => true,
         }
-    }
-
-    fn track_engine(&self, directory: PathBuf, engine: &Arc<dyn Engine>) {
-        let mut roles = self.roles.lock();
-        roles
-            .engines
-            .retain(|(_, engine)| engine.strong_count() > 0);
-        roles.engines.push((directory, Arc::downgrade(engine)));
     }
 
     /// Returns the paths of all stores except for the current one and the damaged ones.
@@ -285,9 +274,7 @@ impl Stores {
         // The path is recorded before the store is opened, so that it is not deleted as unused.
         self.roles.lock().candidate = Some(directory.clone());
 
-        let engine: Arc<dyn Engine> = Arc::new(RocksDbEngine::open(&directory, &self.options)?);
-        self.track_engine(directory, &engine);
-        Ok(engine)
+        Ok(Arc::new(RocksDbEngine::open(&directory, &self.options)?))
     }
 }
 
@@ -371,12 +358,11 @@ impl Received for Stores {
             return;
         };
         for directory in others {
+            // The store may have been adopted since it was listed.
             let roles = self.roles.lock();
-            let is_open = roles
-                .engines
-                .iter()
-                .any(|(path, engine)| *path == directory && engine.strong_count() > 0);
-            if is_open || roles.candidate.as_ref() == Some(&directory) {
+            let has_role =
+                roles.present == directory || roles.candidate.as_ref() == Some(&directory);
+            if has_role || !is_surely_closed(&directory) {
                 continue;
             }
 
@@ -401,6 +387,14 @@ fn receive_error(error: io::Error) -> EngineError {
 pub(super) fn is_open(store: &Path) -> bool {
     let format = File::open(store.join(FORMAT));
     format.is_ok_and(|format| matches!(format.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+/// Returns whether no engine has the store open or is still closing it. Returns false if that can't be determined.
+fn is_surely_closed(store: &Path) -> bool {
+    match File::open(store.join(FORMAT)) {
+        Ok(format) => format.try_lock_shared().is_ok(),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
 }
 
 /// Durably creates the directory of a store, with an [`UNFINISHED`] file in it.
@@ -458,6 +452,25 @@ mod tests {
         fs::create_dir_all(&other).unwrap();
         stores.tidy();
         assert!(other.exists());
+    }
+
+    /// An engine holds its lock while it closes, although nothing refers to it any more.
+    #[test]
+    fn a_store_is_not_deleted_while_it_is_closing() {
+        let folder = tempfile::tempdir().unwrap();
+        let (_engine, stores) = open(folder.path()).unwrap();
+        drop(stores.begin().unwrap());
+        stores.reject();
+
+        let closing = folder.path().join("store.received.1");
+        let lock = File::open(closing.join(FORMAT)).unwrap();
+        lock.lock().unwrap();
+        stores.tidy();
+        assert!(closing.exists());
+
+        lock.unlock().unwrap();
+        stores.tidy();
+        assert!(!closing.exists());
     }
 
     #[test]
