@@ -350,7 +350,7 @@ impl Core {
             // Notify each watcher individually.
             self.progress
                 .schedule_for(self.hub.revision(), &mut self.watchers, |_| true);
-            self.request_remote_progress(|_| true);
+            self.request_remote_progress(Notification::Always, |_| true);
         } else if !self.watchers.is_empty() || self.has_remote_watchers() {
             self.progress.request(self.hub.revision());
         }
@@ -362,7 +362,7 @@ impl Core {
 
     pub(super) fn tick(&mut self) {
         self.progress.tick(&mut self.watchers, self.hub.revision());
-        self.request_remote_progress(|watcher| {
+        self.request_remote_progress(Notification::IfIdle, |watcher| {
             watcher.options.progress_notify() && !std::mem::take(&mut watcher.active)
         });
     }

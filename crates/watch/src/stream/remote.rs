@@ -196,6 +196,7 @@ impl Remote {
     /// newer to report.
     pub(super) fn request_progress(
         &mut self,
+        notification: Notification,
         now: Revision,
         mut is_selected: impl FnMut(&mut Watcher) -> bool,
     ) -> Vec<(i64, Revision)> {
@@ -208,9 +209,13 @@ impl Remote {
             remote.wants_progress = true;
             remote.source_watch.request_progress();
 
-            remote.progress_due_at = Some(now.max(remote.min_progress_revision));
-            if let Some(position) = remote.take_due_progress() {
+            let due_at = now.max(remote.min_progress_revision);
+            let position = remote.watcher.from.previous();
+            if position >= due_at {
                 reached.push((*id, position));
+            } else if notification == Notification::Always {
+                // A periodic notification isn't kept, since a watcher that catches up by an event is not idle.
+                remote.progress_due_at = Some(due_at);
             }
         }
         reached

@@ -182,3 +182,15 @@ fn requested_progress_survives_a_new_watcher_outside_the_copy() {
 
     assert_eq!(notifications(&mut run, client), [(0, 4)]);
 }
+
+#[test]
+fn a_tick_notifies_no_remote_watcher_that_then_receives_an_event() {
+    let mut run = copy_with_source_event(4);
+    let client = run.client();
+    let mut request = from(2, key("other"));
+    request.progress_notify = true;
+    run.create(client, request);
+    run.clients[client].stream.tick();
+
+    assert_eq!(notifications(&mut run, client), []);
+}

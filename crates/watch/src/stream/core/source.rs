@@ -11,7 +11,7 @@ use crate::overtaken::SourceQuery;
 use crate::stream::SharedStream;
 use crate::stream::remote::{self, RemoteWatcher};
 use crate::stream::reply::Reply;
-use crate::watcher::{StartPosition, SyncState, Watcher, WatcherKey};
+use crate::watcher::{Notification, StartPosition, SyncState, Watcher, WatcherKey};
 
 impl Core {
     /// Returns the watchers that receive their events from the source.
@@ -166,12 +166,15 @@ impl Core {
     /// Requests an individual progress notification for each selected remote watcher.
     pub(super) fn request_remote_progress(
         &mut self,
+        notification: Notification,
         is_selected: impl FnMut(&mut Watcher) -> bool,
     ) {
         let Some(remote) = &mut self.remote else {
             return;
         };
-        for (id, revision) in remote.request_progress(self.hub.revision(), is_selected) {
+        for (id, revision) in
+            remote.request_progress(notification, self.hub.revision(), is_selected)
+        {
             self.output.reply(Reply::Progress { id, revision });
         }
     }
