@@ -228,7 +228,9 @@ impl Suite {
     fn configure(&mut self, programs: &Programs, report: &Report) -> Result<()> {
         self.set("STENTOR_TEST_SERVER", programs.get("stentor")?);
         self.set("STENTOR_TEST_CTL", programs.get("stentorctl")?);
-        self.set("STENTOR_TEST_SKIPS", report.skips_file());
+        // The caller can't override this one, or the report would count skipped tests as passed.
+        self.environment
+            .push(("STENTOR_TEST_SKIPS".to_owned(), report.skips_file().into()));
         if let Some(seed) = self.seed {
             self.set("STENTOR_SEED", seed.to_string());
         }

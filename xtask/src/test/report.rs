@@ -88,7 +88,11 @@ impl Report {
             child.with_context(|| format!("cannot start {}", machine::show(&command)))?;
         // The output ends only when the command has dropped its ends of the pipe too.
         drop(command);
+        let passed_before = self.passed;
         self.read_output(runner, BufReader::new(output))?;
+        if self.passed == passed_before {
+            self.skip(name, "no test has passed");
+        }
 
         // A test program that crashes prints no closing line.
         if !child.wait()?.success() && self.failed == failed_before {
@@ -202,12 +206,11 @@ mod tests {
     use super::SkipPolicy::{List, Strict};
     use super::*;
 
-    /// Returns the totals of a runner that reports two passed tests, and then runs `script` with the file of skips as `$0`.
+    /// Returns the totals of a runner that is the shell script `script`, with the file of skips as `$0`.
     fn totals(script: &str, policy: SkipPolicy) -> Result<String, String> {
         let mut report = Report::new().unwrap();
-        let script = format!("echo 'test result: ok. 2 passed; 0 failed'; {script}");
         let mut shell = Command::new("sh");
-        shell.args(["-c", &script]).arg(report.skips_file());
+        shell.args(["-c", script]).arg(report.skips_file());
 
         report.run_tests("tests", Runner::Cargo, shell).unwrap();
         report.finish(policy).map_err(|error| error.to_string())
@@ -228,12 +231,18 @@ mod tests {
             (ignored, Strict, Err("2 passed, 1 failed, 0 skipped")),
             (&both, List, Err("0 passed, 0 failed, 2 skipped")),
         ] {
-            let totals = totals(script, policy);
+            let script = format!("echo 'test result: ok. 2 passed; 0 failed'; {script}");
+            let totals = totals(&script, policy);
             assert_eq!(
                 totals.as_deref().map_err(String::as_str),
                 result,
                 "{script}"
             );
         }
+
+        assert_eq!(
+            totals("true", Strict).unwrap_err(),
+            "0 passed, 1 failed, 0 skipped"
+        );
     }
 }

@@ -12,10 +12,9 @@ fn program(args: &[&str]) -> io::Result<Output> {
 #[test]
 fn runs_are_reproducible() {
     if !cfg!(tokio_unstable) {
-        println!(
-            "SKIPPED: reproducible runs require --cfg tokio_unstable, which `cargo xtask test` sets"
+        return stentor_harness::skip(
+            "RUSTFLAGS has replaced the --cfg tokio_unstable of .cargo/config.toml",
         );
-        return;
     }
     let output = program(&["--seeds", "1", "--from", "3", "--twice", "1"]).unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
