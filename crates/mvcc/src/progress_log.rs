@@ -49,9 +49,8 @@ impl ProgressLog {
             return;
         }
 
-        let total = (self.total > 0).then_some(self.total);
-        // The total may be an estimate.
-        let percent = total.map(|total| (done.saturating_mul(100) / total).min(99));
+        let total = self.expected_total(done);
+        let percent = total.map(|total| done.saturating_mul(100) / total);
         info!(
             percent,
             done,
@@ -84,6 +83,11 @@ impl ProgressLog {
         drop(running);
     }
 
+    /// Returns the total, unless it is unknown or has proved too small. A log that stayed at 99 % would look stuck.
+    fn expected_total(&self, done: u64) -> Option<u64> {
+        (done < self.total).then_some(self.total)
+    }
+
     /// Returns true once in each interval after the first.
     fn is_due(&self, elapsed: Duration) -> bool {
         let intervals = elapsed.as_secs() / Self::INTERVAL.as_secs();
@@ -95,6 +99,13 @@ impl ProgressLog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_estimate_that_was_too_small_is_no_longer_shown() {
+        let progress = ProgressLog::new("testing", "steps", 10);
+        let totals = [0, 9, 10, 50].map(|done| progress.expected_total(done));
+        assert_eq!(totals, [Some(10), Some(10), None, None]);
+    }
 
     #[test]
     fn each_interval_after_the_first_has_one_line() {
