@@ -56,6 +56,10 @@ const FULL_COUNTS: &[(&str, u32)] = &[
 const TLS_FEATURES: &str =
     "--features=stentor-client/tls-ring,stentor-client/tls-webpki-roots,stentor-client/rustls-0_23";
 
+/// The features that `--full` adds. Failpoints do nothing outside `stentor-gofail`, and building that apart would
+/// compile the server and most dependencies again.
+const FULL_FEATURES: &str = "--features=stentor-e2e/etcd-client,stentor-gofail/server";
+
 /// The packages of the quick tier. Their features are those of `cargo xtask serve`, whose libraries they link.
 pub(crate) const QUICK_PACKAGES: [&str; 7] = [
     "--workspace",
@@ -280,7 +284,7 @@ impl Suite {
             "--features=stentor-client/json",
             TLS_FEATURES,
         ];
-        flags.extend(self.if_full(&["--features=stentor-e2e/etcd-client", "--profile=checked"]));
+        flags.extend(self.if_full(&[FULL_FEATURES, "--profile=checked"]));
         flags
     }
 
@@ -388,6 +392,7 @@ impl Suite {
         self.run_chaos(programs, report)?;
         if self.tier == Tier::Full {
             report.run_program("soak", &mut self.e2e(programs, &["soak", "--minutes=10"])?)?;
+            report.run_program("failpoints", &mut self.failpoints(programs)?)?;
             run_other_tasks(report)?;
         }
 
@@ -438,10 +443,23 @@ impl Suite {
         report.run_program("chaos on PostgreSQL", &mut chaos)
     }
 
-    /// Returns the command for a test of `stentor-e2e`.
+    /// Builds the server with failpoints, and returns the command that crashes it at each.
+    fn failpoints(&self, programs: &Programs) -> Result<Command> {
+        // Without `--tests`, the dependencies would have other features than in the build of the tests.
+        let mut build = self.cargo(&["build", "--bin=stentor-gofail", "--tests"]);
+        build.args(self.packages());
+        let server = cargo::programs_of(&mut build)?.get("stentor-gofail")?;
+        self.e2e_against(&server, programs, &["failpoints"])
+    }
+
+    /// Returns the command for a test of `stentor-e2e` with the server under test.
     fn e2e(&self, programs: &Programs, words: &[&str]) -> Result<Command> {
+        self.e2e_against(&server(programs)?, programs, words)
+    }
+
+    fn e2e_against(&self, server: &Path, programs: &Programs, words: &[&str]) -> Result<Command> {
         let mut command = Command::new(programs.get("stentor-e2e")?);
-        command.args(words).arg("--server").arg(server(programs)?);
+        command.args(words).arg("--server").arg(server);
         command.arg(format!("--seed={}", self.seed.unwrap_or(1)));
         command.envs(self.environment.iter().cloned());
         Ok(command)
@@ -459,8 +477,7 @@ fn server(programs: &Programs) -> Result<PathBuf> {
 /// Runs the checks that are commands of xtask.
 fn run_other_tasks(report: &mut Report) -> Result<()> {
     for words in [
-        &["failpoints"][..],
-        &["features"],
+        &["features"][..],
         &["api", "--semver"],
         &["msrv"],
         &["platforms"],
