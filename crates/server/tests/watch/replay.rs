@@ -218,7 +218,7 @@ async fn replay_after_a_restart_equals_live_events() {
     }
 }
 
-/// The test replays 50,000 revisions, or a million with `STENTOR_TEST_FULL`.
+/// The test replays 15,000 revisions, or a million with `STENTOR_TEST_FULL`.
 #[tokio::test(start_paused = true)]
 async fn long_replays_continue_during_writes() {
     // Both histories are far larger than what the server keeps in memory.
