@@ -22,9 +22,13 @@ async fn invalid_tls_files_are_named() {
         "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",
     );
     scene.write("half", "-----BEGIN CERTIFICATE-----\nAAAA\n");
+    scene.write(
+        "short",
+        "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n",
+    );
 
-    let [none, empty, half, garbage] =
-        ["none", "empty", "half", "garbage"].map(|name| scene.path(name));
+    let [none, empty, half, garbage, short] =
+        ["none", "empty", "half", "garbage", "short"].map(|name| scene.path(name));
     for (replaced, by, expected) in [
         ("peer-cert-file", &none, "can't read"),
         ("peer-key-file", &none, "can't read"),
@@ -34,6 +38,7 @@ async fn invalid_tls_files_are_named() {
         ("peer-cert-file", &half, "can't be used"),
         ("peer-cert-file", &garbage, "can't be used"),
         ("peer-key-file", &empty, "can't be used"),
+        ("peer-key-file", &short, "at least 2048 bits"),
         ("peer-key-file", &other.key, "it is not the key of"),
         ("peer-trusted-ca-file", &empty, "no certificate"),
         ("peer-trusted-ca-file", &garbage, "can't be used"),

@@ -104,6 +104,10 @@ impl Pair {
                 rustls::Error::InvalidCertificate(why) => {
                     certificate.unusable(describe::certificate(&why))
                 }
+                // rustls reports a key that is too short like one that it can't parse.
+                rustls::Error::General(why) => {
+                    key.unusable(format!("{why}; an RSA key needs at least 2048 bits"))
+                }
                 why => key.unusable(why),
             },
         )
