@@ -129,21 +129,21 @@ impl BlockingActivity {
 
             if begun != last_begun {
                 last_begun = begun;
-            } else if is_blocked {
-                // A task has been blocked since the last check. Spawning an empty task wakes another worker,
-                // which polls the network afterwards.
-                runtime.spawn(async {});
-            } else {
-                self.park_while_idle(last_begun);
+                thread::sleep(CHECK_INTERVAL);
                 continue;
             }
 
-            thread::sleep(CHECK_INTERVAL);
+            if is_blocked {
+                // A task has been blocked since the last check. Spawning an empty task wakes another worker,
+                // which polls the network afterwards. Once is enough, until another call may block that worker too.
+                runtime.spawn(async {});
+            }
+            self.park_until_next_call(last_begun);
         }
     }
 
     /// Parks the monitoring thread, unless more than `last_begun` pieces of work have begun.
-    fn park_while_idle(&self, last_begun: u64) {
+    fn park_until_next_call(&self, last_begun: u64) {
         // Set the flag before checking again. Work that begins after the check then sees it, and unparks the thread.
         self.is_parked.store(true, Ordering::SeqCst);
         if self.begun.load(Ordering::SeqCst) == last_begun
@@ -212,6 +212,25 @@ mod tests {
             drop(client);
             echo.await.unwrap();
         });
+    }
+
+    #[tokio::test]
+    async fn a_call_that_stays_blocked_wakes_one_worker() {
+        let activity = Arc::<BlockingActivity>::default();
+        activity.begun.store(1, Ordering::SeqCst);
+        let (watching, runtime) = (activity.clone(), Handle::current());
+        let monitor = thread::spawn(move || watching.watch(&runtime));
+
+        // This test never awaits, so the spawned tasks stay alive.
+        let metrics = Handle::current().metrics();
+        while !activity.is_parked.load(Ordering::SeqCst) && metrics.num_alive_tasks() < 2 {
+            thread::yield_now();
+        }
+        assert_eq!(metrics.num_alive_tasks(), 1);
+
+        activity.should_stop.store(true, Ordering::SeqCst);
+        monitor.thread().unpark();
+        monitor.join().unwrap();
     }
 
     #[tokio::test]
