@@ -153,6 +153,18 @@ impl RowContent {
     }
 }
 
+impl Row {
+    /// Returns the entries of the row, without checking its place in the journal.
+    ///
+    /// # Errors
+    /// Returns [`JournalFault::DamagedRow`], or [`JournalFault::TooNew`] if an intact row has a newer format.
+    pub fn entries(&self) -> Result<Vec<Bytes>, JournalFault> {
+        let position = self.place.position;
+        digest_of(&self.data).ok_or(JournalFault::DamagedRow { position })?;
+        Ok(RowContent::from_row(self)?.entries)
+    }
+}
+
 impl RowBatch {
     /// Reconstructs the batch from a stored row's data. Returns `None` if the data is damaged.
     pub fn from_data(data: Bytes) -> Option<RowBatch> {

@@ -69,7 +69,7 @@ pub enum JournalError {
     /// A snapshot wasn't published.
     #[error("the snapshot wasn't published: {0}")]
     Snapshot(&'static str),
-    /// The store can't be read for a snapshot.
+    /// The store can't be read for a snapshot, or a snapshot needs a newer version.
     #[error(transparent)]
     Store(#[from] stentor_mvcc::Error),
 }

@@ -145,12 +145,29 @@ fn open_cache(server: &Server) -> RocksDbEngine {
     RocksDbEngine::open_existing(path, &Options::default()).unwrap()
 }
 
+/// Raises the cluster version of the snapshot. The two bytes set that field of the summary to 99.
+const RAISE_SNAPSHOT_VERSION: &str =
+    "UPDATE stentor_heads SET snapshot_summary = snapshot_summary || '\\x2063'";
+
+/// Gives the snapshot a header of format 9, which spans two chunks like that of a tiny store.
+const RAISE_SNAPSHOT_FORMAT: &str = "
+    UPDATE stentor_chunks SET data = 'STENTOR' WHERE number = 0;
+    UPDATE stentor_chunks SET data = 'SNAP9' || data WHERE number = 1";
+
 /// Returns a statement that appends an intact row of format 9.
 fn append_newer_row() -> String {
     let mut data = vec![9; 20];
     data.extend(crc32c::crc32c(&data).to_be_bytes());
+    append(RowBatch::from_data(data.into()).unwrap())
+}
+
+/// Returns a statement that appends a row of this version with one entry.
+fn append_entry(entry: Vec<u8>) -> String {
+    append(RowBatch::of_entry(1, entry.into()))
+}
+
+fn append(RowBatch { digest, data }: RowBatch) -> String {
     let hex = Vec::from_iter(data.iter().map(|byte| format!("{byte:02x}"))).concat();
-    let digest = RowBatch::from_data(data.into()).unwrap().digest;
 
     format!(
         "UPDATE stentor_heads SET position = position + 1, checksum = (checksum * 3 + {digest}) % {};
@@ -164,12 +181,12 @@ async fn a_newer_row_or_snapshot_is_not_taken_for_a_loss() {
     let Some(mut postgres) = postgres() else {
         return;
     };
-    // The two bytes set the field `cluster_version` of the summary to 99.
-    let raise_snapshot = format!(
-        "{TRIM}; UPDATE stentor_heads SET snapshot_summary = snapshot_summary || '\\x2063'"
-    );
 
-    for (change, directory) in [(append_newer_row(), "data"), (raise_snapshot, "empty")] {
+    for (change, directory) in [
+        (append_newer_row(), "data"),
+        (format!("{TRIM}; {RAISE_SNAPSHOT_VERSION}"), "empty"),
+        (format!("{TRIM}; {RAISE_SNAPSHOT_FORMAT}"), "empty"),
+    ] {
         let mut server = load(&postgres, 1);
         server.set_data_dir(server.path(directory));
         postgres.sql(&change).unwrap();
@@ -177,6 +194,40 @@ async fn a_newer_row_or_snapshot_is_not_taken_for_a_loss() {
 
         assert_run_ends(&mut server).await;
         assert_eq!(dump(&mut postgres), before);
+    }
+}
+
+#[tokio::test]
+async fn a_newer_journal_is_not_reopened_by_force() {
+    let Some(mut postgres) = postgres() else {
+        return;
+    };
+    // More than a page of damaged rows must not end the search.
+    let append_damaged_rows = "
+        INSERT INTO stentor_rows SELECT cluster, position + n, 0, '\\x09' FROM stentor_heads, generate_series(1, 2000) n;
+        UPDATE stentor_heads SET position = position + 2000";
+    // An entry has a version and 16 bytes that name its proposal. This one continues with no known operation.
+    let unknown_entry = vec![1; 17];
+
+    for (change, directory) in [
+        (append_newer_row(), "data"),
+        (
+            format!("{append_damaged_rows}; {}", append_newer_row()),
+            "empty",
+        ),
+        (append_entry(vec![9]), "data"),
+        (append_entry(unknown_entry), "data"),
+        (RAISE_SNAPSHOT_VERSION.to_owned(), "empty"),
+        (RAISE_SNAPSHOT_FORMAT.to_owned(), "empty"),
+    ] {
+        let mut server = load(&postgres, 1);
+        server.set_data_dir(server.path(directory));
+        server.flags.push("--force-new-cluster".to_owned());
+        postgres.sql(&format!("{TRIM}; {change}")).unwrap();
+        let before = dump(&mut postgres);
+
+        assert_run_ends(&mut server).await;
+        assert!(dump(&mut postgres) == before, "changed after {change}");
     }
 }
 

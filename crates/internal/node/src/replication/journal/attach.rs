@@ -17,7 +17,7 @@ use tracing::warn;
 use super::driver::own_entry;
 use super::inspector::Inspector;
 use super::outage::{Outage, call_timeout, with_timeout};
-use super::{cursor_of, disagreements, snapshots};
+use super::{cursor_of, disagreements, snapshots, versions};
 use crate::bootstrap::new_lineage_id;
 use crate::environment::Environment;
 use crate::error::{JournalError, StartError};
@@ -280,6 +280,9 @@ impl<'a> CacheCheck<'a> {
             self.is_forced = false;
         }
         if self.is_forced {
+            let usable_cache = cache_position.filter(|_| cache_state == CacheState::Usable);
+            self.refuse_newer_data(&head, usable_cache).await?;
+
             let may_have_loss = head.is_lost
                 || !disagreements.open.is_empty()
                 || matches!(cache_state, CacheState::Disagrees(_));
@@ -381,6 +384,23 @@ impl<'a> CacheCheck<'a> {
             _ => CacheState::Usable,
         };
         Ok((response.head, state))
+    }
+
+    /// Fails if the snapshot, or a row that the cache lacks, needs a newer version. The driver would find that only
+    /// after the journal was reopened.
+    async fn refuse_newer_data(
+        &mut self,
+        head: &Head,
+        usable_cache: Option<CachePosition>,
+    ) -> Result<(), JournalError> {
+        if let Some(snapshot) = &head.snapshot {
+            let supported_version = self.settings.supported_version;
+            versions::refuse_newer_snapshot(self.inspector.database, snapshot, supported_version)
+                .await?;
+        }
+
+        let applied_position = usable_cache.map_or(0, |cache| cache.cursor.observable.position);
+        versions::refuse_newer_rows(&mut self.inspector, applied_position, head.end.position).await
     }
 
     async fn are_others_running(&mut self) -> Result<bool, DatabaseError> {

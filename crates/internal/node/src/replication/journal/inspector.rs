@@ -2,11 +2,17 @@
 
 use std::time::Duration;
 
-use stentor_journal::{Database, DatabaseError, Exchange, Response};
+use stentor_journal::{Database, DatabaseError, Exchange, Response, Row};
 use tokio::time::sleep;
 
 use super::outage::with_timeout;
 use crate::environment::Environment;
+
+/// Maximum number of rows in a page, as for a member.
+const PAGE_ROWS: u32 = 1_024;
+
+/// Number of bytes after which a page gets no further row. A member reads as much at once on a slow network.
+const PAGE_BYTES: u32 = 256 << 10;
 
 /// Reads a journal without being a member. All attempts use the same id, so failed ones leave at most one heartbeat
 /// behind.
@@ -34,13 +40,22 @@ impl<'a> Inspector<'a> {
 
     /// Reads the head, the heartbeats and the row after a position. Like any exchange, this fails on a deposed primary.
     pub(super) async fn read(&mut self, after: u64) -> Result<Response, DatabaseError> {
+        self.exchange(after, 1).await
+    }
+
+    /// Reads a page of the stored rows after a position.
+    pub(super) async fn read_rows(&mut self, after: u64) -> Result<Vec<Row>, DatabaseError> {
+        Ok(self.exchange(after, PAGE_ROWS).await?.rows)
+    }
+
+    async fn exchange(&mut self, after: u64, max_rows: u32) -> Result<Response, DatabaseError> {
         self.sequence += 1;
         let exchange = Exchange {
             member: self.member,
             sequence: self.sequence,
             after,
-            max_rows: 1,
-            max_bytes: 1,
+            max_rows,
+            max_bytes: PAGE_BYTES,
             lists_members: true,
             ..Exchange::default()
         };

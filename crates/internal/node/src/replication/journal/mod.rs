@@ -20,6 +20,7 @@ mod membership;
 mod messages;
 mod outage;
 mod snapshots;
+mod versions;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -14,7 +14,7 @@ use stentor_mvcc::Hashed;
 use stentor_mvcc::engine::Engine;
 use stentor_mvcc::snapshot::SnapshotReader;
 use stentor_state::snapshot::RestoreOptions;
-use stentor_state::{StateStore, StateView, version};
+use stentor_state::{StateStore, StateView};
 use stentor_transport::metrics::GaugeGuard;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep};
@@ -22,6 +22,7 @@ use tonic::Status;
 use tracing::{info, warn};
 
 use super::outage::with_timeout;
+use super::versions::refuse_newer_snapshot;
 use super::{DriverCommand, Journal, LoadedSnapshot, SnapshotContent, cursor_of};
 use crate::bootstrap::BEFORE_FIRST;
 use crate::environment::{Environment, Stopping};
@@ -32,7 +33,7 @@ use crate::replication::snapshot::receive;
 use crate::storage::{Received, ReceivedStore};
 
 /// Maximum size of a chunk in bytes.
-const MAX_CHUNK_BYTES: u64 = 1 << 20;
+pub(super) const MAX_CHUNK_BYTES: u64 = 1 << 20;
 
 /// Minimum number of chunks, so that small snapshots exercise the same code as large ones.
 const MIN_CHUNKS: u64 = 4;
@@ -278,9 +279,11 @@ pub(super) async fn run_loader(journal: Arc<Journal>, received: Arc<dyn Received
             return;
         };
 
-        // Check the version first, since the records of a newer version would make every attempt fail.
-        let cluster_version = summary_of(Some(&snapshot)).cluster_version;
-        if let Err(error) = version::check(cluster_version, settings.supported_version) {
+        // Check the version first, since the data of a newer version would make every attempt fail. If the database
+        // fails here, the next attempt repeats the check.
+        let checked =
+            refuse_newer_snapshot(&*journal.database, &snapshot, settings.supported_version).await;
+        if let Err(JournalError::Store(error)) = checked {
             journal
                 .local
                 .health
