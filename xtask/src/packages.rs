@@ -128,8 +128,11 @@ pub(crate) fn install_after(before: &str, missing: &[&str]) -> Result<()> {
     );
 
     ensure!(manager.program == APT.program && may_install(), advice);
+
+    // A machine that has just started is often installing its updates.
+    let flags = "--yes --no-install-recommends -o DPkg::Lock::Timeout=600";
     run_as_root(&format!(
-        "{before}apt-get update && apt-get install --yes --no-install-recommends {names}"
+        "{before}apt-get update && apt-get install {flags} {names}"
     ))
     .context(advice)
 }
