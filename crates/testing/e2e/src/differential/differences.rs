@@ -365,7 +365,7 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
     },
     KnownDifference {
         id: "txn-lease-first",
-        between: Between::EtcdBefore(3, 6, 0),
+        between: Between::EtcdBefore(3, 7, 0),
         what: "If a put in a transaction uses ignore_value or ignore_lease, and both its key and its lease are \
                missing, the error is about the key.",
         reason: "Newer versions check the lease first, as all versions do for a put outside of a transaction.",
