@@ -197,8 +197,9 @@ impl Replica {
         }
     }
 
-    /// Switches a follower from probing to replicating if `response` confirms where its log ends. The library
-    /// does so only when the acknowledged index advances, which may never happen with empty probes.
+    /// Switches a follower from probing to replicating if it has accepted the probe. The library does so only
+    /// when the acknowledged index advances, which may never happen with empty probes. After a late rejection, the
+    /// library even probes below that index.
     pub(super) fn finish_probing(&mut self, response: &Message) {
         let is_acknowledgement = response.msg_type == MessageType::MsgAppendResponse
             && !response.reject
@@ -209,8 +210,8 @@ impl Replica {
 
         if let Some(progress) = self.node.raft.mut_prs().get_mut(response.from)
             && progress.state == ProgressState::Probe
-            && response.index == progress.matched
-            && response.index + 1 == progress.next_idx
+            && response.index <= progress.matched
+            && response.index + 1 >= progress.next_idx
         {
             progress.become_replicate();
         }

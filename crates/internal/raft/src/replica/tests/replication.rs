@@ -80,6 +80,28 @@ fn a_leader_commits_while_it_reads_entries_for_a_follower() {
 }
 
 #[test]
+fn a_late_rejection_does_not_stop_replication() {
+    let mut cluster = Cluster::with_leader(3);
+    for _ in 0..5 {
+        cluster[1].propose(1);
+        cluster.deliver_all();
+    }
+
+    for missing_entries in 1..=4 {
+        let last = cluster[1].replica.last();
+        let mut late = message(MessageType::MsgAppendResponse, 3, 1, last.term, last.index);
+        late.0.reject = true;
+        late.0.reject_hint = last.index - missing_entries;
+        cluster[1].replica.unreachable(3);
+        cluster[1].step(late);
+
+        cluster[1].propose(1);
+        (0..4).for_each(|_| cluster.deliver_heartbeat(1));
+        assert_eq!(cluster[3].replica.last(), cluster[1].replica.last());
+    }
+}
+
+#[test]
 fn heartbeats_that_overtake_a_probe_do_not_multiply_entries() {
     let (mut cluster, third) = with_a_backlog();
     cluster.insert(3, third);
