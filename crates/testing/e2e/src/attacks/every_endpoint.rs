@@ -26,6 +26,8 @@ const PIECE_BYTES: usize = 64 << 10;
 const PIECES_BEYOND_LIMIT: usize = 80;
 /// Length of a long header, which a relay still forwards.
 const HEADER_BYTES: usize = 10_000;
+/// Length of a header with which a stream counts towards the memory budget even while it is idle. A relay accepts it.
+const CHARGED_HEADER_BYTES: usize = 14_000;
 
 /// These would change the server for everybody, so the attacker calls them without a token. It calls all others as
 /// `root`, whose requests get furthest.
@@ -163,7 +165,13 @@ pub(super) fn stalled(mut call: AttackCall) -> Vec<AttackCall> {
 pub(super) fn unfinished(call: AttackCall) -> Vec<AttackCall> {
     let mut calls = vec![without_end(&call)];
     if call.endpoint.client_streams && call.endpoint.protocol == EndpointProtocol::Grpc {
-        calls.push(open_streams(&call));
+        // No budget covers idle streams with a shorter head (docs/design/memory.md), so all of these must fit into the
+        // test's bound. Each takes up to 20 KB.
+        calls.push(open_streams(&call, HEADER_BYTES, quick_or_full(50, 1_000)));
+
+        // At full size, these exceed the bound unless the server closes their connections.
+        let copies = quick_or_full(2, 20_000);
+        calls.push(open_streams(&call, CHARGED_HEADER_BYTES, copies));
     }
     calls
 }
@@ -221,12 +229,12 @@ fn without_end(call: &AttackCall) -> AttackCall {
 }
 
 /// Returns a call that opens many streams with a long header, and leaves them open after one request.
-fn open_streams(call: &AttackCall) -> AttackCall {
-    let padded = call.with_header("padding", &"x".repeat(HEADER_BYTES));
+fn open_streams(call: &AttackCall, header_bytes: usize, copies: usize) -> AttackCall {
+    let padded = call.with_header("padding", &"x".repeat(header_bytes));
     let request = requests::plain(call.endpoint.grpc_path());
     AttackCall {
         is_complete: false,
-        copies: quick_or_full(50, 20_000),
+        copies,
         ..whole(&padded, &request, 1)
     }
 }

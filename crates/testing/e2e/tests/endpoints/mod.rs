@@ -32,7 +32,7 @@ const FILES: usize = 1280;
 const DESCRIPTORS: usize = FILES - 256;
 /// Bounds for the server's log: in total, and for a line.
 const LOG_BYTES: (usize, usize) = (1 << 20, 8 << 10);
-/// Bounds for the audit log.
+/// Bounds for the audit log. The total leaves out the [successes of `root`](is_success_of_root).
 const AUDIT_BYTES: (usize, usize) = (16 << 20, 8 << 10);
 
 /// The limits are lower than by default, so that the attacks reach them with less work.
@@ -160,13 +160,15 @@ impl AttackedProcess {
                 .max_by_key(|line| line.len())
                 .unwrap_or_default();
 
-            let size = format!(
-                "{log} of {} bytes, up to {} in a line",
-                text.len(),
-                line.len()
-            );
+            let bytes: usize = text
+                .split_inclusive('\n')
+                .filter(|line| !is_success_of_root(line))
+                .map(str::len)
+                .sum();
+
+            let size = format!("{log} of {bytes} bytes, up to {} in a line", line.len());
             ensure!(
-                text.len() <= most && line.len() <= most_in_line,
+                bytes <= most && line.len() <= most_in_line,
                 "the {} has a {size}: {line:.400}",
                 self.name
             );
@@ -174,6 +176,12 @@ impl AttackedProcess {
         }
         Ok(used)
     }
+}
+
+/// Returns whether an audit line is about a request of `root` that has succeeded. The log must have every such line,
+/// including one for each watcher, so only the attacker limits their number.
+fn is_success_of_root(line: &str) -> bool {
+    line.contains(r#""user":"root""#) && line.contains(r#""result":"OK""#)
 }
 
 /// Returns an error as soon as a process has used too much memory, so that the test doesn't exhaust the machine.
