@@ -81,13 +81,13 @@ fn a_leader_commits_while_it_reads_entries_for_a_follower() {
 
 #[test]
 fn a_late_rejection_does_not_stop_replication() {
-    let mut cluster = Cluster::with_leader(3);
-    for _ in 0..5 {
-        cluster[1].propose(1);
+    for missing_entries in 1..=6 {
+        // The entries stay uncommitted, or the follower would respond to a probe with its commit index.
+        let mut cluster = Cluster::with_leader(5);
+        cluster.retain(|id, _| [1, 3].contains(id));
+        cluster[1].propose(5);
         cluster.deliver_all();
-    }
 
-    for missing_entries in 1..=4 {
         let last = cluster[1].replica.last();
         let mut late = message(MessageType::MsgAppendResponse, 3, 1, last.term, last.index);
         late.0.reject = true;
