@@ -374,6 +374,8 @@ impl Suite {
             "--no-default-features",
             "--test=interleavings",
         ]);
+        command.args(self.if_full(&["--profile=checked"]));
+
         // The flag changes every package, hence the directory.
         command
             .arg("--target-dir")
