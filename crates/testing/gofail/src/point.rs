@@ -1,5 +1,6 @@
 //! Active failpoints.
 
+use std::io::{self, Write};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -76,7 +77,10 @@ impl Failpoint {
     fn end_process(&self, why: &str) -> ! {
         // Wait until the HTTP response that set the terms was sent.
         let _responded = http::RESPONDING.lock();
-        tracing::error!(failpoint = self.name, why, "a failpoint ends the process");
+
+        // The server queues its log, and would keep running while that is flushed.
+        let line = format!("a failpoint ends the process: {} {why}\n", self.name);
+        let _ = io::stderr().write_all(line.as_bytes());
         std::process::abort()
     }
 
