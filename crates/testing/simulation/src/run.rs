@@ -137,7 +137,10 @@ pub(crate) fn step(sim: &mut Sim<'_>, world: &SimulatedWorld) -> Result<(), Stri
             faults::start(sim, number);
         }
     }
-    let stepped = sim.step();
+
+    // A panic must fail only this run, or nobody would learn its seed and its trace.
+    let stepped = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| sim.step()))
+        .map_err(|_| "a host or the network has panicked: see the message above")?;
     Simulated::set(sim.elapsed());
     stepped
         .map(drop)
