@@ -138,7 +138,7 @@ pub(crate) fn step(sim: &mut Sim<'_>, world: &SimulatedWorld) -> Result<(), Stri
         }
     }
 
-    // A panic must fail only this run, or nobody would learn its seed and its trace.
+    // Turn a panic into an error, so that the seed and the trace of this run are printed.
     let stepped = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| sim.step()))
         .map_err(|_| "a host or the network has panicked: see the message above")?;
     Simulated::set(sim.elapsed());

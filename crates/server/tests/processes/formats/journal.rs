@@ -202,7 +202,7 @@ async fn a_newer_journal_is_not_reopened_by_force() {
     let Some(mut postgres) = postgres() else {
         return;
     };
-    // More than a page of damaged rows must not end the search.
+    // The search for a newer row must continue past a whole page of damaged rows.
     let append_damaged_rows = "
         INSERT INTO stentor_rows SELECT cluster, position + n, 0, '\\x09' FROM stentor_heads, generate_series(1, 2000) n;
         UPDATE stentor_heads SET position = position + 2000";

@@ -169,7 +169,7 @@ pub(super) fn unfinished(call: AttackCall) -> Vec<AttackCall> {
         // test's bound. Each takes up to 20 KB.
         calls.push(open_streams(&call, HEADER_BYTES, quick_or_full(50, 1_000)));
 
-        // At full size, these exceed the bound unless the server closes their connections.
+        // At full size, these streams exceed the memory bound unless the server closes their connections.
         let copies = quick_or_full(2, 20_000);
         calls.push(open_streams(&call, CHARGED_HEADER_BYTES, copies));
     }
