@@ -232,6 +232,26 @@ async fn a_newer_journal_is_not_reopened_by_force() {
 }
 
 #[tokio::test]
+async fn an_unreadable_snapshot_does_not_block_a_forced_start_from_a_cache() {
+    let Some(postgres) = postgres() else {
+        return;
+    };
+    let mut server = load(&postgres, 1);
+    server.restart().unwrap();
+    stop(&mut server).await;
+
+    let break_chunks = "
+        ALTER TABLE stentor_chunks ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+        CREATE POLICY damaged ON stentor_chunks USING (number / 0 = 0)";
+    postgres.sql(break_chunks).unwrap();
+    postgres.sql("SELECT data FROM stentor_chunks").unwrap_err();
+
+    server.flags.push("--force-new-cluster".to_owned());
+    server.restart().unwrap();
+    assert!(ctl(&server, "get a/3").unwrap().contains("logged"));
+}
+
+#[tokio::test]
 async fn newer_caches_and_snapshots_are_not_replaced_or_restored() {
     let Some(mut postgres) = postgres() else {
         return;

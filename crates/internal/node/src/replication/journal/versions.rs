@@ -1,7 +1,7 @@
 //! Refuses the snapshots and rows of a newer version. Damage passes these checks, and is reported when the data is used.
 
 use bytes::Bytes;
-use stentor_journal::{Database, JournalFault, JournalSnapshot, Row};
+use stentor_journal::{Database, DatabaseErrorKind, JournalFault, JournalSnapshot, Row};
 use stentor_mvcc::internal::snapshot_header::{HeaderError, read_header};
 use stentor_proto::log_entry::{self, LogEntryError};
 use stentor_state::version;
@@ -24,8 +24,11 @@ pub(super) async fn refuse_newer_snapshot(
     let mut first_bytes = Vec::new();
     for number in 0..snapshot.chunks {
         let call = database.read_chunk(snapshot.id, number);
-        let Some(chunk) = with_timeout(SNAPSHOT_CALL_TIMEOUT, call).await? else {
-            break;
+        let chunk = match with_timeout(SNAPSHOT_CALL_TIMEOUT, call).await {
+            Ok(Some(chunk)) => chunk,
+            Err(error) if error.kind != DatabaseErrorKind::Other => return Err(error.into()),
+            // The chunk is missing, or the database can't read it. A member with a cache may never need it.
+            Ok(None) | Err(_) => break,
         };
         first_bytes.extend_from_slice(&chunk);
 
