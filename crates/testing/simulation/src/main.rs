@@ -12,6 +12,7 @@ mod harm;
 mod incidents;
 mod jobs;
 mod leases;
+mod listener;
 mod member;
 mod operator;
 mod programs;

@@ -1,7 +1,6 @@
 //! A member: the complete server on in-memory disks, connected through the simulated network.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,16 +19,16 @@ use stentor_proto::{KeyInterval, Revision};
 use stentor_server::ErrorKind;
 use stentor_server::config::Config;
 use stentor_server::member::{Member, ServePeers};
-use stentor_transport::{Accepted, Listener};
 use tokio::sync::Notify;
-use turmoil::net::{TcpListener, TcpStream};
+use turmoil::net::TcpStream;
 
 use crate::database;
+use crate::listener::SimulatedListener;
 use crate::received::ReceivedStorage;
 use crate::replica::ReplicaChecker;
 use crate::world::{HostRole, RunSettings, SimulatedWorld, WorldState, now};
 
-const PORT: u16 = 2379;
+pub(crate) const PORT: u16 = 2379;
 /// Members listen on both ports, and advertise one or both.
 const PEER_PORTS: [u16; 2] = [2380, 2381];
 
@@ -369,13 +368,9 @@ async fn diverged(node: &Node) -> JournalError {
 async fn listen() -> io::Result<(SimulatedListener, Vec<SimulatedListener>)> {
     let mut peers = Vec::new();
     for port in PEER_PORTS {
-        peers.push(SimulatedListener(
-            TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
-                .await?
-                .into(),
-        ));
+        peers.push(SimulatedListener::bind(port).await?);
     }
-    Ok((SimulatedListener::for_clients().await?, peers))
+    Ok((SimulatedListener::bind(PORT).await?, peers))
 }
 
 /// Returns the identity in a store, if it has one that can be read.
@@ -518,34 +513,5 @@ fn disk_latency(seed: u64) -> impl Fn() -> Duration {
             usual_ms
         };
         Duration::from_millis(random.next() % (max_ms + 1))
-    }
-}
-
-/// Accepts connections from the simulated network.
-#[derive(Clone)]
-pub(crate) struct SimulatedListener(Arc<TcpListener>);
-
-impl SimulatedListener {
-    /// Listens on the port for clients.
-    pub(crate) async fn for_clients() -> io::Result<SimulatedListener> {
-        TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))
-            .await
-            .map(Arc::new)
-            .map(SimulatedListener)
-    }
-}
-
-impl Listener for SimulatedListener {
-    async fn accept(&mut self) -> io::Result<Accepted> {
-        self.0
-            .accept()
-            .await
-            .map(|(stream, peer)| Accepted::new(stream, peer))
-    }
-
-    fn local_addr(&self) -> SocketAddr {
-        self.0
-            .local_addr()
-            .unwrap_or((IpAddr::V4(Ipv4Addr::UNSPECIFIED), PORT).into())
     }
 }

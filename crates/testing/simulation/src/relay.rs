@@ -18,7 +18,8 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use turmoil::net::TcpStream;
 
-use crate::member::{self, SimulatedListener};
+use crate::listener::SimulatedListener;
+use crate::member;
 use crate::world::{HostRole, SimulatedWorld, WorldState, now};
 
 /// Number of relays on each of the two levels.
@@ -104,7 +105,7 @@ pub(crate) async fn run(
     let writing_back = member::write_back(&disks, random.fork());
     let serving = async {
         requests.ready().await;
-        member.serve_clients(SimulatedListener::for_clients().await?);
+        member.serve_clients(SimulatedListener::bind(member::PORT).await?);
         member.set_serving().await;
         world
             .lock()
