@@ -209,10 +209,6 @@ async fn run_member(
             }
             Err(error) => return Err(error.into()),
         };
-    let (clients, peers) = match early {
-        Some(listeners) => listeners,
-        None => listen().await?,
-    };
 
     let node = &member.node;
     received.has_started.store(true, Ordering::Relaxed);
@@ -243,6 +239,10 @@ async fn run_member(
             return std::future::pending().await;
         }
 
+        let (clients, peers) = match early {
+            Some(listeners) => listeners,
+            None => listen().await.expect("the host's ports are free"),
+        };
         for listener in peers {
             if !has_journal {
                 member.serve_peers(listener);
