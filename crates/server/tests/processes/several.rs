@@ -194,6 +194,16 @@ async fn a_restarted_member_is_ready_after_catching_up() {
     assert_eq!((revision(found.header), found.count), (last, 200));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_of_a_new_cluster_skip_the_initial_check() {
+    let three = start_three(&["--initial-corrupt-check"]);
+
+    for member in &three.servers {
+        until_logged(member, "ready to serve", 1).await;
+        assert_eq!(member.logged("starting initial corruption check"), 0);
+    }
+}
+
 /// The data of the other members is requested before clients are served.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_different_data_is_repaired() {

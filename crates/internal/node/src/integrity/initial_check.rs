@@ -32,8 +32,9 @@ impl Checker {
         if !self.local.settings.corruption_checks.initial {
             return Ok(());
         }
-        // A member that has joined without receiving data has nothing to compare.
-        if self.local.other_members().is_empty() || self.local.view().applied().index == 0 {
+        // A new member has nothing to compare. Those of a new cluster would only wait for each other.
+        let has_history = self.local.view().revision() > Revision::FIRST;
+        if !has_history || self.local.other_members().is_empty() {
             return Ok(());
         }
 
