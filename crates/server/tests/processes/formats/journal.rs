@@ -244,7 +244,8 @@ async fn an_unreadable_snapshot_does_not_block_a_forced_start_from_a_cache() {
         ALTER TABLE stentor_chunks ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
         CREATE POLICY damaged ON stentor_chunks USING (number / 0 = 0)";
     postgres.sql(break_chunks).unwrap();
-    postgres.sql("SELECT data FROM stentor_chunks").unwrap_err();
+    let read = postgres.sql("SET ROLE stentor; SELECT data FROM stentor_chunks");
+    assert!(read.is_err(), "members can still read the snapshot");
 
     server.flags.push("--force-new-cluster".to_owned());
     server.restart().unwrap();
