@@ -19,6 +19,10 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 /// Maximum time a disk write may delay other tasks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
+/// Time between further wake-ups while a call stays blocked. The woken worker may block too, outside any monitored
+/// call, such as on a lock. That is rare, and each wake-up costs CPU time.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Wakes another worker of the runtime if a task blocks for long. The monitoring thread ends with the last clone.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BlockingMonitor(Option<Arc<MonitorThread>>);
@@ -135,21 +139,24 @@ impl BlockingActivity {
 
             if is_blocked {
                 // A task has been blocked since the last check. Spawning an empty task wakes another worker,
-                // which polls the network afterwards. Once is enough, until another call may block that worker too.
+                // which polls the network afterwards.
                 runtime.spawn(async {});
             }
-            self.park_until_next_call(last_begun);
+            self.park_until_next_call(last_begun, is_blocked.then_some(REPEAT_INTERVAL));
         }
     }
 
-    /// Parks the monitoring thread, unless more than `last_begun` pieces of work have begun.
-    fn park_until_next_call(&self, last_begun: u64) {
+    /// Parks the monitoring thread for at most `limit`, unless more than `last_begun` pieces of work have begun.
+    fn park_until_next_call(&self, last_begun: u64, limit: Option<Duration>) {
         // Set the flag before checking again. Work that begins after the check then sees it, and unparks the thread.
         self.is_parked.store(true, Ordering::SeqCst);
         if self.begun.load(Ordering::SeqCst) == last_begun
             && !self.should_stop.load(Ordering::SeqCst)
         {
-            thread::park();
+            match limit {
+                Some(limit) => thread::park_timeout(limit),
+                None => thread::park(),
+            }
         }
         self.is_parked.store(false, Ordering::SeqCst);
     }
@@ -214,23 +221,33 @@ mod tests {
         });
     }
 
-    #[tokio::test]
-    async fn a_call_that_stays_blocked_wakes_one_worker() {
-        let activity = Arc::<BlockingActivity>::default();
-        activity.begun.store(1, Ordering::SeqCst);
-        let (watching, runtime) = (activity.clone(), Handle::current());
-        let monitor = thread::spawn(move || watching.watch(&runtime));
+    #[test]
+    fn timers_fire_although_the_woken_worker_blocks_too() {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(3)
+            .enable_all()
+            .build()
+            .unwrap();
+        let _context = runtime.enter();
+        let monitor = BlockingMonitor::start().unwrap();
+        let (release_first, first) = mpsc::channel();
+        let (release_second, second) = mpsc::channel();
 
-        // This test never awaits, so the spawned tasks stay alive.
-        let metrics = Handle::current().metrics();
-        while !activity.is_parked.load(Ordering::SeqCst) && metrics.num_alive_tasks() < 2 {
-            thread::yield_now();
-        }
-        assert_eq!(metrics.num_alive_tasks(), 1);
+        // Each task is run by the worker that has polled the timers.
+        let monitored = runtime.spawn(async move {
+            tokio::time::sleep(4 * CHECK_INTERVAL).await;
+            monitor.run(|| first.recv_timeout(Duration::from_secs(30)))
+        });
+        runtime.spawn(async move {
+            tokio::time::sleep(20 * CHECK_INTERVAL).await;
+            second.recv()
+        });
+        runtime.spawn(async move {
+            tokio::time::sleep(40 * CHECK_INTERVAL).await;
+            (release_first.send(()), release_second.send(()))
+        });
 
-        activity.should_stop.store(true, Ordering::SeqCst);
-        monitor.thread().unpark();
-        monitor.join().unwrap();
+        assert_eq!(runtime.block_on(monitored).unwrap(), Ok(()));
     }
 
     #[tokio::test]

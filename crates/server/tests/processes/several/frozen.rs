@@ -1,6 +1,6 @@
 //! Streams that require a leader, on members whose disks freeze.
 
-use futures::{StreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, stream};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
@@ -135,19 +135,17 @@ async fn a_leader_whose_disk_alone_is_frozen_ends_its_streams() {
     let leader = three.leader(ALL).await.unwrap();
 
     preload::freeze(&three[leader]);
-    let begun = Instant::now();
-    let _put = tokio::spawn(three.put(leader, "k", "v"));
+    let put = tokio::spawn(three.put(leader, "k", "v"));
 
     let Streams {
         events, renewed, ..
     } = &mut streams[leader];
-    assert_eq!(
-        next(events).await.unwrap_err().message(),
-        EtcdError::NoLeader.text()
-    );
-    assert_eq!(
-        next(renewed).await.unwrap_err().message(),
-        EtcdError::NoLeader.text()
-    );
-    assert!(begun.elapsed() < stentor_node::FAILOVER_TIME);
+    let ends = futures::future::join(events.message(), renewed.message());
+    let Ok((event, renewal)) = timeout(stentor_node::FAILOVER_TIME, ends).await else {
+        let put = put.now_or_never();
+        let log = three[leader].log();
+        panic!("the streams are still open, and the put has returned {put:?}:\n{log}");
+    };
+    assert_eq!(event.unwrap_err().message(), EtcdError::NoLeader.text());
+    assert_eq!(renewal.unwrap_err().message(), EtcdError::NoLeader.text());
 }
