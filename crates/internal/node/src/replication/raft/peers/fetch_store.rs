@@ -28,7 +28,9 @@ impl Peers {
             let leader = status.borrow().leader;
 
             let reasons = self.ask_leader_or_all(leader).await;
-            if self.has_store() {
+            // Once the driver has ended, no store can be installed, and the waits of this loop return at once.
+            let has_driver_ended = status.has_changed().is_err();
+            if self.has_store() || has_driver_ended {
                 return;
             }
 
