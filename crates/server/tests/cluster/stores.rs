@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
+use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::engine::{Engine, EngineError};
 use stentor_mvcc::{Commit, Observer};
 use stentor_node::Damage;
@@ -326,6 +327,44 @@ async fn a_member_votes_and_acknowledges_while_its_store_is_replaced() {
     sleep(Duration::from_secs(60)).await;
     cluster.until_caught_up(damaged, intact).await;
     assert!(cluster.hash(damaged) == cluster.hash(intact));
+}
+
+/// Receives stores, but fails to switch to them.
+struct FailingSwitch;
+
+impl stentor_node::Received for FailingSwitch {
+    fn begin(&self) -> Result<Arc<dyn Engine>, EngineError> {
+        Ok(Arc::new(MemoryEngine::open(&Disk::new())?))
+    }
+
+    fn find(&self) -> Result<Option<Arc<dyn Engine>>, EngineError> {
+        Ok(None)
+    }
+
+    fn adopt(&self) -> Result<(), EngineError> {
+        Err(EngineError::Io("simulated".to_owned()))
+    }
+
+    fn reject(&self) {}
+
+    fn tidy(&self) {}
+}
+
+#[tokio::test]
+async fn a_member_that_halts_without_a_store_stops_asking_for_one() {
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let damaged = cluster.until_leader(&[1, 2, 3]).await % 3 + 1;
+    cluster.put(damaged, "k", "v").await.unwrap();
+
+    cluster.received = Some(Arc::new(FailingSwitch));
+    lose_store(&mut cluster, damaged).await;
+    let node = &cluster.member(damaged).node;
+    node.writes.failed().await;
+
+    // A paused clock advances only while all tasks wait.
+    tokio::time::pause();
+    sleep(2 * node.local.settings.repair_timeout()).await;
+    assert!(node.integrity.damage().is_none());
 }
 
 /// The member with the store can't be elected, and only the logs of the others have the last write.
