@@ -49,7 +49,7 @@ async fn fill_backlog(listener: TcpListener, backlog: mpsc::Sender<Accepted>) ->
 impl Listener for SimulatedListener {
     async fn accept(&mut self) -> io::Result<Accepted> {
         let accepted = self.backlog.lock().await.recv().await;
-        Ok(accepted.expect("a simulated listener never fails"))
+        accepted.ok_or_else(|| io::Error::other("the simulated listener has failed"))
     }
 
     fn local_addr(&self) -> SocketAddr {

@@ -239,6 +239,7 @@ async fn run_member(
             return std::future::pending().await;
         }
 
+        #[expect(clippy::expect_used, reason = "only this member listens on its host")]
         let (clients, peers) = match early {
             Some(listeners) => listeners,
             None => listen().await.expect("the host's ports are free"),
