@@ -233,7 +233,7 @@ mod tests {
         let (release_first, first) = mpsc::channel();
         let (release_second, second) = mpsc::channel();
 
-        // Each task is run by the worker that has polled the timers.
+        // The worker that polls a timer also runs its task, so no worker polls once that task blocks.
         let monitored = runtime.spawn(async move {
             tokio::time::sleep(4 * CHECK_INTERVAL).await;
             monitor.run(|| first.recv_timeout(Duration::from_secs(30)))

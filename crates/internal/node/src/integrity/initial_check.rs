@@ -32,7 +32,7 @@ impl Checker {
         if !self.local.settings.corruption_checks.initial {
             return Ok(());
         }
-        // A new member has nothing to compare. Those of a new cluster would only wait for each other.
+        // Without history there is nothing to compare, and the members of a new cluster would wait for each other.
         let has_history = self.local.view().revision() > Revision::FIRST;
         if !has_history || self.local.other_members().is_empty() {
             return Ok(());
