@@ -23,11 +23,12 @@ mod replica;
 mod restore;
 mod rollbacks;
 mod run;
+mod watchdog;
 mod watcher;
 mod world;
 
 use std::process::ExitCode;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use anyhow::{Context as _, Result};
@@ -39,6 +40,7 @@ use tracing_subscriber::prelude::*;
 
 use crate::jobs::Summary;
 use crate::run::{Mode, SimulationOutcome, run};
+use crate::watchdog::Watchdog;
 
 /// Simulate clients, members and faults.
 #[derive(Parser)]
@@ -124,6 +126,9 @@ const MIN_SEEDS: u64 = 300;
 
 /// Maximum number of violations that are shown for a run. The later ones mostly follow from the first.
 const MAX_SHOWN: usize = 10;
+
+/// Real time after which a run counts as hung. Even without optimisation, one takes only seconds.
+const MAX_RUN_TIME: Duration = Duration::from_secs(600);
 
 fn main() -> Result<ExitCode> {
     let args = Args::parse();
@@ -231,7 +236,17 @@ fn run_isolated(seed: u64, mode: Mode) -> Result<SimulationOutcome> {
         % 256
         != 255
     {}
+
+    let _watchdog = Watchdog::start(MAX_RUN_TIME, move || exit_as_hung(seed));
     Ok(run(seed, mode))
+}
+
+/// Ends the process, since the thread of a run can't be stopped.
+fn exit_as_hung(seed: u64) {
+    println!(
+        "seed {seed} has run for {MAX_RUN_TIME:?}; repeat it with RUST_LOG=debug to see where it hangs"
+    );
+    std::process::exit(1);
 }
 
 /// Describes where two runs of a seed diverge.
