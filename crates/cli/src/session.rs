@@ -645,8 +645,8 @@ fn nonzero_or(time: Duration, fallback: Duration) -> Duration {
 
 /// The failures that were printed since a watch last worked, so that each is printed once per outage.
 ///
-/// Only a resumed watch clears them. A hung member, or a relay without its source, passes every health check and then
-/// rejects the watch again.
+/// Only a resumed watch clears them. A hung member, or a relay without its source, may pass a health check and then
+/// reject the watch again.
 #[derive(Default)]
 struct ReportedFailures(Mutex<HashSet<String>>);
 

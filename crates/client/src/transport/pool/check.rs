@@ -294,8 +294,14 @@ impl Pool {
             *time_limit = self.longer_timeout(*time_limit);
         }
 
-        let assessment =
-            status.and_then(|status| assess_status(status, &connection.endpoint, &self.health()));
+        let assessment = status.and_then(|status| {
+            assess_status(
+                status,
+                connection.index,
+                &connection.endpoint,
+                &self.health(),
+            )
+        });
         let problem = match assessment {
             Ok(finding) => {
                 self.identity().record_passed_check(connection.index);
@@ -331,6 +337,7 @@ fn not_a_successor(other_cluster: &Fault, why: &str) -> Fault {
 /// Describes a member by its status, or returns why it can't serve.
 fn assess_status(
     status: Option<StatusResponse>,
+    index: usize,
     endpoint: &Endpoint,
     health: &Health,
 ) -> Result<String, EndpointProblem> {
@@ -351,11 +358,17 @@ fn assess_status(
     }
 
     if status.errors.is_empty() {
-        Ok(format!("{endpoint} responds and has a leader"))
-    } else {
-        let errors = status.errors.join(", ");
-        Ok(format!("{endpoint} responds, but reports: {errors}"))
+        return Ok(format!("{endpoint} responds and has a leader"));
     }
+
+    // A Stentor member that hangs knows its leader, but reports that it has none. It still serves serializable reads,
+    // so it is better than no member at all.
+    let is_hung = status.errors.contains(&EtcdError::NoLeader.to_string());
+    let finding = format!("responds, but reports: {}", status.errors.join(", "));
+    if is_hung && health.usable().any(|other| other != index) {
+        return Err(unfit(endpoint, &finding));
+    }
+    Ok(format!("{endpoint} {finding}"))
 }
 
 fn unfit(endpoint: &Endpoint, why: &str) -> EndpointProblem {
@@ -424,10 +437,31 @@ mod tests {
         let mut health = health();
 
         health.record_status(0, &learner);
-        assert!(assess_status(Some(learner.clone()), &endpoint, &health).is_ok());
+        assert!(assess_status(Some(learner.clone()), 0, &endpoint, &health).is_ok());
 
         health.record_status(1, &StatusResponse::default());
-        assert!(assess_status(Some(learner), &endpoint, &health).is_err());
+        assert!(assess_status(Some(learner), 0, &endpoint, &health).is_err());
+    }
+
+    #[test]
+    fn a_hung_member_is_used_only_while_no_other_is_usable() {
+        let endpoint = Endpoint::parse("a:1").unwrap();
+        let is_fit = |error: &str, health: &Health| {
+            let status = StatusResponse {
+                leader: 1,
+                errors: vec![error.to_owned()],
+                ..Default::default()
+            };
+            assess_status(Some(status), 0, &endpoint, health).is_ok()
+        };
+        let mut health = health();
+
+        assert!(is_fit("memberID:1 alarm:NOSPACE", &health));
+        assert!(!is_fit(EtcdError::NoLeader.text(), &health));
+
+        let down = EndpointProblem::Unreachable("b:1 does not respond".into());
+        health.failed(1, down, Instant::now());
+        assert!(is_fit(EtcdError::NoLeader.text(), &health));
     }
 
     #[test]
@@ -442,7 +476,7 @@ mod tests {
                 ..Default::default()
             };
             assert_eq!(
-                assess_status(Some(status), &Endpoint::parse("a:1").unwrap(), &health()).is_ok(),
+                assess_status(Some(status), 0, &Endpoint::parse("a:1").unwrap(), &health()).is_ok(),
                 member_id == 0
             );
         }

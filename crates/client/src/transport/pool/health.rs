@@ -173,7 +173,7 @@ impl Health {
 
     /// Returns whether a problem is worth logging.
     ///
-    /// Repetitions aren't, even after a brief recovery: a member that hangs passes its checks and then fails again.
+    /// Repetitions aren't, even after a brief recovery: a member that hangs may pass its checks and then fail again.
     /// While an endpoint is down, only a new problem other than being unreachable counts, such as coming back as
     /// another cluster.
     pub(super) fn is_new_problem(

@@ -168,6 +168,11 @@ impl Leadership {
         self.local.raft_status.borrow().leader
     }
 
+    /// Returns whether this member has made no progress for so long that its clients should leave it.
+    pub fn is_hung(&self) -> bool {
+        *self.local.is_hung.borrow()
+    }
+
     /// Returns the index of the last log entry that this member knows to be committed.
     pub fn committed_index(&self) -> u64 {
         self.local.progress.committed()

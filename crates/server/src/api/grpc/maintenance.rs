@@ -97,9 +97,16 @@ impl maintenance_server::Maintenance for MaintenanceService {
             .all_alarms()
             .map(|alarm| alarm_text(&alarm.into()))
             .collect();
+
+        // A hung member reports the error with which it refuses calls. It still names the leader, which may be itself,
+        // since that is how `etcdctl move-leader` finds it.
         let leader = self.leadership.leader();
-        if leader.is_none() {
+        let is_hung = self.leadership.is_hung();
+        if leader.is_none() || is_hung {
             errors.push(EtcdError::NoLeader.to_string());
+        }
+        if is_hung {
+            errors.push("this member makes no progress: check the disks".to_owned());
         }
         if let Some(error) = self.leadership.database_error() {
             errors.push(error.kind.to_string());

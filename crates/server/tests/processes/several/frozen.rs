@@ -1,6 +1,7 @@
-//! Streams that require a leader, on members whose disks freeze.
+//! The clients of members whose disks freeze.
 
 use futures::{FutureExt as _, StreamExt as _, stream};
+use stentor_client::Client;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
@@ -148,4 +149,36 @@ async fn a_leader_whose_disk_alone_is_frozen_ends_its_streams() {
     };
     assert_eq!(event.unwrap_err().message(), EtcdError::NoLeader.text());
     assert_eq!(renewal.unwrap_err().message(), EtcdError::NoLeader.text());
+}
+
+/// Otherwise, every third call would wait for seconds, or time out.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn our_client_avoids_a_member_while_its_disk_is_frozen() {
+    let Some((three, mut streams)) = start_or_skip().await else {
+        return;
+    };
+    let leader = three.leader(ALL).await.unwrap();
+    let frozen = (leader + 1) % 3;
+    let client = Client::builder(three.servers.iter().map(Server::endpoint))
+        .call_timeout(TIMEOUT)
+        .build()
+        .unwrap();
+    let problem = || client.status().endpoints.remove(frozen).problem;
+
+    preload::freeze(&three[frozen]);
+    put_until_done(&mut three.kv(leader), "k", "v").await;
+    next(&mut streams[frozen].events).await.unwrap_err();
+
+    // A read that gets no response makes the client check the members.
+    retry(async || {
+        client.get("k").await.unwrap();
+        problem().ok_or("the client still uses the member")
+    })
+    .await;
+    for _ in ALL {
+        client.put("k", "v").await.unwrap();
+    }
+
+    preload::thaw(&three[frozen]);
+    retry(async || problem().map_or(Ok(()), |(reason, _)| Err(reason))).await;
 }
