@@ -144,6 +144,7 @@ const CONTENTS: &[(&str, &str, Shown, &[FigureKind])] = &[
     ("fanout-key", "Event, 1,000 watchers of a key", EVENTS, &[]),
     ("fanout-range", "Event, 10,000 watchers at full load", EVENTS, &[]),
     ("fanout-streams", "Event, 100 streams", EVENTS, &[]),
+    ("fanout-streams-1000", "Event, 1,000 streams of one connection", EVENTS, &[]),
     ("fanout-connections", "Event, 1,000 streams", EVENTS, &[]),
     ("watchers", "Creating one of 200,000 watchers", &[(Cpu, "server CPU per watcher")], &[]),
     ("watchers", "200,000 watchers", &[RSS], &[]),
