@@ -1,4 +1,4 @@
-//! The clients of members whose disks freeze.
+//! Tests what clients see when the disk of a member freezes.
 
 use futures::{FutureExt as _, StreamExt as _, stream};
 use stentor_client::Client;
