@@ -479,6 +479,12 @@ impl Charge {
         }
     }
 
+    /// Like [`Charge::set`], for a message of any size that has to be kept whole. It counts as an eighth of the budget
+    /// at most, since a larger one could close its connection again on each attempt, and would never arrive.
+    pub fn set_capped(&mut self, bytes: usize) {
+        self.set(bytes.min(self.account.0.budget.bytes / 8));
+    }
+
     /// Like [`Charge::set`], but also changes the purpose.
     pub(crate) fn set_for(&mut self, purpose: ChargePurpose, bytes: usize) {
         if purpose != self.purpose {

@@ -7,6 +7,7 @@ mod calls;
 mod large;
 mod levels;
 mod logins;
+mod memory;
 mod permissions;
 mod prefix;
 mod reads;

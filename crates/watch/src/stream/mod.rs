@@ -191,12 +191,13 @@ impl From<InternalError> for Stop {
 ///
 /// The caller passes requests in, and **whenever the client can take more data**, an [`Outbox`] to fill. A slow client
 /// costs only the cursors of its watchers, the responses to a few requests, and at most 40 KiB of a partially sent
-/// response.
+/// response. Only events from a [`RelaySource`] can take [more](WatchStream::excess_bytes).
 pub struct WatchStream {
     shared: Arc<SharedStream>,
     hub: Arc<Hub>,
     /// True while events are held back until the source has confirmed the permissions.
     awaits_permissions: bool,
+    excess_bytes: usize,
 }
 
 /// The part of a stream that its hub can reach.
@@ -227,6 +228,7 @@ impl WatchStream {
             shared,
             hub: hub.clone(),
             awaits_permissions: false,
+            excess_bytes: 0,
         }
     }
 
@@ -287,7 +289,18 @@ impl WatchStream {
         let mut core = self.shared.core.lock();
         let outcome = core.fill(&self.shared, out);
         self.awaits_permissions = core.awaits_permissions();
+        self.excess_bytes = core.output.excess_bytes();
         outcome
+    }
+
+    /// Returns how many bytes of responses the last [`WatchStream::fill`] has left in memory, beyond the usual 40 KiB.
+    ///
+    /// A remote watcher's events aren't in the local history, so the stream keeps a whole [`SourceItem`] until it is
+    /// sent. To bound the memory of many slow clients, the caller must count these bytes.
+    ///
+    /// [`SourceItem`]: crate::engine::SourceItem
+    pub fn excess_bytes(&self) -> usize {
+        self.excess_bytes
     }
 
     /// Accepts the result of a [`FillOutcome::Read`].

@@ -14,6 +14,7 @@ use super::chunks::HeldHistory;
 use super::large::LargeResponse;
 use super::reply::Reply;
 use crate::engine::{Outbox, StreamError};
+use crate::outbox::PIECE_BYTES;
 
 /// Maximum number of unsent replies. Beyond it the stream takes no further requests.
 const MAX_REPLIES: usize = 16;
@@ -22,6 +23,8 @@ const MAX_REPLIES: usize = 16;
 pub(super) struct ResponseOutput {
     /// Replies to requests, and cancellations by the server.
     replies: VecDeque<Reply>,
+    /// Sum of [`Reply::event_bytes`] of `replies`.
+    reply_event_bytes: usize,
     /// Encoded bytes that the outbox had no room for. The first `flushed_len` of them have been flushed since.
     unsent: Vec<u8>,
     flushed_len: usize,
@@ -54,11 +57,20 @@ impl ResponseOutput {
     }
 
     pub(super) fn reply(&mut self, reply: Reply) {
+        self.reply_event_bytes += reply.event_bytes();
         self.replies.push_back(reply);
     }
 
     pub(super) fn next_reply(&mut self) -> Option<Reply> {
-        self.replies.pop_front()
+        let reply = self.replies.pop_front()?;
+        self.reply_event_bytes -= reply.event_bytes();
+        Some(reply)
+    }
+
+    /// Returns the memory of unsent responses in bytes, beyond the one piece that any stream may hold.
+    pub(super) fn excess_bytes(&self) -> usize {
+        // The flushed part counts too, since `unsent` is freed as a whole.
+        (self.reply_event_bytes + self.unsent.len()).saturating_sub(PIECE_BYTES)
     }
 
     /// Returns the number of encoded bytes that wait for room.

@@ -1,5 +1,6 @@
 //! Responses without local events: replies to requests, cancellations by the server, gaps, and those of remote watchers.
 
+use prost::Message as _;
 use stentor_proto::etcdserverpb::WatchResponse;
 use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::mvccpb::Event;
@@ -72,6 +73,19 @@ pub(super) fn empty_response(header: &HeaderFn, revision: Revision) -> WatchResp
 }
 
 impl Reply {
+    /// Returns the approximate memory of the events in bytes.
+    pub(super) fn event_bytes(&self) -> usize {
+        let events = match self {
+            Reply::Remote(response) => &response.events,
+            Reply::Gap { events, .. } => events,
+            _ => return 0,
+        };
+        events
+            .iter()
+            .map(|event| event.encoded_len() + size_of_val(event))
+            .sum()
+    }
+
     pub(super) fn encode(self, header: &HeaderFn) -> WatchResponse {
         match self {
             Reply::Created { id, revision } => WatchResponse {

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use http_body::Frame;
 use stentor_node::ProposeError;
 use stentor_proto::EtcdError;
-use stentor_transport::Idle;
+use stentor_transport::{Charge, Idle};
 use stentor_watch::engine::{FillOutcome, HistoryRead, ReadDone, StreamError, WatchStream};
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::CancellationToken;
@@ -38,6 +38,8 @@ pub(super) struct WatchCall {
     stream: WatchStream,
     requests: RequestDecoder,
     packer: Packer,
+    /// Counts [`WatchStream::excess_bytes`] towards the memory of the connection.
+    excess: Charge,
     /// Read of history in progress. No frame is sent until it has ended.
     reading: Option<BoxFuture<'static, Result<ReadDone, EtcdError>>>,
     /// True if a read waits until the connection has taken the last frame.
@@ -75,6 +77,7 @@ impl WatchCall {
         service: Arc<WatchService>,
         stream: WatchStream,
         requests: RequestDecoder,
+        excess: Charge,
         leader_timeout: LeaderTimeout,
     ) -> WatchCall {
         WatchCall {
@@ -83,6 +86,7 @@ impl WatchCall {
             stream,
             requests,
             packer: Packer::default(),
+            excess,
             reading: None,
             is_read_postponed: false,
             tick: None,
@@ -99,6 +103,7 @@ impl WatchCall {
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
         self.lag.record_poll(&self.stream, &self.service);
         let frame = self.poll_stream(cx);
+        self.excess.set_capped(self.stream.excess_bytes());
 
         if frame.is_ready() {
             let rest = if self.is_idle && self.packer.is_empty() {

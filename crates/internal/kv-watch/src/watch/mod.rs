@@ -25,7 +25,7 @@ use http::{Request, Response};
 use prometheus_client::metrics::counter::Counter;
 use stentor_node::{FairThreads, Integrity, LocalState, Node};
 use stentor_proto::EtcdError;
-use stentor_transport::Idle;
+use stentor_transport::{Idle, MemoryAccount};
 use stentor_watch::engine::{Hub, RelaySource, StreamOptions, WatchStream};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -150,9 +150,17 @@ impl WatchService {
         };
         let stream = WatchStream::open(&self.hub, options);
 
+        let account = request.extensions().get::<MemoryAccount>();
+        let excess = account.cloned().unwrap_or_default().for_response();
         let leader_timeout =
             LeaderTimeout::of(&self.local, request.uri().path(), request.headers());
         let requests = RequestDecoder::new(request.into_body());
-        Ok(WatchCall::new(self, stream, requests, leader_timeout))
+        Ok(WatchCall::new(
+            self,
+            stream,
+            requests,
+            excess,
+            leader_timeout,
+        ))
     }
 }

@@ -1,0 +1,100 @@
+//! Events from the source count towards a relay's buffers until its clients have read them.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use stentor_proto::etcdserverpb::DeleteRangeRequest;
+use tokio::time::sleep;
+use tonic::transport::Channel;
+
+use super::Pair;
+use crate::harness::delete;
+use crate::watch::client::{UNSENT_BYTES, Watching, from, key, metric, range, with_prev_kv};
+
+const BUFFER_BYTES: u64 = 32 << 20;
+const VALUE_BYTES: usize = 1_000_000;
+const CLOSED: &str = "stentor_connections_closed_for_memory_total";
+
+/// Starts a relay with [`BUFFER_BYTES`], which copies none of the keys of these tests.
+async fn small_relay() -> Pair {
+    let memory = format!("--memory-bytes={}", 3 * BUFFER_BYTES);
+    Pair::relay_with(Pair::source().await, "copied/", &[&memory], |client| client).await
+}
+
+/// Opens a stream that replays the key `k`.
+async fn replay(channel: Channel) -> Watching {
+    let mut watching = Watching::open(channel).await;
+    watching.create(from(2, key("k")));
+    watching
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_that_stop_reading_cannot_exceed_the_buffers() {
+    const CLIENTS: u64 = 50;
+    // The budget rounds the memory of each connection down to whole blocks of 64 KiB.
+    const MAX_UNSENT_BYTES: u64 = BUFFER_BYTES + CLIENTS * (64 << 10);
+
+    let pair = small_relay().await;
+    // The third event no longer fits into a client's window of 2 MiB.
+    for _ in 0..3 {
+        pair.source.put("k", vec![0; VALUE_BYTES]).await;
+    }
+
+    let mut stalled = Vec::new();
+    for _ in 0..CLIENTS {
+        stalled.push(replay(pair.relay.channel()).await);
+        // The clock is paused, so this ends when the stream has got as far as it can.
+        sleep(Duration::from_millis(100)).await;
+    }
+
+    let closed = metric(&pair.relay, CLOSED);
+    let unsent = metric(&pair.relay, UNSENT_BYTES);
+    assert!(closed >= 10, "only {closed} connections were closed");
+    assert!(unsent <= MAX_UNSENT_BYTES, "{unsent} bytes wait");
+
+    let mut reader = replay(pair.relay.channel()).await;
+    assert_eq!(reader.events(3).await, [(0, 2), (0, 3), (0, 4)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_streams_of_a_client_that_reads_take_turns() {
+    let pair = small_relay().await;
+    let channel = pair.relay.channel();
+    let mut streams = join_all((0..100).map(|_| replay(channel.clone()))).await;
+
+    pair.source.put("k", vec![0; VALUE_BYTES]).await;
+    // The client is late. The clock is paused, so this ends when all streams have got as far as they can.
+    sleep(Duration::from_millis(100)).await;
+
+    for events in join_all(streams.iter_mut().map(|stream| stream.events(1))).await {
+        assert_eq!(events, [(0, 2)]);
+    }
+    assert_eq!(metric(&pair.relay, CLOSED), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revision_that_exceeds_the_buffers_arrives() {
+    const KEYS: usize = 40;
+
+    let pair = small_relay().await;
+    for n in 0..KEYS {
+        pair.source
+            .put(&format!("k{n}"), vec![0; VALUE_BYTES])
+            .await;
+    }
+    let all_keys = DeleteRangeRequest {
+        range_end: "l".into(),
+        ..delete("k")
+    };
+    pair.source.kv().delete_range(all_keys).await.unwrap();
+    let deleted_at = pair.source.node.view().revision().get();
+
+    for fragment in [false, true] {
+        let mut request = with_prev_kv(from(deleted_at, range("k", "l")));
+        request.fragment = fragment;
+        let mut watching = Watching::open(pair.relay.channel()).await;
+        watching.create(request);
+        assert_eq!(watching.events(KEYS).await, [(0, deleted_at); KEYS]);
+    }
+    assert_eq!(metric(&pair.relay, CLOSED), 0);
+}
