@@ -28,7 +28,6 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use stentor_checks::log::Log;
 use stentor_checks::random::Random;
-use stentor_harness::auth;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::network::Mode;
 use stentor_proto::etcdserverpb::{HashKvRequest, MoveLeaderRequest};
@@ -349,7 +348,7 @@ impl EnduranceRun<'_> {
         // The final check counts the same times again.
         self.report = Report::default();
 
-        auth::set_up(clients[LEADER].channel.clone()).await;
+        users::set_up(&clients[LEADER]).await?;
         let mut logins = JoinSet::new();
         for client in clients {
             logins.spawn(users::stay_logged_in(client));
@@ -392,8 +391,11 @@ impl EnduranceRun<'_> {
         sampler.shutdown().await;
 
         for expired in expiry.join_all().await {
-            expired?;
-            self.report.add("expired tokens", 1);
+            match expired {
+                Ok(()) => self.report.add("expired tokens", 1),
+                // The final checks must run all the same, since repeating them takes hours.
+                Err(failure) => self.failures.push(failure),
+            }
         }
         Ok(log)
     }

@@ -5,8 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use stentor_checks::random::Random;
+use stentor_harness::auth;
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::WatchCreateRequest;
+use stentor_proto::etcdserverpb::auth_client::AuthClient;
+use stentor_proto::etcdserverpb::{
+    AuthUserAddRequest, AuthUserGrantRoleRequest, WatchCreateRequest,
+};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
@@ -22,6 +26,30 @@ pub(super) const VISITORS: usize = 30;
 /// A visitor watches one of so many parts of the data.
 const PARTS: u64 = 256;
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The user whose tokens must expire. Nothing else logs in under this name: simultaneous logins of a user share one
+/// token, which the other client would keep alive.
+const IDLE_USER: &str = "idle";
+
+/// Adds the users, and enables authentication.
+pub(super) async fn set_up(client: &Client) -> Result<()> {
+    let mut accounts = AuthClient::new(client.channel.clone());
+    let user = AuthUserAddRequest {
+        name: IDLE_USER.to_owned(),
+        password: format!("{IDLE_USER}'s"),
+        ..Default::default()
+    };
+    accounts.user_add(user).await?;
+
+    let grant = AuthUserGrantRoleRequest {
+        user: IDLE_USER.to_owned(),
+        role: "root".to_owned(),
+    };
+    accounts.user_grant_role(grant).await?;
+
+    auth::set_up(client.channel.clone()).await;
+    Ok(())
+}
 
 /// Logs a client in as root whenever its member doesn't know its token, for example after a restart. Never returns.
 pub(super) async fn stay_logged_in(client: Client) {
@@ -47,7 +75,7 @@ fn needs_login(error: &Status) -> bool {
 pub(super) async fn check_token_expires(endpoint: String, ttl: Duration) -> Result<()> {
     let client = Client::lazy(&endpoint)?;
     let deadline = Instant::now() + TIMEOUT;
-    while let Err(error) = in_time(client.log_in("root")).await {
+    while let Err(error) = in_time(client.log_in(IDLE_USER)).await {
         ensure!(Instant::now() < deadline, "cannot log in: {error}");
         sleep(POLL_INTERVAL).await;
     }
