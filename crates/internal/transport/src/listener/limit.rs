@@ -58,6 +58,18 @@ impl Port {
             Port::Metrics => "metrics",
         }
     }
+
+    /// Returns what an operator can do about the limit. Only that of clients depends on the file descriptors.
+    fn advice_when_full(self) -> &'static str {
+        match self {
+            Port::Clients => {
+                "to allow more clients, raise the file descriptor limit (ulimit -n, LimitNOFILE=)"
+            }
+            Port::Members | Port::Metrics => {
+                "this is harmless after a pause of this process; otherwise, check who connects to this port"
+            }
+        }
+    }
 }
 
 /// Maximum number of open connections, shared by all listeners that use a clone of it.
@@ -387,8 +399,8 @@ impl ConnectionLimit {
             warn!(
                 from = port.label(),
                 limit = max_connections,
-                "connection limit reached: new connections replace others or are refused; to allow more clients, raise \
-                 the file descriptor limit (ulimit -n, LimitNOFILE=)"
+                "connection limit reached: new connections replace others or are refused; {}",
+                port.advice_when_full()
             );
         }
 
