@@ -27,8 +27,8 @@ pub(super) const VISITORS: usize = 30;
 const PARTS: u64 = 256;
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The user whose tokens must expire. Nothing else logs in under this name: simultaneous logins of a user share one
-/// token, which the other client would keep alive.
+/// The user for [`check_token_expires`]. Simultaneous logins of a user share one token, so any other client with this
+/// name could keep that token from expiring.
 const IDLE_USER: &str = "idle";
 
 /// Adds the users, and enables authentication.
