@@ -17,6 +17,7 @@ impl Config {
         HubOptions {
             recent_bytes: unit,
             cache_bytes: unit / 2 * 3,
+            remote_bytes: self.node.memory.read_bytes,
             compacted_start: self.compacted_start,
             ..HubOptions::default()
         }

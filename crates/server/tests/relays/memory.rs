@@ -1,4 +1,5 @@
-//! Events from the source count towards a relay's buffers until its clients have read them.
+//! A relay keeps events from the source until its clients have read them: once if they are equal, and otherwise in its
+//! buffers.
 
 use std::time::Duration;
 
@@ -21,28 +22,52 @@ async fn small_relay() -> Pair {
     Pair::relay_with(Pair::source().await, "copied/", &[&memory], |client| client).await
 }
 
-/// Opens a stream that replays the key `k`.
-async fn replay(channel: Channel) -> Watching {
+/// Opens a stream that replays a key from a revision on.
+async fn replay(channel: Channel, name: &str, start: i64) -> Watching {
     let mut watching = Watching::open(channel).await;
-    watching.create(from(2, key("k")));
+    watching.create(from(start, key(name)));
     watching
 }
 
 #[tokio::test(start_paused = true)]
-async fn clients_that_stop_reading_cannot_exceed_the_buffers() {
-    const CLIENTS: u64 = 50;
-    // The budget rounds the memory of each connection down to whole blocks of 64 KiB.
-    const MAX_UNSENT_BYTES: u64 = BUFFER_BYTES + CLIENTS * (64 << 10);
+async fn slow_readers_of_the_same_events_stay_connected_and_delay_nobody() {
+    const CLIENTS: usize = 60;
 
     let pair = small_relay().await;
     // The third event no longer fits into a client's window of 2 MiB.
-    for _ in 0..3 {
+    for _ in 0..4 {
+        pair.source.put("k", vec![0; VALUE_BYTES]).await;
+    }
+    let expected = [(0, 2), (0, 3), (0, 4), (0, 5)];
+
+    let mut slow = join_all((0..CLIENTS).map(|_| replay(pair.relay.channel(), "k", 2))).await;
+    // The clock is paused, so this ends when all streams have got as far as they can.
+    sleep(Duration::from_millis(100)).await;
+
+    let mut fast = replay(pair.relay.channel(), "k", 2).await;
+    assert_eq!(fast.events(4).await, expected);
+
+    for stream in &mut slow {
+        assert_eq!(stream.events(4).await, expected);
+    }
+    assert_eq!(metric(&pair.relay, CLOSED), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_that_stop_reading_cannot_exceed_the_buffers() {
+    const CLIENTS: i64 = 70;
+    // The budget rounds the memory of each connection down to whole blocks of 64 KiB.
+    const MAX_UNSENT_BYTES: u64 = BUFFER_BYTES + CLIENTS as u64 * (64 << 10);
+
+    let pair = small_relay().await;
+    for _ in 0..CLIENTS + 2 {
         pair.source.put("k", vec![0; VALUE_BYTES]).await;
     }
 
+    // Each client stalls at another event: its third no longer fits into its window of 2 MiB.
     let mut stalled = Vec::new();
-    for _ in 0..CLIENTS {
-        stalled.push(replay(pair.relay.channel()).await);
+    for start in 2..2 + CLIENTS {
+        stalled.push(replay(pair.relay.channel(), "k", start).await);
         // The clock is paused, so this ends when the stream has got as far as it can.
         sleep(Duration::from_millis(100)).await;
     }
@@ -52,7 +77,7 @@ async fn clients_that_stop_reading_cannot_exceed_the_buffers() {
     assert!(closed >= 10, "only {closed} connections were closed");
     assert!(unsent <= MAX_UNSENT_BYTES, "{unsent} bytes wait");
 
-    let mut reader = replay(pair.relay.channel()).await;
+    let mut reader = replay(pair.relay.channel(), "k", 2).await;
     assert_eq!(reader.events(3).await, [(0, 2), (0, 3), (0, 4)]);
 }
 
@@ -60,14 +85,18 @@ async fn clients_that_stop_reading_cannot_exceed_the_buffers() {
 async fn the_streams_of_a_client_that_reads_take_turns() {
     let pair = small_relay().await;
     let channel = pair.relay.channel();
-    let mut streams = join_all((0..100).map(|_| replay(channel.clone()))).await;
+    let names: Vec<_> = (0..100).map(|n| format!("k{n}")).collect();
+    let mut streams = join_all(names.iter().map(|name| replay(channel.clone(), name, 2))).await;
 
-    pair.source.put("k", vec![0; VALUE_BYTES]).await;
+    for name in &names {
+        pair.source.put(name, vec![0; VALUE_BYTES]).await;
+    }
     // The client is late. The clock is paused, so this ends when all streams have got as far as they can.
     sleep(Duration::from_millis(100)).await;
 
-    for events in join_all(streams.iter_mut().map(|stream| stream.events(1))).await {
-        assert_eq!(events, [(0, 2)]);
+    let received = join_all(streams.iter_mut().map(|stream| stream.events(1))).await;
+    for (events, revision) in received.into_iter().zip(2..) {
+        assert_eq!(events, [(0, revision)]);
     }
     assert_eq!(metric(&pair.relay, CLOSED), 0);
 }

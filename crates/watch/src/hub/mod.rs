@@ -4,6 +4,7 @@ mod audience;
 pub(crate) mod filter;
 pub(crate) mod inbox;
 mod recipients;
+pub(crate) mod remote_events;
 mod wake;
 
 use std::collections::BTreeSet;
@@ -28,6 +29,7 @@ use crate::history::recent::{Continuity, RecentCommits};
 use crate::hub::filter::{Filter, StreamId};
 use crate::hub::inbox::{Notice, NotifiedRevisions};
 use crate::hub::recipients::Recipients;
+use crate::hub::remote_events::RemoteEventPool;
 use crate::hub::wake::{ScheduledWakes, WakeQueue};
 use crate::integrity::InternalError;
 use crate::stream::SharedStream;
@@ -63,18 +65,22 @@ pub struct HubOptions {
     /// Maximum total size in bytes of watched ranges that are longer than 1 KiB each. Watches beyond it are refused
     /// with "too many requests".
     pub range_bytes: usize,
+    /// Bytes of unsent events from a [`RelaySource`](crate::engine::RelaySource) that streams share. Beyond that, each
+    /// stream keeps [its own](crate::engine::WatchStream::excess_bytes).
+    pub remote_bytes: usize,
     /// Whether watchers can start below the compacted revision. By default they can.
     pub compacted_start: CompactedStart,
 }
 
 impl Default for HubOptions {
-    /// 8 MiB of recent commits, a 16 MiB cache, reads of 1 MiB, and 64 MiB of long ranges.
+    /// 8 MiB of recent commits, a 16 MiB cache, reads of 1 MiB, 64 MiB of long ranges, and 32 MiB of remote events.
     fn default() -> HubOptions {
         HubOptions {
             recent_bytes: 8 << 20,
             cache_bytes: 16 << 20,
             chunk_bytes: 1 << 20,
             range_bytes: 64 << 20,
+            remote_bytes: 32 << 20,
             compacted_start: CompactedStart::Accept,
         }
     }
@@ -101,6 +107,7 @@ pub struct Hub {
     recent: RwLock<RecentCommits>,
     /// Recently used history. Streams hold a chunk only while they fill an outbox.
     pub(crate) chunk_cache: ChunkCache,
+    pub(crate) remote_events: Arc<RemoteEventPool>,
     pub(crate) filter: Filter,
     /// The open streams, indexed by [`StreamId`].
     streams: RwLock<Slab<Arc<SharedStream>>>,
@@ -185,6 +192,7 @@ impl Hub {
             awaiting_archive: Mutex::default(),
             recent: RwLock::new(recent),
             chunk_cache: ChunkCache::new(options.cache_bytes),
+            remote_events: Arc::new(RemoteEventPool::new(options.remote_bytes)),
             filter: Filter::default(),
             streams: RwLock::default(),
             announced: AtomicRevision::new(tip.revision),
@@ -243,9 +251,10 @@ impl Hub {
         tips.is_none_or(|[older, _]| revision <= older)
     }
 
-    /// Returns the approximate bytes of recent commits and cached history.
+    /// Returns the approximate bytes of recent commits, cached history and shared remote events.
     pub fn held_bytes(&self) -> u64 {
-        (self.recent.read().bytes() + self.chunk_cache.bytes()) as u64
+        let recent_bytes = self.recent.read().bytes();
+        (recent_bytes + self.chunk_cache.bytes() + self.remote_events.bytes()) as u64
     }
 
     /// Frees the cached history, and the commits from before the last call. Call it every few minutes.

@@ -488,8 +488,7 @@ impl Core {
         }
 
         // 2. Replies, since a client must learn a watcher's id before its first event.
-        if let Some(reply) = self.output.next_reply() {
-            self.send_reply(reply, out);
+        if self.output.send_next_reply(&self.options.header, out) {
             return Ok(StepOutcome::Worked);
         }
         if let Some(error) = self.output.closing {

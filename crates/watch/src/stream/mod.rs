@@ -296,7 +296,8 @@ impl WatchStream {
     /// Returns how many bytes of responses the last [`WatchStream::fill`] has left in memory, beyond the usual 40 KiB.
     ///
     /// A remote watcher's events aren't in the local history, so the stream keeps a whole [`SourceItem`] until it is
-    /// sent. To bound the memory of many slow clients, the caller must count these bytes.
+    /// sent. Streams share equal events [up to a limit](crate::engine::HubOptions::remote_bytes), and only the rest
+    /// counts here. To bound the memory of many slow clients, the caller must count these bytes.
     ///
     /// [`SourceItem`]: crate::engine::SourceItem
     pub fn excess_bytes(&self) -> usize {

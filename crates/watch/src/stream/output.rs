@@ -13,23 +13,33 @@ use super::Stop;
 use super::chunks::HeldHistory;
 use super::large::LargeResponse;
 use super::reply::Reply;
-use crate::engine::{Outbox, StreamError};
+use crate::engine::{HeaderFn, Outbox, StreamError};
+use crate::hub::remote_events::RemoteEvents;
 use crate::outbox::PIECE_BYTES;
 
 /// Maximum number of unsent replies. Beyond it the stream takes no further requests.
 const MAX_REPLIES: usize = 16;
 
+/// A response that waits for its turn.
+enum QueuedResponse {
+    Reply(Reply),
+    /// A response to a remote watcher: its other fields, and its events.
+    Remote(Vec<u8>, RemoteEvents),
+}
+
 #[derive(Default)]
 pub(super) struct ResponseOutput {
-    /// Replies to requests, and cancellations by the server.
-    replies: VecDeque<Reply>,
-    /// Sum of [`Reply::event_bytes`] of `replies`.
+    /// Replies to requests, cancellations by the server, and responses to remote watchers.
+    replies: VecDeque<QueuedResponse>,
+    /// Sum of [`RemoteEvents::own_bytes`] in `replies`.
     reply_event_bytes: usize,
     /// Encoded bytes that the outbox had no room for. The first `flushed_len` of them have been flushed since.
     unsent: Vec<u8>,
     flushed_len: usize,
-    /// Number of bytes at the end of the encoder's events that follow `unsent`. The encoder must keep them.
+    /// Number of bytes at the end of the events that follow `unsent`. They are in `remote_events` if that is set, and
+    /// otherwise in the encoder, which must keep them.
     unsent_event_bytes: usize,
+    remote_events: Option<RemoteEvents>,
     /// The rest of a response that is too large to be encoded at once.
     large: Option<Box<LargeResponse>>,
     /// Reason why the stream can't continue, if any.
@@ -44,6 +54,7 @@ impl ResponseOutput {
         self.unsent = Vec::new();
         self.flushed_len = 0;
         self.unsent_event_bytes = 0;
+        self.remote_events = None;
         self.large = None;
         self.error.get_or_insert(error);
     }
@@ -57,20 +68,39 @@ impl ResponseOutput {
     }
 
     pub(super) fn reply(&mut self, reply: Reply) {
-        self.reply_event_bytes += reply.event_bytes();
-        self.replies.push_back(reply);
+        self.replies.push_back(QueuedResponse::Reply(reply));
     }
 
-    pub(super) fn next_reply(&mut self) -> Option<Reply> {
-        let reply = self.replies.pop_front()?;
-        self.reply_event_bytes -= reply.event_bytes();
-        Some(reply)
+    /// Queues a response to a remote watcher. `head` has all fields but the events.
+    pub(super) fn reply_remote(&mut self, head: &WatchResponse, events: RemoteEvents) {
+        self.reply_event_bytes += events.own_bytes();
+        self.replies
+            .push_back(QueuedResponse::Remote(head.encode_to_vec(), events));
     }
 
-    /// Returns the memory of unsent responses in bytes, beyond the one piece that any stream may hold.
+    /// Begins to send the oldest queued response. Returns false if there is none.
+    pub(super) fn send_next_reply(&mut self, header: &HeaderFn, out: &mut dyn Outbox) -> bool {
+        match self.replies.pop_front() {
+            Some(QueuedResponse::Reply(reply)) => self.send_message(&reply.encode(header), out),
+            Some(QueuedResponse::Remote(head, events)) => {
+                self.reply_event_bytes -= events.own_bytes();
+                self.send(&head, events.encoded(), out);
+                self.remote_events = (self.unsent_bytes() > 0).then_some(events);
+            }
+            None => return false,
+        }
+        true
+    }
+
+    /// Returns the memory that only this stream needs for unsent responses, in bytes, beyond the one piece that any
+    /// stream may hold.
     pub(super) fn excess_bytes(&self) -> usize {
-        // The flushed part counts too, since `unsent` is freed as a whole.
-        (self.reply_event_bytes + self.unsent.len()).saturating_sub(PIECE_BYTES)
+        // What was flushed counts too, since a buffer is freed as a whole.
+        let sending_bytes = self
+            .remote_events
+            .as_ref()
+            .map_or(0, RemoteEvents::own_bytes);
+        (self.reply_event_bytes + self.unsent.len() + sending_bytes).saturating_sub(PIECE_BYTES)
     }
 
     /// Returns the number of encoded bytes that wait for room.
@@ -80,7 +110,7 @@ impl ResponseOutput {
 
     /// Returns whether the encoder's events were sent only in part.
     pub(super) fn needs_events(&self) -> bool {
-        self.unsent_event_bytes > 0
+        self.unsent_event_bytes > 0 && self.remote_events.is_none()
     }
 
     /// Returns whether the last response was sent completely.
@@ -88,14 +118,24 @@ impl ResponseOutput {
         self.unsent_bytes() == 0 && self.large.is_none()
     }
 
-    /// Moves unsent bytes to the outbox, as many as it has room for. `events` are those of the last [`ResponseOutput::send`].
+    /// Moves unsent bytes to the outbox, as many as it has room for. `events` are those of the last [`ResponseOutput::send`],
+    /// and are ignored in a response to a remote watcher.
     pub(super) fn flush(&mut self, events: &[u8], out: &mut dyn Outbox) {
+        let events = self
+            .remote_events
+            .as_ref()
+            .map_or(events, RemoteEvents::encoded);
+
         self.flushed_len += put_some(&self.unsent[self.flushed_len..], out);
         if self.flushed_len == self.unsent.len() {
             self.unsent = Vec::new();
             self.flushed_len = 0;
             self.unsent_event_bytes -=
                 put_some(&events[events.len() - self.unsent_event_bytes..], out);
+        }
+
+        if self.unsent_bytes() == 0 {
+            self.remote_events = None;
         }
     }
 

@@ -1,6 +1,5 @@
-//! Responses without local events: replies to requests, cancellations by the server, gaps, and those of remote watchers.
+//! Responses without local events: replies to requests, cancellations by the server, and gaps.
 
-use prost::Message as _;
 use stentor_proto::etcdserverpb::WatchResponse;
 use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::mvccpb::Event;
@@ -42,8 +41,6 @@ pub(super) enum Reply {
         revision: Revision,
         reason: String,
     },
-    /// Events of a remote watcher.
-    Remote(Box<WatchResponse>),
     /// The `Begin` or `End` marker of a gap, or some of its net changes.
     Gap {
         id: i64,
@@ -73,19 +70,6 @@ pub(super) fn empty_response(header: &HeaderFn, revision: Revision) -> WatchResp
 }
 
 impl Reply {
-    /// Returns the approximate memory of the events in bytes.
-    pub(super) fn event_bytes(&self) -> usize {
-        let events = match self {
-            Reply::Remote(response) => &response.events,
-            Reply::Gap { events, .. } => events,
-            _ => return 0,
-        };
-        events
-            .iter()
-            .map(|event| event.encoded_len() + size_of_val(event))
-            .sum()
-    }
-
     pub(super) fn encode(self, header: &HeaderFn) -> WatchResponse {
         match self {
             Reply::Created { id, revision } => WatchResponse {
@@ -100,7 +84,6 @@ impl Reply {
                 cancel_reason: reason,
                 ..empty_response(header, revision)
             },
-            Reply::Remote(response) => *response,
             Reply::Gap {
                 id,
                 part,

@@ -3,12 +3,16 @@
 use std::task::{Poll, ready};
 
 use stentor_proto::Revision;
+use stentor_proto::etcdserverpb::WatchResponse;
 use stentor_proto::etcdserverpb::watch_response::GapPart;
 
 use super::{Core, StepOutcome};
-use crate::engine::{SourceItem, StoreRevisions, StreamError};
+use crate::engine::{Hub, SourceItem, StoreRevisions, StreamError};
+use crate::hub::remote_events::RemoteEvents;
+use crate::outbox::PIECE_BYTES;
 use crate::overtaken::SourceQuery;
 use crate::stream::SharedStream;
+use crate::stream::output::ResponseOutput;
 use crate::stream::remote::{self, RemoteWatcher};
 use crate::stream::reply::Reply;
 use crate::watcher::{Notification, StartPosition, SyncState, Watcher, WatcherKey};
@@ -81,19 +85,22 @@ impl Core {
         let watcher = &mut remote.watcher;
         match item {
             SourceItem::Events(events) => {
-                self.usage.count_sent(watcher, &events);
+                let bytes = self.usage.count_sent(watcher, &events);
                 for response in remote::responses(watcher, events, &self.options) {
-                    self.output.reply(Reply::Remote(Box::new(response)));
+                    queue_remote(&mut self.output, &self.hub, response, bytes);
                 }
             }
             SourceItem::Gap(part, revision, events) => {
-                self.usage.count_sent(watcher, &events);
-                self.output.reply(Reply::Gap {
+                let bytes = self.usage.count_sent(watcher, &events);
+                let reply = Reply::Gap {
                     id,
                     part,
                     revision,
                     events,
-                });
+                };
+                let response = reply.encode(&self.options.header);
+                queue_remote(&mut self.output, &self.hub, response, bytes);
+
                 // Within a gap, the cursor stays put and the watcher stays remote.
                 if part != GapPart::End {
                     return StepOutcome::Worked;
@@ -237,4 +244,19 @@ impl Core {
         self.output.closing = Some(StreamError::Source);
         StepOutcome::Worked
     }
+}
+
+/// Queues a response to a remote watcher. Its events are shared with other streams if they are from an item of more
+/// bytes than any stream may hold.
+fn queue_remote(
+    output: &mut ResponseOutput,
+    hub: &Hub,
+    mut response: WatchResponse,
+    item_bytes: u64,
+) {
+    let mut events = RemoteEvents::encode(std::mem::take(&mut response.events));
+    if item_bytes > PIECE_BYTES as u64 {
+        events = hub.remote_events.share(events);
+    }
+    output.reply_remote(&response, events);
 }
