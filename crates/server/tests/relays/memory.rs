@@ -4,13 +4,15 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use stentor_proto::etcdserverpb::DeleteRangeRequest;
+use stentor_proto::etcdserverpb::{DeleteRangeRequest, WatchCreateRequest};
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
 use super::Pair;
-use crate::harness::delete;
-use crate::watch::client::{UNSENT_BYTES, Watching, from, key, metric, range, with_prev_kv};
+use crate::harness::{delete, until};
+use crate::watch::client::{
+    HELD_BYTES, UNSENT_BYTES, Watching, from, key, metric, range, with_prev_kv,
+};
 
 const BUFFER_BYTES: u64 = 32 << 20;
 const VALUE_BYTES: usize = 1_000_000;
@@ -22,11 +24,16 @@ async fn small_relay() -> Pair {
     Pair::relay_with(Pair::source().await, "copied/", &[&memory], |client| client).await
 }
 
+/// Opens a stream with one watcher, and reads nothing.
+async fn open(channel: Channel, request: WatchCreateRequest) -> Watching {
+    let mut watching = Watching::open(channel).await;
+    watching.create(request);
+    watching
+}
+
 /// Opens a stream that replays a key from a revision on.
 async fn replay(channel: Channel, name: &str, start: i64) -> Watching {
-    let mut watching = Watching::open(channel).await;
-    watching.create(from(start, key(name)));
-    watching
+    open(channel, from(start, key(name))).await
 }
 
 #[tokio::test(start_paused = true)]
@@ -101,12 +108,9 @@ async fn the_streams_of_a_client_that_reads_take_turns() {
     assert_eq!(metric(&pair.relay, CLOSED), 0);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_revision_that_exceeds_the_buffers_arrives() {
-    const KEYS: usize = 40;
-
-    let pair = small_relay().await;
-    for n in 0..KEYS {
+/// Deletes that many large values at the source. Returns a request for this revision, with the values.
+async fn huge_revision(pair: &Pair, keys: usize) -> WatchCreateRequest {
+    for n in 0..keys {
         pair.source
             .put(&format!("k{n}"), vec![0; VALUE_BYTES])
             .await;
@@ -116,14 +120,54 @@ async fn a_revision_that_exceeds_the_buffers_arrives() {
         ..delete("k")
     };
     pair.source.kv().delete_range(all_keys).await.unwrap();
+
     let deleted_at = pair.source.node.view().revision().get();
+    with_prev_kv(from(deleted_at, range("k", "l")))
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_readers_share_a_revision_that_exceeds_the_pool() {
+    // The pool has half the size of the buffers, which eight copies of a huge revision would fill.
+    const KEYS: usize = 22;
+    const CLIENTS: usize = 10;
+
+    let pair = small_relay().await;
+    let mut request = huge_revision(&pair, KEYS).await;
+    let expected = [(0, request.start_revision); KEYS];
 
     for fragment in [false, true] {
-        let mut request = with_prev_kv(from(deleted_at, range("k", "l")));
         request.fragment = fragment;
-        let mut watching = Watching::open(pair.relay.channel()).await;
-        watching.create(request);
-        assert_eq!(watching.events(KEYS).await, [(0, deleted_at); KEYS]);
+        let streams = (0..CLIENTS).map(|_| open(pair.relay.channel(), request.clone()));
+        let mut slow = join_all(streams).await;
+        // The clock is paused, so this ends when all streams have got as far as they can.
+        sleep(Duration::from_millis(100)).await;
+
+        for stream in &mut slow {
+            assert_eq!(stream.events(KEYS).await, expected);
+        }
+    }
+    assert_eq!(metric(&pair.relay, CLOSED), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revision_that_exceeds_the_buffers_arrives_while_the_pool_is_full() {
+    const KEYS: usize = 40;
+
+    let pair = small_relay().await;
+    let mut request = huge_revision(&pair, KEYS).await;
+    let expected = [(0, request.start_revision); KEYS];
+
+    let all_but_one = WatchCreateRequest {
+        key: "k1".into(),
+        ..request.clone()
+    };
+    let _stalled = open(pair.relay.channel(), all_but_one).await;
+    until(|| metric(&pair.relay, HELD_BYTES) > BUFFER_BYTES).await;
+
+    for fragment in [false, true] {
+        request.fragment = fragment;
+        let mut watching = open(pair.relay.channel(), request.clone()).await;
+        assert_eq!(watching.events(KEYS).await, expected);
     }
     assert_eq!(metric(&pair.relay, CLOSED), 0);
 }

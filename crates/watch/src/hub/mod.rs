@@ -65,8 +65,8 @@ pub struct HubOptions {
     /// Maximum total size in bytes of watched ranges that are longer than 1 KiB each. Watches beyond it are refused
     /// with "too many requests".
     pub range_bytes: usize,
-    /// Bytes of unsent events from a [`RelaySource`](crate::engine::RelaySource) that streams share. Beyond that, each
-    /// stream keeps [its own](crate::engine::WatchStream::excess_bytes).
+    /// Bytes of unsent events from a [`RelaySource`](crate::engine::RelaySource) that streams share. One item can
+    /// exceed this. After that, each stream keeps [its own](crate::engine::WatchStream::excess_bytes).
     pub remote_bytes: usize,
     /// Whether watchers can start below the compacted revision. By default they can.
     pub compacted_start: CompactedStart,

@@ -84,22 +84,28 @@ impl RemoteEventPool {
         self.contents.lock().bytes
     }
 
-    /// Returns the pool's copy of `events`, which is added if necessary. If there is no room for it, returns `events`.
-    pub(crate) fn share(self: &Arc<Self>, events: RemoteEvents) -> RemoteEvents {
+    /// Replaces the freshly encoded responses of one [`SourceItem`](crate::engine::SourceItem) by the pool's copies.
+    ///
+    /// Unless the pool is full already, it adds all that it lacks. One item can thus exceed the limit: copies of a huge
+    /// revision would cost the most.
+    pub(crate) fn share(self: &Arc<Self>, item: &mut [RemoteEvents]) {
         let mut contents = self.contents.lock();
-        let (encoded, holders) = match contents.holders.get_key_value(&events.encoded) {
-            Some((encoded, holders)) => (encoded.clone(), *holders),
-            None if contents.bytes + events.encoded.len() > self.max_bytes => return events,
-            None => {
-                contents.bytes += events.encoded.len();
-                (events.encoded.clone(), 0)
-            }
-        };
+        let is_full = contents.bytes >= self.max_bytes;
 
-        contents.holders.insert(encoded.clone(), holders + 1);
-        RemoteEvents {
-            encoded,
-            pool: Some(self.clone()),
+        for events in item {
+            assert!(events.pool.is_none(), "events are shared only once");
+            let (encoded, holders) = match contents.holders.get_key_value(&events.encoded) {
+                Some((encoded, holders)) => (encoded.clone(), *holders),
+                None if is_full => continue,
+                None => {
+                    contents.bytes += events.encoded.len();
+                    (events.encoded.clone(), 0)
+                }
+            };
+
+            contents.holders.insert(encoded.clone(), holders + 1);
+            events.encoded = encoded;
+            events.pool = Some(self.clone());
         }
     }
 
@@ -134,12 +140,19 @@ mod tests {
         }])
     }
 
+    fn shared<const N: usize>(pool: &Arc<RemoteEventPool>, fills: [u8; N]) -> [RemoteEvents; N] {
+        let mut item = fills.map(events);
+        pool.share(&mut item);
+        item
+    }
+
     #[test]
     fn equal_events_are_kept_once_until_the_last_holder_is_dropped() {
         let pool = Arc::new(RemoteEventPool::new(3000));
         let len = events(1).own_bytes();
 
-        let [first, second, other] = [1, 1, 2].map(|fill| pool.share(events(fill)));
+        let [first] = shared(&pool, [1]);
+        let [second, other] = shared(&pool, [1, 2]);
         assert_eq!(first.encoded().as_ptr(), second.encoded().as_ptr());
         assert_eq!(other.encoded(), events(2).encoded());
         assert_eq!(pool.bytes(), 2 * len);
@@ -151,12 +164,15 @@ mod tests {
     }
 
     #[test]
-    fn a_full_pool_shares_only_what_it_has() {
+    fn one_item_can_overfill_the_pool_which_then_shares_only_what_it_has() {
         let pool = Arc::new(RemoteEventPool::new(1500));
         let len = events(1).own_bytes();
 
-        let held = [1, 2, 1].map(|fill| pool.share(events(fill)));
-        assert_eq!(held.each_ref().map(RemoteEvents::own_bytes), [0, len, 0]);
-        assert_eq!(pool.bytes(), len);
+        let huge = shared(&pool, [1, 2, 3]);
+        assert_eq!(huge.each_ref().map(RemoteEvents::own_bytes), [0, 0, 0]);
+
+        let later = shared(&pool, [3, 4]);
+        assert_eq!(later.each_ref().map(RemoteEvents::own_bytes), [0, len]);
+        assert_eq!(pool.bytes(), 3 * len);
     }
 }

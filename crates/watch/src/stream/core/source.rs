@@ -86,9 +86,8 @@ impl Core {
         match item {
             SourceItem::Events(events) => {
                 let bytes = self.usage.count_sent(watcher, &events);
-                for response in remote::responses(watcher, events, &self.options) {
-                    queue_remote(&mut self.output, &self.hub, response, bytes);
-                }
+                let responses = remote::responses(watcher, events, &self.options);
+                queue_remote(&mut self.output, &self.hub, responses, bytes);
             }
             SourceItem::Gap(part, revision, events) => {
                 let bytes = self.usage.count_sent(watcher, &events);
@@ -99,7 +98,7 @@ impl Core {
                     events,
                 };
                 let response = reply.encode(&self.options.header);
-                queue_remote(&mut self.output, &self.hub, response, bytes);
+                queue_remote(&mut self.output, &self.hub, vec![response], bytes);
 
                 // Within a gap, the cursor stays put and the watcher stays remote.
                 if part != GapPart::End {
@@ -246,17 +245,23 @@ impl Core {
     }
 }
 
-/// Queues a response to a remote watcher. Its events are shared with other streams if they are from an item of more
+/// Queues the responses for one item from the source. Their events are shared with other streams if the item has more
 /// bytes than any stream may hold.
 fn queue_remote(
     output: &mut ResponseOutput,
     hub: &Hub,
-    mut response: WatchResponse,
+    mut responses: Vec<WatchResponse>,
     item_bytes: u64,
 ) {
-    let mut events = RemoteEvents::encode(std::mem::take(&mut response.events));
+    let mut encoded: Vec<_> = responses
+        .iter_mut()
+        .map(|response| RemoteEvents::encode(std::mem::take(&mut response.events)))
+        .collect();
     if item_bytes > PIECE_BYTES as u64 {
-        events = hub.remote_events.share(events);
+        hub.remote_events.share(&mut encoded);
     }
-    output.reply_remote(&response, events);
+
+    for (head, events) in responses.iter().zip(encoded) {
+        output.reply_remote(head, events);
+    }
 }
