@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
+use stentor_conventions::bug;
 use stentor_proto::etcdserverpb::WatchResponse;
 use stentor_proto::mvccpb::Event;
 
@@ -111,8 +112,10 @@ impl RemoteEventPool {
 
     fn release(&self, encoded: &Bytes) {
         let mut contents = self.contents.lock();
-        let holders = contents.holders.get_mut(encoded);
-        let holders = holders.expect("the pool keeps events that have a holder");
+        let Some(holders) = contents.holders.get_mut(encoded) else {
+            bug!("the pool has lost events that still have a holder");
+            return;
+        };
 
         *holders -= 1;
         if *holders == 0 {
