@@ -71,7 +71,7 @@ async fn clients_that_stop_reading_cannot_exceed_the_buffers() {
         pair.source.put("k", vec![0; VALUE_BYTES]).await;
     }
 
-    // Each client stalls at another event: its third no longer fits into its window of 2 MiB.
+    // A client's window of 2 MiB holds two events, so each client stalls at a different one.
     let mut stalled = Vec::new();
     for start in 2..2 + CLIENTS {
         stalled.push(replay(pair.relay.channel(), "k", start).await);

@@ -56,7 +56,7 @@ impl Drop for RemoteEvents {
     }
 }
 
-/// One copy of the events that any number of streams are sending.
+/// Keeps a single copy of events while any stream is sending them.
 pub(crate) struct RemoteEventPool {
     max_bytes: usize,
     /// No other lock is taken while this one is held.

@@ -95,7 +95,7 @@ impl ResponseOutput {
     /// Returns the memory that only this stream needs for unsent responses, in bytes, beyond the one piece that any
     /// stream may hold.
     pub(super) fn excess_bytes(&self) -> usize {
-        // What was flushed counts too, since a buffer is freed as a whole.
+        // Flushed bytes still count, because a buffer is freed only when all of it is sent.
         let sending_bytes = self
             .remote_events
             .as_ref()
@@ -118,8 +118,10 @@ impl ResponseOutput {
         self.unsent_bytes() == 0 && self.large.is_none()
     }
 
-    /// Moves unsent bytes to the outbox, as many as it has room for. `events` are those of the last [`ResponseOutput::send`],
-    /// and are ignored in a response to a remote watcher.
+    /// Moves unsent bytes to the outbox, as many as it has room for.
+    ///
+    /// Pass the same `events` as to the last [`ResponseOutput::send`]. A response to a remote watcher keeps its own
+    /// events, and ignores this argument.
     pub(super) fn flush(&mut self, events: &[u8], out: &mut dyn Outbox) {
         let events = self
             .remote_events
