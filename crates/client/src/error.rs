@@ -143,7 +143,7 @@ pub enum ErrorKind {
     /// An update would lose or change a part of the stored value, such as an unknown field. Nothing was changed. See
     /// `Collection::allow_lossy_updates`.
     LossyUpdate,
-    /// Every endpoint leads to a cluster that is neither the client's cluster nor known to be restored from it. A
+    /// Every endpoint leads to a cluster that is neither the client's cluster nor related to it by restores. A
     /// [`Position`](crate::Position) that was saved in another cluster causes this too. Nothing was changed. See
     /// [`ClientBuilder::accept_replaced_cluster`](crate::ClientBuilder::accept_replaced_cluster).
     OtherCluster,

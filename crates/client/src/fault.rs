@@ -83,13 +83,14 @@ pub enum Fault {
     },
     /// The response came from another cluster than the earlier ones.
     #[error(
-        "{endpoint} belongs to cluster {cluster:x}, but this client uses cluster {own:x}: check the endpoints"
+        "{endpoint} belongs to {}, but this client uses cluster {own:x}: check the endpoints",
+        describe_cluster(*cluster)
     )]
     OtherCluster {
         /// The endpoint called.
         endpoint: String,
-        /// Id of the cluster that responded.
-        cluster: u64,
+        /// Id of the cluster that responded; `None` if it refuses the credentials, and so doesn't tell its id.
+        cluster: Option<u64>,
         /// Id of the client's cluster.
         own: u64,
     },
@@ -108,6 +109,13 @@ pub enum Fault {
     /// The server's response violates the protocol.
     #[error("unexpected response: {0}")]
     Protocol(&'static str),
+}
+
+fn describe_cluster(id: Option<u64>) -> String {
+    match id {
+        Some(id) => format!("cluster {id:x}"),
+        None => "a cluster that refuses this client's credentials".to_owned(),
+    }
 }
 
 /// Reaction to a [`Fault`].

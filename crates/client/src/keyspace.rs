@@ -42,6 +42,27 @@ impl KnownCluster {
     }
 }
 
+/// A cluster, and the tree of restores to which it belongs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClusterIdentity {
+    /// Id of the cluster; 0 if it is unknown.
+    pub id: u64,
+    /// Id of the first cluster from which it is known to descend by restores, or else its own id.
+    pub origin: u64,
+}
+
+impl ClusterIdentity {
+    /// Returns the identity of a cluster that isn't known to be restored from a backup. That includes every etcd.
+    pub fn without_ancestors(id: u64) -> ClusterIdentity {
+        ClusterIdentity { id, origin: id }
+    }
+
+    /// Returns whether two clusters have a common ancestor, which may be one of the two.
+    pub fn is_related_to(self, other: ClusterIdentity) -> bool {
+        self.origin == other.origin
+    }
+}
+
 /// The newest revision that a client has seen, for monotonic reads: no later read may return older data. Stays zero if
 /// monotonic reads are disabled.
 #[derive(Debug, Default)]

@@ -90,7 +90,7 @@ impl Client {
             observer: ClientHooks::default(),
             sync_interval: None,
             monotonic_reads: false,
-            successors: Successors::Restored,
+            successors: Successors::Related,
             runtime: None,
         }
     }
@@ -271,14 +271,16 @@ impl ClientBuilder {
 
     /// Lets the client move to any cluster that takes the place of its own, such as a restored etcd or an empty store.
     ///
-    /// A client belongs to the cluster that responds first. If only another cluster responds for 3 s, the client by
-    /// default moves there only if that cluster was restored from a backup of its own. etcd doesn't report this.
-    /// Otherwise calls and watches fail with [`OtherCluster`](crate::ErrorKind::OtherCluster).
+    /// A client belongs to the cluster that responds first, or to that of a [saved position](crate::Follow::resume). It
+    /// stays there while that cluster serves at any endpoint. It moves to a *related* cluster, one with a common ancestor
+    /// by restores of Stentor's backups, if most of its endpoints lead there, or else after a minute without its own.
+    /// If all endpoints lead to other clusters, calls and watches fail with
+    /// [`OtherCluster`](crate::ErrorKind::OtherCluster).
     ///
-    /// With this option, a wrong address can send your writes to an unrelated cluster. The same rules apply to the
-    /// cluster of a [saved position](crate::Follow::resume).
+    /// With this option, every cluster counts as related, so a wrong address can send your writes to a stranger.
     ///
-    /// Either way, the client never moves to an endpoint that led only to another cluster while its own was serving.
+    /// Either way, a running client refuses a cluster that it has seen serving beside its own, unless that cluster has
+    /// since taken over most of the endpoints of its own.
     pub fn accept_replaced_cluster(mut self) -> Self {
         self.successors = Successors::Any;
         self

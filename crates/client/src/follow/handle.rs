@@ -103,9 +103,12 @@ impl<V> Follow<V> {
     /// again; see also [`checkpoint`](Self::checkpoint).
     ///
     /// A position that was saved for another range fails with [`InvalidArgument`](crate::ErrorKind::InvalidArgument).
-    /// If the cluster is neither the position's cluster nor restored from it, the stream fails with
-    /// [`OtherCluster`](crate::ErrorKind::OtherCluster), unless you [accept
-    /// that](crate::ClientBuilder::accept_replaced_cluster).
+    ///
+    /// The stream waits for the position's cluster as a running client would, and is reset if [a restored
+    /// one](crate::ClientBuilder::accept_replaced_cluster) has taken its place. If all endpoints lead to unrelated
+    /// clusters, it fails with [`OtherCluster`](crate::ErrorKind::OtherCluster). If the client has connected to another
+    /// cluster although that of the position serves, the whole client moves there, and its other watches end with
+    /// [`HistoryReset`](crate::ErrorKind::HistoryReset).
     ///
     /// This program needs every change, and so stops if it has missed any:
     ///

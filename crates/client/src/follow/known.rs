@@ -8,8 +8,7 @@ use stentor_proto::mvccpb;
 use crate::follow::position::{KeyEffect, digest_of_pair};
 use crate::follow::tracker::Tracker;
 use crate::follow::update::UpdateDetails;
-use crate::keyspace::Namespace;
-use crate::kv::ReadPoint;
+use crate::keyspace::{ClusterIdentity, Namespace};
 use crate::{
     Batch, Error, Gap, KeyRange, KeyValue, Position, Reset, Result, Revision, Update, WatchEvent,
 };
@@ -44,10 +43,14 @@ impl DeliveredKeys {
         saved: Option<Position>,
     ) -> Result<DeliveredKeys> {
         let range = namespace.range(range)?;
-        let tracker = match saved {
+        let mut tracker = match saved {
             Some(position) => Tracker::resume(position, &range)?,
-            None => Tracker::new(&range, 0),
+            None => Tracker::new(&range, ClusterIdentity::default()),
         };
+        // Only the run that began a reset over HTTP knows which keys are stale, so this one starts the reset again.
+        if tracker.listed_up_to().is_some() {
+            tracker = Tracker::new(&range, tracker.cluster());
+        }
 
         Ok(DeliveredKeys {
             namespace,
@@ -73,10 +76,10 @@ impl DeliveredKeys {
         self.updates.push((update, UpdateDetails::NONE));
     }
 
-    pub(super) fn begin_reset(&mut self, cause: Option<Error>, cluster_id: u64) {
+    pub(super) fn begin_reset(&mut self, cause: Option<Error>, cluster: ClusterIdentity) {
         self.keys.clear();
         self.is_complete = false;
-        self.tracker = Tracker::new(&self.range, cluster_id);
+        self.tracker = Tracker::new(&self.range, cluster);
 
         let position = self.tracker.position();
         let reset = Reset { cause, position };
@@ -207,7 +210,7 @@ impl DeliveredKeys {
             Revision::ZERO => "an earlier reset has not ended".to_owned(),
             revision => format!("the changes up to revision {revision} are not those seen before"),
         };
-        Error::history_reset(self.tracker.cluster_id(), text)
+        Error::history_reset(self.tracker.cluster().id, text)
     }
 
     /// Queues a put for a listed pair, unless the same version was already delivered.
@@ -250,8 +253,8 @@ impl DeliveredKeys {
     }
 
     /// Moves the position to the revision of a completed list, and queues `Synced`.
-    pub(super) fn finish_list(&mut self, point: ReadPoint) {
-        self.tracker = Tracker::new(&self.range, point.cluster.id());
+    pub(super) fn finish_list(&mut self, revision: Revision, cluster: ClusterIdentity) {
+        self.tracker = Tracker::new(&self.range, cluster);
         // The newest pair stands in for the last event, with which the store's history is checked later.
         let newest = self.keys.iter().max_by_key(|(_, version)| version.revision);
         if let Some((key, version)) = newest {
@@ -260,7 +263,7 @@ impl DeliveredKeys {
                 .record(&key, version.revision, KeyEffect::Put(version.digest));
         }
 
-        self.tracker.reached(point.revision);
+        self.tracker.reached(revision);
         self.is_complete = true;
         self.queue_synced();
     }

@@ -83,7 +83,7 @@ impl FollowTask {
             };
 
             if list.point.revision == Revision::ZERO {
-                self.announce_list(list, (&pages).into());
+                self.announce_list(list, (&pages).into()).await;
             }
             let Some(last_key) = page.last().map(|pair| pair.key().clone()) else {
                 continue;
@@ -107,7 +107,8 @@ impl FollowTask {
         // Delivered keys beyond the last page no longer exist.
         self.delivered
             .delete_missing(&list.last_compared_key, &[], list.point.revision);
-        self.delivered.finish_list(list.point);
+        let cluster = self.identity_of(list.point).await;
+        self.delivered.finish_list(list.point.revision, cluster);
         self.flush().await
     }
 
@@ -125,10 +126,13 @@ impl FollowTask {
 
     /// Pins a list to the revision of its first page, and queues the `Reset` or `Gap` unless that was done before a
     /// restart.
-    fn announce_list(&mut self, list: &mut ListInProgress, point: ReadPoint) {
+    async fn announce_list(&mut self, list: &mut ListInProgress, point: ReadPoint) {
         list.point = point;
         match list.unannounced_kind.take() {
-            Some(ListKind::Reset(cause)) => self.delivered.begin_reset(cause, point.cluster.id()),
+            Some(ListKind::Reset(cause)) => {
+                let cluster = self.identity_of(point).await;
+                self.delivered.begin_reset(cause, cluster);
+            }
             Some(ListKind::Gap(cause)) => self.delivered.begin_gap(cause),
             None => {}
         }

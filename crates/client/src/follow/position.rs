@@ -5,8 +5,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use bytes::Bytes;
 
-use crate::keyspace::KnownCluster;
-use crate::kv::ReadPoint;
+use crate::keyspace::ClusterIdentity;
 use crate::{Error, ErrorKind, KeyRange, KeyValue, LeaseId, Revision};
 
 /// How far a [`Follow`](crate::Follow) has come. Save it as text with `to_string`, and `parse` it to
@@ -14,18 +13,31 @@ use crate::{Error, ErrorKind, KeyRange, KeyValue, LeaseId, Revision};
 ///
 /// Besides the revision, it identifies the cluster, the range and the last change, so that a store with another history
 /// is noticed. A position that is converted from a [`Revision`] lacks these.
-#[derive(Clone, Debug, PartialEq, Eq)]
+///
+/// **The text is as confidential as the keys and values of the range.** It has the key of the last change, and a hash
+/// from which a short value can be recovered. Keep it out of logs and URLs. `Debug` leaves out both.
+#[derive(Clone, PartialEq, Eq)]
 pub struct Position {
-    pub(super) point: ReadPoint,
+    pub(super) revision: Revision,
+    pub(super) cluster: ClusterIdentity,
     /// Digest of the range; 0 if it is unknown.
     pub(super) range: u64,
     pub(super) last: Option<LastEvent>,
-    /// True at the start of a reset, when the program's keys belong to no revision.
-    pub(super) is_in_reset: bool,
+    pub(super) coverage: Coverage,
+}
+
+/// Which of a follower's keys are those of the store at the revision of its position.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Coverage {
+    /// None of them: a reset has just begun.
+    Nothing,
+    /// Those up to and including this key: a reset has listed them.
+    UpTo(Bytes),
+    All,
 }
 
 /// The newest event that was delivered. Its key has not changed again up to the position.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct LastEvent {
     /// Includes the namespace.
     pub(super) key: Bytes,
@@ -47,37 +59,60 @@ pub(super) enum KeyEffect {
 impl Position {
     /// Returns the revision.
     pub fn revision(&self) -> Revision {
-        self.point.revision
+        self.revision
     }
 
-    /// Parses `REVISION.CLUSTER.RANGE[.reset | .KEY.REVISION.CHANGE]`.
+    /// Parses `REVISION.CLUSTER.ORIGIN.RANGE[.reset | .listed-KEY][.KEY.REVISION.CHANGE]`.
     fn parse(text: &str) -> Option<Position> {
         let fields: Vec<_> = text.split('.').collect();
-        let [revision, cluster, range, rest @ ..] = &fields[..] else {
+        let [revision, cluster, origin, range, rest @ ..] = &fields[..] else {
             return None;
         };
-        let last = match *rest {
-            [] | ["reset"] => None,
-            [key, revision, change] => Some(LastEvent {
-                key: BASE64.decode(key).ok()?.into(),
-                revision: parse_revision(revision)?,
-                change: match change {
-                    "deleted" => KeyEffect::Deleted,
-                    "absent" => KeyEffect::Absent,
-                    digest => KeyEffect::Put(parse_hex(digest)?),
-                },
-            }),
+
+        let (coverage, last) = match rest {
+            [coverage, last @ ..] if matches!(last.len(), 0 | 3) => {
+                (Coverage::parse(coverage)?, last)
+            }
+            last => (Coverage::All, last),
+        };
+        let last = match *last {
+            [] => None,
+            [key, revision, change] => Some(LastEvent::parse(key, revision, change)?),
             _ => return None,
         };
 
         Some(Position {
-            point: ReadPoint {
-                revision: parse_revision(revision)?,
-                cluster: KnownCluster::new(parse_hex(cluster)?),
+            revision: parse_revision(revision)?,
+            cluster: ClusterIdentity {
+                id: parse_hex(cluster)?,
+                origin: parse_hex(origin)?,
             },
             range: parse_hex(range)?,
             last,
-            is_in_reset: rest == ["reset"],
+            coverage,
+        })
+    }
+}
+
+impl Coverage {
+    fn parse(text: &str) -> Option<Coverage> {
+        if text == "reset" {
+            return Some(Coverage::Nothing);
+        }
+        parse_key(text.strip_prefix("listed-")?).map(Coverage::UpTo)
+    }
+}
+
+impl LastEvent {
+    fn parse(key: &str, revision: &str, change: &str) -> Option<LastEvent> {
+        Some(LastEvent {
+            key: parse_key(key)?,
+            revision: parse_revision(revision)?,
+            change: match change {
+                "deleted" => KeyEffect::Deleted,
+                "absent" => KeyEffect::Absent,
+                digest => KeyEffect::Put(parse_hex(digest)?),
+            },
         })
     }
 }
@@ -87,6 +122,10 @@ impl Position {
 fn verified_fields(text: &str) -> Option<&str> {
     let (fields, checksum) = text.rsplit_once('.')?;
     (parse_hex(checksum)? == digest(fields.as_bytes(), &[])).then_some(fields)
+}
+
+fn parse_key(text: &str) -> Option<Bytes> {
+    BASE64.decode(text).ok().map(Bytes::from)
 }
 
 fn parse_hex(text: &str) -> Option<u64> {
@@ -100,21 +139,34 @@ fn parse_revision(text: &str) -> Option<Revision> {
 impl From<Revision> for Position {
     fn from(revision: Revision) -> Position {
         Position {
-            point: revision.into(),
+            revision,
+            cluster: ClusterIdentity::default(),
             range: 0,
             last: None,
-            is_in_reset: false,
+            coverage: Coverage::All,
         }
+    }
+}
+
+impl fmt::Debug for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Position")
+            .field("revision", &self.revision)
+            .field("cluster", &format_args!("{:x}", self.cluster.id))
+            .finish_non_exhaustive()
     }
 }
 
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ReadPoint { revision, cluster } = self.point;
-        let mut text = format!("{revision}.{:x}.{:x}", cluster.id(), self.range);
-        if self.is_in_reset {
-            text.push_str(".reset");
-        } else if let Some(last) = &self.last {
+        let ClusterIdentity { id, origin } = self.cluster;
+        let mut text = format!("{}.{id:x}.{origin:x}.{:x}", self.revision, self.range);
+        match &self.coverage {
+            Coverage::Nothing => text.push_str(".reset"),
+            Coverage::UpTo(key) => write!(text, ".listed-{}", BASE64.encode(key))?,
+            Coverage::All => {}
+        }
+        if let Some(last) = &self.last {
             write!(text, ".{last}")?;
         }
 
@@ -210,12 +262,14 @@ fn digest(first: &[u8], second: &[u8]) -> u64 {
 mod tests {
     use super::*;
 
-    const SAVED: [&str; 5] = [
-        "7.0.0.a8daa0ccfd40de86",
-        "7.ab.cd.reset.3be959b035c207dd",
-        "7.ab.cd.L2E.5.ef.9625c6f2513c357f",
-        "7.ab.cd.L2E.5.deleted.7a717ab4025daa41",
-        "7.ab.cd.L2E.5.absent.32521907c484d7d1",
+    const SAVED: [&str; 7] = [
+        "7.0.0.0.9de23fe6d2224f58",
+        "7.ab.12.cd.reset.55cd2224771893dc",
+        "7.ab.12.cd.L2E.5.ef.9bf3fe621c61915c",
+        "7.ab.12.cd.L2E.5.deleted.b44674b92b24126c",
+        "7.ab.12.cd.L2E.5.absent.29cd3e994aab38c2",
+        "7.ab.12.cd.listed-L2I.68d32e1768a29774",
+        "7.ab.12.cd.listed-L2I.L2E.5.ef.94b25e99b08a079b",
     ];
 
     #[test]
@@ -226,6 +280,20 @@ mod tests {
             assert_eq!(position.to_string(), text);
         }
         assert_eq!(digest(b"foo", b"bar"), 0x8594_4171_f739_67e8);
+    }
+
+    #[test]
+    fn debug_output_has_no_key_and_no_digest() {
+        for text in &SAVED[1..] {
+            let position: Position = text.parse().unwrap();
+            assert_eq!(
+                format!("{position:?}"),
+                format!(
+                    "Position {{ revision: {:?}, cluster: ab, .. }}",
+                    position.revision()
+                )
+            );
+        }
     }
 
     #[cfg(feature = "json")]

@@ -12,7 +12,6 @@
 
 use std::time::Duration;
 
-use stentor_proto::introspectionpb::DescentRequest;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error_policy::ErrorPolicy;
@@ -21,7 +20,8 @@ use crate::follow::known::DeliveredKeys;
 use crate::follow::list::{ListInProgress, ListKind};
 use crate::follow::reads::PositionReads;
 use crate::follow::update::UpdateDetails;
-use crate::keyspace::KnownCluster;
+use crate::keyspace::{ClusterIdentity, KnownCluster};
+use crate::kv::ReadPoint;
 use crate::watch::WatchBuilder;
 use crate::{
     Backoff, Client, Error, ErrorKind, Interruption, KeyRange, Result, Revision, Update, Watch,
@@ -42,6 +42,10 @@ const FIRST_SILENCE: Duration = Duration::from_millis(10);
 /// Silence after which a follower that is catching up also checks whether the range has changed at all, which is
 /// expensive.
 const LONG_SILENCE: Duration = Duration::from_secs(2);
+
+/// Time for which a follower that was refused looks for the cluster of its position, before it reports the refusal. A
+/// guess: it suffices to connect to each endpoint.
+const SEARCH_AFTER_REFUSAL: Duration = Duration::from_secs(10);
 
 /// A message from the task to its handle.
 pub(crate) enum FollowReport {
@@ -68,7 +72,7 @@ pub(super) struct FollowTask {
 
 /// What the task is doing.
 pub(super) enum FollowPhase {
-    /// Compares the cluster with that of the saved position.
+    /// Looks for the cluster of the saved position.
     Identify,
     /// Delivers events or net changes up to the store's present revision.
     CatchUp,
@@ -85,7 +89,7 @@ impl FollowTask {
         loop {
             let point_before = self.delivered.tracker.point();
             let result = match &mut phase {
-                FollowPhase::Identify => self.check_cluster().await,
+                FollowPhase::Identify => self.find_cluster().await,
                 FollowPhase::CatchUp => self.catch_up().await.map(|()| FollowPhase::Watch),
                 FollowPhase::List(list) => self.list(list).await.map(|()| FollowPhase::Watch),
                 FollowPhase::Watch => self.watch().await,
@@ -150,64 +154,58 @@ impl FollowTask {
         Ok(())
     }
 
-    /// Checks that the client's cluster is that of the saved position, or an acceptable successor.
+    /// Makes the client use the cluster that it would use if it had been running since the position was saved.
     ///
-    /// A running client checks this whenever its cluster changes. A new client accepts the first cluster that responds,
-    /// so the check is repeated here.
-    async fn check_cluster(&mut self) -> Result<FollowPhase> {
+    /// A new client belongs to the first cluster that responds, which may be a copy or a stranger.
+    async fn find_cluster(&mut self) -> Result<FollowPhase> {
         let any_cluster = PositionReads::new(&self.client, KnownCluster::default());
-        let current_cluster = any_cluster
-            .newest_revision(&self.delivered.range)
-            .await?
-            .cluster
-            .id();
-        let saved_cluster = self.delivered.tracker.cluster_id();
-        // A position that was made from a bare revision names no cluster.
-        if saved_cluster == 0 {
-            self.delivered.tracker.set_cluster_id(current_cluster);
-            return Ok(FollowPhase::CatchUp);
-        }
+        let first_read = any_cluster.newest_revision(&self.delivered.range).await;
 
         let pool = &self.client.core.pool;
-        if current_cluster == 0 || pool.identity().has_belonged_to(saved_cluster) {
-            return Ok(FollowPhase::CatchUp);
-        }
-
-        let problem = if let Some(endpoint) = pool.endpoint_of(saved_cluster).await {
-            format!(
-                "although {endpoint} still leads to the former. Remove the endpoints of the wrong cluster"
-            )
-        } else if pool.accepts_any_successor()
-            || self
-                .was_restored_from(current_cluster, saved_cluster)
-                .await?
-        {
-            return Ok(FollowPhase::CatchUp);
-        } else {
-            "which isn't known to be restored from it. Check the endpoints. If they are right, start without the position".to_owned()
+        let saved = self.delivered.tracker.cluster();
+        let current = pool.identity().own().id;
+        let search = pool.search_for(saved, self.client.core.fork_random());
+        let found = match first_read {
+            // A position that was made from a bare revision names no cluster, and neither does kine.
+            Ok(point) if saved.id == 0 || !point.cluster.is_known() => {
+                let cluster = self.identity_of(point).await;
+                self.delivered.tracker.complete_cluster(cluster);
+                return Ok(FollowPhase::CatchUp);
+            }
+            Ok(point) if point.cluster.id() == saved.id => Ok(saved),
+            Ok(_) => {
+                let text = format!("looking for cluster {:x} of the saved position", saved.id);
+                let waiting = Error::with(ErrorKind::Unavailable, text);
+                self.report_interruption(Some(waiting), Instant::now())
+                    .await?;
+                search.await
+            }
+            Err(error) if saved.id == 0 || current == saved.id => return Err(error),
+            Err(error) if current == 0 && error.is_recoverable() => return Err(error),
+            // The failure may be that of another cluster, which has other users or is down.
+            Err(error) => match timeout(SEARCH_AFTER_REFUSAL, search).await {
+                Ok(Ok(found)) if found.id == current => return Err(error),
+                Ok(found) => found,
+                Err(_) => return Err(error),
+            },
         };
 
-        let text = format!(
-            "the position is of cluster {saved_cluster:x}, but the client has reached cluster {current_cluster:x}, {problem}"
-        );
-        Ok(FollowPhase::Refuse(Error::with_full_message(
-            ErrorKind::OtherCluster,
-            text,
-        )))
+        let refusal = match found {
+            Ok(cluster) if pool.confirm_cluster(cluster) => return Ok(FollowPhase::CatchUp),
+            Ok(cluster) => format!(
+                "the position leads to cluster {:x}, but an earlier position has led this client to cluster \
+                 {current:x}. Remove the endpoints of the wrong cluster",
+                cluster.id
+            ),
+            Err(fault) => format!("the position is of cluster {:x}: {fault}", saved.id),
+        };
+        let error = Error::with_full_message(ErrorKind::OtherCluster, refusal);
+        Ok(FollowPhase::Refuse(error))
     }
 
-    /// Asks the cluster whether it was restored from a backup of `ancestor`. etcd can't answer that, which counts as
-    /// no.
-    async fn was_restored_from(&self, cluster_id: u64, ancestor: u64) -> Result<bool> {
-        let request = DescentRequest {
-            cluster_id,
-            ancestors: vec![ancestor],
-        };
-        match self.client.read(request).await {
-            Ok(response) => Ok(response.descends),
-            Err(error) if error.is_recoverable() => Err(error),
-            Err(_) => Ok(false),
-        }
+    /// Returns the cluster that has responded to a read, with its origin.
+    pub(super) async fn identity_of(&self, point: ReadPoint) -> ClusterIdentity {
+        self.client.core.pool.identity_of(point.cluster.id()).await
     }
 
     /// Delivers the changes up to the store's present revision.
@@ -292,7 +290,7 @@ impl FollowTask {
     }
 
     /// Starts a watch, and checks that the store still has the history that the program has seen.
-    async fn start_watch(&self, request: WatchBuilder) -> Result<Watch> {
+    async fn start_watch(&mut self, request: WatchBuilder) -> Result<Watch> {
         match request.await {
             Err(error) if error.kind() != ErrorKind::Compacted => Err(error),
             // Check only once the watcher exists: if the store is replaced after the check, the stream breaks, and the
@@ -322,12 +320,15 @@ impl FollowTask {
         self.flush().await
     }
 
-    async fn check_history(&self) -> Result<()> {
-        if self.delivered.tracker.is_part_of(&self.reads()).await? {
-            Ok(())
-        } else {
-            Err(self.delivered.history_mismatch_error())
+    async fn check_history(&mut self) -> Result<()> {
+        if !self.delivered.tracker.is_part_of(&self.reads()).await? {
+            return Err(self.delivered.history_mismatch_error());
         }
+
+        // The position lacks the origin if the first request for it has failed.
+        let cluster = self.identity_of(self.delivered.tracker.point()).await;
+        self.delivered.tracker.complete_cluster(cluster);
+        Ok(())
     }
 
     fn reads(&self) -> PositionReads {

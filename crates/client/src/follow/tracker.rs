@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 
-use crate::follow::position::{KeyEffect, LastEvent, digest_of_pair, digest_of_range};
-use crate::keyspace::KnownCluster;
+use crate::follow::position::{Coverage, KeyEffect, LastEvent, digest_of_pair, digest_of_range};
+use crate::keyspace::{ClusterIdentity, KnownCluster};
 use crate::kv::ReadPoint;
 use crate::{Error, ErrorKind, KeyRange, KeyValue, Position, Result, Revision};
 
-/// Maximum length of the key in a position, which has to fit into an HTTP header.
+/// Maximum length of a key in a position, which has to fit into an HTTP header.
 const MAX_KEY_BYTES: usize = 1024;
 
 /// The position of a follower while it receives updates. Its keys and ranges include the namespace.
@@ -48,15 +48,13 @@ pub enum Stored {
 impl Tracker {
     /// Creates a tracker for the start of a reset. Until it has [reached](Self::reached) a revision, its position
     /// matches no store, so resuming there repeats the reset.
-    pub fn new(range: &KeyRange, cluster_id: u64) -> Tracker {
+    pub fn new(range: &KeyRange, cluster: ClusterIdentity) -> Tracker {
         Tracker(Position {
-            point: ReadPoint {
-                revision: Revision::ZERO,
-                cluster: KnownCluster::new(cluster_id),
-            },
+            revision: Revision::ZERO,
+            cluster,
             range: digest_of_range(range),
             last: None,
-            is_in_reset: true,
+            coverage: Coverage::Nothing,
         })
     }
 
@@ -68,32 +66,35 @@ impl Tracker {
     pub fn resume(position: Position, range: &KeyRange) -> Result<Tracker> {
         let digest = digest_of_range(range);
         let digest_fits = position.range == 0 || position.range == digest;
-        // The key is read later, so a forged position could probe keys outside of the range.
-        let key_fits = match &position.last {
-            Some(last) => range.contains(&last.key),
-            None => true,
-        };
-        if !digest_fits || !key_fits {
+        let tracker = Tracker(Position {
+            range: digest,
+            ..position
+        });
+
+        // These keys are read later, so a forged position could probe keys outside of the range.
+        let last_key = tracker.0.last.as_ref().map(|last| &last.key);
+        let mut keys = last_key.into_iter().chain(tracker.listed_up_to());
+        if !digest_fits || !keys.all(|key| range.contains(key)) {
             return Err(Error::with(
                 ErrorKind::InvalidArgument,
                 "the position is of another range: check the range, or start without the position",
             ));
         }
-
-        Ok(Tracker(Position {
-            range: digest,
-            ..position
-        }))
+        Ok(tracker)
     }
 
-    /// Returns the id of the cluster; 0 if the follower began at a bare revision.
-    pub fn cluster_id(&self) -> u64 {
-        self.0.point.cluster.id()
+    /// Returns the cluster, whose id is 0 if the follower began at a bare revision.
+    pub fn cluster(&self) -> ClusterIdentity {
+        self.0.cluster
     }
 
-    /// Names the cluster of a follower that began at a bare revision.
-    pub fn set_cluster_id(&mut self, id: u64) {
-        self.0.point.cluster = KnownCluster::new(id);
+    /// Completes what the position knows about its cluster: the id if the follower began at a bare revision, and the
+    /// origin if the cluster hadn't told it. Any other cluster is ignored.
+    pub fn complete_cluster(&mut self, cluster: ClusterIdentity) {
+        let known = self.0.cluster;
+        if known.id == 0 || known == ClusterIdentity::without_ancestors(cluster.id) {
+            self.0.cluster = cluster;
+        }
     }
 
     /// Returns the revision up to which no change is missing.
@@ -102,7 +103,10 @@ impl Tracker {
     }
 
     pub(super) fn point(&self) -> ReadPoint {
-        self.0.point
+        ReadPoint {
+            revision: self.0.revision,
+            cluster: KnownCluster::new(self.0.cluster.id),
+        }
     }
 
     /// Records a put or a listed pair. Lists and net changes may come in any order.
@@ -139,10 +143,25 @@ impl Tracker {
         }
     }
 
-    /// Records that no change up to `revision` is missing.
+    /// Records that no change up to `revision` is missing, in the whole range.
     pub fn reached(&mut self, revision: Revision) {
-        self.0.point.revision = self.revision().max(revision);
-        self.0.is_in_reset = false;
+        self.0.revision = self.revision().max(revision);
+        self.0.coverage = Coverage::All;
+    }
+
+    /// Records that a reset has delivered the keys up to and including `key`, as they were at `revision`.
+    #[cfg(feature = "raw")]
+    pub fn listed(&mut self, key: Bytes, revision: Revision) {
+        self.0.revision = self.revision().max(revision);
+        self.0.coverage = Coverage::UpTo(key);
+    }
+
+    /// Returns the last key that an unfinished reset has delivered.
+    pub fn listed_up_to(&self) -> Option<&Bytes> {
+        match &self.0.coverage {
+            Coverage::UpTo(key) => Some(key),
+            Coverage::Nothing | Coverage::All => None,
+        }
     }
 
     /// Returns the position to report in a `Synced` or a `Reset`.
@@ -150,6 +169,13 @@ impl Tracker {
         let mut position = self.0.clone();
         position.last.take_if(|last| last.key.len() > MAX_KEY_BYTES);
         position
+    }
+
+    /// Returns the position from which an unfinished reset can be continued, unless its last key is too long for one.
+    #[cfg(feature = "raw")]
+    pub fn continuation(&self) -> Option<Position> {
+        let key = self.listed_up_to()?;
+        (key.len() <= MAX_KEY_BYTES).then(|| self.position())
     }
 
     /// Checks that the store's history contains the last delivered change. Returns false only if it evidently doesn't.
@@ -160,9 +186,13 @@ impl Tracker {
     /// # Errors
     /// Returns the failure of a read.
     pub async fn is_part_of<P: Past>(&self, past: &P) -> std::result::Result<bool, P::Error> {
+        if self.0.coverage == Coverage::Nothing {
+            return Ok(false);
+        }
         let Some(last) = &self.0.last else {
-            return Ok(!self.0.is_in_reset);
+            return Ok(true);
         };
+
         // Read at the newer of the two revisions, which is less likely to be compacted. The event is newer than the
         // position only during a gap.
         let at = self.revision().max(last.revision);
@@ -208,8 +238,10 @@ mod tests {
     use super::*;
     use crate::keyspace::revision;
 
+    const CLUSTER: ClusterIdentity = ClusterIdentity { id: 1, origin: 1 };
+
     fn last_of(changes: &[(&str, i64, KeyEffect)]) -> Option<(Bytes, KeyEffect)> {
-        let mut tracker = Tracker::new(&KeyRange::all(), 1);
+        let mut tracker = Tracker::new(&KeyRange::all(), CLUSTER);
         for &(key, at, change) in changes {
             tracker.record(key.as_bytes(), revision(at), change);
         }
@@ -246,7 +278,7 @@ mod tests {
         ];
         for saved in &ranges {
             for range in &ranges {
-                let position = Tracker::new(saved, 1).position();
+                let position = Tracker::new(saved, CLUSTER).position();
                 assert_eq!(Tracker::resume(position, range).is_ok(), saved == range);
             }
         }
@@ -255,8 +287,12 @@ mod tests {
     #[test]
     fn a_forged_position_cannot_probe_a_key_outside_of_its_range() {
         let range = KeyRange::prefix("a");
-        let mut forged = Tracker::new(&range, 1);
+        let mut forged = Tracker::new(&range, CLUSTER);
         forged.record(b"secret", revision(2), KeyEffect::Deleted);
         assert!(Tracker::resume(forged.position(), &range).is_err());
+
+        let mut forged = Tracker::new(&range, CLUSTER).position();
+        forged.coverage = Coverage::UpTo("secret".into());
+        assert!(Tracker::resume(forged, &range).is_err());
     }
 }

@@ -78,7 +78,7 @@ impl PooledChannel {
 
     /// Returns the id of the cluster that the client uses by now; 0 if no response has named one.
     pub fn cluster_id(&self) -> u64 {
-        self.pool.identity().cluster()
+        self.pool.identity().own().id
     }
 
     /// Returns the server's limit for the concurrent calls on this connection, if it has one. Further calls wait.

@@ -24,10 +24,10 @@ impl Unary for relaypb::StatusRequest {
     const PATH: &'static str = "/stentor.relay.v1.Relay/RelayStatus";
 }
 
-impl Unary for introspectionpb::DescentRequest {
-    type Response = introspectionpb::DescentResponse;
+impl Unary for introspectionpb::OriginRequest {
+    type Response = introspectionpb::OriginResponse;
 
-    const PATH: &'static str = "/stentor.introspection.v1.Introspection/Descent";
+    const PATH: &'static str = "/stentor.introspection.v1.Introspection/Origin";
 }
 
 macro_rules! methods {

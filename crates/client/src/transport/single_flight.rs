@@ -58,6 +58,11 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
         self.0.lock().fetch.as_ref()?.value()
     }
 
+    /// Returns the fetch in progress, or else the last one.
+    pub(crate) fn last_fetch(&self) -> Option<Fetch<T>> {
+        self.0.lock().fetch.clone()
+    }
+
     pub(crate) fn is_fetching(&self) -> bool {
         self.0.lock().fetch.as_ref().is_some_and(Fetch::is_pending)
     }

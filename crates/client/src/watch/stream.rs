@@ -60,6 +60,7 @@ pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
     let connection = pool
         .unless_cluster_replaced(pool.connection(setup.purpose, setup.avoided_endpoint))
         .await?;
+    let mut moves = pool.moves();
 
     let mut request = Request::new(UnboundedReceiverStream::new(setup.requests));
     token.attach_to(&mut request);
@@ -77,27 +78,39 @@ pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
     }
 
     let state = &connection.state;
-    let mut responses = stub
-        .watch(request)
-        .await
-        .map_err(|status| state.fault(&status))?
-        .into_inner();
-    while let Some(response) = responses
-        .message()
-        .await
-        .map_err(|status| state.fault(&status))?
-    {
-        let has_events = !response.events.is_empty();
-        if report(TaskReport::Response(response)).await.is_err() {
-            return Ok(());
+    let receive = async {
+        let mut responses = stub
+            .watch(request)
+            .await
+            .map_err(|status| state.fault(&status))?
+            .into_inner();
+        while let Some(response) = responses
+            .message()
+            .await
+            .map_err(|status| state.fault(&status))?
+        {
+            let has_events = !response.events.is_empty();
+            if report(TaskReport::Response(response)).await.is_err() {
+                return Ok(());
+            }
+            if has_events && let Some(buffer) = &setup.backpressure {
+                poll_fn(|cx| buffer.poll_room(cx)).await;
+            }
         }
-        if has_events && let Some(buffer) = &setup.backpressure {
-            poll_fn(|cx| buffer.poll_room(cx)).await;
-        }
-    }
+        Err(broken(&connection, "the server ended the stream"))
+    };
 
-    Err(Fault::Connection {
+    // The previous cluster may still serve. Its events must not go on as if they were those of the client's cluster.
+    tokio::select! {
+        biased;
+        ended = receive => ended,
+        Ok(()) = moves.changed() => Err(broken(&connection, "the client has moved to another cluster")),
+    }
+}
+
+fn broken(connection: &PooledConnection, reason: &'static str) -> Fault {
+    Fault::Connection {
         endpoint: connection.endpoint.to_string(),
-        reason: "the server ended the stream".into(),
-    })
+        reason: reason.into(),
+    }
 }

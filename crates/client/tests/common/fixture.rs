@@ -34,6 +34,10 @@ pub(crate) trait Server {
     fn release(&self) -> Result<u64>;
     /// Returns the response to `GET /metrics`.
     async fn metrics(&self) -> Result<String>;
+    /// Saves a backup for [`Data::Restored`], and returns its number. Returns `None` if this kind of server has none.
+    fn back_up(&mut self) -> Option<usize> {
+        None
+    }
     /// Ends the server without warning.
     fn kill(&mut self);
     /// Starts the killed server again.
@@ -46,6 +50,8 @@ pub(crate) enum Data {
     Kept,
     /// An empty store with the same cluster id, as if from an old copy.
     RolledBack,
+    /// A new cluster from the backup with this number.
+    Restored(usize),
     Lost,
 }
 

@@ -1,6 +1,9 @@
 //! Applies what `follow` yields to a map, under random writes, compactions, restores and disconnections. The program crashes
 //! between any two updates, and keeps only the map and its saved position. The map must equal the store at each mark, and no
 //! event may be missing outside of a gap or reset.
+//!
+//! A *rollback* keeps the cluster's id and loses its last revisions. A *restore* makes a new cluster from any earlier
+//! backup, so the clusters of a run form a tree.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +34,7 @@ impl Compacted {
             "crash in a reset",
             "stale key",
             "checkpoint",
-            "restore",
+            "rollback",
             "compaction",
         ];
         let special: &[_] = match self {
@@ -42,6 +45,15 @@ impl Compacted {
         always.iter().chain(special).copied().collect()
     }
 }
+
+/// The situations of a server that has backups: where a restore takes a program that is running, or that starts with
+/// a new client.
+const RESTORES: [&str; 4] = [
+    "running in a descendant",
+    "running in a sibling",
+    "starting in a descendant",
+    "starting in a sibling",
+];
 
 /// The range is a segment of a namespace, with other keys between its parts and around it.
 const NAMESPACE: &str = "/ns/";
@@ -58,14 +70,28 @@ type Pairs = BTreeMap<Bytes, (Bytes, Revision)>;
 /// A key with its new value, or `None` for a deletion.
 type Event = (Bytes, Option<Bytes>);
 
+/// The events of each revision.
+type History = BTreeMap<Revision, Vec<Event>>;
+
+/// What a restore brings back.
+#[derive(Clone)]
+struct Backup {
+    number: usize,
+    history: History,
+    compact_revision: Revision,
+    ancestry: Vec<u32>,
+}
+
 struct Run {
     random: StdRng,
     compacted: Compacted,
     client: Client,
     writer: Client,
-    /// The events of each revision.
-    history: BTreeMap<Revision, Vec<Event>>,
+    history: History,
     compact_revision: Revision,
+    /// The restores that have led to the store, by random numbers.
+    ancestry: Vec<u32>,
+    backups: Vec<Backup>,
     /// True while the saved position is of another history than the store's.
     is_restored: bool,
     map: Pairs,
@@ -112,6 +138,8 @@ pub(crate) async fn run(fixture: &mut Fixture<impl Server>, seed: u64, compacted
         writer: fixture.direct_client().unwrap().namespaced(NAMESPACE),
         history: BTreeMap::new(),
         compact_revision: Revision::ZERO,
+        ancestry: Vec::new(),
+        backups: Vec::new(),
         is_restored: false,
         map: Pairs::new(),
         saved: None,
@@ -119,6 +147,10 @@ pub(crate) async fn run(fixture: &mut Fixture<impl Server>, seed: u64, compacted
     };
     run.write_some().await;
     run.catch_up().await;
+    run.back_up(fixture);
+    if !run.backups.is_empty() {
+        run.missing.extend(RESTORES);
+    }
 
     for round in 1..ROUNDS.end {
         run.round(fixture).await;
@@ -135,13 +167,18 @@ impl Run {
         if is_away {
             fixture.disconnect().await.unwrap();
         }
-        match self.random.random_range(0..4) {
-            0 if is_away => self.restore(fixture).await,
-            1 | 2 => self.compact().await,
+        match self.random.random_range(0..5) {
+            0 if is_away => self.roll_back(fixture).await,
+            1 if is_away && !self.backups.is_empty() => self.restore(fixture).await,
+            2 | 3 => self.compact().await,
             _ => self.write_some().await,
         }
         fixture.reconnect();
         self.catch_up().await;
+
+        if self.random.random_bool(0.3) {
+            self.back_up(fixture);
+        }
     }
 
     fn reach(&mut self, situation: &'static str) {
@@ -207,8 +244,49 @@ impl Run {
         self.reach("compaction");
     }
 
-    /// Loses the last revisions, and writes others.
+    fn back_up(&mut self, fixture: &mut Fixture<impl Server>) {
+        if let Some(number) = fixture.server.back_up() {
+            self.backups.push(Backup {
+                number,
+                history: self.history.clone(),
+                compact_revision: self.compact_revision,
+                ancestry: self.ancestry.clone(),
+            });
+        }
+    }
+
+    /// Replaces the cluster by one that is restored from a random backup, and writes other revisions there.
     async fn restore(&mut self, fixture: &mut Fixture<impl Server>) {
+        let backup = self.backups.choose(&mut self.random).unwrap().clone();
+        let data = Data::Restored(backup.number);
+        fixture.restart_with(data).await.unwrap();
+        self.writer = fixture.direct_client().unwrap().namespaced(NAMESPACE);
+
+        let is_descendant = backup.ancestry.starts_with(&self.ancestry);
+        self.history = backup.history;
+        self.compact_revision = backup.compact_revision;
+        self.ancestry = backup.ancestry;
+        self.ancestry.push(self.random.random());
+        self.write_some().await;
+        self.is_restored = true;
+
+        // A new client knows the earlier cluster only from the saved position.
+        let is_starting = self.random.random();
+        if is_starting {
+            let client = fixture.server.builder().seed(self.random.random()).build();
+            self.client = client.unwrap().namespaced(NAMESPACE);
+            self.crash().await;
+        }
+        self.reach(match (is_starting, is_descendant) {
+            (false, true) => "running in a descendant",
+            (false, false) => "running in a sibling",
+            (true, true) => "starting in a descendant",
+            (true, false) => "starting in a sibling",
+        });
+    }
+
+    /// Loses the last revisions, and writes others. The store has the id of the first cluster.
+    async fn roll_back(&mut self, fixture: &mut Fixture<impl Server>) {
         let seen = self.newest();
         let kept = self
             .history
@@ -221,8 +299,9 @@ impl Run {
         }
         self.write_some().await;
         self.compact_revision = Revision::ZERO;
+        self.ancestry.clear();
         self.is_restored = true;
-        self.reach("restore");
+        self.reach("rollback");
         if self.newest() >= seen {
             self.reach("reused revision");
         }
@@ -240,7 +319,7 @@ impl Run {
 
         match self.random.random_range(0..4) {
             0 => {}
-            // A compaction can hide a restore.
+            // A compaction can hide a rollback.
             1 | 2 if !self.is_restored => self.compact().await,
             _ => self.write_some().await,
         }

@@ -1,5 +1,6 @@
 //! Tests of `follow`.
 
+mod clusters;
 mod resume;
 
 use std::collections::BTreeSet;

@@ -9,29 +9,29 @@ use stentor_proto::etcdserverpb::{
 use tokio::time::{Instant, sleep};
 
 use super::{LIKE_ETCD, MINUTE, RETENTION, next, numbered, play, until_mark};
-use crate::harness::{TestServer, failed, over, soon};
+use crate::harness::{TestServer, failed, soon};
 use crate::transport::scripted;
 
-fn range() -> KeyRange {
+pub(super) fn range() -> KeyRange {
     KeyRange::interval("0", "z")
 }
 
 /// Runs steps, and returns the position of a program that has seen them.
-async fn position_after(server: &TestServer, steps: &str) -> Position {
+pub(super) async fn position_after(server: &TestServer, steps: &str) -> Position {
     play(server, steps).await;
     until_mark(&mut server.client().follow(range())).await.1
 }
 
-fn resume(client: &Client, saved: &Position) -> Follow {
+pub(super) fn resume(client: &Client, saved: &Position) -> Follow {
     client.follow(range()).resume(saved.clone())
 }
 
-async fn first(follow: &mut Follow) -> Update {
+pub(super) async fn first(follow: &mut Follow) -> Update {
     soon(follow.next()).await.unwrap().unwrap()
 }
 
 /// Checks that a stream ends before any update.
-async fn assert_refused(mut follow: Follow, kind: ErrorKind) {
+pub(super) async fn assert_refused(mut follow: Follow, kind: ErrorKind) {
     failed(soon(follow.next()).await.unwrap(), kind);
     assert!(follow.next().await.is_none());
 }
@@ -146,41 +146,6 @@ async fn the_position_of_another_range_is_refused() {
         ErrorKind::InvalidArgument,
     )
     .await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_foreign_cluster_is_an_error_unless_it_is_accepted() {
-    let own = TestServer::start().await;
-    let saved = position_after(&own, "a=1").await;
-    let other = TestServer::with_flags(&["--cluster-id=99"]).await;
-    play(&other, "b=1").await;
-    let (like_etcd, _listener) = other.proxy(|path| path.starts_with("/stentor."));
-
-    for route in [other.other_network(), like_etcd] {
-        assert_refused(resume(&route.client(), &saved), ErrorKind::OtherCluster).await;
-
-        let accepting = route.builder().accept_replaced_cluster().build().unwrap();
-        assert_eq!(
-            next(&mut resume(&accepting, &saved)).await,
-            "HistoryReset b=1"
-        );
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_restored_cluster_is_a_reset_unless_the_original_still_responds() {
-    let own = TestServer::start().await;
-    play(&own, "a=1").await;
-    let restored = own.restored_as(2).await;
-    let saved = position_after(&own, "b=1").await;
-
-    own.network.disconnect();
-    let routes = [own.network.clone(), restored.network.clone()];
-    let client = over(routes).connect().await.unwrap();
-    assert_eq!(next(&mut resume(&client, &saved)).await, "HistoryReset a=1");
-
-    own.network.join(own.port());
-    assert_refused(resume(&client, &saved), ErrorKind::OtherCluster).await;
 }
 
 #[tokio::test(start_paused = true)]

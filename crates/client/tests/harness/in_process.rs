@@ -17,6 +17,9 @@ pub(crate) struct InProcess {
     /// `None` only during a restart.
     member: Option<TestMember>,
     routes: [Route; 2],
+    backups: Vec<Vec<u8>>,
+    /// Determines the id of the last new cluster.
+    last_seed: u64,
 }
 
 pub(crate) async fn fixture(flags: &'static [&'static str]) -> Fixture<InProcess> {
@@ -26,6 +29,8 @@ pub(crate) async fn fixture(flags: &'static [&'static str]) -> Fixture<InProcess
         flags,
         member: Some(member),
         routes,
+        backups: Vec::new(),
+        last_seed: SEED,
     })
     .await
     .unwrap()
@@ -34,6 +39,11 @@ pub(crate) async fn fixture(flags: &'static [&'static str]) -> Fixture<InProcess
 impl InProcess {
     fn member(&self) -> &TestMember {
         self.member.as_ref().unwrap()
+    }
+
+    fn new_seed(&mut self) -> u64 {
+        self.last_seed += 1;
+        self.last_seed
     }
 }
 
@@ -62,6 +72,11 @@ impl Server for InProcess {
         Ok(self.member().http("/metrics").await)
     }
 
+    fn back_up(&mut self) -> Option<usize> {
+        self.backups.push(self.member().back_up());
+        Some(self.backups.len() - 1)
+    }
+
     /// Only makes the member unreachable. Its disks crash at the restart.
     fn kill(&mut self) {
         self.routes.iter().for_each(Route::disconnect);
@@ -72,7 +87,16 @@ impl Server for InProcess {
         let new = match data {
             Data::Kept => old.crash().await,
             Data::RolledBack => Setup::new(self.flags).with_seed(SEED).start().await,
-            Data::Lost => Setup::new(self.flags).with_seed(SEED + 1).start().await,
+            Data::Restored(number) => {
+                let setup = Setup::restored(&self.backups[number], self.flags);
+                setup.with_seed(self.new_seed()).start().await
+            }
+            Data::Lost => {
+                Setup::new(self.flags)
+                    .with_seed(self.new_seed())
+                    .start()
+                    .await
+            }
         };
         self.routes.iter().for_each(|route| route.join(new.port()));
         self.member = Some(new);

@@ -14,11 +14,9 @@ pub(crate) use in_process::fixture;
 pub(crate) use route::{Route, over};
 use stentor_client::{Client, ClientBuilder, ErrorKind, Result, Revision};
 pub(crate) use stentor_harness::in_process::until;
-use stentor_harness::in_process::{Disks, Setup, TestCluster, TestMember};
-use stentor_mvcc::engine::memory::MemoryEngine;
+use stentor_harness::in_process::{Setup, TestCluster, TestMember};
 use stentor_server::config::Config;
 use stentor_server::ops::metrics::MemberMetrics;
-use stentor_state::snapshot::{RestoreOptions, restore};
 use stentor_transport::{Admitted, App, Interceptor, MemoryPort, TransportServer};
 use tokio::io::DuplexStream;
 use tokio_util::sync::CancellationToken;
@@ -65,19 +63,7 @@ impl TestServer {
 
     /// Starts a cluster with this id from a backup of the member.
     pub(crate) async fn restored_as(&self, cluster_id: u64) -> TestServer {
-        let mut reader = self.node.store().snapshot("test").unwrap();
-        let backup: Vec<u8> = std::iter::from_fn(|| reader.next_chunk(1 << 20).unwrap())
-            .flatten()
-            .collect();
-        let disks = Disks::new();
-        restore(
-            &mut &backup[..],
-            &MemoryEngine::open(&disks.engine()).unwrap(),
-            &RestoreOptions::default(),
-        )
-        .unwrap();
-        disks.close();
-        let setup = Setup::on_disks(disks, &[&format!("--cluster-id={cluster_id}")]);
+        let setup = Setup::restored(&self.back_up(), &[&format!("--cluster-id={cluster_id}")]);
         TestServer::new(setup.with_seed(cluster_id).start().await)
     }
 

@@ -9,13 +9,13 @@ use tower::ServiceExt as _;
 
 use crate::harness::{Route, TestListener, TestServer, failed, over, soon};
 
-async fn foreign() -> TestServer {
+pub(crate) async fn foreign() -> TestServer {
     TestServer::with_flags(&["--cluster-id=99"]).await
 }
 
-async fn require_login(server: &TestServer) {
+pub(crate) async fn require_login(server: &TestServer, password: &str) {
     let admin = server.client();
-    admin.user_add("root", "secret").await.unwrap();
+    admin.user_add("root", password).await.unwrap();
     admin.user_grant_role("root", "root").await.unwrap();
     admin.auth_enable().await.unwrap();
 }
@@ -115,6 +115,29 @@ async fn a_copy_that_has_run_beside_the_cluster_is_no_successor() {
     assert!(error.to_string().contains("side by side"), "{error}");
 }
 
+/// An operator starts the restored cluster first, switches the addresses one by one, and then stops the old cluster.
+#[tokio::test(start_paused = true)]
+async fn a_cluster_that_has_run_beside_the_old_one_may_take_over_its_endpoints() {
+    let own = TestServer::start().await;
+    let restored = own.restored_as(2).await;
+    let routes = [(); 3].map(|()| own.other_network());
+    let client = over(routes.clone()).call_timeout(None).build().unwrap();
+
+    for route in &routes {
+        for _ in 0..10 {
+            client.put("k", "").await.unwrap();
+            sleep(Duration::from_secs(1)).await;
+        }
+        assert_eq!(restored.revision(), 1);
+        route.join(restored.port());
+        route.cut();
+        sleep(Duration::from_secs(1)).await;
+    }
+
+    soon(client.put("k", "")).await.unwrap();
+    assert_eq!(restored.revision(), 2);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_stray_endpoint_that_is_slow_to_name_its_cluster_gets_no_write() {
     let own = TestServer::start().await;
@@ -190,7 +213,7 @@ async fn an_unrelated_cluster_at_the_same_address_is_an_error_unless_it_is_accep
 #[tokio::test(start_paused = true)]
 async fn a_client_follows_restores_of_its_cluster() {
     let own = TestServer::start().await;
-    require_login(&own).await;
+    require_login(&own, "secret").await;
     let client = own
         .builder()
         .credentials("root", "secret")
@@ -217,7 +240,7 @@ async fn a_cluster_that_refuses_the_token_is_identified_by_a_login() {
         TestServer::with_flags(&["--initial-cluster-token=other"]).await,
     ];
     for server in &servers {
-        require_login(server).await;
+        require_login(server, "secret").await;
     }
     let routes = servers.each_ref().map(|server| server.network.clone());
     let client = over(routes).credentials("root", "secret").build().unwrap();

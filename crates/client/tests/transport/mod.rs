@@ -2,7 +2,7 @@
 
 mod causes;
 mod closed;
-mod clusters;
+pub(crate) mod clusters;
 mod credentials;
 mod endpoints;
 mod monotonic;

@@ -53,6 +53,9 @@ impl Store {
             if asked.path.ends_with("/Watch") {
                 return Ok(scripted::frames([store.confirmation(), store.event()]));
             }
+            if asked.path.ends_with("/Origin") {
+                return Err(scripted::End::Status(12, "unknown service"));
+            }
             if asked.path.ends_with("/Status") {
                 return Ok(StatusResponse::default().encode_to_vec());
             }

@@ -38,7 +38,6 @@
 //! ```
 
 mod alarm;
-mod ancestors;
 mod apply;
 pub mod auth;
 mod clock;
@@ -48,6 +47,7 @@ mod journal;
 mod lease;
 mod lineage;
 mod member;
+mod origin;
 mod relayed;
 mod response;
 pub mod snapshot;

@@ -5,10 +5,11 @@ use std::io::Read;
 use stentor_mvcc::engine::{Engine, Family};
 use stentor_mvcc::snapshot::{self, RecordAction, RestoreError, Restored, SnapshotReader};
 use stentor_mvcc::{Error, LogPosition};
+use stentor_proto::storagepb::Origin;
 
 pub use crate::table_rows::TableRows;
 use crate::tables::SnapshotPurpose;
-use crate::{StateStore, StateView, alarm, ancestors, identity, lineage, version};
+use crate::{StateStore, StateView, alarm, identity, lineage, version};
 
 impl StateStore {
     /// Starts a snapshot of the current state for a backup, without the members of the cluster. `server_version` is
@@ -20,7 +21,8 @@ impl StateStore {
         let view = self.view();
         let mut tables = view.tables().clone();
         if let Some(identity) = self.identity()? {
-            tables.ancestors = ancestors::of_backup(&view, identity.cluster_id).into();
+            let cluster_id = view.origin(identity.cluster_id);
+            tables.origin = Some(Origin { cluster_id });
         }
 
         self.snapshot_with(

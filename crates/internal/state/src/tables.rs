@@ -6,11 +6,11 @@ use bytes::Bytes;
 use prost::Message;
 use stentor_mvcc::engine::{Engine, Family};
 use stentor_mvcc::{Error, Extension, LeaseId};
-use stentor_proto::storagepb::{Ancestors, ClockJumps, ForkRecord, JournalCursor, LineageRecord};
+use stentor_proto::storagepb::{ClockJumps, ForkRecord, JournalCursor, LineageRecord, Origin};
 
 use crate::alarm::Alarms;
 use crate::{
-    Auth, Leases, Members, alarm, ancestors, auth, clock, journal, lease, lineage, member, relayed,
+    Auth, Leases, Members, alarm, auth, clock, journal, lease, lineage, member, origin, relayed,
     version,
 };
 
@@ -27,7 +27,8 @@ pub struct Tables {
     /// The keys are copies of those of another cluster, which has their leases.
     pub(crate) is_relay: bool,
     pub(crate) lineage: LineageRecord,
-    pub(crate) ancestors: Arc<Ancestors>,
+    /// `None` unless the store was restored from a backup.
+    pub(crate) origin: Option<Origin>,
     pub(crate) fork: Option<ForkRecord>,
     pub(crate) journal: Option<JournalCursor>,
     /// Cluster version.
@@ -65,8 +66,8 @@ impl Tables {
     /// Returns the records with a fixed key, except for those that have their default value.
     fn single_records(&self, purpose: SnapshotPurpose) -> Vec<(&'static [u8], Vec<u8>)> {
         let mut records = Vec::new();
-        if !self.ancestors.cluster_ids.is_empty() {
-            records.push((ancestors::KEY, self.ancestors.encode_to_vec()));
+        if let Some(origin) = self.origin {
+            records.push((origin::KEY, origin.encode_to_vec()));
         }
         if !self.clock.jumps.is_empty() {
             records.push((clock::KEY, self.clock.encode_to_vec()));
@@ -104,7 +105,7 @@ impl Extension for Tables {
             clock: Arc::new(load_record(engine, clock::KEY)?.unwrap_or_default()),
             is_relay: relayed::load(engine)?,
             lineage: lineage::lineage(engine)?,
-            ancestors: Arc::new(load_record(engine, ancestors::KEY)?.unwrap_or_default()),
+            origin: load_record(engine, origin::KEY)?,
             fork: load_record(engine, lineage::FORK_KEY)?,
             journal: journal::journal_cursor(engine)?,
             version: version::of(engine)?,

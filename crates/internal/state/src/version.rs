@@ -9,7 +9,7 @@ use stentor_mvcc::Error;
 use stentor_mvcc::engine::{Engine, Family};
 
 use crate::tables::ApplyGroup;
-use crate::{alarm, ancestors, auth, clock, identity, journal, lease, lineage, member, relayed};
+use crate::{alarm, auth, clock, identity, journal, lease, lineage, member, origin, relayed};
 
 /// The highest cluster version that this program supports.
 pub const SUPPORTED: u32 = 1;
@@ -34,12 +34,12 @@ const FIRST_TABLES: [&[u8]; 6] = [
 pub(crate) fn introduced_in(key: &[u8]) -> Option<u32> {
     match key {
         KEY
-        | ancestors::KEY
         | clock::KEY
         | identity::KEY
         | journal::KEY
         | lineage::KEY
         | lineage::FORK_KEY
+        | origin::KEY
         | relayed::KEY
         | auth::STATE_KEY => Some(1),
         _ if FIRST_TABLES.iter().any(|prefix| key.starts_with(prefix)) => Some(1),

@@ -187,7 +187,7 @@ fn add_cors_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     );
     headers.insert(
         ACCESS_CONTROL_ALLOW_HEADERS,
-        HeaderValue::from_static("accept, content-type, authorization"),
+        HeaderValue::from_static("accept, content-type, authorization, last-event-id"),
     );
     headers.append(VARY, HeaderValue::from_static("origin"));
 }

@@ -739,20 +739,17 @@ pub struct Queue {
     #[prost(message, repeated, tag = "3")]
     pub first: ::prost::alloc::vec::Vec<super::super::super::mvccpb::KeyValue>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DescentRequest {
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OriginRequest {
     /// the cluster that the request is meant for; a proxy may pass it to another one
     #[prost(fixed64, tag = "1")]
     pub cluster_id: u64,
-    /// ids of the clusters from which it may descend
-    #[prost(fixed64, repeated, tag = "2")]
-    pub ancestors: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DescentResponse {
-    /// true if this is that cluster, and it descends from one of the ancestors by one or more restores
-    #[prost(bool, tag = "1")]
-    pub descends: bool,
+pub struct OriginResponse {
+    /// id of the origin, which is the cluster's own id if it wasn't restored from a backup; 0 if this is another cluster
+    #[prost(fixed64, tag = "1")]
+    pub origin: u64,
 }
 /// A user, whatever its password. One that is deleted and created again is another account.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1083,15 +1080,13 @@ pub mod introspection_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Confirms that this cluster was restored from a backup of another one. It needs no login, since a client asks before
-        /// it accepts a token from this cluster, and therefore reveals no ids.
-        pub async fn descent(
+        /// Returns the first cluster from which this one descends by restores. Clusters with the same origin are related. It
+        /// needs no login, since a client asks before it accepts a token from this cluster. It therefore tells nothing to a
+        /// caller that doesn't know the id of this cluster already.
+        pub async fn origin(
             &mut self,
-            request: impl tonic::IntoRequest<super::DescentRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::DescentResponse>,
-            tonic::Status,
-        > {
+            request: impl tonic::IntoRequest<super::OriginRequest>,
+        ) -> std::result::Result<tonic::Response<super::OriginResponse>, tonic::Status> {
             self.inner
                 .ready()
                 .await
@@ -1102,12 +1097,12 @@ pub mod introspection_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/stentor.introspection.v1.Introspection/Descent",
+                "/stentor.introspection.v1.Introspection/Origin",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(
-                    GrpcMethod::new("stentor.introspection.v1.Introspection", "Descent"),
+                    GrpcMethod::new("stentor.introspection.v1.Introspection", "Origin"),
                 );
             self.inner.unary(req, path, codec).await
         }
@@ -1198,12 +1193,13 @@ pub mod introspection_server {
             &self,
             request: tonic::Request<super::QueuesRequest>,
         ) -> std::result::Result<tonic::Response<super::QueuesResponse>, tonic::Status>;
-        /// Confirms that this cluster was restored from a backup of another one. It needs no login, since a client asks before
-        /// it accepts a token from this cluster, and therefore reveals no ids.
-        async fn descent(
+        /// Returns the first cluster from which this one descends by restores. Clusters with the same origin are related. It
+        /// needs no login, since a client asks before it accepts a token from this cluster. It therefore tells nothing to a
+        /// caller that doesn't know the id of this cluster already.
+        async fn origin(
             &self,
-            request: tonic::Request<super::DescentRequest>,
-        ) -> std::result::Result<tonic::Response<super::DescentResponse>, tonic::Status>;
+            request: tonic::Request<super::OriginRequest>,
+        ) -> std::result::Result<tonic::Response<super::OriginResponse>, tonic::Status>;
         /// Returns which of some ranges a user may read. The caller must be allowed to read all of them. Relays use this for
         /// watchers that have outlived their token.
         async fn read_access(
@@ -1558,25 +1554,25 @@ pub mod introspection_server {
                     };
                     Box::pin(fut)
                 }
-                "/stentor.introspection.v1.Introspection/Descent" => {
+                "/stentor.introspection.v1.Introspection/Origin" => {
                     #[allow(non_camel_case_types)]
-                    struct DescentSvc<T: Introspection>(pub Arc<T>);
+                    struct OriginSvc<T: Introspection>(pub Arc<T>);
                     impl<
                         T: Introspection,
-                    > tonic::server::UnaryService<super::DescentRequest>
-                    for DescentSvc<T> {
-                        type Response = super::DescentResponse;
+                    > tonic::server::UnaryService<super::OriginRequest>
+                    for OriginSvc<T> {
+                        type Response = super::OriginResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::DescentRequest>,
+                            request: tonic::Request<super::OriginRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Introspection>::descent(&inner, request).await
+                                <T as Introspection>::origin(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -1587,7 +1583,7 @@ pub mod introspection_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = DescentSvc(inner);
+                        let method = OriginSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -116,11 +116,11 @@ pub struct LineageRecord {
     #[prost(bool, tag = "4")]
     pub needs_bump: bool,
 }
-/// The clusters from whose backups a store descends, oldest first.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Ancestors {
-    #[prost(fixed64, repeated, tag = "1")]
-    pub cluster_ids: ::prost::alloc::vec::Vec<u64>,
+/// The first cluster from which a restored store descends.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Origin {
+    #[prost(fixed64, tag = "1")]
+    pub cluster_id: u64,
 }
 /// Records that a member must leave its cluster and begin a lineage of its own before it serves. It is not replicated.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -107,7 +107,7 @@ pub static METHODS: &[GrpcMethod] = methods! {
         "Diagnostics" Unary Administrator Reads Serves Administration ["introspection/diagnostics"]
         "Leases"      Unary User          Reads Serves ForwardLarge   ["introspection/leases"]
         "Queues"      Unary User          Reads Serves ForwardLarge   ["introspection/queues"]
-        "Descent"     Unary Public        Reads Serves Forward        ["introspection/descent"]
+        "Origin"      Unary Public        Reads Serves Forward        ["introspection/origin"]
         "ReadAccess"  Unary User          Reads Serves Forward        ["introspection/read-access"]
     }
     "stentor.history.v1.History" {

@@ -139,6 +139,7 @@ async fn stalled_followers_hold_only_pieces_and_their_list_outlasts_a_compaction
     list.expect(&["reset no_position"]).await;
     for _ in 0..KEYS {
         assert!(list.next().await.starts_with("put k"));
+        list.expect(&["listed"]).await;
     }
     list.expect(&["synced 25", "gap 25", "delete k9", "synced 26"])
         .await;

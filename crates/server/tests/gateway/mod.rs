@@ -4,6 +4,7 @@ mod browsers;
 #[cfg(unix)]
 mod http;
 mod memory;
+mod resets;
 mod streams;
 pub(crate) mod watch;
 

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use stentor_harness::auth::{log_in, set_up};
 use stentor_harness::cluster::Cluster as _;
-use stentor_harness::in_process::TestCluster;
+use stentor_harness::in_process::{Setup, TestCluster};
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, RequestOp, TxnRequest, request_op};
 use tokio::time::Instant;
 
@@ -15,8 +15,10 @@ use crate::harness::{TestMember, compact, put};
 pub(crate) struct Events {
     response: Response,
     received: String,
-    /// The last position that has arrived.
+    /// The last position or continuation that has arrived.
     pub(crate) position: String,
+    /// The data of the last event.
+    pub(super) data: Value,
 }
 
 impl Events {
@@ -26,7 +28,7 @@ impl Events {
 
     /// Follows the prefix `k/` from a position.
     pub(crate) async fn resume(server: &TestMember, position: &str) -> Events {
-        Events::open(server, &format!("prefix=k/&position={position}")).await
+        Events::of(request(server, "prefix=k/", &[("Last-Event-ID", position)]).await)
     }
 
     fn of(response: Response) -> Events {
@@ -36,6 +38,7 @@ impl Events {
             response,
             received: String::new(),
             position: String::new(),
+            data: Value::Null,
         }
     }
 
@@ -57,12 +60,14 @@ impl Events {
         assert_eq!(id.is_some(), name == "synced", "{event}");
 
         let data: Value = serde_json::from_str(field(&event, "data: ").unwrap()).unwrap();
-        if let Some(position) = id.or(data["position"].as_str()) {
+        let in_data = data["position"].as_str().or(data["continuation"].as_str());
+        if let Some(position) = id.or(in_data) {
             position.clone_into(&mut self.position);
         }
 
         let details = ["key", "cause", "after", "message", "revision"];
-        match details.iter().find_map(|detail| data.get(detail)) {
+        self.data = data;
+        match details.iter().find_map(|detail| self.data.get(detail)) {
             Some(detail) => format!("{name} {detail}").replace('"', ""),
             None => name.to_owned(),
         }
@@ -98,9 +103,9 @@ pub(crate) async fn first_position(server: &TestMember) -> String {
     events.position
 }
 
-pub(crate) async fn delete(server: &TestMember, key: &'static str) {
+pub(crate) async fn delete(server: &TestMember, key: &str) {
     let request = DeleteRangeRequest {
-        key: key.into(),
+        key: key.to_owned().into(),
         ..DeleteRangeRequest::default()
     };
     server.kv().delete_range(request).await.unwrap();
@@ -248,11 +253,70 @@ async fn a_position_of_another_cluster_or_range_is_refused() {
         assert_eq!(response.status, status);
         let body = response.body().await;
         assert!(body.contains(text), "{body}");
+        assert!(!body.contains(position), "{body}");
+        assert!(!body.contains("successor"), "{body}");
     }
 
     let query = format!("prefix=k/&position={position}&accept_replaced_cluster=true");
     let mut events = Events::open(&stranger, &query).await;
     events.expect(&["reset history_reset", "synced 1"]).await;
+}
+
+async fn restored(server: &TestMember, cluster_id: &str) -> TestMember {
+    let flag = format!("--cluster-id={cluster_id}");
+    Setup::restored(&server.back_up(), &[&flag]).start().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cluster_with_a_common_ancestor_is_a_reset() {
+    let root = TestMember::start(&["--cluster-id=0xc1"]).await;
+    let child = restored(&root, "0xc2").await;
+    let grandchild = restored(&child, "0xc3").await;
+    let sibling = restored(&root, "0xc4").await;
+    let position = first_position(&child).await;
+
+    for relative in [root, grandchild, sibling] {
+        let mut events = Events::resume(&relative, &position).await;
+        events.expect(&["reset history_reset", "synced 1"]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_with_several_endpoints_is_reset_only_to_the_successor_that_it_names() {
+    let own = TestMember::start(&["--cluster-id=0xc1"]).await;
+    let copy = restored(&own, "0xc2").await;
+    let stranger = TestMember::start(&["--cluster-id=0xc3"]).await;
+    let position = first_position(&own).await;
+    let headers = [("Last-Event-ID", &position[..])];
+
+    for (server, parameters, offer) in [
+        (&copy, "successor=", Some("c2")),
+        (&copy, "successor=c3", Some("c2")),
+        (&stranger, "successor=c3", None),
+        (
+            &stranger,
+            "successor=&accept_replaced_cluster=true",
+            Some("c3"),
+        ),
+    ] {
+        let mut response = request(server, &format!("prefix=k/&{parameters}"), &headers).await;
+        assert_eq!(response.status, 409);
+        let error: Value = serde_json::from_str(&response.body().await).unwrap();
+        assert_eq!(error["successor"].as_str(), offer, "{error}");
+    }
+
+    for (server, first_event) in [(&own, "synced 2"), (&copy, "reset history_reset")] {
+        let response = request(server, "prefix=k/&successor=c2", &headers).await;
+        Events::of(response).expect(&[first_event]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_page_may_send_its_position_in_a_header() {
+    let server = TestMember::start(&["--cors=http://page"]).await;
+    let headers = [("Host", "localhost"), ("Origin", "http://page")];
+    let preflight = Response::to(&server, "OPTIONS /watch?key=a", &headers, "").await;
+    assert!(preflight.headers["access-control-allow-headers"].contains("last-event-id"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,7 +4,6 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{
     AuthenticateRequest, MemberListRequest, ResponseHeader, StatusRequest, StatusResponse,
@@ -17,7 +16,8 @@ use crate::fault::{EndpointProblem, Fault, Reaction};
 use crate::reason::Reason;
 use crate::transport::connection::{PooledConnection, Purpose};
 use crate::transport::pool::health::Health;
-use crate::transport::pool::{Pool, PoolState, Successors, TYPICAL_CLUSTER_SIZE};
+use crate::transport::pool::succession::{OriginResponse, request_origin};
+use crate::transport::pool::{Pool, PoolState, TYPICAL_CLUSTER_SIZE};
 use crate::transport::race::staggered;
 
 /// Maximum time for which a new connection waits to learn its cluster, if the endpoint last led to the client's own
@@ -73,7 +73,7 @@ impl Pool {
         (time_limit * 2).min(self.max_check_timeout())
     }
 
-    fn max_check_timeout(&self) -> Duration {
+    pub(super) fn max_check_timeout(&self) -> Duration {
         self.try_timeout().max(CHECK_TIMEOUT) * 4
     }
 
@@ -84,7 +84,7 @@ impl Pool {
     ) -> Result<PooledConnection, Fault> {
         // On the first connection to the only endpoint there is nothing to compare with: its first response defines the
         // client's cluster.
-        if self.len() == 1 && self.identity().cluster() == 0 && connection.number == 0 {
+        if self.len() == 1 && self.identity().own().id == 0 && connection.number == 0 {
             return Ok(connection);
         }
 
@@ -95,7 +95,8 @@ impl Pool {
             self.max_check_timeout()
         };
         match self.probe(&connection, time_limit).await {
-            Ok(ProbeResponse { header, .. }) => self.identify_or_adopt(&connection, header).await?,
+            Ok(response) => self.identify_or_move(&connection, &response).await?,
+            Err(fault @ Fault::OtherCluster { .. }) => return Err(fault),
             Err(fault @ Fault::DeadlineExceeded) if !is_own_cluster => return Err(fault),
             Err(_) => return Ok(connection),
         }
@@ -108,81 +109,27 @@ impl Pool {
         Ok(connection)
     }
 
-    /// Like [`identify`](Self::identify), but if the client's cluster is gone and an acceptable [successor](Successors)
-    /// responds, the client adopts the successor as its cluster.
-    async fn identify_or_adopt(
+    /// Like [`identify`](Self::identify), but another cluster that serves may become the client's own.
+    async fn identify_or_move(
         &self,
         connection: &PooledConnection,
-        header: Option<ResponseHeader>,
+        response: &ProbeResponse,
     ) -> Result<(), Fault> {
-        let identified = self.identify(connection, header);
-        let Err(mismatch @ Fault::OtherCluster { cluster, own, .. }) = &identified else {
-            return identified;
-        };
-        let Some(request) = self
-            .identity()
-            .descent_request_if_gone(*cluster, Instant::now())
-        else {
-            return identified;
-        };
+        let identified = self.identify(connection, response.header);
+        let is_leaderless = response.status.as_ref().is_some_and(lacks_leader);
 
-        // The client's cluster is gone. Find out whether the other cluster may replace it.
-        if self.identity().ran_beside_own_cluster(connection.index) {
-            return Err(not_a_successor(mismatch, "The two have run side by side"));
-        }
-        if self.0.options.successors == Successors::Restored {
-            match timeout(self.max_check_timeout(), connection.send(None, request)).await {
-                Ok(Ok(response)) if response.descends => {}
-                Ok(Ok(_)) => {
-                    let why = "It has no record of being restored from that cluster";
-                    return Err(not_a_successor(mismatch, why));
-                }
-                Ok(Err(fault)) if fault.reaction() == Reaction::Fail => {
-                    return Err(not_a_successor(
-                        mismatch,
-                        "It doesn't tell whether it was restored from that cluster, as only Stentor does",
-                    ));
-                }
-                // No answer this time. The endpoint stays unusable, and a later check asks again.
-                _ => return identified,
+        match identified {
+            Err(
+                mismatch @ Fault::OtherCluster {
+                    cluster: Some(cluster),
+                    ..
+                },
+            ) if !is_leaderless => {
+                self.consider_successor(connection, cluster, mismatch)
+                    .await?;
+                self.identify(connection, response.header)
             }
-        }
-
-        if self.identity().adopt_cluster(*cluster, Instant::now()) {
-            tracing::warn!("cluster {own:x} no longer responds: using cluster {cluster:x} instead");
-            for endpoint in self.0.endpoints.lock().known.values() {
-                endpoint.discard_connections(None);
-            }
-        }
-
-        self.identify(connection, header)
-    }
-
-    pub(crate) fn accepts_any_successor(&self) -> bool {
-        self.0.options.successors == Successors::Any
-    }
-
-    /// Asks all endpoints for their cluster, and returns an endpoint that leads to the given cluster.
-    pub(crate) async fn endpoint_of(&self, cluster: u64) -> Option<Endpoint> {
-        let endpoints = self.endpoints();
-        let clusters = join_all(endpoints.iter().map(|(index, _)| self.cluster_at(*index))).await;
-
-        for ((_, endpoint), found) in std::iter::zip(endpoints, clusters) {
-            if found == Some(cluster) {
-                return Some(endpoint);
-            }
-        }
-        None
-    }
-
-    async fn cluster_at(&self, index: usize) -> Option<u64> {
-        match self.0.open(index, Purpose::Call).await {
-            Ok(connection) => {
-                let response = self.probe(&connection, CHECK_TIMEOUT).await.ok()?;
-                Some(response.header?.cluster_id)
-            }
-            Err(Fault::OtherCluster { cluster, .. }) => Some(cluster),
-            Err(_) => None,
+            identified => identified,
         }
     }
 
@@ -194,11 +141,11 @@ impl Pool {
     ) -> Result<Option<StatusResponse>, EndpointProblem> {
         let endpoint = &connection.endpoint;
         let fault = match self.probe(connection, time_limit).await {
-            Ok(ProbeResponse { header, status }) => {
-                self.identify_or_adopt(connection, header)
+            Ok(response) => {
+                self.identify_or_move(connection, &response)
                     .await
                     .map_err(|fault| EndpointProblem::from_connect_fault(&fault))?;
-                return Ok(status);
+                return Ok(response.status);
             }
             Err(Fault::DeadlineExceeded) => {
                 return Err(EndpointProblem::Unreachable(
@@ -231,9 +178,37 @@ impl Pool {
         };
 
         let probes = staggered(max_probes, time_limit / 4, || self.probe_once(connection));
-        timeout(time_limit, probes)
+        let probed = timeout(time_limit, probes)
             .await
-            .unwrap_or(Err(Fault::DeadlineExceeded))
+            .unwrap_or(Err(Fault::DeadlineExceeded));
+
+        if let Err(Fault::Etcd(EtcdError::UserEmpty | EtcdError::AuthFailed)) = probed {
+            self.identify_without_login(connection, time_limit).await?;
+        }
+        probed
+    }
+
+    /// Asks a member that refuses the client whether it belongs to the client's cluster. A login at a cluster with other
+    /// users would end the client's work with a wrong password.
+    async fn identify_without_login(
+        &self,
+        connection: &PooledConnection,
+        time_limit: Duration,
+    ) -> Result<(), Fault> {
+        let own = self.identity().own().id;
+        if own == 0 {
+            return Ok(());
+        }
+
+        match request_origin(connection, own, time_limit).await {
+            OriginResponse::Known(_) => self.record_cluster(connection, own),
+            OriginResponse::OtherCluster => Err(Fault::OtherCluster {
+                endpoint: connection.endpoint.to_string(),
+                cluster: None,
+                own,
+            }),
+            OriginResponse::Unsupported | OriginResponse::Failed => Ok(()),
+        }
     }
 
     /// Requests the member's status. If that is refused, sends another request just for the ids in its response header.
@@ -282,7 +257,7 @@ impl Pool {
     /// description of the result for error messages.
     ///
     /// `check_number` counts consecutive checks. If the check times out, `time_limit` is raised for the next one.
-    async fn check_member(
+    pub(super) async fn check_member(
         &self,
         connection: &PooledConnection,
         check_number: u64,
@@ -328,12 +303,6 @@ impl Pool {
     }
 }
 
-/// Returns the fault for a cluster that has taken the place of the client's cluster, and that the client doesn't accept.
-fn not_a_successor(other_cluster: &Fault, why: &str) -> Fault {
-    let remedy = "To use it all the same, restart the program without a saved position, or see `ClientBuilder::accept_replaced_cluster`";
-    Fault::Replaced(format!("{other_cluster}. {why}. {remedy}").into())
-}
-
 /// Describes a member by its status, or returns why it can't serve.
 fn assess_status(
     status: Option<StatusResponse>,
@@ -351,9 +320,7 @@ fn assess_status(
         return Err(unfit(endpoint, "is a learner"));
     }
 
-    // Servers without Raft, such as kine, report neither a member id nor a leader.
-    let is_member = status.header.is_some_and(|header| header.member_id != 0);
-    if is_member && status.leader == 0 {
+    if lacks_leader(&status) {
         return Err(unfit(endpoint, "responds, but has no leader"));
     }
 
@@ -369,6 +336,12 @@ fn assess_status(
         return Err(unfit(endpoint, &finding));
     }
     Ok(format!("{endpoint} {finding}"))
+}
+
+fn lacks_leader(status: &StatusResponse) -> bool {
+    // Servers without Raft, such as kine, report neither a member id nor a leader.
+    let is_member = status.header.is_some_and(|header| header.member_id != 0);
+    is_member && status.leader == 0
 }
 
 fn unfit(endpoint: &Endpoint, why: &str) -> EndpointProblem {

@@ -72,11 +72,7 @@ impl Endpoints {
     pub(super) fn add(&mut self, endpoints: Vec<Endpoint>, health: &mut Health) -> bool {
         let first_new_index = self.next_index;
         for endpoint in endpoints {
-            let is_known = self
-                .known
-                .values()
-                .any(|known| known.has_address_of(&endpoint));
-            if !is_known {
+            if !self.has(&endpoint) {
                 self.known
                     .insert(self.next_index, PooledEndpoint::new(endpoint));
                 health.add(self.next_index);
@@ -84,6 +80,19 @@ impl Endpoints {
             }
         }
         self.next_index > first_new_index
+    }
+
+    /// Returns the known endpoints, and those of the program that the cluster's member list has replaced.
+    pub(super) fn known_and_original(&self) -> Vec<Endpoint> {
+        let known = self.known.values().map(|known| &known.endpoint);
+        let replaced = self.original.iter().filter(|original| !self.has(original));
+        known.chain(replaced).cloned().collect()
+    }
+
+    fn has(&self, endpoint: &Endpoint) -> bool {
+        self.known
+            .values()
+            .any(|known| known.has_address_of(endpoint))
     }
 }
 

@@ -59,6 +59,24 @@ pub(crate) struct Silence {
     pub(crate) has_failed: bool,
 }
 
+/// A time in which no endpoint is usable.
+pub(super) struct Outage {
+    /// When the last endpoint failed.
+    pub(super) since: Instant,
+    /// Every endpoint has failed again at or after this time.
+    confirmed_at: Instant,
+    /// Number of endpoints.
+    pub(super) endpoints: usize,
+}
+
+impl Outage {
+    /// Returns whether every endpoint has been tried in vain since `time`. The clock alone can't show that: an endpoint
+    /// may have recovered while its check was hanging, or while the process was suspended.
+    pub(super) fn has_lasted_until(&self, time: Instant) -> bool {
+        self.confirmed_at >= time
+    }
+}
+
 /// The results of earlier hedges.
 #[derive(Debug, Default)]
 struct HedgeOutcomes {
@@ -366,6 +384,26 @@ impl Health {
             common_kind = Some(kind);
         }
         common_kind
+    }
+
+    /// Returns the present outage, if all endpoints have failed. The endpoint `failing` is failing again right now.
+    pub(super) fn outage(&self, failing: usize, now: Instant) -> Option<Outage> {
+        let mut since = None;
+        let mut confirmed_at = now;
+        for &index in self.endpoints.keys() {
+            let (_, failed_since) = self.problem(index)?;
+            since = since.max(Some(failed_since));
+            if index != failing {
+                let (_, last_failed_at) = self.last_problem(index)?;
+                confirmed_at = confirmed_at.min(*last_failed_at);
+            }
+        }
+
+        Some(Outage {
+            since: since?,
+            confirmed_at,
+            endpoints: self.endpoints.len(),
+        })
     }
 
     /// Returns the last failure and its time.

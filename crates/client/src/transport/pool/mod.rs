@@ -9,11 +9,13 @@
 //! | `endpoints` | the endpoints and their connections |
 //! | `identity` | the cluster to which the client belongs; free of I/O |
 //! | `check` | checks the identity of a member, and whether it can serve |
+//! | `succession` | moves the client to another cluster |
 
 mod check;
 mod endpoints;
 mod health;
 mod identity;
+mod succession;
 
 use std::error::Error as _;
 use std::fmt;
@@ -36,6 +38,7 @@ use crate::transport::pool::health::Health;
 use crate::transport::pool::identity::Identity;
 use crate::transport::race::{HEAD_START, first_of, staggered};
 use crate::transport::runtime::Owner;
+use crate::transport::single_flight::SingleFlight;
 use crate::transport::token::Token;
 use crate::transport::{
     ClientEvent, ClientHooks, DialOptions, PooledConnection, Purpose, Random, spans,
@@ -69,12 +72,16 @@ struct PoolState {
     options: PoolOptions,
     endpoints: Mutex<Endpoints>,
     identity: Mutex<Identity>,
+    /// Asks the client's cluster for its origin, and records that in `identity`.
+    origin_request: SingleFlight<()>,
     is_behind_proxy: AtomicBool,
     health: Mutex<Health>,
     /// Notified when an endpoint recovers or the endpoints change.
     recoveries: watch::Sender<()>,
     /// Notified when a failure shows that every endpoint fails because of TLS or its cluster.
     trust_failures: watch::Sender<()>,
+    /// Notified when the client moves to another cluster.
+    moves: watch::Sender<()>,
 }
 
 /// Time for which all endpoints from the cluster's member list must be down before the configured endpoints are tried
@@ -100,10 +107,12 @@ impl Pool {
             endpoints: Mutex::new(Endpoints::new(options.endpoints.clone())),
             options,
             identity: Mutex::default(),
+            origin_request: SingleFlight::default(),
             is_behind_proxy: AtomicBool::new(false),
             health: Mutex::new(health),
             recoveries: watch::Sender::default(),
             trust_failures: watch::Sender::default(),
+            moves: watch::Sender::default(),
         }))
     }
 
@@ -155,6 +164,9 @@ impl Pool {
     /// used for new calls.
     pub(crate) fn replace_endpoints(&self, endpoints: Vec<Endpoint>) {
         self.0.endpoints.lock().set(endpoints, &mut self.health());
+
+        let indexes = Vec::from_iter(self.0.endpoints.lock().known.keys().copied());
+        self.identity().retain_endpoints(&indexes);
         self.0.recoveries.send_replace(());
     }
 
@@ -177,6 +189,11 @@ impl Pool {
     /// because their cluster was replaced. Only an operator can fix either, so callers should stop waiting.
     pub(crate) fn trust_failures(&self) -> watch::Receiver<()> {
         self.0.trust_failures.subscribe()
+    }
+
+    /// Returns a receiver that is notified when the client moves to another cluster.
+    pub(crate) fn moves(&self) -> watch::Receiver<()> {
+        self.0.moves.subscribe()
     }
 
     /// Waits for a future, unless every endpoint turns out to lead to a cluster that the client doesn't accept.
@@ -338,19 +355,27 @@ impl Pool {
             self.0.is_behind_proxy.store(true, Ordering::Relaxed);
         }
 
-        let cluster = header.cluster_id;
-        let checked = self
-            .identity()
-            .record_response(connection.index, cluster, Instant::now());
-        let Err(own) = checked else {
+        self.record_cluster(connection, header.cluster_id)
+    }
+
+    /// Records which cluster has responded, and checks that it is the client's cluster.
+    fn record_cluster(&self, connection: &PooledConnection, cluster: u64) -> Result<(), Fault> {
+        let mut identity = self.identity();
+        let Err(own) = identity.record_response(connection.index, cluster) else {
+            let lacks_origin = identity.begin_origin_request(Instant::now());
+            drop(identity);
+            if let Some(cluster) = lacks_origin {
+                self.learn_origin(connection, cluster);
+            }
             return Ok(());
         };
+        drop(identity);
 
         // Check the other endpoints. An idle client would otherwise never learn that its own cluster is still there.
         self.check_endpoints(None);
         Err(Fault::OtherCluster {
             endpoint: connection.endpoint.to_string(),
-            cluster,
+            cluster: Some(cluster),
             own,
         })
     }

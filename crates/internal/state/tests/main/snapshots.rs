@@ -160,7 +160,7 @@ fn stored_formats_do_not_change_by_accident() {
 }
 
 #[test]
-fn each_backup_adds_its_cluster_to_the_ancestors() {
+fn the_origin_outlasts_any_number_of_restores() {
     let mut store = filled();
     for cluster_id in 2..=20 {
         store = restored(&snapshot(&store));
@@ -171,7 +171,7 @@ fn each_backup_adds_its_cluster_to_the_ancestors() {
             })
             .unwrap();
     }
-    assert_eq!(store.view().ancestors(), Vec::from_iter(4..20));
+    assert_eq!(store.view().origin(20), 1);
     let member = restored(&read_all(store.member_snapshot("0.1.0").unwrap().1));
-    assert_eq!(member.view().ancestors(), store.view().ancestors());
+    assert_eq!(member.view().origin(20), 1);
 }

@@ -116,6 +116,7 @@ impl Server for Process {
                 std::fs::remove_dir_all(&directory)?;
                 copy_directory(&self.process.path(COPY), &directory)?;
             }
+            Data::Restored(number) => anyhow::bail!("there is no backup {number}"),
             Data::Lost => std::fs::remove_dir_all(&directory)?,
         }
         self.process.restart()?;

@@ -5,7 +5,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-use stentor_mvcc::engine::memory::Disk;
+use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_node::{Environment, Workers};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
@@ -14,6 +14,7 @@ use stentor_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeResponse};
 use stentor_server::config::Config;
 use stentor_server::member::Member;
 use stentor_server::ops::audit::AuditLog;
+use stentor_state::snapshot::{RestoreOptions, restore};
 use stentor_transport::{Listener as _, MemoryPort, TcpAcceptor};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::time::Instant;
@@ -54,6 +55,17 @@ impl Setup {
             clock_started: Instant::now(),
             clock_offset_ms: Arc::default(),
         }
+    }
+
+    /// Prepares the only member of a new cluster, from a [backup](TestMember::back_up). Its revision isn't bumped.
+    pub fn restored(mut backup: &[u8], flags: &[&str]) -> Setup {
+        let disks = Disks::new();
+        let engine = MemoryEngine::open(&disks.engine()).unwrap();
+        restore(&mut backup, &engine, &RestoreOptions::default()).unwrap();
+        drop(engine);
+
+        disks.close();
+        Setup::on_disks(disks, flags)
     }
 
     /// Applies writes on separate threads, like the binary, for tests that block one of them.
@@ -280,6 +292,14 @@ impl TestMember {
         let mut response = String::new();
         pipe.read_to_string(&mut response).await.unwrap();
         response
+    }
+
+    /// Returns a backup of the store, for [`Setup::restored`].
+    pub fn back_up(&self) -> Vec<u8> {
+        let mut reader = self.node.store().snapshot("test").unwrap();
+        std::iter::from_fn(|| reader.next_chunk(1 << 20).unwrap())
+            .flatten()
+            .collect()
     }
 
     /// Shuts the member down, and closes its audit log.

@@ -203,17 +203,14 @@ fn decode<A: Message + Default>(response: Bytes, member: &mut pb::CoveredMember)
 
 #[tonic::async_trait]
 impl Introspection for IntrospectionService {
-    /// Tells whether this cluster was restored from a backup of one of the request's `ancestors`.
-    async fn descent(&self, request: Request<pb::DescentRequest>) -> Reply<pb::DescentResponse> {
-        let request = request.into_inner();
-        let view = self.local.view();
-
-        let descends = request.cluster_id == self.local.identity.cluster_id
-            && view
-                .ancestors()
-                .iter()
-                .any(|id| request.ancestors.contains(id));
-        Ok(Response::new(pb::DescentResponse { descends }))
+    async fn origin(&self, request: Request<pb::OriginRequest>) -> Reply<pb::OriginResponse> {
+        let cluster_id = self.local.identity.cluster_id;
+        let origin = if request.into_inner().cluster_id == cluster_id {
+            self.local.view().origin(cluster_id)
+        } else {
+            0
+        };
+        Ok(Response::new(pb::OriginResponse { origin }))
     }
 
     async fn read_access(

@@ -73,7 +73,8 @@ pub(super) fn stream_json(status: &Status) -> String {
     format!(r#"{{"error":{{"code":{code},"message":{message},{legacy_fields}}}}}"#)
 }
 
-fn respond(status: &Status, body: String) -> Response {
+/// Returns the HTTP response for a failed call, with this JSON.
+pub(super) fn respond(status: &Status, body: String) -> Response {
     let (http_status, _) = http_status(status.code());
     let mut response = (http_status, [(CONTENT_TYPE, "application/json")], body).into_response();
 

@@ -5,6 +5,7 @@ use tonic::Status;
 
 use super::follower::{FollowerUpdate, ResetCause};
 use super::query::Encoding;
+use super::successor;
 use crate::api::http::gateway::error;
 
 /// A heartbeat is an event with data, because browsers hide comments and empty events from scripts. A script could then
@@ -21,6 +22,10 @@ pub(super) fn update(update: &FollowerUpdate, encoding: Encoding, to: &mut Vec<u
                 r#""cause":"{}","position":"{position}""#,
                 cause_name(*cause)
             )
+        }
+        // This event has no id, since clients may save every id, and a continuation must not outlast a crash.
+        FollowerUpdate::Listed(continuation) => {
+            format!("event: listed\ndata: {{\"continuation\":\"{continuation}\"")
         }
         FollowerUpdate::Put(pair) => {
             to.extend_from_slice(b"event: put\ndata: {");
@@ -54,8 +59,17 @@ pub(super) fn update(update: &FollowerUpdate, encoding: Encoding, to: &mut Vec<u
 
 /// Appends the last event of a stream that has failed.
 pub(super) fn failure(status: &Status, to: &mut Vec<u8>) {
-    let event = format!("event: error\ndata: {}\n\n", error::json(status));
+    let event = format!("event: error\ndata: {}\n\n", error_json(status));
     to.extend_from_slice(event.as_bytes());
+}
+
+/// Returns the JSON of an error, with the successor that it offers.
+pub(super) fn error_json(status: &Status) -> String {
+    let json = error::json(status);
+    match (successor::offered_by(status), json.strip_suffix('}')) {
+        (Some(id), Some(fields)) => format!(r#"{fields}, "successor":"{id}"}}"#),
+        _ => json,
+    }
 }
 
 fn cause_name(cause: ResetCause) -> &'static str {

@@ -3,32 +3,46 @@
 //!
 //! The server stores no keys for a follower and retries nothing. After an error, the client reconnects with its last
 //! position.
+//!
+//! A reset that is interrupted goes on from its last *continuation*, which names a key and a revision: the follower has
+//! the keys up to that key, as they were at that revision. The server first brings these keys up to date from history,
+//! and then lists the others. It doesn't just read on at the old revision, because that may be compacted.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::{Stream, stream};
-use stentor_client::raw::Tracker;
+use stentor_client::raw::{ClusterIdentity, Tracker};
 use stentor_client::{KeyRange, Position};
-use stentor_proto::Revision;
 use stentor_proto::kv::{KeyValue, Namespace};
 use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use super::query::Query;
-use super::revision;
 use super::store::{FollowedStore, PairReader};
 use super::watcher::{WatchItem, WatchReader};
+use super::{revision, successor};
 
 /// Minimum time between two lists for one request. This prevents a busy loop while a relay replaces its copy of the
 /// keys, during which it may cancel every new watcher.
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Approximate size of the events between two continuations. A follower makes progress if this much gets through a
+/// connection, and the continuations add about a tenth to a reset.
+const BYTES_PER_CONTINUATION: usize = 2 << 10;
+
+/// Approximate size of an event without its key and value.
+const EVENT_BYTES: usize = 64;
+
 /// An event that is sent to a follower; see `docs/guides/agents.md`.
 pub(super) enum FollowerUpdate {
     /// The follower must forget its keys. Resuming from this position leads to another reset.
     Reset(ResetCause, Position),
+    /// A continuation of the reset. It is only valid while the follower remembers which of its keys are stale.
+    Listed(Position),
     Put(KeyValue),
     Delete(KeyValue),
     /// History after this revision was compacted, so the next updates are net changes.
@@ -56,7 +70,9 @@ enum FollowerState {
     Resuming,
     /// A reset has to be sent.
     Resetting(ResetCause),
-    /// All keys of the range are being sent.
+    /// The rest of an interrupted reset has to be listed, from this key on.
+    Continuing(Bytes),
+    /// The keys of a reset are being sent.
     Listing(PairReader),
     /// A watch has to be opened. The follower has caught up once it reaches this revision.
     Opening(Revision),
@@ -74,6 +90,8 @@ struct HttpFollower {
     /// The lowest revision at which [`FollowerUpdate::Synced`] may be sent.
     min_synced_revision: Revision,
     next_list_at: Instant,
+    /// Size of the events of a reset since its last continuation.
+    bytes_since_continuation: usize,
 }
 
 /// Returns the updates for a query, which end only with an error.
@@ -92,7 +110,7 @@ pub(super) fn updates(
             (tracker, FollowerState::Resuming)
         }
         None => (
-            Tracker::new(&range, 0),
+            Tracker::new(&range, ClusterIdentity::default()),
             FollowerState::Resetting(ResetCause::NoPosition),
         ),
     };
@@ -103,6 +121,7 @@ pub(super) fn updates(
         tracker,
         min_synced_revision: Revision::ZERO,
         next_list_at: Instant::now(),
+        bytes_since_continuation: 0,
     });
     Ok(stream::try_unfold(
         (follower, state),
@@ -124,6 +143,7 @@ impl HttpFollower {
             let step = match state {
                 FollowerState::Resuming => Box::pin(self.resume()).await?,
                 FollowerState::Resetting(cause) => Box::pin(self.reset(cause)).await?,
+                FollowerState::Continuing(key) => Box::pin(self.continue_reset(key)).await?,
                 FollowerState::Listing(list) => self.list(list).await?,
                 FollowerState::Opening(target) => Box::pin(self.open(target)).await?,
                 FollowerState::Watching(watcher) => self.watch(watcher).await?,
@@ -141,6 +161,11 @@ impl HttpFollower {
         let header = self.store.header(&self.query.range).await?;
         let current_revision = revision(header.revision);
 
+        if self.tracker.cluster().id != header.cluster_id {
+            let cluster = self.accept_cluster(header.cluster_id).await?;
+            self.tracker.complete_cluster(cluster);
+        }
+
         let can_resume = self.matches_cluster(header.cluster_id)
             && self.tracker.revision() <= current_revision
             && self.tracker.is_part_of(&self.store).await?;
@@ -148,7 +173,6 @@ impl HttpFollower {
             return Ok((FollowerState::Resetting(ResetCause::HistoryReset), None));
         }
 
-        self.tracker.set_cluster_id(header.cluster_id);
         // A client that crashed may have applied changes beyond its saved position. Its keys are only known to match
         // the store once it reaches the current revision.
         self.min_synced_revision = current_revision;
@@ -157,31 +181,75 @@ impl HttpFollower {
 
     /// Starts to list the range, and tells the follower to forget its keys.
     async fn reset(&mut self, cause: ResetCause) -> Result<FollowerStep, Status> {
-        sleep_until(self.next_list_at).await;
-        self.next_list_at = Instant::now() + LIST_INTERVAL;
-
-        let list = self.store.list(&self.query.range).await?;
-        let cluster_id = list.header.cluster_id;
-        self.check_cluster(cluster_id).await?;
+        self.wait_for_next_list().await;
+        let list = self.store.list(&self.query.range, Revision::ZERO).await?;
+        let cluster = self.accept_cluster(list.header.cluster_id).await?;
 
         let range = KeyRange::from_interval(self.query.range.clone());
-        self.tracker = Tracker::new(&range, cluster_id);
+        self.tracker = Tracker::new(&range, cluster);
         self.min_synced_revision = Revision::ZERO;
         let reset = FollowerUpdate::Reset(cause, self.tracker.position());
         Ok((FollowerState::Listing(list), Some(reset)))
     }
 
+    /// Starts to list the keys that an interrupted reset lacks, at the revision that its other keys have reached.
+    async fn continue_reset(&mut self, last_listed_key: Bytes) -> Result<FollowerStep, Status> {
+        self.wait_for_next_list().await;
+
+        // The list begins with the last key again, since the range after that key may be empty, which is invalid.
+        let rest = KeyInterval::from_wire(last_listed_key, self.query.range.to_wire().1);
+        let next = match self.store.list(&rest, self.tracker.revision()).await {
+            Ok(list) if self.matches_cluster(list.header.cluster_id) => {
+                FollowerState::Listing(list)
+            }
+            Ok(_) => FollowerState::Resuming,
+            Err(status) if status.message() == EtcdError::Compacted.text() => {
+                FollowerState::Resuming
+            }
+            Err(status) => return Err(status),
+        };
+        Ok((next, None))
+    }
+
+    async fn wait_for_next_list(&mut self) {
+        sleep_until(self.next_list_at).await;
+        self.next_list_at = Instant::now() + LIST_INTERVAL;
+    }
+
     async fn list(&mut self, mut list: PairReader) -> Result<FollowerStep, Status> {
+        if let Some(listed) = self.continuation_if_due() {
+            return Ok((FollowerState::Listing(list), Some(listed)));
+        }
+
         let Some(pair) = list.next().await? else {
-            let listed = revision(list.header.revision);
+            let listed = list.revision;
             return Ok((FollowerState::Opening(listed), self.reached(listed)));
         };
+        if self.tracker.listed_up_to() == Some(pair.key()) {
+            return Ok((FollowerState::Listing(list), None));
+        }
 
         self.tracker.put(&pair);
+        self.tracker.listed(pair.key().clone(), list.revision);
+        self.count_towards_continuation(&pair);
         Ok((
             FollowerState::Listing(list),
             Some(FollowerUpdate::Put(pair)),
         ))
+    }
+
+    fn count_towards_continuation(&mut self, pair: &KeyValue) {
+        self.bytes_since_continuation += EVENT_BYTES + pair.key().len() + pair.value().len();
+    }
+
+    fn continuation_if_due(&mut self) -> Option<FollowerUpdate> {
+        if self.bytes_since_continuation < BYTES_PER_CONTINUATION {
+            return None;
+        }
+
+        let continuation = self.tracker.continuation()?;
+        self.bytes_since_continuation = 0;
+        Some(FollowerUpdate::Listed(continuation))
     }
 
     async fn open(&self, target: Revision) -> Result<FollowerStep, Status> {
@@ -196,14 +264,26 @@ impl HttpFollower {
             return Ok((FollowerState::Resetting(ResetCause::HistoryReset), None));
         }
 
-        let update = match item {
-            WatchItem::Event(event) => Some(self.changed(event)),
-            WatchItem::Gap => Some(FollowerUpdate::Gap {
+        let last_listed_key = self.tracker.listed_up_to().cloned();
+        let update = match (item, last_listed_key) {
+            (WatchItem::Compacted, _) => {
+                return Ok((FollowerState::Resetting(ResetCause::Compacted), None));
+            }
+            (WatchItem::Event(event), None) => Some(self.changed(event)),
+            (WatchItem::Gap, None) => Some(FollowerUpdate::Gap {
                 after: self.tracker.revision(),
             }),
-            WatchItem::Reached(revision) => self.reached(revision),
-            WatchItem::Compacted => {
-                return Ok((FollowerState::Resetting(ResetCause::Compacted), None));
+            (WatchItem::Reached(revision), None) => self.reached(revision),
+
+            // The keys of an interrupted reset are being brought up to date.
+            (WatchItem::Event(event), Some(key)) => self.changed_in_reset(event, &key),
+            (WatchItem::Gap, Some(_)) => None,
+            (WatchItem::Reached(revision), Some(key)) => {
+                self.tracker.listed(key.clone(), revision);
+                if revision >= self.min_synced_revision {
+                    return Ok((FollowerState::Continuing(key), None));
+                }
+                self.continuation_if_due()
             }
         };
         Ok((FollowerState::Watching(watcher), update))
@@ -224,6 +304,26 @@ impl HttpFollower {
         }
     }
 
+    /// Returns the update for a change since a continuation, unless the rest of the list will make up for it.
+    ///
+    /// No delete is left out. The follower may have received keys after its last continuation, and no longer counts
+    /// those as stale.
+    fn changed_in_reset(
+        &mut self,
+        event: Event,
+        last_listed_key: &Bytes,
+    ) -> Option<FollowerUpdate> {
+        let update = self.changed(event);
+        if let FollowerUpdate::Put(pair) | FollowerUpdate::Delete(pair) = &update {
+            self.count_towards_continuation(pair);
+        }
+
+        match update {
+            FollowerUpdate::Put(pair) if pair.key() > last_listed_key => None,
+            update => Some(update),
+        }
+    }
+
     /// Records that all changes up to `revision` were sent. Returns `Synced` or `Checkpoint` if one is due.
     fn reached(&mut self, revision: Revision) -> Option<FollowerUpdate> {
         let has_advanced = revision > self.tracker.revision();
@@ -238,24 +338,25 @@ impl HttpFollower {
 
     /// Returns whether `cluster_id` matches the cluster of the follower's position. An unknown id, 0, matches any.
     fn matches_cluster(&self, cluster_id: u64) -> bool {
-        let position_cluster_id = self.tracker.cluster_id();
+        let position_cluster_id = self.tracker.cluster().id;
         position_cluster_id == 0 || cluster_id == 0 || position_cluster_id == cluster_id
     }
 
-    /// Refuses an unrelated cluster, whose keys would replace the follower's.
-    async fn check_cluster(&self, cluster_id: u64) -> Result<(), Status> {
-        let position_cluster_id = self.tracker.cluster_id();
-        if self.matches_cluster(cluster_id)
-            || self.query.accepts_replaced_cluster
-            || self.store.descends(cluster_id, position_cluster_id).await?
-        {
-            return Ok(());
+    /// Returns the identity of the cluster that has responded, unless its keys must not replace the follower's.
+    async fn accept_cluster(&self, cluster_id: u64) -> Result<ClusterIdentity, Status> {
+        let own = self.tracker.cluster();
+        let identity = self.store.identity(cluster_id).await;
+        if !self.matches_cluster(cluster_id) {
+            let identity = identity?;
+            successor::check(own, identity, &self.query)?;
+            return Ok(identity);
         }
 
-        Err(Status::aborted(format!(
-            "the position is of cluster {position_cluster_id:x}, but this is cluster {cluster_id:x}, which has no \
-             record of being restored from it. Check the address. To replace your keys with this cluster's, add \
-             accept_replaced_cluster=true"
-        )))
+        // The origin matters only after a restore, so the follower can do without it if a relay's source doesn't respond.
+        Ok(match identity {
+            Ok(identity) => identity,
+            Err(_) if own.id == cluster_id => own,
+            Err(_) => ClusterIdentity::without_ancestors(cluster_id),
+        })
     }
 }

@@ -7,6 +7,7 @@ mod events;
 mod follower;
 mod query;
 mod store;
+mod successor;
 mod watcher;
 
 use std::convert::Infallible;
@@ -44,7 +45,7 @@ type Updates = BoxStream<'static, Result<FollowerUpdate, Status>>;
 pub(super) async fn serve(State(gateway): State<Arc<Gateway>>, request: Request<Body>) -> Response {
     handle(&gateway, request.into_parts().0)
         .await
-        .unwrap_or_else(|status| error::response(&status))
+        .unwrap_or_else(|status| error::respond(&status, events::error_json(&status)))
 }
 
 async fn handle(gateway: &Gateway, request: Parts) -> Result<Response, Status> {

@@ -12,13 +12,18 @@ use stentor_proto::{KeyInterval, Revision};
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum QueryError {
     #[error(
-        "unknown parameter {0:?}: use key, range_end, prefix, position, rev, wait, encoding and accept_replaced_cluster"
+        "unknown parameter {0:?}: use key, range_end, prefix, position, rev, wait, encoding, successor and accept_replaced_cluster"
     )]
     Unknown(String),
     #[error("say what to watch: key=KEY, key=KEY&range_end=KEY, or prefix=PREFIX")]
     NoRange,
     #[error("{0} comes from a newer version: keep it, and ask a member that runs that version")]
     NewerPosition(&'static str),
+    /// This doesn't repeat the text, which is confidential even if it is damaged.
+    #[error(
+        "{0} is not a position, or is damaged: use the id of a synced event, or none to get all keys again"
+    )]
+    InvalidPosition(&'static str),
     #[error("{name} can't be {value:?}: use {expected}")]
     Invalid {
         name: &'static str,
@@ -34,11 +39,22 @@ pub(super) enum Encoding {
     Base64,
 }
 
+/// The related clusters to which a follower agrees to be reset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AcceptedSuccessor {
+    /// The follower has a single endpoint, so it has nowhere else to look for its cluster.
+    Any,
+    /// The follower asks for an offer, and then tries its other endpoints.
+    NoneYet,
+    Only(u64),
+}
+
 #[derive(Debug, PartialEq)]
 pub(super) struct Query {
     pub(super) range: KeyInterval,
     pub(super) position: Option<Position>,
-    /// A position of an unrelated cluster leads to a reset instead of an error.
+    pub(super) successor: AcceptedSuccessor,
+    /// Every cluster counts as related to that of the position.
     pub(super) accepts_replaced_cluster: bool,
     /// The response ends after the first changes, for long polling.
     pub(super) waits: bool,
@@ -46,7 +62,7 @@ pub(super) struct Query {
 }
 
 impl Query {
-    /// Parses the query of a request. `last_event` is the id of the last event that a browser has received, and takes
+    /// Parses the query of a request. `last_event` is the header `Last-Event-ID`, and takes
     /// precedence over the parameter `position`, which in turn takes precedence over `rev`.
     pub(super) fn parse(
         query: &str,
@@ -58,6 +74,7 @@ impl Query {
         let mut position_from_rev = None;
         let mut position = None;
         let mut accepts_replaced_cluster = false;
+        let mut successor = AcceptedSuccessor::Any;
         let mut waits = false;
         let mut encoding = Encoding::Text;
 
@@ -73,6 +90,7 @@ impl Query {
                 "accept_replaced_cluster" => {
                     accepts_replaced_cluster = boolean("accept_replaced_cluster", &value)?
                 }
+                "successor" => successor = accepted_successor(&value)?,
                 "wait" => waits = boolean("wait", &value)?,
                 "encoding" if value == "text" => encoding = Encoding::Text,
                 "encoding" if value == "base64" => encoding = Encoding::Base64,
@@ -96,6 +114,7 @@ impl Query {
         Ok(Query {
             range,
             position: last_event.or(position).or(position_from_rev),
+            successor,
             accepts_replaced_cluster,
             waits,
             encoding,
@@ -124,6 +143,22 @@ fn boolean(name: &'static str, value: &[u8]) -> Result<bool, QueryError> {
     parsed(value).ok_or_else(|| invalid(name, value, "true or false"))
 }
 
+fn accepted_successor(value: &[u8]) -> Result<AcceptedSuccessor, QueryError> {
+    if value.is_empty() {
+        return Ok(AcceptedSuccessor::NoneYet);
+    }
+
+    u64::from_str_radix(&String::from_utf8_lossy(value), 16)
+        .map(AcceptedSuccessor::Only)
+        .map_err(|_| {
+            invalid(
+                "successor",
+                value,
+                "the id that a refusal has offered, or nothing",
+            )
+        })
+}
+
 /// Parses the parameter `rev`, the first revision to send, and returns the position just before it. As in gRPC, 0 means
 /// that no revision is given.
 fn position_before(value: &[u8]) -> Result<Option<Position>, QueryError> {
@@ -139,13 +174,12 @@ fn saved_position(name: &'static str, value: &[u8]) -> Result<Option<Position>, 
         return Ok(None);
     }
 
-    let expected = "the id of a synced event, or none to get all keys again";
     match String::from_utf8_lossy(value).parse::<Position>() {
         Ok(position) => Ok(Some(position)),
         Err(error) if error.kind() == ErrorKind::Unsupported => {
             Err(QueryError::NewerPosition(name))
         }
-        Err(_) => Err(invalid(name, value, expected)),
+        Err(_) => Err(QueryError::InvalidPosition(name)),
     }
 }
 
@@ -190,7 +224,7 @@ mod tests {
             "key=a&rev=x",
             "key=a&rev=-1",
             "key=a&wait",
-            "key=a&position=7",
+            "key=a&successor=yes",
             "key=a&encoding=hex",
         ] {
             assert!(

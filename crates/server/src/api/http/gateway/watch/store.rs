@@ -9,14 +9,14 @@ use futures::{Stream, StreamExt as _, stream};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue};
 use prost::Message;
-use stentor_client::raw::{Past, Stored};
+use stentor_client::raw::{ClusterIdentity, Past, Stored};
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
     RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchProgressRequest,
     WatchRequest,
 };
 use stentor_proto::grpc::framing;
-use stentor_proto::introspectionpb::{DescentRequest, DescentResponse};
+use stentor_proto::introspectionpb::{OriginRequest, OriginResponse};
 use stentor_proto::kv::{KeyValue, Namespace};
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 use tokio::time::sleep;
@@ -29,7 +29,7 @@ use crate::api::http::gateway::responses::CallResponses;
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
-const DESCENT: &str = "/stentor.introspection.v1.Introspection/Descent";
+const ORIGIN: &str = "/stentor.introspection.v1.Introspection/Origin";
 
 /// Metadata key with which clients require a member that has a leader.
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
@@ -60,12 +60,17 @@ impl FollowedStore {
     }
 
     /// Starts to read a range in a single response, which the service streams piece by piece. Unlike a series of pages,
-    /// a single response can't be interrupted by a compaction.
-    pub(super) async fn list(&self, range: &KeyInterval) -> Result<PairReader, Status> {
+    /// a single response can't be interrupted by a compaction. If `at` is zero, the newest revision is read.
+    pub(super) async fn list(
+        &self,
+        range: &KeyInterval,
+        at: Revision,
+    ) -> Result<PairReader, Status> {
         let (key, range_end) = range.to_wire();
         let request = RangeRequest {
             key,
             range_end,
+            revision: at.get(),
             ..Default::default()
         };
         self.range(&request).await
@@ -101,23 +106,31 @@ impl FollowedStore {
         Ok(WatchReader::new(responses, after, target, caught_up))
     }
 
-    /// Returns whether this is the cluster `cluster_id`, and was restored from a backup of `ancestor`.
-    pub(super) async fn descends(&self, cluster_id: u64, ancestor: u64) -> Result<bool, Status> {
-        let request = DescentRequest {
-            cluster_id,
-            ancestors: vec![ancestor],
-        };
-        let mut responses = match self.call(DESCENT, framed(&request)?.into()).await {
+    /// Asks the cluster that has responded with this id for its origin.
+    pub(super) async fn identity(&self, cluster_id: u64) -> Result<ClusterIdentity, Status> {
+        let request = OriginRequest { cluster_id };
+        let mut responses = match self.call(ORIGIN, framed(&request)?.into()).await {
             // The source of a relay may be etcd, which can't tell.
-            Err(status) if status.code() == Code::Unimplemented => return Ok(false),
+            Err(status) if status.code() == Code::Unimplemented => {
+                return Ok(ClusterIdentity::without_ancestors(cluster_id));
+            }
             responses => responses?,
         };
 
         // Decode the response, and then read the call's status.
-        let mut response = DescentResponse::default();
+        let mut response = OriginResponse::default();
         while responses.merge_field(&mut response).await? {}
         responses.begin().await?;
-        Ok(response.descends)
+
+        match response.origin {
+            0 => Err(Status::unavailable(
+                "the source of this relay is being replaced",
+            )),
+            origin => Ok(ClusterIdentity {
+                id: cluster_id,
+                origin,
+            }),
+        }
     }
 
     /// Starts a Range call, and reads its response up to the end of the header.
@@ -129,7 +142,15 @@ impl FollowedStore {
         let header = first
             .header
             .ok_or_else(|| Status::internal("a response doesn't begin with its header"))?;
-        Ok(PairReader { header, responses })
+        let revision = match request.revision {
+            0 => header.revision,
+            requested => requested,
+        };
+        Ok(PairReader {
+            header,
+            revision: super::revision(revision),
+            responses,
+        })
     }
 
     /// Starts a call, and waits until its first response begins.
@@ -200,6 +221,8 @@ impl Past for FollowedStore {
 /// The pairs of a range, which are decoded one at a time.
 pub(super) struct PairReader {
     pub(super) header: ResponseHeader,
+    /// The revision at which the pairs are read.
+    pub(super) revision: Revision,
     responses: CallResponses,
 }
 

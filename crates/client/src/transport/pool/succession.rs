@@ -1,0 +1,217 @@
+//! Moves a client to another cluster, by the rule in [`identity`](super::identity): when its own cluster is gone, or
+//! when a saved position names another one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use stentor_proto::introspectionpb::OriginRequest;
+use tokio::time::{Instant, timeout};
+
+use crate::fault::{EndpointProblem, Fault, Reaction};
+use crate::keyspace::ClusterIdentity;
+use crate::transport::pool::identity::Candidacy;
+use crate::transport::pool::{Pool, PoolOptions, Successors};
+use crate::transport::{ClientHooks, PooledConnection, Purpose, Random};
+
+/// What a member has responded when it was asked for the origin of a cluster.
+pub(super) enum OriginResponse {
+    Known(ClusterIdentity),
+    /// The member belongs to another cluster.
+    OtherCluster,
+    /// The server isn't Stentor, or a proxy refuses the request.
+    Unsupported,
+    /// The request has failed, and may succeed later.
+    Failed,
+}
+
+impl Pool {
+    /// Returns the cluster with this id. If it is the client's cluster, this includes its origin, as far as the cluster
+    /// has told it. Cancel safe.
+    pub(crate) async fn identity_of(&self, cluster: u64) -> ClusterIdentity {
+        if let Some(request) = self.0.origin_request.last_fetch() {
+            request.wait().await;
+        }
+
+        let own = self.identity().own();
+        if own.id == cluster {
+            own
+        } else {
+            ClusterIdentity::without_ancestors(cluster)
+        }
+    }
+
+    /// Asks the client's cluster for its origin, in the background. That can't wait until the origin is needed, because
+    /// the cluster is gone by then.
+    pub(super) fn learn_origin(&self, connection: &PooledConnection, cluster: u64) {
+        let request = || {
+            let pool = Arc::downgrade(&self.0);
+            let connection = connection.clone();
+            let time_limit = self.max_check_timeout();
+            async move {
+                let identity = match request_origin(&connection, cluster, time_limit).await {
+                    OriginResponse::Known(identity) => identity,
+                    OriginResponse::Unsupported => ClusterIdentity::without_ancestors(cluster),
+                    OriginResponse::OtherCluster | OriginResponse::Failed => return Ok(()),
+                };
+                let pool = pool.upgrade().ok_or(Fault::Closed)?;
+                pool.identity.lock().record_origin(identity);
+                Ok(())
+            }
+        };
+
+        let runtime = &self.owner().handle;
+        self.0.origin_request.get(|()| false, runtime, request);
+    }
+
+    /// Considers a cluster that serves at the end of `connection` as the successor of the client's cluster. `mismatch`
+    /// is the fault that names the two.
+    ///
+    /// # Errors
+    /// Returns `mismatch` while the client waits for its own cluster, and [`Fault::Replaced`] if it refuses the other.
+    pub(super) async fn consider_successor(
+        &self,
+        connection: &PooledConnection,
+        cluster: u64,
+        mismatch: Fault,
+    ) -> Result<(), Fault> {
+        self.identity()
+            .record_candidate(connection.index, cluster, Instant::now());
+        match self.candidacy(connection) {
+            Candidacy::Early => return Err(mismatch),
+            Candidacy::Copy => return Err(refusal(&mismatch, SIDE_BY_SIDE)),
+            Candidacy::Due => {}
+        }
+
+        let own = self.identity().own();
+        let successor = match self.0.options.successors {
+            Successors::Any => ClusterIdentity::without_ancestors(cluster),
+            Successors::Related => {
+                match request_origin(connection, cluster, self.max_check_timeout()).await {
+                    OriginResponse::Known(other) if other.is_related_to(own) => other,
+                    OriginResponse::Known(_) => return Err(refusal(&mismatch, UNRELATED)),
+                    OriginResponse::Unsupported => return Err(refusal(&mismatch, NO_ORIGIN)),
+                    // The endpoint stays unusable, and a later check asks again.
+                    OriginResponse::OtherCluster | OriginResponse::Failed => return Err(mismatch),
+                }
+            }
+        };
+
+        // The client's cluster may have returned during the request, or another check may have moved the client.
+        if self.candidacy(connection) == Candidacy::Due {
+            let own = own.id;
+            tracing::warn!("cluster {own:x} no longer serves: using cluster {cluster:x} instead");
+            self.move_to(successor);
+        }
+        Ok(())
+    }
+
+    fn candidacy(&self, connection: &PooledConnection) -> Candidacy {
+        let outage = self.health().outage(connection.index, Instant::now());
+        match outage {
+            Some(outage) => self.identity().candidacy(connection.index, &outage),
+            None => Candidacy::Early,
+        }
+    }
+
+    /// Makes another cluster the client's own, and ends the use of all connections to the previous one.
+    fn move_to(&self, cluster: ClusterIdentity) {
+        self.identity().move_to(cluster);
+        for endpoint in self.0.endpoints.lock().known.values() {
+            endpoint.discard_connections(None);
+        }
+        self.0.moves.send_replace(());
+    }
+
+    /// Returns the cluster that a client of `saved` would use now, with the endpoints of this one. Waits as long as that
+    /// client would. Calls of this client aren't affected. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns [`Fault::Replaced`] if every endpoint leads to a cluster that such a client refuses.
+    pub(crate) async fn search_for(
+        &self,
+        saved: ClusterIdentity,
+        random: Random,
+    ) -> Result<ClusterIdentity, Fault> {
+        // This client may have replaced its endpoints by the members of the wrong cluster.
+        let options = PoolOptions {
+            endpoints: self.0.endpoints.lock().known_and_original(),
+            observer: ClientHooks::default(),
+            ..self.0.options.clone()
+        };
+        let search = Pool::new(options, random);
+        search.identity().move_to(saved);
+
+        search
+            .unless_cluster_replaced(search.wait_until_served())
+            .await?;
+        Ok(search.identity().own())
+    }
+
+    /// Waits until the client's cluster serves at some endpoint.
+    async fn wait_until_served(&self) {
+        loop {
+            let connection = self.connection(Purpose::Call, None).await;
+            self.check_member(&connection, 1, &mut self.try_timeout())
+                .await;
+            if connection.has_failed() {
+                continue;
+            }
+            if self.identity().is_own_cluster(connection.index) {
+                return;
+            }
+
+            let reason = format!("{} does not name its cluster", connection.endpoint);
+            self.mark_failed(&connection, EndpointProblem::Unfit(reason.into()));
+        }
+    }
+
+    /// Binds the client to the cluster to which a saved position has led. That cluster takes precedence over one that
+    /// merely responded first. Returns false if an earlier position has led to another cluster.
+    pub(crate) fn confirm_cluster(&self, cluster: ClusterIdentity) -> bool {
+        if !self.identity().confirm(cluster.id) {
+            return false;
+        }
+
+        let own = self.identity().own().id;
+        if own != cluster.id {
+            tracing::warn!(
+                "using cluster {:x} for a saved position, although another one responded first: check the endpoints",
+                cluster.id
+            );
+            self.move_to(cluster);
+        }
+        true
+    }
+}
+
+/// Asks a member for the origin of a cluster. This needs no token.
+pub(super) async fn request_origin(
+    connection: &PooledConnection,
+    cluster_id: u64,
+    time_limit: Duration,
+) -> OriginResponse {
+    let request = connection.send(None, OriginRequest { cluster_id });
+    match timeout(time_limit, request).await {
+        Ok(Ok(response)) if response.origin == 0 => OriginResponse::OtherCluster,
+        Ok(Ok(response)) => OriginResponse::Known(ClusterIdentity {
+            id: cluster_id,
+            origin: response.origin,
+        }),
+        Ok(Err(fault)) if fault.reaction() == Reaction::Fail => OriginResponse::Unsupported,
+        Ok(Err(_)) | Err(_) => OriginResponse::Failed,
+    }
+}
+
+const SIDE_BY_SIDE: &str =
+    "The two have run side by side. To use it all the same, restart the program";
+
+const UNRELATED: &str = "It has no record of a common ancestor with that cluster. To use it all the same, restart the program \
+    without a saved position, or see `ClientBuilder::accept_replaced_cluster`";
+
+const NO_ORIGIN: &str = "It doesn't tell whether it was restored from a backup, as only Stentor does. To use it all the same, \
+    restart the program without a saved position, or see `ClientBuilder::accept_replaced_cluster`";
+
+/// Returns the fault for a cluster that has taken the place of the client's cluster, and that the client doesn't accept.
+fn refusal(mismatch: &Fault, why: &str) -> Fault {
+    Fault::Replaced(format!("{mismatch}. {why}").into())
+}
