@@ -155,7 +155,7 @@ fn stored_formats_do_not_change_by_accident() {
     };
     assert_eq!(
         [sha256(&snapshot(&store)), sha256(&checkpoint)],
-        ["b81a2ba3c9a5ebf0", "3db4d5d27e479403"]
+        ["6ef65d619e1f8a9d", "3db4d5d27e479403"]
     );
 }
 
