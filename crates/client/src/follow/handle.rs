@@ -213,7 +213,7 @@ fn spawn(
 ) -> Feed<FollowReport> {
     let runtime = client.core.runtime().clone();
     let first_phase = match saved {
-        Some(_) => FollowPhase::Identify,
+        Some(_) => FollowPhase::Identify(None),
         None => FollowPhase::List(ListInProgress::new(ListKind::Reset(None))),
     };
 

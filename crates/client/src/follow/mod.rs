@@ -14,10 +14,12 @@
 //! | `tracker` | advances a position, and checks it against a store; free of I/O |
 //! | `known` | what the program has received, and how a list differs from it; free of I/O |
 //! | `task` | watches, and decides how to recover |
+//! | `identify` | finds the cluster of a saved position |
 //! | `reads` | small reads that compare a position with the store |
 //! | `list` | reads all keys, or the difference |
 
 mod handle;
+mod identify;
 mod known;
 mod list;
 mod position;

@@ -20,8 +20,9 @@ use crate::follow::known::DeliveredKeys;
 use crate::follow::list::{ListInProgress, ListKind};
 use crate::follow::reads::PositionReads;
 use crate::follow::update::UpdateDetails;
-use crate::keyspace::{ClusterIdentity, KnownCluster};
+use crate::keyspace::ClusterIdentity;
 use crate::kv::ReadPoint;
+use crate::transport::ClusterSearch;
 use crate::watch::WatchBuilder;
 use crate::{
     Backoff, Client, Error, ErrorKind, Interruption, KeyRange, Result, Revision, Update, Watch,
@@ -42,10 +43,6 @@ const FIRST_SILENCE: Duration = Duration::from_millis(10);
 /// Silence after which a follower that is catching up also checks whether the range has changed at all, which is
 /// expensive.
 const LONG_SILENCE: Duration = Duration::from_secs(2);
-
-/// Time for which a follower that was refused looks for the cluster of its position, before it reports the refusal. A
-/// guess: it suffices to connect to each endpoint.
-const SEARCH_AFTER_REFUSAL: Duration = Duration::from_secs(10);
 
 /// A message from the task to its handle.
 pub(crate) enum FollowReport {
@@ -73,7 +70,7 @@ pub(super) struct FollowTask {
 /// What the task is doing.
 pub(super) enum FollowPhase {
     /// Looks for the cluster of the saved position.
-    Identify,
+    Identify(Option<ClusterSearch>),
     /// Delivers events or net changes up to the store's present revision.
     CatchUp,
     List(ListInProgress),
@@ -89,7 +86,7 @@ impl FollowTask {
         loop {
             let point_before = self.delivered.tracker.point();
             let result = match &mut phase {
-                FollowPhase::Identify => self.find_cluster().await,
+                FollowPhase::Identify(search) => self.find_cluster(search).await,
                 FollowPhase::CatchUp => self.catch_up().await.map(|()| FollowPhase::Watch),
                 FollowPhase::List(list) => self.list(list).await.map(|()| FollowPhase::Watch),
                 FollowPhase::Watch => self.watch().await,
@@ -152,55 +149,6 @@ impl FollowTask {
             sleep(self.client.core.fork_random().below(max_jitter)).await;
         }
         Ok(())
-    }
-
-    /// Makes the client use the cluster that it would use if it had been running since the position was saved.
-    ///
-    /// A new client belongs to the first cluster that responds, which may be a copy or a stranger.
-    async fn find_cluster(&mut self) -> Result<FollowPhase> {
-        let any_cluster = PositionReads::new(&self.client, KnownCluster::default());
-        let first_read = any_cluster.newest_revision(&self.delivered.range).await;
-
-        let pool = &self.client.core.pool;
-        let saved = self.delivered.tracker.cluster();
-        let current = pool.identity().own().id;
-        let search = pool.search_for(saved, self.client.core.fork_random());
-        let found = match first_read {
-            // A position that was made from a bare revision names no cluster, and neither does kine.
-            Ok(point) if saved.id == 0 || !point.cluster.is_known() => {
-                let cluster = self.identity_of(point).await;
-                self.delivered.tracker.complete_cluster(cluster);
-                return Ok(FollowPhase::CatchUp);
-            }
-            Ok(point) if point.cluster.id() == saved.id => Ok(saved),
-            Ok(_) => {
-                let text = format!("looking for cluster {:x} of the saved position", saved.id);
-                let waiting = Error::with(ErrorKind::Unavailable, text);
-                self.report_interruption(Some(waiting), Instant::now())
-                    .await?;
-                search.await
-            }
-            Err(error) if saved.id == 0 || current == saved.id => return Err(error),
-            Err(error) if current == 0 && error.is_recoverable() => return Err(error),
-            // The failure may be that of another cluster, which has other users or is down.
-            Err(error) => match timeout(SEARCH_AFTER_REFUSAL, search).await {
-                Ok(Ok(found)) if found.id == current => return Err(error),
-                Ok(found) => found,
-                Err(_) => return Err(error),
-            },
-        };
-
-        let refusal = match found {
-            Ok(cluster) if pool.confirm_cluster(cluster) => return Ok(FollowPhase::CatchUp),
-            Ok(cluster) => format!(
-                "the position leads to cluster {:x}, but an earlier position has led this client to cluster \
-                 {current:x}. Remove the endpoints of the wrong cluster",
-                cluster.id
-            ),
-            Err(fault) => format!("the position is of cluster {:x}: {fault}", saved.id),
-        };
-        let error = Error::with_full_message(ErrorKind::OtherCluster, refusal);
-        Ok(FollowPhase::Refuse(error))
     }
 
     /// Returns the cluster that has responded to a read, with its origin.
@@ -344,7 +292,11 @@ impl FollowTask {
         }
     }
 
-    async fn report_interruption(&self, error: Option<Error>, since: Instant) -> Result<()> {
+    pub(super) async fn report_interruption(
+        &self,
+        error: Option<Error>,
+        since: Instant,
+    ) -> Result<()> {
         self.output
             .send(FollowReport::Interrupted { error, since })
             .await

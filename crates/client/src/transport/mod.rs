@@ -67,7 +67,7 @@ pub use methods::Unary;
 pub(crate) use observe::ClientHooks;
 pub use observe::{ClientEvent, Counter, Metrics};
 pub(crate) use panics::{catch_panic, catch_panic_sync};
-pub(crate) use pool::{Pool, PoolOptions, Successors};
+pub(crate) use pool::{ClusterSearch, Pool, PoolOptions, Successors};
 #[cfg(feature = "raw")]
 pub(crate) use race::{HEAD_START, first_of};
 pub(crate) use random::Random;

@@ -247,3 +247,27 @@ async fn a_second_position_does_not_take_the_client_from_the_first() {
     play(&own, "c=1").await;
     assert_eq!(next(&mut follow).await, "c=1");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_waits_for_its_cluster_notices_new_endpoints_and_a_closed_client() {
+    let (own, _) = cluster_and_copy().await;
+    let saved = position_after(&own, "").await;
+    let stranger = foreign().await;
+    let routes = routes_to([&stranger, &own, &own]);
+    routes[1].disconnect();
+
+    for is_closed in [false, true] {
+        let client = client_of(&routes);
+        client.set_endpoints(["pipe:1", "pipe:2"]).unwrap();
+        let mut follow = resume(&client, &saved);
+        timeout(5 * MINUTE, follow.next()).await.unwrap_err();
+
+        if is_closed {
+            client.close().await.unwrap();
+            assert_refused(follow, ErrorKind::Closed).await;
+        } else {
+            client.set_endpoints(["pipe:1", "pipe:3"]).unwrap();
+            expect_synced(&mut follow).await;
+        }
+    }
+}

@@ -47,6 +47,7 @@ use crate::{Backoff, Endpoint, Error, ErrorKind};
 
 pub(crate) use health::{HEDGE_COOLDOWN, Silence};
 pub(crate) use identity::Successors;
+pub(crate) use succession::ClusterSearch;
 
 /// The endpoints of a client and its connections to them. Clones share them.
 #[derive(Clone)]

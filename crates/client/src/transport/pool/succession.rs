@@ -24,6 +24,10 @@ pub(super) enum OriginResponse {
     Failed,
 }
 
+/// A second pool, which begins with the cluster of a saved position. It applies the same rule as a running client,
+/// without affecting the calls of the client that has started it.
+pub(crate) struct ClusterSearch(Pool);
+
 impl Pool {
     /// Returns the cluster with this id. If it is the client's cluster, this includes its origin, as far as the cluster
     /// has told it. Cancel safe.
@@ -122,47 +126,15 @@ impl Pool {
         self.0.moves.send_replace(());
     }
 
-    /// Returns the cluster that a client of `saved` would use now, with the endpoints of this one. Waits as long as that
-    /// client would. Calls of this client aren't affected. Cancel safe.
-    ///
-    /// # Errors
-    /// Returns [`Fault::Replaced`] if every endpoint leads to a cluster that such a client refuses.
-    pub(crate) async fn search_for(
-        &self,
-        saved: ClusterIdentity,
-        random: Random,
-    ) -> Result<ClusterIdentity, Fault> {
-        // This client may have replaced its endpoints by the members of the wrong cluster.
+    /// Starts to look for the cluster that a client of `saved` would use now.
+    pub(crate) fn search_for(&self, saved: ClusterIdentity, random: Random) -> ClusterSearch {
         let options = PoolOptions {
-            endpoints: self.0.endpoints.lock().known_and_original(),
             observer: ClientHooks::default(),
             ..self.0.options.clone()
         };
-        let search = Pool::new(options, random);
-        search.identity().move_to(saved);
-
-        search
-            .unless_cluster_replaced(search.wait_until_served())
-            .await?;
-        Ok(search.identity().own())
-    }
-
-    /// Waits until the client's cluster serves at some endpoint.
-    async fn wait_until_served(&self) {
-        loop {
-            let connection = self.connection(Purpose::Call, None).await;
-            self.check_member(&connection, 1, &mut self.try_timeout())
-                .await;
-            if connection.has_failed() {
-                continue;
-            }
-            if self.identity().is_own_cluster(connection.index) {
-                return;
-            }
-
-            let reason = format!("{} does not name its cluster", connection.endpoint);
-            self.mark_failed(&connection, EndpointProblem::Unfit(reason.into()));
-        }
+        let pool = Pool::new(options, random);
+        pool.identity().move_to(saved);
+        ClusterSearch(pool)
     }
 
     /// Binds the client to the cluster to which a saved position has led. That cluster takes precedence over one that
@@ -181,6 +153,41 @@ impl Pool {
             self.move_to(cluster);
         }
         true
+    }
+}
+
+impl ClusterSearch {
+    /// Waits until the cluster or its successor serves at an endpoint of `client`, and returns it. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns [`Fault::Replaced`] if every endpoint leads to a cluster that is refused.
+    pub(crate) async fn found(&self, client: &Pool) -> Result<ClusterIdentity, Fault> {
+        // The client may have replaced its endpoints by the members of the wrong cluster.
+        let endpoints = client.0.endpoints.lock().known_and_original();
+        self.0.set_endpoints(endpoints);
+
+        self.0
+            .unless_cluster_replaced(self.wait_until_served())
+            .await?;
+        Ok(self.0.identity().own())
+    }
+
+    async fn wait_until_served(&self) {
+        let pool = &self.0;
+        loop {
+            let connection = pool.connection(Purpose::Call, None).await;
+            pool.check_member(&connection, 1, &mut pool.try_timeout())
+                .await;
+            if connection.has_failed() {
+                continue;
+            }
+            if pool.identity().is_own_cluster(connection.index) {
+                return;
+            }
+
+            let reason = format!("{} does not name its cluster", connection.endpoint);
+            pool.mark_failed(&connection, EndpointProblem::Unfit(reason.into()));
+        }
     }
 }
 
