@@ -10,11 +10,11 @@ use std::path::Path;
 
 use crate::durable;
 
-/// Path of etcd's database. The placeholder is a short text, which a server replaces by a socket, so that copying it
-/// fails.
+/// Path of etcd's database. The placeholder is a plain file with a short text, because kubeadm copies every file of the
+/// data directory before an upgrade, and fails at any other kind.
 pub const DATABASE: &str = "snap/db";
 
-/// A file that looks like a broken log to etcd. It protects a copy made by `tar`, which leaves out sockets.
+/// A file that looks like a broken log to etcd. It protects a directory from which [`DATABASE`] was deleted.
 pub const WAL: &str = "wal/stentor.wal";
 
 const NOTE: &str = "This file keeps etcd out of a data directory of Stentor. It has no data, so a copy is no backup.\n";

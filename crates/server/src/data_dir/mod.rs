@@ -22,8 +22,6 @@ mod restorable;
 #[cfg_attr(not(feature = "binary"), allow(dead_code))]
 pub(crate) mod salvage;
 mod stores;
-#[cfg(target_os = "linux")]
-mod uncopyable;
 mod versions;
 
 use std::fs::{self, File};
@@ -171,7 +169,7 @@ impl DataDir {
         self.prepare_member_file(&contents)?;
         // Create the placeholder for etcd's database before the store, so that etcd refuses the directory as soon as it
         // has data.
-        create_placeholder(&self.member).in_directory(&self.path)?;
+        placeholder::create(&self.member).in_directory(&self.path)?;
 
         let if_missing = if contents.needs_store() {
             IfMissing::Fail
@@ -562,14 +560,6 @@ fn compare(in_file: &Ownership, in_store: &Identity) -> Result<(), DataDirFault>
     }
 }
 
-/// Creates a placeholder at the path of etcd's database, which makes etcd refuse the directory.
-fn create_placeholder(member: &Path) -> io::Result<()> {
-    placeholder::create(member)?;
-    #[cfg(target_os = "linux")]
-    uncopyable::replace_placeholder(member);
-    Ok(())
-}
-
 /// Like [`lock`], but also creates the placeholders that make etcd refuse the directory. For journal caches and relay
 /// copies, which keep their data in a subdirectory of [`MEMBER`].
 fn lock_and_keep_etcd_out(path: &Path) -> io::Result<File> {
@@ -580,7 +570,6 @@ fn lock_and_keep_etcd_out(path: &Path) -> io::Result<File> {
         MemberFile::default().write(member)?;
     }
 
-    create_placeholder(member)?;
     placeholder::complete(member)?;
     Ok(lock)
 }

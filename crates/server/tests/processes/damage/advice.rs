@@ -283,7 +283,7 @@ async fn data_is_intact_after_etcd_was_started_on_it() {
     let mut server = start(&[]);
     let written = Written::to(&server).await;
     stop(&mut server).await;
-    // A copy made by `tar` lacks the socket. etcd then creates its database before it fails.
+    // Without the placeholder, etcd creates its database before it fails.
     let member = server.member_dir();
     fs::remove_file(member.join("snap/db")).unwrap();
     let mut etcd = Server::new(&release.etcd, &[]).unwrap();

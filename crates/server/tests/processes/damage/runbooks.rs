@@ -118,28 +118,31 @@ async fn etcd_gives_the_same_results() {
 }
 
 #[test]
-fn members_and_relays_keep_everything_in_the_folder_and_its_database_cannot_be_copied() {
+fn members_and_relays_keep_everything_in_the_folder_as_plain_files() {
     let member = Server::start(stentor(), &["--history-retention=1h"]).unwrap();
     let relay = Server::start_relay(stentor(), &member.endpoint(), &[]).unwrap();
     for server in [relay, member] {
         let database = server.member_dir().join("snap/db");
-        assert!(
-            !fs::metadata(&database).unwrap().is_dir(),
-            "k0s checks this"
-        );
-        if cfg!(target_os = "linux") {
-            let backup = server.path("backup");
-            let copied = Command::new("cp")
-                .args([&database, &backup])
-                .output()
-                .unwrap();
-            assert!(!copied.status.success() && !backup.exists(), "{copied:?}");
-        }
+        assert!(database.is_file(), "k0s checks this");
+        assert_has_only_plain_files(&server.member_dir());
 
         assert_eq!(
             files::named(&server.data_dir(), |_| true),
             [server.member_dir()]
         );
+    }
+}
+
+/// kubeadm copies the data directory before an upgrade, and fails at a socket or a pipe.
+fn assert_has_only_plain_files(folder: &Path) {
+    for entry in fs::read_dir(folder).unwrap() {
+        let entry = entry.unwrap();
+        let kind = entry.file_type().unwrap();
+        if kind.is_dir() {
+            assert_has_only_plain_files(&entry.path());
+        } else {
+            assert!(kind.is_file(), "{entry:?} is {kind:?}");
+        }
     }
 }
 
