@@ -22,6 +22,12 @@ use super::file::{
 use crate::failure::{CliFailure, Result};
 use crate::print::show;
 
+/// What a restore without `--initial-cluster` means. etcdutl makes a cluster of one instead.
+const MEMBERS_FROM_FLAGS: &str = "\
+If the server's --initial-cluster names other members, it waits until they have been restored from the same file.
+Only if they are gone for good, start it once with --force-new-cluster, and it serves alone.
+";
+
 /// Create a data directory from a snapshot of Stentor or etcd 3.4 to 3.7; the server loads it at its first start
 #[derive(Debug, clap::Args)]
 pub(crate) struct Restore {
@@ -94,6 +100,7 @@ impl Restore {
             summary.verify().map_err(CliFailure::error)?;
         }
 
+        let members_note = if members.is_empty() { MEMBERS_FROM_FLAGS } else { "" };
         let restore = storagepb::Restore {
             bump_revision: self.bump_revision.unwrap_or(0),
             mark_compacted: self.bump_revision.is_some_and(|bump| bump > 0),
@@ -109,7 +116,7 @@ impl Restore {
         warn_about_owner(&dir, existing_ancestor);
         let dir = dir.display();
         show(format!(
-            "Snapshot copied to {dir}: start the server with --data-dir={dir} to restore it\n"
+            "Snapshot copied to {dir}: start the server with --data-dir={dir} to restore it\n{members_note}"
         ))
     }
 

@@ -13,6 +13,11 @@ use crate::leases::Lessor;
 /// Election timeouts without a leader after which streams end if their client requires a leader.
 const LEADERLESS_AFTER: u32 = 3;
 
+/// Advice for a restored member that waits for the others of its new cluster.
+const RESTORE_HELP: &str = "this member was restored from a backup, and waits for the other members of --initial-cluster. \
+    Restore the same file on them, and start them. Only if they are gone for good, start this member once with \
+    --force-new-cluster: it then serves alone, and any that still run would be a second cluster";
+
 impl Leadership {
     /// Reacts to leader changes until stopped.
     pub(crate) async fn watch_changes(self: Arc<Self>, lessor: Arc<Lessor>) {
@@ -60,8 +65,7 @@ impl Leadership {
                 },
                 Ok(()) = cluster_stall.changed(), if awaits_election => stall_changed_at = Instant::now(),
                 () = sleep_until(leaderless_at), if awaits_election => {
-                    let reason = self.backend.outage().unwrap_or_else(|| self.describe_voters());
-                    warn!("no leader: {reason}, writes wait");
+                    self.warn_without_leader();
                     self.leaderless.send_replace(true);
                 }
             }
@@ -87,6 +91,17 @@ impl Leadership {
         if current.leader.is_some() && current.leader != previous.leader {
             metrics.leader_changes_seen.inc();
         }
+    }
+
+    fn warn_without_leader(&self) {
+        if let Some(outage) = self.backend.outage() {
+            return warn!("no leader: {outage}, writes wait");
+        }
+
+        let view = self.local.view();
+        let is_new_restore = view.awaits_lineage() && view.lineage().restore_id != 0;
+        let help = is_new_restore.then_some(RESTORE_HELP);
+        warn!(help, "no leader: {}, writes wait", self.describe_voters());
     }
 
     fn describe_voters(&self) -> String {

@@ -288,3 +288,25 @@ async fn a_voter_that_is_added_after_a_restore_joins_with_auto() {
     two[1].restart().unwrap();
     assert_eq!(read(&two[1]).await.0, "saved");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_member_whose_others_are_gone_names_the_way_out() {
+    let mut three = start_three(FAST);
+    put_until_done(&mut three.kv(0), "k", "saved").await;
+    let backup = save(&three[0], "backup");
+    three[1].kill();
+    three[2].kill();
+
+    // An ordinary outage must not suggest a new cluster.
+    until_logged(&three[0], "no leader: 1 of 3", 1).await;
+    assert_eq!(three[0].logged("gone for good"), 0);
+
+    let survivor = &mut three[0];
+    restore(survivor, &backup, false);
+    until_logged(survivor, "Only if they are gone for good", 1).await;
+    assert_eq!(survivor.logged(READY), 0);
+
+    survivor.flags.push("--force-new-cluster".to_owned());
+    survivor.restart().unwrap();
+    assert_eq!(read(survivor).await.0, "saved");
+}
