@@ -41,6 +41,14 @@ const ADVICE: &[(&[&str], &str)] = &[
         "`snapshot save FILE` saves a backup, and `get --prefix ''` prints all keys",
     ),
     (
+        &["hashkv", "hash"],
+        "`endpoint hashkv` hashes the keys of running members, and `snapshot status FILE` verifies a backup",
+    ),
+    (
+        &["list-bucket", "iterate-bucket"],
+        "Stentor has no buckets: `get --prefix ''` prints all keys, and `log dump` the log of a stopped member",
+    ),
+    (
         &["size", "space", "disk"],
         "`status` shows how full the store is, and `top` what fills it",
     ),

@@ -8,6 +8,7 @@
 mod accounts;
 mod compare;
 mod defaults;
+mod etcdutl;
 mod failover;
 mod follow;
 mod guesses;

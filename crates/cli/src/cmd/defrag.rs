@@ -1,3 +1,4 @@
+use std::path::PathBuf;
 use std::time::Instant;
 
 use stentor_proto::etcdserverpb::DefragmentRequest;
@@ -21,10 +22,17 @@ pub(crate) struct DefragArgs {
     /// Use the endpoints of all cluster members
     #[arg(long)]
     cluster: bool,
+    /// For scripts that were written for etcdutl: check that this is a data directory of Stentor, which needs no work
+    #[arg(long, value_name = "DIR")]
+    pub(super) data_dir: Option<PathBuf>,
 }
 
 impl DefragArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
+        if let Some(data_dir) = &self.data_dir {
+            return super::etcdutl::defragment(data_dir);
+        }
+
         let long_running = session.long_running();
         let mut failed = false;
         for endpoint in all_endpoints(session, self.cluster).await? {

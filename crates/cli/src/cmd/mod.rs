@@ -11,6 +11,7 @@ mod defrag;
 mod del;
 mod doctor;
 mod endpoint;
+mod etcdutl;
 mod exec;
 mod get;
 mod health;
@@ -83,6 +84,8 @@ pub(crate) enum CtlCommand {
     #[command(subcommand)]
     Log(log::LogCommand),
     Defrag(defrag::DefragArgs),
+    #[command(hide = true)]
+    Migrate(etcdutl::MigrateArgs),
     #[command(subcommand)]
     Alarm(alarm::AlarmCommand),
     #[command(subcommand)]
@@ -109,7 +112,8 @@ impl CtlCommand {
     /// Returns whether the command only works with files.
     pub(crate) fn is_offline(&self) -> bool {
         match self {
-            CtlCommand::Cert(_) | CtlCommand::Log(_) => true,
+            CtlCommand::Cert(_) | CtlCommand::Log(_) | CtlCommand::Migrate(_) => true,
+            CtlCommand::Defrag(args) => args.data_dir.is_some(),
             CtlCommand::Snapshot(args) => args.is_offline(),
             _ => false,
         }
@@ -170,6 +174,7 @@ fn start(command: CtlCommand, session: &Session) -> LocalBoxFuture<'_, Result<()
         CtlCommand::Snapshot(args) => Box::pin(args.run(session)),
         CtlCommand::MakeMirror(args) => Box::pin(args.run(session)),
         CtlCommand::Defrag(args) => Box::pin(args.run(session)),
+        CtlCommand::Migrate(args) => Box::pin(async { args.run() }),
         CtlCommand::Alarm(args) => Box::pin(args.run(session)),
         CtlCommand::Auth(args) => Box::pin(args.run(session)),
         CtlCommand::User(args) => Box::pin(args.run(session)),

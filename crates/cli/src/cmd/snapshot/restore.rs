@@ -62,6 +62,9 @@ pub(crate) struct Restore {
     /// Implied unless --bump-revision is 0
     #[arg(long)]
     mark_compacted: bool,
+    /// Accepted for scripts that were written for etcdutl. Stentor has no memory map
+    #[arg(long, hide = true, value_name = "BYTES")]
+    initial_memory_map_size: Option<u64>,
 }
 
 impl Restore {
@@ -100,7 +103,11 @@ impl Restore {
             summary.verify().map_err(CliFailure::error)?;
         }
 
-        let members_note = if members.is_empty() { MEMBERS_FROM_FLAGS } else { "" };
+        let members_note = if members.is_empty() {
+            MEMBERS_FROM_FLAGS
+        } else {
+            ""
+        };
         let restore = storagepb::Restore {
             bump_revision: self.bump_revision.unwrap_or(0),
             mark_compacted: self.bump_revision.is_some_and(|bump| bump > 0),
