@@ -96,12 +96,11 @@ pub fn restore(
         }
     }
 
-    let mvcc_options = snapshot::RestoreOptions {
-        trailer: options.trailer,
-        bump_revision: options.bump_revision,
-        mark_compacted: options.mark_compacted,
-        applied: options.applied,
-    };
+    let mut mvcc_options = snapshot::RestoreOptions::default();
+    mvcc_options.trailer = options.trailer;
+    mvcc_options.bump_revision = options.bump_revision;
+    mvcc_options.mark_compacted = options.mark_compacted;
+    mvcc_options.applied = options.applied;
     snapshot::restore_with(&mut reader, engine, &mvcc_options, |key| {
         options.action_for(key)
     })

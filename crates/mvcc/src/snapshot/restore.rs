@@ -17,8 +17,9 @@ use crate::store::index_checkpoint::{self, CheckpointHeader};
 use crate::store::runs::KeySorter;
 use crate::{LogPosition, ProgressLog, Record, meta};
 
-/// Options for restoring a snapshot.
+/// Options for restoring a snapshot. Start from the defaults, and change the fields that you need.
 #[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
 pub struct RestoreOptions {
     /// Verify the SHA-256 at the end of the stream ([`Trailer`]).
     pub trailer: bool,
@@ -58,7 +59,9 @@ pub struct Restored {
 /// bytes.extend_from_slice(&trailer.finish());
 ///
 /// let engine = MemoryEngine::default();
-/// restore(&mut &bytes[..], &engine, &RestoreOptions { trailer: true, ..Default::default() })?;
+/// let mut options = RestoreOptions::default();
+/// options.trailer = true;
+/// restore(&mut &bytes[..], &engine, &options)?;
 /// assert_eq!(Store::open(engine, Default::default())?.view().revision().get(), 1);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```

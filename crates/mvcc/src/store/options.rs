@@ -4,8 +4,20 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use crate::check;
 use crate::engine::Durability;
 
-/// Settings of a store.
+/// Settings of a store. Start from the defaults, and change the fields that you need:
+///
+/// ```
+/// let mut options = stentor_mvcc::Options::default();
+/// options.cache_bytes = 8 << 20;
+/// ```
+///
+/// Later versions may add settings, so a struct expression is not allowed:
+///
+/// ```compile_fail,E0639
+/// let options = stentor_mvcc::Options { cache_bytes: 8 << 20, ..Default::default() };
+/// ```
 #[derive(Clone)]
+#[non_exhaustive]
 pub struct Options {
     /// Determines whether the store or an external log makes writes durable.
     pub durability: Durability,

@@ -232,10 +232,8 @@ fn a_large_store_opens_with_and_without_a_checkpoint_unless_it_is_stopped() {
         assert_eq!(expected.2.is_some(), round == 1);
         drop(store);
 
-        let stopping = Options {
-            is_stopping: Arc::new(|| true),
-            ..Options::default()
-        };
+        let mut stopping = Options::default();
+        stopping.is_stopping = Arc::new(|| true);
         let stopped = Store::open(MemoryEngine::open(&disk).unwrap(), stopping).err();
         assert!(
             matches!(stopped, Some(Error::Refused(EtcdError::Stopped))),
@@ -307,10 +305,8 @@ fn failed_checkpoints_are_harmless() {
 #[test]
 fn checkpoints_are_never_ahead_of_durable_data() {
     let disk = Disk::new();
-    let options = Options {
-        durability: Durability::Buffered,
-        ..Options::default()
-    };
+    let mut options = Options::default();
+    options.durability = Durability::Buffered;
     let store = Store::open(MemoryEngine::open(&disk).unwrap(), options).unwrap();
     put(&store, "a", 0);
     store.checkpoint_index().unwrap();

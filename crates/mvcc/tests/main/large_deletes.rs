@@ -19,11 +19,9 @@ const KEYS: usize = 300;
 const LITTLE: usize = 2_000;
 
 fn open(disk: &Disk, tombstone_bytes: usize) -> Store {
-    let options = Options {
-        tombstone_bytes,
-        durability: Durability::Buffered,
-        ..Options::default()
-    };
+    let mut options = Options::default();
+    options.tombstone_bytes = tombstone_bytes;
+    options.durability = Durability::Buffered;
     Store::open_with(Arc::new(MemoryEngine::open(disk).unwrap()), options).unwrap()
 }
 

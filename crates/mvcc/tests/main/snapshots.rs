@@ -21,10 +21,8 @@ fn engine() -> MemoryEngine {
 
 /// Creates a store with every kind of data and several frames of history.
 fn filled() -> Store {
-    let options = Options {
-        wall_clock: || 1_700_000_000_000,
-        ..Options::default()
-    };
+    let mut options = Options::default();
+    options.wall_clock = || 1_700_000_000_000;
     let store = Store::open(engine(), options).unwrap();
     let put = |key: String, size: usize, lease| {
         let put = PutRequest {
@@ -69,12 +67,11 @@ fn with_trailer(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-const TRAILER: RestoreOptions = RestoreOptions {
-    trailer: true,
-    bump_revision: 0,
-    mark_compacted: false,
-    applied: None,
-};
+fn verifying_trailer() -> RestoreOptions {
+    let mut options = RestoreOptions::default();
+    options.trailer = true;
+    options
+}
 
 fn restored(bytes: &[u8], options: &RestoreOptions) -> Result<(Store, Restored), RestoreError> {
     let engine = engine();
@@ -102,7 +99,7 @@ fn restored_snapshots_equal_the_original() {
         (1_700_000_000_000, "9.8.7")
     );
 
-    let (copy, restored) = restored(&with_trailer(snapshot), &TRAILER).unwrap();
+    let (copy, restored) = restored(&with_trailer(snapshot), &verifying_trailer()).unwrap();
     assert_eq!((restored.revision.get(), &restored.header), (43, &head));
     let (ours, theirs) = (store.view(), copy.view());
     for revision in 20..=43 {
@@ -208,11 +205,9 @@ fn snapshots_do_not_fall_silent_in_compacted_history() {
 fn restored_stores_open_without_reading_history() {
     let snapshot = bytes(&filled(), 1 << 20);
     for (bump_revision, mark_compacted) in [(0, false), (1000, true)] {
-        let options = RestoreOptions {
-            bump_revision,
-            mark_compacted,
-            ..RestoreOptions::default()
-        };
+        let mut options = RestoreOptions::default();
+        options.bump_revision = bump_revision;
+        options.mark_compacted = mark_compacted;
         let (store, _) = restored(&snapshot, &options).unwrap();
         assert_eq!(store.index_checkpoint(), Some(store.view().revision()));
     }
@@ -271,8 +266,8 @@ fn every_corrupt_byte_of_a_snapshot_is_detected() {
         }
 
         let engine = engine();
-        let error =
-            restore(&mut &bad[..], &engine, &TRAILER).expect_err("a changed snapshot was taken in");
+        let error = restore(&mut &bad[..], &engine, &verifying_trailer())
+            .expect_err("a changed snapshot was taken in");
         let says = error.to_string();
         assert!(
             says.contains("fetch it again") || says.contains("use "),
@@ -388,12 +383,10 @@ fn later_formats_are_refused_with_a_clear_message() {
 fn restores_can_skip_revisions_and_mark_them_compacted() {
     let snapshot = bytes(&filled(), 1 << 20);
     let applied = LogPosition { term: 0, index: 0 };
-    let bump = RestoreOptions {
-        bump_revision: 1000,
-        mark_compacted: true,
-        applied: Some(applied),
-        ..RestoreOptions::default()
-    };
+    let mut bump = RestoreOptions::default();
+    bump.bump_revision = 1000;
+    bump.mark_compacted = true;
+    bump.applied = Some(applied);
     let (store, done) = restored(&snapshot, &bump).unwrap();
 
     assert_eq!(
@@ -431,10 +424,8 @@ fn restores_can_skip_revisions_and_mark_them_compacted() {
     assert_eq!(put.header.unwrap().revision, 1044);
     assert_eq!(put.prev_kv.unwrap().version, 4);
 
-    let too_far = RestoreOptions {
-        bump_revision: u64::MAX,
-        ..RestoreOptions::default()
-    };
+    let mut too_far = RestoreOptions::default();
+    too_far.bump_revision = u64::MAX;
     let error = restored(&snapshot, &too_far).err().unwrap();
     assert!(
         matches!(error, RestoreError::Bump { revision: 43, .. }),

@@ -84,10 +84,8 @@ mod files {
     const MIB: usize = 1 << 20;
 
     fn open(storage: &RocksDb) -> Store {
-        let options = Options {
-            durability: Durability::Buffered,
-            ..Options::default()
-        };
+        let mut options = Options::default();
+        options.durability = Durability::Buffered;
         Store::open_with(storage.open(), options).unwrap()
     }
 

@@ -57,12 +57,10 @@ impl ArchiveDisk for HistoryDir {
         files::remove_all(&self.parent.join(REMOVED)).map_err(engine_error)?;
 
         // Use small limits: the archive is rarely read, and its file descriptors come from the fixed reserve.
-        let options = Options {
-            block_cache_bytes: 2 << 20,
-            memtable_bytes: 8 << 20,
-            max_open_tables: 32,
-            ..Options::replayed()
-        };
+        let mut options = Options::replayed();
+        options.block_cache_bytes = 2 << 20;
+        options.memtable_bytes = 8 << 20;
+        options.max_open_tables = 32;
         let engine = RocksDbEngine::open(self.parent.join(HISTORY), &options)?;
         Ok(Arc::new(engine))
     }

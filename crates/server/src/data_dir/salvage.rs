@@ -879,10 +879,9 @@ fn decode(entry: log::RaftLogEntry) -> Result<Option<LogEntry>, Option<LogEntryE
 
 /// Returns options with which the store is flushed once at the end, and not after each entry.
 fn store_options() -> StoreOptions {
-    StoreOptions {
-        durability: Durability::Buffered,
-        ..StoreOptions::default()
-    }
+    let mut options = StoreOptions::default();
+    options.durability = Durability::Buffered;
+    options
 }
 
 /// Opens a store, after reading all of it.

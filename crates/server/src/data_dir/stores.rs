@@ -145,13 +145,12 @@ pub(super) fn open(
 
 /// Options for opening a store. It keeps as many tables open as the file descriptors allow.
 pub(super) fn options(memory: MemorySizes, descriptors: DescriptorShare) -> Options {
-    Options {
-        // Pairs that are read repeatedly have a cache of their own, so the block cache can be small.
-        block_cache_bytes: memory.unit_bytes / 4,
-        memtable_bytes: memory.unit_bytes,
-        max_open_tables: fd_limit::open_tables(descriptors.count()),
-        ..Options::replayed()
-    }
+    let mut options = Options::replayed();
+    // Pairs that are read repeatedly have a cache of their own, so the block cache can be small.
+    options.block_cache_bytes = memory.unit_bytes / 4;
+    options.memtable_bytes = memory.unit_bytes;
+    options.max_open_tables = fd_limit::open_tables(descriptors.count());
+    options
 }
 
 /// The stores of a data directory.

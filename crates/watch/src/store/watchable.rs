@@ -120,11 +120,8 @@ impl WatchableStore {
         WatchableStore::on(MemoryEngine::default(), Options::in_memory())
     }
 
-    pub(crate) fn on(engine: impl Engine, options: Options) -> Result<WatchableStore> {
-        let options = Options {
-            max_txn_ops: MAX_TXN_OPS,
-            ..options
-        };
+    pub(crate) fn on(engine: impl Engine, mut options: Options) -> Result<WatchableStore> {
+        options.max_txn_ops = MAX_TXN_OPS;
         let store = Arc::new(Store::open(engine, options).map_err(Error::storage)?);
 
         let upkeep = Worker::start("stentor-upkeep", {

@@ -14,10 +14,9 @@ const KEYS: usize = 5_000;
 const MEMORY_BYTES: usize = 50_000;
 
 fn little_memory() -> Options {
-    Options {
-        tombstone_bytes: MEMORY_BYTES,
-        ..Options::default()
-    }
+    let mut options = Options::default();
+    options.tombstone_bytes = MEMORY_BYTES;
+    options
 }
 
 /// Returns a store with all keys, put in one revision.

@@ -547,9 +547,7 @@ pub(crate) fn open(disk: &Disk) -> Arc<Store> {
 }
 
 fn open_keeping(disk: &Disk, keeps: Keeps) -> Arc<Store> {
-    let options = Options {
-        kept_tombstone_bytes: keeps.tombstone_bytes,
-        ..Options::default()
-    };
+    let mut options = Options::default();
+    options.kept_tombstone_bytes = keeps.tombstone_bytes;
     Arc::new(Store::open(MemoryEngine::open(disk).unwrap(), options).unwrap())
 }

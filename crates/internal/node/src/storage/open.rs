@@ -90,15 +90,13 @@ pub(crate) fn open_store(
     environment: &Environment,
 ) -> Result<Arc<StateStore>, StartError> {
     let stop = environment.stop_opening.clone();
-    let options = Options {
-        // The log makes acknowledged writes durable, so the store needn't sync.
-        durability: engine::Durability::Buffered,
-        max_txn_ops: settings.max_txn_ops,
-        cache_bytes: settings.memory.cache_bytes,
-        kept_tombstone_bytes: settings.kept_tombstone_bytes,
-        is_stopping: Arc::new(move || stop.is_cancelled()),
-        ..Options::default()
-    };
+    let mut options = Options::default();
+    // The log makes acknowledged writes durable, so the store needn't sync.
+    options.durability = engine::Durability::Buffered;
+    options.max_txn_ops = settings.max_txn_ops;
+    options.cache_bytes = settings.memory.cache_bytes;
+    options.kept_tombstone_bytes = settings.kept_tombstone_bytes;
+    options.is_stopping = Arc::new(move || stop.is_cancelled());
 
     let store = StateStore::open_supporting(engine, options, settings.supported_version)?;
     Ok(Arc::new(store))

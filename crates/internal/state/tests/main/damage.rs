@@ -126,10 +126,8 @@ fn use_what_is_found(entries: &[(Family, Vec<u8>, Vec<u8>)]) -> Result<(), Error
     }
     let engine = MemoryEngine::open(&Disk::new())?;
     engine.write(batch, Durability::Synced)?;
-    let options = Options {
-        cache_bytes: 0,
-        ..Options::default()
-    };
+    let mut options = Options::default();
+    options.cache_bytes = 0;
     let store = StateStore::open(engine, options)?;
 
     let view = store.view();

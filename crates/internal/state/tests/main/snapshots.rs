@@ -20,10 +20,8 @@ fn engine() -> MemoryEngine {
 }
 
 fn filled() -> StateStore {
-    let options = Options {
-        wall_clock: || 1_800_000_000_000,
-        ..Options::default()
-    };
+    let mut options = Options::default();
+    options.wall_clock = || 1_800_000_000_000;
     let store = StateStore::open(engine(), options).unwrap();
     let identity = Identity {
         cluster_id: 1,

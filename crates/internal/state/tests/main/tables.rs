@@ -282,10 +282,8 @@ fn op(rng: &mut StdRng) -> Op {
 }
 
 fn open(disk: &Disk) -> StateStore {
-    let options = Options {
-        durability: Durability::Buffered,
-        ..Options::default()
-    };
+    let mut options = Options::default();
+    options.durability = Durability::Buffered;
     StateStore::open(MemoryEngine::open(disk).unwrap(), options).unwrap()
 }
 

@@ -15,8 +15,10 @@ const L0_STOP: i32 = 36;
 /// Kubernetes, a block of its own.
 pub(super) const BLOCK_BYTES: usize = 6_000;
 
-/// Settings of the engine.
+/// Settings of the engine. Start from the defaults or from [`replayed`](Self::replayed), and change the fields that you
+/// need.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Options {
     /// Use RocksDB's write-ahead log. Required unless writes can be replayed from elsewhere: without it, buffered
     /// writes are lost unless the engine is closed properly, and every synced write creates a table. Default: true.

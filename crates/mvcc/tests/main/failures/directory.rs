@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use stentor_mvcc::engine::rocksdb::{Options as EngineOptions, RocksDbEngine};
 use stentor_mvcc::engine::{Durability, Engine};
-use stentor_mvcc::{Error, Options, Scrub, Store, verify};
+use stentor_mvcc::{Error, Scrub, Store, verify};
 use stentor_proto::etcdserverpb::PutRequest;
 
 use super::{content, options};
@@ -31,13 +31,9 @@ fn files(path: &Path) -> Files {
 
 fn open(path: &Path) -> Result<Store, Error> {
     let engine = RocksDbEngine::open(path, &EngineOptions::replayed())?;
-    Store::open(
-        engine,
-        Options {
-            durability: Durability::Buffered,
-            ..options()
-        },
-    )
+    let mut options = options();
+    options.durability = Durability::Buffered;
+    Store::open(engine, options)
 }
 
 /// The files of a store at several times, and its content in the end.

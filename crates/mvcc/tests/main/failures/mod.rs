@@ -15,10 +15,9 @@ use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
 
 /// Disables the cache of pairs.
 fn options() -> Options {
-    Options {
-        cache_bytes: 0,
-        ..Options::default()
-    }
+    let mut options = Options::default();
+    options.cache_bytes = 0;
+    options
 }
 
 /// Opens a store on a simulated disk.

@@ -9,10 +9,8 @@ use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use super::{for_replica, gap_of, next_page, restored, survey, tombstone_files};
 
 fn open(disk: &Disk, kept_tombstone_bytes: usize) -> Store {
-    let options = Options {
-        kept_tombstone_bytes,
-        ..Options::default()
-    };
+    let mut options = Options::default();
+    options.kept_tombstone_bytes = kept_tombstone_bytes;
     Store::open(MemoryEngine::open(disk).unwrap(), options).unwrap()
 }
 

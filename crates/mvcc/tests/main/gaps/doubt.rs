@@ -15,10 +15,8 @@ const RECORDS: [&[u8]; 2] = [b"discarded", b"discarded/deletes"];
 
 /// Opens a store in which every tombstone ages out at once.
 fn open_without_tombstones(disk: &Disk) -> Store {
-    let options = Options {
-        kept_tombstone_bytes: 0,
-        ..Options::default()
-    };
+    let mut options = Options::default();
+    options.kept_tombstone_bytes = 0;
     Store::open(MemoryEngine::open(disk).unwrap(), options).unwrap()
 }
 
@@ -143,16 +141,12 @@ fn only_a_replica_that_continues_the_history_inherits_the_tombstones() {
     assert_eq!(first_start_after(for_replica(&store), plain), 2);
     assert_eq!(first_start_after(store.snapshot("test").unwrap(), plain), 6);
 
-    let marked = RestoreOptions {
-        mark_compacted: true,
-        ..plain
-    };
+    let mut marked = plain;
+    marked.mark_compacted = true;
     assert_eq!(first_start_after(for_replica(&store), marked), 6);
 
-    let bumped = RestoreOptions {
-        bump_revision: 100,
-        ..plain
-    };
+    let mut bumped = plain;
+    bumped.bump_revision = 100;
     assert_eq!(first_start_after(for_replica(&store), bumped), 106);
 }
 

@@ -79,11 +79,9 @@ struct Case {
 }
 
 fn open(disk: &Disk, bound: usize) -> Store {
-    let options = Options {
-        durability: Durability::Buffered,
-        kept_tombstone_bytes: bound,
-        ..Options::default()
-    };
+    let mut options = Options::default();
+    options.durability = Durability::Buffered;
+    options.kept_tombstone_bytes = bound;
     Store::open(MemoryEngine::open(disk).unwrap(), options).unwrap()
 }
 

@@ -123,12 +123,10 @@ impl<P: TestStorage> Harness<P> {
     fn open(&mut self) -> Checked {
         let engine = self.storage.open();
         // A small cache, so that records are evicted.
-        let options = Options {
-            durability: self.durability,
-            cache_bytes: 8 << 10,
-            kept_tombstone_bytes: self.kept_tombstone_bytes,
-            ..Options::default()
-        };
+        let mut options = Options::default();
+        options.durability = self.durability;
+        options.cache_bytes = 8 << 10;
+        options.kept_tombstone_bytes = self.kept_tombstone_bytes;
         let store =
             Store::open_with(engine.clone(), options).map_err(|e| format!("opening: {e}"))?;
         self.recorder = Arc::default();

@@ -13,11 +13,9 @@ use stentor_state::StateStore;
 
 /// Opens the store on a disk.
 pub(crate) fn open(disk: &Disk) -> Result<StateStore, Error> {
-    let options = Options {
-        durability: Durability::Synced,
-        wall_clock: || 1_790_000_000_000,
-        ..Options::default()
-    };
+    let mut options = Options::default();
+    options.durability = Durability::Synced;
+    options.wall_clock = || 1_790_000_000_000;
     StateStore::open(MemoryEngine::open(disk)?, options)
 }
 
