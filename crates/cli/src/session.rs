@@ -655,7 +655,9 @@ impl ReportedFailures {
     fn report(&self, event: &ClientEvent) -> Option<String> {
         let mut reported = self.0.lock();
         match event {
-            ClientEvent::EndpointDown { endpoint, reason } => {
+            ClientEvent::EndpointDown {
+                endpoint, reason, ..
+            } => {
                 let line = if reason.contains(endpoint.as_str()) {
                     reason.clone()
                 } else {
@@ -732,32 +734,60 @@ mod tests {
         Session::new(&flags, env, |_| Ok(entered.to_owned()))
     }
 
-    #[tokio::test]
+    /// Returns the events of a client whose watch has been through one outage.
+    async fn events_of_an_outage() -> Vec<ClientEvent> {
+        let server = stentor_testkit::TestServer::start().await.unwrap();
+        let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
+        let builder = server.builder().on_event(move |event| {
+            sender.send(event.clone()).ok();
+        });
+        let client = builder.build().unwrap();
+        let _watch = client.watch(stentor_client::KeyRange::all()).await.unwrap();
+
+        server.unreachable();
+        let mut events = Vec::new();
+        while !events.iter().any(is_up) || !events.iter().any(is_resumed) {
+            let event = receiver.recv().await.unwrap();
+            if is_down(&event) {
+                server.reachable();
+            }
+            events.push(event);
+        }
+        events
+    }
+
+    fn is_down(event: &ClientEvent) -> bool {
+        matches!(event, ClientEvent::EndpointDown { .. })
+    }
+
+    fn is_up(event: &ClientEvent) -> bool {
+        matches!(event, ClientEvent::EndpointUp { .. })
+    }
+
+    fn is_resumed(event: &ClientEvent) -> bool {
+        matches!(event, ClientEvent::WatchResumed { .. })
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_failure_is_reported_once_per_outage() {
-        let endpoint = stentor_client::Client::builder(["a:1"])
-            .build()
-            .unwrap()
-            .endpoints()
-            .remove(0);
-        let down = ClientEvent::EndpointDown {
-            endpoint: endpoint.clone(),
-            reason: "no leader".to_owned(),
-        };
-        let up = ClientEvent::EndpointUp {
-            endpoint: endpoint.clone(),
-        };
-        let resumed = ClientEvent::WatchResumed {
-            endpoint,
-            watchers: 1,
-            gap: Duration::ZERO,
-        };
+        let events = events_of_an_outage().await;
+        let down = events.iter().find(|event| is_down(event)).unwrap();
+        let up = events.iter().find(|event| is_up(event)).unwrap();
+        let resumed = events.iter().find(|event| is_resumed(event)).unwrap();
 
         let outage = ReportedFailures::default();
-        let lines: Vec<_> = [&down, &up, &down, &up, &resumed, &down]
-            .into_iter()
-            .filter_map(|event| outage.report(event))
-            .collect();
-        assert_eq!(lines, ["a:1: no leader"; 2]);
+        let lines = [down, up, down, up, resumed, down].map(|event| outage.report(event));
+        assert_eq!(
+            lines.each_ref().map(Option::is_some),
+            [true, false, false, false, false, true]
+        );
+        assert!(
+            lines
+                .iter()
+                .flatten()
+                .all(|line| line.contains("stentor.test:2379")),
+            "{lines:?}"
+        );
     }
 
     #[cfg(unix)]

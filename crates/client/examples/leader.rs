@@ -41,14 +41,11 @@ async fn send_invoices(
             return Ok(());
         }
 
-        // Both writes take effect together, and only if this program still leads.
+        // Both writes take effect together, and only if this program still leads. Otherwise the transaction fails, and
+        // `lead` campaigns again.
         let invoice = put(format!("/invoices/{number:06}"), name);
         let advance_counter = put(NEXT, (number + 1).to_string());
-        let sent = leadership.txn().then(invoice).then(advance_counter).await?;
-        if !sent.succeeded {
-            // Another program leads now. Wait here until `lead` notices, drops this future, and campaigns again.
-            leadership.lost().await;
-        }
+        leadership.txn().then(invoice).then(advance_counter).await?;
     }
 }
 

@@ -29,6 +29,11 @@ struct Undecoded {
 }
 
 impl<T> Entry<T> {
+    /// Creates an entry, for a test of your program. Nothing checks that the pair's value decodes to `value`.
+    pub fn new(pair: KeyValue, value: T) -> Entry<T> {
+        Entry { pair, value }
+    }
+
     /// Decodes a pair with a function of the program. A panic counts as an error.
     pub(crate) fn decode(
         pair: KeyValue,
@@ -37,10 +42,7 @@ impl<T> Entry<T> {
         match catch_panic_sync(|| decode(&pair)) {
             Ok(Ok(value)) => Ok(Entry { pair, value }),
             Ok(Err(error)) => Err(DecodeError::new(pair, error)),
-            Err(panicked) => Err(DecodeError::new(
-                pair,
-                format!("the decoder {panicked}").into(),
-            )),
+            Err(panicked) => Err(DecodeError::new(pair, format!("the decoder {panicked}"))),
         }
     }
 
@@ -79,7 +81,9 @@ impl<T> Deref for Entry<T> {
 }
 
 impl DecodeError {
-    pub(crate) fn new(pair: KeyValue, reason: BoxError) -> DecodeError {
+    /// Creates the error of a pair that a decoder has refused, for a test of your program.
+    pub fn new(pair: KeyValue, reason: impl Into<Box<dyn Error + Send + Sync>>) -> DecodeError {
+        let reason = reason.into();
         DecodeError(Arc::new(Undecoded { pair, reason }))
     }
 

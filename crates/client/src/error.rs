@@ -147,6 +147,8 @@ pub enum ErrorKind {
     /// [`Position`](crate::Position) that was saved in another cluster causes this too. Nothing was changed. See
     /// [`ClientBuilder::accept_replaced_cluster`](crate::ClientBuilder::accept_replaced_cluster).
     OtherCluster,
+    /// `Lock::try_lock` found that the lock is held or has waiters.
+    Locked,
 }
 
 impl Error {
@@ -275,7 +277,7 @@ impl Error {
         use ErrorKind as K;
         matches!(
             self.0.kind,
-            K::Unavailable | K::DeadlineExceeded | K::Busy | K::Conflict
+            K::Unavailable | K::DeadlineExceeded | K::Busy | K::Conflict | K::Locked
         )
     }
 
@@ -431,6 +433,13 @@ fn kind_of_code(code: i32) -> ErrorKind {
     }
 }
 
+/// Creates an error without details, for a test of your program.
+impl From<ErrorKind> for Error {
+    fn from(kind: ErrorKind) -> Error {
+        Error::new(kind)
+    }
+}
+
 #[doc(hidden)]
 impl From<InvalidKeys> for Error {
     fn from(error: InvalidKeys) -> Error {
@@ -520,6 +529,7 @@ impl fmt::Display for ErrorKind {
             }
             ErrorKind::LossyUpdate => "the update would lose a part of the stored value",
             ErrorKind::OtherCluster => "another cluster has taken the place of this client's",
+            ErrorKind::Locked => "the lock is not free",
         })
     }
 }

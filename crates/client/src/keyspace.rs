@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
-pub use stentor_proto::kv::{IntoBytes, KeyRange, KeyValue, LeaseId, Revision};
+pub use stentor_proto::kv::{Conditional, IntoBytes, KeyRange, KeyValue, LeaseId, Revision};
 pub(crate) use stentor_proto::kv::{Namespace, revision};
 
 use crate::{Error, Result};

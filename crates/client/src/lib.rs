@@ -31,6 +31,7 @@
 //! |---|---|
 //! | get the keys of a range, and then every change | [`follow`](Client::follow) |
 //! | continue where my program stopped | [`Follow::resume`] |
+//! | know whether the keys that I follow are up to date | [`Follow::status`], or [`Follow::monitor`] for another task |
 //! | read one key, a range of keys, or their number | [`get`](Client::get), [`list`](Client::list), [`count`](Client::count) |
 //! | write or delete | [`put`](Client::put), [`put_all`](Client::put_all), [`delete`](Client::delete), [`delete_range`](Client::delete_range) |
 //! | write only if a key has not changed since I read it | [`create`](Client::create), [`replace`](Client::replace), [`delete_unchanged`](Client::delete_unchanged) |
@@ -59,8 +60,8 @@
 //! |---|---|
 //! | connect | [`Client`], [`ClientBuilder`], [`Endpoint`], `Tls`, [`Secret`], [`Backoff`] |
 //! | name keys and revisions | [`KeyRange`], [`KeyValue`], [`Revision`], [`LeaseId`], [`Bytes`], [`IntoBytes`] |
-//! | read and write | [`Listing`], [`Pages`], [`Written`], [`Deleted`], [`Swap`] |
-//! | follow | [`Follow`], [`Update`], [`Reset`], [`Gap`], [`Position`] |
+//! | read and write | [`Listing`], [`Pages`], [`Written`], [`Deleted`], [`Conditional`] |
+//! | follow | [`Follow`], [`Update`], [`Reset`], [`Gap`], [`Position`], [`FollowStatus`], [`FollowMonitor`] |
 //! | watch | [`Watch`], [`WatchItem`], [`Batch`], [`WatchEvent`], [`EventKind`], [`Prev`], [`WatchEvents`], [`WatchControl`], [`Interruption`] |
 //! | keep a copy | [`Reflector`], [`Snapshot`], [`Subscription`], [`Entry`], [`DecodeError`], [`ReflectorStatus`] |
 //! | hold leases | [`Lease`], [`LeaseState`], [`LeaseLoss`], [`Granted`], [`LeaseInfo`] |
@@ -86,7 +87,8 @@
 //! and leases. Calls take turns between the endpoints. Create one client for your program and clone it.
 //!
 //! **How do I test my program?** The crate `stentor-testkit` runs a server inside a test. It can disconnect clients,
-//! lose responses, expire leases and compact history, and with tokio's paused clock timeouts take no time.
+//! lose responses, expire leases and compact history, and with tokio's paused clock timeouts take no time. A unit test
+//! needs no server: it can [build updates](Update#testing-a-handler) itself.
 //!
 //! # Errors in the background
 //!
@@ -253,9 +255,9 @@ pub use coordination::{
 pub use endpoint::Endpoint;
 pub use entry::{DecodeError, Entry};
 pub use error::{Error, ErrorKind, Result};
-pub use follow::{Follow, Gap, Position, Reset, Update};
-pub use keyspace::{IntoBytes, KeyRange, KeyValue, LeaseId, Revision};
-pub use kv::{Deleted, Listing, Pages, Swap, Written};
+pub use follow::{Follow, FollowMonitor, FollowStatus, Gap, Position, Reset, Update};
+pub use keyspace::{Conditional, IntoBytes, KeyRange, KeyValue, LeaseId, Revision};
+pub use kv::{Deleted, Listing, Pages, Written};
 pub use lease::{Granted, Lease, LeaseInfo, LeaseLoss, LeaseState};
 pub use reflector::{Reflector, ReflectorStatus, Snapshot, Subscription};
 #[cfg(feature = "tls")]
@@ -379,7 +381,7 @@ pub mod admin {
 /// use stentor_client::monitoring::ClientEvent;
 ///
 /// let client = Client::builder(["10.0.0.1:2379", "10.0.0.2:2379"]).on_event(|event| {
-///     if let ClientEvent::EndpointDown { endpoint, reason } = event {
+///     if let ClientEvent::EndpointDown { endpoint, reason, .. } = event {
 ///         eprintln!("{endpoint}: {reason}");
 ///     }
 /// });
@@ -388,7 +390,7 @@ pub mod admin {
 /// # }
 /// ```
 pub mod monitoring {
-    pub use crate::client::{ClientStatus, EndpointStatus};
+    pub use crate::client::{ClientStatus, EndpointProblem, EndpointStatus};
     pub use crate::transport::{ClientEvent, Counter, Metrics};
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use stentor_client::{Client, ClientBuilder, IntoBytes, Revision};
+use stentor_client::{Client, ClientBuilder, IntoBytes, LeaseId, Revision};
 use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_node::{Disks, Environment, Workers};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
@@ -28,26 +28,42 @@ const ADDRESS: &str = "http://stentor.test:2379";
 #[non_exhaustive]
 pub enum TestError {
     /// The server doesn't accept these flags.
-    #[error("invalid flags: {0}")]
-    Flags(String),
+    #[error("invalid flags: {reason}")]
+    #[non_exhaustive]
+    Flags {
+        /// The message of the server.
+        reason: String,
+    },
     /// The server failed to start.
-    #[error("the server did not start: {0}")]
-    Start(String),
+    #[error("the server did not start: {reason}")]
+    #[non_exhaustive]
+    Start {
+        /// The message of the server.
+        reason: String,
+    },
     /// The server is stopped. Start it again first.
     #[error("the server is stopped")]
     Stopped,
     /// The server refused the request.
-    #[error("the server refused: {0}")]
-    Refused(String),
+    #[error("the server refused: {reason}")]
+    #[non_exhaustive]
+    Refused {
+        /// The message of the server.
+        reason: String,
+    },
 }
 
 impl TestError {
     fn start(cause: impl fmt::Display) -> TestError {
-        TestError::Start(cause.to_string())
+        TestError::Start {
+            reason: cause.to_string(),
+        }
     }
 
     fn refused(cause: impl fmt::Display) -> TestError {
-        TestError::Refused(cause.to_string())
+        TestError::Refused {
+            reason: cause.to_string(),
+        }
     }
 }
 
@@ -102,7 +118,9 @@ impl TestServer {
         let builder = Server::builder().advertise(ADDRESS).flags(&self.flags);
         let disks = self.disks.lock().clone();
         let running = builder.spawn_task(disks, self.port.clone(), environment());
-        let running = running.map_err(|error| TestError::Flags(error.to_string()))?;
+        let running = running.map_err(|error| TestError::Flags {
+            reason: error.to_string(),
+        })?;
 
         running.ready().await.map_err(TestError::start)?;
         *self.running.lock() = Some(running);
@@ -251,7 +269,8 @@ impl TestServer {
     ///
     /// # Errors
     /// [`TestError::Stopped`]; [`TestError::Refused`] if the lease doesn't exist.
-    pub async fn expire_lease(&self, id: i64) -> Result<(), TestError> {
+    pub async fn expire_lease(&self, lease: impl Into<LeaseId>) -> Result<(), TestError> {
+        let id = lease.into().get();
         let request = LeaseRevokeRequest { id };
         self.call_directly(async |channel| LeaseClient::new(channel).lease_revoke(request).await)
             .await

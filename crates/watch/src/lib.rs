@@ -57,7 +57,8 @@ mod watcher;
 #[cfg(feature = "store")]
 pub use {
     stentor_proto::kv::{
-        Deleted, EventKind, IntoBytes, KeyRange, KeyValue, Listing, Prev, Revision, WatchEvent,
+        Conditional, Deleted, EventKind, IntoBytes, KeyRange, KeyValue, Listing, Prev, Revision,
+        WatchEvent,
     },
     store::{Error, Result, Watch, WatchableStore, txn},
 };

@@ -235,7 +235,7 @@ fn revision_at(revision: Revision, time: Option<SystemTime>) -> String {
 fn has_several_changes(difference: &Difference) -> bool {
     match difference {
         Difference::Added(after) => after.kv.version() > 1,
-        Difference::Changed { before, after } => {
+        Difference::Changed { before, after, .. } => {
             after.kv.create_revision() != before.kv.create_revision()
                 || after.kv.version() > before.kv.version() + 1
         }

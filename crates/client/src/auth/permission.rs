@@ -29,6 +29,7 @@ pub enum Access {
 ///
 /// [`Client::role_grant_permission`]: crate::Client::role_grant_permission
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct Permission {
     /// Keys to which it applies.
     pub range: KeyRange,

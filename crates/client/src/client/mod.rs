@@ -15,18 +15,18 @@ mod status;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use stentor_conventions::debug_fields;
 
 use crate::keyspace::Namespace;
 use crate::reason::Reason;
 use crate::transport::{Core, Purpose, RetryRule, Unary, bounded, runtime, within};
+use crate::txn::Fence;
 use crate::watch::{LazyHub, WatchBuilder};
-use crate::{Error, ErrorKind, IntoBytes, KeyRange, Result, Revision};
+use crate::{Error, ErrorKind, IntoBytes, KeyRange, Result};
 
 pub use builder::ClientBuilder;
 pub(crate) use claims::{Claim, Claims};
-pub use status::{ClientStatus, EndpointStatus};
+pub use status::{ClientStatus, EndpointProblem, EndpointStatus};
 
 /// Client of a cluster. Cheap to clone; clones share connections, token and streams.
 ///
@@ -43,8 +43,8 @@ pub struct Client {
     pub(crate) updates: Claims,
     /// The prefix of its keys, which the program doesn't see.
     pub(crate) namespace: Namespace,
-    /// The keys of the locks that must still be held for a transaction to write, each with its creation revision.
-    pub(crate) fences: Vec<(Bytes, Revision)>,
+    /// The locks that must still be held for a transaction to write.
+    pub(crate) fences: Vec<Fence>,
 }
 
 impl Client {

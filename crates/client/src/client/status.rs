@@ -24,12 +24,31 @@ pub struct ClientStatus {
 pub struct EndpointStatus {
     /// The endpoint.
     pub endpoint: Endpoint,
-    /// Reason why the endpoint is not in use, and for how long; `None` if it is usable as far as known.
-    pub problem: Option<(String, Duration)>,
+    /// Why the endpoint is not in use, and for how long; `None` if it is usable as far as known.
+    pub problem: Option<EndpointProblem>,
     /// Last failure and how long ago it happened, even if the endpoint has recovered.
-    pub last_error: Option<(String, Duration)>,
+    pub last_error: Option<EndpointProblem>,
     /// Number of watch streams to this endpoint.
     pub watch_streams: usize,
+}
+
+/// A failure of an endpoint; see [`EndpointStatus`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EndpointProblem {
+    /// Description of the failure, for humans.
+    pub reason: String,
+    /// Time since the failure.
+    pub age: Duration,
+}
+
+impl EndpointProblem {
+    fn new(reason: &str, age: Duration) -> EndpointProblem {
+        EndpointProblem {
+            reason: reason.to_owned(),
+            age,
+        }
+    }
 }
 
 impl Client {
@@ -40,7 +59,7 @@ impl Client {
     /// for endpoint in client.status().endpoints {
     ///     match endpoint.problem {
     ///         None => println!("{}: {} streams", endpoint.endpoint, endpoint.watch_streams),
-    ///         Some((reason, since)) => println!("{}: {reason}, for {since:?}", endpoint.endpoint),
+    ///         Some(problem) => println!("{}: {}, for {:?}", endpoint.endpoint, problem.reason, problem.age),
     ///     }
     /// }
     /// # }
@@ -58,10 +77,12 @@ impl Client {
             let last = health.last_problem(index);
             endpoints.push(EndpointStatus {
                 endpoint,
-                problem: current
-                    .map(|(problem, since)| (problem.text().to_owned(), now.duration_since(since))),
-                last_error: last
-                    .map(|(problem, at)| (problem.text().to_owned(), now.duration_since(*at))),
+                problem: current.map(|(problem, since)| {
+                    EndpointProblem::new(problem.text(), now.duration_since(since))
+                }),
+                last_error: last.map(|(problem, at)| {
+                    EndpointProblem::new(problem.text(), now.duration_since(*at))
+                }),
                 watch_streams: counts.streams.get(&index).copied().unwrap_or(0),
             });
         }

@@ -454,9 +454,6 @@ async fn win_and_catch_up<V>(reflector: &Reflector<V>, campaign: &Campaign) -> R
     // This empty transaction succeeds only while the leadership is held, so its revision includes all writes of the
     // previous leader.
     let fenced_txn = leadership.txn().await?;
-    if !fenced_txn.succeeded {
-        return Err(Error::new(ErrorKind::LeaseLost));
-    }
 
     tokio::select! {
         caught_up = reflector.wait_for(fenced_txn.revision) => caught_up.map(|()| leadership),

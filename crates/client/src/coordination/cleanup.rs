@@ -53,8 +53,8 @@ impl KeyDeleter {
         let completed = txn.send_guarded().await?;
 
         Ok(Deletion {
-            by_us: completed.outcome.succeeded || completed.maybe_applied_before,
-            at: completed.outcome.revision,
+            by_us: completed.outcome.is_done() || completed.maybe_applied_before,
+            at: completed.outcome.into_inner().revision,
         })
     }
 

@@ -16,10 +16,7 @@ use crate::awaitable::awaitable;
 use crate::coordination::queue::{self, Session};
 use crate::transport::runtime;
 use crate::txn::{list, put};
-use crate::{
-    Client, Error, ErrorKind, Follow, IntoBytes, KeyRange, KeyValue, Lease, Ownership, Result,
-    Update,
-};
+use crate::{Client, Follow, IntoBytes, KeyRange, KeyValue, Lease, Ownership, Result, Update};
 
 /// Leader election; see [`Client::election`]. Cheap to clone.
 #[derive(Clone)]
@@ -56,7 +53,7 @@ pub struct Leadership(Ownership);
 /// Request to observe the leader; see [`Election::observe`]. Await it to wait for the first result.
 ///
 /// # Errors
-/// Returns [`PermissionDenied`](ErrorKind::PermissionDenied) and other permanent errors of a list.
+/// Returns [`PermissionDenied`](crate::ErrorKind::PermissionDenied) and other permanent errors of a list.
 ///
 /// # Cancel safety
 /// Dropping the future cancels the request, which has no side effects.
@@ -152,7 +149,7 @@ impl Election {
 
 impl Campaign {
     /// Attaches the candidacy to an existing lease; see [`Lock::lease`](crate::request::Lock::lease). An expired lease
-    /// can't be replaced: [`lead`](Self::lead) and a controller then end with [`LeaseLost`](ErrorKind::LeaseLost). By
+    /// can't be replaced: [`lead`](Self::lead) and a controller then end with [`LeaseLost`](crate::ErrorKind::LeaseLost). By
     /// default, each candidacy creates its own lease.
     pub fn lease(mut self, lease: &Lease) -> Self {
         self.session.given = Some(lease.clone());
@@ -176,20 +173,13 @@ impl Leadership {
     /// Changes the value of the leader without a new election.
     ///
     /// # Errors
-    /// Returns [`LeaseLost`](ErrorKind::LeaseLost) if this candidate doesn't lead any more, and the errors of a write.
+    /// Returns [`LeaseLost`](crate::ErrorKind::LeaseLost) if this candidate doesn't lead any more, and the errors of a write.
     ///
     /// # Cancel safety
     /// If the future is dropped, the value may or may not have changed.
     pub async fn proclaim(&self, value: impl IntoBytes) -> Result<()> {
         let write = put(self.key(), value).lease(self.lease());
-        let outcome = self.txn().then(write).await?;
-
-        if !outcome.succeeded {
-            return Err(Error::with(
-                ErrorKind::LeaseLost,
-                "this candidate is no longer the leader",
-            ));
-        }
+        self.txn().then(write).await?;
         Ok(())
     }
 

@@ -38,7 +38,7 @@ impl Campaign {
     /// let campaign = client.election("/leader/reports").campaign("10.0.0.1:80");
     /// let work = campaign.lead(async |leadership| {
     ///     loop {
-    ///         // Writes nothing if another program has become the leader.
+    ///         // If another program has become the leader, this fails, and `lead` campaigns again.
     ///         leadership.txn().then(put("/reports/latest", "all is well")).await?;
     ///         tokio::time::sleep(Duration::from_secs(60)).await;
     ///     }

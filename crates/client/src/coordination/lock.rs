@@ -9,7 +9,7 @@ use stentor_conventions::debug_fields;
 use crate::awaitable::awaitable;
 use crate::coordination::queue::Session;
 use crate::coordination::queue_key::QueueWait;
-use crate::{Client, IntoBytes, Lease, Ownership, Result};
+use crate::{Client, Error, ErrorKind, IntoBytes, Lease, Ownership, Result};
 
 /// Request for a lock; see [`Client::lock`]. Await it to wait until the lock is held, however long that takes; use
 /// `tokio::time::timeout` to set a limit.
@@ -19,8 +19,8 @@ use crate::{Client, IntoBytes, Lease, Ownership, Result};
 /// and waits until all keys created earlier are gone.
 ///
 /// # Errors
-/// Returns [`LeaseLost`](crate::ErrorKind::LeaseLost) if the lease ends or the key is deleted while waiting;
-/// [`Unavailable`](crate::ErrorKind::Unavailable), [`PermissionDenied`](crate::ErrorKind::PermissionDenied) and other
+/// Returns [`LeaseLost`](ErrorKind::LeaseLost) if the lease ends or the key is deleted while waiting;
+/// [`Unavailable`](ErrorKind::Unavailable), [`PermissionDenied`](ErrorKind::PermissionDenied) and other
 /// errors of a write if the key can't be created. While waiting, outages are tolerated unless the lease is lost.
 ///
 /// # Cancel safety
@@ -52,8 +52,8 @@ impl Client {
     /// let guard = client.lock("/locks/nightly").await?;
     /// tokio::select! {
     ///     why = guard.lost() => eprintln!("somebody else may hold it: {why}"),
-    ///     // Happens only if the lock is still held then.
-    ///     done = guard.txn().then(put("/nightly/last", "done")) => assert!(done?.succeeded),
+    ///     // Fails unless the lock is still held when the server applies it.
+    ///     written = guard.txn().then(put("/nightly/last", "done")) => println!("done at revision {}", written?.revision),
     /// }
     /// guard.unlock().await?;
     /// # Ok(())
@@ -87,12 +87,25 @@ impl Lock {
 
     /// Acquires the lock only if it is free and has no waiters.
     ///
+    /// ```no_run
+    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
+    /// use stentor_client::ErrorKind;
+    ///
+    /// match client.lock("/locks/nightly").try_lock().await {
+    ///     Ok(guard) => println!("running with fencing token {}", guard.fence()),
+    ///     Err(error) if error.kind() == ErrorKind::Locked => println!("another program is running"),
+    ///     Err(error) => return Err(error),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
-    /// See [`Lock`].
+    /// Returns [`Locked`](ErrorKind::Locked) if the lock is held or has waiters, and the errors of [`Lock`].
     ///
     /// # Cancel safety
     /// See [`Lock`].
-    pub async fn try_lock(self) -> Result<Option<LockGuard>> {
+    pub async fn try_lock(self) -> Result<LockGuard> {
         let ownership = Ownership::enter(
             &self.client,
             &self.name,
@@ -101,7 +114,9 @@ impl Lock {
             QueueWait::Never,
         )
         .await?;
-        Ok(ownership.map(LockGuard))
+        ownership
+            .map(LockGuard)
+            .ok_or_else(|| Error::new(ErrorKind::Locked))
     }
 
     async fn lock(self) -> Result<LockGuard> {
@@ -115,9 +130,9 @@ impl LockGuard {
     /// Releases the lock.
     ///
     /// # Errors
-    /// Returns [`LeaseLost`](crate::ErrorKind::LeaseLost) if it was lost before, so that another client may have
-    /// held it at the same time. After other errors of a write, such as [`Ambiguous`](crate::ErrorKind::Ambiguous) and
-    /// [`Unavailable`](crate::ErrorKind::Unavailable), releasing continues in the background.
+    /// Returns [`LeaseLost`](ErrorKind::LeaseLost) if it was lost before, so that another client may have
+    /// held it at the same time. After other errors of a write, such as [`Ambiguous`](ErrorKind::Ambiguous) and
+    /// [`Unavailable`](ErrorKind::Unavailable), releasing continues in the background.
     ///
     /// # Cancel safety
     /// If the future is dropped, the call continues in the background.

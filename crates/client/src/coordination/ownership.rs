@@ -5,7 +5,7 @@ use stentor_conventions::debug_fields;
 
 use crate::coordination::loss::key_lost;
 use crate::coordination::queue_key::QueueKey;
-use crate::txn::{Txn, key};
+use crate::txn::{Fence, Txn};
 use crate::{KeyRange, Lease, LeaseState, OwnershipLoss, Revision};
 
 /// Exclusive ownership of a name: what [`LockGuard`](crate::LockGuard) and [`Leadership`](crate::Leadership) have in
@@ -21,8 +21,9 @@ use crate::{KeyRange, Lease, LeaseState, OwnershipLoss, Revision};
 /// use stentor_client::txn::put;
 ///
 /// /// Works with a lock and with a leadership.
-/// async fn publish(report: &str, ownership: &Ownership) -> Result<bool> {
-///     Ok(ownership.txn().then(put("/reports/latest", report)).await?.succeeded)
+/// async fn publish(report: &str, ownership: &Ownership) -> Result<()> {
+///     ownership.txn().then(put("/reports/latest", report)).await?;
+///     Ok(())
 /// }
 ///
 /// # async fn example(client: stentor_client::Client) -> Result<()> {
@@ -83,11 +84,21 @@ impl Ownership {
         }
     }
 
-    /// Returns a transaction with the condition that the lock or leadership is still held. The transaction uses the
-    /// [namespace](crate::Client::namespaced) of the lock or election.
+    /// Returns a transaction that runs only if the lock or leadership is still held. Otherwise neither of its branches
+    /// runs, and it fails with [`LeaseLost`](crate::ErrorKind::LeaseLost). So [`Lost`](crate::Conditional::Lost) always
+    /// means that a condition of your own has failed.
+    ///
+    /// The transaction uses the [namespace](crate::Client::namespaced) of the lock or election. The check counts as
+    /// one operation towards the server's limits, and makes even a transaction that only reads as costly as a write.
     pub fn txn(&self) -> Txn {
-        let is_held = key(self.key()).create_revision().eq(self.created);
-        self.key.client.txn().when(is_held)
+        self.key.client.txn().while_held(self.to_fence())
+    }
+
+    fn to_fence(&self) -> Fence {
+        Fence {
+            key: self.key.client.namespace.absolute(self.key()),
+            created: self.created,
+        }
     }
 }
 
@@ -112,9 +123,8 @@ impl<T: Send + Sync + 'static> crate::typed::Collection<T> {
     /// ```
     #[must_use]
     pub fn fenced(&self, ownership: &Ownership) -> Self {
-        let key = ownership.key.client.namespace.absolute(ownership.key());
         let mut fenced = self.clone();
-        fenced.client.fences.push((key, ownership.created));
+        fenced.client.fences.push(ownership.to_fence());
         fenced
     }
 }

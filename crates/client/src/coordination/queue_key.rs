@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::client::Claim;
 use crate::coordination::cleanup::{KeyDeleter, MAX_REQUEST_DELAY};
-use crate::txn::{CompletedTxn, Txn, each, get, key, list, put};
+use crate::txn::{CompletedTxn, ConditionalTxn, each, get, key, list, put};
 use crate::{Client, Error, ErrorKind, KeyRange, KeyValue, Lease, Ownership, Result, Revision};
 
 /// Behaviour if the queue is not empty.
@@ -101,8 +101,10 @@ impl QueueKey {
         let CompletedTxn {
             outcome, endpoint, ..
         } = sent.map_err(lease_lost_if_not_found)?;
+        let is_created = outcome.is_done();
+        let outcome = outcome.into_inner();
         let created = match outcome.pair(0) {
-            _ if outcome.succeeded => outcome.revision,
+            _ if is_created => outcome.revision,
             // An earlier attempt without a response created the key, or an earlier holder could not delete it. The
             // claim guarantees that no other task is using the key.
             Some(existing) => {
@@ -137,7 +139,7 @@ impl QueueKey {
 
     /// Returns the transaction that puts the key, or else reads it. In both cases, its second result is the oldest key of
     /// the queue.
-    fn creating_txn(&self, queue: &KeyRange, value: &Bytes, wait: QueueWait) -> Txn {
+    fn creating_txn(&self, queue: &KeyRange, value: &Bytes, wait: QueueWait) -> ConditionalTxn {
         let is_free = match wait {
             QueueWait::ForTurn => key(&self.key).is_missing(),
             QueueWait::Never => each(queue.clone()).is_missing(),
@@ -174,7 +176,8 @@ impl QueueKey {
             .create_revision()
             .eq(existing.create_revision());
         let write = put(&self.key, value).lease(&self.lease);
-        self.client.txn().when(unchanged).then(write).await?;
+        // If the key has been deleted meanwhile, the owner finds that out as it would after any later deletion.
+        let _ = self.client.txn().when(unchanged).then(write).await?;
         Ok(())
     }
 

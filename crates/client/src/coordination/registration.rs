@@ -235,7 +235,7 @@ impl Register {
                 *lease = self.client.lease(lease.ttl()).await?;
                 return Err(error);
             }
-            written => written?,
+            written => written?.into_inner(),
         };
 
         if let Some(existing) = written.pair(0)

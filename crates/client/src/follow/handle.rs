@@ -4,14 +4,18 @@ use std::task::{Context, Poll, ready};
 use futures_core::Stream;
 use futures_util::StreamExt;
 use stentor_conventions::debug_fields;
+use tokio::time::Instant;
 
 use crate::error_policy::ErrorPolicy;
 use crate::feed::Feed;
 use crate::follow::known::DeliveredKeys;
 use crate::follow::list::{ListInProgress, ListKind};
+use crate::follow::status::StatusSender;
 use crate::follow::task::{FollowPhase, FollowReport, FollowTask};
 use crate::follow::update::UpdateDetails;
-use crate::{Client, Error, KeyRange, KeyValue, Position, Result, Update};
+use crate::{
+    Client, Error, FollowMonitor, FollowStatus, KeyRange, KeyValue, Position, Result, Update,
+};
 
 /// Number of pages or watch responses that are read ahead, so that a slow program rarely lets compaction overtake a list.
 const READ_AHEAD: usize = 16;
@@ -31,6 +35,7 @@ pub struct Follow<V = KeyValue> {
     reports: Option<Feed<FollowReport>>,
     updates: std::vec::IntoIter<(Update, UpdateDetails)>,
     details: UpdateDetails,
+    status: StatusSender,
 }
 
 impl Client {
@@ -93,12 +98,14 @@ impl<V> Follow<V> {
             reports: None,
             updates: Default::default(),
             details: UpdateDetails::NONE,
+            status: StatusSender::new(),
         }
     }
 
-    /// Begins with what has changed since a saved position, instead of with all keys. `None` is for the first run.
+    /// Begins with what has changed since a saved position, instead of with all keys. Pass the position or a
+    /// reference to it, or `None` for the first run.
     ///
-    /// Save the position of a [`Synced`](Update::Synced) after you have handled the updates before it. The program
+    /// Save the [position](Update::position) of an update after you have handled the updates before it. The program
     /// may then crash at any moment, and still ends up with the store's keys. Updates since that position can come
     /// again; see also [`checkpoint`](Self::checkpoint).
     ///
@@ -131,6 +138,10 @@ impl<V> Follow<V> {
     /// # }
     /// ```
     pub fn resume(self, position: impl Into<Option<Position>>) -> Self {
+        if self.reports.is_some() {
+            self.status.restarted();
+        }
+
         Follow {
             saved: position.into(),
             reports: None,
@@ -160,6 +171,42 @@ impl<V> Follow<V> {
     /// crash doesn't restart a long backlog.
     pub fn checkpoint(&self) -> Option<&Position> {
         self.details.checkpoint.as_ref()
+    }
+
+    /// Returns whether the updates that the program has received are up to date, and if not, for how long and why.
+    ///
+    /// The status advances while the program waits for an update. So it doesn't change while the program is handling
+    /// one, and it never runs ahead of the updates that the program has received.
+    pub fn status(&self) -> FollowStatus {
+        self.monitor().status()
+    }
+
+    /// Returns a handle with which another task can read the [status](Self::status) or wait for it to change. An outage
+    /// yields no update, so use this for a health check, or to log outages:
+    ///
+    /// ```no_run
+    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
+    /// use stentor_client::KeyRange;
+    ///
+    /// let mut tasks = client.follow(KeyRange::prefix("/task/17/"));
+    /// let mut monitor = tasks.monitor();
+    /// tokio::spawn(async move {
+    ///     while let Some(status) = monitor.changed().await {
+    ///         match status.out_of_sync {
+    ///             Some(age) => eprintln!("the tasks are {age:?} old: {:?}", status.last_error),
+    ///             None => eprintln!("the tasks are up to date"),
+    ///         }
+    ///     }
+    /// });
+    ///
+    /// while let Some(update) = tasks.next().await {
+    ///     println!("{:?}", update?);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn monitor(&self) -> FollowMonitor {
+        self.status.monitor()
     }
 
     /// Requests the previous pair of each change, for [`prev`](Self::prev). Call it before the first update.
@@ -203,6 +250,13 @@ impl<V> Follow<V> {
     }
 }
 
+/// Lets [`Follow::resume`] take a reference.
+impl From<&Position> for Option<Position> {
+    fn from(position: &Position) -> Option<Position> {
+        Some(position.clone())
+    }
+}
+
 /// Starts the task. This function has no type parameter, so that the task is compiled in this crate and not again in
 /// each program.
 fn spawn(
@@ -239,6 +293,10 @@ impl<V> Stream for Follow<V> {
         loop {
             if let Some((update, details)) = self.updates.next() {
                 self.details = details;
+                if let Update::Synced(_) = update {
+                    self.status.in_sync();
+                }
+
                 let converted = match update {
                     Update::Reset(reset) => Update::Reset(reset),
                     Update::Put(pair) => Update::Put((self.convert)(pair)),
@@ -249,11 +307,24 @@ impl<V> Stream for Follow<V> {
                 return Poll::Ready(Some(Ok(converted)));
             }
 
-            match ready!(self.reports().poll_next(cx)?) {
-                None => return Poll::Ready(None),
-                Some(FollowReport::Updates(updates)) => self.updates = updates.into_iter(),
-                Some(FollowReport::Watching(_) | FollowReport::Interrupted { .. }) => {}
-                Some(FollowReport::Failed(error)) => return Poll::Ready(Some(Err(error))),
+            match ready!(self.reports().poll_next(cx)) {
+                Some(Ok(FollowReport::Updates(updates))) => self.updates = updates.into_iter(),
+                Some(Ok(FollowReport::Watching(_))) => self.status.in_sync(),
+                Some(Ok(FollowReport::Interrupted { error, since })) => {
+                    self.status.interrupted(error, since);
+                }
+                Some(Ok(FollowReport::Failed(error))) => {
+                    self.status.interrupted(Some(error.clone()), Instant::now());
+                    return Poll::Ready(Some(Err(error)));
+                }
+                Some(Err(error)) => {
+                    self.status.ended(Some(error.clone()));
+                    return Poll::Ready(Some(Err(error)));
+                }
+                None => {
+                    self.status.ended(None);
+                    return Poll::Ready(None);
+                }
             }
         }
     }

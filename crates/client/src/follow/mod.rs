@@ -10,6 +10,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `handle`, `update` | the public API: [`Follow`] and what it yields |
+//! | `status` | whether the updates are up to date |
 //! | `position` | a point in history, and its text |
 //! | `tracker` | advances a position, and checks it against a store; free of I/O |
 //! | `known` | what the program has received, and how a list differs from it; free of I/O |
@@ -24,12 +25,15 @@ mod known;
 mod list;
 mod position;
 mod reads;
+mod status;
 mod task;
 mod tracker;
 mod update;
 
 pub use handle::Follow;
 pub use position::Position;
+pub(crate) use status::Freshness;
+pub use status::{FollowMonitor, FollowStatus};
 pub(crate) use task::FollowReport;
 #[cfg(feature = "raw")]
 pub use tracker::{Past, Stored, Tracker};

@@ -5,6 +5,56 @@ use crate::{Error, KeyValue, Position, Prev, Revision};
 /// Item of a [`Follow`](crate::Follow).
 ///
 /// Match it without a wildcard, so that the compiler makes you decide what a reset and a gap mean for your program.
+///
+/// # Testing a handler
+///
+/// A unit test can build every kind of update, without a server:
+///
+/// ```
+/// use std::collections::BTreeSet;
+/// use stentor_client::{Bytes, ErrorKind, Gap, KeyValue, Reset, Revision, Update};
+///
+/// #[derive(Default)]
+/// struct Agent {
+///     running: BTreeSet<Bytes>,
+///     stale: BTreeSet<Bytes>,
+/// }
+///
+/// impl Agent {
+///     fn handle(&mut self, update: Update) {
+///         match update {
+///             Update::Reset(_) => self.stale = self.running.clone(),
+///             Update::Put(task) => {
+///                 self.stale.remove(task.key());
+///                 self.running.insert(task.key().clone());
+///             }
+///             Update::Delete(task) => {
+///                 self.running.remove(task.key());
+///             }
+///             Update::Gap(_) => {}
+///             Update::Synced(_) => self.running.retain(|task| !self.stale.remove(task)),
+///         }
+///     }
+/// }
+///
+/// let mut agent = Agent::default();
+/// let revision = Revision::FIRST;
+/// agent.handle(Update::Put(KeyValue::new("backup", "daily")));
+/// agent.handle(Update::Put(KeyValue::new("logs", "rotate")));
+/// agent.handle(Update::Gap(Gap::new(revision, ErrorKind::Compacted.into())));
+/// agent.handle(Update::Delete(KeyValue::new("backup", "")));
+/// agent.handle(Update::Synced(revision.into()));
+/// assert_eq!(agent.running, ["logs".into()].into());
+///
+/// // After a restore, the task that isn't put again must stop.
+/// agent.handle(Update::Reset(Reset::new(Some(ErrorKind::HistoryReset.into()), revision.into())));
+/// agent.handle(Update::Put(KeyValue::new("web", "serve")));
+/// agent.handle(Update::Synced(revision.into()));
+/// assert_eq!(agent.running, ["web".into()].into());
+/// ```
+///
+/// For the updates of a collection, add [`Entry::new`](crate::Entry::new) and
+/// [`DecodeError::new`](crate::DecodeError::new).
 #[derive(Clone, Debug)]
 #[must_use = "an update may be a reset or a gap"]
 pub enum Update<V = KeyValue> {
@@ -26,6 +76,20 @@ pub enum Update<V = KeyValue> {
     /// It first comes when the program has caught up. After that, it follows the changes of each revision, and ends
     /// each reset and gap. It also comes now and then while only other ranges change.
     Synced(Position),
+}
+
+impl<V> Update<V> {
+    /// Returns the position to save for [`resume`](crate::Follow::resume), if this is a [`Synced`](Self::Synced) or a
+    /// [`Reset`](Self::Reset). Save it after you have handled this update, and before you handle the next one.
+    ///
+    /// A put or a delete has no position, because more changes of its revision may follow, which resuming there would
+    /// skip. While a long backlog is delivered, [`Follow::checkpoint`](crate::Follow::checkpoint) has positions too.
+    pub fn position(&self) -> Option<&Position> {
+        match self {
+            Update::Reset(Reset { position, .. }) | Update::Synced(position) => Some(position),
+            Update::Put(_) | Update::Delete(_) | Update::Gap(_) => None,
+        }
+    }
 }
 
 /// Additional information about an update, which [`Follow`](crate::Follow) provides through its methods.
@@ -65,6 +129,20 @@ pub struct Gap {
     /// [`Compacted`](crate::ErrorKind::Compacted) if the changes were discarded, or
     /// [`TooLarge`](crate::ErrorKind::TooLarge) if a revision exceeds a limit on messages.
     pub cause: Error,
+}
+
+impl Reset {
+    /// Creates a reset, for a [test of a handler](Update#testing-a-handler).
+    pub fn new(cause: Option<Error>, position: Position) -> Reset {
+        Reset { cause, position }
+    }
+}
+
+impl Gap {
+    /// Creates a gap, for a [test of a handler](Update#testing-a-handler).
+    pub fn new(after: Revision, cause: Error) -> Gap {
+        Gap { after, cause }
+    }
 }
 
 impl fmt::Display for Reset {

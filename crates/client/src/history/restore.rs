@@ -3,7 +3,7 @@ use std::fmt;
 use crate::history::{Difference, History, Moment, Stamp};
 use crate::kv::{MAX_TXN_BYTES, MAX_TXN_OPS, exceeds_txn_limits};
 use crate::txn::{self, TxnOutcome};
-use crate::{Client, Error, ErrorKind, KeyRange, KeyValue, Result, Revision};
+use crate::{Client, Conditional, Error, ErrorKind, KeyRange, KeyValue, Result, Revision};
 
 /// The writes that put a range back as it was; see [`History::plan_restore`]. Nothing is written until it is
 /// [applied](Self::apply).
@@ -122,11 +122,11 @@ impl RestorePlan {
             let batch = &remaining[..batch_len(remaining, max_changes)];
 
             match self.write_batch(batch).await {
-                Ok(outcome) if outcome.succeeded => {
+                Ok(Conditional::Done(outcome)) => {
                     self.applied += batch.len();
                     self.revision = outcome.revision;
                 }
-                Ok(outcome) => return Err(conflict_error(batch, &outcome)),
+                Ok(Conditional::Lost(outcome)) => return Err(conflict_error(batch, &outcome)),
                 // Fall back on the default limit of servers, and then keep halving.
                 Err(error) if batch.len() > 1 && exceeds_txn_limits(error.kind()) => {
                     max_changes = if batch.len() > MAX_TXN_OPS {
@@ -142,11 +142,19 @@ impl RestorePlan {
     }
 
     /// Writes changes if none of their keys has changed. Otherwise, reads the revisions of the keys.
-    async fn write_batch(&self, batch: &[Difference]) -> Result<TxnOutcome> {
-        let mut request = self.client.txn();
+    async fn write_batch(
+        &self,
+        batch: &[Difference],
+    ) -> Result<Conditional<TxnOutcome, TxnOutcome>> {
+        let unchanged = batch.iter().map(|change| {
+            txn::key(change.key())
+                .mod_revision()
+                .eq(expected_revision(change))
+        });
+
+        let mut request = self.client.txn().when_all(unchanged);
         for change in batch {
             let key = change.key();
-            request = request.when(txn::key(key).mod_revision().eq(expected_revision(change)));
             request = match change.after() {
                 Some(version) => request.then(txn::put(key, version.kv.value())),
                 None => request.then(txn::delete(key)),

@@ -32,6 +32,7 @@ pub enum Difference {
     /// The key exists only at the second moment.
     Added(Version),
     /// The key exists at both moments.
+    #[non_exhaustive]
     Changed {
         /// Version at the first moment.
         before: Version,
@@ -39,6 +40,7 @@ pub enum Difference {
         after: Version,
     },
     /// The key exists only at the first moment.
+    #[non_exhaustive]
     Removed {
         /// Version at the first moment.
         before: Version,

@@ -6,17 +6,10 @@ use tokio::time::Instant;
 
 use crate::awaitable::awaitable;
 use crate::transport::{RetryRule, within};
-use crate::txn::{PutOp, Txn, delete, get, key, put};
-use crate::{Client, Error, ErrorKind, IntoBytes, KeyValue, LeaseId, Result, Revision};
-
-/// Result of a conditional write.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Swap {
-    /// The write was applied at this revision.
-    Done(Revision),
-    /// The condition was not met. Contains the current pair.
-    Lost(Option<KeyValue>),
-}
+use crate::txn::{ConditionalTxn, PutOp, delete, get, key, put};
+use crate::{
+    Client, Conditional, Error, ErrorKind, IntoBytes, KeyValue, LeaseId, Result, Revision,
+};
 
 /// Conditional put; see [`Client::create`] and [`Client::replace`]. Await it to send it.
 ///
@@ -61,12 +54,22 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// use stentor_client::Swap;
+    /// use stentor_client::Conditional;
     ///
     /// match client.create("/leader", "me").await? {
-    ///     Swap::Done(revision) => println!("created at {revision}"),
-    ///     Swap::Lost(now) => println!("there is one: {now:?}"),
+    ///     Conditional::Done(revision) => println!("created at {revision}"),
+    ///     Conditional::Lost(now) => println!("there is one: {now:?}"),
     /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// `?` doesn't handle a lost race, so the compiler warns of this line:
+    ///
+    /// ```compile_fail
+    /// # #![deny(unused_must_use)]
+    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
+    /// client.create("/leader", "me").await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -79,15 +82,15 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// use stentor_client::Swap;
+    /// use stentor_client::Conditional;
     ///
     /// let mut now = client.get("/counter").await?;
     /// loop {
     ///     let known = now.as_ref().map_or(stentor_client::Revision::ZERO, |pair| pair.mod_revision());
     ///     let count: u64 = now.as_ref().and_then(|pair| pair.value_str()?.parse().ok()).unwrap_or(0);
     ///     match client.replace("/counter", (count + 1).to_string(), known).await? {
-    ///         Swap::Done(_) => break,
-    ///         Swap::Lost(other) => now = other,
+    ///         Conditional::Done(_) => break,
+    ///         Conditional::Lost(other) => now = other,
     ///     }
     /// }
     /// # Ok(())
@@ -151,7 +154,7 @@ impl ConditionalPut {
         self
     }
 
-    async fn send(self) -> Result<Swap> {
+    async fn send(self) -> Result<Conditional> {
         let started_at = Instant::now();
         let guard = key(&self.key).mod_revision().eq(self.known);
         let txn = self
@@ -174,7 +177,7 @@ impl ConditionalPut {
         })
         .await
         {
-            Ok(swapped) => return Ok(swapped),
+            Ok(result) => return Ok(result),
             Err(error) => error,
         };
 
@@ -201,7 +204,7 @@ impl ConditionalDelete {
         self
     }
 
-    async fn send(self) -> Result<Swap> {
+    async fn send(self) -> Result<Conditional> {
         let known = self.known;
         if known == Revision::ZERO {
             return Err(Error::with(
@@ -222,7 +225,7 @@ impl ConditionalDelete {
             // The key has existed without interruption since `known`, so no attempt deleted it. Its revision has
             // changed, so no delayed attempt can.
             Some(current) if current.create_revision() <= known => {
-                Some(Swap::Lost(Some(current.clone())))
+                Some(Conditional::Lost(Some(current.clone())))
             }
             _ => None,
         })
@@ -231,10 +234,10 @@ impl ConditionalDelete {
 }
 
 /// Returns the result of a put if the current pair has its unique value, which proves that the put was applied.
-fn recognize_put(current: Option<&KeyValue>, unique_value: Option<&Bytes>) -> Option<Swap> {
+fn recognize_put(current: Option<&KeyValue>, unique_value: Option<&Bytes>) -> Option<Conditional> {
     match (current, unique_value) {
         (Some(current), Some(value)) if current.value() == value => {
-            Some(Swap::Done(current.mod_revision()))
+            Some(Conditional::Done(current.mod_revision()))
         }
         _ => None,
     }
@@ -245,22 +248,23 @@ fn recognize_put(current: Option<&KeyValue>, unique_value: Option<&Bytes>) -> Op
 /// If the condition fails after an attempt without a response, that attempt may itself have changed the key.
 /// `resolve_ambiguity` then gets the current pair, and returns the result if the pair proves one.
 async fn send_conditional(
-    txn: Txn,
+    txn: ConditionalTxn,
     retry: RetryRule,
-    resolve_ambiguity: impl FnOnce(Option<&KeyValue>) -> Option<Swap>,
-) -> Result<Swap> {
+    resolve_ambiguity: impl FnOnce(Option<&KeyValue>) -> Option<Conditional>,
+) -> Result<Conditional> {
     let completed = if retry == RetryRule::Guarded {
         txn.send_guarded().await?
     } else {
         txn.send_once().await?
     };
-    if completed.outcome.succeeded {
-        return Ok(Swap::Done(completed.outcome.revision));
-    }
+    let outcome = match completed.outcome {
+        Conditional::Done(outcome) => return Ok(Conditional::Done(outcome.revision)),
+        Conditional::Lost(outcome) => outcome,
+    };
 
-    let current = completed.outcome.pair(0);
+    let current = outcome.pair(0);
     if !completed.maybe_applied_before {
-        return Ok(Swap::Lost(current.cloned()));
+        return Ok(Conditional::Lost(current.cloned()));
     }
 
     let text = "the key was changed, by an attempt without a response or by another client";
@@ -268,8 +272,8 @@ async fn send_conditional(
         .ok_or_else(|| Error::with(ErrorKind::Ambiguous, text).at(&completed.endpoint))
 }
 
-awaitable!(ConditionalPut::send -> Swap);
-awaitable!(ConditionalDelete::send -> Swap);
+awaitable!(ConditionalPut::send -> Conditional);
+awaitable!(ConditionalDelete::send -> Conditional);
 
 debug_fields!(ConditionalPut { key, known });
 debug_fields!(ConditionalDelete { key, known });

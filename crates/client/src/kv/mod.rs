@@ -19,7 +19,7 @@ mod put_all;
 mod read_point;
 
 pub use calls::{Delete, Get, Put, PutPrev, Written};
-pub use conditional::{ConditionalDelete, ConditionalPut, Swap};
+pub use conditional::{ConditionalDelete, ConditionalPut};
 pub use count::Count;
 pub use list::ListBuilder;
 pub use pages::Pages;

@@ -16,15 +16,15 @@ use crate::awaitable::awaitable;
 use crate::transport::{
     Completed, Core, Plan, Purpose, RetryRule, Timeouts, Tracked, bounded, require_leader, stub,
 };
-use crate::{Client, Error, LeaseId, Result};
+use crate::{Client, Error, ErrorKind, LeaseId, Result};
 
 /// Request for a new lease; see [`Client::lease_grant`]. Await it to send it.
 ///
 /// # Errors
-/// Returns [`InvalidArgument`](crate::ErrorKind::InvalidArgument) for a TTL that is too large,
-/// [`NoSpace`](crate::ErrorKind::NoSpace), or [`Unavailable`](crate::ErrorKind::Unavailable). If no response arrives,
+/// Returns [`InvalidArgument`](ErrorKind::InvalidArgument) for a TTL that is too large,
+/// [`NoSpace`](ErrorKind::NoSpace), or [`Unavailable`](ErrorKind::Unavailable). If no response arrives,
 /// the call is retried, since an unused lease expires. With an [`id`](Self::id), it fails with
-/// [`Ambiguous`](crate::ErrorKind::Ambiguous) instead, and with [`Other`](crate::ErrorKind::Other) if the id is in use.
+/// [`Ambiguous`](ErrorKind::Ambiguous) instead, and with [`Other`](ErrorKind::Other) if the id is in use.
 ///
 /// # Cancel safety
 /// If the future is dropped, a lease may have been granted. It expires.
@@ -104,8 +104,8 @@ impl Client {
     /// Revokes a lease, and deletes its keys atomically.
     ///
     /// # Errors
-    /// Returns [`LeaseNotFound`](crate::ErrorKind::LeaseNotFound) if the lease doesn't exist, or
-    /// [`Ambiguous`](crate::ErrorKind::Ambiguous) if the request was sent, but no response arrived.
+    /// Returns [`LeaseNotFound`](ErrorKind::LeaseNotFound) if the lease doesn't exist, or
+    /// [`Ambiguous`](ErrorKind::Ambiguous) if the request was sent, but no response arrived.
     ///
     /// # Cancel safety
     /// If the future is dropped, the lease may or may not have been revoked.
@@ -113,22 +113,22 @@ impl Client {
         self.core.revoke(lease.into()).await
     }
 
-    /// Renews a lease once and returns its new time to live, or `None` if it doesn't exist or has expired.
+    /// Renews a lease once and returns its new time to live.
     ///
     /// # Errors
-    /// Returns the errors of a read; see [`Get`](crate::request::Get). The call is retried if no response arrives.
+    /// Returns [`LeaseNotFound`](ErrorKind::LeaseNotFound) if the lease doesn't exist or has expired, and the errors of a
+    /// read; see [`Get`](crate::request::Get). The call is retried if no response arrives.
     ///
     /// # Cancel safety
     /// If the future is dropped, the lease may or may not have been renewed.
-    pub async fn lease_renew(&self, lease: impl Into<LeaseId>) -> Result<Option<Duration>> {
+    pub async fn lease_renew(&self, lease: impl Into<LeaseId>) -> Result<Duration> {
         let core = &self.core;
         let renewed = core.renew(lease.into(), core.timeouts()).await?;
 
         if renewed.ttl.is_zero() {
-            Ok(None)
-        } else {
-            Ok(Some(renewed.ttl))
+            return Err(Error::new(ErrorKind::LeaseNotFound));
         }
+        Ok(renewed.ttl)
     }
 
     /// Returns the remaining time of a lease, or `None` if it doesn't exist.

@@ -139,7 +139,7 @@ impl Lease {
     /// let mut changes = lease.changes();
     /// while let Some(state) = changes.next().await {
     ///     match state {
-    ///         LeaseState::Alive { valid_until } => println!("valid until {valid_until:?}"),
+    ///         LeaseState::Alive { valid_until, .. } => println!("valid until {valid_until:?}"),
     ///         LeaseState::Doubtful => println!("not renewed in time"),
     ///         LeaseState::Lost(why) => println!("lost: {why:?}"),
     ///         _ => {}

@@ -11,6 +11,7 @@ use crate::transport::Random;
 #[non_exhaustive]
 pub enum LeaseState {
     /// The lease is valid, unless another client revokes it.
+    #[non_exhaustive]
     Alive {
         /// Time at which the lease expires without a further renewal. It is counted from when the last renewal was
         /// sent, so it is never later than the server's own deadline, provided that both clocks run at the same speed

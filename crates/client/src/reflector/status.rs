@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::follow::Freshness;
 use crate::{Error, Revision};
 
 /// Status of a [`Reflector`](crate::Reflector).
@@ -32,19 +33,18 @@ pub(super) struct SyncState {
     pub(super) len: usize,
     pub(super) invalid: usize,
     pub(super) lists: u64,
-    out_of_sync_since: Option<Instant>,
+    freshness: Freshness,
     /// The error that needs an operator, until an attempt succeeds.
     blocking_error: Option<Error>,
     /// Number of attempts that have ended in such an error.
     pub(super) blocking_error_count: u64,
-    pub(super) last_error: Option<Error>,
     pub(super) ended: Option<Error>,
 }
 
 impl SyncState {
     pub(super) fn new(now: Instant) -> SyncState {
         SyncState {
-            out_of_sync_since: Some(now),
+            freshness: Freshness::new(now),
             ..SyncState::default()
         }
     }
@@ -62,24 +62,20 @@ impl SyncState {
 
     /// Records that changes arrive as they happen.
     pub(super) fn watching(&mut self) {
-        self.out_of_sync_since = None;
+        self.freshness.in_sync();
         self.blocking_error = None;
     }
 
     /// Records that updates stopped arriving at `since`, and will resume by themselves.
     pub(super) fn interrupted(&mut self, error: Option<Error>, since: Instant) {
-        self.out_of_sync_since.get_or_insert(since);
-        if error.is_some() {
-            self.last_error = error;
-        }
+        self.freshness.interrupted(error, since);
     }
 
     /// Records an error that needs an operator.
     pub(super) fn failed(&mut self, error: Error, now: Instant) {
-        self.out_of_sync_since.get_or_insert(now);
-        self.blocking_error = Some(error.clone());
+        self.freshness.interrupted(Some(error.clone()), now);
+        self.blocking_error = Some(error);
         self.blocking_error_count += 1;
-        self.last_error = Some(error);
     }
 
     /// Returns the error that callers waiting for the copy should receive: the reflector has ended, or needs an operator.
@@ -92,10 +88,8 @@ impl SyncState {
             revision: self.revision,
             len: self.len,
             invalid: self.invalid,
-            out_of_sync: self
-                .out_of_sync_since
-                .map(|since| now.saturating_duration_since(since)),
-            last_error: self.last_error.clone(),
+            out_of_sync: self.freshness.out_of_sync(now),
+            last_error: self.freshness.last_error(),
             lists: self.lists,
             ended: self.ended.is_some(),
         }

@@ -35,7 +35,7 @@ fn the_copy_and_its_subscribers_follow_the_store() {
         let key = pair.key().clone();
         stored.insert(key.clone(), pair.clone());
         let op = match random.next() % 4 {
-            0 => StagedChange::Invalid(DecodeError::new(pair, "nonsense".into())),
+            0 => StagedChange::Invalid(DecodeError::new(pair, "nonsense")),
             1 => {
                 stored.remove(&key);
                 good.remove(&key);

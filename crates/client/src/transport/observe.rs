@@ -13,6 +13,7 @@ use crate::{Endpoint, Error};
 pub enum ClientEvent {
     /// An endpoint has failed. It is not used until it recovers. Reported again if it responds meanwhile but is
     /// unusable for another reason, for example because it belongs to another cluster.
+    #[non_exhaustive]
     EndpointDown {
         /// The endpoint.
         endpoint: Endpoint,
@@ -20,11 +21,13 @@ pub enum ClientEvent {
         reason: String,
     },
     /// An endpoint recovered.
+    #[non_exhaustive]
     EndpointUp {
         /// The endpoint.
         endpoint: Endpoint,
     },
     /// A watch stream has ended, and its watchers wait for a new one.
+    #[non_exhaustive]
     WatchInterrupted {
         /// Endpoint of the stream; `None` if it could not be opened.
         endpoint: Option<Endpoint>,
@@ -34,6 +37,7 @@ pub enum ClientEvent {
         reason: Error,
     },
     /// Every watcher of a stream receives events again.
+    #[non_exhaustive]
     WatchResumed {
         /// New endpoint of the stream.
         endpoint: Endpoint,
@@ -44,6 +48,7 @@ pub enum ClientEvent {
     },
     /// A watch stream uses a member with known watch bugs that clients can't work around, according to its etcd
     /// version. Reported and logged once per client, for the first such member.
+    #[non_exhaustive]
     FlawedServer {
         /// The endpoint.
         endpoint: Endpoint,
@@ -53,6 +58,7 @@ pub enum ClientEvent {
         flaw: &'static str,
     },
     /// A connection was opened to replace one that had ended.
+    #[non_exhaustive]
     Reconnected {
         /// New endpoint.
         endpoint: Endpoint,
@@ -89,7 +95,7 @@ pub enum Counter {
 
 impl Counter {
     /// List of all counters.
-    pub const ALL: [Counter; 11] = [
+    pub const ALL: &'static [Counter] = &[
         Counter::Calls,
         Counter::Retries,
         Counter::Reconnects,

@@ -1,5 +1,5 @@
-//! A *fenced* client writes only while it holds certain locks. Its transactions are nested in an outer transaction that
-//! checks those locks, so that a lost lock can be told from a failed condition of the inner transaction.
+//! A *fenced* transaction runs only while certain locks are held. It is nested in an outer transaction that checks those
+//! locks, so that a lost lock can be told from a failed condition of the inner transaction, and runs neither branch.
 
 use bytes::Bytes;
 use stentor_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse, request_op, response_op};
@@ -8,10 +8,19 @@ use crate::keyspace::Namespace;
 use crate::txn::{key, nested};
 use crate::{Result, Revision};
 
-pub(super) fn wrap(request: TxnRequest, fences: &[(Bytes, Revision)]) -> Result<TxnRequest> {
+/// Identifies one holder of a lock or leadership.
+#[derive(Clone)]
+pub(crate) struct Fence {
+    /// The holder's key, including its namespace.
+    pub(crate) key: Bytes,
+    /// The revision that created the key.
+    pub(crate) created: Revision,
+}
+
+pub(super) fn wrap(request: TxnRequest, fences: &[&Fence]) -> Result<TxnRequest> {
     let held = fences
         .iter()
-        .map(|(name, created)| key(name).create_revision().eq(*created));
+        .map(|fence| key(&fence.key).create_revision().eq(fence.created));
     let mut outer = Namespace::default().txn(&nested().when_all(held))?;
 
     outer.success.push(RequestOp {

@@ -12,8 +12,8 @@ use crate::txn::stm::Transaction;
 use crate::txn::{delete, key, put};
 use crate::typed::codec::{Codec, has_same_bytes};
 use crate::{
-    Client, DecodeError, Entry, Error, ErrorKind, Follow, IntoBytes, KeyRange, KeyValue, LeaseId,
-    Result, Revision, Snapshot, Swap,
+    Client, Conditional, DecodeError, Entry, Error, ErrorKind, Follow, IntoBytes, KeyRange,
+    KeyValue, LeaseId, Result, Revision, Snapshot,
 };
 
 /// Keys with a common prefix, and values of one type; see `Client::json` and [`Client::collection`]. Cheap to clone.
@@ -136,29 +136,37 @@ impl<T: Send + Sync + 'static> Collection<T> {
         Ok(outcome.revision)
     }
 
-    /// Creates a key. Returns the revision, or `None` if the key exists already.
+    /// Creates a key only if it does not exist. As with [`Client::create`], the compiler warns if you ignore the result:
+    ///
+    /// ```compile_fail
+    /// # #![deny(unused_must_use)]
+    /// # async fn example(owners: stentor_client::typed::Collection<u32>) -> stentor_client::Result<()> {
+    /// owners.create("backup", &17).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`put`](Self::put).
     ///
     /// # Cancel safety
     /// If the future is dropped, the key may or may not have been created.
-    pub async fn create(&self, key: impl IntoBytes, value: &T) -> Result<Option<Revision>> {
+    pub async fn create(&self, key: impl IntoBytes, value: &T) -> Result<Conditional> {
         let key = key.into_bytes();
         let value = self.encode(value)?;
         self.put_if_unchanged(key, value, Revision::ZERO, self.lease)
             .await
     }
 
-    /// Replaces the value of a key if it has not changed since `entry` was read. Returns the revision, or `None` if the
-    /// key was changed or deleted. The lease is kept, as by [`update`](Self::update).
+    /// Replaces the value of a key if it has not changed since `entry` was read. The lease is kept, as by
+    /// [`update`](Self::update).
     ///
     /// ```no_run
     /// # #[cfg(feature = "json")]
     /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
     /// let states = client.json::<String>("/states/");
     /// if let Some(state) = states.get("backup").await? {
-    ///     let won = states.replace(&state, &"running".to_owned()).await?.is_some();
+    ///     let won = states.replace(&state, &"running".to_owned()).await?.is_done();
     /// }
     /// # Ok(())
     /// # }
@@ -170,7 +178,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
     ///
     /// # Cancel safety
     /// If the future is dropped, the write may or may not have been applied.
-    pub async fn replace(&self, entry: &Entry<T>, value: &T) -> Result<Option<Revision>> {
+    pub async fn replace(&self, entry: &Entry<T>, value: &T) -> Result<Conditional> {
         let pair = &entry.pair;
         self.check_round_trip(pair)?;
 
@@ -187,17 +195,12 @@ impl<T: Send + Sync + 'static> Collection<T> {
         value: Bytes,
         known: Revision,
         lease: Option<LeaseId>,
-    ) -> Result<Option<Revision>> {
+    ) -> Result<Conditional> {
         let write = self.client.replace(key, value, known);
-        let swapped = match lease {
-            Some(lease) => write.lease(lease).await?,
-            None => write.await?,
-        };
-
-        Ok(match swapped {
-            Swap::Done(revision) => Some(revision),
-            Swap::Lost(_) => None,
-        })
+        match lease {
+            Some(lease) => write.lease(lease).await,
+            None => write.await,
+        }
     }
 
     /// Changes the value of a key with a function, and returns the new value. If another client changes the key at the
@@ -431,22 +434,20 @@ impl<T: Send + Sync + 'static> Collection<T> {
         let name = key.into_bytes();
         let exists = self::key(&name).exists();
         let outcome = self.client.txn().when(exists).then(delete(name)).await?;
-        Ok(outcome.succeeded)
+        Ok(outcome.is_done())
     }
 
-    /// Deletes a key if it has not changed since `entry` was read. Returns whether it was deleted.
+    /// Deletes a key if it has not changed since `entry` was read.
     ///
     /// # Errors
     /// Returns the errors of [`Client::delete`].
     ///
     /// # Cancel safety
     /// If the future is dropped, the key may or may not have been deleted.
-    pub async fn delete_unchanged(&self, entry: &Entry<T>) -> Result<bool> {
-        let deleted = self
-            .client
+    pub async fn delete_unchanged(&self, entry: &Entry<T>) -> Result<Conditional> {
+        self.client
             .delete_unchanged(entry.pair.key(), entry.pair.mod_revision())
-            .await?;
-        Ok(matches!(deleted, Swap::Done(_)))
+            .await
     }
 
     /// Lists all keys at one revision. Values that can't be decoded don't fail the list:

@@ -17,6 +17,7 @@ pub enum WatchItem {
     /// [`notices`](crate::request::WatchBuilder::notices).
     Interrupted(Interruption),
     /// Delivery has resumed where it was interrupted. Only with [`notices`](crate::request::WatchBuilder::notices).
+    #[non_exhaustive]
     Resumed {
         /// The new endpoint of the stream.
         endpoint: Endpoint,
@@ -39,6 +40,7 @@ pub enum WatchItem {
 #[non_exhaustive]
 pub enum Interruption {
     /// The stream broke.
+    #[non_exhaustive]
     Broken {
         /// Reason.
         error: Error,

@@ -47,7 +47,7 @@ async fn cancelled_lease_calls_are_atomic() {
     };
     let is_there = async || assert!(a_second_later().await > Duration::ZERO);
     let (renewed, drops) = dropped_everywhere(|| client.lease_renew(id), is_there).await;
-    assert!(renewed.unwrap() == Some(TTL) && drops >= 1, "{drops}");
+    assert!(renewed.unwrap() == TTL && drops >= 1, "{drops}");
     let left = a_second_later().await;
     assert!(left >= TTL - Duration::from_secs(2), "{left:?}");
 

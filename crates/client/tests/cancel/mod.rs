@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use stentor_client::stm::Transaction;
 use stentor_client::txn::put;
-use stentor_client::{ErrorKind, KeyRange, Swap, WatchItem};
+use stentor_client::{Conditional, ErrorKind, KeyRange, WatchItem};
 
 use crate::harness::{TestServer, soon, until};
 
@@ -175,9 +175,9 @@ async fn cancelled_conditional_writes_are_applied_at_most_once() {
     let now = client.get("a").await.unwrap().unwrap();
     assert_eq!((now.value_str(), now.version()), (Some("new"), 2));
     match replaced.unwrap() {
-        Swap::Done(revision) => assert_eq!(revision, now.mod_revision()),
+        Conditional::Done(revision) => assert_eq!(revision, now.mod_revision()),
         // A dropped call has written the value.
-        Swap::Lost(found) => assert_eq!(found.as_ref(), Some(&now)),
+        Conditional::Lost(found) => assert_eq!(found.as_ref(), Some(&now)),
     }
     assert!(drops >= 1, "{drops}");
 
@@ -187,7 +187,7 @@ async fn cancelled_conditional_writes_are_applied_at_most_once() {
     )
     .await;
     assert!(
-        matches!(removed, Ok(Swap::Done(_) | Swap::Lost(None))) && drops >= 1,
+        matches!(removed, Ok(Conditional::Done(_) | Conditional::Lost(None))) && drops >= 1,
         "{removed:?} {drops}"
     );
     assert_eq!(client.get("a").await.unwrap(), None);

@@ -45,10 +45,8 @@ async fn waiters_acquire_the_lock_in_order(mut fixture: Fixture<impl Server>) ->
     }
 
     fixture.kill_and_restart().await?;
-    assert!(
-        guard.txn().then(put("/done", "1")).await?.succeeded,
-        "the lock is held through a restart"
-    );
+    let written = guard.txn().then(put("/done", "1")).await;
+    written.context("the lock is held through a restart")?;
     assert!(guard.is_held() && !waiters.iter().any(|waiter| waiter.is_finished()));
 
     let mut fence = guard.fence();
@@ -72,7 +70,7 @@ async fn waiters_acquire_the_lock_in_order(mut fixture: Fixture<impl Server>) ->
     let _short = first
         .lock("/locks/a")
         .try_lock()
-        .await?
+        .await
         .context("it is free")?;
     Ok(())
 }
@@ -84,12 +82,14 @@ async fn a_failed_try_lock_leaves_no_key(mut fixture: Fixture<impl Server>) -> R
         .client
         .lock("/l")
         .try_lock()
-        .await?
+        .await
         .context("it is free")?;
 
     let before = fixture.revision().await?;
-    assert!(other.lock("/l").lease(&lease).try_lock().await?.is_none());
-    assert!(other.lock("/l").try_lock().await?.is_none());
+    for lock in [other.lock("/l").lease(&lease), other.lock("/l")] {
+        let error = lock.try_lock().await.err().context("it is held")?;
+        assert_eq!(error.kind(), ErrorKind::Locked);
+    }
     assert_eq!(fixture.revision().await?, before);
 
     guard.unlock().await?;
@@ -97,7 +97,7 @@ async fn a_failed_try_lock_leaves_no_key(mut fixture: Fixture<impl Server>) -> R
         .lock("/l")
         .lease(&lease)
         .try_lock()
-        .await?
+        .await
         .context("it is free again")?;
     guard.unlock().await?;
     assert!(

@@ -95,7 +95,7 @@ async fn try_lock_does_not_take_the_lock_later() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     server.network.drop_requests(false);
     server.network.cut();
-    assert!(soon(trying).await.unwrap().unwrap().is_none());
+    failed(soon(trying).await.unwrap(), ErrorKind::Locked);
     holder.unlock().await.unwrap();
     is_cleared_each_time(&server, &lease).await;
 }

@@ -57,7 +57,7 @@ async fn one_candidate_leads_and_observers_see_it() {
         "observers must not see a candidate before it leads"
     );
     assert_eq!(next(&mut late).await, some("two"));
-    assert!(second.txn().await.unwrap().succeeded);
+    second.txn().await.unwrap();
     drop(second);
     assert_eq!(next(&mut leaders).await, None);
 }
@@ -135,7 +135,7 @@ async fn an_existing_candidacy_takes_the_new_value() {
         .unwrap();
     let leads = soon(election.campaign("now").lease(&lease)).await.unwrap();
     assert_eq!(text(election.leader().await.unwrap()), some("now"));
-    assert!(leads.txn().await.unwrap().succeeded);
+    leads.txn().await.unwrap();
     leads.resign().await.unwrap();
 
     // This happens, for example, after the first response was lost.
@@ -189,11 +189,11 @@ async fn lead_campaigns_again_until_its_function_succeeds() {
                     server.network.refuse_connections(false);
                     Err(error)
                 }
-                _ => Ok(leadership.txn().await?.succeeded),
+                _ => leadership.txn().await,
             }
         });
 
-    assert!(soon(work).await.unwrap());
+    soon(work).await.unwrap();
     assert_eq!(calls.into_inner(), 3);
     assert_eq!(
         two.election("/lead").leader().await.unwrap(),
@@ -259,15 +259,15 @@ async fn lead_resigns_although_a_task_keeps_the_leadership() {
         };
 
         let third = soon(campaign).await.unwrap();
-        assert!(third.txn().await.unwrap().succeeded);
+        third.txn().await.unwrap();
         for old in [first, second] {
-            assert!(!old.txn().await.unwrap().succeeded);
+            failed(old.txn().await, ErrorKind::LeaseLost);
             drop(old);
         }
 
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert!(
-            third.txn().await.unwrap().succeeded,
+            third.txn().await.is_ok(),
             "dropping an old reference doesn't delete the new key"
         );
         third.resign().await.unwrap();

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use prost::Message as _;
-use stentor_client::txn::put;
+use stentor_client::txn::{key, put};
 use stentor_client::{ErrorKind, LeaseLoss, LeaseState, OwnershipLoss, Revision};
 use stentor_harness::network::Mode;
 use stentor_proto::EtcdError;
@@ -49,15 +49,11 @@ async fn a_disconnected_holder_is_notified_before_the_next_one_acquires() {
         OwnershipLoss::Lease(LeaseLoss::Gone) | OwnershipLoss::LeaseDoubtful
     ));
     until(|| guard.lease().state() == LeaseState::Lost(LeaseLoss::Gone)).await;
-    let late = guard.txn().then(put("/done", "late")).await.unwrap();
-    assert!(!late.succeeded);
-    assert!(
-        next.txn()
-            .then(put("/done", "in time"))
-            .await
-            .unwrap()
-            .succeeded
+    failed(
+        guard.txn().then(put("/done", "late")).await,
+        ErrorKind::LeaseLost,
     );
+    next.txn().then(put("/done", "in time")).await.unwrap();
     failed(guard.unlock().await, ErrorKind::LeaseLost);
     assert_eq!(
         keys(&server, "/l/").await,
@@ -103,11 +99,9 @@ async fn a_guard_dropped_during_an_outage_releases_the_lock_later() {
     assert_eq!(keys(&server, "/l/").await.len(), 1);
 
     // Meanwhile, the lock is not free for the same lease either.
-    assert!(
-        soon(client.lock("/l").lease(&lease).try_lock())
-            .await
-            .unwrap()
-            .is_none()
+    failed(
+        soon(client.lock("/l").lease(&lease).try_lock()).await,
+        ErrorKind::Locked,
     );
 
     server.network.refuse_connections(false);
@@ -174,9 +168,7 @@ async fn a_lost_response_does_not_lose_the_place_in_the_queue() {
         let lock = client.lock("/l").lease(&lease);
         let taken = tokio::spawn(async move {
             if tried {
-                lock.try_lock()
-                    .await
-                    .map(|guard| guard.expect("it is free"))
+                lock.try_lock().await
             } else {
                 lock.await
             }
@@ -188,6 +180,34 @@ async fn a_lost_response_does_not_lose_the_place_in_the_queue() {
         assert_eq!(server.revision(), before + 1);
         guard.unlock().await.unwrap();
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_lock_is_an_error_and_runs_neither_branch() {
+    let server = TestServer::start().await;
+    let client = server.client();
+    let guard = soon(client.lock("/l")).await.unwrap();
+    let txn = |attempt: &str| {
+        guard
+            .txn()
+            .when(key("/job").exists())
+            .then(put(format!("/then/{attempt}"), ""))
+            .or_else(put(format!("/else/{attempt}"), ""))
+    };
+
+    // While the lock is held, a condition of the program fails like any other.
+    assert!(!txn("held").await.unwrap().is_done());
+    assert_eq!(keys(&server, "/else/").await, ["/else/held"]);
+
+    client.delete(guard.key()).await.unwrap();
+    let before = server.revision();
+    failed(txn("lost").await, ErrorKind::LeaseLost);
+    failed(
+        guard.txn().then(put("/job", "")).await,
+        ErrorKind::LeaseLost,
+    );
+    failed(guard.txn().await, ErrorKind::LeaseLost);
+    assert_eq!(server.revision(), before);
 }
 
 #[tokio::test(start_paused = true)]
@@ -261,11 +281,9 @@ async fn tasks_with_the_same_lease_exclude_each_other() {
     let lease = client.lease(TTL).await.unwrap();
     let guard = soon(client.lock("/l").lease(&lease)).await.unwrap();
 
-    assert!(
-        soon(client.lock("/l").lease(&lease).try_lock())
-            .await
-            .unwrap()
-            .is_none()
+    failed(
+        soon(client.lock("/l").lease(&lease).try_lock()).await,
+        ErrorKind::Locked,
     );
     let waiting = tokio::spawn(client.lock("/l").lease(&lease).into_future());
 
@@ -283,14 +301,7 @@ async fn tasks_with_the_same_lease_exclude_each_other() {
     let guard = soon(waiting).await.unwrap().unwrap();
     assert!(guard.fence() > fence);
 
-    assert!(
-        elsewhere
-            .txn()
-            .then(put("/done", "1"))
-            .await
-            .unwrap()
-            .succeeded
-    );
+    elsewhere.txn().then(put("/done", "1")).await.unwrap();
     assert_eq!(keys(&server, "/n/done").await.len(), 1);
 }
 

@@ -2,6 +2,7 @@
 
 mod clusters;
 mod resume;
+mod status;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -36,7 +36,7 @@ async fn texts(scan: Scan<Version>) -> Vec<String> {
 fn describe(differences: &[Difference]) -> Vec<String> {
     let describe = |difference: &Difference| match difference {
         Difference::Added(after) => format!("+{}", text(&after.kv)),
-        Difference::Changed { before, after } => {
+        Difference::Changed { before, after, .. } => {
             format!("{} -> {}", text(&before.kv), text(&after.kv))
         }
         Difference::Removed { before, .. } => format!("-{}", text(&before.kv)),

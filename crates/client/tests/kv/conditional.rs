@@ -1,18 +1,22 @@
 use std::time::Duration;
 
-use stentor_client::{Client, ErrorKind, Result, Revision, Swap};
+use stentor_client::{Client, Conditional, ErrorKind, Result, Revision};
 use tokio::task::JoinHandle;
 
 use crate::harness::{TestServer, failed, until};
 
 /// Runs a write that the member applies, and drops the response. The client retries it after `between` has finished.
-async fn lose_response<F>(server: &TestServer, sent: F, between: impl AsyncFnOnce()) -> Result<Swap>
+async fn lose_response<F>(
+    server: &TestServer,
+    sent: F,
+    between: impl AsyncFnOnce(),
+) -> Result<Conditional>
 where
-    F: Future<Output = Result<Swap>> + Send + 'static,
+    F: Future<Output = Result<Conditional>> + Send + 'static,
 {
     let before = server.revision();
     server.network.drop_responses(true);
-    let sent: JoinHandle<Result<Swap>> = tokio::spawn(sent);
+    let sent: JoinHandle<Result<Conditional>> = tokio::spawn(sent);
     until(|| server.revision() > before).await;
     server.network.refuse_connections(true);
     server.network.cut();
@@ -31,41 +35,41 @@ fn bystander(server: &TestServer) -> Client {
 async fn conditional_writes_require_the_known_revision() {
     let server = TestServer::start().await;
     let client = server.client();
-    let Swap::Done(created) = client.create("/a", "1").await.unwrap() else {
+    let Conditional::Done(created) = client.create("/a", "1").await.unwrap() else {
         panic!("there was none")
     };
-    let Swap::Lost(Some(now)) = client.create("/a", "2").await.unwrap() else {
+    let Conditional::Lost(Some(now)) = client.create("/a", "2").await.unwrap() else {
         panic!("there is one")
     };
     assert_eq!((now.value_str(), now.mod_revision()), (Some("1"), created));
 
-    let Swap::Done(replaced) = client.replace("/a", "2", created).await.unwrap() else {
+    let Conditional::Done(replaced) = client.replace("/a", "2", created).await.unwrap() else {
         panic!("it is as known")
     };
-    let Swap::Lost(Some(now)) = client.replace("/a", "3", created).await.unwrap() else {
+    let Conditional::Lost(Some(now)) = client.replace("/a", "3", created).await.unwrap() else {
         panic!("it is newer")
     };
     assert_eq!((now.value_str(), now.mod_revision()), (Some("2"), replaced));
     assert_eq!(
         client.replace("/none", "3", created).await.unwrap(),
-        Swap::Lost(None)
+        Conditional::Lost(None)
     );
     assert!(matches!(
         client.replace("/new", "1", Revision::ZERO).await.unwrap(),
-        Swap::Done(_)
+        Conditional::Done(_)
     ));
 
     assert!(matches!(
         client.delete_unchanged("/a", created).await.unwrap(),
-        Swap::Lost(Some(_))
+        Conditional::Lost(Some(_))
     ));
     assert!(matches!(
         client.delete_unchanged("/a", replaced).await.unwrap(),
-        Swap::Done(_)
+        Conditional::Done(_)
     ));
     assert_eq!(
         client.delete_unchanged("/a", replaced).await.unwrap(),
-        Swap::Lost(None)
+        Conditional::Lost(None)
     );
     failed(
         client.delete_unchanged("/a", Revision::ZERO).await,
@@ -101,7 +105,10 @@ async fn a_retry_that_finds_a_change_is_ambiguous_without_a_unique_value() {
         .unique_value()
         .into_future();
     let done = lose_response(&server, swap, async || {}).await.unwrap();
-    assert_eq!(done, Swap::Done(Revision::new(server.revision()).unwrap()));
+    assert_eq!(
+        done,
+        Conditional::Done(Revision::new(server.revision()).unwrap())
+    );
 
     // The key is overwritten before the retry. The overwritten value may have been ours, so the outcome is unknown.
     let known = client.get("/b").await.unwrap().unwrap().mod_revision();
@@ -157,7 +164,7 @@ async fn lost_requests_are_retried() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     server.network.cut();
     server.network.drop_requests(false);
-    let Swap::Done(done) = swap.await.unwrap().unwrap() else {
+    let Conditional::Done(done) = swap.await.unwrap().unwrap() else {
         panic!("nobody else wrote")
     };
     assert_eq!((done, server.revision()), (known.next(), known.get() + 1));
@@ -209,7 +216,7 @@ async fn the_current_key_decides_the_outcome_of_a_removal() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     other.put("/d", "1").await.unwrap();
     server.network.drop_responses(false);
-    let Swap::Lost(Some(now)) = swap.await.unwrap().unwrap() else {
+    let Conditional::Lost(Some(now)) = swap.await.unwrap().unwrap() else {
         panic!("the key must still exist")
     };
     assert_eq!(now.mod_revision(), newer);

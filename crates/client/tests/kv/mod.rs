@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use stentor_client::stm::Transaction;
 use stentor_client::txn::{delete, delete_range, each, get, key};
-use stentor_client::{ErrorKind, KeyRange, LeaseId, Revision, Swap};
+use stentor_client::{Conditional, ErrorKind, KeyRange, LeaseId, Revision};
 
 use crate::harness::{TestServer, failed};
 
@@ -43,7 +43,7 @@ async fn keys_and_values_accept_common_types() {
 
     let same = key(&text).value().eq(&shared);
     let txn = client.txn().when(same).then(get(&bytes));
-    assert!(txn.then(delete(&text)).await.unwrap().succeeded);
+    assert!(txn.then(delete(&text)).await.unwrap().is_done());
 
     let create = client.stm(async |t: Transaction| {
         t.put(&text, &shared);
@@ -51,14 +51,12 @@ async fn keys_and_values_accept_common_types() {
     });
     let created = create.prefetch([&text]).await.unwrap();
     let replaced = client.replace(&text, &text, created.revision).await;
-    assert!(matches!(replaced.unwrap(), Swap::Done(_)));
+    assert!(matches!(replaced.unwrap(), Conditional::Done(_)));
 
     let leader = client.election(&text).campaign(&text).await.unwrap();
     leader.proclaim(&shared).await.unwrap();
-    assert!(
-        client.lock(&text).try_lock().await.unwrap().is_none(),
-        "locks and elections with the same name share a queue"
-    );
+    // Locks and elections with the same name share a queue.
+    failed(client.lock(&text).try_lock().await, ErrorKind::Locked);
     assert!(client.namespaced(&text).get(b"").await.is_err());
 }
 
@@ -196,7 +194,7 @@ async fn empty_intervals_affect_no_keys() {
                     .then(delete_range(range.clone()))
                     .await
                     .unwrap()
-                    .succeeded
+                    .is_done()
             );
 
             let listed = client.list(range.clone()).await.unwrap();

@@ -1,5 +1,5 @@
 use stentor_client::txn::{each, get, key, put};
-use stentor_client::{Client, ErrorKind, EventKind, KeyRange, Listing, Prev, Swap};
+use stentor_client::{Client, Conditional, ErrorKind, EventKind, KeyRange, Listing, Prev};
 
 use crate::harness::{TestServer, failed};
 
@@ -134,12 +134,11 @@ async fn writes_and_transactions_stay_within_the_namespace() {
         .then(put("u", "1"))
         .then(get("b"))
         .await;
-    let outcome = outcome.unwrap();
-    assert!(outcome.succeeded);
+    let outcome = outcome.unwrap().done().unwrap();
     assert_eq!(outcome.pair(1).unwrap().key_str(), Some("b"));
     assert!(client.get("/t/u").await.unwrap().is_some());
 
-    let Swap::Lost(Some(now)) = tenant.create("u", "2").await.unwrap() else {
+    let Conditional::Lost(Some(now)) = tenant.create("u", "2").await.unwrap() else {
         panic!("there is one")
     };
     assert_eq!(now.key_str(), Some("u"));
@@ -148,7 +147,7 @@ async fn writes_and_transactions_stay_within_the_namespace() {
             .delete_unchanged("u", now.mod_revision())
             .await
             .unwrap(),
-        Swap::Done(_)
+        Conditional::Done(_)
     ));
     tenant.put_all([("v", "1"), ("w", "1")]).await.unwrap();
     assert!(client.get("/t/v").await.unwrap().is_some());

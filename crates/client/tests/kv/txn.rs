@@ -1,12 +1,12 @@
 use stentor_client::txn::{
     Compare, OpResult, TxnOutcome, delete_range, each, get, key, list, nested, put,
 };
-use stentor_client::{Client, ErrorKind, KeyRange, Revision};
+use stentor_client::{Client, Conditional, ErrorKind, KeyRange, Revision};
 
 use crate::harness::{TestServer, failed, until};
 
 async fn holds(client: &Client, condition: Compare) -> bool {
-    client.txn().when(condition).await.unwrap().succeeded
+    client.txn().when(condition).await.unwrap().is_done()
 }
 
 #[tokio::test(start_paused = true)]
@@ -18,13 +18,13 @@ async fn one_branch_runs_and_returns_ordered_results() {
         .when(key("/a").version().eq(0))
         .then(put("/a", "1"))
         .or_else(get("/a"));
-    let created = txn.clone().await.unwrap();
-    assert!(created.succeeded);
+    let created = txn.clone().await.unwrap().done().unwrap();
     assert_eq!(created.results, [OpResult::Put(None)]);
     assert_eq!(created.revision.get(), server.revision());
 
-    let lost = txn.await.unwrap();
-    assert!(!lost.succeeded);
+    let Conditional::Lost(lost) = txn.await.unwrap() else {
+        panic!("the key was created twice")
+    };
     assert_eq!((lost.revision, lost.results.len()), (created.revision, 1));
     let pair = lost.pair(0).unwrap();
     assert_eq!(
@@ -46,6 +46,8 @@ async fn one_branch_runs_and_returns_ordered_results() {
     } = steps
         .then(list(KeyRange::prefix("/")).limit(2))
         .await
+        .unwrap()
+        .done()
         .unwrap();
 
     assert_eq!(revision, created.revision.next());
@@ -53,7 +55,10 @@ async fn one_branch_runs_and_returns_ordered_results() {
     assert_eq!(results[1..3], [OpResult::Put(None), OpResult::Put(None)]);
     assert_eq!(results[3].pair().unwrap().mod_revision(), revision);
     assert_eq!(results[4], OpResult::Get(None));
-    let OpResult::List { pairs, more: true } = &results[5] else {
+    let OpResult::List {
+        pairs, more: true, ..
+    } = &results[5]
+    else {
         panic!("{results:?}")
     };
     assert_eq!(
@@ -126,19 +131,26 @@ async fn transactions_nest() {
         .await
         .unwrap();
 
-    let [OpResult::Txn(inner), OpResult::Get(Some(pair))] = &outcome.results[..] else {
+    let [
+        OpResult::Txn(Conditional::Done(inner)),
+        OpResult::Get(Some(pair)),
+    ] = &outcome.results[..]
+    else {
         panic!("{outcome:?}")
     };
     assert_eq!(
         (pair.value_str(), pair.mod_revision()),
         (Some("yes"), outcome.revision)
     );
-    assert!(inner.succeeded && inner.revision == outcome.revision);
+    assert_eq!(inner.revision, outcome.revision);
 
-    let [OpResult::Put(None), OpResult::Txn(innermost)] = &inner.results[..] else {
+    let [
+        OpResult::Put(None),
+        OpResult::Txn(Conditional::Lost(innermost)),
+    ] = &inner.results[..]
+    else {
         panic!("{inner:?}")
     };
-    assert!(!innermost.succeeded);
     assert_eq!(innermost.pair(0).unwrap().value_str(), Some("1"));
 }
 
@@ -170,7 +182,10 @@ async fn segments_have_a_single_result() {
     };
     assert_eq!(keys(0), ["/t", "/t/1", "/t/2"]);
     assert_eq!(keys(1), ["/t", "/t/1"]);
-    let OpResult::List { pairs, more: true } = &outcome.results[1] else {
+    let OpResult::List {
+        pairs, more: true, ..
+    } = &outcome.results[1]
+    else {
         panic!("{outcome:?}")
     };
     assert!(pairs.iter().all(|pair| pair.value().is_empty()));
@@ -255,7 +270,7 @@ async fn only_a_transaction_that_writes_can_be_ambiguous() {
     until(|| server.network.accepted() > dials).await;
     server.network.cut();
     server.network.drop_responses(false);
-    let outcome = read.await.unwrap().unwrap();
+    let outcome = read.await.unwrap().unwrap().done().unwrap();
     assert_eq!(outcome.pair(0).unwrap().value_str(), Some("2"));
 }
 

@@ -132,11 +132,15 @@ async fn external_revocation_is_noticed_at_the_next_renewal() {
     let lease = with_key(&client).await;
 
     let mut changes = lease.changes();
-    let Some(LeaseState::Alive { valid_until: first }) = changes.next().await else {
+    let Some(LeaseState::Alive {
+        valid_until: first, ..
+    }) = changes.next().await
+    else {
         panic!("{lease:?}")
     };
     let Some(LeaseState::Alive {
         valid_until: second,
+        ..
     }) = changes.next().await
     else {
         panic!("{lease:?}")
@@ -301,7 +305,7 @@ async fn leases_can_be_managed_manually() {
     let pair = client.get("/u").await.unwrap().unwrap();
     assert_eq!(pair.lease(), Some(id));
 
-    assert_eq!(client.lease_renew(id).await.unwrap(), Some(TTL));
+    assert_eq!(client.lease_renew(id).await.unwrap(), TTL);
     let left = client.lease_time_to_live(id).await.unwrap().unwrap();
     assert!(left.remaining >= Duration::from_secs(29));
     assert_eq!(
@@ -312,7 +316,7 @@ async fn leases_can_be_managed_manually() {
 
     client.lease_revoke(id).await.unwrap();
     failed(client.lease_revoke(id).await, ErrorKind::LeaseNotFound);
-    assert_eq!(client.lease_renew(id).await.unwrap(), None);
+    failed(client.lease_renew(id).await, ErrorKind::LeaseNotFound);
     assert_eq!(client.lease_time_to_live(id).await.unwrap(), None);
     assert_eq!(client.delete_range(KeyRange::all()).await.unwrap().count, 0);
 }
@@ -339,7 +343,7 @@ fn a_separate_runtime_renews_leases() {
         let mut first = None;
         loop {
             // The lease may be in doubt temporarily on a busy machine.
-            if let LeaseState::Alive { valid_until } = changes.next().await.unwrap()
+            if let LeaseState::Alive { valid_until, .. } = changes.next().await.unwrap()
                 && *first.get_or_insert(valid_until) < valid_until
             {
                 break;

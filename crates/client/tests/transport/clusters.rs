@@ -40,7 +40,13 @@ async fn a_stray_endpoint_is_not_used_even_in_an_outage() {
         .iter()
         .position(|server| server.revision() == 1)
         .expect("one was never written to");
-    let (problem, _) = client.status().endpoints.remove(other).problem.unwrap();
+    let problem = client
+        .status()
+        .endpoints
+        .remove(other)
+        .problem
+        .unwrap()
+        .reason;
     assert!(problem.contains("belongs to cluster"), "{problem}");
 
     let own = &servers[1 - other];
@@ -252,5 +258,5 @@ async fn a_cluster_that_refuses_the_token_is_identified_by_a_login() {
         .endpoints
         .into_iter()
         .filter_map(|endpoint| endpoint.problem);
-    assert!(problems.any(|(problem, _)| problem.contains("belongs to cluster")));
+    assert!(problems.any(|problem| problem.reason.contains("belongs to cluster")));
 }

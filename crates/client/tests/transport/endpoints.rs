@@ -260,10 +260,11 @@ async fn outages_are_visible_in_status_events_and_counters() {
     until(|| client.status().endpoints[0].problem.is_some()).await;
     assert_eq!(client.status().watch_streams, 0);
     tokio::time::advance(Duration::from_secs(1)).await;
-    let (reason, since) = client.status().endpoints[0].problem.clone().unwrap();
+    let problem = client.status().endpoints.remove(0).problem.unwrap();
+    let since = problem.age;
     assert!(
-        since >= Duration::from_secs(1) && !reason.is_empty(),
-        "{reason} {since:?}"
+        since >= Duration::from_secs(1) && !problem.reason.is_empty(),
+        "{problem:?}"
     );
 
     server.open("a:1");

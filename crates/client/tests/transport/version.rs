@@ -69,6 +69,7 @@ async fn told(version: &'static str) -> Vec<String> {
             endpoint,
             version,
             flaw,
+            ..
         } = event
         {
             found.push(format!("{endpoint} {version} {flaw}"));

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use stentor_client::typed::Collection;
-use stentor_client::{ErrorKind, LeaseId, Revision, Update};
+use stentor_client::{Conditional, ErrorKind, LeaseId, Revision, Update};
 
 use crate::harness::{TestServer, failed, soon, until};
 
@@ -37,8 +37,19 @@ async fn values_are_written_and_read_below_the_prefix() {
     let server = TestServer::start().await;
     let jobs = jobs(&server);
     assert!(jobs.get("a").await.unwrap().is_none());
-    let created = jobs.create("a", &job("tar", 1)).await.unwrap().unwrap();
-    assert_eq!(jobs.create("a", &job("other", 1)).await.unwrap(), None);
+    let created = jobs
+        .create("a", &job("tar", 1))
+        .await
+        .unwrap()
+        .done()
+        .unwrap();
+    let Conditional::Lost(Some(winner)) = jobs.create("a", &job("other", 1)).await.unwrap() else {
+        panic!("the key was created twice")
+    };
+    assert_eq!(
+        (winner.key_str(), winner.mod_revision()),
+        (Some("a"), created)
+    );
 
     let read = jobs.get("a").await.unwrap().unwrap();
     assert_eq!(
@@ -74,9 +85,9 @@ async fn values_are_written_and_read_below_the_prefix() {
 
     // `a` has changed since it was read.
     jobs.put("a", &job("tar", 2)).await.unwrap();
-    assert!(!jobs.delete_unchanged(&read).await.unwrap());
+    assert!(!jobs.delete_unchanged(&read).await.unwrap().is_done());
     let read = jobs.get("a").await.unwrap().unwrap();
-    assert!(jobs.delete_unchanged(&read).await.unwrap());
+    assert!(jobs.delete_unchanged(&read).await.unwrap().is_done());
     assert_eq!(read.into_value(), job("tar", 2));
     assert!(jobs.delete("b").await.unwrap() && !jobs.delete("b").await.unwrap());
     assert!(jobs.list().await.unwrap().is_empty());
@@ -279,8 +290,8 @@ async fn a_replacement_keeps_the_lease_and_needs_the_current_entry() {
         .update_or_insert("a", |_| job("tar", 3))
         .await
         .unwrap();
-    assert!(jobs.replace(&read, &job("tar", 4)).await.unwrap().is_some());
-    assert_eq!(jobs.replace(&read, &job("tar", 5)).await.unwrap(), None);
+    assert!(jobs.replace(&read, &job("tar", 4)).await.unwrap().is_done());
+    assert!(!jobs.replace(&read, &job("tar", 5)).await.unwrap().is_done());
     let stored = jobs.get("a").await.unwrap().unwrap();
     assert_eq!((stored.runs, stored.pair().lease()), (4, Some(lease)));
 }
@@ -320,8 +331,8 @@ async fn fenced_writes_end_with_the_leadership() {
     jobs.put("a", &job("tar", 0)).await.unwrap();
     assert!(jobs.delete("a").await.unwrap() && !jobs.delete("a").await.unwrap());
     let created = jobs.create("a", &job("tar", 0)).await.unwrap();
-    assert_eq!(created, Revision::new(server.revision()));
-    assert_eq!(jobs.create("a", &job("tar", 0)).await.unwrap(), None);
+    assert_eq!(created.done(), Revision::new(server.revision()));
+    assert!(!jobs.create("a", &job("tar", 0)).await.unwrap().is_done());
     let read = jobs.update("a", |job| job.runs += 1).await.unwrap();
 
     let lost = server

@@ -279,7 +279,7 @@ async fn copy_changes(
             Some(Ok(WatchItem::Interrupted(interruption))) => {
                 report_interruption(relay, &interruption)
             }
-            Some(Ok(WatchItem::Resumed { endpoint, gap })) => {
+            Some(Ok(WatchItem::Resumed { endpoint, gap, .. })) => {
                 changes.apply(relay).await?;
                 check_not_restored(relay, WatchStart::AfterInterruption).await?;
                 relay.set_connected(true);

@@ -23,6 +23,7 @@ pub enum EventKind {
 
 /// The pair as it was before an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Prev {
     /// The watch doesn't have the option `prev_kv`.
     NotAsked,

@@ -2,6 +2,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use crate::kv::IntoBytes;
 use crate::{Revision, mvccpb};
 
 /// A key and its value, as of some revision.
@@ -20,6 +21,52 @@ pub struct KeyValue {
 pub struct LeaseId(i64);
 
 impl KeyValue {
+    /// Creates a pair for a test of your program, as if it had been put once, at [`Revision::FIRST`], without a lease.
+    ///
+    /// ```
+    /// # use stentor_proto::kv::{KeyValue, Revision};
+    /// let pair = KeyValue::new("/task/17/logs", "rotate").with_mod_revision(Revision::FIRST.next()).with_version(2);
+    /// assert_eq!(pair.value_str(), Some("rotate"));
+    /// assert!(pair.mod_revision() > pair.create_revision());
+    /// ```
+    pub fn new(key: impl IntoBytes, value: impl IntoBytes) -> KeyValue {
+        KeyValue {
+            key: key.into_bytes(),
+            value: value.into_bytes(),
+            created: Revision::FIRST,
+            modified: Revision::FIRST,
+            version: 1,
+            lease: None,
+        }
+    }
+
+    /// Sets the [revision that created the key](Self::create_revision).
+    #[must_use]
+    pub fn with_create_revision(self, created: Revision) -> KeyValue {
+        KeyValue { created, ..self }
+    }
+
+    /// Sets the [revision of the last change](Self::mod_revision).
+    #[must_use]
+    pub fn with_mod_revision(self, modified: Revision) -> KeyValue {
+        KeyValue { modified, ..self }
+    }
+
+    /// Sets the [number of puts](Self::version).
+    #[must_use]
+    pub fn with_version(self, version: u64) -> KeyValue {
+        KeyValue { version, ..self }
+    }
+
+    /// Sets the [lease](Self::lease).
+    #[must_use]
+    pub fn with_lease(self, lease: impl Into<LeaseId>) -> KeyValue {
+        KeyValue {
+            lease: Some(lease.into()),
+            ..self
+        }
+    }
+
     /// Converts the message of the protocol.
     pub(crate) fn read(kv: mvccpb::KeyValue) -> KeyValue {
         KeyValue {

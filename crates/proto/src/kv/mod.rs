@@ -3,6 +3,7 @@
 //! Hidden items are for those two crates, and may change in any release.
 
 mod compare;
+mod conditional;
 mod event;
 mod into_bytes;
 mod key_range;
@@ -14,6 +15,7 @@ mod op;
 mod outcome;
 
 pub use compare::{Comparable, Compare, Operand, Subject, each, key};
+pub use conditional::Conditional;
 pub use event::{EventKind, Prev, WatchEvent};
 pub use into_bytes::IntoBytes;
 pub use key_range::KeyRange;

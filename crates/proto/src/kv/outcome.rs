@@ -1,15 +1,12 @@
 use crate::etcdserverpb::response_op::Response;
 use crate::etcdserverpb::{DeleteRangeResponse, RangeResponse, ResponseHeader, TxnResponse};
 use crate::kv::op::{DeleteOp, ListOp, Op, OpKind};
-use crate::kv::{KeyValue, Namespace, Nested, Revision, revision};
+use crate::kv::{Conditional, KeyValue, Namespace, Nested, Revision, revision};
 
-/// Result of a transaction.
+/// Results of the branch of a transaction that has run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TxnOutcome {
-    /// True if all conditions held and the operations of `then` ran; false if the operations
-    /// of `or_else` ran.
-    pub succeeded: bool,
     /// Revision of the transaction; if it changed nothing, the current revision of the store.
     pub revision: Revision,
     /// Results of the operations that ran, in order.
@@ -23,6 +20,7 @@ pub enum OpResult {
     /// The pair, if the key exists.
     Get(Option<KeyValue>),
     /// The pairs of a range.
+    #[non_exhaustive]
     List {
         /// Pairs in key order.
         pairs: Vec<KeyValue>,
@@ -32,6 +30,7 @@ pub enum OpResult {
     /// Previous pair, if it existed and was [requested](super::PutOp::prev_kv).
     Put(Option<KeyValue>),
     /// Result of a deletion.
+    #[non_exhaustive]
     Delete {
         /// Number of deleted keys.
         count: u64,
@@ -39,7 +38,7 @@ pub enum OpResult {
         prev: Vec<KeyValue>,
     },
     /// Result of a nested transaction. Its revision is that of the outer one.
-    Txn(TxnOutcome),
+    Txn(Conditional<TxnOutcome, TxnOutcome>),
 }
 
 /// Result of a deletion.
@@ -101,7 +100,11 @@ impl Namespace {
     }
 
     /// Converts the response to a transaction. Returns `None` if it doesn't match the request.
-    pub fn outcome(&self, txn: &Nested, response: TxnResponse) -> Option<TxnOutcome> {
+    pub fn outcome(
+        &self,
+        txn: &Nested,
+        response: TxnResponse,
+    ) -> Option<Conditional<TxnOutcome, TxnOutcome>> {
         let TxnResponse {
             header,
             succeeded,
@@ -118,10 +121,14 @@ impl Namespace {
             return None;
         }
 
-        Some(TxnOutcome {
-            succeeded,
+        let outcome = TxnOutcome {
             revision: revision(header.unwrap_or_default().revision),
             results,
+        };
+        Some(if succeeded {
+            Conditional::Done(outcome)
+        } else {
+            Conditional::Lost(outcome)
         })
     }
 

@@ -95,8 +95,9 @@ fn seen(event: &stentor_client::WatchEvent) -> WatchEvent {
     let before = match event.prev() {
         Prev::NotAsked => PreviousPair::NotRequested,
         Prev::Created => PreviousPair::Nothing,
-        Prev::Compacted => PreviousPair::Unknown,
         Prev::Value(kv) => PreviousPair::Pair(kv.key().to_vec(), pair(kv)),
+        // Compacted, or missing for another reason.
+        _ => PreviousPair::Unknown,
     };
     let key = event.kv().key().to_vec();
     let revision = event.revision().get();
@@ -401,7 +402,7 @@ fn record_item(world: &SimulatedWorld, number: usize, at: usize, item: WatchItem
         }
         WatchItem::Interrupted(Interruption::Moved) => world.trace_watch(at, "is moved"),
         WatchItem::Interrupted(_) => world.trace_watch(at, "is too slow"),
-        WatchItem::Resumed { gap, endpoint } => {
+        WatchItem::Resumed { gap, endpoint, .. } => {
             world.trace_watch(
                 at,
                 format_args!("resumes at {endpoint} after {} ms", gap.as_millis()),

@@ -308,8 +308,8 @@ fn start_candidate(
                 .leadership()
                 .ok_or("no leadership")?
                 .txn()
-                .await?
-                .succeeded;
+                .await
+                .is_ok();
             log.add(format!("{name} {} {led}", job.value()));
             let _end = Logged(&log, name);
             tokio::time::sleep(Duration::from_secs(3600)).await;
@@ -506,10 +506,7 @@ async fn a_controller_ends_with_the_lease_that_it_was_given() -> Result {
 
     let expire = async {
         log.ends_with(&["run"]).await?;
-        server
-            .expire_lease(lease.id().get())
-            .await
-            .map_err(Into::into)
+        server.expire_lease(&lease).await.map_err(Into::into)
     };
 
     let controller = tokio::time::timeout(

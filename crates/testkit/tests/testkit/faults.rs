@@ -121,7 +121,10 @@ async fn compaction_while_disconnected_ends_a_watch() -> Result {
     server.put("a", "3").await?;
     server.put("a", "4").await?;
     let at = server.compact().await?;
-    assert!(matches!(server.compact().await, Err(TestError::Refused(_))));
+    assert!(matches!(
+        server.compact().await,
+        Err(TestError::Refused { .. })
+    ));
 
     server.reachable();
     let error = failure(&mut events).await?;
@@ -163,7 +166,7 @@ async fn expired_leases_are_lost_with_their_keys() -> Result {
         .await?
         .into_events();
 
-    server.expire_lease(lease.id().get()).await?;
+    server.expire_lease(&lease).await?;
     let event = tokio::time::timeout(TIMEOUT, events.next())
         .await?
         .ok_or("it ended")??;
@@ -182,12 +185,14 @@ async fn expired_leases_are_lost_with_their_keys() -> Result {
 async fn errors_of_starting_and_stopping_are_reported() -> Result {
     assert!(matches!(
         TestServer::start_with(&["--no-such-flag"]).await,
-        Err(TestError::Flags(_))
+        Err(TestError::Flags { .. })
     ));
     let server = TestServer::start().await?;
     assert!(matches!(
-        server.expire_lease(7).await,
-        Err(TestError::Refused(_))
+        server
+            .expire_lease(stentor_client::LeaseId::new(7).unwrap())
+            .await,
+        Err(TestError::Refused { .. })
     ));
     Ok(())
 }

@@ -14,12 +14,14 @@ pub enum Error {
     /// The history that is needed was compacted. A watch that ends with this error has missed changes: start again with
     /// [`list_then_watch`](crate::WatchableStore::list_then_watch).
     #[error("history before revision {compact_revision} has been compacted")]
+    #[non_exhaustive]
     Compacted {
         /// The oldest revision that can be read or watched.
         compact_revision: Revision,
     },
     /// The store has not reached the revision. If it was saved earlier, the store was replaced since.
     #[error("the store has only reached revision {current}")]
+    #[non_exhaustive]
     FutureRevision {
         /// The newest revision.
         current: Revision,
@@ -44,6 +46,7 @@ pub enum Error {
     NotEmpty(PathBuf),
     /// The directory can't be read or created, or a thread can't be started.
     #[error("can't {doing}")]
+    #[non_exhaustive]
     Io {
         /// The operation that failed.
         doing: String,

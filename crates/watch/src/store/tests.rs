@@ -122,7 +122,7 @@ fn a_segment_excludes_the_keys_between_its_parts() {
 fn a_lease_is_refused_in_any_branch() {
     let store = store();
     let leased = || put("a", "").lease(LeaseId::new(7).unwrap());
-    let txn = || store.txn().then(put("b", ""));
+    let txn = || store.txn().when(key("b").is_missing()).then(put("b", ""));
     for txn in [
         txn().then(leased()),
         txn().or_else(leased()),
@@ -149,28 +149,21 @@ fn transactions_take_one_branch() {
         .then(put("b", "1"))
         .or_else(get("b"));
 
-    let moved = txn.clone().commit().unwrap();
-    assert_eq!((moved.succeeded, moved.revision), (true, seen.next()));
-    assert_eq!(
-        moved.results,
-        [
-            OpResult::Delete {
-                count: 1,
-                prev: Vec::new()
-            },
-            OpResult::Put(None)
-        ]
-    );
+    let moved = txn.clone().commit().unwrap().done().unwrap();
+    assert_eq!(moved.revision, seen.next());
+    assert!(matches!(
+        &moved.results[..],
+        [OpResult::Delete { count: 1, prev, .. }, OpResult::Put(None)] if prev.is_empty()
+    ));
 
     let again = txn.or_else(list(KeyRange::all())).commit().unwrap();
-    assert!(!again.succeeded);
-    assert_eq!(
+    assert!(!again.is_done());
+    let again = again.into_inner();
+    assert!(matches!(
         again.results[1],
-        OpResult::List {
-            pairs: vec![again.pair(0).unwrap().clone()],
-            more: false
-        }
-    );
+        OpResult::List { more: false, .. }
+    ));
+    assert_eq!(again.results[1].pairs(), [again.pair(0).unwrap().clone()]);
 
     assert!(matches!(
         store.txn().then(put("a", "")).then(put("a", "")).commit(),

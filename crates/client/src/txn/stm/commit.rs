@@ -1,6 +1,6 @@
 use crate::txn::stm::sets::{ReadWriteSets, pairs_by_key};
 use crate::txn::{CompletedTxn, get};
-use crate::{Client, Error, ErrorKind, Result, Revision};
+use crate::{Client, Conditional, Error, ErrorKind, Result, Revision};
 
 /// Outcome of a run.
 pub(super) enum CommitResult {
@@ -37,9 +37,10 @@ pub(super) async fn commit(client: &Client, sets: ReadWriteSets) -> Result<Commi
         endpoint,
     } = sent?;
 
-    if outcome.succeeded {
-        return Ok(CommitResult::Done(outcome.revision));
-    }
+    let outcome = match outcome {
+        Conditional::Done(outcome) => return Ok(CommitResult::Done(outcome.revision)),
+        Conditional::Lost(outcome) => outcome,
+    };
 
     let current = pairs_by_key(keys, outcome.results)?;
     if maybe_applied_before && !sets.is_certainly_not_applied(&current) {

@@ -180,5 +180,5 @@ async fn our_client_avoids_a_member_while_its_disk_is_frozen() {
     }
 
     preload::thaw(&three[frozen]);
-    retry(async || problem().map_or(Ok(()), |(reason, _)| Err(reason))).await;
+    retry(async || problem().map_or(Ok(()), |problem| Err(problem.reason))).await;
 }

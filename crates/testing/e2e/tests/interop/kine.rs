@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
-use stentor_client::{KeyRange, Swap};
+use stentor_client::{Conditional, KeyRange};
 use stentor_e2e::client::Client;
 use stentor_harness::process::{KINE_READY, Postgres, READY, Running, Server, TIMEOUT, free_port};
 use stentor_harness::programs;
@@ -263,14 +263,14 @@ async fn the_rust_client_reads_writes_and_follows_kine_across_a_restart() -> Res
     let events = client.watch(range.clone()).await?.into_events();
     let copy = client.reflect(range.clone()).start();
 
-    let Swap::Done(created) = client.create("/app/a", "1").await? else {
+    let Conditional::Done(created) = client.create("/app/a", "1").await? else {
         bail!("the key exists")
     };
     assert!(matches!(
         client.create("/app/a", "2").await?,
-        Swap::Lost(Some(_))
+        Conditional::Lost(Some(_))
     ));
-    let Swap::Done(replaced) = client.replace("/app/a", "3", created).await? else {
+    let Conditional::Done(replaced) = client.replace("/app/a", "3", created).await? else {
         bail!("the key has changed")
     };
     assert_eq!(client.get("/app/a").await?.context("no key")?.value(), "3");
@@ -285,7 +285,7 @@ async fn the_rust_client_reads_writes_and_follows_kine_across_a_restart() -> Res
     server.restart()?;
     // A read is retried until the client has a new connection.
     assert_eq!(client.count(range).await?, 3);
-    let Swap::Done(deleted) = client.delete_unchanged("/app/a", replaced).await? else {
+    let Conditional::Done(deleted) = client.delete_unchanged("/app/a", replaced).await? else {
         bail!("the key has changed")
     };
     revisions.push(deleted);

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use stentor_client::Observation;
+use stentor_client::{ErrorKind, Observation};
 use stentor_harness::process::{Running, Signal, ctl_command};
 use stentor_harness::programs::{self, Release};
 
@@ -45,7 +45,8 @@ async fn share_with_etcdctl(server: &Path, etcdctl: &Path) -> Result<()> {
     guard.unlock().await?;
     assert_eq!(theirs.line(), queue[1], "etcdctl holds the lock");
     ensure!(!last.is_finished(), "only one client holds the lock");
-    ensure!(client.lock("/l").try_lock().await?.is_none());
+    let tried = client.lock("/l").try_lock().await;
+    ensure!(tried.is_err_and(|error| error.kind() == ErrorKind::Locked));
     interrupt(theirs);
     let guard = within("the lock", last).await???;
     assert_eq!(
