@@ -160,7 +160,7 @@ const TASKS: &[Task] = &[
     ),
     task(
         "api",
-        "List the public API of the client in crates/client/api.txt",
+        "List the stable APIs in crates/*/api.txt",
         api::USAGE,
         api::run,
     ),
@@ -201,6 +201,10 @@ fn main() -> ExitCode {
 }
 
 fn run() -> Result<()> {
+    if api::rustdoc::is_standing_in() {
+        return api::rustdoc::stand_in();
+    }
+
     let mut words = std::env::args_os().skip(1);
     let name = words.next().unwrap_or_else(|| "help".into());
     let mut args = Args::new(words);

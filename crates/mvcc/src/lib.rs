@@ -11,6 +11,7 @@
 //!
 //! It runs no background threads: the caller reclaims compacted space with [`Store::compact_step`] and
 //! [`Store::shrink_files`]. The crate `stentor-watch` does that for you, and adds watches and a simpler interface.
+//! Its API is stable, while that of this crate may change in any release.
 //!
 //! To this crate, a lease is only a number attached to keys. Applications can keep their own data in the same store,
 //! such as a table of leases, and change it in the same atomic batches: see [`Extension`] and [`Store::write`].

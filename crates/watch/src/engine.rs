@@ -7,7 +7,8 @@
 //! removed one, and no archive has it, the watcher is cancelled with the compacted revision, unless it has asked for the
 //! last change of each key instead.
 //!
-//! To watch keys in your own program, use `WatchableStore` instead. The parts of the engine are:
+//! Only Stentor's own crates use this module, and it may change in any release. Programs use `WatchableStore`.
+//! The parts of the engine are:
 //!
 //! - [`Hub`]: observes a store, keeps its recent commits, and wakes the streams that a commit concerns.
 //! - [`WatchStream`]: the watchers of one client. A state machine: requests go in, responses come out.

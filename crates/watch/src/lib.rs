@@ -23,15 +23,17 @@
     feature = "store",
     doc = "Start with [`WatchableStore`], which explains resuming, durability and limits."
 )]
-//! To serve watches to other programs, as Stentor's server does, use the [`engine`].
+//! To share the keys between programs, run Stentor's server, or embed it with the crate `stentor-server`.
 //!
 //! # Features
 //!
 //! - `rocksdb` (default) provides `WatchableStore::open`. It compiles RocksDB, which needs a C++ compiler and libclang,
 //!   and takes a quarter of an hour on two cores.
-//! - `store` provides `WatchableStore` in memory only. The engine needs neither feature.
+//! - `store` provides `WatchableStore` in memory only.
 
-pub mod engine; // The public parts of the modules below.
+// What the server and relays use of the modules below. It may change in any release.
+#[doc(hidden)]
+pub mod engine;
 #[cfg(feature = "store")]
 mod store; // The embedded store, which is built on the engine.
 
