@@ -5,7 +5,10 @@ use std::io;
 
 use stentor_client::ErrorKind;
 use stentor_client::raw::Error;
+use stentor_client::raw::settings::SettingsError;
 use stentor_proto::EtcdError;
+
+use crate::go;
 
 /// An exit code of etcdctl.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +76,14 @@ impl CliFailure {
         CliFailure::new(Exit::BadArgs, message)
     }
 
+    /// Reports the invalid value of a global flag in etcdctl's wording.
+    pub(crate) fn invalid_flag(name: &str, text: &str, cause: impl Display) -> CliFailure {
+        let quoted = go::quote(text);
+        CliFailure::error(format!(
+            "invalid argument {quoted} for \"--{name}\" flag: {cause}"
+        ))
+    }
+
     pub(crate) fn input(message: impl Display) -> CliFailure {
         CliFailure::new(Exit::InvalidInput, message)
     }
@@ -112,6 +123,35 @@ impl From<stentor_client::Error> for CliFailure {
                 // Show only the server's message, like etcdctl.
                 None => CliFailure::error(message),
             },
+        }
+    }
+}
+
+/// Names the flags, while the library's messages name the variables.
+impl From<SettingsError> for CliFailure {
+    fn from(error: SettingsError) -> CliFailure {
+        match error {
+            SettingsError::InvalidBoolean { name, text } => {
+                CliFailure::invalid_flag(name, &text, go::bool_error(&text))
+            }
+            SettingsError::InvalidDuration { name, text, cause } => {
+                CliFailure::invalid_flag(name, &text, go::duration_error(&text, &cause))
+            }
+            SettingsError::Discovery { name } => CliFailure::unsupported(format!(
+                "--{name} is not supported yet: use --endpoints instead"
+            )),
+            SettingsError::IncompleteIdentity => {
+                CliFailure::args("--cert and --key must be used together")
+            }
+            SettingsError::DirectoryOfCa(dir) => CliFailure::args(format!(
+                "--cert-dir: {} is the directory of the CA. Name that of a user, such as {}",
+                dir.display(),
+                dir.join("root").display()
+            )),
+            SettingsError::NoPassword => CliFailure::args("empty password"),
+            SettingsError::NotText { .. } | SettingsError::MissingFeature { .. } => {
+                CliFailure::error(error)
+            }
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use stentor_client::raw::settings;
 use stentor_conventions::ParseDurationError;
 
 /// Parses an integer in the given base, with Go's error messages. In base 0, the prefix (0x, 0o, 0b or 0) determines
@@ -51,16 +52,22 @@ fn split_base_prefix(digits: &str) -> (u32, &str) {
 
 /// Parses a boolean like Go's flags.
 pub(crate) fn parse_bool(text: &str) -> Result<bool, String> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err(parse_error("ParseBool", text, "invalid syntax")),
-    }
+    settings::parse_bool(text).ok_or_else(|| bool_error(text))
+}
+
+/// Returns Go's message for a text that is not a boolean.
+pub(crate) fn bool_error(text: &str) -> String {
+    parse_error("ParseBool", text, "invalid syntax")
 }
 
 /// Parses a duration such as `1.5s`, `100ms` or `1m30s`, with Go's error messages. Refuses negative durations.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    stentor_conventions::parse_duration(text).map_err(|error| match error {
+    stentor_conventions::parse_duration(text).map_err(|error| duration_error(text, &error))
+}
+
+/// Returns Go's message for a text that is not a duration.
+pub(crate) fn duration_error(text: &str, error: &ParseDurationError) -> String {
+    match error {
         ParseDurationError::MissingUnit => {
             format!("time: missing unit in duration {}", quote(text))
         }
@@ -72,7 +79,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
             )
         }
         _ => format!("time: invalid duration {}", quote(text)),
-    })
+    }
 }
 
 /// Formats a duration in the largest suitable unit, with as many decimals as needed.

@@ -50,7 +50,6 @@ mod progress;
 mod screen;
 mod session;
 mod table;
-mod tls;
 mod usage;
 mod value_diff;
 

@@ -2,20 +2,21 @@
 
 use std::collections::HashSet;
 use std::ffi::OsString;
-use std::fmt::Display;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use stentor_client::ClientBuilder;
 use stentor_client::monitoring::ClientEvent;
+use stentor_client::raw::settings::{
+    ConnectionSettings, Login, SettingSources, SettingsError, TlsSettings,
+};
 use stentor_client::raw::{self, Client, Error, Unary};
-use stentor_conventions::{ParseDurationError, parse_duration, parse_size};
+use stentor_conventions::parse_size;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, StatusRequest};
 use tokio::time::Instant;
 
 use crate::failure::{CliFailure, Result};
 use crate::print::{OutputFormat, Printer};
-use crate::tls::{self, TlsFlags};
 use crate::{escape, go};
 
 /// Global flags as given on the command line.
@@ -92,6 +93,40 @@ pub(crate) struct Globals {
 }
 
 impl Globals {
+    /// Returns the names and values of the flags that were given.
+    fn given(&self) -> Vec<(&'static str, String)> {
+        let endpoints = self.endpoints.as_ref().map(|urls| urls.join(","));
+        let flags = [
+            ("endpoints", &endpoints),
+            ("write-out", &self.write_out),
+            ("hex", &self.hex),
+            ("dial-timeout", &self.dial_timeout),
+            ("command-timeout", &self.command_timeout),
+            ("keepalive-time", &self.keepalive_time),
+            ("keepalive-timeout", &self.keepalive_timeout),
+            ("user", &self.user),
+            ("password", &self.password),
+            ("auth-jwt-token", &self.auth_jwt_token),
+            ("max-request-bytes", &self.max_request_bytes),
+            ("max-recv-bytes", &self.max_recv_bytes),
+            ("debug", &self.debug),
+            ("insecure-transport", &self.insecure_transport),
+            ("insecure-skip-tls-verify", &self.insecure_skip_tls_verify),
+            ("insecure-discovery", &self.insecure_discovery),
+            ("cert-dir", &self.cert_dir),
+            ("cacert", &self.cacert),
+            ("cert", &self.cert),
+            ("key", &self.key),
+            ("discovery-srv", &self.discovery_srv),
+            ("discovery-srv-name", &self.discovery_srv_name),
+        ];
+
+        flags
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value.clone()?)))
+            .collect()
+    }
+
     /// Returns the given flags that select the cluster and the user, without any password.
     fn connection_flags(&self) -> Vec<String> {
         let user = self.user.as_ref().and_then(|user| user.split(':').next());
@@ -131,184 +166,9 @@ pub(crate) struct Session {
     is_long_running: bool,
     /// Flags that a suggested command needs to reach the same cluster.
     connection_flags: Vec<String>,
-    dial_timeout: Duration,
-    keepalive_time: Duration,
-    keepalive_timeout: Duration,
-    credentials: Option<(String, String)>,
-    token: Option<String>,
+    connection: ConnectionSettings,
     max_request_bytes: usize,
     max_response_bytes: usize,
-    tls: TlsFlags,
-}
-
-/// The ping timeout that gRPC for Go uses if the setting is zero.
-const DEFAULT_PING_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// The value of a global flag, from the command line, the environment or the default.
-struct Setting {
-    name: &'static str,
-    text: String,
-}
-
-impl Setting {
-    fn parse<T, E: Display>(&self, parse: fn(&str) -> Result<T, E>) -> Result<T> {
-        let Setting { name, text } = self;
-        let quoted = go::quote(text);
-        parse(text).map_err(|cause| {
-            CliFailure::error(format!(
-                "invalid argument {quoted} for \"--{name}\" flag: {cause}"
-            ))
-        })
-    }
-
-    fn boolean(&self) -> Result<bool> {
-        self.parse(go::parse_bool)
-    }
-
-    /// Parses a duration. As in etcdctl, a negative one means the same as zero.
-    fn time_limit(&self) -> Result<Duration> {
-        let is_negative = parse_duration(&self.text) == Err(ParseDurationError::Negative);
-        if is_negative {
-            Ok(Duration::ZERO)
-        } else {
-            self.parse(go::parse_duration)
-        }
-    }
-
-    /// Parses a number of bytes. Zero means no limit.
-    fn size_limit(&self) -> Result<usize> {
-        let bytes = self.parse(parse_size)?;
-        match usize::try_from(bytes) {
-            Ok(limit @ 1..) => Ok(limit),
-            _ => Ok(usize::MAX),
-        }
-    }
-}
-
-/// The global flags, and the environment variables that stand in for them.
-struct SettingSources<'a> {
-    flags: &'a Globals,
-    env: &'a dyn Fn(&str) -> Option<OsString>,
-}
-
-impl SettingSources<'_> {
-    /// Returns `flag` if it was given, or else the `ETCDCTL_` variable for `name`, or else `default`. Empty variables
-    /// count as unset.
-    fn get(&self, flag: &Option<String>, name: &'static str, default: &str) -> Result<Setting> {
-        let variable = format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_"));
-        let text = match (flag, (self.env)(&variable)) {
-            (Some(text), _) => text.clone(),
-            (None, Some(value)) if !value.is_empty() => value.into_string().map_err(|_| {
-                CliFailure::error(format!("the environment variable {variable} is not UTF-8"))
-            })?,
-            (None, _) => default.to_owned(),
-        };
-        Ok(Setting { name, text })
-    }
-
-    /// Returns a setting that has no default, or an empty string.
-    fn text(&self, flag: &Option<String>, name: &'static str) -> Result<String> {
-        Ok(self.get(flag, name, "")?.text)
-    }
-
-    /// Refuses discovery by DNS, since ignoring its flags would contact the wrong servers.
-    fn refuse_discovery(&self) -> Result<()> {
-        for (flag, name) in [
-            (&self.flags.discovery_srv, "discovery-srv"),
-            (&self.flags.discovery_srv_name, "discovery-srv-name"),
-        ] {
-            if !self.text(flag, name)?.is_empty() {
-                return Err(CliFailure::unsupported(format!(
-                    "--{name} is not supported yet: use --endpoints instead"
-                )));
-            }
-        }
-
-        // This flag has no effect, but its value must be valid.
-        self.get(&self.flags.insecure_discovery, "insecure-discovery", "true")?
-            .boolean()?;
-        Ok(())
-    }
-
-    fn endpoints(&self) -> Result<Vec<String>> {
-        if let Some(given) = &self.flags.endpoints {
-            let urls = given.iter().filter(|url| !url.is_empty());
-            return Ok(urls.cloned().collect());
-        }
-
-        let list = self.get(&None, "endpoints", "127.0.0.1:2379")?.text;
-        Ok(list.split(',').map(str::to_owned).collect())
-    }
-
-    fn printer(&self) -> Result<Printer> {
-        let format = self.get(&self.flags.write_out, "write-out", "simple")?;
-        let hex = self.get(&self.flags.hex, "hex", "false")?;
-        Ok(Printer {
-            format: OutputFormat::parse(&format.text)?,
-            hex: hex.boolean()?,
-        })
-    }
-
-    fn token(&self) -> Result<Option<String>> {
-        let token = self.text(&self.flags.auth_jwt_token, "auth-jwt-token")?;
-        Ok((!token.is_empty()).then_some(token))
-    }
-
-    /// Returns the user and the password, unless a token replaces them.
-    fn credentials(
-        &self,
-        ask_password: impl FnOnce(&str) -> Result<String>,
-    ) -> Result<Option<(String, String)>> {
-        if self.token()?.is_some() {
-            return Ok(None);
-        }
-
-        let user = self.text(&self.flags.user, "user")?;
-        let password = self.text(&self.flags.password, "password")?;
-        credentials(&user, &password, || ask_password("Password: "))
-    }
-
-    fn tls(&self) -> Result<TlsFlags> {
-        let flags = self.flags;
-        let settings = TlsFlags {
-            cacert: self.tls_file(&flags.cacert, "cacert", tls::CA_CERTIFICATE)?,
-            cert: self.tls_file(&flags.cert, "cert", tls::CERTIFICATE)?,
-            key: self.tls_file(&flags.key, "key", tls::KEY)?,
-            insecure_transport: self
-                .get(&flags.insecure_transport, "insecure-transport", "true")?
-                .boolean()?,
-            insecure_skip_verify: self
-                .get(
-                    &flags.insecure_skip_tls_verify,
-                    "insecure-skip-tls-verify",
-                    "false",
-                )?
-                .boolean()?,
-        }
-        .checked()?;
-
-        let cert_dir = self.text(&flags.cert_dir, "cert-dir")?;
-        if !cert_dir.is_empty() {
-            tls::refuse_directory_of_ca(cert_dir.as_ref())?;
-        }
-        Ok(settings)
-    }
-
-    /// Returns the path in the setting `name`, or else the path of `file` in `--cert-dir`.
-    fn tls_file(&self, flag: &Option<String>, name: &'static str, file: &str) -> Result<String> {
-        let cert_dir = self.text(&self.flags.cert_dir, "cert-dir")?;
-        if cert_dir.is_empty() {
-            return self.text(flag, name);
-        }
-
-        // In order of precedence: the file's flag, `--cert-dir`, the file's variable, `ETCDCTL_CERT_DIR`.
-        let in_dir = format!("{cert_dir}/{file}");
-        if flag.is_none() && self.flags.cert_dir.is_some() {
-            Ok(in_dir)
-        } else {
-            Ok(self.get(flag, name, &in_dir)?.text)
-        }
-    }
 }
 
 impl Session {
@@ -319,35 +179,31 @@ impl Session {
         env: impl Fn(&str) -> Option<OsString>,
         ask_password: impl FnOnce(&str) -> Result<String>,
     ) -> Result<Session> {
-        let sources = SettingSources { flags, env: &env };
-        sources.refuse_discovery()?;
-
-        let given_timeout = sources.text(&flags.command_timeout, "command-timeout")?;
-        let command_timeout = sources.get(&flags.command_timeout, "command-timeout", "5s")?;
-        let dial_timeout = sources.get(&flags.dial_timeout, "dial-timeout", "2s")?;
-        let keepalive_time = sources.get(&flags.keepalive_time, "keepalive-time", "10s")?;
-        let keepalive_timeout = sources.get(&flags.keepalive_timeout, "keepalive-timeout", "6s")?;
-        let max_request_bytes = sources.get(&flags.max_request_bytes, "max-request-bytes", "0")?;
-        let max_response_bytes = sources.get(&flags.max_recv_bytes, "max-recv-bytes", "0")?;
+        let sources = SettingSources {
+            flags: &flags.given(),
+            env: &env,
+        };
+        // This flag has no effect, but its value must be valid.
+        sources.boolean("insecure-discovery", "true")?;
 
         let session = Session {
             endpoints: sources.endpoints()?,
-            printer: sources.printer()?,
-            command_timeout: command_timeout.parse(go::parse_duration)?,
-            is_timeout_given: !given_timeout.is_empty(),
+            printer: Printer {
+                format: OutputFormat::parse(&sources.text("write-out", "simple")?)?,
+                hex: sources.boolean("hex", "false")?,
+            },
+            command_timeout: sources.command_timeout()?,
+            is_timeout_given: !sources.text("command-timeout", "")?.is_empty(),
             is_long_running: false,
             connection_flags: flags.connection_flags(),
-            dial_timeout: dial_timeout.time_limit()?,
-            keepalive_time: keepalive_time.time_limit()?,
-            keepalive_timeout: keepalive_timeout.time_limit()?,
-            credentials: sources.credentials(ask_password)?,
-            token: sources.token()?,
-            max_request_bytes: max_request_bytes.size_limit()?,
-            max_response_bytes: max_response_bytes.size_limit()?,
-            tls: sources.tls()?,
+            connection: ConnectionSettings::read(&sources, || {
+                require_password(ask_password("Password: ")?)
+            })?,
+            max_request_bytes: size_limit(&sources, "max-request-bytes")?,
+            max_response_bytes: size_limit(&sources, "max-recv-bytes")?,
         };
 
-        if sources.get(&flags.debug, "debug", "false")?.boolean()? {
+        if sources.boolean("debug", "false")? {
             session.print_settings();
         }
         Ok(session)
@@ -382,29 +238,36 @@ impl Session {
 
     /// Returns the name with which the user logs in, unless a token or a certificate identifies them.
     pub(crate) fn user(&self) -> Option<&str> {
-        self.credentials.as_ref().map(|(user, _)| user.as_str())
+        match &self.connection.login {
+            Some(Login::Password { user, .. }) => Some(user),
+            Some(Login::Token(_)) | None => None,
+        }
     }
 
     /// Prints the settings to standard error, without the password.
     fn print_settings(&self) {
+        let connection = &self.connection;
         let settings = [
             ("ENDPOINTS", format!("{:?}", self.endpoints)),
             ("COMMAND_TIMEOUT", go::duration(self.command_timeout)),
-            ("DIAL_TIMEOUT", go::duration(self.dial_timeout)),
-            ("KEEPALIVE_TIME", go::duration(self.keepalive_time)),
-            ("KEEPALIVE_TIMEOUT", go::duration(self.keepalive_timeout)),
+            ("DIAL_TIMEOUT", go::duration(connection.dial_timeout)),
+            ("KEEPALIVE_TIME", go::duration(connection.keepalive_time)),
+            (
+                "KEEPALIVE_TIMEOUT",
+                go::duration(connection.keepalive_timeout),
+            ),
             ("HEX", self.printer.hex.to_string()),
             ("WRITE_OUT", self.printer.format.name()),
-            ("CACERT", self.tls.cacert.clone()),
-            ("CERT", self.tls.cert.clone()),
-            ("KEY", self.tls.key.clone()),
+            ("CACERT", connection.tls.cacert.clone()),
+            ("CERT", connection.tls.cert.clone()),
+            ("KEY", connection.tls.key.clone()),
             (
                 "INSECURE_TRANSPORT",
-                self.tls.insecure_transport.to_string(),
+                connection.tls.insecure_transport.to_string(),
             ),
             (
                 "INSECURE_SKIP_TLS_VERIFY",
-                self.tls.insecure_skip_verify.to_string(),
+                connection.tls.insecure_skip_verify.to_string(),
             ),
             ("USER", self.user().unwrap_or_default().to_owned()),
         ];
@@ -416,31 +279,17 @@ impl Session {
 
     /// Returns the connection settings for `endpoints`.
     fn builder(&self, endpoints: &[String]) -> ClientBuilder {
-        let mut builder = stentor_client::Client::builder(endpoints)
+        let builder = self
+            .connection
+            .builder(endpoints)
             .name("stentorctl")
-            .connect_timeout(nonzero_or(self.dial_timeout, Duration::MAX))
-            .call_timeout(self.command_timeout)
-            .keep_alive(
-                self.keepalive_time,
-                nonzero_or(self.keepalive_timeout, DEFAULT_PING_TIMEOUT),
-            );
+            .call_timeout(self.command_timeout);
 
-        builder = match (self.is_long_running, self.is_timeout_given) {
+        match (self.is_long_running, self.is_timeout_given) {
             (true, true) => builder.try_timeout(self.command_timeout),
             (true, false) => builder.wait_for_responses(),
             (false, _) => builder,
-        };
-
-        if let Some(tls) = self.tls.of(endpoints) {
-            builder = builder.tls(tls);
         }
-        if let Some((user, password)) = &self.credentials {
-            builder = builder.credentials(user, password);
-        }
-        if let Some(token) = &self.token {
-            builder = builder.token(token);
-        }
-        builder
     }
 
     /// Returns the endpoints, of which there must be at least one.
@@ -490,42 +339,42 @@ impl Session {
     pub(crate) fn for_cluster(
         &self,
         endpoints: Vec<String>,
-        credentials: Option<(String, String)>,
-        tls: TlsFlags,
+        login: Option<Login>,
+        tls: TlsSettings,
     ) -> Session {
         Session {
             endpoints,
-            credentials,
-            token: None,
-            tls,
+            connection: ConnectionSettings {
+                login,
+                tls,
+                ..self.connection
+            },
             ..self.clone()
         }
     }
 
     /// Returns whether this client authenticates with a password or token, rather than with its certificate.
     pub(crate) fn logs_in(&self) -> bool {
-        self.credentials.is_some() || self.token.is_some()
+        self.connection.login.is_some()
     }
 
     /// Returns the file with the certificate of this client, if it uses one.
     pub(crate) fn certificate(&self) -> Option<&str> {
-        if self.tls.cert.is_empty() || !self.uses_tls() {
+        if self.connection.tls.cert.is_empty() || !self.uses_tls() {
             return None;
         }
-        Some(&self.tls.cert)
+        Some(&self.connection.tls.cert)
     }
 
     pub(crate) fn uses_tls(&self) -> bool {
-        self.tls.of(&self.endpoints).is_some()
+        self.connection.tls.applies_to(&self.endpoints)
     }
 
     /// Returns these settings without a password or token.
     pub(crate) fn without_login(&self) -> Session {
-        Session {
-            credentials: None,
-            token: None,
-            ..self.clone()
-        }
+        let mut session = self.clone();
+        session.connection.login = None;
+        session
     }
 
     /// Tries each endpoint once, and returns a connection to the first one that responds.
@@ -639,8 +488,14 @@ impl Session {
     }
 }
 
-fn nonzero_or(time: Duration, fallback: Duration) -> Duration {
-    if time.is_zero() { fallback } else { time }
+/// Reads a number of bytes. Zero means no limit.
+fn size_limit(sources: &SettingSources<'_>, name: &'static str) -> Result<usize> {
+    let text = sources.text(name, "0")?;
+    let bytes = parse_size(&text).map_err(|cause| CliFailure::invalid_flag(name, &text, cause))?;
+    match usize::try_from(bytes) {
+        Ok(limit @ 1..) => Ok(limit),
+        _ => Ok(usize::MAX),
+    }
 }
 
 /// The failures that were printed since a watch last worked, so that each is printed once per outage.
@@ -693,27 +548,12 @@ pub(crate) fn unreachable_as_timeout(error: Error) -> Error {
     Error::DeadlineExceeded
 }
 
-/// Splits `NAME:PASSWORD`, or combines the name with a separate password. Without either, asks for the password.
-pub(crate) fn credentials(
-    user: &str,
-    password: &str,
-    ask_password: impl FnOnce() -> Result<String>,
-) -> Result<Option<(String, String)>> {
-    if user.is_empty() {
-        return Ok(None);
-    }
-    if !password.is_empty() {
-        return Ok(Some((user.to_owned(), password.to_owned())));
-    }
-    if let Some((name, password)) = user.split_once(':') {
-        return Ok(Some((name.to_owned(), password.to_owned())));
-    }
-
-    let entered = ask_password()?;
+/// Returns a password that the user has entered, unless it is empty.
+pub(crate) fn require_password(entered: String) -> Result<String> {
     if entered.is_empty() {
-        return Err(CliFailure::args("empty password"));
+        return Err(SettingsError::NoPassword.into());
     }
-    Ok(Some((user.to_owned(), entered)))
+    Ok(entered)
 }
 
 #[cfg(test)]
@@ -825,11 +665,22 @@ mod tests {
         .unwrap();
         assert_eq!(s.endpoints, ["a:1", "b:2"]);
         assert_eq!(s.printer.format, OutputFormat::Fields);
-        assert_eq!(s.dial_timeout, Duration::from_secs(2));
+        assert_eq!(s.connection.dial_timeout, Duration::from_secs(2));
         assert_eq!(
             session(Globals::default(), &env).unwrap().printer.format,
             OutputFormat::Json
         );
+    }
+
+    #[test]
+    fn every_global_flag_reaches_the_settings_under_its_own_name() {
+        let command = <Globals as clap::Args>::augment_args(clap::Command::new("stentorctl"));
+        for name in command.get_arguments().filter_map(clap::Arg::get_long) {
+            let line = ["stentorctl", &format!("--{name}=value")];
+            let matches = command.clone().get_matches_from(line);
+            let flags = <Globals as clap::FromArgMatches>::from_arg_matches(&matches).unwrap();
+            assert_eq!(flags.given(), [(name, "value".to_owned())]);
+        }
     }
 
     #[test]
@@ -857,7 +708,7 @@ mod tests {
             cacert: Some("mine.pem".into()),
             ..Default::default()
         };
-        let tls = session(flags, &env).unwrap().tls;
+        let tls = session(flags, &env).unwrap().connection.tls;
         assert_eq!(
             (tls.cacert.as_str(), tls.cert.as_str(), tls.key.as_str()),
             ("mine.pem", "c.pem", "k.pem")
@@ -873,7 +724,7 @@ mod tests {
     #[test]
     fn a_directory_sets_the_tls_files_that_nothing_stronger_sets() {
         let files = |flags, env: &[(&str, &str)]| {
-            let tls = session(flags, env).unwrap().tls;
+            let tls = session(flags, env).unwrap().connection.tls;
             [tls.cacert, tls.cert, tls.key]
         };
         let env = [("ETCDCTL_CERT_DIR", "env"), ("ETCDCTL_CACERT", "env.pem")];
@@ -899,13 +750,10 @@ mod tests {
             &[("ETCDCTL_USER", "a"), ("ETCDCTL_AUTH_JWT_TOKEN", "t")],
         )
         .unwrap();
-        assert_eq!(
-            (session.credentials.as_ref(), session.token.as_deref()),
-            (None, Some("t"))
-        );
+        assert!(session.connection.login == Some(Login::Token("t".to_owned())));
         assert!(
             !session
-                .for_cluster(Vec::new(), None, session.tls.clone())
+                .for_cluster(Vec::new(), None, session.connection.tls.clone())
                 .logs_in()
         );
     }
@@ -958,6 +806,13 @@ mod tests {
         );
     }
 
+    fn password_login(session: Session) -> Option<(String, String)> {
+        match session.connection.login? {
+            Login::Password { user, password } => Some((user, password)),
+            Login::Token(_) => None,
+        }
+    }
+
     #[test]
     fn passwords_have_four_sources() {
         let user = |user: &str, env: &[(&str, &str)]| {
@@ -968,7 +823,7 @@ mod tests {
                 },
                 env,
             )
-            .map(|s| s.credentials)
+            .map(password_login)
         };
         let expected = Some(("root".to_owned(), "a:b".to_owned()));
         assert_eq!(user("root:a:b", &[]).unwrap(), expected);
@@ -981,6 +836,7 @@ mod tests {
             user: Some("root".into()),
             ..Default::default()
         };
-        assert_eq!(session_of(named, &[], "a:b").unwrap().credentials, expected);
+        let entered = session_of(named, &[], "a:b").unwrap();
+        assert_eq!(password_login(entered), expected);
     }
 }

@@ -47,6 +47,7 @@
 //! | let one program at a time do something | `lock`, `election` and `lead`, with the feature `coordination` |
 //! | release locks and leases before my program exits | [`close`](Client::close) |
 //! | use only the keys below a prefix | [`namespaced`](Client::namespaced) |
+//! | connect like `stentorctl`, with the endpoints, certificates and user in the environment | [`ClientBuilder::from_env`] |
 //! | set timeouts, credentials, TLS or a proxy | [`Client::builder`] |
 //! | know what an error means for me | [`Error::kind`], [`Error::is_retryable`], [`Error::may_have_applied`] |
 //! | write only while I am the leader | `Collection::fenced`, `Ownership::txn` |
@@ -185,6 +186,7 @@
 // | module | purpose |
 // |---|---|
 // | `endpoint` | the address of a member |
+// | `cert_dir` | the names of the files in a directory of certificates |
 // | `reason` | descriptions of failures that keep their cause |
 // | `fault`, `error` | the failure of one attempt, and how to react to it; the error of a call |
 // | `error_policy` | decides which failures of background work reach the program |
@@ -193,6 +195,7 @@
 // | `transport` | calls: endpoints, connections, retries, authentication |
 // | `watch` | watches that resume after interruptions |
 // | `client` | the client and its configuration |
+// | `settings` | a client's configuration from environment variables |
 // | `txn` | transactions |
 // | `kv` | reads and writes of keys |
 // | `feed` | a task that produces the items of a stream |
@@ -212,6 +215,7 @@
 #[cfg(feature = "admin")]
 mod auth;
 mod awaitable;
+mod cert_dir;
 mod client;
 #[cfg(feature = "admin")]
 mod cluster;
@@ -239,6 +243,7 @@ mod lease;
 pub mod raw;
 mod reason;
 mod reflector;
+mod settings;
 mod transport;
 pub mod txn;
 #[cfg(feature = "typed")]

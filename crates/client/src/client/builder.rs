@@ -17,7 +17,7 @@ use crate::transport::{
 };
 use crate::{Backoff, Client, Endpoint, Error, ErrorKind, Result, Secret};
 
-/// Configures a [`Client`]; see [`Client::builder`].
+/// Configures a [`Client`]; see [`Client::builder`] and [`from_env`](Self::from_env).
 ///
 /// ```no_run
 /// # async fn example() -> stentor_client::Result<()> {

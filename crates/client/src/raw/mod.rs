@@ -51,6 +51,14 @@ pub use pooled::PooledChannel;
 pub use stentor_proto as proto;
 pub use streams::Responses;
 
+/// The settings behind [`ClientBuilder::from_env`], for a tool whose flags override the environment.
+pub mod settings {
+    pub use crate::cert_dir::{CA_CERTIFICATE, CA_KEY, CERTIFICATE, KEY};
+    pub use crate::settings::{
+        ConnectionSettings, Login, SettingSources, SettingsError, TlsSettings, parse_bool,
+    };
+}
+
 /// The result of a call.
 pub type Result<T> = std::result::Result<T, Error>;
 

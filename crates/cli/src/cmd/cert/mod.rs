@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
+use stentor_client::raw::settings::{CA_CERTIFICATE, CA_KEY, CERTIFICATE, KEY};
+
 use self::authority::{Authority, Issued, Serial};
 use self::subject::Subject;
 use crate::failure::{CliFailure, Exit, Result, io_text};
 use crate::go;
 use crate::moment::date;
 use crate::print::show;
-use crate::tls::{CA_CERTIFICATE, CA_KEY, CERTIFICATE, KEY};
 
 const CA_VALIDITY: Duration = Duration::from_secs(3_650 * 86_400);
 const VALIDITY: Duration = Duration::from_secs(730 * 86_400);

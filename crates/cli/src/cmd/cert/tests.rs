@@ -6,7 +6,6 @@ use x509_parser::pem::parse_x509_pem;
 use x509_parser::prelude::{ASN1Time, X509Certificate};
 
 use super::*;
-use crate::tls::refuse_directory_of_ca;
 
 const DAY: i64 = 86_400;
 const START: i64 = 1_800_000_000;
@@ -121,7 +120,6 @@ fn mistakes_are_explained_and_change_nothing() {
     }
     assert_eq!((keys(), fs::read_dir(dir).unwrap().count()), (before, 4));
 
-    assert!(refuse_directory_of_ca(dir).is_err() && refuse_directory_of_ca(&dir.join("a")).is_ok());
     assert!(lifetime("12m").is_err());
 
     run(dir, 0, "ca --force").unwrap();

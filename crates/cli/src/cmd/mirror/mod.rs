@@ -7,6 +7,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use bytes::Bytes;
+use stentor_client::raw::settings::{Login, TlsSettings};
 use stentor_client::{ErrorKind, Revision};
 
 use self::sync::{Mirror, Prefixes};
@@ -15,8 +16,7 @@ use crate::failure::{CliFailure, Exit, Result};
 use crate::flags::{int, uint};
 use crate::interrupts::Interrupts;
 use crate::print::show;
-use crate::session::{Session, credentials};
-use crate::tls::TlsFlags;
+use crate::session::{Session, require_password};
 use crate::{go, password};
 
 /// Copy keys to another cluster, and keep the copy up to date
@@ -122,7 +122,7 @@ impl MirrorArgs {
             ));
         };
 
-        let tls = TlsFlags {
+        let tls = TlsSettings {
             cacert: self.dest_cacert.clone(),
             cert: self.dest_cert.clone(),
             key: self.dest_key.clone(),
@@ -133,12 +133,12 @@ impl MirrorArgs {
             .checked()
             .map_err(|_| CliFailure::args("--dest-cert and --dest-key must be used together"))?;
 
-        let credentials = credentials(&self.dest_user, &self.dest_password, || {
-            password::ask("Destination password: ")
+        let login = Login::of_user(&self.dest_user, &self.dest_password, || {
+            require_password(password::ask("Destination password: ")?)
         })?;
         Ok(session.for_cluster(
             endpoints.split(',').map(str::to_owned).collect(),
-            credentials,
+            login,
             tls,
         ))
     }

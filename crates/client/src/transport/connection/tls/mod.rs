@@ -11,12 +11,13 @@ mod connector;
 mod material;
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use rustls::crypto::CryptoProvider;
 
+use crate::cert_dir;
 use crate::fault::Fault;
 use crate::keyspace::IntoBytes;
 use crate::reason::Reason;
@@ -70,6 +71,24 @@ impl Tls {
     /// Creates settings without any trusted certificate.
     pub fn new() -> Tls {
         Tls::default()
+    }
+
+    /// Uses a directory of certificates, as `stentorctl cert` writes it for each user, or as Kubernetes mounts a TLS
+    /// secret: trusts the authorities in `ca.crt`, and presents `tls.crt` with the key `tls.key`.
+    ///
+    /// ```no_run
+    /// # async fn example() -> stentor_client::Result<()> {
+    /// use stentor_client::{Client, Tls};
+    ///
+    /// let tls = Tls::new().cert_dir("certs/billing");
+    /// let client = Client::builder(["m1:2379", "m2:2379", "m3:2379"]).tls(tls).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn cert_dir(self, dir: impl AsRef<Path>) -> Tls {
+        let dir = dir.as_ref();
+        self.ca_file(dir.join(cert_dir::CA_CERTIFICATE))
+            .identity_files(dir.join(cert_dir::CERTIFICATE), dir.join(cert_dir::KEY))
     }
 
     /// Also trusts the system's certificate authorities. They are read once, when the client is built.
