@@ -1,4 +1,4 @@
-//! Makes keys and values safe for terminals and shells.
+//! Makes keys and values safe for terminals, shells and file systems.
 
 use std::fmt::Write as _;
 
@@ -55,6 +55,29 @@ fn dollar_quoted(bytes: &[u8]) -> String {
 /// Returns whether a shell takes a byte of an argument literally.
 fn is_plain(byte: &u8) -> bool {
     byte.is_ascii_alphanumeric() || b"/-_.,:=@".contains(byte)
+}
+
+/// The longest name of a file that common file systems allow.
+const MAX_FILE_NAME_BYTES: usize = 255;
+
+/// Encodes any bytes as the name of a file, with `%XX` for each byte that isn't safe there. Returns an empty string if
+/// the name would be too long.
+pub(crate) fn file_name(bytes: &[u8]) -> String {
+    let mut name = String::new();
+    for &byte in bytes {
+        // A leading dot would hide the file, or lead out of the directory.
+        let is_inner_dot = byte == b'.' && !name.is_empty();
+        if byte.is_ascii_alphanumeric() || b"_-".contains(&byte) || is_inner_dot {
+            name.push(char::from(byte));
+        } else {
+            let _ = write!(name, "%{byte:02X}");
+        }
+
+        if name.len() > MAX_FILE_NAME_BYTES {
+            return String::new();
+        }
+    }
+    name
 }
 
 #[cfg(test)]

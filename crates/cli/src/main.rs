@@ -76,7 +76,15 @@ fn main() {
 }
 
 fn start() -> Result<()> {
-    let Some(mut args) = args::parse(std::env::args_os())? else {
+    // The guard isn't a command for users, so the parser, its help and its completions don't know it.
+    let words: Vec<_> = std::env::args_os().collect();
+    if let [_, first, command @ ..] = &words[..]
+        && first == cmd::GUARD_ARGUMENT
+    {
+        return cmd::run_guard(command);
+    }
+
+    let Some(mut args) = args::parse(words)? else {
         return Ok(());
     };
 

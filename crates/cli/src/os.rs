@@ -1,8 +1,9 @@
 //! Functions that differ between Unix and Windows.
 
 use std::ffi::OsString;
-use std::fs::File;
+use std::fs::{File, OpenOptions};
 use std::io;
+use std::path::{Path, PathBuf};
 
 /// Converts bytes to a program argument or an environment variable. On Windows, they must be UTF-8.
 pub(crate) fn string(bytes: Vec<u8>) -> io::Result<OsString> {
@@ -24,6 +25,51 @@ pub(crate) fn stdout() -> io::Result<File> {
     return std::os::windows::io::AsHandle::as_handle(&io::stdout())
         .try_clone_to_owned()
         .map(File::from);
+}
+
+/// Returns standard input as a file.
+pub(crate) fn stdin() -> io::Result<File> {
+    #[cfg(unix)]
+    return std::os::fd::AsFd::as_fd(&io::stdin())
+        .try_clone_to_owned()
+        .map(File::from);
+    #[cfg(windows)]
+    return std::os::windows::io::AsHandle::as_handle(&io::stdin())
+        .try_clone_to_owned()
+        .map(File::from);
+}
+
+/// Returns a path that runs this program. On Linux, it does so even after an upgrade has replaced the program's file.
+pub(crate) fn this_program() -> io::Result<PathBuf> {
+    let link = Path::new("/proc/self/exe");
+    if link.exists() {
+        return Ok(link.to_owned());
+    }
+    std::env::current_exe()
+}
+
+/// The permissions of a file that only its owner can read and write.
+#[cfg(unix)]
+const PRIVATE_MODE: u32 = 0o600;
+
+/// Returns options for reading and writing. On Unix, a file that they create is private to its owner.
+pub(crate) fn private_file_options() -> OpenOptions {
+    let mut options = File::options();
+    options.read(true).write(true);
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, PRIVATE_MODE);
+    options
+}
+
+/// Takes all permissions for a file away from other users. Does nothing on Windows.
+#[cfg_attr(windows, expect(unused_variables))]
+pub(crate) fn make_private(path: &Path) -> io::Result<()> {
+    #[cfg(unix)]
+    std::fs::set_permissions(
+        path,
+        std::os::unix::fs::PermissionsExt::from_mode(PRIVATE_MODE),
+    )?;
+    Ok(())
 }
 
 /// Creates a file that disappears when it is closed. On Linux, it needs no writable directory.

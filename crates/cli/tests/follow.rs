@@ -1,6 +1,7 @@
 //! Tests of `watch --follow` with a command and a state file.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use serde_json::Value;
@@ -13,20 +14,20 @@ use crate::harness::{Tool, available_etcdctls, each_server, etcd_or_skip, stento
 const PRINT: &str = r#"echo ">" $STENTOR_WATCH_EVENT $STENTOR_WATCH_KEY $(cat)"#;
 
 /// A server, and a directory for the state of an agent.
-struct FollowFixture {
-    server: Server,
-    dir: TempDir,
+pub(crate) struct FollowFixture {
+    pub(crate) server: Server,
+    pub(crate) dir: TempDir,
 }
 
 impl FollowFixture {
-    fn new(server: Server) -> FollowFixture {
+    pub(crate) fn new(server: Server) -> FollowFixture {
         FollowFixture {
             server,
             dir: tempfile::tempdir().unwrap(),
         }
     }
 
-    fn change(&self, lines: &[&str]) {
+    pub(crate) fn change(&self, lines: &[&str]) {
         for line in lines {
             Tool::ours().ok(&self.server.address(), &Vec::from_iter(line.split(' ')));
         }
@@ -37,7 +38,7 @@ impl FollowFixture {
     }
 
     /// Watches all keys, and runs a script in the directory.
-    fn start(&self, flags: &str, script: &str) -> Running {
+    pub(crate) fn start(&self, flags: &str, script: &str) -> Running {
         let mut args = vec!["watch", "--prefix"];
         args.extend(flags.split(' '));
         args.extend(["--", "sh", "-c", script]);
@@ -117,6 +118,8 @@ fn a_state_file_that_does_not_fit_is_refused_and_kept() {
         let run = agent.until_synced(&format!("--state=state {flags}"), PRINT);
         assert!(run.code != 0 && run.err.contains(message), "{run:?}");
         assert_eq!(run.out, "");
+        // The last byte is a line break, and the one before it is missing from the damaged position.
+        assert!(!run.err.contains(&saved[..saved.len() - 2]), "{run:?}");
         assert_eq!(fs::read_to_string(agent.state()).unwrap(), content);
     }
 
@@ -132,6 +135,62 @@ fn a_watch_locks_its_state_file() {
 
     let lock = fs::File::open(agent.state().with_extension("lock")).unwrap();
     assert!(matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)));
+}
+
+#[test]
+fn all_files_of_the_state_are_private_even_if_they_were_not_before() {
+    let agent = FollowFixture::new(stentor(&[]));
+    let mode = |name| {
+        let file = fs::metadata(agent.dir.path().join(name));
+        file.ok().map(|file| file.permissions().mode() & 0o777)
+    };
+    let names = ["state", "state.lock", "state.input", "state.new"];
+    let private = [Some(0o600), Some(0o600), Some(0o600), None];
+
+    agent.save_and_fail();
+    assert_eq!(names.map(mode), private);
+
+    for name in names {
+        let path = agent.dir.path().join(name);
+        let file = fs::File::options()
+            .create(true)
+            .append(true)
+            .open(path)
+            .unwrap();
+        file.set_permissions(Permissions::from_mode(0o644)).unwrap();
+    }
+    // This run fails before it saves a position.
+    assert_eq!(agent.start("--follow --state=state", "false").end().code, 1);
+    assert_eq!(names.map(mode), private);
+}
+
+#[test]
+fn a_file_that_is_not_a_state_file_keeps_its_permissions() {
+    let agent = FollowFixture::new(stentor(&[]));
+    fs::write(agent.state(), "something else").unwrap();
+    fs::set_permissions(agent.state(), Permissions::from_mode(0o644)).unwrap();
+
+    assert_ne!(agent.until_synced("--follow --state=state", PRINT).code, 0);
+    let permissions = fs::metadata(agent.state()).unwrap().permissions();
+    assert_eq!(permissions.mode() & 0o777, 0o644);
+}
+
+#[test]
+fn a_command_fails_alike_with_and_without_a_state_file() {
+    let agent = FollowFixture::new(stentor(&[]));
+    for (script, cause) in [
+        ("exit 3", "exit status 3"),
+        ("kill -9 $$", "signal: killed"),
+    ] {
+        for flags in ["--follow", "--follow --state=state"] {
+            let run = agent.start(flags, script).end();
+            let expected = format!("command [\"sh\" \"-c\" \"{script}\"] error ({cause})\n");
+            assert!(
+                run.code == 1 && run.err.ends_with(&expected),
+                "{flags}: {run:?}"
+            );
+        }
+    }
 }
 
 #[test]
@@ -234,11 +293,10 @@ fn a_key_that_is_too_long_for_its_variable_does_not_end_the_watch() {
     let puts = format!("\nput {} 1\nput z 2\n\n\n", "k".repeat(1_100_000));
     assert_eq!(Tool::ours().run(&address, &["txn"], &puts).code, 0);
 
-    let run = agent.until_synced("--follow", "cat >>state");
-    assert_eq!(
-        fs::read_to_string(agent.state()).unwrap(),
-        "12",
-        "{}",
-        run.err
-    );
+    for flags in ["--follow", "--follow --state=position"] {
+        fs::write(agent.state(), "").unwrap();
+        let run = agent.until_synced(flags, "cat >>state");
+        let values = fs::read_to_string(agent.state()).unwrap();
+        assert_eq!(values, "12", "{flags}: {}", run.err);
+    }
 }

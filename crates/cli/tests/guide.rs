@@ -101,7 +101,7 @@ fn word_after(words: &[&str], phrase: &[&str]) -> Option<String> {
 }
 
 /// Returns a shell for a command, in which `stentorctl` reaches the server.
-fn shell(command: &str, server: &Server) -> Command {
+pub(crate) fn shell(command: &str, server: &Server) -> Command {
     let tools = Tool::ours()
         .path
         .parent()

@@ -19,6 +19,7 @@ mod locks;
 mod members;
 mod operations;
 mod read_only;
+mod restarts;
 mod stentor_only;
 mod steps;
 mod watchers;

@@ -5,12 +5,15 @@ use std::io;
 use std::process::{Command, ExitStatus, Stdio};
 
 use crate::failure::io_text;
-use crate::go;
+use crate::{go, os};
 
 /// A program and its arguments.
 #[derive(Clone, Debug)]
 pub(crate) struct Exec {
     program: OsString,
+    /// The name under which `ps` shows the process on Unix, if that isn't `program`.
+    #[cfg_attr(windows, expect(dead_code))]
+    name: Option<&'static str>,
     args: Vec<OsString>,
 }
 
@@ -20,8 +23,30 @@ impl Exec {
         let (program, args) = words.split_first()?;
         Some(Exec {
             program: program.clone(),
+            name: None,
             args: args.to_vec(),
         })
+    }
+
+    /// Returns the command line `stentorctl FIRST_ARGUMENT`, followed by this one.
+    pub(crate) fn through_stentorctl(&self, first_argument: &str) -> io::Result<Exec> {
+        let mut args = vec![first_argument.into(), self.program.clone()];
+        args.extend_from_slice(&self.args);
+        Ok(Exec {
+            program: os::this_program()?.into(),
+            name: Some("stentorctl"),
+            args,
+        })
+    }
+
+    pub(crate) fn command(&self) -> Command {
+        let mut command = Command::new(&self.program);
+        command.args(&self.args);
+        #[cfg(unix)]
+        if let Some(name) = self.name {
+            std::os::unix::process::CommandExt::arg0(&mut command, name);
+        }
+        command
     }
 
     /// Runs the program with these environment variables and waits for it to exit. Fails if it can't be started.
@@ -36,8 +61,8 @@ impl Exec {
         env: Vec<(&str, OsString)>,
         input: Stdio,
     ) -> io::Result<ExitStatus> {
-        let mut command = Command::new(&self.program);
-        command.args(&self.args).stdin(input).envs(env);
+        let mut command = self.command();
+        command.stdin(input).envs(env);
         tokio::task::spawn_blocking(move || command.status()).await?
     }
 
@@ -70,13 +95,18 @@ impl Exec {
     }
 }
 
+/// Returns the signal that has ended a process, if any.
+#[cfg_attr(windows, expect(unused_variables))]
+pub(crate) fn killing_signal(status: ExitStatus) -> Option<i32> {
+    #[cfg(unix)]
+    return std::os::unix::process::ExitStatusExt::signal(&status);
+    #[cfg(windows)]
+    return None;
+}
+
 /// Formats an exit status like Go.
 pub(crate) fn describe_exit(status: ExitStatus) -> String {
-    #[cfg(unix)]
-    let signal = std::os::unix::process::ExitStatusExt::signal(&status);
-    #[cfg(windows)]
-    let signal = None::<i32>;
-    let Some(signal) = signal else {
+    let Some(signal) = killing_signal(status) else {
         return format!("exit status {}", status.code().unwrap_or(-1));
     };
 

@@ -42,6 +42,7 @@ use stentor_client::raw::{self, Client, Error, Unary};
 use stentor_proto::etcdserverpb::{Member, MemberListRequest};
 use stentor_proto::{EtcdError, KeyInterval, RangeEnd};
 
+pub(crate) use self::watch::{GUARD_ARGUMENT, run_guard};
 use crate::failure::{CliFailure, Result, text};
 use crate::session::Session;
 use crate::{escape, go};

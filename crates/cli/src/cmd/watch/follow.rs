@@ -43,8 +43,19 @@ pub(super) async fn run(job: &WatchJob, client: &Client, session: &Session) -> R
     }
 
     while let Some(update) = updates.next().await {
+        let update = match update {
+            Ok(update) => update,
+            // An operator who replaces a role revokes one permission before granting the next. That must not end an
+            // agent, not even one that is just starting.
+            Err(error) if job.follow && error.kind() == ErrorKind::PermissionDenied => {
+                eprintln!("Warning: {error:#}; retrying");
+                continue;
+            }
+            Err(error) => return Err(add_flag_advice(error, job)),
+        };
+
         let prev = updates.prev();
-        match update.map_err(|error| add_flag_advice(error, job))? {
+        match update {
             Update::Put(pair) => sink.on_event(EventType::Put, &pair, prev).await?,
             Update::Delete(pair) => sink.on_event(EventType::Delete, &pair, prev).await?,
             Update::Reset(reset) => sink.on_reset(reset).await?,
@@ -201,7 +212,9 @@ impl UpdateSink<'_> {
         show(self.session.printer.watch(&response))?;
         if let Some(handler) = &self.job.handler {
             for event in &response.events {
-                handler.run_for_event(event, self.handled_revision).await?;
+                handler
+                    .run_for_event(event, self.handled_revision, self.state.as_ref())
+                    .await?;
             }
         }
         Ok(())
@@ -215,7 +228,11 @@ impl UpdateSink<'_> {
                 .mark(&mark, self.handled_revision.get()),
         )?;
         match &self.job.handler {
-            Some(handler) => handler.run_for_mark(&mark, self.handled_revision).await,
+            Some(handler) => {
+                handler
+                    .run_for_mark(&mark, self.handled_revision, self.state.as_ref())
+                    .await
+            }
             None => Ok(()),
         }
     }

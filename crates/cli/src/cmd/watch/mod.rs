@@ -1,5 +1,7 @@
 mod follow;
+mod guard;
 mod handler;
+mod holders;
 mod interactive;
 mod job;
 mod state;
@@ -12,6 +14,7 @@ use stentor_client::KeyRange;
 use stentor_client::history::Moment;
 use tokio::sync::mpsc;
 
+pub(crate) use self::guard::{GUARD_ARGUMENT, run_guard};
 use self::handler::Handler;
 use self::job::WatchJob;
 use super::exec::Exec;
@@ -35,13 +38,20 @@ delete), STENTOR_WATCH_KEY (unless that has a NUL byte) and STENTOR_WATCH_MOD_RE
 ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE, and ETCD_WATCH_REVISION. That revision may be ahead
 of the event, so don't resume from it: use --follow --state.
 
-With --follow, the watch survives compactions and restores, and the command gets the value on standard input. It also
-runs for these marks, which -w json prints as \"Mark\":
+With --follow, the watch survives compactions and restores, and waits for a missing permission. The command gets the
+value on standard input, and STENTOR_WATCH_FILE_NAME: the key without the prefix, with %XX for a leading dot and for
+each byte other than A-Z a-z 0-9 _ - and dot. That name is empty if it would exceed 255 bytes. The command also runs
+for these marks, which -w json prints as \"Mark\":
   reset   All keys follow. Those that are missing at the next `synced` are gone.
   gap     Changes were compacted. The last change of each key follows, including deletes.
   synced  You are in step with the store.
 ETCD_WATCH_REVISION is then the last revision that the command has handled completely, which is where --state
-resumes. Kill the whole process group before a restart, or an old command may overwrite the work of a new one.
+resumes. A position, which -w json prints with `synced`, is as confidential as the keys and values.
+
+With --state, only the owner can read FILE and the files beside it: FILE.new, FILE.lock, and FILE.input, which has the
+value while the command runs. A watch waits while another one uses FILE, and while the command of a killed one is
+still running. If that command was killed too, the watch waits for the children that share its standard input. It
+doesn't wait for daemons: start them with & or with </dev/null.
 
 Examples:
   stentorctl watch hello
@@ -106,6 +116,10 @@ impl WatchArgs {
     pub(crate) fn job(self, env_keys: &[OsString]) -> Result<WatchJob> {
         self.check_flags()?;
 
+        let prefix = match self.key_and_end.first().or(env_keys.first()) {
+            Some(key) if self.prefix => bytes(key),
+            _ => Bytes::new(),
+        };
         Ok(WatchJob {
             range: self.range(env_keys)?,
             revision: self.rev,
@@ -114,7 +128,7 @@ impl WatchArgs {
             since: self.since,
             follow: self.follow,
             state: self.state,
-            handler: Exec::new(&self.exec).map(Handler),
+            handler: Exec::new(&self.exec).map(|command| Handler { command, prefix }),
         })
     }
 
