@@ -20,6 +20,7 @@ mod members;
 mod operations;
 mod read_only;
 mod restarts;
+mod shell_agent;
 mod stentor_only;
 mod steps;
 mod watchers;

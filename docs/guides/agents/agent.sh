@@ -1,16 +1,21 @@
 #!/bin/sh
 # An agent that keeps a file in DIR/tasks for each task below /task/17/, even if it crashes.
-# Usage: agent.sh ENDPOINTS DIR
+# Usage: agent.sh DIR
+# stentorctl takes the endpoints, certificates and user from ETCDCTL_ENDPOINTS, ETCDCTL_CERT_DIR and so on.
 set -eu
-prefix=/task/17/
-dir=$2
+# The tasks are as confidential as their keys in the store.
+umask 077
 
 # stentorctl runs this script again for each update.
-if [ "$1" != --handle ]; then
-    mkdir -p "$dir/tasks" "$dir/stale"
-    exec stentorctl --endpoints "$1" watch --prefix "$prefix" --follow --state "$dir/position" \
-        -- sh "$0" --handle "$dir" 3>&1 >/dev/null
+if [ "${1-}" != --handle ]; then
+    [ $# = 1 ] || { echo "usage: agent.sh DIR" >&2; exit 2; }
+    mkdir -p "$1/tasks" "$1/stale"
+    # This may fail for a file that the handler of an earlier run is just removing.
+    chmod -R go= "$1/tasks" "$1/stale" || true
+    exec stentorctl watch --prefix /task/17/ --follow --state "$1/position" \
+        -- sh "$0" --handle "$1" 3>&1 >/dev/null
 fi
+dir=$2
 # stentorctl's own output is discarded above, so print to the original one.
 exec >&3
 
@@ -34,11 +39,12 @@ reset)
     done
     ;;
 put | delete)
-    key=${STENTOR_WATCH_KEY-}
-    name=${key#"$prefix"}
-    # A name must not lead out of the directory.
-    case $name in '' | *[!A-Za-z0-9_-]*) exit 0 ;; esac
-    [ ${#name} -le 255 ] || exit 0
+    # The rest of the key after the prefix, encoded so that it can't lead out of the directory.
+    name=$STENTOR_WATCH_FILE_NAME
+    if [ -z "$name" ]; then
+        printf 'skipping %.100s: its name is empty or too long for a file\n' "${ETCD_WATCH_KEY-a key}" >&2
+        exit 0
+    fi
     if [ "$STENTOR_WATCH_EVENT" = put ]; then start "$name"; else stop "$name"; fi
     rm -f "$dir/stale/$name"
     ;;

@@ -75,7 +75,8 @@ fn build(package: &str, program: &str) -> Result<PathBuf> {
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .args(["build", "--package", package]);
     match program.strip_prefix("examples/") {
-        Some(example) => cargo.args(["--example", example]),
+        // The only example that tests start is the client's agent, which requires TLS.
+        Some(example) => cargo.args(["--example", example, "--features=tls-aws-lc"]),
         None => cargo.args(["--bin", program]),
     };
     cargo.arg("--target-dir").arg(target);
