@@ -177,7 +177,7 @@ async fn run_command_line() -> Result {
             endpoint, reason, ..
         } = event
         {
-            eprintln!("{endpoint}: {reason}");
+            eprintln!("{endpoint} is unavailable: {reason}");
         }
     });
     // Unlike `connect`, this succeeds while the store is down.
