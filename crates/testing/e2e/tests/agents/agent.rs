@@ -1,78 +1,106 @@
 //! Runs the agents of `docs/guides/agents.md` as processes, and reads their tasks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
-use stentor_harness::process::ctl_command;
-use stentor_harness::programs;
+use stentor_harness::process::{ctl_command, to_text};
+use stentor_harness::{programs, skip};
 use tempfile::TempDir;
 
-pub(super) const PREFIX: &str = "/task/17/";
+use super::store::{Tasks, Variables};
 
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/guides/agents");
 
 /// Runs its arguments, and kills their process group when its input ends, so that they can't outlive a killed test.
-const SUPERVISE: &str = r#"exec 3<&0; (read -r _ <&3; kill -9 0) & exec "$@" </dev/null"#;
+/// With this umask, files are private only if the agent makes them so.
+const SUPERVISE: &str =
+    r#"umask 022; exec 3<&0; (read -r _ <&3; kill -9 0) & exec "$@" </dev/null"#;
 
-/// Values by their keys.
-pub(super) type Tasks = BTreeMap<String, String>;
+const CHROMIUM: &str = "STENTOR_TEST_CHROMIUM";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Language {
+pub(super) enum Agent {
     Rust,
-    Python,
-    Go,
-    JavaScript,
     Shell,
+    Python,
+    GoPackage,
+    GoClientv3,
+    Browser,
+}
+
+impl Agent {
+    /// Returns whether the agent prints a line with the endpoint's address after each failed attempt.
+    pub(super) fn reports_each_attempt(self) -> bool {
+        !matches!(self, Agent::Rust | Agent::Shell)
+    }
+}
+
+/// Returns whether the programs that run the agents are installed, and reports a skip otherwise.
+pub(super) fn are_installed_or_skip() -> bool {
+    for (program, argument) in [("go", "version"), ("python3", "--version")] {
+        if Command::new(program).arg(argument).output().is_err() {
+            skip(&format!("{program} is not installed"));
+            return false;
+        }
+    }
+    programs::third_party_or_skip(CHROMIUM).is_some()
 }
 
 pub(super) struct AgentProcess {
-    pub(super) language: Language,
+    pub(super) agent: Agent,
     command: Command,
     child: Option<Child>,
     directory: TempDir,
+    /// The positions that [`AgentProcess::check_private`] has found in the agent's file.
+    positions: BTreeSet<String>,
 }
 
 impl AgentProcess {
     /// Prepares an agent without starting it.
-    pub(super) fn new(
-        language: Language,
-        endpoints: &str,
-        chromium: &Path,
-    ) -> Result<AgentProcess> {
+    pub(super) fn new(agent: Agent, endpoints: &str, user: &Variables) -> Result<AgentProcess> {
         let directory = TempDir::new()?;
         let dir = directory.path();
         let mut command = ctl_command(Path::new("sh"));
         command
             .args(["-c", SUPERVISE, "sh"])
+            .env("ETCDCTL_ENDPOINTS", endpoints)
+            .envs(user)
             .current_dir(SOURCES)
             .stdin(Stdio::piped())
             .process_group(0);
 
-        match language {
-            Language::Rust => command.arg(programs::agent()),
-            Language::Python => command.args(["python3", "-u", "agent.py"]),
-            Language::Go => command.arg(build_go(dir)?),
-            Language::JavaScript => add_browser_flags(command.arg(chromium), dir),
-            Language::Shell => command.arg("./agent.sh").env("PATH", search_path()?),
+        match agent {
+            Agent::Rust => command.arg(programs::agent()),
+            Agent::Shell => command.arg("./agent.sh").env("PATH", search_path()?),
+            Agent::Python => command.args(["python3", "-u", "agent.py"]),
+            Agent::GoPackage => command.arg(build_go("follow/agent", dir)?),
+            Agent::GoClientv3 => command.arg(build_go("clientv3", dir)?),
+            Agent::Browser => {
+                let chromium = std::env::var_os(CHROMIUM).context(CHROMIUM)?;
+                add_browser_flags(command.arg(chromium), dir)
+            }
         };
-        match language {
-            Language::JavaScript => {
+        match agent {
+            Agent::Browser => {
                 command.arg(format!("file://{SOURCES}/agent.html?endpoints={endpoints}"))
             }
-            _ => command.arg(endpoints).arg(dir),
+            _ => command.arg(dir.join("state")),
         };
 
         Ok(AgentProcess {
-            language,
+            agent,
             command,
             child: None,
             directory,
+            positions: BTreeSet::new(),
         })
     }
 
@@ -107,7 +135,7 @@ impl AgentProcess {
         {
             bail!(
                 "the {:?} agent has ended with {status}:\n{}",
-                self.language,
+                self.agent,
                 self.log()
             );
         }
@@ -118,24 +146,84 @@ impl AgentProcess {
         fs::read_to_string(self.directory.path().join("log")).unwrap_or_default()
     }
 
+    /// Counts the lines of the log that contain `text`.
+    pub(super) fn logged(&self, text: &str) -> usize {
+        let log = self.log();
+        log.lines().filter(|line| line.contains(text)).count()
+    }
+
     /// Returns the agent's tasks; `None` if it hasn't shown any yet, or is just changing them.
     pub(super) fn tasks(&self) -> Option<Tasks> {
-        if self.language == Language::JavaScript {
-            let log = self.log();
-            let (_, last) = log.rsplit_once("\"tasks ")?;
-            return serde_json::Deserializer::from_str(last)
-                .into_iter()
-                .next()?
-                .ok();
+        if self.agent == Agent::Browser {
+            return self.tasks_of_browser();
         }
 
         let mut tasks = Tasks::new();
-        for file in fs::read_dir(self.directory.path().join("tasks")).ok()? {
+        for file in fs::read_dir(self.state().join("tasks")).ok()? {
             let file = file.ok()?;
-            let key = format!("{PREFIX}{}", file.file_name().display());
-            tasks.insert(key, fs::read_to_string(file.path()).ok()?);
+            let value = fs::read(file.path()).ok()?;
+            tasks.insert(file.file_name().display().to_string(), to_text(&value));
         }
         Some(tasks)
+    }
+
+    fn tasks_of_browser(&self) -> Option<Tasks> {
+        let log = self.log();
+        let (_, last) = log.rsplit_once("\"tasks ")?;
+        let encoded: BTreeMap<String, String> = serde_json::Deserializer::from_str(last)
+            .into_iter()
+            .next()?
+            .ok()?;
+
+        encoded
+            .into_iter()
+            .map(|(name, value)| Some((name, to_text(&BASE64_STANDARD.decode(value).ok()?))))
+            .collect()
+    }
+
+    /// Returns whether the agent would still have a position if it were killed now.
+    pub(super) fn has_position(&self) -> bool {
+        if self.agent != Agent::Browser {
+            return self.state().join("position").exists();
+        }
+
+        // The browser writes localStorage to its profile some time after the page has changed it.
+        let storage = self.directory.path().join("profile/Default/Local Storage");
+        paths_below(&storage)
+            .iter()
+            .filter_map(|file| fs::read(file).ok())
+            .any(|bytes| String::from_utf8_lossy(&bytes).contains(r#"{"position":"#))
+    }
+
+    /// Fails if other users have access to the agent's state, or if it has printed a position.
+    pub(super) fn check_private(&mut self) -> Result<()> {
+        let agent = self.agent;
+        for path in paths_below(&self.state()) {
+            // The agent may have renamed the file meanwhile.
+            if let Ok(metadata) = path.metadata() {
+                let mode = metadata.permissions().mode() & 0o777;
+                ensure!(
+                    mode & 0o077 == 0,
+                    "the {agent:?} agent has created {} with the mode {mode:o}",
+                    path.display()
+                );
+            }
+        }
+
+        if let Ok(position) = fs::read_to_string(self.state().join("position")) {
+            self.positions.insert(position.trim().to_owned());
+        }
+        let log = self.log();
+        ensure!(
+            !self.positions.iter().any(|position| log.contains(position)),
+            "the {agent:?} agent has printed a position:\n{log}"
+        );
+        Ok(())
+    }
+
+    /// Returns the directory that the agent creates for its tasks and its position.
+    fn state(&self) -> PathBuf {
+        self.directory.path().join("state")
     }
 }
 
@@ -145,18 +233,27 @@ impl Drop for AgentProcess {
     }
 }
 
-/// Builds the Go agent with the settings of `cargo xtask peers`, which has compiled the same libraries for etcdctl.
-fn build_go(dir: &Path) -> Result<PathBuf> {
+/// Returns a path and all that are below it.
+fn paths_below(path: &Path) -> Vec<PathBuf> {
+    let mut paths = vec![path.to_owned()];
+    for entry in fs::read_dir(path).into_iter().flatten().flatten() {
+        paths.extend(paths_below(&entry.path()));
+    }
+    paths
+}
+
+/// Builds a Go agent with the settings of `cargo xtask peers`, which has compiled the same libraries for etcdctl.
+fn build_go(package: &str, dir: &Path) -> Result<PathBuf> {
     let program = dir.join("agent");
     let output = Command::new("go")
         .args(["build", "-trimpath", "-buildvcs=false", "-ldflags=-s", "-o"])
         .arg(&program)
         .env("CGO_ENABLED", "0")
-        .current_dir(format!("{SOURCES}/go"))
+        .current_dir(format!("{SOURCES}/go/{package}"))
         .output()?;
     ensure!(
         output.status.success(),
-        "cannot build the Go agent: {output:?}"
+        "cannot build {package}: {output:?}"
     );
     Ok(program)
 }

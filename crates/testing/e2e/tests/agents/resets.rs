@@ -1,0 +1,83 @@
+//! Resets through a proxy that no whole reset fits through, and what such a proxy could log.
+
+use anyhow::{Result, ensure};
+
+use super::OVER_HTTP;
+use super::agent::are_installed_or_skip;
+use super::fleet::Fleet;
+use super::proxy::CuttingProxy;
+use super::store::{Setup, Store};
+
+/// A connection carries less than a fifth of the large tasks.
+const CONNECTION_BYTES: u64 = 16 << 10;
+const LARGE_TASKS: usize = 100;
+const LARGE_TASK_BYTES: usize = 700;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reset_needs_no_unbroken_connection_and_no_position_in_a_url() -> Result<()> {
+    if !are_installed_or_skip() {
+        return Ok(());
+    }
+    let store = Store::start(Setup::Open, 1).await?;
+    for number in 0..LARGE_TASKS {
+        let value = "v".repeat(LARGE_TASK_BYTES);
+        store.put(format!("large-{number}"), value).await?;
+    }
+    let proxy = CuttingProxy::start(store.cluster[0].address(), CONNECTION_BYTES).await?;
+    let fleet = &mut Fleet::new(store, OVER_HTTP, &[proxy.endpoint()]).await?;
+    fleet.begin().await?;
+
+    // The agents have to remember across connections that the newer tasks are stale.
+    let backup = fleet.store.back_up("backup").await?;
+    fleet.change().await?;
+    fleet.expect_in_step("some changes").await?;
+    fleet.store.restore(&backup).await?;
+    fleet.expect_in_step("a restore").await?;
+    check_positions_are_only_in_headers(fleet, &proxy)?;
+
+    // An agent that crashes forgets its stale tasks, so it must start the reset again.
+    fleet.change().await?;
+    fleet.expect_in_step("more changes").await?;
+    fleet.change_and_kill_agents().await?;
+    fleet.store.restore(&backup).await?;
+    let failure = format!("{}: ", proxy.endpoint());
+    for index in 0..fleet.agents.len() {
+        fleet.agents[index].restart()?;
+        // The first failure is the offer of the restored cluster, and the second is a cut.
+        fleet
+            .wait_for(index, "begun a reset", |agent| agent.logged(&failure) >= 2)
+            .await?;
+        fleet.agents[index].kill();
+    }
+    fleet.start_agents()?;
+    fleet.expect_in_step("a crash during a reset").await?;
+    check_positions_are_only_in_headers(fleet, &proxy)
+}
+
+/// Fails if anything that an agent has sent as `Last-Event-ID` is also in a URL or a log.
+fn check_positions_are_only_in_headers(fleet: &Fleet, proxy: &CuttingProxy) -> Result<()> {
+    let mut positions = Vec::new();
+    let mut urls = String::new();
+    for line in proxy.lines() {
+        match line.split_once(": ") {
+            Some((name, value)) if name.eq_ignore_ascii_case("Last-Event-ID") => {
+                positions.push(value.to_owned());
+            }
+            _ => urls.push_str(&line),
+        }
+    }
+    positions.retain(|position| !position.is_empty());
+    ensure!(!positions.is_empty(), "no agent has sent a position");
+    ensure!(!urls.contains("position="), "a URL has a position: {urls}");
+
+    let mut texts = vec![
+        urls,
+        std::fs::read_to_string(fleet.store.cluster[0].log_file())?,
+    ];
+    texts.extend(fleet.agents.iter().map(|agent| agent.log()));
+    for text in texts {
+        let leaked = positions.iter().find(|position| text.contains(*position));
+        ensure!(leaked.is_none(), "{leaked:?} is in:\n{text}");
+    }
+    Ok(())
+}

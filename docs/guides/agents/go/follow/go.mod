@@ -1,0 +1,3 @@
+module stentor.example/follow
+
+go 1.25
