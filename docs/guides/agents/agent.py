@@ -113,6 +113,9 @@ def stop(task):
 
 if len(sys.argv) != 2:
     sys.exit(__doc__)
+for file in filter(None, (CA, CERT, KEY)):
+    open(file).close()  # The module ssl wouldn't say which file it can't read.
+
 os.umask(0o077)  # The state is as confidential as the keys.
 tasks, saved = pathlib.Path(sys.argv[1], "tasks"), pathlib.Path(sys.argv[1], "position")
 tasks.mkdir(parents=True, exist_ok=True)

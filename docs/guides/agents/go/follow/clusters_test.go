@@ -31,6 +31,8 @@ func TestWhichClusterMayReplaceTheOwnOne(t *testing.T) {
 		{"a copy at endpoints that the own cluster had left", 3, "a:put b:put a:X b:X c:put c: a:X b:X", ""},
 		{"a copy that has taken over", 3, "a:X b:put b:X c: a:X", "X"},
 		{"a copy that has taken over the only endpoint", 1, "a:X a:put a:X", "X"},
+		{"a copy that has taken over from a restored cluster", 3, "a:put b:put b:X c:X a:X c:reset a:Y c:put b: a:Y c:Y", "Y"},
+		{"a former copy that was the own cluster since", 3, "a:X b:put b:X c: a:X b:reset b: c:Y a:Y c:reset c: a:X b:X", "X"},
 		{"a return to a cluster that was left", 3, "a:X b:X c: a:reset a: b:Y c:Y", "Y"},
 		{"a cluster that was seen only while the own one was gone", 3, "a:Y b:X c:X b:reset b: c:Y a:Y", "Y"},
 	} {

@@ -68,7 +68,7 @@ func Between(start, end string) Range {
 }
 
 // Follow returns the updates of a range: what has changed since the saved position, then [Synced], and then every
-// change. If saved is empty, the updates begin with a [Reset].
+// change. If saved is empty, the updates begin with a [Reset], and come from whichever cluster responds first.
 //
 // The sequence ends only when ctx does. After any failure, it calls [Config.OnError], pauses, and resumes at the next
 // endpoint. That includes refusals, since a permission can come back, and since one endpoint may lead to another

@@ -12,6 +12,7 @@ import (
 	"reflect"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -73,6 +74,7 @@ type script struct {
 	urls     []string
 	dialedAt []time.Time
 	errors   []error
+	closed   atomic.Int32
 }
 
 func newScript(t *testing.T, config Config, exchanges ...exchange) *script {
@@ -107,6 +109,7 @@ func newScript(t *testing.T, config Config, exchanges ...exchange) *script {
 }
 
 func (s *script) respond(t *testing.T, conn net.Conn, expected exchange) {
+	defer s.closed.Add(1)
 	defer conn.Close()
 	request, err := http.ReadRequest(bufio.NewReader(conn))
 	if err != nil {
@@ -292,14 +295,14 @@ func TestPausesGrowUntilThereIsProgress(t *testing.T) {
 	})
 }
 
-// synctest fails a test that leaves a goroutine behind, so these two also show that the connection is closed.
-
 func TestLeavingTheLoopEndsTheStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScript(t, endpoints("a"), exchange{"a/watch", streaming + putA + putA + silence})
 		for range s.Follow(s.ctx, Prefix("/"), "") {
 			break
 		}
+		synctest.Wait()
+		expect(t, "closed connections", s.closed.Load(), 1)
 		expect(t, "errors", s.errors, nil)
 	})
 }
