@@ -182,14 +182,17 @@ impl Pool {
             .await
             .unwrap_or(Err(Fault::DeadlineExceeded));
 
-        if let Err(Fault::Etcd(EtcdError::UserEmpty | EtcdError::AuthFailed)) = probed {
+        if let Err(Fault::Etcd(
+            EtcdError::UserEmpty | EtcdError::AuthFailed | EtcdError::PermissionDenied,
+        )) = probed
+        {
             self.identify_without_login(connection, time_limit).await?;
         }
         probed
     }
 
-    /// Asks a member that refuses the client whether it belongs to the client's cluster. A login at a cluster with other
-    /// users would end the client's work with a wrong password.
+    /// Asks a member that refuses the client whether it belongs to the client's cluster. A cluster with other users
+    /// refuses the client's password or certificate, and would otherwise keep getting its calls.
     async fn identify_without_login(
         &self,
         connection: &PooledConnection,
