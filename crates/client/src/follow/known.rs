@@ -10,7 +10,8 @@ use crate::follow::tracker::Tracker;
 use crate::follow::update::UpdateDetails;
 use crate::keyspace::{ClusterIdentity, Namespace};
 use crate::{
-    Batch, Error, Gap, KeyRange, KeyValue, Position, Reset, Result, Revision, Update, WatchEvent,
+    Batch, Error, ErrorKind, Gap, KeyRange, KeyValue, Position, Reset, Result, Revision, Update,
+    WatchEvent,
 };
 
 /// The keys that were delivered to the program. Each change to this set also queues an update, so the set matches
@@ -206,10 +207,13 @@ impl DeliveredKeys {
 
     /// Returns the error for a store whose history doesn't fit the updates that were delivered.
     pub(super) fn history_mismatch_error(&self) -> Error {
-        let text = match self.tracker.revision() {
-            Revision::ZERO => "an earlier reset has not ended".to_owned(),
-            revision => format!("the changes up to revision {revision} are not those seen before"),
-        };
+        let revision = self.tracker.revision();
+        if revision == Revision::ZERO {
+            let text = "an earlier reset was interrupted, and starts again";
+            return Error::with_full_message(ErrorKind::HistoryReset, text);
+        }
+
+        let text = format!("the changes up to revision {revision} are not those seen before");
         Error::history_reset(self.tracker.cluster().id, text)
     }
 

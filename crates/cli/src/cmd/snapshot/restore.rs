@@ -366,6 +366,7 @@ mod tests {
             skip_hash_check: false,
             bump_revision: None,
             mark_compacted: false,
+            initial_memory_map_size: None,
         }
     }
 
