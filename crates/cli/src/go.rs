@@ -3,7 +3,6 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use stentor_client::raw::settings;
 use stentor_conventions::ParseDurationError;
 
 /// Parses an integer in the given base, with Go's error messages. In base 0, the prefix (0x, 0o, 0b or 0) determines
@@ -52,7 +51,7 @@ fn split_base_prefix(digits: &str) -> (u32, &str) {
 
 /// Parses a boolean like Go's flags.
 pub(crate) fn parse_bool(text: &str) -> Result<bool, String> {
-    settings::parse_bool(text).ok_or_else(|| bool_error(text))
+    stentor_conventions::parse_bool(text).ok_or_else(|| bool_error(text))
 }
 
 /// Returns Go's message for a text that is not a boolean.

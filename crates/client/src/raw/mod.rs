@@ -55,7 +55,7 @@ pub use streams::Responses;
 pub mod settings {
     pub use crate::cert_dir::{CA_CERTIFICATE, CA_KEY, CERTIFICATE, KEY};
     pub use crate::settings::{
-        ConnectionSettings, Login, SettingSources, SettingsError, TlsSettings, parse_bool,
+        ConnectionSettings, Login, SettingSources, SettingsError, TlsSettings,
     };
 }
 

@@ -18,7 +18,6 @@ use crate::{Client, ClientBuilder, Error, ErrorKind};
 
 pub use sources::SettingSources;
 #[cfg(feature = "raw")]
-pub use sources::parse_bool;
 use sources::variable;
 pub use tls::TlsSettings;
 

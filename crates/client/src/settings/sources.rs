@@ -1,7 +1,7 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use stentor_conventions::{ParseDurationError, parse_duration};
+use stentor_conventions::{ParseDurationError, parse_bool, parse_duration};
 
 use crate::settings::SettingsError;
 
@@ -86,13 +86,4 @@ impl SettingSources<'_> {
 /// Returns the environment variable of a setting.
 pub(super) fn variable(name: &str) -> String {
     format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_"))
-}
-
-/// Parses a boolean like Go's flags.
-pub fn parse_bool(text: &str) -> Option<bool> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
-        _ => None,
-    }
 }

@@ -4,11 +4,12 @@
 //! - **Security.** [`debug_fields!`] keeps secrets out of logs, and `tls` decides which certificates are accepted.
 //! - **Files.** [`durable`] changes files so that they survive a power failure. [`layout`] and [`placeholder`] describe
 //!   the data directory, which both the server and `stentorctl` write.
-//! - **Units.** [`parse_duration`] and [`parse_size`] define the notation of all flags.
+//! - **Units.** [`parse_bool`], [`parse_duration`] and [`parse_size`] define the notation of all flags.
 //!
 //! Code belongs here only if several crates must agree on it, and none of them can own it. This crate depends on no
 //! other part of Stentor, and knows nothing about the protocol or the store.
 
+mod boolean;
 mod debug;
 pub mod durable;
 mod duration;
@@ -20,5 +21,6 @@ mod size;
 #[cfg(feature = "tls")]
 pub mod tls;
 
+pub use boolean::parse_bool;
 pub use duration::{ParseDurationError, parse_duration};
 pub use size::{ParseSizeError, parse_size};

@@ -2,9 +2,11 @@
 
 use std::ffi::{OsStr, OsString};
 
+use stentor_conventions::parse_bool;
+
 use super::error::{ConfigError, usage};
 use super::flags::{Flag, ValueSyntax, did_you_mean, find};
-use super::values::{Values, parse_bool};
+use super::values::Values;
 
 /// Action requested by the command line.
 #[derive(Debug, PartialEq, Eq)]

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use stentor_conventions::layout;
+use stentor_conventions::parse_bool;
 use stentor_mvcc::history::Retention;
 use stentor_node::{AutoCompaction, Quota};
 use stentor_transport::{Keepalive, Url};
@@ -14,7 +15,7 @@ use super::bootstrap::is_same_address;
 use super::error::{ConfigError, refused, usage};
 use super::flags::{self, Effect, Flag, Text};
 use super::gates::Gates;
-use super::values::{Values, parse_bool, parse_duration};
+use super::values::{Values, parse_duration};
 use super::{
     Config, ConsoleConfig, DescriptorShare, InitialClusterState, LogConfig, MetricsLevel, access,
     audit, corruption, memory, snapshots, tls, tokens, traces,

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use stentor_conventions::parse_bool;
+
 use super::error::{ConfigError, usage};
 use super::flags::{self, Flag};
-use super::values::{Values, parse_bool};
+use super::values::Values;
 
 /// Feature gate that enables all features that etcd calls alpha, which are disabled by default.
 const ALL_ALPHA: &str = "AllAlpha";

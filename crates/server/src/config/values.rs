@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use stentor_conventions::{ParseDurationError, parse_size};
+use stentor_conventions::{ParseDurationError, parse_bool, parse_size};
 use stentor_transport::{Url, UrlError};
 
 use super::error::{ConfigError, usage};
@@ -236,15 +236,6 @@ pub(super) fn is_everywhere(url: &Url) -> bool {
 
     let host = url.host();
     host.is_empty() || host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
-}
-
-/// Parses a boolean in any form that etcd accepts on its command line or in files.
-pub(crate) fn parse_bool(text: &str) -> Option<bool> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
-        _ => None,
-    }
 }
 
 /// Checks a value. Returns numbers in decimal and without a unit, and other values unchanged.

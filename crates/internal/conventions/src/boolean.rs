@@ -1,0 +1,10 @@
+//! The notation of booleans in flags and variables.
+
+/// Parses a boolean in any form that etcd accepts, which are those of Go's `strconv.ParseBool`.
+pub fn parse_bool(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
+        _ => None,
+    }
+}
