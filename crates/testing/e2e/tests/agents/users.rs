@@ -12,7 +12,7 @@ async fn agents_with_certificates_outlast_a_lost_permission() -> Result<()> {
     if !are_installed_or_skip() {
         return Ok(());
     }
-    lose_the_permission(&mut start(Setup::Production).await?).await
+    lose_the_permission(&mut start(Setup::Production, 3).await?).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -20,7 +20,8 @@ async fn agents_with_passwords_outlast_their_tokens_and_a_lost_permission() -> R
     if !are_installed_or_skip() {
         return Ok(());
     }
-    let fleet = &mut start(Setup::Passwords).await?;
+    // With several members, an agent could get around its expired token by logging in at the next one.
+    let fleet = &mut start(Setup::Passwords, 1).await?;
 
     fleet.store.wait_for_tokens_to_expire().await?;
     fleet.change().await?;
@@ -36,8 +37,8 @@ async fn agents_with_passwords_outlast_their_tokens_and_a_lost_permission() -> R
     lose_the_permission(fleet).await
 }
 
-async fn start(setup: Setup) -> Result<Fleet> {
-    let store = Store::start(setup, 3).await?;
+async fn start(setup: Setup, members: usize) -> Result<Fleet> {
+    let store = Store::start(setup, members).await?;
     let endpoints = store.endpoints();
     let mut fleet = Fleet::new(store, PROGRAMS, &endpoints).await?;
     fleet.begin().await?;
