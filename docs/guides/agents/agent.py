@@ -14,10 +14,10 @@ CA, CERT, KEY = tls_file("CACERT", "ca.crt"), tls_file("CERT", "tls.crt"), tls_f
 USES_TLS = CA or CERT or "https://" in setting("ENDPOINTS") or setting("INSECURE_TRANSPORT").lower() in ("false", "f", "0")
 
 class Refusal(Exception):
-    """An error from Stentor. Its JSON has a `code`, a `message`, and perhaps a `successor`."""
+    """An error from Stentor. Its JSON has a `code`, a `message`, and perhaps a `successor` or `own_cluster`."""
     def __init__(self, data):
         super().__init__(data.get("message"))
-        self.code, self.successor = data.get("code"), data.get("successor")
+        self.code, self.successor, self.own_cluster = data.get("code"), data.get("successor"), data.get("own_cluster")
 
 def request(endpoint, path, headers, body=None):
     url = endpoint if "://" in endpoint else ("https://" if USES_TLS else "http://") + endpoint
@@ -84,6 +84,11 @@ def updates(position):
         except (Refusal, OSError, http.client.HTTPException, json.JSONDecodeError, KeyError) as error:
             print(f"{endpoint}: {error}", file=sys.stderr)
             offered = getattr(error, "successor", None)
+            if getattr(error, "own_cluster", False):  # Our cluster serves, although it refuses us.
+                copies.update(offers.values())
+                offers, successor = {}, ""
+                time.sleep(1)
+                continue
 
         if not offers:
             lost_at = time.monotonic()

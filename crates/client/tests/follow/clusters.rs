@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use stentor_client::{Client, ErrorKind, Follow, KeyRange, Update};
+use stentor_harness::auth::log_in;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
 use stentor_transport::MemoryPort;
@@ -134,6 +135,26 @@ async fn a_stranger_with_other_passwords_ends_no_follower() {
     let mistaken = over(routes_to([&stranger, &own])).credentials("root", "wrong");
     let follow = resume(&mistaken.build().unwrap(), &saved);
     assert_refused(follow, ErrorKind::Unauthenticated).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stranger_that_refuses_a_fixed_token_ends_no_follower() {
+    let own = TestServer::start().await;
+    let saved = position_after(&own, "a=1").await;
+    play(&own, "b=1").await;
+    require_login(&own, "root's").await;
+    let stranger = foreign().await;
+    require_login(&stranger, "other").await;
+    let token = log_in(own.channel(), "root").await.0;
+
+    for seed in SEEDS {
+        let builder = over(routes_to([&stranger, &own])).seed(seed);
+        let client = builder.token(&token).build().unwrap();
+        assert_eq!(next(&mut resume(&client, &saved)).await, "b=1");
+        for _ in 0..4 {
+            client.get("a").await.unwrap();
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -312,6 +312,25 @@ async fn a_follower_with_several_endpoints_is_reset_only_to_the_successor_that_i
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_refusal_says_whether_it_comes_from_the_cluster_of_the_position() {
+    let own = TestMember::start(&["--bcrypt-cost=4", "--cluster-id=0xc1"]).await;
+    let position = first_position(&own).await;
+    set_up(own.channel()).await;
+    let copy = restored(&own, "0xc2").await;
+
+    for (server, own_cluster) in [(&own, Some(true)), (&copy, None)] {
+        let alice = log_in(server.channel(), "alice").await;
+        for (token, status) in [(&alice.0[..], 403), ("expired", 401)] {
+            let headers = [("Authorization", token), ("Last-Event-ID", &position[..])];
+            let mut response = request(server, "prefix=k/&successor=", &headers).await;
+            assert_eq!(response.status, status);
+            let error: Value = serde_json::from_str(&response.body().await).unwrap();
+            assert_eq!(error["own_cluster"].as_bool(), own_cluster, "{error}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_page_may_send_its_position_in_a_header() {
     let server = TestMember::start(&["--cors=http://page"]).await;
     let headers = [("Host", "localhost"), ("Origin", "http://page")];

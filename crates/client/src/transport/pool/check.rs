@@ -182,13 +182,22 @@ impl Pool {
             .await
             .unwrap_or(Err(Fault::DeadlineExceeded));
 
-        if let Err(Fault::Etcd(
-            EtcdError::UserEmpty | EtcdError::AuthFailed | EtcdError::PermissionDenied,
-        )) = probed
+        if let Err(Fault::Etcd(refusal)) = probed
+            && self.may_be_refusal_by_stranger(refusal, connection.index)
         {
             self.identify_without_login(connection, time_limit).await?;
         }
         probed
+    }
+
+    fn may_be_refusal_by_stranger(&self, refusal: EtcdError, index: usize) -> bool {
+        match refusal {
+            EtcdError::UserEmpty | EtcdError::AuthFailed | EtcdError::PermissionDenied => true,
+            // A restored cluster refuses old tokens too. The last usable endpoint must go on getting calls, since only
+            // a refused call makes the client fetch a new token.
+            EtcdError::InvalidAuthToken => self.health().usable().any(|other| other != index),
+            _ => false,
+        }
     }
 
     /// Asks a member that refuses the client whether it belongs to the client's cluster. A cluster with other users

@@ -77,7 +77,8 @@ func (c *clusters) countOffers(cluster string) (all, atOwnEndpoints int) {
 	return all, atOwnEndpoints
 }
 
-// served records that an endpoint has sent an update, so its cluster is the follower's own from now on.
+// served records that an endpoint has sent an update, so its cluster is the follower's own from now on. The update is
+// empty if the own cluster has refused the user.
 func (c *clusters) served(endpoint string, update Update) {
 	if c.successor != "" && update.Cause == HistoryReset {
 		delete(c.copies, c.successor)

@@ -1,6 +1,7 @@
 package follow
 
 import (
+	"encoding/json"
 	"strings"
 	"testing"
 	"time"
@@ -53,5 +54,22 @@ func TestWhichClusterMayReplaceTheOwnOne(t *testing.T) {
 			}
 			expect(t, "successor", c.successor, test.want)
 		})
+	}
+}
+
+func TestARefusalByTheOwnClusterIsNoOutage(t *testing.T) {
+	for refusal, want := range map[string]string{`{"code":7}`: "X", `{"code":7, "own_cluster":true}`: ""} {
+		var denied ServerError
+		if err := json.Unmarshal([]byte(refusal), &denied); err != nil {
+			t.Fatal(err)
+		}
+
+		f := follower{clusters: newClusters(3)}
+		for range 2 {
+			f.recordFailure("a", &denied)
+			f.recordFailure("b", &ServerError{Successor: "X"})
+			f.recordFailure("c", &ServerError{Successor: "X"})
+		}
+		expect(t, "successor after "+refusal, f.clusters.successor, want)
 	}
 }

@@ -120,7 +120,7 @@ func (f *follower) run(ctx context.Context) {
 			return
 		}
 
-		f.clusters.failed(endpoint, offeredSuccessor(err), time.Now())
+		f.recordFailure(endpoint, err)
 		f.client.config.OnError(fmt.Errorf("%s: %w", endpoint, err))
 
 		// An update alone isn't progress: a reset that is always cut at its start costs the server a list each time.
@@ -133,6 +133,20 @@ func (f *follower) run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
+	}
+}
+
+// recordFailure notes what the end of an attempt says about the cluster at an endpoint.
+func (f *follower) recordFailure(endpoint string, err error) {
+	var refusal *ServerError
+	switch {
+	case !errors.As(err, &refusal):
+		f.clusters.failed(endpoint, "", time.Now())
+	case refusal.OwnCluster:
+		// A revoked permission is no outage, or the follower would move to a copy in which it still has the permission.
+		f.clusters.served(endpoint, Update{})
+	default:
+		f.clusters.failed(endpoint, refusal.Successor, time.Now())
 	}
 }
 

@@ -34,6 +34,8 @@ type ServerError struct {
 	Message string
 	// Successor is the id of the cluster that has refused the position, if it is related to the position's cluster.
 	Successor string
+	// OwnCluster is true if the position's own cluster has refused the user.
+	OwnCluster bool `json:"own_cluster"`
 }
 
 func (e *ServerError) Error() string {
@@ -43,14 +45,6 @@ func (e *ServerError) Error() string {
 func hasCode(err error, code int) bool {
 	var refusal *ServerError
 	return errors.As(err, &refusal) && refusal.Code == code
-}
-
-func offeredSuccessor(err error) string {
-	var refusal *ServerError
-	if errors.As(err, &refusal) {
-		return refusal.Successor
-	}
-	return ""
 }
 
 // open starts a stream of events. It logs in if it has no token for the endpoint, or if that has expired.

@@ -63,11 +63,11 @@ pub(super) fn failure(status: &Status, to: &mut Vec<u8>) {
     to.extend_from_slice(event.as_bytes());
 }
 
-/// Returns the JSON of an error, with the successor that it offers.
+/// Returns the JSON of an error, with what it says about the cluster.
 pub(super) fn error_json(status: &Status) -> String {
     let json = error::json(status);
-    match (successor::offered_by(status), json.strip_suffix('}')) {
-        (Some(id), Some(fields)) => format!(r#"{fields}, "successor":"{id}"}}"#),
+    match (successor::json_field(status), json.strip_suffix('}')) {
+        (Some(field), Some(others)) => format!("{others}, {field}}}"),
         _ => json,
     }
 }

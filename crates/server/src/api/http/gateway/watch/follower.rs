@@ -19,7 +19,7 @@ use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 use tokio::time::{Instant, sleep_until};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::query::Query;
 use super::store::{FollowedStore, PairReader};
@@ -126,8 +126,10 @@ pub(super) fn updates(
     Ok(stream::try_unfold(
         (follower, state),
         |(mut follower, state)| async move {
-            let (state, update) = follower.next(state).await?;
-            Ok(Some((update, (follower, state))))
+            match follower.next(state).await {
+                Ok((state, update)) => Ok(Some((update, (follower, state)))),
+                Err(status) => Err(Box::pin(follower.attribute_refusal(status)).await),
+            }
         },
     ))
 }
@@ -154,6 +156,19 @@ impl HttpFollower {
                 (next, None) => state = next,
             }
         }
+    }
+
+    /// Marks a refusal of the follower's user if it comes from the follower's own cluster. The follower would otherwise
+    /// take it for an outage, and move to a copy in which it still has its permission.
+    async fn attribute_refusal(&mut self, mut status: Status) -> Status {
+        let is_refusal = matches!(
+            status.code(),
+            Code::PermissionDenied | Code::Unauthenticated
+        );
+        if is_refusal && self.store.is_cluster(self.tracker.cluster().id).await {
+            successor::mark_as_own_cluster(&mut status);
+        }
+        status
     }
 
     /// Checks that the position is part of this store's history.

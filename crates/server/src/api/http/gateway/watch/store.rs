@@ -108,29 +108,39 @@ impl FollowedStore {
 
     /// Asks the cluster that has responded with this id for its origin.
     pub(super) async fn identity(&self, cluster_id: u64) -> Result<ClusterIdentity, Status> {
-        let request = OriginRequest { cluster_id };
-        let mut responses = match self.call(ORIGIN, framed(&request)?.into()).await {
+        match self.origin(cluster_id).await {
+            Ok(0) => Err(Status::unavailable(
+                "the source of this relay is being replaced",
+            )),
+            Ok(origin) => Ok(ClusterIdentity {
+                id: cluster_id,
+                origin,
+            }),
             // The source of a relay may be etcd, which can't tell.
             Err(status) if status.code() == Code::Unimplemented => {
-                return Ok(ClusterIdentity::without_ancestors(cluster_id));
+                Ok(ClusterIdentity::without_ancestors(cluster_id))
             }
-            responses => responses?,
-        };
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Returns whether this is known to be the cluster with that id, and has a leader. Needs no permission.
+    pub(super) async fn is_cluster(&self, cluster_id: u64) -> bool {
+        self.origin(cluster_id)
+            .await
+            .is_ok_and(|origin| origin != 0)
+    }
+
+    /// Returns the origin of a cluster, or 0 if this is another cluster.
+    async fn origin(&self, cluster_id: u64) -> Result<u64, Status> {
+        let request = framed(&OriginRequest { cluster_id })?;
+        let mut responses = self.call(ORIGIN, request.into()).await?;
 
         // Decode the response, and then read the call's status.
         let mut response = OriginResponse::default();
         while responses.merge_field(&mut response).await? {}
         responses.begin().await?;
-
-        match response.origin {
-            0 => Err(Status::unavailable(
-                "the source of this relay is being replaced",
-            )),
-            origin => Ok(ClusterIdentity {
-                id: cluster_id,
-                origin,
-            }),
-        }
+        Ok(response.origin)
     }
 
     /// Starts a Range call, and reads its response up to the end of the header.

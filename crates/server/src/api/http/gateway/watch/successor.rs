@@ -12,6 +12,9 @@ use super::query::{AcceptedSuccessor, Query};
 /// Metadata key with which a refusal offers this cluster as the successor.
 const OFFER: &str = "successor";
 
+/// Metadata key with which a refusal says that it comes from the follower's own cluster.
+const OWN_CLUSTER: &str = "own-cluster";
+
 /// Checks that a follower of the cluster `own` may be reset to the cluster `this`.
 pub(super) fn check(
     own: ClusterIdentity,
@@ -45,7 +48,18 @@ pub(super) fn check(
     Err(refusal)
 }
 
-/// Returns the id of the cluster that a refusal offers as the successor.
-pub(super) fn offered_by(refusal: &Status) -> Option<&str> {
-    refusal.metadata().get(OFFER)?.to_str().ok()
+/// Records in a refusal that the follower's own cluster serves, so that it needs no successor.
+pub(super) fn mark_as_own_cluster(refusal: &mut Status) {
+    let value = MetadataValue::from_static("true");
+    refusal.metadata_mut().insert(OWN_CLUSTER, value);
+}
+
+/// Returns the JSON field that tells a follower which cluster has refused it, if that is known.
+pub(super) fn json_field(refusal: &Status) -> Option<String> {
+    if refusal.metadata().contains_key(OWN_CLUSTER) {
+        return Some(r#""own_cluster":true"#.to_owned());
+    }
+
+    let id = refusal.metadata().get(OFFER)?.to_str().ok()?;
+    Some(format!(r#""successor":"{id}""#))
 }
