@@ -17,7 +17,6 @@ use crate::reason::Reason;
 use crate::{Client, ClientBuilder, Error, ErrorKind};
 
 pub use sources::SettingSources;
-#[cfg(feature = "raw")]
 use sources::variable;
 pub use tls::TlsSettings;
 
