@@ -7,7 +7,7 @@ use stentor_state::{Members, StateStore};
 use stentor_transport::Url;
 use tracing::warn;
 
-use super::ids::{cluster_id, member_id, restore_id, restored_token};
+use super::ids::{cluster_id, member_id, origin_of_file, restore_id, restored_token};
 use super::lineage::new_lineage_id;
 use crate::environment::Environment;
 use crate::settings::NodeSettings;
@@ -194,6 +194,7 @@ fn has_member(members: &Members, name: &str, urls: &[Url]) -> bool {
 pub fn begin_restored(store: &StateStore, restore: &Restore) -> Result<(), RestoredError> {
     let view = store.view();
     let restore_id = restore_id(restore, view.revision(), view.applied());
+    store.ensure_origin(origin_of_file(restore))?;
     store.mark_restored(restore_id, restore.bump_by_time)?;
     if restore.members.is_empty() {
         return Ok(());

@@ -65,6 +65,12 @@ pub(crate) fn restore_id(restore: &Restore, revision: Revision, applied: LogPosi
     id_from_hash(hash)
 }
 
+/// Computes an origin for the clusters that are restored from a snapshot of etcd or kine. It stands for that very file:
+/// etcd's cluster id wouldn't do, since all etcds with default settings have the same one.
+pub(crate) fn origin_of_file(restore: &Restore) -> u64 {
+    id_from_hash(Sha1::new_with_prefix(&restore.sha256))
+}
+
 /// Returns the token from which a cluster derives its ids. After a restore, they differ from those of the original
 /// cluster and of clusters started from other snapshots. `restore_id` is 0 if there was none.
 pub(crate) fn restored_token(token: &str, restore_id: u64) -> String {

@@ -12,6 +12,8 @@ use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
     MemberAddRequest, MemberListRequest, WatchCreateRequest, WatchRequest,
 };
+use stentor_proto::introspectionpb::OriginRequest;
+use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
@@ -309,4 +311,41 @@ async fn a_restored_member_whose_others_are_gone_names_the_way_out() {
     survivor.flags.push("--force-new-cluster".to_owned());
     survivor.restart().unwrap();
     assert_eq!(read(survivor).await.0, "saved");
+}
+
+/// Returns the origin of a new single node that is restored from a file.
+async fn origin_after_restoring(file: &Path) -> u64 {
+    let mut server = start(&[]);
+    restore(&mut server, file, false);
+    server.wait_for_log(READY).unwrap();
+
+    let header = kv(&server)
+        .await
+        .range(get("k"))
+        .await
+        .unwrap()
+        .into_inner()
+        .header;
+    let cluster_id = header.unwrap().cluster_id;
+    let mut client = IntrospectionClient::new(channel(&server).await);
+    let response = client.origin(OriginRequest { cluster_id }).await.unwrap();
+    response.into_inner().origin
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restores_of_a_snapshot_of_etcd_are_related_only_if_the_file_is_the_same() {
+    let source = start(&[]);
+    let mut files = Vec::new();
+    for name in ["first", "second"] {
+        kv(&source).await.put(put("k", name)).await.unwrap();
+        let backup = save(&source, name);
+        let exported = backup.with_extension("db");
+        let paths = [&backup, &exported].map(|path| path.to_str().unwrap());
+        snapshot(&source, &["export", paths[0], paths[1]]);
+        files.push(exported);
+    }
+
+    let origin = origin_after_restoring(&files[0]).await;
+    assert_eq!(origin_after_restoring(&files[0]).await, origin);
+    assert_ne!(origin_after_restoring(&files[1]).await, origin);
 }
