@@ -31,8 +31,12 @@ pub struct Position {
 pub(super) enum Coverage {
     /// None of them: a reset has just begun.
     Nothing,
-    /// Those up to and including this key: a reset has listed them.
-    UpTo(Bytes),
+    /// Those up to and including `key`: a reset has listed them.
+    UpTo {
+        key: Bytes,
+        /// Number of connections that have ended in the middle of the changes that come next.
+        stalls: u8,
+    },
     All,
 }
 
@@ -62,7 +66,7 @@ impl Position {
         self.revision
     }
 
-    /// Parses `REVISION.CLUSTER.ORIGIN.RANGE[.reset | .listed-KEY][.KEY.REVISION.CHANGE]`.
+    /// Parses `REVISION.CLUSTER.ORIGIN.RANGE[.reset | .listedSTALLS-KEY][.KEY.REVISION.CHANGE]`.
     fn parse(text: &str) -> Option<Position> {
         let fields: Vec<_> = text.split('.').collect();
         let [revision, cluster, origin, range, rest @ ..] = &fields[..] else {
@@ -99,7 +103,12 @@ impl Coverage {
         if text == "reset" {
             return Some(Coverage::Nothing);
         }
-        parse_key(text.strip_prefix("listed-")?).map(Coverage::UpTo)
+
+        let (stalls, key) = text.strip_prefix("listed")?.split_once('-')?;
+        Some(Coverage::UpTo {
+            key: parse_key(key)?,
+            stalls: stalls.parse().ok()?,
+        })
     }
 }
 
@@ -163,7 +172,9 @@ impl fmt::Display for Position {
         let mut text = format!("{}.{id:x}.{origin:x}.{:x}", self.revision, self.range);
         match &self.coverage {
             Coverage::Nothing => text.push_str(".reset"),
-            Coverage::UpTo(key) => write!(text, ".listed-{}", BASE64.encode(key))?,
+            Coverage::UpTo { key, stalls } => {
+                write!(text, ".listed{stalls}-{}", BASE64.encode(key))?
+            }
             Coverage::All => {}
         }
         if let Some(last) = &self.last {
@@ -268,8 +279,8 @@ mod tests {
         "7.ab.12.cd.L2E.5.ef.9bf3fe621c61915c",
         "7.ab.12.cd.L2E.5.deleted.b44674b92b24126c",
         "7.ab.12.cd.L2E.5.absent.29cd3e994aab38c2",
-        "7.ab.12.cd.listed-L2I.68d32e1768a29774",
-        "7.ab.12.cd.listed-L2I.L2E.5.ef.94b25e99b08a079b",
+        "7.ab.12.cd.listed0-L2I.cf1dea558c30565c",
+        "7.ab.12.cd.listed1-L2I.L2E.5.ef.d69a0289a6102176",
     ];
 
     #[test]

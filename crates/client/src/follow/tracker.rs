@@ -152,14 +152,34 @@ impl Tracker {
     /// Records that a reset has delivered the keys up to and including `key`, as they were at `revision`.
     #[cfg(feature = "raw")]
     pub fn listed(&mut self, key: Bytes, revision: Revision) {
-        self.0.revision = self.revision().max(revision);
-        self.0.coverage = Coverage::UpTo(key);
+        let has_advanced = revision > self.revision() || self.listed_up_to() != Some(&key);
+        if has_advanced {
+            self.0.revision = self.revision().max(revision);
+            self.0.coverage = Coverage::UpTo { key, stalls: 0 };
+        }
+    }
+
+    /// Records that an unfinished reset is in the middle of changes, in case its connection ends there.
+    #[cfg(feature = "raw")]
+    pub fn count_stall(&mut self) {
+        if let Coverage::UpTo { stalls, .. } = &mut self.0.coverage {
+            *stalls = stalls.saturating_add(1);
+        }
+    }
+
+    /// Returns how often [`count_stall`](Self::count_stall) was called since the reset last advanced.
+    #[cfg(feature = "raw")]
+    pub fn stalls(&self) -> u8 {
+        match self.0.coverage {
+            Coverage::UpTo { stalls, .. } => stalls,
+            Coverage::Nothing | Coverage::All => 0,
+        }
     }
 
     /// Returns the last key that an unfinished reset has delivered.
     pub fn listed_up_to(&self) -> Option<&Bytes> {
         match &self.0.coverage {
-            Coverage::UpTo(key) => Some(key),
+            Coverage::UpTo { key, .. } => Some(key),
             Coverage::Nothing | Coverage::All => None,
         }
     }
@@ -292,7 +312,10 @@ mod tests {
         assert!(Tracker::resume(forged.position(), &range).is_err());
 
         let mut forged = Tracker::new(&range, CLUSTER).position();
-        forged.coverage = Coverage::UpTo("secret".into());
+        forged.coverage = Coverage::UpTo {
+            key: "secret".into(),
+            stalls: 0,
+        };
         assert!(Tracker::resume(forged, &range).is_err());
     }
 }

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::prelude::*;
 use stentor_client::{Client, KeyRange, Position, Update};
+use stentor_harness::requests::prefixed;
 use stentor_harness::settings;
+use stentor_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 
 use super::watch::{Events, compact_all, delete};
 use crate::harness::TestMember;
@@ -126,7 +128,7 @@ async fn a_reset_ends_with_the_keys_of_the_store_under_random_changes_and_compac
     let mut random = StdRng::seed_from_u64(settings::seed(1));
     let mut follower = Follower::default();
 
-    for round in 1..=settings::quick_or_full(5, 200) {
+    for _ in 0..settings::quick_or_full(5, 200) {
         follower.position.clear();
         while !follower.receive(&server, random.random_range(1..40)).await {
             for _ in 0..random.random_range(0..8) {
@@ -139,7 +141,6 @@ async fn a_reset_ends_with_the_keys_of_the_store_under_random_changes_and_compac
             }
         }
         follower.assert_has_keys_of(&server).await;
-        assert!(follower.resets <= 3 * round as usize);
     }
     assert!(follower.deletes > 0);
 }
@@ -165,6 +166,36 @@ async fn a_reset_starts_again_if_it_cannot_be_continued() {
     assert!(follower.receive(&rolled_back, usize::MAX).await);
     assert_eq!(follower.resets, 3);
     follower.assert_has_keys_of(&rolled_back).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reset_starts_again_only_if_the_changes_since_its_continuation_exceed_a_connection() {
+    const EVENTS_PER_CONNECTION: usize = 60;
+    for (deleted, is_compacted, resets) in [("k/1", false, 2), ("k/1", true, 2), ("k/19", false, 1)]
+    {
+        let server = filled(&[]).await;
+        let mut follower = Follower::default();
+        follower.receive(&server, EVENTS_PER_CONNECTION).await;
+
+        let RangeRequest { key, range_end, .. } = prefixed(deleted);
+        let request = DeleteRangeRequest {
+            key,
+            range_end,
+            ..DeleteRangeRequest::default()
+        };
+        server.kv().delete_range(request).await.unwrap();
+        if is_compacted {
+            compact_all(&server).await;
+        }
+
+        let mut connections = 1;
+        while !follower.receive(&server, EVENTS_PER_CONNECTION).await {
+            connections += 1;
+            assert!(connections < 20, "it never got in step");
+        }
+        follower.assert_has_keys_of(&server).await;
+        assert_eq!(follower.resets, resets, "{deleted}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -51,4 +51,6 @@ const (
 	Compacted Cause = "compacted"
 	// HistoryReset means that the store was restored or replaced, or went back in time.
 	HistoryReset Cause = "history_reset"
+	// TooLarge means that a reset starts again, because the changes since its interruption don't fit into a connection.
+	TooLarge Cause = "too_large"
 )

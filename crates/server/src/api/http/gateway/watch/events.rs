@@ -76,6 +76,7 @@ fn cause_name(cause: ResetCause) -> &'static str {
     match cause {
         ResetCause::NoPosition => "no_position",
         ResetCause::Compacted => "compacted",
+        ResetCause::TooLarge => "too_large",
         ResetCause::HistoryReset => "history_reset",
     }
 }

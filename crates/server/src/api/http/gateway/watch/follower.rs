@@ -7,6 +7,9 @@
 //! A reset that is interrupted goes on from its last *continuation*, which names a key and a revision: the follower has
 //! the keys up to that key, as they were at that revision. The server first brings these keys up to date from history,
 //! and then lists the others. It doesn't just read on at the old revision, because that may be compacted.
+//!
+//! A continuation can't point into the middle of a revision or a gap. If one of those is too large for the follower's
+//! connections, such as the delete of a large prefix, the reset starts again, and so gets past it.
 
 use std::time::Duration;
 
@@ -33,6 +36,10 @@ const LIST_INTERVAL: Duration = Duration::from_secs(1);
 /// Approximate size of the events between two continuations. A follower makes progress if this much gets through a
 /// connection, and the continuations add about a tenth to a reset.
 const BYTES_PER_CONTINUATION: usize = 2 << 10;
+
+/// Number of connections that may end within the same revision or gap before a reset starts again. The first may have
+/// been nearly used up before. The second begins with these changes, so they don't fit into a connection.
+const MAX_STALLS: u8 = 2;
 
 /// Approximate size of an event without its key and value.
 const EVENT_BYTES: usize = 64;
@@ -63,6 +70,8 @@ pub(super) enum ResetCause {
     Compacted,
     /// The store was restored or replaced, or went back in time.
     HistoryReset,
+    /// The changes since a continuation don't fit into the follower's connections.
+    TooLarge,
 }
 
 enum FollowerState {
@@ -92,6 +101,8 @@ struct HttpFollower {
     next_list_at: Instant,
     /// Size of the events of a reset since its last continuation.
     bytes_since_continuation: usize,
+    /// The revision after which this connection has last counted a stall.
+    stalled_after: Option<Revision>,
 }
 
 /// Returns the updates for a query, which end only with an error.
@@ -122,6 +133,7 @@ pub(super) fn updates(
         min_synced_revision: Revision::ZERO,
         next_list_at: Instant::now(),
         bytes_since_continuation: 0,
+        stalled_after: None,
     });
     Ok(stream::try_unfold(
         (follower, state),
@@ -188,6 +200,10 @@ impl HttpFollower {
             return Ok((FollowerState::Resetting(ResetCause::HistoryReset), None));
         }
 
+        if self.tracker.stalls() >= MAX_STALLS {
+            return Ok((FollowerState::Resetting(ResetCause::TooLarge), None));
+        }
+
         // A client that crashed may have applied changes beyond its saved position. Its keys are only known to match
         // the store once it reaches the current revision.
         self.min_synced_revision = current_revision;
@@ -238,6 +254,7 @@ impl HttpFollower {
 
         let Some(pair) = list.next().await? else {
             let listed = list.revision;
+            self.bytes_since_continuation = 0;
             return Ok((FollowerState::Opening(listed), self.reached(listed)));
         };
         if self.tracker.listed_up_to() == Some(pair.key()) {
@@ -267,6 +284,19 @@ impl HttpFollower {
         Some(FollowerUpdate::Listed(continuation))
     }
 
+    /// If a continuation is due in the middle of a revision or a gap, repeats the last one with a stall counted. The
+    /// follower sends that back only if its connection ends before the next one.
+    fn stall_if_due(&mut self) -> Option<FollowerUpdate> {
+        let after = Some(self.tracker.revision());
+        if self.bytes_since_continuation < BYTES_PER_CONTINUATION || self.stalled_after == after {
+            return None;
+        }
+
+        self.stalled_after = after;
+        self.tracker.count_stall();
+        self.tracker.continuation().map(FollowerUpdate::Listed)
+    }
+
     async fn open(&self, target: Revision) -> Result<FollowerStep, Status> {
         let after = self.tracker.revision();
         let watcher = self.store.watch(&self.query.range, after, target).await?;
@@ -274,6 +304,10 @@ impl HttpFollower {
     }
 
     async fn watch(&mut self, mut watcher: Box<WatchReader>) -> Result<FollowerStep, Status> {
+        if let Some(listed) = self.stall_if_due() {
+            return Ok((FollowerState::Watching(watcher), Some(listed)));
+        }
+
         let item = watcher.next().await?;
         if !self.matches_cluster(watcher.cluster_id) {
             return Ok((FollowerState::Resetting(ResetCause::HistoryReset), None));
