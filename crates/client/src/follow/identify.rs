@@ -36,7 +36,8 @@ impl FollowTask {
             }
             Ok(point) if point.cluster.id() == saved.id => return Ok(self.bind_client_to(saved)),
             Ok(_) => {
-                let waiting = waiting_error(saved, current);
+                let waiting =
+                    waiting_error(saved, &format!("cluster {current:x} has responded first"));
                 self.report_interruption(Some(waiting.clone()), Instant::now())
                     .await?;
                 waiting
@@ -53,7 +54,11 @@ impl FollowTask {
                 "the position is of cluster {:x}: {fault}",
                 saved.id
             ))),
-            Err(_) => Err(obstacle),
+            // A refusal by another cluster must not end the follower, although it may look like a wrong password.
+            Err(_) => match search.why_absent() {
+                Some(reason) => Err(waiting_error(saved, reason.as_str())),
+                None => Err(obstacle),
+            },
         }
     }
 
@@ -77,9 +82,9 @@ fn is_conclusive(error: &Error, saved: u64, current: u64) -> bool {
     saved == 0 || saved == current || is_total_outage || error.kind() == ErrorKind::Closed
 }
 
-fn waiting_error(saved: ClusterIdentity, current: u64) -> Error {
+fn waiting_error(saved: ClusterIdentity, reason: &str) -> Error {
     let text = format!(
-        "waiting for cluster {:x} of the saved position, while cluster {current:x} responds: check the endpoints",
+        "waiting for cluster {:x} of the saved position: {reason}",
         saved.id
     );
     Error::with_full_message(ErrorKind::Unavailable, text)

@@ -200,7 +200,7 @@ impl<'a> RetryingCall<'a> {
             let prepared = async {
                 let token = core.auth.token(refused_token).await?;
                 let connection = if core.pinned {
-                    core.pool.connect_to_first(purpose).await?
+                    core.pool.connect_to(0, purpose).await?
                 } else {
                     core.pool.connection(purpose, avoided_endpoint).await
                 };

@@ -370,18 +370,31 @@ async fn log_in(pool: &Pool, user: &str, password: &str) -> Result<Option<String
     let mut avoid = None;
     let mut timeout = pool.try_timeout();
     loop {
+        let cluster = pool.identity().own().id;
         let connection = pool.connection(Purpose::Call, avoid).await;
         let request = AuthenticateRequest {
             name: user.to_owned(),
             password: password.to_owned(),
         };
 
-        let token = match authenticate(pool, &connection, request, &mut timeout).await {
+        let token = match authenticate(pool, &connection, request.clone(), &mut timeout).await {
             Ok(token) => Some(token),
             Err(Fault::Etcd(EtcdError::AuthNotEnabled)) => None,
+            Err(refusal @ Fault::Etcd(EtcdError::AuthFailed)) => {
+                if cluster == 0
+                    && let Some(token) = log_in_elsewhere(pool, connection.index, request).await
+                {
+                    return Ok(Some(token));
+                }
+                if pool.identity().own().id == cluster {
+                    return Err(refusal);
+                }
+                // The client has moved meanwhile, so the refusal may be that of another cluster.
+                continue;
+            }
             Err(fault) => {
-                // Only an unreachable endpoint is a reason to try another one. A wrong password is wrong everywhere,
-                // and other failures are retried by the call.
+                // Only an unreachable endpoint is a reason to try another one. A wrong password is wrong in the whole
+                // cluster, and other failures are retried by the call.
                 let Reaction::RetryElsewhere(Some(problem)) = fault.reaction() else {
                     return Err(fault);
                 };
@@ -394,6 +407,28 @@ async fn log_in(pool: &Pool, user: &str, password: &str) -> Result<Option<String
         pool.mark_healthy(&connection);
         return Ok(token);
     }
+}
+
+/// Tries a refused password once at each other endpoint, and returns the first token. The client has no cluster yet, so the refusal may have come from
+/// a stranger with other users.
+async fn log_in_elsewhere(
+    pool: &Pool,
+    refusing: usize,
+    request: AuthenticateRequest,
+) -> Option<String> {
+    let mut others = Vec::from_iter(pool.health().usable());
+    others.retain(|index| *index != refusing);
+
+    for index in others {
+        let Ok(connection) = pool.connect_to(index, Purpose::Call).await else {
+            continue;
+        };
+        let mut timeout = pool.longer_timeout(pool.try_timeout());
+        if let Ok(token) = authenticate(pool, &connection, request.clone(), &mut timeout).await {
+            return Some(token);
+        }
+    }
+    None
 }
 
 /// Sends one login request, and returns the token. If the request times out, raises `timeout` for the next one.

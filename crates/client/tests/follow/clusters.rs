@@ -132,6 +132,25 @@ async fn a_stranger_with_other_passwords_ends_no_follower() {
         soon(client.get("a")).await.unwrap();
     }
 
+    // A follower may also start while its cluster is down, or without a position.
+    for seed in SEEDS {
+        let routes = routes_to([&stranger, &own, &stranger]);
+        let builder = || {
+            over(routes.clone())
+                .seed(seed)
+                .credentials("root", "secret")
+        };
+        let mut first_run = builder().build().unwrap().follow(range());
+        assert_eq!(next(&mut first_run).await, "start a=1 b=1");
+
+        routes[1].disconnect();
+        let mut follow = resume(&builder().build().unwrap(), &saved);
+        let during_outage = timeout(2 * MINUTE, follow.next()).await;
+        assert!(during_outage.is_err(), "{during_outage:?}");
+        routes[1].join(own.port());
+        assert_eq!(next(&mut follow).await, "b=1");
+    }
+
     let mistaken = over(routes_to([&stranger, &own])).credentials("root", "wrong");
     let follow = resume(&mistaken.build().unwrap(), &saved);
     assert_refused(follow, ErrorKind::Unauthenticated).await;

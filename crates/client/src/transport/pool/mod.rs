@@ -259,12 +259,13 @@ impl Pool {
         }
     }
 
-    /// Returns a connection to the first endpoint, even if it is unhealthy.
-    pub(crate) async fn connect_to_first(
+    /// Returns a connection to the endpoint with this index, even if it is unhealthy.
+    pub(crate) async fn connect_to(
         &self,
+        index: usize,
         purpose: Purpose,
     ) -> Result<PooledConnection, Fault> {
-        self.0.open(0, purpose).await
+        self.0.open(index, purpose).await
     }
 
     /// Returns a pool with the same options and token for a single endpoint.
@@ -362,15 +363,23 @@ impl Pool {
     /// Records which cluster has responded, and checks that it is the client's cluster.
     fn record_cluster(&self, connection: &PooledConnection, cluster: u64) -> Result<(), Fault> {
         let mut identity = self.identity();
-        let Err(own) = identity.record_response(connection.index, cluster) else {
-            let lacks_origin = identity.begin_origin_request(Instant::now());
-            drop(identity);
-            if let Some(cluster) = lacks_origin {
-                self.learn_origin(connection, cluster);
-            }
-            return Ok(());
+        let is_first = identity.own().id == 0 && cluster != 0;
+        let checked = identity.record_response(connection.index, cluster);
+        let lacks_origin = match checked {
+            Ok(()) => identity.begin_origin_request(Instant::now()),
+            Err(_) => None,
         };
         drop(identity);
+
+        if is_first {
+            self.discard_unchecked_connections(connection.index);
+        }
+        if let Some(cluster) = lacks_origin {
+            self.learn_origin(connection, cluster);
+        }
+        let Err(own) = checked else {
+            return Ok(());
+        };
 
         // Check the other endpoints. An idle client would otherwise never learn that its own cluster is still there.
         self.check_endpoints(None);
@@ -379,6 +388,16 @@ impl Pool {
             cluster: Some(cluster),
             own,
         })
+    }
+
+    /// Discards the connections to other endpoints than the first that has named its cluster. There was nothing to check
+    /// them against when they were opened.
+    fn discard_unchecked_connections(&self, first: usize) {
+        for (&index, endpoint) in &self.0.endpoints.lock().known {
+            if index != first {
+                endpoint.discard_connections(None);
+            }
+        }
     }
 
     pub(crate) fn identity(&self) -> MutexGuard<'_, Identity> {

@@ -9,9 +9,10 @@ use tokio::time::{Instant, timeout};
 
 use crate::fault::{EndpointProblem, Fault, Reaction};
 use crate::keyspace::ClusterIdentity;
+use crate::reason::Reason;
 use crate::transport::pool::identity::Candidacy;
-use crate::transport::pool::{Pool, PoolOptions, Successors};
-use crate::transport::{ClientHooks, PooledConnection, Purpose, Random};
+use crate::transport::pool::{Pool, Successors};
+use crate::transport::{PooledConnection, Purpose, Random};
 
 /// What a member has responded when it was asked for the origin of a cluster.
 pub(super) enum OriginResponse {
@@ -26,7 +27,11 @@ pub(super) enum OriginResponse {
 
 /// A second pool, which begins with the cluster of a saved position. It applies the same rule as a running client,
 /// without affecting the calls of the client that has started it.
-pub(crate) struct ClusterSearch(Pool);
+pub(crate) struct ClusterSearch {
+    pool: Pool,
+    /// True if a server has refused to name its cluster, as etcd does without a valid login.
+    has_met_unnamed: bool,
+}
 
 impl Pool {
     /// Returns the cluster with this id. If it is the client's cluster, this includes its origin, as far as the cluster
@@ -128,13 +133,12 @@ impl Pool {
 
     /// Starts to look for the cluster that a client of `saved` would use now.
     pub(crate) fn search_for(&self, saved: ClusterIdentity, random: Random) -> ClusterSearch {
-        let options = PoolOptions {
-            observer: ClientHooks::default(),
-            ..self.0.options.clone()
-        };
-        let pool = Pool::new(options, random);
+        let pool = Pool::new(self.0.options.clone(), random);
         pool.identity().move_to(saved);
-        ClusterSearch(pool)
+        ClusterSearch {
+            pool,
+            has_met_unnamed: false,
+        }
     }
 
     /// Binds the client to the cluster to which a saved position has led. That cluster takes precedence over one that
@@ -161,19 +165,31 @@ impl ClusterSearch {
     ///
     /// # Errors
     /// Returns [`Fault::Replaced`] if every endpoint leads to a cluster that is refused.
-    pub(crate) async fn found(&self, client: &Pool) -> Result<ClusterIdentity, Fault> {
+    pub(crate) async fn found(&mut self, client: &Pool) -> Result<ClusterIdentity, Fault> {
         // The client may have replaced its endpoints by the members of the wrong cluster.
         let endpoints = client.0.endpoints.lock().known_and_original();
-        self.0.set_endpoints(endpoints);
+        let pool = self.pool.clone();
+        pool.set_endpoints(endpoints);
 
-        self.0
-            .unless_cluster_replaced(self.wait_until_served())
+        pool.unless_cluster_replaced(self.wait_until_served())
             .await?;
-        Ok(self.0.identity().own())
+        Ok(pool.identity().own())
     }
 
-    async fn wait_until_served(&self) {
-        let pool = &self.0;
+    /// Returns why the cluster hasn't been found yet, unless it may be among the servers that have responded.
+    pub(crate) fn why_absent(&self) -> Option<Reason> {
+        if self.has_met_unnamed {
+            return None;
+        }
+        Some(
+            self.pool
+                .findings(None)
+                .unwrap_or_else(|| "no response".into()),
+        )
+    }
+
+    async fn wait_until_served(&mut self) {
+        let pool = &self.pool;
         loop {
             let connection = pool.connection(Purpose::Call, None).await;
             pool.check_member(&connection, 1, &mut pool.try_timeout())
@@ -185,6 +201,7 @@ impl ClusterSearch {
                 return;
             }
 
+            self.has_met_unnamed = true;
             let reason = format!("{} does not name its cluster", connection.endpoint);
             pool.mark_failed(&connection, EndpointProblem::Unfit(reason.into()));
         }
