@@ -141,6 +141,8 @@ fn a_new_run_waits_for_the_command_of_a_watch_that_was_stopped() {
 #[test]
 fn a_new_run_waits_for_a_command_that_has_closed_its_input() {
     let mut old = OldRun::start(&format!("exec </dev/null; {WORK}"));
+    // The guard outlasts `pkill stentorctl`.
+    kill_process(Pid::from_raw(old.guard).unwrap(), Signal::TERM).unwrap();
     old.stop_watch(Signal::KILL);
 
     let line = old.start_next().line();

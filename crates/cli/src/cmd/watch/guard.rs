@@ -26,6 +26,7 @@ use super::handler::require_success;
 use super::holders::{self, Holder};
 use crate::cmd::exec::{Exec, describe_exit, killing_signal};
 use crate::failure::{CliFailure, Exit, Result};
+use crate::interrupts::Interrupts;
 use crate::os;
 
 /// The first argument of a guard. The command follows it.
@@ -55,6 +56,12 @@ pub(super) fn require_guard_success(command: &Exec, guard: io::Result<ExitStatus
 pub(crate) fn run_guard(words: &[OsString]) -> Result<()> {
     let command = Exec::new(words).ok_or_else(|| CliFailure::args("the command is missing"))?;
     let input = os::stdin()?;
+
+    // `pkill stentorctl` must end only the watch. A signal for the whole process group reaches the command by itself.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .build()?;
+    let _interrupts = runtime.block_on(async { Interrupts::listen() })?;
 
     let status = command.command().status();
     if !status.as_ref().is_ok_and(|status| was_killed(*status)) {
