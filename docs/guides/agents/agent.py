@@ -43,7 +43,10 @@ def log_in(endpoint):
             with request(endpoint, "/v3/auth/authenticate", {}, login) as response:
                 token = json.load(response)["token"]
         except Refusal as refusal:
-            if refusal.code != 9:  # This code means that authentication isn't turned on yet.
+            if refusal.code == 3:  # The password is refused. Go on with an invalid token, to learn by which cluster.
+                print(f"{endpoint}: {refusal}", file=sys.stderr)
+                token = "refused"
+            elif refusal.code != 9:  # This code means that authentication isn't turned on yet.
                 raise
     return {"Authorization": token} if token else {}
 
@@ -95,7 +98,7 @@ def updates(position):
         offers[endpoint] = offered
         is_candidate = offered and offered not in copies and len(offers) == len(ENDPOINTS)
         has_majority = list(offers.values()).count(offered) > len(ENDPOINTS) / 2
-        if is_candidate and (has_majority or time.monotonic() - lost_at >= 60):
+        if is_candidate and time.monotonic() - lost_at >= (3 if has_majority else 60):
             successor = offered
         elif successor not in offers.values():
             successor = ""
@@ -106,7 +109,7 @@ def file_of(key):
     name = re.sub(rb"^\.|[^\w.-]", lambda byte: b"%%%02X" % ord(byte[0]), key[len(PREFIX):])
     if 1 <= len(name) <= 255:
         return tasks / name.decode()
-    print(f"skipping {key}: the name of a file must have 1 to 255 bytes", file=sys.stderr)
+    print(f"skipping {key[:100]}: the name of a file must have 1 to 255 bytes", file=sys.stderr)
 
 def save(position):
     saved.with_suffix(".new").write_text(position)

@@ -6,6 +6,10 @@ import "time"
 // Stentor's clients wait this long, which is a guess at the time that a restart of all members may take.
 const ownClusterTimeout = time.Minute
 
+// How long a follower waits for its own cluster at least. An endpoint may be a load balancer that leads to a copy only now
+// and then. A guess, which the Rust client shares.
+const minOwnClusterTimeout = 3 * time.Second
+
 // clusters decides which cluster may replace a follower's own.
 //
 // Only the server can tell how clusters are related. A related cluster refuses the follower's position and offers its
@@ -51,7 +55,7 @@ func (c *clusters) failed(endpoint, offered string, now time.Time) {
 
 func (c *clusters) accepts(cluster string, now time.Time) bool {
 	// The own cluster may serve at an endpoint that hasn't been tried yet.
-	if len(c.offers) < c.endpoints {
+	if len(c.offers) < c.endpoints || now.Sub(c.lostAt) < minOwnClusterTimeout {
 		return false
 	}
 

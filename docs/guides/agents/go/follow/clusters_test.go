@@ -9,7 +9,8 @@ import (
 
 func TestWhichClusterMayReplaceTheOwnOne(t *testing.T) {
 	// In a history, "a:X" means that endpoint a offers the cluster X, "a:" that it fails without an offer, "a:put" that
-	// it sends an update, and "a:reset" that it resets the follower. "wait" lets half of the timeout pass.
+	// it sends an update, and "a:reset" that it resets the follower. "wait" lets half of the timeout pass,
+	// and each failure the minimum.
 	for _, test := range []struct {
 		name      string
 		endpoints int
@@ -31,7 +32,8 @@ func TestWhichClusterMayReplaceTheOwnOne(t *testing.T) {
 		{"a restore beside a copy", 3, "a:X b:put b:Y c:Y a:X b:Y", "Y"},
 		{"a copy at endpoints that the own cluster had left", 3, "a:put b:put a:X b:X c:put c: a:X b:X", ""},
 		{"a copy that has taken over", 3, "a:X b:put b:X c: a:X", "X"},
-		{"a copy that has taken over the only endpoint", 1, "a:X a:put a:X", "X"},
+		{"a copy that has taken over the only endpoint", 1, "a:X a:put a:X a:X", "X"},
+		{"a copy to which a load balancer leads now and then", 1, "a:X a:put a:X", ""},
 		{"a copy that has taken over from a restored cluster", 3, "a:put b:put b:X c:X a:X c:reset a:Y c:put b: a:Y c:Y", "Y"},
 		{"a former copy that was the own cluster since", 3, "a:X b:put b:X c: a:X b:reset b: c:Y a:Y c:reset c: a:X b:X", "X"},
 		{"a return to a cluster that was left", 3, "a:X b:X c: a:reset a: b:Y c:Y", "Y"},
@@ -50,6 +52,7 @@ func TestWhichClusterMayReplaceTheOwnOne(t *testing.T) {
 					c.served(endpoint, Update{Kind: Reset, Cause: HistoryReset})
 				default:
 					c.failed(endpoint, outcome, now)
+					now = now.Add(minOwnClusterTimeout)
 				}
 			}
 			expect(t, "successor", c.successor, test.want)
@@ -67,6 +70,7 @@ func TestARefusalByTheOwnClusterIsNoOutage(t *testing.T) {
 		f := follower{clusters: newClusters(3)}
 		for range 2 {
 			f.recordFailure("a", &denied)
+			f.clusters.lostAt = f.clusters.lostAt.Add(-minOwnClusterTimeout)
 			f.recordFailure("b", &ServerError{Successor: "X"})
 			f.recordFailure("c", &ServerError{Successor: "X"})
 		}

@@ -223,11 +223,28 @@ func TestASuccessorIsNamedOnceMostEndpointsHaveOfferedIt(t *testing.T) {
 		lateOffer := streaming + heartbeat + "event: error\ndata: {\"code\":10,\"message\":\"no\",\"successor\":\"b0\"}\n\n"
 		s := newScript(t, endpoints("a", "b"),
 			exchange{"a/watch from=saved", offer("b0")},
+			exchange{"b/watch from=saved", streaming + silence},
+			exchange{"a/watch from=saved", offer("b0")},
 			exchange{"b/watch from=saved", lateOffer},
 			exchange{"a/watch from=saved successor=b0", streaming + reset("p0") + synced("p1")},
 			exchange{"b/watch from=p1", streaming})
 
 		expect(t, "updates", s.kinds("saved"), []Kind{Reset, Synced})
+	})
+}
+
+func TestARefusedPasswordIsAttributedToACluster(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const login = `a/v3/auth/authenticate body={"name":"n","password":"p"}`
+		refused := "HTTP/1.1 400 Bad Request\r\n\r\n" + `{"code":3,"message":"etcdserver: authentication failed"}`
+		byOwnCluster := "HTTP/1.1 401 Unauthorized\r\n\r\n" + `{"code":16,"message":"no","own_cluster":true}`
+		s := newScript(t, Config{Endpoints: []string{"a"}, User: "n", Password: "p"},
+			exchange{login, refused},
+			exchange{"a/watch from=saved token=refused", byOwnCluster})
+		s.kinds("saved")
+
+		var refusal *ServerError
+		expect(t, "attribution", errors.As(s.errors[0], &refusal) && refusal.Code == 3 && refusal.OwnCluster, true)
 	})
 }
 

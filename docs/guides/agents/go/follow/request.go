@@ -22,6 +22,7 @@ var dialer = net.Dialer{Timeout: 5 * time.Second}
 
 // The gRPC codes that this package reacts to.
 const (
+	codeInvalidArgument    = 3
 	codeFailedPrecondition = 9
 	codeUnauthenticated    = 16
 )
@@ -47,6 +48,18 @@ func hasCode(err error, code int) bool {
 	return errors.As(err, &refusal) && refusal.Code == code
 }
 
+// isOwnCluster asks an endpoint that has refused the password whether it leads to the position's cluster. Only /watch
+// knows the position, and it tells that when it refuses a token.
+func (f *follower) isOwnCluster(ctx context.Context, endpoint string) bool {
+	body, err := f.watch(ctx, endpoint, "refused")
+	if err == nil {
+		body.Close()
+	}
+
+	var refusal *ServerError
+	return errors.As(err, &refusal) && refusal.OwnCluster
+}
+
 // open starts a stream of events. It logs in if it has no token for the endpoint, or if that has expired.
 func (f *follower) open(ctx context.Context, endpoint string) (io.ReadCloser, error) {
 	// An expired token must not count as a failure of the endpoint, or the follower might leave a cluster that serves.
@@ -62,6 +75,9 @@ func (f *follower) open(ctx context.Context, endpoint string) (io.ReadCloser, er
 		return f.watch(ctx, endpoint, f.client.config.Token)
 	}
 	token, err := f.client.logIn(ctx, endpoint)
+	if refusal := (*ServerError)(nil); errors.As(err, &refusal) && refusal.Code == codeInvalidArgument {
+		refusal.OwnCluster = f.isOwnCluster(ctx, endpoint)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("cannot log in as %s: %w", f.client.config.User, err)
 	}

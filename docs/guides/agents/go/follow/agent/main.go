@@ -78,7 +78,7 @@ func nameOf(key []byte) (string, bool) {
 	}
 
 	if len(name) == 0 || len(name) > 255 {
-		log.Printf("skipping %q: the name of a file must have 1 to 255 bytes", key)
+		log.Printf("skipping %.100q: the name of a file must have 1 to 255 bytes", key)
 		return "", false
 	}
 	return string(name), true
