@@ -55,7 +55,7 @@ PATH=$CARGO_TARGET_DIR/debug:$PATH
 step "the agent starts a task"
 stentor --data-dir server 2>server.log &
 poll 30 stentorctl put /task/17/first water
-agent 127.0.0.1:2379 state >agent.log 2>&1 &
+ETCDCTL_ENDPOINTS=127.0.0.1:2379 agent state >agent.log 2>&1 &
 poll 30 test -e state/tasks/first
 
 step "the agent catches up after it was killed"
@@ -63,7 +63,7 @@ kill -KILL $!
 wait $! 2>/dev/null || true
 stentorctl del /task/17/first >/dev/null
 stentorctl put /task/17/second feed >/dev/null
-agent 127.0.0.1:2379 state >>agent.log 2>&1 &
+ETCDCTL_ENDPOINTS=127.0.0.1:2379 agent state >>agent.log 2>&1 &
 poll 30 test -e state/tasks/second
 poll 30 test ! -e state/tasks/first
 
