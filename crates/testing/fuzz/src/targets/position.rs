@@ -28,10 +28,11 @@ fn decode(bytes: &[u8]) -> Outcome {
 
 fn samples() -> Vec<Vec<u8>> {
     [
-        "7.0.0",
-        "0.ab.cd.reset",
-        "7.ab.cd.L2E.5.ef",
-        "7.ab.cd.L2E.5.deleted",
+        "7.0.0.0",
+        "0.ab.12.cd.reset",
+        "7.ab.12.cd.L2E.5.ef",
+        "7.ab.12.cd.L2E.5.deleted",
+        "7.ab.12.cd.listed1-L2I.L2E.5.ef",
     ]
     .map(Vec::from)
     .to_vec()
