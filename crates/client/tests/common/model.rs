@@ -73,7 +73,7 @@ type Event = (Bytes, Option<Bytes>);
 /// The events of each revision.
 type History = BTreeMap<Revision, Vec<Event>>;
 
-/// What a restore brings back.
+/// The state of the model when a backup was saved, to which a restore returns.
 #[derive(Clone)]
 struct Backup {
     number: usize,

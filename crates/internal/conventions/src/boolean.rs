@@ -1,6 +1,6 @@
 //! The notation of booleans in flags and variables.
 
-/// Parses a boolean in any form that etcd accepts, which are those of Go's `strconv.ParseBool`.
+/// Parses a boolean as etcd does, which uses Go's `strconv.ParseBool`.
 pub fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),

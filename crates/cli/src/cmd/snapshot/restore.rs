@@ -22,7 +22,7 @@ use super::file::{
 use crate::failure::{CliFailure, Result};
 use crate::print::show;
 
-/// What a restore without `--initial-cluster` means. etcdutl makes a cluster of one instead.
+/// The advice after a restore without `--initial-cluster`. Users of etcdutl expect a cluster of one in that case.
 const MEMBERS_FROM_FLAGS: &str = "\
 If the server's --initial-cluster names other members, it waits until they have been restored from the same file.
 Only if they are gone for good, start it once with --force-new-cluster, and it serves alone.
