@@ -48,6 +48,7 @@ mod lease;
 mod lineage;
 mod member;
 mod origin;
+mod predecessor;
 mod relayed;
 mod response;
 pub mod snapshot;

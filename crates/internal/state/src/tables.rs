@@ -6,12 +6,14 @@ use bytes::Bytes;
 use prost::Message;
 use stentor_mvcc::engine::{Engine, Family};
 use stentor_mvcc::{Error, Extension, LeaseId};
-use stentor_proto::storagepb::{ClockJumps, ForkRecord, JournalCursor, LineageRecord, Origin};
+use stentor_proto::storagepb::{
+    ClockJumps, ForkRecord, JournalCursor, LineageRecord, Origin, Predecessor,
+};
 
 use crate::alarm::Alarms;
 use crate::{
-    Auth, Leases, Members, alarm, auth, clock, journal, lease, lineage, member, origin, relayed,
-    version,
+    Auth, Leases, Members, alarm, auth, clock, journal, lease, lineage, member, origin,
+    predecessor, relayed, version,
 };
 
 /// Leases, alarms, members, users and roles. Each row is a record in [`Family::Meta`].
@@ -29,6 +31,8 @@ pub struct Tables {
     pub(crate) lineage: LineageRecord,
     /// `None` unless the store was restored from a backup.
     pub(crate) origin: Option<Origin>,
+    /// `None` unless the cluster was migrated from etcd.
+    pub(crate) predecessor: Option<Predecessor>,
     pub(crate) fork: Option<ForkRecord>,
     pub(crate) journal: Option<JournalCursor>,
     /// Cluster version.
@@ -41,7 +45,7 @@ pub(crate) type ApplyGroup<'a> = stentor_mvcc::Group<'a, Tables>;
 /// The purpose of a snapshot.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum SnapshotPurpose {
-    /// Restored as a new cluster, so it omits this cluster's members, lineage and journal cursor.
+    /// Restored as a new cluster, so it omits this cluster's members, lineage, predecessor and journal cursor.
     Backup,
     /// Brings a member of this cluster up to date.
     Member,
@@ -80,6 +84,9 @@ impl Tables {
             if self.lineage != LineageRecord::default() {
                 records.push((lineage::KEY, self.lineage.encode_to_vec()));
             }
+            if let Some(predecessor) = self.predecessor {
+                records.push((predecessor::KEY, predecessor.encode_to_vec()));
+            }
             if let Some(cursor) = self.journal {
                 records.push((journal::KEY, cursor.encode_to_vec()));
             }
@@ -106,6 +113,7 @@ impl Extension for Tables {
             is_relay: relayed::load(engine)?,
             lineage: lineage::lineage(engine)?,
             origin: load_record(engine, origin::KEY)?,
+            predecessor: load_record(engine, predecessor::KEY)?,
             fork: load_record(engine, lineage::FORK_KEY)?,
             journal: journal::journal_cursor(engine)?,
             version: version::of(engine)?,

@@ -9,7 +9,9 @@ use stentor_mvcc::Error;
 use stentor_mvcc::engine::{Engine, Family};
 
 use crate::tables::ApplyGroup;
-use crate::{alarm, auth, clock, identity, journal, lease, lineage, member, origin, relayed};
+use crate::{
+    alarm, auth, clock, identity, journal, lease, lineage, member, origin, predecessor, relayed,
+};
 
 /// The highest cluster version that this program supports.
 pub const SUPPORTED: u32 = 1;
@@ -40,6 +42,7 @@ pub(crate) fn introduced_in(key: &[u8]) -> Option<u32> {
         | lineage::KEY
         | lineage::FORK_KEY
         | origin::KEY
+        | predecessor::KEY
         | relayed::KEY
         | auth::STATE_KEY => Some(1),
         _ if FIRST_TABLES.iter().any(|prefix| key.starts_with(prefix)) => Some(1),

@@ -122,6 +122,15 @@ pub struct Origin {
     #[prost(fixed64, tag = "1")]
     pub cluster_id: u64,
 }
+/// The cluster of etcd that this cluster continues without a gap.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Predecessor {
+    #[prost(fixed64, tag = "1")]
+    pub cluster_id: u64,
+    /// the last revision that etcd has created
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+}
 /// Records that a member must leave its cluster and begin a lineage of its own before it serves. It is not replicated.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForkRecord {
