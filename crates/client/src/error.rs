@@ -405,6 +405,7 @@ fn kind_of_etcd_error(error: EtcdError) -> ErrorKind {
         | E::TimeoutDueToConnectionLost
         | E::TimeoutWaitAppliedIndex
         | E::Unhealthy
+        | E::Frozen
         | E::NotSupportedForLearner
         | E::Canceled => ErrorKind::Unavailable,
         E::EmptyKey

@@ -300,7 +300,7 @@ impl Fault {
             Fault::Credentials { .. } | Fault::OutdatedPassword | Fault::Dropped => {
                 Reaction::RetryElsewhere(None)
             }
-            Fault::Etcd(E::RequestTooManyRequests) => Reaction::RetryLater,
+            Fault::Etcd(E::RequestTooManyRequests | E::Frozen) => Reaction::RetryLater,
             Fault::Etcd(E::InvalidAuthToken | E::UserEmpty) => Reaction::RetryWithNewToken,
             Fault::Etcd(E::AuthOldRevision) => Reaction::RetryWhenAuthSettles,
             // This usually comes from a proxy without a backend.
@@ -599,7 +599,7 @@ mod tests {
                 | E::Canceled
                 | E::DeadlineExceeded => (Read::Elsewhere, true),
                 E::NotLeader => (Read::Elsewhere, false),
-                E::RequestTooManyRequests => (Read::Later, false),
+                E::RequestTooManyRequests | E::Frozen => (Read::Later, false),
                 E::InvalidAuthToken | E::UserEmpty => (Read::NewToken, false),
                 E::AuthOldRevision => (Read::Outdated, false),
                 _ => (Read::Final, false),

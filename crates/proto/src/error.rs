@@ -24,6 +24,8 @@ macro_rules! table {
         /// An error defined by etcd v3. Its text is part of the protocol, and in most cases its status code too.
         /// Exceptions are [`RequestTooManyRequests`](Self::RequestTooManyRequests) and
         /// [`MemberNotEnoughStarted`](Self::MemberNotEnoughStarted), which etcd sends with code Unknown.
+        ///
+        /// Only Stentor sends [`Frozen`](Self::Frozen).
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
         #[non_exhaustive]
         #[allow(missing_docs)]
@@ -112,6 +114,7 @@ table! {
     NoInflightDowngrade FailedPrecondition "etcdserver: no inflight downgrade job",
     Canceled Canceled "etcdserver: request canceled",
     DeadlineExceeded DeadlineExceeded "etcdserver: context deadline exceeded",
+    Frozen Unavailable "stentor: the cluster is frozen for a move to etcd, and accepts no changes",
 }
 
 impl EtcdError {

@@ -65,6 +65,11 @@ mod generated {
                 include!("generated/stentor.relay.v1.rs");
             }
         }
+        pub mod freeze {
+            pub mod v1 {
+                include!("generated/stentor.freeze.v1.rs");
+            }
+        }
         pub mod history {
             pub mod v1 {
                 include!("generated/stentor.history.v1.rs");
@@ -90,6 +95,7 @@ mod generated {
     }
 }
 
+pub use generated::stentor::freeze::v1 as freezepb;
 pub use generated::stentor::history::v1 as historypb;
 pub use generated::stentor::introspection::v1 as introspectionpb;
 pub use generated::stentor::relay::v1 as relaypb;

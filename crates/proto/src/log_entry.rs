@@ -107,6 +107,7 @@ pub fn introduced_in(op: &Op) -> Option<u32> {
         | Op::LeaseRevoke(_)
         | Op::LeaseCheckpoint(_)
         | Op::Alarm(_)
+        | Op::Freeze(_)
         | Op::Relayed(_)
         | Op::ClockJump(_)
         | Op::JournalCursor(_)

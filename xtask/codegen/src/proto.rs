@@ -15,6 +15,7 @@ const FILES: &[&str] = &[
     "v3lockpb/lock.proto",
     "v3electionpb/election.proto",
     "stentor/relay/v1/relay.proto",
+    "stentor/freeze/v1/freeze.proto",
     "stentor/history/v1/history.proto",
     "stentor/introspection/v1/introspection.proto",
     "stentor/storage/v1/storage.proto",

@@ -13,6 +13,7 @@ mod doctor;
 mod endpoint;
 mod etcdutl;
 mod exec;
+mod freeze;
 mod get;
 mod health;
 mod history;
@@ -81,6 +82,8 @@ pub(crate) enum CtlCommand {
     MoveLeader(move_leader::MoveLeaderArgs),
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
+    Freeze(freeze::FreezeArgs),
+    Unfreeze(freeze::UnfreezeArgs),
     MakeMirror(mirror::MirrorArgs),
     #[command(subcommand)]
     Log(log::LogCommand),
@@ -173,6 +176,8 @@ fn start(command: CtlCommand, session: &Session) -> LocalBoxFuture<'_, Result<()
         CtlCommand::Member(args) => Box::pin(args.run(session)),
         CtlCommand::MoveLeader(args) => Box::pin(args.run(session)),
         CtlCommand::Snapshot(args) => Box::pin(args.run(session)),
+        CtlCommand::Freeze(args) => Box::pin(args.run(session)),
+        CtlCommand::Unfreeze(args) => Box::pin(args.run(session)),
         CtlCommand::MakeMirror(args) => Box::pin(args.run(session)),
         CtlCommand::Defrag(args) => Box::pin(args.run(session)),
         CtlCommand::Migrate(args) => Box::pin(async { args.run() }),
@@ -199,7 +204,10 @@ fn permission_advice(command: &CtlCommand) -> Option<&'static str> {
             "This needs permission to read the whole range, and to write the keys that differ. Name a key or a prefix \
              for which you have both."
         }
-        CtlCommand::Top(_) | CtlCommand::Watchers(_) => "This needs a user with the role root.",
+        CtlCommand::Top(_)
+        | CtlCommand::Watchers(_)
+        | CtlCommand::Freeze(_)
+        | CtlCommand::Unfreeze(_) => "This needs a user with the role root.",
         _ => return None,
     })
 }

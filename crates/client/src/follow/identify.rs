@@ -8,7 +8,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::follow::reads::PositionReads;
 use crate::follow::task::{FollowPhase, FollowTask};
-use crate::keyspace::{ClusterIdentity, KnownCluster};
+use crate::keyspace::{ClusterIdentity, KnownCluster, Migration};
+use crate::kv::ReadPoint;
 use crate::transport::ClusterSearch;
 use crate::{Error, ErrorKind, Result};
 
@@ -34,12 +35,16 @@ impl FollowTask {
                 self.delivered.tracker.complete_cluster(cluster);
                 return Ok(FollowPhase::CatchUp);
             }
-            Ok(point) if point.cluster.id() == saved.id => return Ok(self.bind_client_to(saved)),
-            Ok(_) => {
+            Ok(point) if point.cluster.id() == saved.id => {
+                return Ok(self.bind_client_to(saved, None));
+            }
+            Ok(point) => {
                 let waiting =
                     waiting_error(saved, &format!("cluster {current:x} has responded first"));
-                self.report_interruption(Some(waiting.clone()), Instant::now())
-                    .await?;
+                if !self.is_migrated_from(saved, point).await {
+                    self.report_interruption(Some(waiting.clone()), Instant::now())
+                        .await?;
+                }
                 waiting
             }
             Err(error) if is_conclusive(&error, saved.id, current) => return Err(error),
@@ -49,7 +54,7 @@ impl FollowTask {
         let core = &self.client.core;
         let search = search.get_or_insert_with(|| core.pool.search_for(saved, core.fork_random()));
         match timeout(ATTEMPT_TIME, search.found(&core.pool)).await {
-            Ok(Ok(cluster)) => Ok(self.bind_client_to(cluster)),
+            Ok(Ok(cluster)) => Ok(self.bind_client_to(cluster, search.migration())),
             Ok(Err(fault)) => Ok(refuse(format!(
                 "the position is of cluster {:x}: {fault}",
                 saved.id
@@ -62,8 +67,19 @@ impl FollowTask {
         }
     }
 
-    fn bind_client_to(&self, cluster: ClusterIdentity) -> FollowPhase {
-        if self.client.core.pool.confirm_cluster(cluster) {
+    /// Returns whether the cluster that has responded to a read continues `saved`, so that there is nothing to report.
+    async fn is_migrated_from(&self, saved: ClusterIdentity, point: ReadPoint) -> bool {
+        let responder = self.identity_of(point).await;
+        let migration = self.client.core.pool.migration();
+        migration.is_some_and(|migration| migration.from == saved.id && migration.to == responder)
+    }
+
+    fn bind_client_to(
+        &self,
+        cluster: ClusterIdentity,
+        migration: Option<Migration>,
+    ) -> FollowPhase {
+        if self.client.core.pool.confirm_cluster(cluster, migration) {
             return FollowPhase::CatchUp;
         }
 

@@ -101,6 +101,9 @@ impl FollowTask {
                 Err(error) if error.is_final() => {
                     return self.errors.record_failure(&error, Instant::now());
                 }
+                // A read has met the new cluster first. If the history does differ, the next attempt finds that.
+                Err(error)
+                    if error.kind() == ErrorKind::HistoryReset && self.follow_migration() => {}
                 Err(error) => {
                     self.recover(&mut phase, error).await?;
                     let pause = self.client.core.next_retry_delay(&mut retry_delays);
@@ -268,7 +271,16 @@ impl FollowTask {
         self.flush().await
     }
 
+    /// Moves the position to the client's cluster, if that continues the etcd of the position. Returns whether it has
+    /// moved.
+    fn follow_migration(&mut self) -> bool {
+        let migration = self.client.core.pool.migration();
+        migration.is_some_and(|migration| self.delivered.tracker.migrate(migration))
+    }
+
     async fn check_history(&mut self) -> Result<()> {
+        // This precedes the first event of a new cluster, whose revision the migration wouldn't cover.
+        self.follow_migration();
         if !self.delivered.tracker.is_part_of(&self.reads()).await? {
             return Err(self.delivered.history_mismatch_error());
         }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::follow::position::{Coverage, KeyEffect, LastEvent, digest_of_pair, digest_of_range};
-use crate::keyspace::{ClusterIdentity, KnownCluster};
+use crate::keyspace::{ClusterIdentity, KnownCluster, Migration};
 use crate::kv::ReadPoint;
 use crate::{Error, ErrorKind, KeyRange, KeyValue, Position, Result, Revision};
 
@@ -95,6 +95,20 @@ impl Tracker {
         if known.id == 0 || known == ClusterIdentity::without_ancestors(cluster.id) {
             self.0.cluster = cluster;
         }
+    }
+
+    /// Moves the position to the new cluster of a migration, if that covers it. Returns whether it has moved. The caller
+    /// must still [check the history](Self::is_part_of), since many etcds have the same id.
+    pub fn migrate(&mut self, migration: Migration) -> bool {
+        // During a gap, the last change is newer than the position.
+        let last_change = self.0.last.as_ref().map(|last| last.revision);
+        let seen = self.revision().max(last_change.unwrap_or_default());
+
+        let is_covered = migration.covers(self.0.cluster.id, seen);
+        if is_covered {
+            self.0.cluster = migration.to;
+        }
+        is_covered
     }
 
     /// Returns the revision up to which no change is missing.

@@ -20,11 +20,11 @@ pub struct ReadPoint {
 #[cfg(feature = "raw")]
 impl ReadPoint {
     /// Creates a point in the history of a known cluster. If another cluster responds, a read or watch from there fails
-    /// with [`HistoryReset`](ErrorKind::HistoryReset).
+    /// with [`HistoryReset`](ErrorKind::HistoryReset), even after a [migration](crate::raw::Migration).
     pub fn in_cluster(revision: Revision, cluster_id: u64) -> ReadPoint {
         ReadPoint {
             revision,
-            cluster: KnownCluster::new(cluster_id),
+            cluster: KnownCluster::pinned(cluster_id),
         }
     }
 
@@ -122,8 +122,11 @@ impl ReadPoint {
         } = completed.map_err(|error| self.explain_future_revision(error))?;
 
         let header = response.header.unwrap_or_default();
+        // Without a revision, it is unknown how much of etcd's history the caller has seen.
+        let has_revision = self.revision != Revision::ZERO;
+        let migration = client.core.pool.migration().filter(|_| has_revision);
         self.cluster
-            .check(header.cluster_id)
+            .check_across(migration, header.cluster_id, self.revision)
             .map_err(|error| error.at(&connection.endpoint))?;
 
         let store_revision = revision(header.revision);

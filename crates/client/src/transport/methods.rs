@@ -96,6 +96,9 @@ methods! {
         RoleGrantPermission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse;
         RoleRevokePermission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse;
     }
+    "stentor.freeze.v1.Freeze" in freezepb {
+        Freeze(FreezeRequest) -> FreezeResponse;
+    }
     "stentor.history.v1.History" in historypb {
         Resolve(ResolveRequest) -> ResolveResponse;
         Versions(VersionsRequest) -> VersionsResponse;

@@ -427,6 +427,11 @@ impl Hub {
         let now = Instant::now();
         let is_of_closed_stream = driver.epoch != epoch || driver.stream.is_none();
 
+        // Only a read or a new stream can reach another cluster.
+        if matches!(report, TaskReport::Read { .. } | TaskReport::Opened(_)) {
+            driver.group.migration = self.core.pool.migration();
+        }
+
         match report {
             // Reads are identified by their number, and may outlive the stream.
             TaskReport::Read { number, found } => match found {

@@ -1,6 +1,7 @@
 //! Tests of `follow`.
 
 mod clusters;
+mod migration;
 mod resume;
 mod status;
 

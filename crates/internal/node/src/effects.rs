@@ -23,6 +23,8 @@ pub(crate) enum Effect<'a> {
     AccountsChanged,
     MembersChanged,
     Compacted,
+    /// A freeze may have begun or ended.
+    FreezeChanged,
     /// A lineage has begun after a restore or a fork, which may have compacted all history.
     LineageBegun,
     /// The store was replaced by that of another member, so anything may have changed.
@@ -44,6 +46,7 @@ impl Effect<'_> {
             Op::Auth(_) => Some(Effect::AccountsChanged),
             Op::Member(_) => Some(Effect::MembersChanged),
             Op::Compact(_) => Some(Effect::Compacted),
+            Op::Freeze(_) => Some(Effect::FreezeChanged),
             Op::BeginLineage(_) => Some(Effect::LineageBegun),
             Op::Put(_)
             | Op::DeleteRange(_)

@@ -42,6 +42,7 @@ mod read_barrier; // Holds linearizable reads until the store is current.
 
 // The handles of a `Node`.
 mod auth; // Logins, tokens, users and roles.
+mod freeze;
 mod grpc_status; // Errors as gRPC statuses.
 mod history; // Compaction, and the archive.
 mod leadership;

@@ -73,6 +73,7 @@ use crate::bootstrap::{AccessNotice, Joined};
 use crate::effects::{Signal, Subscriber};
 use crate::environment::{Environment, Worker, Workers};
 use crate::error::{Damage, Halt, StartError};
+use crate::freeze::FreezeNotice;
 use crate::history::{Compactor, History};
 use crate::integrity::{Checker, ChecksumMark, FaultDetector, Integrity, scrub};
 use crate::leadership::Leadership;
@@ -156,6 +157,7 @@ impl SharedSubscribers {
         vec![
             self.lessor.clone(),
             self.tokens.clone(),
+            Arc::new(FreezeNotice::new(store)),
             self.compacted.clone(),
             self.accounts_changed.clone(),
             Arc::new(AccessNotice),

@@ -40,6 +40,12 @@ pub enum CopyError {
     /// The source was restored from a backup, or is another cluster.
     #[error("the source has another history than this copy, so a new copy is needed: {0:#}")]
     Replaced(Error),
+    /// The source has moved from etcd to Stentor. The copy stays valid, but the member must restart with the new id.
+    #[error("the source was migrated, and continues as cluster {cluster_id:x}")]
+    Migrated {
+        /// Id of the new cluster.
+        cluster_id: u64,
+    },
     /// The keys differ, most likely because the source was restored from a backup and has reached the same revision.
     #[error(
         "the source differs from what this relay has copied up to revision {0}, so a new copy is needed: the source \
@@ -104,7 +110,9 @@ pub(crate) async fn run(relay: &Relay) -> Result<Infallible, CopyError> {
 /// Marks the relay as ready once its copy is current, verified and watched. Then follows the source's compactions.
 async fn become_ready_then_compact(relay: &Relay) -> Infallible {
     catch_up(relay).await;
-    relay.verification.wait_until_verified().await;
+    if !relay.source().has_waiting_clients {
+        relay.verification.wait_until_verified().await;
+    }
     // The sender lives as long as the relay.
     let _ = relay.status().wait_for(|status| status.is_connected).await;
     relay.set_ready();
@@ -228,6 +236,10 @@ async fn check_not_restored(relay: &Relay, watch_start: WatchStart) -> Result<()
         if !relay.source().has_revision(relay.revision()).await? {
             // The copy can't be compared, since the source no longer knows what it had at this revision.
             return Err(CopyError::Compacted.into());
+        }
+
+        if relay.source().has_waiting_clients && !relay.status().borrow().is_ready {
+            return Ok(());
         }
 
         let is_verified = timeout(FULL_SPEED_TIME, relay.verification.wait_until_verified())

@@ -23,7 +23,7 @@ impl Relay {
     /// stops when the future is dropped.
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, CopyError> {
         Box::pin(async move {
-            let error = tokio::select! {
+            let mut error = tokio::select! {
                 biased;
                 Err(error) = copy::run(&self) => error,
                 error = verify::run(&self) => error,
@@ -31,13 +31,19 @@ impl Relay {
                 never = report_lag(&self) => match never {},
             };
 
+            self.verification.interrupted();
+            self.set_connected(false);
+
+            if let CopyError::Replaced(_) = error
+                && let Some(cluster_id) = continuing_cluster(&self).await
+            {
+                error = CopyError::Migrated { cluster_id };
+            }
             if matches!(error, CopyError::Replaced(_) | CopyError::Restored(_)) {
                 // Watchers may have seen changes that the source has lost, and would resume without noticing. Cancel
                 // them all: a watcher that is up to date needs `revision + 1`, so the bound is one above that.
                 self.give_up_copy(self.revision().next().next());
             }
-            self.verification.interrupted();
-            self.set_connected(false);
 
             if self.is_copy_given_up() {
                 sleep(CANCEL_TIME).await;
@@ -45,6 +51,16 @@ impl Relay {
             error
         })
     }
+}
+
+/// Returns the id of the source if it continues the etcd that was copied, and has all revisions of the copy. If the
+/// source doesn't tell, a new copy is the safe choice.
+async fn continuing_cluster(relay: &Relay) -> Option<u64> {
+    let migration = relay.source().migration().await.ok()??;
+    let copied = relay.node().identity().cluster_id;
+    migration
+        .covers(copied, relay.revision())
+        .then_some(migration.to.id)
 }
 
 /// Polls the source's newest revision, since a lagging watch doesn't show how far behind it is.

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use stentor_client::raw::{PooledChannel, Purpose};
+use stentor_client::raw::{Migration, PooledChannel, Purpose};
 use stentor_client::request::ReadPoint;
 use stentor_client::{Client, ErrorKind, KeyRange, Result};
+use stentor_proto::introspectionpb::OriginRequest;
 use stentor_proto::{KeyInterval, RangeEnd, Revision};
 
 use crate::Relay;
@@ -17,6 +18,7 @@ pub struct SourceCluster {
     client: Client,
     prefix: Bytes,
     pub(crate) directory: Option<PathBuf>,
+    pub(crate) has_waiting_clients: bool,
 }
 
 impl SourceCluster {
@@ -26,6 +28,7 @@ impl SourceCluster {
             client,
             prefix: Bytes::new(),
             directory: None,
+            has_waiting_clients: false,
         }
     }
 
@@ -43,6 +46,16 @@ impl SourceCluster {
     #[must_use]
     pub fn with_directory(self, directory: Option<PathBuf>) -> SourceCluster {
         SourceCluster { directory, ..self }
+    }
+
+    /// Lets a relay that was serving a moment ago serve again once its newest changes are compared, as after any other
+    /// interruption. The leases of its clients wouldn't outlast the comparison of a large copy.
+    #[must_use]
+    pub fn with_waiting_clients(self) -> SourceCluster {
+        SourceCluster {
+            has_waiting_clients: true,
+            ..self
+        }
     }
 
     /// Returns the prefix of the copied keys, which is empty if all are copied.
@@ -123,6 +136,13 @@ impl SourceCluster {
                 .await?;
             Ok(ReadPoint::from(&read))
         })
+    }
+
+    /// Returns the migration from etcd that has led to the source, if any.
+    pub(crate) async fn migration(&self) -> Result<Option<Migration>> {
+        let cluster_id = self.newest().await?.cluster_id();
+        let response = self.client.raw_read(OriginRequest { cluster_id }).await?;
+        Ok(Migration::reported_by(cluster_id, &response))
     }
 }
 

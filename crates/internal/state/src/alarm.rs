@@ -8,6 +8,7 @@ use stentor_mvcc::internal::txn;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, PutRequest};
+use stentor_proto::freezepb::FreezeAction;
 use stentor_proto::storagepb::log_entry::Op;
 
 use crate::ApplyResponse;
@@ -94,7 +95,7 @@ impl Alarms {
     }
 
     /// Returns the error if an alarm blocks `op`. CORRUPT allows only alarm requests, membership changes, changes of
-    /// users and roles, new lineages, and lease checkpoints, which renewals need. NOSPACE allows
+    /// users and roles, new lineages, freezes, and lease checkpoints, which renewals need. NOSPACE allows
     /// writes that free space, and small overwrites.
     pub(crate) fn refuse(&self, group: &ApplyGroup<'_>, op: &Op) -> Option<EtcdError> {
         if self.is_raised(AlarmKind::Corrupt) && !is_allowed_while_corrupt(op) {
@@ -112,6 +113,11 @@ impl Alarms {
 }
 
 fn is_allowed_while_corrupt(op: &Op) -> bool {
+    // Members whose data differs would export different files.
+    if let Op::Freeze(change) = op {
+        return change.action() != FreezeAction::MarkExported;
+    }
+
     matches!(
         op,
         Op::Alarm(_)

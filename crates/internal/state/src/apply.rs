@@ -7,8 +7,8 @@ use stentor_proto::{EtcdError, Revision};
 use crate::auth::AccessRequest;
 use crate::tables::ApplyGroup;
 use crate::{
-    ApplyInput, ApplyOutcome, ApplyResponse, Caller, alarm, auth, clock, journal, lease, lineage,
-    member, relayed,
+    ApplyInput, ApplyOutcome, ApplyResponse, Caller, alarm, auth, clock, freeze, journal, lease,
+    lineage, member, relayed,
 };
 
 /// Evaluates one entry.
@@ -49,7 +49,7 @@ pub(crate) fn evaluate(
     }
 }
 
-/// Checks that permissions, alarms and the role of the store allow an entry's operation.
+/// Checks that permissions, alarms, a freeze and the role of the store allow an entry's operation.
 fn admit(group: &ApplyGroup<'_>, entry: &LogEntry, op: &Op) -> Result<(), EtcdError> {
     // Permissions may have changed since the entry was proposed.
     let auth = &group.extension.auth;
@@ -58,6 +58,9 @@ fn admit(group: &ApplyGroup<'_>, entry: &LogEntry, op: &Op) -> Result<(), EtcdEr
         auth.authorize(&caller, &AccessRequest::of_op(op), group.attachments())?;
     }
 
+    if let Some(refusal) = freeze::refuse(group, op) {
+        return Err(refusal);
+    }
     if let Some(refusal) = group.extension.alarms.refuse(group, op) {
         return Err(refusal);
     }
@@ -81,6 +84,7 @@ fn run(group: &mut ApplyGroup<'_>, op: &Op) -> Result<ApplyResponse, Error> {
         Op::LeaseRevoke(revoke) => lease::revoke(group, revoke.id),
         Op::LeaseCheckpoint(request) => Ok(lease::checkpoint(group, &request.checkpoints)),
         Op::Alarm(request) => Ok(alarm::change(group, request)),
+        Op::Freeze(change) => Ok(freeze::change(group, *change)),
         Op::Member(change) => member::change(group, change),
         Op::Auth(change) => auth::change(group, change),
         Op::Relayed(relayed) => relayed::apply(group, relayed),

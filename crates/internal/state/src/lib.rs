@@ -42,6 +42,7 @@ mod apply;
 pub mod auth;
 mod clock;
 pub mod etcd_snapshot;
+mod freeze;
 mod identity;
 mod journal;
 mod lease;

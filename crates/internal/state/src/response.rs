@@ -36,6 +36,13 @@ pub enum ApplyResponse {
     LeaseCheckpoint,
     /// Response to a change of alarms: the alarms that were raised or cleared.
     Alarm(Vec<Alarm>),
+    /// Response to a change of the freeze.
+    Freeze {
+        /// Id of the freeze afterwards, if the cluster is frozen.
+        id: Option<u64>,
+        /// The store's revision.
+        revision: Revision,
+    },
     /// Response to a membership change: all members.
     Members(Vec<MemberRecord>),
     /// Response to a change of users, roles or authentication: the store's revision.

@@ -7,12 +7,12 @@ use prost::Message;
 use stentor_mvcc::engine::{Engine, Family};
 use stentor_mvcc::{Error, Extension, LeaseId};
 use stentor_proto::storagepb::{
-    ClockJumps, ForkRecord, JournalCursor, LineageRecord, Origin, Predecessor,
+    ClockJumps, ForkRecord, FreezeRecord, JournalCursor, LineageRecord, Origin, Predecessor,
 };
 
 use crate::alarm::Alarms;
 use crate::{
-    Auth, Leases, Members, alarm, auth, clock, journal, lease, lineage, member, origin,
+    Auth, Leases, Members, alarm, auth, clock, freeze, journal, lease, lineage, member, origin,
     predecessor, relayed, version,
 };
 
@@ -33,6 +33,8 @@ pub struct Tables {
     pub(crate) origin: Option<Origin>,
     /// `None` unless the cluster was migrated from etcd.
     pub(crate) predecessor: Option<Predecessor>,
+    /// `None` unless the cluster is frozen.
+    pub(crate) freeze: Option<FreezeRecord>,
     pub(crate) fork: Option<ForkRecord>,
     pub(crate) journal: Option<JournalCursor>,
     /// Cluster version.
@@ -45,7 +47,7 @@ pub(crate) type ApplyGroup<'a> = stentor_mvcc::Group<'a, Tables>;
 /// The purpose of a snapshot.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum SnapshotPurpose {
-    /// Restored as a new cluster, so it omits this cluster's members, lineage, predecessor and journal cursor.
+    /// Restored as a new cluster, so it omits this cluster's members, lineage, predecessor, freeze and journal cursor.
     Backup,
     /// Brings a member of this cluster up to date.
     Member,
@@ -87,6 +89,9 @@ impl Tables {
             if let Some(predecessor) = self.predecessor {
                 records.push((predecessor::KEY, predecessor.encode_to_vec()));
             }
+            if let Some(freeze) = self.freeze {
+                records.push((freeze::KEY, freeze.encode_to_vec()));
+            }
             if let Some(cursor) = self.journal {
                 records.push((journal::KEY, cursor.encode_to_vec()));
             }
@@ -114,6 +119,7 @@ impl Extension for Tables {
             lineage: lineage::lineage(engine)?,
             origin: load_record(engine, origin::KEY)?,
             predecessor: load_record(engine, predecessor::KEY)?,
+            freeze: load_record(engine, freeze::KEY)?,
             fork: load_record(engine, lineage::FORK_KEY)?,
             journal: journal::journal_cursor(engine)?,
             version: version::of(engine)?,

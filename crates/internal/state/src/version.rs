@@ -10,7 +10,8 @@ use stentor_mvcc::engine::{Engine, Family};
 
 use crate::tables::ApplyGroup;
 use crate::{
-    alarm, auth, clock, identity, journal, lease, lineage, member, origin, predecessor, relayed,
+    alarm, auth, clock, freeze, identity, journal, lease, lineage, member, origin, predecessor,
+    relayed,
 };
 
 /// The highest cluster version that this program supports.
@@ -41,6 +42,7 @@ pub(crate) fn introduced_in(key: &[u8]) -> Option<u32> {
         | journal::KEY
         | lineage::KEY
         | lineage::FORK_KEY
+        | freeze::KEY
         | origin::KEY
         | predecessor::KEY
         | relayed::KEY

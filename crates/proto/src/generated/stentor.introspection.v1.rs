@@ -750,6 +750,13 @@ pub struct OriginResponse {
     /// id of the origin, which is the cluster's own id if it wasn't restored from a backup; 0 if this is another cluster
     #[prost(fixed64, tag = "1")]
     pub origin: u64,
+    /// id of the cluster of etcd that this cluster continues after a migration; 0 if there is none. That is no ancestor,
+    /// since all etcds with default settings have the same id.
+    #[prost(fixed64, tag = "2")]
+    pub predecessor: u64,
+    /// the last revision that the predecessor has created
+    #[prost(int64, tag = "3")]
+    pub predecessor_revision: i64,
 }
 /// A user, whatever its password. One that is deleted and created again is another account.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -20,7 +20,7 @@ pub struct LogEntry {
     pub records_user: bool,
     #[prost(
         oneof = "log_entry::Op",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 22, 28, 29"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 22, 23, 28, 29"
     )]
     pub op: ::core::option::Option<log_entry::Op>,
 }
@@ -56,6 +56,8 @@ pub mod log_entry {
         Relayed(super::Relayed),
         #[prost(message, tag = "22")]
         BeginLineage(super::BeginLineage),
+        #[prost(message, tag = "23")]
+        Freeze(super::FreezeChange),
         #[prost(message, tag = "28")]
         ClockJump(super::ClockJump),
         /// never stored: members on a journal add it after the entries of each row
@@ -130,6 +132,24 @@ pub struct Predecessor {
     /// the last revision that etcd has created
     #[prost(int64, tag = "2")]
     pub revision: i64,
+}
+/// Begins, confirms or ends a freeze.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FreezeChange {
+    #[prost(enumeration = "super::super::freeze::v1::FreezeAction", tag = "1")]
+    pub action: i32,
+    /// id for a freeze that begins with this entry; not 0
+    #[prost(fixed64, tag = "2")]
+    pub new_id: u64,
+}
+/// Exists while the cluster is frozen.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FreezeRecord {
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// an etcd may have been restored from the frozen data
+    #[prost(bool, tag = "2")]
+    pub is_exported: bool,
 }
 /// Records that a member must leave its cluster and begin a lineage of its own before it serves. It is not replicated.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -120,6 +120,9 @@ pub static METHODS: &[GrpcMethod] = methods! {
         "Browse"   Unary ByService Reads Serves ForwardLarge ["history/browse"]
         "Search"   Unary ByService Reads Serves ForwardLarge ["history/search"]
     }
+    "stentor.freeze.v1.Freeze" {
+        "Freeze" Unary Administrator Always Refuses Refused ["freeze"]
+    }
     "stentor.relay.v1.Relay" {
         "RelayStatus" Unary User Reads Serves Local []
     }

@@ -268,6 +268,15 @@ impl DataDir {
         if new == old { Ok(()) } else { self.write(&new) }
     }
 
+    /// Changes the cluster id in the file `identity`.
+    pub(crate) fn record_cluster(&self, cluster_id: u64) -> Result<(), DataDirError> {
+        let mut file = self.read()?;
+        if let Some(member) = &mut file.member {
+            member.cluster_id = Id(cluster_id);
+        }
+        self.write(&file)
+    }
+
     /// Returns the absolute path of the log, unless the log is in its default place.
     fn custom_wal_dir(&self) -> Option<String> {
         if self.log_path == default_log(&self.path) {

@@ -58,6 +58,11 @@ pub(super) trait MemberData: Send + Sync {
         true
     }
 
+    /// Records that a relay belongs to another cluster from its next run on.
+    fn record_cluster(&self, _cluster_id: u64) -> Result<(), ServerFailure> {
+        Ok(())
+    }
+
     /// Calls [`MemberData::record`] whenever the members change, and reports folders with lost writes. Never returns.
     async fn keep_recording(&self, _config: &Config, _node: &Node) -> std::convert::Infallible {
         std::future::pending().await

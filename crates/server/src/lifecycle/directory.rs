@@ -118,6 +118,13 @@ impl MemberData for DirectoryData {
         Ok(())
     }
 
+    fn record_cluster(&self, cluster_id: u64) -> Result<(), ServerFailure> {
+        if let Some(directory) = &self.raft_dir {
+            directory.record_cluster(cluster_id)?;
+        }
+        Ok(())
+    }
+
     fn record(&self, node: &Node) -> bool {
         let Some(directory) = &self.raft_dir else {
             return true;

@@ -42,7 +42,7 @@ use stentor_node::{Disks, Environment, Node};
 use stentor_transport::MemoryPort;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
+use tracing::{info, warn};
 
 pub use self::builder::ServerBuilder;
 use self::data::MemoryData;
@@ -94,6 +94,8 @@ pub(crate) struct Host {
     stop: CancellationToken,
     /// If set, running calls get no time to finish.
     should_abort: AtomicBool,
+    /// Set while a relay that was serving restarts with the new cluster id of its source.
+    has_waiting_clients: AtomicBool,
     /// Number of times that a damaged journal cache was replaced.
     replaced_caches: AtomicUsize,
     state: watch::Sender<Lifecycle>,
@@ -344,7 +346,7 @@ fn supervise(config: Config, host: &Host, threads: Threads) -> Result<(), Server
 }
 
 /// Runs the member until it stops. Restarts it after failures that new data can fix: damage, a replaced journal, or a
-/// relay's unusable copy of its source.
+/// relay's unusable copy of its source. Also restarts a relay whose source was migrated.
 fn keep_running(mut config: Config, host: &Host, threads: Threads) -> Result<(), ServerFailure> {
     let mut disks = Disks::new();
     let mut damage = None;
@@ -362,6 +364,10 @@ fn keep_running(mut config: Config, host: &Host, threads: Threads) -> Result<(),
         };
 
         match &mut relay_copy {
+            Some(_) if relay::migrated_to(&failure).is_some() => {
+                info!(reason = %failure, "starting again with the same copy");
+                disks.close();
+            }
             Some(relay_copy) => {
                 relay_copy.discard(failure)?;
                 disks = Disks::new();

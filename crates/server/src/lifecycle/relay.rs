@@ -4,12 +4,15 @@
 use std::time::Duration;
 
 use stentor_client::{Client, Secret};
+use stentor_node::{Node, StartError};
+use stentor_proto::storagepb::Identity;
 use stentor_relay::requests::RelayLayer;
-use stentor_relay::{Relay, SourceCluster};
+use stentor_relay::{CopyError, Relay, SourceCluster};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
 use super::ServerFailure;
+use super::data::MemberData;
 use crate::config::RelayConfig;
 #[cfg(feature = "rocksdb")]
 use crate::data_dir::CopyDir;
@@ -65,6 +68,31 @@ impl CopyLocation {
         warn!(error = %failure, "starting again with an empty store");
         Ok(())
     }
+}
+
+/// Returns the new cluster id of a relay's source, if its migration from etcd is what has ended a run.
+pub(crate) fn migrated_to(failure: &ServerFailure) -> Option<u64> {
+    match failure {
+        ServerFailure::Copy(CopyError::Migrated { cluster_id }) => Some(*cluster_id),
+        _ => None,
+    }
+}
+
+/// Gives a relay the new cluster id of its source, for its next run. A crash between the two writes looks like damage,
+/// and so costs a new copy.
+pub(super) fn change_cluster(
+    node: &Node,
+    data: &dyn MemberData,
+    cluster_id: u64,
+) -> Result<(), ServerFailure> {
+    let identity = Identity {
+        cluster_id,
+        ..*node.identity()
+    };
+    node.store()
+        .set_identity(&identity)
+        .map_err(StartError::from)?;
+    data.record_cluster(cluster_id)
 }
 
 /// Makes a member a relay of `source`.

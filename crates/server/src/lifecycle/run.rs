@@ -94,7 +94,7 @@ async fn serve(
         // This never returns, so `serving` only ends with an error.
         match data.keep_recording(config, &node).await {}
     };
-    let ended = tokio::select! {
+    let mut ended = tokio::select! {
         failed = serving => failed,
         () = host.stop.cancelled() => Ok(()),
         () = node.membership.removed() => Ok(()),
@@ -107,8 +107,21 @@ async fn serve(
     if has_served {
         run.step_down().await;
     }
+
+    // The store can only be written before the member stops.
+    let migrated_to = ended.as_ref().err().and_then(relay::migrated_to);
+    if let Some(cluster_id) = migrated_to {
+        match relay::change_cluster(&node, data, cluster_id) {
+            Ok(()) => host
+                .has_waiting_clients
+                .store(has_served, Ordering::Relaxed),
+            Err(failure) => ended = Err(failure),
+        }
+    }
+
     // Wait for the member's tasks in either case, since exiting while they use the store could crash the process.
-    if host.should_abort.load(Ordering::Relaxed) {
+    // Calls that wait for the old source of a relay can't finish, so they get no time for that.
+    if host.should_abort.load(Ordering::Relaxed) || migrated_to.is_some() {
         member.abort().await;
     } else if !member.stop().await {
         info!("aborted unfinished calls");

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::future::BoxFuture;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
@@ -273,7 +274,11 @@ async fn try_start(
         ClientPorts::Bound(sockets.clients)
     };
 
-    let source = config.relay.as_ref().map(relay::source).transpose()?;
+    let mut source = config.relay.as_ref().map(relay::source).transpose()?;
+    if host.has_waiting_clients.swap(false, Ordering::Relaxed) {
+        source = source.map(SourceCluster::with_waiting_clients);
+    }
+
     // A store that belongs to no cluster yet needs its ids. A relay takes the cluster id of its source, which goes into
     // a clone of the settings because the next run may find another source.
     let mut config = Cow::Borrowed(&*config);

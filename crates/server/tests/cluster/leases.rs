@@ -42,7 +42,7 @@ async fn time_to_live(cluster: &TestCluster, number: usize, id: i64) -> i64 {
         .ttl
 }
 
-async fn with_key(cluster: &TestCluster, number: usize, id: i64) {
+pub(super) async fn with_key(cluster: &TestCluster, number: usize, id: i64) {
     leases(cluster, number)
         .lease_grant(LeaseGrantRequest { id, ttl: TTL })
         .await

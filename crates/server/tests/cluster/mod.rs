@@ -5,6 +5,7 @@ mod attacks;
 mod auth;
 mod backlog;
 mod corruption;
+mod freeze;
 mod hand_over;
 mod history;
 mod introspection;

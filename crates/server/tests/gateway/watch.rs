@@ -312,6 +312,36 @@ async fn a_follower_with_several_endpoints_is_reset_only_to_the_successor_that_i
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_position_of_a_migrated_etcd_continues_if_its_last_change_is_there() {
+    let etcd = TestMember::start(&["--cluster-id=0xc1"]).await;
+    let position = first_position(&etcd).await;
+    let new = etcd.migrated_as(0xc2).await;
+    new.put("k/b", "1").await;
+
+    let headers = [("Last-Event-ID", &position[..])];
+    let mut events = Events::of(request(&new, "prefix=k/&successor=", &headers).await);
+    events.expect(&["put k/b", "synced 3"]).await;
+    let mut events = Events::resume(&new, &events.position).await;
+    events.expect(&["synced 3"]).await;
+
+    etcd.put("too late", "1").await;
+    let same_id = TestMember::start(&["--cluster-id=0xc1"]).await;
+    same_id.put("k/a", "other").await;
+    for (server, synced) in [(&etcd, "synced 3"), (&same_id, "synced 2")] {
+        let mut events = Events::resume(server, "").await;
+        events
+            .expect(&["reset no_position", "put k/a", synced])
+            .await;
+
+        let headers = [("Last-Event-ID", &events.position[..])];
+        let offer = request(&new, "prefix=k/&successor=", &headers).await;
+        assert_eq!(offer.status, 409);
+        let accepted = request(&new, "prefix=k/&successor=c2", &headers).await;
+        Events::of(accepted).expect(&["reset history_reset"]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_refusal_says_whether_it_comes_from_the_cluster_of_the_position() {
     let own = TestMember::start(&["--bcrypt-cost=4", "--cluster-id=0xc1"]).await;
     let position = first_position(&own).await;

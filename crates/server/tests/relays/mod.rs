@@ -8,6 +8,7 @@ mod large;
 mod levels;
 mod logins;
 mod memory;
+mod migration;
 mod permissions;
 mod prefix;
 mod reads;

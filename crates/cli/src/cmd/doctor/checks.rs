@@ -69,6 +69,9 @@ pub(super) fn skipped(reason: impl Into<String>) -> Vec<Finding> {
 
 const NO_MEMBER_LIST: &str = "no endpoint has listed the members; name a voter in --endpoints";
 
+const FREEZE_ADVICE: &str = "If etcd has started, stop all members of this cluster at once: they serve old data.\n\
+                             Otherwise finish the move, or abandon it: see \"Moving back\" in docs/guides/from-etcd.md.";
+
 const JOURNAL_ADVICE: &str = "Read its log, and check the database. Members resume by themselves when it is back.\n\
                               Don't delete their caches meanwhile: if the database has lost data, they still have it.";
 
@@ -133,8 +136,19 @@ impl Findings {
 // Each check adds its problems to `findings`, and returns a summary that is shown only if it added none.
 
 fn check_health(cluster: &Cluster, findings: &mut Findings) -> String {
+    let frozen = EtcdError::Frozen.to_string();
     for server in &cluster.servers {
+        let is_frozen = server
+            .status
+            .as_ref()
+            .is_ok_and(|status| status.errors.contains(&frozen));
+        if is_frozen {
+            findings.add_problem(server, &frozen, FREEZE_ADVICE);
+        }
+
         match &server.health_error {
+            // A learner's health error repeats its status.
+            Some(error) if *error == frozen => {}
             // A member that refuses this client may well be healthy.
             Some(error) if is_refusal(error) => findings.add_unknown(server, error),
             Some(error) => {

@@ -24,7 +24,7 @@ pub(super) const STDIO_PATH: &str = "-";
 
 /// An open snapshot, which can be read several times.
 pub(super) struct SnapshotInput {
-    file: File,
+    pub(super) file: File,
     /// Name for messages.
     pub(super) name: PathBuf,
 }

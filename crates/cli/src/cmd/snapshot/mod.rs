@@ -30,6 +30,7 @@ Examples:
   stentorctl snapshot save - | gzip > backup.snap.gz
   gunzip < backup.snap.gz | stentorctl snapshot restore - --data-dir new.etcd
   stentorctl snapshot restore from-etcd.db --data-dir new.stentor --bump-revision 0
+  stentorctl freeze && stentorctl snapshot export for-etcd.db
   stentorctl snapshot export backup.snap for-etcd.db")]
 pub(crate) enum SnapshotCommand {
     /// Save a member's store, or the keys of kine, to a file
@@ -51,7 +52,11 @@ pub(crate) enum SnapshotCommand {
 impl SnapshotCommand {
     /// Returns whether the command contacts no server.
     pub(crate) fn is_offline(&self) -> bool {
-        !matches!(self, SnapshotCommand::Save { .. })
+        match self {
+            SnapshotCommand::Save { .. } => false,
+            SnapshotCommand::Export(export) => export.is_offline(),
+            SnapshotCommand::Status { .. } | SnapshotCommand::Restore(_) => true,
+        }
     }
 
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
@@ -71,9 +76,7 @@ impl SnapshotCommand {
             SnapshotCommand::Restore(restore) => {
                 run_interruptibly(&mut Interrupts::listen()?, move |stop| restore.run(stop)).await
             }
-            SnapshotCommand::Export(export) => {
-                run_interruptibly(&mut Interrupts::listen()?, move |stop| export.run(stop)).await
-            }
+            SnapshotCommand::Export(export) => export.run(session).await,
         }
     }
 }

@@ -75,7 +75,18 @@ async fn fetch(
     write_failure: impl Fn(io::Error) -> CliFailure,
     session: &Session,
 ) -> Result<String> {
-    let mut download = Download::start(session).await?;
+    let client = choose_member(session).await?;
+    fetch_from(&client, out, write_failure, session).await
+}
+
+/// Like [`fetch`], from the member at the end of this connection.
+pub(super) async fn fetch_from(
+    client: &Client,
+    out: File,
+    write_failure: impl Fn(io::Error) -> CliFailure,
+    session: &Session,
+) -> Result<String> {
+    let mut download = Download::start(client, session).await?;
 
     let (sender, mut receiver) = mpsc::channel::<Bytes>(WAITING_CHUNKS);
     // Another thread writes, so that the connection stays alive while a disk or the reader of a pipe is slow.
@@ -163,8 +174,7 @@ struct Download {
 
 impl Download {
     /// Requests the snapshot. The command timeout applies until the first data arrives.
-    async fn start(session: &Session) -> Result<Download> {
-        let client = choose_member(session).await?;
+    async fn start(client: &Client, session: &Session) -> Result<Download> {
         let opening = tokio::time::timeout(session.command_timeout, async {
             let mut stream = client.snapshot().await?;
             let first_chunk = stream.next().await?;
@@ -173,10 +183,10 @@ impl Download {
 
         let (stream, first_chunk) = match opening.await.map_err(|_| Error::DeadlineExceeded)? {
             Ok((stream, first_chunk)) => (Some(stream), first_chunk),
-            Err(_) if kine::is_kine(&client, session).await => (
+            Err(_) if kine::is_kine(client, session).await => (
                 None,
                 Some(SnapshotResponse {
-                    blob: kine::snapshot(&client, session).await?,
+                    blob: kine::snapshot(client, session).await?,
                     ..Default::default()
                 }),
             ),

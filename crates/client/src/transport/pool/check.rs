@@ -213,7 +213,7 @@ impl Pool {
         }
 
         match request_origin(connection, own, time_limit).await {
-            OriginResponse::Known(_) => self.record_cluster(connection, own),
+            OriginResponse::Known(..) => self.record_cluster(connection, own),
             OriginResponse::OtherCluster => Err(Fault::OtherCluster {
                 endpoint: connection.endpoint.to_string(),
                 cluster: None,

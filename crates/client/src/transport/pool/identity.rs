@@ -3,13 +3,16 @@
 //! **A client stays with its own cluster while that serves at any endpoint. It moves to a related cluster if most of
 //! its endpoints lead there, or else after a minute without its own.** It refuses unrelated clusters, and *copies*,
 //! which it has seen serving beside its own.
+//!
+//! A cluster that [continues](Migration) the client's etcd needs no common ancestor. The client moves there without
+//! waiting, so that its leases survive.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::keyspace::ClusterIdentity;
+use crate::keyspace::{ClusterIdentity, Migration};
 use crate::transport::pool::health::Outage;
 
 /// Time for which another cluster must have served before the client moves there or refuses it. A single endpoint may
@@ -26,7 +29,7 @@ const ORIGIN_RETRY_TIME: Duration = Duration::from_secs(10);
 /// The clusters that may take the place of a client's cluster.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Successors {
-    /// Only a cluster that is [related](ClusterIdentity::is_related_to) to the client's cluster.
+    /// Only a cluster that is [related](ClusterIdentity::is_related_to) to the client's cluster, or continues it.
     Related,
     Any,
 }
@@ -37,6 +40,7 @@ pub(crate) enum Successors {
 pub(crate) struct Identity {
     own: ClusterIdentity,
     origin_lookup: OriginLookup,
+    migration: Option<Migration>,
     /// True once a saved position has led to the cluster. No later position moves the client.
     is_confirmed: bool,
     endpoints: BTreeMap<usize, Sightings>,
@@ -69,6 +73,8 @@ struct Sightings {
 pub(super) enum Candidacy {
     /// The client still waits for its own cluster.
     Early,
+    /// The client moves there if the cluster continues its own, and waits otherwise.
+    DueIfMigrated,
     /// The cluster has served beside the client's cluster, for example for staging.
     Copy,
     /// The client moves there if the cluster is among its [`Successors`], and refuses it otherwise.
@@ -79,6 +85,11 @@ impl Identity {
     /// Returns the client's cluster, whose id is 0 before the first response.
     pub(crate) fn own(&self) -> ClusterIdentity {
         self.own
+    }
+
+    /// Returns the migration that has led to the client's cluster, as far as the cluster has told it.
+    pub(super) fn migration(&self) -> Option<Migration> {
+        self.migration
     }
 
     /// Records the cluster id in a response from endpoint `index`; 0 if the response has none. If it is another
@@ -137,22 +148,32 @@ impl Identity {
 
     /// Applies the rule to the cluster that serves at endpoint `index`, during an outage of the client's cluster.
     pub(super) fn candidacy(&self, index: usize, outage: &Outage) -> Candidacy {
-        let Some((cluster, seen_since)) =
-            self.endpoints.get(&index).and_then(|seen| seen.candidate)
+        let Some(&Sightings {
+            candidate: Some((cluster, seen_since)),
+            was_own,
+            ..
+        }) = self.endpoints.get(&index)
         else {
             return Candidacy::Early;
         };
-        if !outage.has_lasted_until(outage.since.max(seen_since) + SUCCESSION_TIME) {
-            return Candidacy::Early;
-        }
+
+        let has_waited = outage.has_lasted_until(outage.since.max(seen_since) + SUCCESSION_TIME);
         if self.is_copy(cluster) {
-            return Candidacy::Copy;
+            return if has_waited {
+                Candidacy::Copy
+            } else {
+                Candidacy::Early
+            };
         }
 
         let supporters = self.count(|seen| seen.leads_to(cluster));
         let has_majority = 2 * supporters > outage.endpoints;
-        if has_majority || outage.has_lasted_until(outage.since + MINORITY_TIME) {
+        if has_waited && (has_majority || outage.has_lasted_until(outage.since + MINORITY_TIME)) {
             Candidacy::Due
+        } else if has_majority || was_own {
+            // The record of a migration isn't enough, since a stray endpoint may lead to the successor of another etcd
+            // with the same id.
+            Candidacy::DueIfMigrated
         } else {
             Candidacy::Early
         }
@@ -174,8 +195,9 @@ impl Identity {
     }
 
     /// Makes another cluster the client's own.
-    pub(super) fn move_to(&mut self, cluster: ClusterIdentity) {
+    pub(super) fn move_to(&mut self, cluster: ClusterIdentity, migration: Option<Migration>) {
         self.own = cluster;
+        self.migration = migration;
         self.origin_lookup = OriginLookup::NotSent;
         for seen in self.endpoints.values_mut() {
             seen.candidate = None;
@@ -205,9 +227,10 @@ impl Identity {
     }
 
     /// Records the origin of a cluster, unless the client has left that cluster meanwhile.
-    pub(super) fn record_origin(&mut self, cluster: ClusterIdentity) {
+    pub(super) fn record_origin(&mut self, cluster: ClusterIdentity, migration: Option<Migration>) {
         if cluster.id == self.own.id {
             self.own = cluster;
+            self.migration = migration;
             self.origin_lookup = OriginLookup::Answered;
         }
     }

@@ -8,7 +8,7 @@ use stentor_proto::introspectionpb::OriginRequest;
 use tokio::time::{Instant, timeout};
 
 use crate::fault::{EndpointProblem, Fault, Reaction};
-use crate::keyspace::ClusterIdentity;
+use crate::keyspace::{ClusterIdentity, Migration};
 use crate::reason::Reason;
 use crate::transport::pool::identity::Candidacy;
 use crate::transport::pool::{Pool, Successors};
@@ -16,7 +16,7 @@ use crate::transport::{PooledConnection, Purpose, Random};
 
 /// What a member has responded when it was asked for the origin of a cluster.
 pub(super) enum OriginResponse {
-    Known(ClusterIdentity),
+    Known(ClusterIdentity, Option<Migration>),
     /// The member belongs to another cluster.
     OtherCluster,
     /// The server isn't Stentor, or a proxy refuses the request.
@@ -49,6 +49,11 @@ impl Pool {
         }
     }
 
+    /// Returns the migration that has led to the client's cluster, as far as the cluster has told it.
+    pub(crate) fn migration(&self) -> Option<Migration> {
+        self.identity().migration()
+    }
+
     /// Asks the client's cluster for its origin, in the background. That can't wait until the origin is needed, because
     /// the cluster is gone by then.
     pub(super) fn learn_origin(&self, connection: &PooledConnection, cluster: u64) {
@@ -57,13 +62,16 @@ impl Pool {
             let connection = connection.clone();
             let time_limit = self.max_check_timeout();
             async move {
-                let identity = match request_origin(&connection, cluster, time_limit).await {
-                    OriginResponse::Known(identity) => identity,
-                    OriginResponse::Unsupported => ClusterIdentity::without_ancestors(cluster),
-                    OriginResponse::OtherCluster | OriginResponse::Failed => return Ok(()),
-                };
+                let (identity, migration) =
+                    match request_origin(&connection, cluster, time_limit).await {
+                        OriginResponse::Known(identity, migration) => (identity, migration),
+                        OriginResponse::Unsupported => {
+                            (ClusterIdentity::without_ancestors(cluster), None)
+                        }
+                        OriginResponse::OtherCluster | OriginResponse::Failed => return Ok(()),
+                    };
                 let pool = pool.upgrade().ok_or(Fault::Closed)?;
-                pool.identity.lock().record_origin(identity);
+                pool.identity.lock().record_origin(identity, migration);
                 Ok(())
             }
         };
@@ -88,29 +96,41 @@ impl Pool {
         match self.candidacy(connection) {
             Candidacy::Early => return Err(mismatch),
             Candidacy::Copy => return Err(refusal(&mismatch, SIDE_BY_SIDE)),
-            Candidacy::Due => {}
+            Candidacy::Due | Candidacy::DueIfMigrated => {}
         }
 
-        let own = self.identity().own();
-        let successor = match self.0.options.successors {
-            Successors::Any => ClusterIdentity::without_ancestors(cluster),
-            Successors::Related => {
-                match request_origin(connection, cluster, self.max_check_timeout()).await {
-                    OriginResponse::Known(other) if other.is_related_to(own) => other,
-                    OriginResponse::Known(_) => return Err(refusal(&mismatch, UNRELATED)),
-                    OriginResponse::Unsupported => return Err(refusal(&mismatch, NO_ORIGIN)),
-                    // The endpoint stays unusable, and a later check asks again.
-                    OriginResponse::OtherCluster | OriginResponse::Failed => return Err(mismatch),
-                }
+        let response = request_origin(connection, cluster, self.max_check_timeout()).await;
+        let (successor, migration, objection) = match response {
+            OriginResponse::Known(other, migration) => (other, migration, UNRELATED),
+            OriginResponse::Unsupported => {
+                (ClusterIdentity::without_ancestors(cluster), None, NO_ORIGIN)
             }
+            // The endpoint stays unusable, and a later check asks again.
+            OriginResponse::OtherCluster | OriginResponse::Failed => return Err(mismatch),
         };
 
+        let own = self.identity().own();
+        let is_migrated = migration.is_some_and(|migration| migration.from == own.id);
+        let is_related =
+            matches!(response, OriginResponse::Known(..)) && successor.is_related_to(own);
+        let is_accepted = is_related || self.0.options.successors == Successors::Any;
+
         // The client's cluster may have returned during the request, or another check may have moved the client.
-        if self.candidacy(connection) == Candidacy::Due {
-            let own = own.id;
-            tracing::warn!("cluster {own:x} no longer serves: using cluster {cluster:x} instead");
-            self.move_to(successor);
+        let own = own.id;
+        match self.candidacy(connection) {
+            Candidacy::Due | Candidacy::DueIfMigrated if is_migrated => {
+                tracing::info!("cluster {own:x} was migrated: continuing with cluster {cluster:x}");
+            }
+            Candidacy::Due if is_accepted => {
+                tracing::warn!(
+                    "cluster {own:x} no longer serves: using cluster {cluster:x} instead"
+                );
+            }
+            Candidacy::Due => return Err(refusal(&mismatch, objection)),
+            _ if own == cluster => return Ok(()),
+            _ => return Err(mismatch),
         }
+        self.move_to(successor, migration);
         Ok(())
     }
 
@@ -123,8 +143,8 @@ impl Pool {
     }
 
     /// Makes another cluster the client's own, and ends the use of all connections to the previous one.
-    fn move_to(&self, cluster: ClusterIdentity) {
-        self.identity().move_to(cluster);
+    fn move_to(&self, cluster: ClusterIdentity, migration: Option<Migration>) {
+        self.identity().move_to(cluster, migration);
         for endpoint in self.0.endpoints.lock().known.values() {
             endpoint.discard_connections(None);
         }
@@ -134,7 +154,7 @@ impl Pool {
     /// Starts to look for the cluster that a client of `saved` would use now.
     pub(crate) fn search_for(&self, saved: ClusterIdentity, random: Random) -> ClusterSearch {
         let pool = Pool::new(self.0.options.clone(), random);
-        pool.identity().move_to(saved);
+        pool.identity().move_to(saved, None);
         ClusterSearch {
             pool,
             has_met_unnamed: false,
@@ -143,7 +163,11 @@ impl Pool {
 
     /// Binds the client to the cluster to which a saved position has led. That cluster takes precedence over one that
     /// merely responded first. Returns false if an earlier position has led to another cluster.
-    pub(crate) fn confirm_cluster(&self, cluster: ClusterIdentity) -> bool {
+    pub(crate) fn confirm_cluster(
+        &self,
+        cluster: ClusterIdentity,
+        migration: Option<Migration>,
+    ) -> bool {
         if !self.identity().confirm(cluster.id) {
             return false;
         }
@@ -154,7 +178,9 @@ impl Pool {
                 "using cluster {:x} for a saved position, although another one responded first: check the endpoints",
                 cluster.id
             );
-            self.move_to(cluster);
+            self.move_to(cluster, migration);
+        } else if migration.is_some() {
+            self.identity().record_origin(cluster, migration);
         }
         true
     }
@@ -174,6 +200,11 @@ impl ClusterSearch {
         pool.unless_cluster_replaced(self.wait_until_served())
             .await?;
         Ok(pool.identity().own())
+    }
+
+    /// Returns the migration that has led to the cluster that was found, if any.
+    pub(crate) fn migration(&self) -> Option<Migration> {
+        self.pool.migration()
     }
 
     /// Returns why the cluster hasn't been found yet, unless it may be among the servers that have responded.
@@ -217,10 +248,13 @@ pub(super) async fn request_origin(
     let request = connection.send(None, OriginRequest { cluster_id });
     match timeout(time_limit, request).await {
         Ok(Ok(response)) if response.origin == 0 => OriginResponse::OtherCluster,
-        Ok(Ok(response)) => OriginResponse::Known(ClusterIdentity {
-            id: cluster_id,
-            origin: response.origin,
-        }),
+        Ok(Ok(response)) => OriginResponse::Known(
+            ClusterIdentity {
+                id: cluster_id,
+                origin: response.origin,
+            },
+            Migration::reported_by(cluster_id, &response),
+        ),
         Ok(Err(fault)) if fault.reaction() == Reaction::Fail => OriginResponse::Unsupported,
         Ok(Err(_)) | Err(_) => OriginResponse::Failed,
     }

@@ -10,7 +10,7 @@ use stentor_proto::etcdserverpb::{
 };
 use tokio::time::Instant;
 
-use crate::keyspace::revision;
+use crate::keyspace::{Migration, revision};
 use crate::transport::Purpose;
 use crate::transport::{Backoff, Random, RetryDelays, spans};
 use crate::watch::buffer::WatchBuffer;
@@ -102,6 +102,8 @@ pub(crate) struct WatcherGroup {
     /// Time of the last sign of life on the last stream that broke.
     pub(crate) last_heard: Instant,
     pub(crate) counters: Counters,
+    /// The migration that has led to the client's cluster, if any.
+    pub(crate) migration: Option<Migration>,
 }
 
 /// A linearizable read of the store's revision, which watchers need before they are created.
@@ -180,6 +182,7 @@ impl WatcherGroup {
             actions: VecDeque::new(),
             last_heard: Instant::now(),
             counters: Counters::default(),
+            migration: None,
         }
     }
 
@@ -518,7 +521,7 @@ impl WatcherGroup {
 
             // The cluster comes first, since revisions of different clusters can't be compared.
             let checked = watcher
-                .check_cluster(cluster)
+                .check_cluster(cluster, self.migration)
                 .and_then(|()| watcher.accept_store_revision(store_revision));
             match checked {
                 Err(error) => self.end_watcher(id, error),
@@ -601,7 +604,7 @@ impl WatcherGroup {
         };
 
         let header = response.header.unwrap_or_default();
-        if let Err(error) = watcher.check_cluster(header.cluster_id) {
+        if let Err(error) = watcher.check_cluster(header.cluster_id, self.migration) {
             return self.end_watcher(id, error);
         }
         if response.canceled || response.compact_revision > 0 {
@@ -652,7 +655,7 @@ impl WatcherGroup {
         // Advance the watchers that were certainly created before the notification was requested.
         let mut of_other_cluster = Vec::new();
         for (id, watcher) in &mut self.watchers {
-            match watcher.check_cluster(cluster) {
+            match watcher.check_cluster(cluster, self.migration) {
                 Err(error) => of_other_cluster.push((*id, error)),
                 Ok(()) if !is_trusted => {}
                 Ok(()) if watcher.is_covered_by(&stream.progress) => {
@@ -918,7 +921,7 @@ impl WatcherGroup {
 
         let header = response.header.unwrap_or_default();
         watcher.creation.revision = Some(revision(header.revision));
-        if let Err(error) = watcher.check_cluster(header.cluster_id) {
+        if let Err(error) = watcher.check_cluster(header.cluster_id, self.migration) {
             self.end_watcher(id, error);
         }
     }

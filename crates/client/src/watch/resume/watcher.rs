@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use crate::fault::OUTDATED_AUTH_DELAY;
-use crate::keyspace::{KnownCluster, Namespace, revision};
+use crate::keyspace::{KnownCluster, Migration, Namespace, revision};
 use crate::transport::Purpose;
 use crate::transport::spans;
 use crate::watch::buffer::WatchBuffer;
@@ -255,9 +255,14 @@ impl Watcher {
         })
     }
 
-    /// Checks that a response comes from the same cluster as the previous ones.
-    pub(crate) fn check_cluster(&mut self, cluster: u64) -> Result<(), Error> {
-        self.cluster.check(cluster)
+    /// Checks that a response comes from the same cluster as the previous ones, or from one that continues it.
+    pub(crate) fn check_cluster(
+        &mut self,
+        cluster: u64,
+        migration: Option<Migration>,
+    ) -> Result<(), Error> {
+        self.cluster
+            .check_across(migration, cluster, self.seen_revision)
     }
 
     /// Returns a revision that the store is known to have reached.

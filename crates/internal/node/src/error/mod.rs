@@ -129,7 +129,7 @@ pub enum ProposeError {
 
 impl ProposeError {
     /// Reports a response that does not belong to its operation.
-    pub(crate) fn unexpected(response: &ApplyResponse) -> ProposeError {
+    pub fn unexpected(response: &ApplyResponse) -> ProposeError {
         bug!("unexpected response to a proposal: {response:?}");
         ProposeError::Internal
     }

@@ -57,6 +57,7 @@ impl RequestKind {
             | Op::JournalCursor(_)
             | Op::Member(_)
             | Op::Auth(_)
+            | Op::Freeze(_)
             | Op::Relayed(_)
             | Op::BeginLineage(_) => return None,
         })

@@ -62,6 +62,7 @@ impl<'a> AccessRequest<'a> {
             Op::LeaseRevoke(revoke) => AccessRequest::ChangeLease(revoke.id),
             Op::Compact(_)
             | Op::Alarm(_)
+            | Op::Freeze(_)
             | Op::Member(_)
             | Op::LeaseCheckpoint(_)
             | Op::Auth(_)

@@ -126,11 +126,12 @@ fn value(record: &Record) -> Bytes {
 
 /// Writes leases, users and roles.
 fn fill_tables<F: Write + Seek>(writer: &mut BboltWriter<F>, rows: TableRows) -> io::Result<()> {
-    // etcd's message has the same fields.
-    let leases = rows
-        .leases
-        .iter()
-        .map(|lease| (lease.id.to_be_bytes().to_vec(), lease.encode_to_vec()));
+    // etcd's message has the same fields. Checkpoints are left out, since a lease may be renewed after the snapshot, and
+    // etcd would then end it before the time that its holder was promised.
+    let leases = rows.leases.into_iter().map(|mut lease| {
+        lease.remaining_seconds = 0;
+        (lease.id.to_be_bytes().to_vec(), lease.encode_to_vec())
+    });
     fill(writer, LEASE, leases.collect())?;
 
     let auth = rows.auth.unwrap_or_default();

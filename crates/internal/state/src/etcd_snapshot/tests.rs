@@ -248,7 +248,11 @@ fn stores_are_equal_after_moving_to_etcd_and_back() {
         let etcd = EtcdSnapshot::open(Cursor::new(export_to_vec(&original))).unwrap();
         assert_eq!(etcd.warnings(), []);
         let converted = etcd.convert(Vec::new()).unwrap();
-        assert_eq!(rows(&converted), rows(&original), "seed {seed}");
+        let mut without_checkpoints = rows(&original);
+        for lease in &mut without_checkpoints.leases {
+            lease.remaining_seconds = 0;
+        }
+        assert_eq!(rows(&converted), without_checkpoints, "seed {seed}");
 
         let moved = load(&converted, &RestoreOptions::default());
         let old = store.view();

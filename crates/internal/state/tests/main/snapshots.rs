@@ -173,3 +173,17 @@ fn the_origin_outlasts_any_number_of_restores() {
     let member = restored(&read_all(store.member_snapshot("0.1.0").unwrap().1));
     assert_eq!(member.view().origin(20), 1);
 }
+
+#[test]
+fn new_members_inherit_the_predecessor_but_restores_do_not() {
+    let store = filled();
+    let predecessor = stentor_proto::storagepb::Predecessor {
+        cluster_id: 7,
+        revision: 2,
+    };
+    store.set_predecessor(predecessor).unwrap();
+
+    let member = restored(&read_all(store.member_snapshot("0.1.0").unwrap().1));
+    assert_eq!(member.view().predecessor(), Some(predecessor));
+    assert_eq!(restored(&snapshot(&store)).view().predecessor(), None);
+}

@@ -108,6 +108,9 @@ impl maintenance_server::Maintenance for MaintenanceService {
         if is_hung {
             errors.push("this member makes no progress: check the disks".to_owned());
         }
+        if view.is_frozen() {
+            errors.push(EtcdError::Frozen.to_string());
+        }
         if let Some(error) = self.leadership.database_error() {
             errors.push(error.kind.to_string());
         }

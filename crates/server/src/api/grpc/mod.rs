@@ -7,7 +7,7 @@
 //! | **Watch** | [`WatchService`], in `crates/internal/kv-watch/src/watch/` |
 //! | Lease, Cluster, Maintenance, Auth | the modules with these names |
 //! | Lock, Election | `coordination` |
-//! | History, Introspection (Stentor's own) | the modules with these names, and `diagnostics` |
+//! | Freeze, History, Introspection (Stentor's own) | the modules with these names, and `diagnostics` |
 //!
 //! KV and Watch have a crate of their own because every key and event passes through them: a quick build optimises
 //! that crate, but not this one. The interceptor that checks every call is there too.
@@ -17,6 +17,7 @@ mod call;
 mod cluster;
 pub(crate) mod coordination;
 mod diagnostics;
+mod freeze;
 mod history;
 mod introspection;
 mod lease;
@@ -31,6 +32,7 @@ use stentor_proto::etcdserverpb::auth_server::AuthServer;
 use stentor_proto::etcdserverpb::cluster_server::ClusterServer;
 use stentor_proto::etcdserverpb::lease_server::LeaseServer;
 use stentor_proto::etcdserverpb::maintenance_server::MaintenanceServer;
+use stentor_proto::freezepb::freeze_server::FreezeServer;
 use stentor_proto::historypb::history_server::HistoryServer;
 use stentor_proto::introspectionpb::introspection_server::IntrospectionServer;
 use stentor_proto::v3electionpb::election_server::ElectionServer;
@@ -44,6 +46,7 @@ use self::auth::AuthService;
 use self::cluster::ClusterService;
 use self::coordination::Coordination;
 use self::diagnostics::Diagnostics;
+use self::freeze::FreezeService;
 use self::history::HistoryService;
 use self::introspection::IntrospectionService;
 use self::lease::LeaseService;
@@ -90,6 +93,10 @@ pub(crate) fn routes(
     };
     let introspection = IntrospectionService::new(node, hub, diagnostics);
 
+    let freeze = FreezeService {
+        local: node.local.clone(),
+        writes: node.writes.clone(),
+    };
     let history = HistoryService {
         local: node.local.clone(),
         reads: node.reads.clone(),
@@ -125,6 +132,7 @@ pub(crate) fn routes(
     let (standard_routes, reporter) = health_and_reflection();
     let router = standard_routes
         .add_service(limited!(IntrospectionServer, introspection))
+        .add_service(limited!(FreezeServer, freeze))
         .add_service(limited!(HistoryServer, history))
         .add_service(limited!(LeaseServer, lease))
         .add_service(limited!(ClusterServer, cluster))

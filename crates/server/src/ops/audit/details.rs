@@ -17,6 +17,7 @@ use stentor_proto::etcdserverpb::{
     MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
     TxnResponse,
 };
+use stentor_proto::freezepb::FreezeRequest;
 use stentor_proto::grpc::{Audit, GrpcMethod, framing};
 use stentor_proto::historypb::{
     BrowseRequest, ChangesRequest, DiffRequest, RangeAtRequest, SearchRequest, VersionsRequest,
@@ -241,6 +242,7 @@ impl Details {
                 self.variant("alarm", request.alarm().as_str_name());
                 self.member(request.member_id);
             }
+            "Freeze" => self.variant("action", decode!(FreezeRequest).action().as_str_name()),
             "Downgrade" => {
                 let request = decode!(DowngradeRequest);
                 self.only_reads = request.action() == DowngradeAction::Validate;

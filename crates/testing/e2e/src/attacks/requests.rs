@@ -179,7 +179,7 @@ pub(super) fn expensive(method: &GrpcMethod) -> Vec<Expensive> {
             (Cost::Other, format!(r#""ranges":[{}]"#, ranges.join(",")))
         }
         // One request of these methods costs as much as another.
-        ("Auth" | "Cluster" | "Relay" | "Health" | "ServerReflection", _)
+        ("Auth" | "Cluster" | "Freeze" | "Relay" | "Health" | "ServerReflection", _)
         | ("Lease", "LeaseGrant" | "LeaseLeases")
         | ("Maintenance", "Alarm" | "Status" | "MoveLeader" | "Downgrade")
         | ("Lock", "Unlock")

@@ -13,6 +13,7 @@ mod etcdctl;
 mod kine;
 mod log;
 mod migration;
+mod moving_back;
 mod passwords;
 mod patroni;
 mod postgresql;

@@ -11,6 +11,7 @@ use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeResponse};
+use stentor_proto::storagepb::{Identity, Predecessor};
 use stentor_server::config::Config;
 use stentor_server::member::Member;
 use stentor_server::ops::audit::AuditLog;
@@ -193,6 +194,30 @@ impl TestMember {
     /// Returns the address of a member that was [started on TCP](TestMember::start_on_tcp).
     pub fn tcp_address(&self) -> SocketAddr {
         self.tcp_address.unwrap()
+    }
+
+    /// Starts a cluster with this id that continues this member's cluster, as if that had been migrated from etcd now.
+    pub async fn migrated_as(&self, cluster_id: u64) -> TestMember {
+        let flag = format!("--cluster-id={cluster_id}");
+        // A migrated cluster is its own origin, so the backup must name the new id.
+        let store = self.node.store();
+        let identity = *self.node.identity();
+        store
+            .set_identity(&Identity {
+                cluster_id,
+                ..identity
+            })
+            .unwrap();
+        let setup = Setup::restored(&self.back_up(), &[&flag]);
+        store.set_identity(&identity).unwrap();
+
+        let new = setup.with_seed(cluster_id).start().await;
+        let predecessor = Predecessor {
+            cluster_id: identity.cluster_id,
+            revision: new.revision(),
+        };
+        new.node.store().set_predecessor(predecessor).unwrap();
+        new
     }
 
     /// Returns the configuration.

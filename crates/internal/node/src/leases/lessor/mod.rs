@@ -48,6 +48,9 @@ pub(crate) struct Deadlines {
     term: Option<u64>,
     /// Last lease examined for a checkpoint; `None` to start with the first one.
     checkpoint_cursor: Option<i64>,
+    /// True while the cluster is frozen. No lease can be revoked then, so an overdue one may still be renewed. Otherwise
+    /// its renewal would wait, and hold up those of the client's other leases.
+    is_frozen: bool,
 }
 
 #[derive(Debug)]
@@ -99,7 +102,7 @@ impl Deadlines {
     fn is_expired(&self, id: i64, now: Instant) -> bool {
         self.by_id
             .get(&id)
-            .is_some_and(|lease| lease.expired || lease.deadline <= now)
+            .is_some_and(|lease| lease.expired || (lease.deadline <= now && !self.is_frozen))
     }
 
     fn renew(&mut self, id: i64, now: Instant) -> RenewalResult {
@@ -121,6 +124,7 @@ impl Deadlines {
     fn expire(&mut self, now: Instant, max_count: usize) -> Vec<i64> {
         let mut expired = Vec::new();
         while expired.len() < max_count
+            && !self.is_frozen
             && let Some(&Reverse((at, id))) = self.queue.peek()
             && at <= now
         {
@@ -152,7 +156,8 @@ impl Deadlines {
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        self.queue.peek().map(|Reverse((at, _))| *at)
+        let Reverse((at, _)) = self.queue.peek()?;
+        (!self.is_frozen).then_some(*at)
     }
 }
 
@@ -200,6 +205,7 @@ impl Lessor {
         // Take the view under the lock, so that `granted` and `revoked` see every lease change that the view
         // lacks.
         let view = view();
+        deadlines.is_frozen = view.is_frozen();
         let start = Instant::now() + grace;
         for (id, lease) in view.leases().iter() {
             let stored_ttl = seconds(lease.remaining_seconds.unwrap_or(lease.ttl_seconds));
@@ -393,6 +399,8 @@ impl Lessor {
             }
             Err(error) => {
                 self.deadlines.lock().retry(id);
+                // If a freeze has refused the revocation, the lease can be renewed again.
+                self.ended.send_replace(());
                 Err(error)
             }
         }
@@ -400,13 +408,18 @@ impl Lessor {
 }
 
 impl Subscriber for Lessor {
-    fn notify(&self, effect: Effect<'_>, _: &StateStore) {
+    fn notify(&self, effect: Effect<'_>, store: &StateStore) {
         match effect {
             Effect::LeaseGranted { id, ttl_seconds } => {
                 self.metrics.lease.ttl.observe(ttl_seconds as f64);
                 self.granted(id, ttl_seconds);
             }
             Effect::LeaseRevoked { id } => self.revoked(id),
+            Effect::FreezeChanged => {
+                self.deadlines.lock().is_frozen = store.view().is_frozen();
+                self.changed.notify_one();
+                self.ended.send_replace(());
+            }
             _ => {}
         }
     }

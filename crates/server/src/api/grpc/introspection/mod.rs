@@ -205,12 +205,17 @@ fn decode<A: Message + Default>(response: Bytes, member: &mut pb::CoveredMember)
 impl Introspection for IntrospectionService {
     async fn origin(&self, request: Request<pb::OriginRequest>) -> Reply<pb::OriginResponse> {
         let cluster_id = self.local.identity.cluster_id;
-        let origin = if request.into_inner().cluster_id == cluster_id {
-            self.local.view().origin(cluster_id)
-        } else {
-            0
-        };
-        Ok(Response::new(pb::OriginResponse { origin }))
+        if request.into_inner().cluster_id != cluster_id {
+            return Ok(Response::new(pb::OriginResponse::default()));
+        }
+
+        let view = self.local.view();
+        let predecessor = view.predecessor().unwrap_or_default();
+        Ok(Response::new(pb::OriginResponse {
+            origin: view.origin(cluster_id),
+            predecessor: predecessor.cluster_id,
+            predecessor_revision: predecessor.revision,
+        }))
     }
 
     async fn read_access(

@@ -188,6 +188,9 @@ impl HttpFollower {
         let header = self.store.header(&self.query.range).await?;
         let current_revision = revision(header.revision);
 
+        if !self.matches_cluster(header.cluster_id) {
+            self.follow_migration(header.cluster_id).await?;
+        }
         if self.tracker.cluster().id != header.cluster_id {
             let cluster = self.accept_cluster(header.cluster_id).await?;
             self.tracker.complete_cluster(cluster);
@@ -208,6 +211,20 @@ impl HttpFollower {
         // the store once it reaches the current revision.
         self.min_synced_revision = current_revision;
         Ok((FollowerState::Opening(current_revision), None))
+    }
+
+    /// Moves the position to this cluster if that continues the position's etcd, and has its last change. Any other
+    /// position keeps its cluster, so that the follower is asked before its keys are replaced.
+    async fn follow_migration(&mut self, cluster_id: u64) -> Result<(), Status> {
+        let (_, Some(migration)) = self.store.identity(cluster_id).await? else {
+            return Ok(());
+        };
+
+        let mut migrated = self.tracker.clone();
+        if migrated.migrate(migration) && migrated.is_part_of(&self.store).await? {
+            self.tracker = migrated;
+        }
+        Ok(())
     }
 
     /// Starts to list the range, and tells the follower to forget its keys.
@@ -396,14 +413,14 @@ impl HttpFollower {
         let own = self.tracker.cluster();
         let identity = self.store.identity(cluster_id).await;
         if !self.matches_cluster(cluster_id) {
-            let identity = identity?;
-            successor::check(own, identity, &self.query)?;
+            let (identity, migration) = identity?;
+            successor::check(own, identity, migration, &self.query)?;
             return Ok(identity);
         }
 
         // The origin matters only after a restore, so the follower can do without it if a relay's source doesn't respond.
         Ok(match identity {
-            Ok(identity) => identity,
+            Ok((identity, _)) => identity,
             Err(_) if own.id == cluster_id => own,
             Err(_) => ClusterIdentity::without_ancestors(cluster_id),
         })

@@ -9,7 +9,7 @@ use futures::{Stream, StreamExt as _, stream};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue};
 use prost::Message;
-use stentor_client::raw::{ClusterIdentity, Past, Stored};
+use stentor_client::raw::{ClusterIdentity, Migration, Past, Stored};
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
     RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchProgressRequest,
@@ -106,19 +106,25 @@ impl FollowedStore {
         Ok(WatchReader::new(responses, after, target, caught_up))
     }
 
-    /// Asks the cluster that has responded with this id for its origin.
-    pub(super) async fn identity(&self, cluster_id: u64) -> Result<ClusterIdentity, Status> {
+    /// Asks the cluster that has responded with this id for its origin, and for the migration that has led to it.
+    pub(super) async fn identity(
+        &self,
+        cluster_id: u64,
+    ) -> Result<(ClusterIdentity, Option<Migration>), Status> {
         match self.origin(cluster_id).await {
-            Ok(0) => Err(Status::unavailable(
+            Ok(response) if response.origin == 0 => Err(Status::unavailable(
                 "the source of this relay is being replaced",
             )),
-            Ok(origin) => Ok(ClusterIdentity {
-                id: cluster_id,
-                origin,
-            }),
+            Ok(response) => {
+                let identity = ClusterIdentity {
+                    id: cluster_id,
+                    origin: response.origin,
+                };
+                Ok((identity, Migration::reported_by(cluster_id, &response)))
+            }
             // The source of a relay may be etcd, which can't tell.
             Err(status) if status.code() == Code::Unimplemented => {
-                Ok(ClusterIdentity::without_ancestors(cluster_id))
+                Ok((ClusterIdentity::without_ancestors(cluster_id), None))
             }
             Err(status) => Err(status),
         }
@@ -128,11 +134,11 @@ impl FollowedStore {
     pub(super) async fn is_cluster(&self, cluster_id: u64) -> bool {
         self.origin(cluster_id)
             .await
-            .is_ok_and(|origin| origin != 0)
+            .is_ok_and(|response| response.origin != 0)
     }
 
-    /// Returns the origin of a cluster, or 0 if this is another cluster.
-    async fn origin(&self, cluster_id: u64) -> Result<u64, Status> {
+    /// Returns the origin of a cluster, which is 0 if this is another cluster.
+    async fn origin(&self, cluster_id: u64) -> Result<OriginResponse, Status> {
         let request = framed(&OriginRequest { cluster_id })?;
         let mut responses = self.call(ORIGIN, request.into()).await?;
 
@@ -140,7 +146,7 @@ impl FollowedStore {
         let mut response = OriginResponse::default();
         while responses.merge_field(&mut response).await? {}
         responses.begin().await?;
-        Ok(response.origin)
+        Ok(response)
     }
 
     /// Starts a Range call, and reads its response up to the end of the header.

@@ -3,7 +3,7 @@
 //! The server can tell whether the two are related, but not whether the follower's cluster still serves at another
 //! endpoint. So it offers itself to a follower that asks for that, which accepts the offer with a later request.
 
-use stentor_client::raw::ClusterIdentity;
+use stentor_client::raw::{ClusterIdentity, Migration};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
@@ -15,17 +15,19 @@ const OFFER: &str = "successor";
 /// Metadata key with which a refusal says that it comes from the follower's own cluster.
 const OWN_CLUSTER: &str = "own-cluster";
 
-/// Checks that a follower of the cluster `own` may be reset to the cluster `this`.
+/// Checks that a follower of the cluster `own` may be reset to the cluster `this`, to which `migration` has led.
 pub(super) fn check(
     own: ClusterIdentity,
     this: ClusterIdentity,
+    migration: Option<Migration>,
     query: &Query,
 ) -> Result<(), Status> {
     let mismatch = format!(
         "the position is of cluster {:x}, but this is cluster {:x}",
         own.id, this.id
     );
-    if !this.is_related_to(own) && !query.accepts_replaced_cluster {
+    let is_migrated = migration.is_some_and(|migration| migration.from == own.id);
+    if !this.is_related_to(own) && !is_migrated && !query.accepts_replaced_cluster {
         return Err(Status::aborted(format!(
             "{mismatch}, which has no record of a common ancestor. Check the address. To replace your keys with this \
              cluster's, add accept_replaced_cluster=true"
