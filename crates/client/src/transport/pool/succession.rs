@@ -99,34 +99,36 @@ impl Pool {
             Candidacy::Due | Candidacy::DueIfMigrated => {}
         }
 
+        let own = self.identity().own();
+        let accepts_any = self.0.options.successors == Successors::Any;
+        let unknown = ClusterIdentity::without_ancestors(cluster);
+
         let response = request_origin(connection, cluster, self.max_check_timeout()).await;
         let (successor, migration, objection) = match response {
-            OriginResponse::Known(other, migration) => (other, migration, UNRELATED),
-            OriginResponse::Unsupported => {
-                (ClusterIdentity::without_ancestors(cluster), None, NO_ORIGIN)
+            OriginResponse::Known(other, migration) => {
+                let is_accepted = accepts_any || other.is_related_to(own);
+                (other, migration, (!is_accepted).then_some(UNRELATED))
             }
+            // This client needs no answer, which a proxy may never give.
+            _ if accepts_any => (unknown, None, None),
+            OriginResponse::Unsupported => (unknown, None, Some(NO_ORIGIN)),
             // The endpoint stays unusable, and a later check asks again.
             OriginResponse::OtherCluster | OriginResponse::Failed => return Err(mismatch),
         };
 
-        let own = self.identity().own();
-        let is_migrated = migration.is_some_and(|migration| migration.from == own.id);
-        let is_related =
-            matches!(response, OriginResponse::Known(..)) && successor.is_related_to(own);
-        let is_accepted = is_related || self.0.options.successors == Successors::Any;
-
         // The client's cluster may have returned during the request, or another check may have moved the client.
-        let own = own.id;
-        match self.candidacy(connection) {
-            Candidacy::Due | Candidacy::DueIfMigrated if is_migrated => {
+        let own = self.identity().own().id;
+        let is_migrated = migration.is_some_and(|migration| migration.from == own);
+        match (self.candidacy(connection), objection) {
+            (Candidacy::Due | Candidacy::DueIfMigrated, _) if is_migrated => {
                 tracing::info!("cluster {own:x} was migrated: continuing with cluster {cluster:x}");
             }
-            Candidacy::Due if is_accepted => {
+            (Candidacy::Due, None) => {
                 tracing::warn!(
                     "cluster {own:x} no longer serves: using cluster {cluster:x} instead"
                 );
             }
-            Candidacy::Due => return Err(refusal(&mismatch, objection)),
+            (Candidacy::Due, Some(why)) => return Err(refusal(&mismatch, why)),
             _ if own == cluster => return Ok(()),
             _ => return Err(mismatch),
         }
