@@ -23,7 +23,8 @@
 //! - Error messages name an unreachable or leaderless server. `snapshot save`, `check` and `lease keep-alive` also time out.
 //! - If a server's certificate is not trusted, the command fails immediately, and the message names the server and the
 //!   reason. `--insecure-skip-tls-verify` applies to every encrypted connection.
-//! - `snapshot status` and `restore` read snapshots of Stentor and etcd. `snapshot export` converts the former for etcd.
+//! - `snapshot status` and `restore` read snapshots of Stentor and etcd. `snapshot export` converts the former for etcd, or
+//!   exports a cluster that `freeze` has stopped from changing.
 //!   The file `-` is standard input or output.
 //! - The default timeout doesn't apply to work that grows with the store: see `Session::long_running`.
 //! - Messages have no size limit unless `--max-request-bytes` or `--max-recv-bytes` sets one.

@@ -136,19 +136,8 @@ impl Findings {
 // Each check adds its problems to `findings`, and returns a summary that is shown only if it added none.
 
 fn check_health(cluster: &Cluster, findings: &mut Findings) -> String {
-    let frozen = EtcdError::Frozen.to_string();
     for server in &cluster.servers {
-        let is_frozen = server
-            .status
-            .as_ref()
-            .is_ok_and(|status| status.errors.contains(&frozen));
-        if is_frozen {
-            findings.add_problem(server, &frozen, FREEZE_ADVICE);
-        }
-
         match &server.health_error {
-            // A learner's health error repeats its status.
-            Some(error) if *error == frozen => {}
             // A member that refuses this client may well be healthy.
             Some(error) if is_refusal(error) => findings.add_unknown(server, error),
             Some(error) => {
@@ -185,6 +174,8 @@ fn is_refusal(error: &str) -> bool {
 fn health_advice(cluster: &Cluster, server: &SurveyedServer, error: &str) -> &'static str {
     if server.is_relay {
         "Run doctor at its source, which `stentorctl relay status` names. If that is healthy, read the relay's log."
+    } else if error.contains(EtcdError::Frozen.text()) {
+        FREEZE_ADVICE
     } else if error.contains("CORRUPT") {
         "Read the members' logs to find the cause. Don't disarm this alarm before you know it."
     } else if error.contains("NOSPACE") {

@@ -283,11 +283,14 @@ async fn query_server(client: &Client, endpoint: &str) -> SurveyedServer {
         }
     }
 
+    let frozen = EtcdError::Frozen.to_string();
     let health_error = match &status {
         // A learner rejects the health probe, so use the errors in its status instead.
         Ok(status) if status.is_learner => {
             Some(status.errors.join(", ")).filter(|errors| !errors.is_empty())
         }
+        // The health probe only reads, so a frozen cluster passes it.
+        Ok(status) if status.errors.contains(&frozen) => health_error.or(Some(frozen)),
         _ => health_error,
     };
     let members = match member_list {

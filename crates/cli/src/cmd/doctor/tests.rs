@@ -378,18 +378,3 @@ fn watches_reach_as_far_back_as_on_every_member() {
     );
     expect(1, |report| report.watch_reach = None, "unknown watches a");
 }
-
-#[test]
-fn a_freeze_is_a_problem() {
-    let frozen = stentor_proto::EtcdError::Frozen.to_string();
-    let mut cluster = sound();
-    for server in &mut cluster.servers {
-        server.status.as_mut().unwrap().errors.push(frozen.clone());
-    }
-    cluster.servers[2].health_error = Some(frozen.clone());
-
-    assert_eq!(
-        findings(&cluster),
-        [format!("problem health a,b,c: {frozen}")]
-    );
-}

@@ -121,6 +121,10 @@ fn abandon_a_move(server: &Server) -> Result<String> {
     ctl(server).run(&["alarm", "disarm"])?;
     assert_refused(server, &["unfreeze"], "--discard-exports");
     assert_refused(server, &["put", "a", "1"], "is frozen");
+    for (command, finding) in [("status", "is frozen"), ("doctor", "finish the move")] {
+        let run = ctl(server).run_with(&[command], "");
+        ensure!(run.out.contains(finding), "{run:?}");
+    }
 
     ctl(server).run(&["snapshot", "save", &file])?;
     assert_refused(server, &export, "is a snapshot of Stentor");
