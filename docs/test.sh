@@ -109,7 +109,7 @@ keeps_running() { expected=running; }
 example() {
     local command=${2/#stentor .../stentor} status=0
     step "$1: ${2%%$'\n'*}"
-    if [[ $command =~ ^stentor\  && ! $command =~ salvage|^stentor\ journal|--check-config|--version|--help ]]; then
+    if [[ $command =~ ^stentor\  && ! $command =~ salvage|^stentor\ (journal|migrate)|--check-config|--version|--help ]]; then
         start "$command"
         # A member of a cluster is ready only once the others have started.
         [[ $command =~ --initial-cluster\ [^\ ]*, ]] || poll 300 grep 'ready to serve client requests' "$output"

@@ -40,13 +40,26 @@ export ETCDCTL_ENDPOINTS=$host:11011,$host:11012,$host:11013
 api=$host:11031
 objects=$api/api/v1/namespaces/default/configmaps
 
-# Starts three members of the program $1. etcd and Stentor get the same flags, except for their directories.
+# Sets $flags for member $2 of the program $1. etcd and Stentor get the same flags, except for their directories.
+set_flags() {
+    flags=(--name "m$2" --data-dir "$1-$2" --listen-client-urls "$host:1101$2" --advertise-client-urls "$host:1101$2"
+        --listen-peer-urls "http://127.0.0.1:1102$2" --initial-advertise-peer-urls "http://127.0.0.1:1102$2"
+        --initial-cluster "m1=http://127.0.0.1:11021,m2=http://127.0.0.1:11022,m3=http://127.0.0.1:11023" "${tls[@]}")
+}
+
+# Runs `stentor migrate $1` for each member.
+migrate() {
+    for n in 1 2 3; do
+        set_flags stentor $n
+        stentor migrate "$1" --etcd-data-dir etcd-$n "${flags[@]}" >>migrate.log
+    done
+}
+
+# Starts three members of the program $1.
 start_members() {
     for n in 1 2 3; do
-        "$1" --name m$n --data-dir "$1-$n" --listen-client-urls $host:1101$n --advertise-client-urls $host:1101$n \
-            --listen-peer-urls http://127.0.0.1:1102$n --initial-advertise-peer-urls http://127.0.0.1:1102$n \
-            --initial-cluster m1=http://127.0.0.1:11021,m2=http://127.0.0.1:11022,m3=http://127.0.0.1:11023 \
-            "${tls[@]}" &>"$1-$n.log" &
+        set_flags "$1" $n
+        "$1" "${flags[@]}" &>"$1-$n.log" &
         members[n]=$!
     done
     wait_for stentorctl endpoint health
@@ -85,22 +98,16 @@ write &
 writer=$!
 wait_for_writes
 
-echo "2. etcd stops, the leader last"
+echo "2. Stentor copies the data, and then etcd stops, the leader last"
+migrate prepare
 order=$(stentorctl endpoint status -w json | jq -r 'sort_by(.Status | .leader == .header.member_id)[].Endpoint[-1:]')
 for n in $order; do
     kill "${members[n]}"
     wait "${members[n]}" || true
 done
-snapshot=etcd-$n/member/snap/db
-revision() { stentorctl snapshot status "$1" -w json | jq .revision; }
-for file in etcd-?/member/snap/db; do
-    (($(revision "$file") <= $(revision "$snapshot"))) || snapshot=$file
-done
 
 echo "3. Stentor starts in its place"
-for n in 1 2 3; do
-    stentorctl snapshot restore "$snapshot" --data-dir stentor-$n --skip-hash-check --bump-revision 0
-done
+migrate finish
 start_members stentor
 wait_for_writes
 touch stop

@@ -1,33 +1,25 @@
 # shellcheck shell=bash disable=SC2154,SC2034
-# The etcd and the clients of guides/from-etcd.md, which also measure the downtime of the move.
-# STENTOR_TEST_MOVE_MB sets how many megabytes of values etcd holds.
+# The etcd and the clients of guides/from-etcd.md. measure-move.sh uses the same clients.
 
-megabytes=${STENTOR_TEST_MOVE_MB:-1}
-
-# Starts etcd on a real disk, and fills it with 1,000 values of 1 kB for each megabyte.
+# Starts etcd, and gives Stentor the configuration of its package.
 start_old_etcd() {
     require etcd etcdctl etcdutl ss
-    mkdir "$tmp/lib"
-    mount --bind "$tmp/lib" /var/lib
-    start etcd --data-dir /var/lib/etcd --max-txn-ops 1000 --quota-backend-bytes 8000000000
+    cp -a /etc "$tmp/etc" 2>/dev/null || true
+    mount --bind "$tmp/etc" /etc
+    install -D "$repo/deploy/systemd/stentor.yml" /etc/stentor/stentor.yml
+
+    start etcd --data-dir /var/lib/etcd
     etcd=$!
     poll 60 etcdctl put /registry/pods/a 1
-    local n
-    for ((n = 0; n < megabytes; n++)); do
-        head -c 750000 /dev/urandom | base64 -w 1000 | awk -v n=$n '
-            BEGIN { print "" } { print "put /data/" n "/" NR, $0 } END { print "\n" }' |
-            etcdctl --command-timeout 1m txn >/dev/null
-    done
     run "etcd=$etcd; $(declare -f has_ended systemctl)"
 }
 
-# Stands in for systemd, which could only be asked to stop etcd.
+# Stands in for systemd. `check_clients` starts Stentor, so that the test owns its process.
 systemctl() {
-    if [[ $* == *--no-block* ]]; then
-        kill -TERM -- "-$etcd"
-    else
-        until has_ended "$etcd" >/dev/null; do sleep 0.02; done
-    fi
+    case $1 in
+        disable) kill -TERM -- "-$etcd" ;;
+        stop) until has_ended "$etcd" >/dev/null; do sleep 0.02; done ;;
+    esac
 }
 
 # Prints the time and the key of each acknowledged write. All keys have a lease, so writes fail if that gets lost.
@@ -55,7 +47,7 @@ start_clients() {
     touch written watched
     write >written 2>"$tmp/writer.log" &
     writer=$!
-    start "$(declare -f watch); watch >watched"
+    watch >watched 2>"$tmp/watcher.log" &
     poll 60 has_lines watched 20
 }
 
@@ -64,22 +56,24 @@ has_watched_everything() {
         <(etcdctl get /registry/log/ --prefix --sort-by MODIFY -w json | jq -cS '.kvs[]')
 }
 
-# longest_pause FILE
-longest_pause() {
-    awk 'NR > 1 && $1 - last > max { max = $1 - last } { last = $1 } END { printf "%.1f s", max }' "$1"
+# Waits until both clients have gone on. The Go client waits up to two minutes between attempts to connect.
+wait_for_clients() {
+    poll 60 has_lines written $(($(wc -l <written) + 20))
+    poll 180 has_lines watched $(($(wc -l <watched) + 20))
 }
 
-# Checks that the clients have continued and have lost nothing, and reports their downtime.
-check_clients() {
-    unset "running[$etcd]"
-    poll 60 has_lines written $(($(wc -l <written) + 20))
+# Stops the writer, and checks that no write and no event was lost.
+check_nothing_lost() {
     touch enough
     wait "$writer"
-    # The Go client waits up to two minutes between attempts to connect.
-    poll 180 has_watched_everything
+    poll 60 has_watched_everything
     etcdctl get /registry/log/ --prefix --keys-only >stored
     ! cut -d ' ' -f 2 written | grep -vxFf stored || fail "these acknowledged writes were lost"
-    (($(etcdctl get /data/ --prefix --limit 1 -w json | jq .count) == megabytes * 1000)) || fail "keys were lost"
-    step "Downtime with $megabytes MB of values in a file of $(du -m /var/lib/etcd/member/snap/db | cut -f 1) MiB:" \
-        "writer $(longest_pause written), watcher $(longest_pause watched)"
+}
+
+check_clients() {
+    unset "running[$etcd]"
+    start stentor --config-file /etc/stentor/stentor.yml
+    wait_for_clients
+    check_nothing_lost
 }

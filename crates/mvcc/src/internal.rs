@@ -20,6 +20,11 @@ pub mod failpoints {
     pub use crate::failpoints::*;
 }
 
+/// Builds a store from the history of another store.
+pub mod import {
+    pub use crate::import::*;
+}
+
 /// The key index, which [`View::index`](crate::View::index) returns.
 pub mod key_index {
     pub use crate::key_index::*;

@@ -57,6 +57,7 @@ mod write; // Groups of writes and transactions.
 mod store; // Opening, commits and compaction.
 
 pub mod history; // Reads by time, the archive, and usage by prefix.
+mod import; // Builds a store from the history of another one.
 pub mod snapshot; // The whole store as a stream.
 
 #[doc(hidden)]

@@ -182,7 +182,7 @@ impl Survey {
                 .ok()?;
         let (run, _) = merged(vec![checkpoint.run]).ok()?;
 
-        self.checkpoint_revision = checkpoint.revision;
+        self.checkpoint_revision = checkpoint.header.revision;
         Some(run)
     }
 

@@ -88,6 +88,11 @@ pub mod api;
 #[doc(hidden)]
 pub mod ops;
 
+// The move from etcd.
+#[cfg(feature = "rocksdb")]
+#[cfg_attr(not(feature = "binary"), allow(dead_code))]
+mod migration;
+
 // The files of a member.
 #[cfg(feature = "rocksdb")]
 mod data_dir;

@@ -129,7 +129,7 @@ impl NodeSettings {
     }
 
     /// Returns the maximum time to connect to a member and get a response.
-    pub(crate) fn first_response_timeout(&self) -> Duration {
+    pub fn first_response_timeout(&self) -> Duration {
         self.connect_time() + self.response_timeout()
     }
 

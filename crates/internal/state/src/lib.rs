@@ -48,6 +48,7 @@ mod journal;
 mod lease;
 mod lineage;
 mod member;
+pub mod migration;
 mod origin;
 mod predecessor;
 mod relayed;

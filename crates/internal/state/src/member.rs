@@ -20,7 +20,7 @@ pub(crate) const PREFIX: &[u8] = b"member/";
 /// Prefix of the keys of records for removed members, which have no value.
 pub(crate) const REMOVED_PREFIX: &[u8] = b"removed_member/";
 
-fn key(id: u64) -> Vec<u8> {
+pub(crate) fn key(id: u64) -> Vec<u8> {
     [PREFIX, &id.to_be_bytes()].concat()
 }
 

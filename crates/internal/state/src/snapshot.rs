@@ -7,7 +7,6 @@ use stentor_mvcc::snapshot::{self, RecordAction, RestoreError, Restored, Snapsho
 use stentor_mvcc::{Error, LogPosition};
 use stentor_proto::storagepb::Origin;
 
-pub use crate::table_rows::TableRows;
 use crate::tables::SnapshotPurpose;
 use crate::{StateStore, StateView, alarm, identity, lineage, version};
 

@@ -1,6 +1,5 @@
 //! Hashes of the store's content, which members compare to detect differences.
 
-use std::cmp::Ordering;
 use std::ops::ControlFlow;
 use std::thread;
 
@@ -28,8 +27,9 @@ pub enum Hashed {
     /// The pairs that exist at a revision, for etcd's HashKV call. Stores that have applied the same writes up to the
     /// revision have the same hash, even if their compacted revisions differ.
     Pairs(Option<Revision>),
-    /// All readable changes up to a revision. This detects more differences than [`Hashed::Pairs`], but is only
-    /// comparable between stores with the same compacted revision, whether or not they have reclaimed its space.
+    /// The pairs at the compacted revision, and all later changes up to a revision. This detects more differences than
+    /// [`Hashed::Pairs`], but is only comparable between stores with the same compacted revision, whether or not they
+    /// have reclaimed its space.
     History(Option<Revision>),
     /// The raw content of the engine, for etcd's Hash call. Stores with the same keys and history may differ.
     Engine,
@@ -83,8 +83,8 @@ impl View {
     }
 }
 
-/// Decides from its id and its key whether a change is hashed.
-type ChangeFilter<'a> = dyn FnMut(ChangeId, &[u8]) -> bool + 'a;
+/// Decides from its id whether a change is hashed.
+type ChangeFilter<'a> = dyn FnMut(ChangeId) -> bool + 'a;
 
 /// Computes one hash of a view.
 struct StoreHasher<'a> {
@@ -102,24 +102,18 @@ impl StoreHasher<'_> {
     fn hash_pairs(self, revision: Option<Revision>) -> Result<KvHash, Error> {
         let at = self.readable(revision)?;
         let mut live = LivePuts::new(self.view.index(), at, LIVE_PUTS);
-        self.hash_changes(at, &mut |id, _| live.contains(id))
+        self.hash_changes(at, &mut |id| live.contains(id))
     }
 
     fn hash_history(self, revision: Option<Revision>) -> Result<KvHash, Error> {
         let at = self.readable(revision)?;
-        let index = self.view.index();
         let compacted = self.view.compacted().unwrap_or_default();
-        let mut live = LivePuts::new(index, compacted, LIVE_PUTS);
+        let mut live = LivePuts::new(self.view.index(), compacted, LIVE_PUTS);
 
-        self.hash_changes(at, &mut |id, key| match id.revision.cmp(&compacted) {
-            // Hash only the changes that are still readable, so that the result doesn't depend on reclaiming.
-            Ordering::Less => live.contains(id),
-            // A watch from the compacted revision also reads its tombstones.
-            Ordering::Equal => index
-                .change_at(key, compacted)
-                .is_some_and(|newest| newest.id == id),
-            Ordering::Greater => true,
-        })
+        // Up to the compacted revision, hash only the pairs that exist there, so that the result doesn't depend on
+        // reclaiming. That leaves out the deletes of that very revision, which only some members may have after a
+        // migration: older releases of etcd drop them (its issue 18089).
+        self.hash_changes(at, &mut |id| id.revision > compacted || live.contains(id))
     }
 
     fn hash_engine(mut self) -> Result<KvHash, Error> {
@@ -179,7 +173,7 @@ impl StoreHasher<'_> {
             .view
             .state()
             .signal_damage(RecordParts::of_entry(key, value))?;
-        if is_hashed(id, record.key()) {
+        if is_hashed(id) {
             let is_delete = record.put().is_none();
             self.append(key);
             self.append(&[u8::from(is_delete)]);

@@ -180,7 +180,27 @@ pub(crate) fn save_sorted(
     sorter: KeySorter,
     header: CheckpointHeader,
 ) -> Result<(), Error> {
-    let (mut run, _) = merged(sorter.finish())?;
+    let (run, _) = merged(sorter.finish())?;
+    save_run(engine, run, header)
+}
+
+/// Adds `offset` to the checkpoint's sum of history, for a closed store whose own sum changes by as much.
+pub(crate) fn shift_sum(engine: &dyn Engine, offset: u64) -> Result<(), Error> {
+    let Some(blob) = engine.load_blob(NAME)? else {
+        return Ok(());
+    };
+    // Opening the store decides whether the checkpoint fits, and reports one that is unusable.
+    let Ok(Checkpoint { mut header, run }) =
+        read(blob, Revision::MAX, Some(Revision::MAX), Revision::ZERO)
+    else {
+        return Ok(());
+    };
+
+    header.history_sum = header.history_sum.wrapping_add(offset);
+    save_run(engine, run, header)
+}
+
+fn save_run(engine: &dyn Engine, mut run: KeyRun, header: CheckpointHeader) -> Result<(), Error> {
     Ok(engine.save_blob(NAME, &mut |out| {
         header.write(run.keys, out)?;
         for block in &mut run.blocks {
@@ -256,9 +276,7 @@ impl From<Malformed> for UnusableCheckpoint {
 
 /// A checkpoint whose keys were not read yet.
 pub(crate) struct Checkpoint {
-    pub(crate) revision: Revision,
-    /// The sum of history up to that revision.
-    pub(crate) history_sum: u64,
+    pub(crate) header: CheckpointHeader,
     pub(crate) run: KeyRun,
 }
 
@@ -279,11 +297,10 @@ pub(crate) fn read(
     let rest = &mut &header[..];
     let checkpoint_revision = Revision::new(take(rest)?).ok_or(Malformed)?;
     let keys = take(rest)?;
-    let checkpoint_compacted = take::<i64>(rest)?;
+    let checkpoint_compacted = Revision::new(take(rest)?).ok_or(Malformed)?;
     let history_sum = take(rest)?;
 
-    if checkpoint_revision > revision || checkpoint_compacted > compacted.unwrap_or_default().get()
-    {
+    if checkpoint_revision > revision || checkpoint_compacted > compacted.unwrap_or_default() {
         return Err(UnusableCheckpoint::Ahead(checkpoint_revision));
     }
     if !is_usable(checkpoint_revision, complete_from) {
@@ -296,8 +313,11 @@ pub(crate) fn read(
         Err(_) => Some(Err(Malformed)),
     });
     Ok(Checkpoint {
-        revision: checkpoint_revision,
-        history_sum,
+        header: CheckpointHeader {
+            revision: checkpoint_revision,
+            compacted: checkpoint_compacted,
+            history_sum,
+        },
         run: KeyRun {
             blocks: Box::new(blocks),
             keys,

@@ -124,14 +124,14 @@ impl UnindexedStore<'_> {
             mut runs,
             sum,
             cost,
-        } = self.sort_history(Some(checkpoint.revision))?;
+        } = self.sort_history(Some(checkpoint.header.revision))?;
         // The sums match only if the checkpoint was taken from this history.
-        if checkpoint.history_sum.wrapping_add(sum) != self.sums.history {
+        if checkpoint.header.history_sum.wrapping_add(sum) != self.sums.history {
             return Ok(Err(UnusableCheckpoint::Foreign));
         }
 
         let last = LastCheckpoint {
-            revision: Some(checkpoint.revision),
+            revision: Some(checkpoint.header.revision),
             ..LastCheckpoint::default()
         };
         runs.push(checkpoint.run);

@@ -483,6 +483,47 @@ pub struct Restore {
     #[prost(bool, tag = "8")]
     pub bump_by_time: bool,
 }
+/// Leases, users and roles, for programs that convert a store. Alarms and members belong to a cluster, so they are not
+/// included.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TableRows {
+    #[prost(message, repeated, tag = "1")]
+    pub leases: ::prost::alloc::vec::Vec<LeaseRecord>,
+    /// missing if there were never any users or roles
+    #[prost(message, optional, tag = "2")]
+    pub auth: ::core::option::Option<AuthRecord>,
+    #[prost(message, repeated, tag = "3")]
+    pub users: ::prost::alloc::vec::Vec<UserRecord>,
+    #[prost(message, repeated, tag = "4")]
+    pub roles: ::prost::alloc::vec::Vec<super::super::super::authpb::Role>,
+}
+/// A state of etcd that was imported for a migration.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EtcdState {
+    /// random, and never 0; an import that copies another one takes its id
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// last entry of etcd's log that the state contains
+    #[prost(uint64, tag = "2")]
+    pub applied_index: u64,
+    /// newest revision
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    /// compacted revision, if there is one
+    #[prost(int64, optional, tag = "4")]
+    pub compacted: ::core::option::Option<i64>,
+    /// checksum of the pairs at the newest revision
+    #[prost(fixed64, tag = "5")]
+    pub pair_sum: u64,
+}
+/// Describes a store that is being imported from etcd. No member serves a store with this record.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportRecord {
+    #[prost(message, optional, tag = "1")]
+    pub state: ::core::option::Option<EtcdState>,
+    #[prost(message, optional, tag = "2")]
+    pub rows: ::core::option::Option<TableRows>,
+}
 /// State of the archive of compacted history, written with each of its batches.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ArchiveState {

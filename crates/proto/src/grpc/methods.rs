@@ -1,7 +1,7 @@
 //! The table of the gRPC methods that clients can call, with all of their rules.
 //!
 //! Metrics, permissions, the audit log, relays and the JSON gateway read this table. A test fails if it differs from
-//! the methods in `proto/`. The service for other members is not part of it.
+//! the methods in `proto/`. The services for other members are not part of it.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -173,8 +173,8 @@ mod tests {
 
     use super::*;
 
-    /// Service for other members, which clients can't call.
-    const PEER_SERVICE: &str = "stentor.peer.v1.Peer";
+    /// Package of the services for other members, which clients can't call.
+    const PEER_PACKAGE: &str = "stentor.peer.v1";
 
     /// Returns the methods of `proto/`, without health checks and reflection.
     fn own_methods() -> impl Iterator<Item = &'static GrpcMethod> {
@@ -207,7 +207,7 @@ mod tests {
                 let service_name = format!("{}.{}", file.package(), service.name());
                 for method in &service.method {
                     let path = format!("/{service_name}/{}", method.name());
-                    if service_name == PEER_SERVICE {
+                    if file.package() == PEER_PACKAGE {
                         assert!(find(&path).is_none(), "{path} is not for clients");
                         continue;
                     }

@@ -8,6 +8,7 @@ use super::args::{self, RequestedAction};
 use super::bootstrap::{self, KnowsMembers};
 use super::error::{ConfigError, usage};
 use super::journal::{self, JournalConfig};
+use super::migrate::{MigrateArgs, MigrateCommand};
 use super::relay::ServerRole;
 use super::values::Values;
 use super::{Config, build, cert_dir, demo, file, flags, help, logging, relay, secrets};
@@ -57,6 +58,15 @@ pub enum ServerCommand {
         is_forced: bool,
         /// The state of authentication that the operator accepts, in case changes to authentication were lost.
         accepted: Option<AuthState>,
+    },
+    /// Take a step of the migration from etcd, and exit.
+    Migrate {
+        /// The step.
+        command: MigrateCommand,
+        /// Settings of the server that will take etcd's place.
+        config: Box<Config>,
+        /// Warnings about them, one line each.
+        warnings: Vec<String>,
     },
     /// Run a throw-away server with the data of an imaginary shop.
     Demo {
@@ -144,6 +154,7 @@ enum ServerSubcommand {
         accepted: Option<AuthState>,
     },
     Journal(JournalArgs),
+    Migrate(MigrateArgs),
 }
 
 /// The arguments of `stentor journal`, before they are checked.
@@ -172,6 +183,10 @@ impl ServerSubcommand {
                 args.remove(0);
                 ServerSubcommand::Journal(JournalArgs::take(args))
             }
+            Some("migrate") => {
+                args.remove(0);
+                ServerSubcommand::Migrate(MigrateArgs::take(take_positional(args), args))
+            }
             _ => ServerSubcommand::Member,
         }
     }
@@ -181,6 +196,7 @@ impl ServerSubcommand {
             ServerSubcommand::Member | ServerSubcommand::Relay => help::text(),
             ServerSubcommand::Salvage { .. } => help::SALVAGE.to_owned(),
             ServerSubcommand::Journal(_) => help::JOURNAL.to_owned(),
+            ServerSubcommand::Migrate(_) => help::MIGRATE.to_owned(),
         }
     }
 }
@@ -271,6 +287,9 @@ fn parse(
         }
         ServerSubcommand::Salvage { .. } if config.journal.is_some() => Err(usage!(
             "a member on a journal has only a cache, which it replaces if it is damaged: start the member"
+        )),
+        ServerSubcommand::Migrate(_) if config.journal.is_some() => Err(usage!(
+            "`stentor migrate` creates members that use Raft. To move into a journal, see docs/guides/postgresql.md"
         )),
         _ => input.server_command(action, &values, config, warnings),
     }
@@ -363,6 +382,11 @@ impl ProgramInput<'_> {
             let flag = flags::ADVERTISE_CLIENT_URLS;
             values.derive(flag, flag.default);
         }
+        let knows_members: KnowsMembers = match self.subcommand {
+            // etcd knows them.
+            ServerSubcommand::Migrate(_) => |_, _| true,
+            _ => knows_members,
+        };
         bootstrap::relax_if_done(values, knows_members, warnings);
 
         let config = build::build(values, warnings)?;
@@ -370,7 +394,7 @@ impl ProgramInput<'_> {
         journal::journal(values, &|name| self.variable(name), config)
     }
 
-    /// Returns the command that runs, checks or salvages a server.
+    /// Returns the command that runs, checks, salvages or migrates a server.
     fn server_command(
         &self,
         action: RequestedAction,
@@ -400,6 +424,11 @@ impl ProgramInput<'_> {
                 config,
                 is_forced,
                 accepted,
+            },
+            ServerSubcommand::Migrate(ref args) => ServerCommand::Migrate {
+                command: args.command()?,
+                config,
+                warnings,
             },
             _ => ServerCommand::Run { config, warnings },
         })

@@ -27,6 +27,30 @@ The directories are found as by the server, so its other flags and variables are
       If writes may be lost, the command changes nothing without the right one, and shows the result
 ";
 
+/// The help text of `stentor migrate`.
+pub(crate) const MIGRATE: &str = "\
+Usage: stentor migrate prepare --etcd-data-dir=DIR [--etcd-wal-dir=DIR] [FLAGS]
+       stentor migrate finish [--without=NAME,...] [FLAGS]
+
+Moves a cluster from etcd 3.4 to 3.7, without changing etcd. On every machine, run prepare, stop
+etcd, run finish, and start Stentor. docs/guides/from-etcd.md has the whole procedure.
+
+Give both commands the flags, variables or --config-file with which the server will start: etcd's
+settings, and a new --data-dir.
+
+  prepare
+      While etcd runs, report what would stop the move, import the data of this machine's member, and
+      compare it with what etcd serves. It connects with the ETCDCTL_ variables, and can be repeated
+  finish
+      After etcd has stopped, add what has changed since prepare
+
+  --etcd-data-dir, --etcd-wal-dir
+      The --data-dir of etcd on this machine, and its --wal-dir if it has one
+  --without
+      Go on without these voters, because their machines are lost for good. Their last writes may be
+      lost too, so all clients must list their keys again. Name the same voters on all machines
+";
+
 /// The help text of `stentor journal`.
 pub(crate) const JOURNAL: &str = "\
 Usage: stentor journal create --journal=URL [--journal-cluster=NAME]
@@ -58,6 +82,7 @@ accepted too, and flags take precedence over them.
 pub(crate) fn text() -> String {
     let mut out = String::from(
         "Usage: stentor [FLAGS]\n       stentor demo\n       stentor relay --source=URL [FLAGS]\n       \
+         stentor migrate prepare|finish [--etcd-data-dir=DIR] [FLAGS]\n       \
          stentor salvage --data-dir=DIR [--wal-dir=DIR] [--force]\n       \
          stentor journal create|list|restore|declare-foreign|delete --journal=URL [FLAGS]\n\n\
          An etcd-compatible key-value store that puts Watch first. To try it, run `stentor demo`.\n\n\

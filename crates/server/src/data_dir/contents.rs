@@ -11,8 +11,8 @@ use super::cache::CACHE;
 use super::error::InDirectory as _;
 use super::member_file::{FORMAT, MemberFile, MemberFileState, Ownership};
 use super::{
-    DataDirError, DataDirFault, LOCK, LOG, MEMBER, RESTORING, SNAPSHOT, TAKEN, aside, files,
-    history, salvage, stores,
+    DataDirError, DataDirFault, LOCK, LOG, MEMBER, MIGRATION, RESTORING, SNAPSHOT, TAKEN, aside,
+    files, history, salvage, stores,
 };
 use crate::config::relay::COPY;
 
@@ -26,6 +26,8 @@ pub(crate) struct Contents {
     pub(super) has_log: bool,
     /// True if there is a snapshot to restore.
     pub(super) has_snapshot: bool,
+    /// True if a migration from etcd has begun, and the member has not served since.
+    pub(crate) has_migration: bool,
     /// True if a repair was interrupted while it moved the files aside.
     is_half_moved: bool,
     /// True if the file `identity` is missing, but there are files that are only created after it.
@@ -61,6 +63,7 @@ impl Contents {
             has_log: has(&member_names, log::END_MARKER)
                 || log_names.iter().any(|name| log::is_log_file(name)),
             has_snapshot: has(&member_names, SNAPSHOT) || has(&member_names, TAKEN),
+            has_migration: has(&member_names, MIGRATION),
             is_half_moved: has(&member_names, aside::MOVING),
         };
 
@@ -120,6 +123,11 @@ impl Contents {
 
     /// Returns whether nothing of a member exists. Only then may a cluster be created or joined.
     pub(crate) fn is_new(&self) -> bool {
+        self.admits_migration() && !self.has_migration
+    }
+
+    /// Returns whether nothing of a member exists, except perhaps for a migration that has made no store yet.
+    pub(crate) fn admits_migration(&self) -> bool {
         let names_no_member = self.member == MemberFileState::Missing
             || self.member == MemberFileState::Valid(MemberFile::default());
         names_no_member && self.is_empty() && !self.has_lost_identity

@@ -27,8 +27,8 @@ pub(crate) enum DataDirError {
     InUse { path: PathBuf },
     /// The directory contains data of etcd, and none of Stentor.
     #[error(
-        "{path} contains the data of an etcd server, which Stentor can't use directly: take a snapshot of etcd, and \
-         import it into a new --data-dir with `stentorctl snapshot restore`"
+        "{path} contains the data of an etcd server, which Stentor can't use directly: move it into a new --data-dir \
+         with `stentor migrate`, or try a snapshot of it with `stentorctl snapshot restore` (docs/guides/from-etcd.md)"
     )]
     OfEtcd { path: PathBuf },
     /// The directory is that of `stentor-watch`, or the store within a data directory.
@@ -191,7 +191,7 @@ impl DataDirError {
     }
 
     /// Like [`DataDirError::io`], but explains a lack of permission if a file in `path` belongs to another user.
-    pub(super) fn io_or_wrong_owner(path: &Path, cause: io::Error) -> DataDirError {
+    pub(crate) fn io_or_wrong_owner(path: &Path, cause: io::Error) -> DataDirError {
         DataDirError::io(path, cause).or_wrong_owner(&[path])
     }
 

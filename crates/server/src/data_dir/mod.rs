@@ -55,13 +55,17 @@ use self::member_file::{Id, MemberFile, MemberFileState};
 #[cfg(all(feature = "binary", feature = "postgres"))]
 pub(crate) use self::restorable::Restorable;
 use self::stores::IfMissing;
+pub(crate) use self::stores::options as store_options;
 use crate::config::tls::OWN_DIRECTORY;
 use crate::os::fd_limit::DescriptorShare;
 use crate::os::files::{self, create_private};
 use crate::os::permissions;
 
 /// Name of the store within [`MEMBER`].
-const STORE: &str = "store";
+pub(crate) const STORE: &str = "store";
+
+/// Name of the folder within [`MEMBER`] that holds a [migration](crate::migration) until the member has served.
+pub(crate) const MIGRATION: &str = "migration";
 
 /// Name that the snapshot gets once it was read completely. It is deleted when the store is in place.
 const TAKEN: &str = "restore.snapshot.taken";
@@ -159,6 +163,13 @@ impl DataDir {
         if contents.has_snapshot {
             self.restore_snapshot(&contents)?;
             contents = self.contents()?;
+        }
+
+        // The start has dealt with an earlier migration, so this one has appeared while the server was waiting.
+        if contents.has_migration && contents.admits_migration() && mode == StartMode::Normal {
+            return Err(DataDirError::InUse {
+                path: self.path.clone(),
+            });
         }
 
         // Check for damage before writing anything: a new file `identity` or store would hide that the old one was
@@ -275,6 +286,16 @@ impl DataDir {
             member.cluster_id = Id(cluster_id);
         }
         self.write(&file)
+    }
+
+    /// Removes what is left of a migration, since the member is about to serve. Later starts then ignore etcd's files.
+    pub(crate) fn end_migration(&self) -> Result<(), DataDirError> {
+        let folder = self.member.join(MIGRATION);
+        if !folder.try_exists().in_directory(&self.path)? {
+            return Ok(());
+        }
+        files::remove_atomically(&folder, &folder.with_extension("removed"))
+            .in_directory(&self.path)
     }
 
     /// Returns the absolute path of the log, unless the log is in its default place.
@@ -583,10 +604,20 @@ fn lock_and_keep_etcd_out(path: &Path) -> io::Result<File> {
     Ok(lock)
 }
 
+/// Like [`lock_and_keep_etcd_out`], and also creates the folder [`MIGRATION`], which keeps a server from starting empty.
+pub(crate) fn lock_for_migration(path: &Path) -> Result<File, DataDirError> {
+    let locked = lock_and_keep_etcd_out(path).and_then(|lock| {
+        create_private(&path.join(MEMBER).join(MIGRATION))?;
+        Ok(lock)
+    });
+    locked.map_err(|cause| DataDirError::io_or_wrong_owner(path, cause))
+}
+
 /// Returns whether the data contains a membership; false if it can't be read. Changes nothing.
 pub(crate) fn knows_members(path: &Path, log_path: &Path) -> bool {
     snapshot_has_members(path).unwrap_or(false)
-        || Contents::of(path, log_path).is_ok_and(|contents| contents.ownership().is_some())
+        || Contents::of(path, log_path)
+            .is_ok_and(|contents| contents.has_migration || contents.ownership().is_some())
 }
 
 /// Returns whether the snapshot in a directory was restored with `--initial-cluster`.

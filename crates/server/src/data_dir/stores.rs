@@ -144,7 +144,7 @@ pub(super) fn open(
 }
 
 /// Options for opening a store. It keeps as many tables open as the file descriptors allow.
-pub(super) fn options(memory: MemorySizes, descriptors: DescriptorShare) -> Options {
+pub(crate) fn options(memory: MemorySizes, descriptors: DescriptorShare) -> Options {
     let mut options = Options::replayed();
     // Pairs that are read repeatedly have a cache of their own, so the block cache can be small.
     options.block_cache_bytes = memory.unit_bytes / 4;

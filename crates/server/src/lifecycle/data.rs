@@ -6,8 +6,8 @@ use stentor_mvcc::engine::Engine;
 use stentor_node::{Damage, Dialer, Disks, Joined, Node, Remembered, StartError, Storage};
 use tonic::async_trait;
 
-use super::ServerFailure;
 use super::wait::RepairWait;
+use super::{Host, ServerFailure};
 use crate::config::Config;
 
 /// The data of a member during one run.
@@ -19,6 +19,22 @@ pub(super) trait MemberData: Send + Sync {
     /// Returns the peer URLs of the other members, or `None` if none are recorded or they can't be
     /// read. Changes nothing.
     fn other_peer_urls(&self, config: &Config) -> Option<Vec<String>>;
+
+    /// Completes a migration from etcd, if there is one. Returns the cluster to join if this member has imported
+    /// nothing. Cancel safe.
+    async fn complete_migration(
+        &self,
+        _config: &mut Config,
+        _dialer: &Dialer,
+        _host: &Host,
+    ) -> Result<Option<Joined>, ServerFailure> {
+        Ok(None)
+    }
+
+    /// Records that the member is about to serve, so that a migration can no longer be abandoned.
+    fn end_migration(&self) -> Result<(), ServerFailure> {
+        Ok(())
+    }
 
     /// Opens the data. `joined` is set if a cluster has admitted this member without data.
     async fn open(

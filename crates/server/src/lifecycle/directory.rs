@@ -12,7 +12,7 @@ use tracing::{error, warn};
 
 use super::data::{MemberData, OpenedData};
 use super::wait::RepairWait;
-use super::{ServerFailure, repair};
+use super::{Host, ServerFailure, migration, repair};
 use crate::config::Config;
 use crate::data_dir::{self, CacheDir, Contents, DataDir, DataDirError, Ownership, StartMode};
 
@@ -43,6 +43,22 @@ impl MemberData for DirectoryData {
         // Opening the directory reports the error.
         let contents = Contents::of(&config.data_dir, &config.wal_dir).ok()?;
         Some(contents.ownership()?.others.clone())
+    }
+
+    async fn complete_migration(
+        &self,
+        config: &mut Config,
+        dialer: &Dialer,
+        host: &Host,
+    ) -> Result<Option<Joined>, ServerFailure> {
+        migration::complete(config, dialer, host).await
+    }
+
+    fn end_migration(&self) -> Result<(), ServerFailure> {
+        if let Some(directory) = &self.raft_dir {
+            directory.end_migration()?;
+        }
+        Ok(())
     }
 
     async fn open(

@@ -12,6 +12,8 @@ use super::tls::TlsError;
 use crate::config::ConfigError;
 #[cfg(feature = "rocksdb")]
 use crate::data_dir::DataDirError;
+#[cfg(feature = "rocksdb")]
+use crate::migration::MigrationError;
 use crate::os::fd_limit;
 
 /// Reason why a [`Server`](crate::Server) could not start or has stopped. The message says what to do, in terms of the
@@ -99,6 +101,9 @@ pub(crate) enum ServerFailure {
     #[cfg(feature = "rocksdb")]
     #[error(transparent)]
     DataDir(#[from] DataDirError),
+    #[cfg(feature = "rocksdb")]
+    #[error(transparent)]
+    Migration(#[from] MigrationError),
     /// A disk in memory can't be opened.
     #[error(transparent)]
     Engine(#[from] EngineError),

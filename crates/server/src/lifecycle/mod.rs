@@ -3,8 +3,9 @@
 //! A server is a sequence of *runs*: a member starts (`start.rs`), serves (`run.rs`) and ends. Another run follows if
 //! its data is damaged, or if a relay needs a new copy. Each run has a runtime of its own, so no task outlives it.
 //!
-//! A start binds the `sockets`, and opens the `data`. A member without data first asks the others (`discovery`), and a
-//! damaged one waits for their help (`wait`, `repair`). Meanwhile a `standby` server responds to health checks.
+//! A start binds the `sockets`, and opens the `data`. A member without data first asks the others (`discovery`), one
+//! that comes from etcd compares its data with theirs (`migration`), and a damaged one waits for their help (`wait`,
+//! `repair`). Meanwhile a `standby` server responds to health checks.
 
 mod builder;
 mod data;
@@ -13,6 +14,8 @@ mod directory;
 mod discovery;
 mod error;
 mod journal;
+#[cfg(feature = "rocksdb")]
+mod migration;
 pub(crate) mod relay;
 #[cfg(feature = "rocksdb")]
 mod repair;

@@ -187,6 +187,7 @@ impl MemberRun<'_> {
         relay::ready(self.member).await?;
 
         self.data.record(node);
+        self.data.end_migration()?;
         self.config.warn_about_quota(node.view().used_bytes());
         Ok(())
     }

@@ -88,7 +88,18 @@ impl Standby {
         status: Status,
         peers: Vec<Bound>,
     ) -> Result<Standby, ServerFailure> {
-        let app = App::new(refuse_all(status), Router::new());
+        Standby::with_routes(config, host, metrics, refuse_all(status), peers)
+    }
+
+    /// Starts to serve these services on the peer sockets.
+    pub(super) fn with_routes(
+        config: &Config,
+        host: &Host,
+        metrics: &MemberMetrics,
+        routes: Routes,
+        peers: Vec<Bound>,
+    ) -> Result<Standby, ServerFailure> {
+        let app = App::new(routes, Router::new());
         let server = TransportServer::new(
             config.peer_transport(),
             metrics.transport.clone(),
@@ -113,7 +124,7 @@ impl Standby {
 }
 
 /// Returns services that refuse every call with this status.
-fn refuse_all(status: Status) -> Routes {
+pub(super) fn refuse_all(status: Status) -> Routes {
     let refuse = any(move || std::future::ready(status.clone().into_http::<Body>()));
     Routes::from(Router::new().route("/{service}/{method}", refuse))
 }

@@ -138,6 +138,10 @@ pub(super) async fn start(
         return try_start(config, data, &environment, host, None).await;
     }
 
+    let joined = data
+        .complete_migration(config, &environment.dialer, host)
+        .await?;
+
     let other_urls = other_peer_urls(config, data);
     config.needs_peer_sockets |= !other_urls.is_empty();
     // The dialer is set up first, since a repair also calls the other members.
@@ -148,7 +152,7 @@ pub(super) async fn start(
     // Unless damage is already known, try a normal start.
     let damage = match damage {
         Some(damage) => damage,
-        None => match try_start(config, data, &environment, host, None).await {
+        None => match try_start(config, data, &environment, host, joined).await {
             Err(failure) if failure.is_damage() => failure,
             started => return started,
         },
@@ -225,7 +229,7 @@ async fn repair(
 }
 
 /// Makes one attempt to start a member on its current data. `joined` is set if the cluster has just readmitted the
-/// member for a repair.
+/// member for a repair, or if it is a learner that comes from etcd.
 async fn try_start(
     config: &mut Config,
     data: &mut dyn MemberData,

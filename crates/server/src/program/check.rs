@@ -23,26 +23,7 @@ type CheckResult = Result<(), Box<dyn Error>>;
 
 /// Prints the main settings, and all problems and warnings. Returns status 1 if there is a problem.
 pub(super) fn run(config: &Config, mut warnings: Vec<String>) -> ExitCode {
-    let results = [
-        check_addresses(config),
-        check_client_tls(config, &mut warnings),
-        check_peer_tls(config, &mut warnings),
-        check_data_dir(config, &mut warnings),
-        check_directories(config, &mut warnings),
-        check_log_files(config, &mut warnings),
-        check_relay_source(config),
-        check_journal_files(config),
-    ];
-    let mut problems: Vec<_> = results
-        .into_iter()
-        .filter_map(Result::err)
-        .map(|error| error.to_string())
-        .collect();
-
-    // Client and peer TLS often use the same files, which would be reported twice.
-    problems.dedup();
-    warnings.sort();
-    warnings.dedup();
+    let problems = find_problems(config, &mut warnings);
 
     print(&summary(config));
     for warning in &warnings {
@@ -62,6 +43,31 @@ pub(super) fn run(config: &Config, mut warnings: Vec<String>) -> ExitCode {
     };
     print(&format!("The configuration is valid{remark}.\n"));
     ExitCode::SUCCESS
+}
+
+/// Returns what would stop the server, and adds what would hurt it to `warnings`.
+pub(super) fn find_problems(config: &Config, warnings: &mut Vec<String>) -> Vec<String> {
+    let results = [
+        check_addresses(config),
+        check_client_tls(config, warnings),
+        check_peer_tls(config, warnings),
+        check_data_dir(config, warnings),
+        check_directories(config, warnings),
+        check_log_files(config, warnings),
+        check_relay_source(config),
+        check_journal_files(config),
+    ];
+    let mut problems: Vec<_> = results
+        .into_iter()
+        .filter_map(Result::err)
+        .map(|error| error.to_string())
+        .collect();
+
+    // Client and peer TLS often use the same files, which would be reported twice.
+    problems.dedup();
+    warnings.sort();
+    warnings.dedup();
+    problems
 }
 
 /// Formats the main settings, which may have been derived from others, in the syntax of the configuration file.

@@ -1,11 +1,12 @@
 //! What the program `stentor` adds to a [`Server`]: the logger, limits, signals, systemd and the exit status.
 //!
-//! Its other commands have a module each: `check` (`--check-config`), `demo`, `journal` and `salvage`.
+//! Its other commands have a module each: `check` (`--check-config`), `demo`, `journal`, `migrate` and `salvage`.
 
 mod check;
 mod demo;
 #[cfg(feature = "postgres")]
 mod journal;
+mod migrate;
 mod output;
 mod salvage;
 mod systemd;
@@ -48,6 +49,11 @@ pub fn main() -> ExitCode {
             is_forced,
             accepted,
         } => salvage::run(&config, is_forced, accepted),
+        ServerCommand::Migrate {
+            command,
+            config,
+            warnings,
+        } => migrate::run(&command, &config, warnings),
         ServerCommand::Demo { listen } => match demo::run(listen) {
             Ok(()) => return ExitCode::SUCCESS,
             Err(error) => Err(format!("the demo has failed: {error}").into()),

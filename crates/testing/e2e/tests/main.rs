@@ -44,4 +44,5 @@ mod common;
 #[cfg(target_os = "linux")]
 mod endpoints;
 mod interop;
+mod migrate;
 mod sdk;

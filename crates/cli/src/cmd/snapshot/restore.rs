@@ -15,6 +15,7 @@ use stentor_conventions::{durable, placeholder};
 use stentor_mvcc::internal::Uncached;
 use stentor_mvcc::internal::snapshot_header::encode_restore;
 use stentor_proto::storagepb::{self, MemberRecord};
+use stentor_state::etcd_snapshot::EtcdDatabase;
 
 use super::file::{
     PartialFile, SnapshotInput, io_failure, open_etcd, read_summary, too_new, unreadable,
@@ -196,6 +197,7 @@ fn install_snapshot(
             Ok(())
         }),
         SnapshotFormat::Etcd => {
+            warn_about_missing_members(input, &restore.members, stop)?;
             let snapshot = open_etcd(input, "converting", stop)?;
             populate_data_dir(restore, dir, |target| {
                 snapshot
@@ -210,6 +212,58 @@ fn install_snapshot(
             file.display()
         ))),
     }
+}
+
+/// A member in etcd's database.
+#[derive(serde::Deserialize)]
+struct ListedMember {
+    /// Empty if the member has never started.
+    #[serde(default)]
+    name: String,
+    #[serde(rename = "peerURLs")]
+    peer_urls: Vec<String>,
+}
+
+/// Warns if a snapshot of etcd lists members that the new cluster lacks, or may lack because `members` is empty. The
+/// `--initial-cluster` of an etcd that has grown is outdated, and would let its first member serve alone.
+fn warn_about_missing_members(
+    input: &SnapshotInput,
+    members: &[MemberRecord],
+    stop: &AtomicBool,
+) -> Result<()> {
+    let file = &input.name;
+    let source = input
+        .source("reading", stop)
+        .map_err(io_failure("open", file))?;
+    let listed = EtcdDatabase::open(source)
+        .and_then(|mut database| database.members())
+        .map_err(|error| unreadable(file, error))?;
+
+    let mut missing = Vec::new();
+    for ListedMember { name, peer_urls } in
+        listed.iter().flat_map(|json| serde_json::from_slice(json))
+    {
+        if !members
+            .iter()
+            .any(|new| new.name == name || new.peer_urls == peer_urls)
+        {
+            missing.extend(peer_urls.iter().map(|url| format!("{name}={url}")));
+        }
+    }
+
+    if listed.len() > 1 && !missing.is_empty() {
+        let condition = if members.is_empty() {
+            " unless the server's --initial-cluster names them"
+        } else {
+            ""
+        };
+        eprintln!(
+            "warning: the snapshot lists members that the new cluster lacks{condition}: {}. That is fine for a trial. To \
+             replace a running etcd, use `stentor migrate` instead",
+            missing.join(",")
+        );
+    }
+    Ok(())
 }
 
 /// Warns if root has restored into another user's directory, since the server probably runs as that user.

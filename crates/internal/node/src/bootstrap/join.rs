@@ -32,8 +32,8 @@ pub enum JoinError {
     LocalUrl(String),
     /// A member in `--initial-cluster` runs etcd.
     #[error(
-        "{0} is a member of etcd, and etcd and Stentor can't be mixed in one cluster. To move the data, restore a \
-         snapshot on all members (`stentorctl snapshot restore`)"
+        "{0} is a member of etcd, and etcd and Stentor can't be mixed in one cluster. To move the data, use \
+         `stentor migrate` on all members (docs/guides/from-etcd.md)"
     )]
     Etcd(String),
     /// The cluster has no member with these peer URLs.

@@ -109,20 +109,16 @@ impl Dialer {
         self.channel_with_keepalive(url, settings, settings.time_limit())
     }
 
-    /// Like [`Dialer::channel`], for transferring a whole store.
+    /// Returns a channel for transferring a whole store to or from the member at `url`. It connects when it is first used.
     ///
     /// # Errors
     /// Returns an error if the URL is invalid.
-    pub(crate) fn bulk_channel(
-        &self,
-        url: &str,
-        settings: &NodeSettings,
-    ) -> Result<Channel, Status> {
+    pub fn bulk_channel(&self, url: &str, settings: &NodeSettings) -> Result<Channel, Status> {
         self.channel_with_keepalive(url, settings, settings.time_limit().max(BULK_KEEPALIVE))
     }
 
     /// Returns whether `url` is the peer URL of an etcd member. There is no time limit.
-    pub(crate) async fn is_etcd(&self, url: &Url) -> bool {
+    pub async fn is_etcd(&self, url: &Url) -> bool {
         self.probe_for_etcd(url).await.unwrap_or(false)
     }
 

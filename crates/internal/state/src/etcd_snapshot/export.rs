@@ -9,14 +9,14 @@ use stentor_mvcc::internal::{SnapshotContents, SnapshotItem};
 use stentor_mvcc::snapshot::RestoreError;
 use stentor_proto::Revision;
 use stentor_proto::mvccpb::KeyValue;
-use stentor_proto::storagepb::SnapshotHeader;
+use stentor_proto::storagepb::{SnapshotHeader, TableRows};
 
 use super::bbolt::BboltWriter;
 use super::schema::{
     ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CLUSTER, ChangeKey,
     FINISHED_COMPACTION, KEY, LEASE, MEMBERS, MEMBERS_REMOVED, META, SCHEDULED_COMPACTION,
 };
-use crate::snapshot::TableRows;
+use crate::table_rows;
 
 /// Error while exporting a snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -67,7 +67,9 @@ fn fill_history<F: Write + Seek>(
     let mut last_revision = 0;
     for content in contents {
         match content? {
-            SnapshotItem::ExtensionRecord { key, value } => rows.add_record(&key, value)?,
+            SnapshotItem::ExtensionRecord { key, value } => {
+                table_rows::add_record(&mut rows, &key, value)?
+            }
             SnapshotItem::Change(record) => {
                 last_revision = record.id.revision.get();
                 let key = ChangeKey {

@@ -13,17 +13,23 @@ use stentor_proto::Revision;
 use stentor_proto::authpb::{Role, User};
 use stentor_proto::etcdserverpb::{AlarmMember, AlarmType};
 use stentor_proto::mvccpb::KeyValue;
-use stentor_proto::storagepb::{AuthRecord, LeaseRecord, SnapshotHeader, UserRecord};
+use stentor_proto::storagepb::{AuthRecord, LeaseRecord, SnapshotHeader, TableRows, UserRecord};
 
 use super::bbolt::Database;
 use super::schema::{
     ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CLUSTER, CLUSTER_VERSION,
     ChangeKey, FINISHED_COMPACTION, KEY, LEASE, META, SCHEDULED_COMPACTION, STORAGE_VERSION,
 };
-use crate::snapshot::TableRows;
+use crate::table_rows;
 
-/// Newest supported version of etcd.
+/// Oldest and newest supported versions of etcd.
+const OLDEST: (u64, u64) = (3, 4);
 const NEWEST: (u64, u64) = (3, 7);
+
+/// Returns whether the files of this version of etcd, such as `3.5.21`, can be read.
+pub fn is_supported_version(version: &str) -> bool {
+    parse_version(version.as_bytes()).is_some_and(|version| (OLDEST..=NEWEST).contains(&version))
+}
 
 /// Error while reading a snapshot of etcd.
 #[derive(Debug, thiserror::Error)]
@@ -46,7 +52,7 @@ pub enum ImportError {
     Write(#[source] io::Error),
 }
 
-fn damage_error(detail: impl Into<String>) -> ImportError {
+pub(super) fn damage_error(detail: impl Into<String>) -> ImportError {
     ImportError::Damaged(detail.into())
 }
 
@@ -85,7 +91,7 @@ struct KeyState {
     /// Lease of the newest change; 0 if there is none, or if the key was deleted.
     lease: i64,
     is_deleted: bool,
-    /// The key's last change that [`EtcdSnapshot::convert`] wrote so far.
+    /// The key's last change that [`EtcdSnapshot::records`] has returned so far.
     written: Option<ChangeId>,
 }
 
@@ -145,15 +151,33 @@ impl<F: Read + Seek> EtcdSnapshot<F> {
     /// # Errors
     /// Reading or writing failed.
     pub fn convert<W: Write>(mut self, out: W) -> Result<W, ImportError> {
-        let mut writer = SnapshotWriter::new(out, &self.header, self.rows.to_records())
+        let mut writer = SnapshotWriter::new(out, &self.header, table_rows::to_records(&self.rows))
             .map_err(ImportError::Write)?;
 
+        for record in self.records()? {
+            writer.put(&record?).map_err(ImportError::Write)?;
+        }
+        writer.finish().map_err(ImportError::Write)
+    }
+
+    /// Iterates over the records of history, in order.
+    ///
+    /// # Errors
+    /// Returns an error if reading fails, also from the iterator.
+    pub fn records(
+        &mut self,
+    ) -> Result<impl Iterator<Item = Result<Record, ImportError>>, ImportError> {
+        for state in self.keys.values_mut() {
+            state.written = None;
+        }
+
         let history = self.database.bucket(KEY)?;
-        for entry in history.ok_or(ImportError::NotOfEtcd(KEY))? {
+        let history = history.ok_or(ImportError::NotOfEtcd(KEY))?;
+        let records = history.map(|entry| {
             let mut change = EtcdChange::decode(entry?)?;
             // Skip placeholders, which have no key; see `EtcdChange::is_placeholder`.
             let Some(state) = self.keys.get_mut(&change.pair.key[..]) else {
-                continue;
+                return Ok(None);
             };
 
             // A key whose lease no longer exists is imported without one.
@@ -162,12 +186,9 @@ impl<F: Read + Seek> EtcdSnapshot<F> {
             }
 
             let previous = state.written.replace(change.id);
-            writer
-                .put(&change.record(previous))
-                .map_err(ImportError::Write)?;
-        }
-
-        writer.finish().map_err(ImportError::Write)
+            Ok(Some(change.record(previous)))
+        });
+        Ok(records.filter_map(Result::transpose))
     }
 
     /// Reads all of history to check it and to complete the header.
@@ -206,7 +227,7 @@ impl<F: Read + Seek> EtcdSnapshot<F> {
         for state in self.keys.values() {
             if state.lease != 0 && !self.leases.contains(&state.lease) {
                 without_lease += 1;
-                // `convert` omits the lease field, which takes one byte for its tag and a varint for the id.
+                // `records` omits the lease field, which takes one byte for its tag and a varint for the id.
                 self.header.logical_bytes -= 1 + encoded_len_varint(state.lease as u64) as u64;
             }
         }
@@ -221,15 +242,15 @@ impl<F: Read + Seek> EtcdSnapshot<F> {
 const UNKNOWN_TIME: u64 = 0;
 
 /// Entry of etcd's history.
-struct EtcdChange {
-    id: ChangeId,
+pub(super) struct EtcdChange {
+    pub(super) id: ChangeId,
     is_delete: bool,
     /// For a delete, only the key is set.
     pair: KeyValue,
 }
 
 impl EtcdChange {
-    fn decode((key, value): (Bytes, Bytes)) -> Result<EtcdChange, ImportError> {
+    pub(super) fn decode((key, value): (Bytes, Bytes)) -> Result<EtcdChange, ImportError> {
         let ChangeKey { id, is_delete } = ChangeKey::decode(&key)
             .ok_or_else(|| damage_error(format!("{} is not a revision", key.escape_ascii())))?;
         let pair = KeyValue::decode(value)
@@ -275,11 +296,11 @@ impl EtcdChange {
 
     /// Returns whether this is an empty entry, which `etcdutl snapshot restore --bump-revision` writes to raise the
     /// revision.
-    fn is_placeholder(&self) -> bool {
+    pub(super) fn is_placeholder(&self) -> bool {
         self.pair == KeyValue::default()
     }
 
-    fn record(&self, previous: Option<ChangeId>) -> Record {
+    pub(super) fn record(&self, previous: Option<ChangeId>) -> Record {
         if self.is_delete {
             Record::delete(self.id, UNKNOWN_TIME, previous, self.pair.key.clone())
         } else {
@@ -342,21 +363,21 @@ fn parse_version(text: &[u8]) -> Option<(u64, u64)> {
 /// Reads the small buckets of etcd.
 impl<F: Read + Seek> Database<F> {
     /// Returns the pairs of a small bucket, which may be missing.
-    fn pairs(&mut self, name: &str) -> Result<Vec<(Bytes, Bytes)>, ImportError> {
+    pub(super) fn pairs(&mut self, name: &str) -> Result<Vec<(Bytes, Bytes)>, ImportError> {
         match self.bucket(name)? {
             Some(pairs) => Ok(pairs.collect::<Result<_, _>>()?),
             None => Ok(Vec::new()),
         }
     }
 
-    fn get(&mut self, name: &str, key: &[u8]) -> Result<Option<Bytes>, ImportError> {
+    pub(super) fn get(&mut self, name: &str, key: &[u8]) -> Result<Option<Bytes>, ImportError> {
         let pairs = self.pairs(name)?;
         let pair = pairs.into_iter().find(|(found, _)| found == key);
         Ok(pair.map(|(_, value)| value))
     }
 
     /// Returns the version of etcd that wrote the snapshot, if it is stored. Refuses newer ones than supported.
-    fn version(&mut self) -> Result<Option<String>, ImportError> {
+    pub(super) fn version(&mut self) -> Result<Option<String>, ImportError> {
         // The version of the cluster can be lower than that of the data, after an upgrade of some members.
         let stored = match self.get(META, STORAGE_VERSION)? {
             Some(version) => Some(version),
@@ -376,7 +397,7 @@ impl<F: Read + Seek> Database<F> {
         }
     }
 
-    fn compacted_revision(&mut self) -> Result<Option<i64>, ImportError> {
+    pub(super) fn compacted_revision(&mut self) -> Result<Option<i64>, ImportError> {
         let mut compacted = None;
         // A scheduled compaction already makes earlier revisions unreadable.
         for key in [SCHEDULED_COMPACTION, FINISHED_COMPACTION] {
@@ -389,7 +410,7 @@ impl<F: Read + Seek> Database<F> {
         Ok(compacted)
     }
 
-    fn rows(&mut self) -> Result<TableRows, ImportError> {
+    pub(super) fn rows(&mut self) -> Result<TableRows, ImportError> {
         let mut rows = TableRows::default();
         for (id, lease) in self.pairs(LEASE)? {
             rows.leases.push(decode_lease(&id, lease)?);
@@ -438,7 +459,7 @@ impl<F: Read + Seek> Database<F> {
         })
     }
 
-    fn has_corrupt_alarm(&mut self) -> Result<bool, ImportError> {
+    pub(super) fn has_corrupt_alarm(&mut self) -> Result<bool, ImportError> {
         for (alarm, _) in self.pairs(ALARM)? {
             let alarm =
                 AlarmMember::decode(alarm).map_err(|_| damage_error("an alarm is malformed"))?;

@@ -8,9 +8,9 @@ use stentor_mvcc::internal::SnapshotWriter;
 use stentor_mvcc::internal::snapshot_header::FORMAT;
 use stentor_proto::Revision;
 use stentor_proto::mvccpb::KeyValue;
-use stentor_proto::storagepb::{LeaseRecord, SnapshotHeader};
+use stentor_proto::storagepb::{LeaseRecord, SnapshotHeader, TableRows};
 
-use crate::snapshot::TableRows;
+use crate::table_rows;
 
 /// kine lists two keys under this name: its own record of compactions, and that of Kubernetes. Both describe history
 /// that the snapshot doesn't have, and Kubernetes creates its key again.
@@ -75,7 +75,7 @@ impl KineKeys {
             ..SnapshotHeader::default()
         };
 
-        let mut writer = SnapshotWriter::new(out, &header, rows.to_records())?;
+        let mut writer = SnapshotWriter::new(out, &header, table_rows::to_records(&rows))?;
         for record in records {
             writer.put(&record)?;
         }

@@ -4,6 +4,7 @@
 //! so they are not converted.
 //!
 //! - [`EtcdSnapshot`] reads a snapshot of etcd 3.4 to 3.7 and writes it as a snapshot of Stentor.
+//! - [`EtcdDatabase`] and [`WalSegment`] read the parts of a member's files that a migration needs.
 //! - [`export`] writes a snapshot of Stentor as a snapshot of etcd.
 //! - [`KineKeys`] writes the keys of kine as a snapshot of Stentor.
 //!
@@ -31,15 +32,19 @@
 //! ```
 
 mod bbolt;
+mod database;
 mod export;
 mod import;
 mod kine;
 mod schema;
+mod wal;
 
 pub use bbolt::{Error as DatabaseError, is_bbolt};
+pub use database::EtcdDatabase;
 pub use export::{ExportError, export};
-pub use import::{EtcdSnapshot, ImportError, Warning};
+pub use import::{EtcdSnapshot, ImportError, Warning, is_supported_version};
 pub use kine::KineKeys;
+pub use wal::{WalOwner, WalSegment};
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

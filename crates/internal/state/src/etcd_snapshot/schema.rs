@@ -22,6 +22,10 @@ pub(crate) const MEMBERS_REMOVED: &str = "members_removed";
 /// Keys of the bucket [`META`]. The values are encoded like a [`ChangeKey`].
 pub(crate) const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 pub(crate) const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
+/// Key of the bucket [`META`]. The value has 8 bytes, big endian.
+pub(crate) const APPLIED_INDEX: &[u8] = b"consistent_index";
+/// Key of the bucket [`META`], since etcd 3.5: the voters and learners according to Raft.
+pub(crate) const RAFT_MEMBERS: &[u8] = b"confState";
 /// Key of the bucket [`META`], since etcd 3.6.
 pub(crate) const STORAGE_VERSION: &[u8] = b"storageVersion";
 /// Key of the bucket [`CLUSTER`].

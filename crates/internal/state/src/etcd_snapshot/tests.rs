@@ -22,17 +22,17 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::storagepb::auth_change::Change;
 use stentor_proto::storagepb::log_entry::Op;
-use stentor_proto::storagepb::{AuthChange, AuthRecord, LeaseRecord};
+use stentor_proto::storagepb::{AuthChange, AuthRecord, LeaseRecord, TableRows};
 
 use crate::etcd_snapshot::bbolt::BboltWriter;
 use crate::etcd_snapshot::schema::{
     ALARM, CLUSTER, CLUSTER_VERSION, ChangeKey, KEY, LEASE, META, SCHEDULED_COMPACTION,
 };
 use crate::etcd_snapshot::{EtcdSnapshot, ImportError, KineKeys, Warning, export};
-use crate::snapshot::{RestoreOptions, TableRows, restore};
-use crate::{ApplyResponse, StateStore};
+use crate::snapshot::{RestoreOptions, restore};
+use crate::{ApplyResponse, StateStore, table_rows};
 
-fn new_store() -> StateStore {
+pub(crate) fn new_store() -> StateStore {
     StateStore::open(
         MemoryEngine::open(&Disk::new()).unwrap(),
         Default::default(),
@@ -40,7 +40,7 @@ fn new_store() -> StateStore {
     .unwrap()
 }
 
-fn save(store: &StateStore) -> Vec<u8> {
+pub(crate) fn save(store: &StateStore) -> Vec<u8> {
     let mut snapshot = store.snapshot("test").unwrap();
     let mut bytes = Vec::new();
     while let Some(chunk) = snapshot.next_chunk(1 << 20).unwrap() {
@@ -55,18 +55,18 @@ fn load(snapshot: &[u8], options: &RestoreOptions) -> StateStore {
     StateStore::open(engine, Default::default()).unwrap()
 }
 
-fn export_to_vec(snapshot: &[u8]) -> Vec<u8> {
+pub(crate) fn export_to_vec(snapshot: &[u8]) -> Vec<u8> {
     let mut database = Cursor::new(Vec::new());
     export(snapshot, &mut database).unwrap();
     database.into_inner()
 }
 
 /// Returns the leases, users and roles of a snapshot, without revisions that etcd doesn't store.
-fn rows(snapshot: &[u8]) -> TableRows {
+pub(crate) fn rows(snapshot: &[u8]) -> TableRows {
     let mut rows = TableRows::default();
     for content in SnapshotContents::open(snapshot).unwrap() {
         if let SnapshotItem::ExtensionRecord { key, value } = content.unwrap() {
-            rows.add_record(&key, value).unwrap();
+            table_rows::add_record(&mut rows, &key, value).unwrap();
         }
     }
     rows.leases.sort_by_key(|lease| lease.id);
@@ -85,7 +85,7 @@ fn rows(snapshot: &[u8]) -> TableRows {
 
 /// Numbers of operations that had an effect.
 #[derive(Debug, Default)]
-struct Reached {
+pub(crate) struct Reached {
     deletes: u32,
     compactions: u32,
     checkpoints: u32,
@@ -95,7 +95,7 @@ struct Reached {
 }
 
 /// Applies a random operation.
-fn change(store: &StateStore, rng: &mut StdRng, reached: &mut Reached) {
+pub(crate) fn change(store: &StateStore, rng: &mut StdRng, reached: &mut Reached) {
     let id = rng.random_range(1..6);
     let op = random_op(store, rng, id);
 
@@ -184,7 +184,7 @@ fn random_key(rng: &mut StdRng) -> String {
     format!("key {}", rng.random_range(0..30))
 }
 
-fn add_users(store: &StateStore) {
+pub(crate) fn add_users(store: &StateStore) {
     let user = |name: &str, no_password| AuthUserAddRequest {
         name: name.to_owned(),
         hashed_password: if no_password {

@@ -120,7 +120,10 @@ impl Model {
     /// Returns the hash of history up to a revision. Every member with this content and compaction must have the same
     /// hash.
     pub(crate) fn history_hash(&self, revision: i64) -> u32 {
-        hash(self.visible().filter(|e| e.revision <= revision))
+        let hashed = self
+            .visible()
+            .filter(|e| !e.delete || e.revision > self.compacted);
+        hash(hashed.filter(|e| e.revision <= revision))
     }
 
     /// Returns the hash of the pairs at a revision. Every member with this content must have the same hash.

@@ -22,7 +22,7 @@ mod relay_faults;
 mod session;
 mod snapshot;
 mod tls;
-mod tool;
+pub(crate) mod tool;
 mod watch;
 
 #[cfg(not(feature = "etcd-client"))]

@@ -86,13 +86,70 @@ impl<F: Read + Seek> Database<F> {
         &'a mut self,
         name: &str,
     ) -> Result<Option<impl Iterator<Item = Result<EngineEntry, Error>> + use<'a, F>>, Error> {
+        self.bucket_from(name, &[])
+    }
+
+    /// Like [`Database::bucket`], but begins at the key `start`, without reading the pages before it.
+    pub(crate) fn bucket_from<'a>(
+        &'a mut self,
+        name: &str,
+        start: &[u8],
+    ) -> Result<Option<impl Iterator<Item = Result<EngineEntry, Error>> + use<'a, F>>, Error> {
         let Some(value) = self.find_bucket(name)? else {
             return Ok(None);
         };
 
-        let mut elements = Elements::new(self.root_of(value)?);
+        let root = self.root_of(value)?;
+        let mut elements = self.descend(root, |node| node.position_of(start))?;
         let pairs = std::iter::from_fn(move || elements.next_pair(self).transpose());
         Ok(Some(pairs))
+    }
+
+    /// Returns the pair with the highest key, or `None` if the bucket is empty or missing.
+    pub(crate) fn last_pair(&mut self, name: &str) -> Result<Option<EngineEntry>, Error> {
+        let Some(value) = self.find_bucket(name)? else {
+            return Ok(None);
+        };
+
+        let root = self.root_of(value)?;
+        if root.count == 0 {
+            return Ok(None);
+        }
+        // bbolt removes empty nodes before it commits.
+        let mut elements = self.descend(root, |node| {
+            let last = node.count.checked_sub(1);
+            last.ok_or_else(|| damage_error(format!("page {} is empty", node.id)))
+        })?;
+        elements.next_pair(self)
+    }
+
+    /// Returns the number of the last transaction.
+    pub(crate) fn transaction(&self) -> u64 {
+        self.meta.transaction
+    }
+
+    /// Goes from a root to a leaf by the element that `choose` picks in each node. Returns a walk that begins there.
+    fn descend(
+        &mut self,
+        mut node: TreePage,
+        choose: impl Fn(&TreePage) -> Result<usize, Error>,
+    ) -> Result<Elements, Error> {
+        let mut elements = Elements::default();
+        while elements.path.len() < MAX_DEPTH {
+            let at = choose(&node)?;
+            if node.is_leaf || at == node.count {
+                elements.path.push((node, at));
+                return Ok(elements);
+            }
+
+            let child = self.node(node.child(at)?)?;
+            elements.path.push((node, at + 1));
+            node = child;
+        }
+        Err(damage_error(format!(
+            "page {} has several parents",
+            node.id
+        )))
     }
 
     /// Returns the value of a bucket in the tree of buckets. Reads and checks that whole tree.
@@ -320,6 +377,36 @@ impl TreePage {
             key: self.bytes.slice(key_start..value_start),
             value: self.bytes.slice(value_start..end),
         })
+    }
+
+    /// Returns the element at which a walk from the key `start` begins.
+    fn position_of(&self, start: &[u8]) -> Result<usize, Error> {
+        let mut below = 0;
+        while below < self.count && self.key(below)? < start {
+            below += 1;
+        }
+
+        // A branch has the first key of each child, so the last child that begins below `start` may contain it.
+        Ok(if self.is_leaf {
+            below
+        } else {
+            below.saturating_sub(1)
+        })
+    }
+
+    fn key(&self, index: usize) -> Result<Bytes, Error> {
+        if self.is_leaf {
+            return Ok(self.element(index)?.key);
+        }
+        self.parse_branch_key(index)
+            .ok_or_else(|| self.cut_short(index))
+    }
+
+    fn parse_branch_key(&self, index: usize) -> Option<Bytes> {
+        let header = PAGE_HEADER + index * ELEMENT;
+        let start = header.checked_add(u32_at(&self.bytes, header)? as usize)?;
+        let end = start.checked_add(u32_at(&self.bytes, header + 4)? as usize)?;
+        (end <= self.bytes.len()).then(|| self.bytes.slice(start..end))
     }
 
     /// Returns the page of a branch's child.

@@ -51,6 +51,33 @@ fn read(
 }
 
 #[test]
+fn a_bucket_can_be_read_from_any_key() {
+    let mut rng = StdRng::seed_from_u64(2);
+    let mut largest = 0;
+    for _ in 0..12 {
+        let bucket = random_bucket(&mut rng);
+        largest = largest.max(bucket.len());
+        let file = file_of(&[("b".to_owned(), bucket.clone())].into());
+        let mut database = Database::open(Cursor::new(file)).unwrap();
+
+        let last = database
+            .last_pair("b")
+            .unwrap()
+            .map(|(key, _)| key.to_vec());
+        assert_eq!(last.as_ref(), bucket.keys().last());
+
+        for key in bucket.keys().step_by(7).chain(&last) {
+            for start in [key.clone(), [key, &[0][..]].concat()] {
+                let pairs = database.bucket_from("b", &start).unwrap().unwrap();
+                let found = pairs.take(3).map(|pair| pair.unwrap().0);
+                assert!(found.eq(bucket.range(start..).take(3).map(|(key, _)| key)));
+            }
+        }
+    }
+    assert!(largest > 1000);
+}
+
+#[test]
 fn written_files_read_the_same() {
     let mut rng = StdRng::seed_from_u64(1);
     let mut largest = 0;

@@ -1,0 +1,53 @@
+//! The commands `stentor migrate prepare` and `stentor migrate finish`. See [`crate::migration`].
+
+mod comparison;
+mod etcd_api;
+mod etcd_file;
+mod finish;
+mod handover;
+mod prepare;
+
+use self::handover::Handover;
+use super::output::CommandResult;
+use crate::config::{Config, MigrateCommand};
+use crate::migration::{EtcdDir, Staging};
+use crate::os::{fd_limit, permissions};
+
+/// Runs a command for the server with these settings. `warnings` are those about the settings.
+pub(super) fn run(
+    command: &MigrateCommand,
+    config: &Config,
+    warnings: Vec<String>,
+) -> CommandResult {
+    permissions::set_umask();
+    fd_limit::raise_limit();
+
+    match command {
+        MigrateCommand::Prepare { data_dir, wal_dir } => {
+            let etcd = EtcdDir::new(data_dir, wal_dir.as_deref());
+            etcd.ensure_apart_from(config)?;
+            with_staging(config, |staging| {
+                prepare::run(config, etcd, staging, warnings)
+            })
+        }
+        MigrateCommand::Finish { data_dir, without } => {
+            let etcd = data_dir.as_deref().map(|path| EtcdDir::new(path, None));
+            with_staging(config, |staging| {
+                finish::run(config, staging, etcd, without)
+            })
+        }
+    }
+}
+
+/// Runs a command on the locked data directory. Its folder for the migration is created before anything is checked, so
+/// that a script which ignores a failure can't start an empty cluster there.
+fn with_staging(config: &Config, command: impl FnOnce(Staging) -> CommandResult) -> CommandResult {
+    // Only root may be able to read etcd's files, but the server usually runs as another user.
+    let handover = Handover::plan(&config.data_dir);
+    let outcome = command(Staging::lock(config)?);
+
+    if let Some(handover) = handover {
+        handover.run()?;
+    }
+    outcome
+}

@@ -1,0 +1,339 @@
+//! `stentor migrate prepare`: checks that a migration can succeed, and imports etcd's data while etcd serves.
+
+use std::error::Error;
+
+use stentor_client::raw::Client;
+use stentor_node::Quota;
+use stentor_proto::etcdserverpb::StatusResponse;
+use stentor_state::etcd_snapshot::is_supported_version;
+
+use super::comparison::{Comparison, ComparisonError};
+use super::etcd_api::{self, EtcdApi};
+use super::etcd_file::EtcdFile;
+use crate::config::Config;
+use crate::migration::note::{Baseline, MigrationNote};
+use crate::migration::{EtcdDir, MigrationError, Staging, settings};
+use crate::program::check;
+use crate::program::output::{CommandResult, complain, print};
+
+/// Space in bytes that must remain free, since etcd may share the disk. A guess: two segments of each log.
+const RESERVED_BYTES: u64 = 256 << 20;
+
+const NEXT_STEPS: &str = "\
+Once all machines are prepared, stop and disable etcd on all of them, and run `stentor migrate finish` on each.
+Backup jobs must use `snapshot save` from then on: a copy of Stentor's member/snap/db is no backup.
+";
+
+type StepResult<T> = Result<T, Box<dyn Error>>;
+
+/// What the checks have found. All of it is reported at once, so that the operator needs only one attempt.
+struct Findings {
+    problems: Vec<String>,
+    warnings: Vec<String>,
+}
+
+/// The etcd to migrate from.
+struct RunningEtcd {
+    api: EtcdApi,
+    /// A connection to the local member, or to a voter if that is a learner.
+    client: Client,
+    status: StatusResponse,
+    note: MigrationNote,
+}
+
+/// Prepares the migration of this machine. `warnings` are those about the settings.
+pub(super) fn run(
+    config: &Config,
+    directory: EtcdDir,
+    mut staging: Staging,
+    mut warnings: Vec<String>,
+) -> CommandResult {
+    // Keep an earlier result in this case, since the operator may have meant `finish`.
+    directory.owner()?;
+    match directory.lock_database() {
+        Err(MigrationError::EtcdRuns(_)) => staging.clear()?,
+        Err(error) => return Err(error.into()),
+        Ok(_) => {
+            let path = directory.data.display();
+            return Err(format!(
+                "no etcd is running on {path}: check --etcd-data-dir, or start etcd"
+            )
+            .into());
+        }
+    }
+
+    let findings = Findings {
+        problems: check::find_problems(config, &mut warnings),
+        warnings,
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(prepare(config, directory, staging, findings))
+}
+
+async fn prepare(
+    config: &Config,
+    directory: EtcdDir,
+    mut staging: Staging,
+    mut findings: Findings,
+) -> CommandResult {
+    let etcd = RunningEtcd::connect(config, directory).await;
+    if let Ok(etcd) = &etcd {
+        print(&etcd.describe());
+        findings.add_members(config, &etcd.note);
+        findings.add_status(&etcd.status, config.node.quota, staging.free_bytes());
+    }
+
+    findings.report();
+    let mut etcd = etcd?;
+    if !findings.problems.is_empty() {
+        return Err("nothing was imported: solve these problems, and run the command again".into());
+    }
+
+    if etcd.note.own.is_learner {
+        print("A learner imports nothing. It will get its data from the voters.\n");
+    } else {
+        etcd.note.baseline = Some(etcd.import(&mut staging).await?);
+        etcd.compare(&mut staging).await?;
+    }
+    staging.write_note(&etcd.note)?;
+    Ok(NEXT_STEPS.to_owned())
+}
+
+impl RunningEtcd {
+    async fn connect(config: &Config, directory: EtcdDir) -> StepResult<RunningEtcd> {
+        let owner = directory.owner()?;
+        let api = EtcdApi::from_env(config, owner.cluster_id)?;
+        let (mut client, mut status) = api.connect_to_voter().await?;
+
+        let mut others = etcd_api::members(&client).await?;
+        let Some(own) = others
+            .iter()
+            .position(|member| member.id == owner.member_id)
+        else {
+            let id = owner.member_id;
+            return Err(format!(
+                "--etcd-data-dir belongs to member {id:x}, which etcd has removed"
+            )
+            .into());
+        };
+        // Begin with the member after this one, so that each machine compares its keys with another voter.
+        others.rotate_left(own);
+        let own = others.remove(0);
+
+        if !own.is_learner {
+            (client, status) = api.connect_to(&own).await?;
+        }
+        let note = MigrationNote {
+            etcd: directory,
+            cluster_id: owner.cluster_id,
+            own,
+            others,
+            baseline: None,
+            finish: None,
+        };
+        Ok(RunningEtcd {
+            api,
+            client,
+            status,
+            note,
+        })
+    }
+
+    fn describe(&self) -> String {
+        let mut text = format!(
+            "This is member {} of cluster {:x}, which runs etcd {}:\n",
+            self.note.own, self.note.cluster_id, self.status.version
+        );
+        for member in self.note.members() {
+            let role = if member.is_learner {
+                "learner"
+            } else {
+                "voter"
+            };
+            let urls = member.peer_urls.join(",");
+            text += &format!("  {:16x}  {role:7}  {member}  {urls}\n", member.id);
+        }
+        text
+    }
+
+    /// Downloads the local member's snapshot, and imports it.
+    async fn import(&self, staging: &mut Staging) -> StepResult<Baseline> {
+        let log = self.note.etcd.log_baseline()?;
+
+        // The snapshot has the noted members if the local member lists them both before and after it.
+        self.ensure_same_members(&self.client).await?;
+        let size = megabytes(self.status.db_size.unsigned_abs());
+        print(&format!("Downloading a snapshot of {size}.\n"));
+        let file = staging.scratch_file()?;
+        etcd_api::download(&self.client, &file).await?;
+        let (client, _) = self.api.connect_to(&self.note.own).await?;
+        self.ensure_same_members(&client).await?;
+
+        let mut source = EtcdFile::open(&file, &self.note.etcd)?;
+        let target = source.target()?;
+        staging.update(&target, &mut source)?;
+        Ok(Baseline {
+            log,
+            applied_index: target.applied_index,
+            revision: target.extent.revision.get(),
+            membership_checksum: source.database.membership_checksum()?,
+        })
+    }
+
+    async fn ensure_same_members(&self, client: &Client) -> StepResult<()> {
+        let members = etcd_api::members(client).await?;
+        let is_same = members.len() == self.note.members().count()
+            && self.note.members().all(|member| members.contains(member));
+        if is_same {
+            Ok(())
+        } else {
+            Err("etcd's members are changing: run the command again when they have settled".into())
+        }
+    }
+
+    /// Compares the import with the next voter, or else with the local member, and prints the result.
+    async fn compare(&self, staging: &mut Staging) -> StepResult<()> {
+        let import = staging.import()?.ok_or("the import has disappeared")?;
+        let mut comparison = Comparison::new(import)?;
+        let keys = comparison.view.keys();
+        let revision = comparison.view.revision();
+
+        let own = &self.note.own;
+        let next = self.note.other_voters().next().unwrap_or(own);
+        print(&format!(
+            "Comparing {keys} keys with those that {next} serves.\n"
+        ));
+        let mut outcome = comparison.run(&self.api, next).await;
+        if let Err(ComparisonError::Api(error)) = &outcome
+            && next != own
+        {
+            complain(format!("warning: comparing with {own} instead: {error}"));
+            outcome = comparison.run(&self.api, own).await;
+        }
+
+        match outcome {
+            Ok(()) => print(&format!(
+                "All keys are equal at revision {revision}. If etcd compacts past that revision, `finish` must import \
+                 everything while clients wait, so run this command again just before you stop etcd.\n"
+            )),
+            // This is no error, or an etcd that compacts faster than it can be copied could never be migrated.
+            Err(ComparisonError::Compacted) => complain(format!(
+                "warning: only {} of {keys} keys were compared, because etcd has compacted past revision {revision}. \
+                 `finish` would have to import everything while clients wait. To avoid that, let etcd keep more history, \
+                 and run this command again",
+                comparison.equal_keys
+            )),
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+}
+
+impl Findings {
+    fn add_members(&mut self, config: &Config, note: &MigrationNote) {
+        self.problems.extend(settings::problems(config, note));
+        self.warnings.extend(settings::warnings(config, note));
+
+        for voter in note.other_voters().filter(|voter| voter.name.is_empty()) {
+            self.problems.push(format!(
+                "the voter {voter} has never started, and the others would wait for it: start it, or remove it from etcd"
+            ));
+        }
+    }
+
+    /// Checks etcd's version, its alarms and its size.
+    fn add_status(&mut self, status: &StatusResponse, quota: Quota, free_bytes: Option<u64>) {
+        if !is_supported_version(&status.version) {
+            self.problems.push(format!(
+                "etcd {} is not supported: see docs/guides/from-etcd.md",
+                status.version
+            ));
+        }
+
+        // The status names the alarms. Asking for them directly would add an entry to etcd's log.
+        for error in &status.errors {
+            if error.contains("CORRUPT") {
+                self.problems.push(MigrationError::Corrupt.to_string());
+            } else {
+                let warning =
+                    format!("etcd reports a problem, which Stentor won't inherit: {error}");
+                self.warnings.push(warning);
+            }
+        }
+
+        // The snapshot and the import exist side by side. The import is at most about as large as etcd's used pages.
+        let used_bytes = status.db_size_in_use.unsigned_abs();
+        let needed_bytes = status
+            .db_size
+            .unsigned_abs()
+            .saturating_add(used_bytes)
+            .saturating_add(RESERVED_BYTES);
+        if let Some(free_bytes) = free_bytes
+            && free_bytes < needed_bytes
+        {
+            self.problems.push(format!(
+                "the disk of --data-dir has {} free, but the migration needs {}: make room, or compact and defragment etcd",
+                megabytes(free_bytes),
+                megabytes(needed_bytes)
+            ));
+        }
+        if matches!(quota, Quota::Bytes(quota) if quota < used_bytes) {
+            self.warnings.push(format!(
+                "etcd uses {}, so Stentor may refuse writes at once: raise --quota-backend-bytes",
+                megabytes(used_bytes)
+            ));
+        }
+    }
+
+    fn report(&self) {
+        for warning in &self.warnings {
+            complain(format!("warning: {warning}"));
+        }
+        for problem in &self.problems {
+            complain(problem);
+        }
+    }
+}
+
+fn megabytes(bytes: u64) -> String {
+    format!("{} MB", bytes.div_ceil(1_000_000))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GB: u64 = 1_000_000_000;
+
+    fn findings(version: &str, alarm: &str, quota: u64, free_bytes: u64) -> Findings {
+        let status = StatusResponse {
+            version: version.to_owned(),
+            errors: vec![format!("memberID:1 alarm:{alarm}")],
+            db_size: 2 * GB as i64,
+            db_size_in_use: GB as i64,
+            ..StatusResponse::default()
+        };
+        let mut findings = Findings {
+            problems: Vec::new(),
+            warnings: Vec::new(),
+        };
+        findings.add_status(&status, Quota::Bytes(quota), Some(free_bytes));
+        findings
+    }
+
+    #[test]
+    fn the_version_corruption_and_a_lack_of_space_are_reported_together() {
+        for version in ["3.3.27", "3.8.0", ""] {
+            let problems = findings(version, "CORRUPT", 8 * GB, 3 * GB).problems;
+            assert_eq!(problems.len(), 3, "{problems:?}");
+        }
+    }
+
+    #[test]
+    fn a_full_etcd_can_be_migrated() {
+        let findings = findings("3.5.1", "NOSPACE", GB / 2, 4 * GB);
+        assert_eq!((findings.problems.len(), findings.warnings.len()), (0, 2));
+    }
+}

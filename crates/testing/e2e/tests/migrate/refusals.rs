@@ -1,0 +1,250 @@
+//! Mistakes of an operator, and failures of etcd. Each must be refused with advice that works.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, chown};
+
+use anyhow::{Context as _, Result, ensure};
+use stentor_harness::process::Running;
+use stentor_harness::programs::Release;
+
+use super::machines::{ETCD, Machines, ROOT, STENTOR, files};
+
+/// Migrates a single running member, and checks its content.
+async fn migrate_alone(machines: &mut Machines) -> Result<()> {
+    machines.migrate(0, &["prepare"])?;
+    machines.run(0, &["put last 1"])?;
+    let expected = machines.content(0)?;
+
+    machines.stop([0]).await?;
+    machines.migrate(0, &["finish"])?;
+    machines.start_stentor(&[0])?;
+    assert_eq!(machines.content(0)?, expected);
+    Ok(())
+}
+
+async fn refuse_crash_and_promotion(release: Release) -> Result<()> {
+    let mut machines = Machines::start(release.clone(), 1)?;
+    machines.migrate(0, &["prepare"])?;
+    machines.refuses(0, &["finish"], "etcd is still running")?;
+    machines.servers[0].kill();
+    machines.refuses(0, &["finish"], "was killed or has crashed")?;
+    machines.refuses_to_start(0, "is not finished").await?;
+
+    // A crash after an odd number of segments leaves this file for good.
+    fs::write(machines.directory(0, ETCD).join("member/wal/1.tmp"), "")?;
+    machines.start_etcd(&[0])?;
+    migrate_alone(&mut machines).await?;
+
+    let mut machines = Machines::start(release, 1)?;
+    let learner = machines.add_learner()?;
+    machines.migrate(0, &["prepare"])?;
+    machines.promote(&learner)?;
+    machines.stop([0]).await?;
+    machines.refuses(0, &["finish"], "members have changed")
+}
+
+#[tokio::test]
+async fn a_running_etcd_a_crash_and_a_promotion_are_detected_in_each_release() -> Result<()> {
+    for release in Release::all_or_skip() {
+        let number = release.number;
+        refuse_crash_and_promotion(release).await.context(number)?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn steps_out_of_order_are_refused() -> Result<()> {
+    let Some(mut machines) = Machines::start_newest(1)? else {
+        return Ok(());
+    };
+    machines.run(0, &["put a 1"])?;
+    machines.stop([0]).await?;
+    machines.refuses(0, &["finish"], "prepare` has not succeeded")?;
+    machines
+        .refuses_to_start(0, "prepare` has not succeeded")
+        .await?;
+    machines.refuses(0, &["prepare"], "no etcd is running")?;
+
+    // Starting etcd abandons the migration, and `finish` takes it up again.
+    machines.start_etcd(&[0])?;
+    machines.migrate(0, &["prepare"])?;
+    machines.stop([0]).await?;
+    machines.migrate(0, &["finish"])?;
+    machines.start_etcd(&[0])?;
+    machines.run(0, &["put a 2"])?;
+    let expected = machines.content(0)?;
+    machines.stop([0]).await?;
+    machines.refuses_to_start(0, "etcd has run").await?;
+    machines.migrate(0, &["finish"])?;
+    machines.start_stentor(&[0])?;
+    assert_eq!(machines.content(0)?, expected);
+
+    // Once Stentor has served, etcd no longer matters.
+    machines.stop([0]).await?;
+    let served = files(&machines.directory(0, STENTOR));
+    machines.refuses(0, &["finish"], "may have served")?;
+    machines.start_etcd(&[0])?;
+    machines.refuses(0, &["prepare"], "may have served")?;
+    assert_eq!(files(&machines.directory(0, STENTOR)), served);
+    machines.start_stentor(&[0])
+}
+
+#[tokio::test]
+async fn a_replaced_directory_is_refused_and_a_missing_one_is_reported() -> Result<()> {
+    let (Some(mut machines), Some(mut stranger)) =
+        (Machines::start_newest(1)?, Machines::start_newest(1)?)
+    else {
+        return Ok(());
+    };
+    let data = machines.directory(0, ETCD);
+    let foreign = format!("--etcd-data-dir={}", stranger.directory(0, ETCD).display());
+    machines.refuses(0, &["prepare", &foreign], "belongs to another cluster")?;
+
+    let backup = machines.directory(0, "backup.db");
+    machines.run(
+        0,
+        &["put a 1", &format!("snapshot save {}", backup.display())],
+    )?;
+    machines.migrate(0, &["prepare"])?;
+    machines.stop([0]).await?;
+    stranger.stop([0]).await?;
+    machines.refuses(0, &["finish", &foreign], "was prepared from")?;
+
+    let original = machines.directory(0, "original");
+    fs::rename(&data, &original)?;
+    fs::rename(stranger.directory(0, ETCD), &data)?;
+    machines.refuses(0, &["finish"], "not the member that was prepared")?;
+
+    // This has the same ids and the same history, and gets a higher revision and applied index.
+    fs::remove_dir_all(&data)?;
+    machines.restore(0, &backup, ETCD, &[])?;
+    machines.start_etcd(&[0])?;
+    machines.run(0, &["put a 2"; 10])?;
+    machines.stop([0]).await?;
+    machines.refuses(0, &["finish"], "was restored or replaced")?;
+
+    fs::remove_dir_all(&data)?;
+    fs::rename(&original, &data)?;
+    machines.migrate(0, &["finish"])?;
+    fs::remove_dir_all(&data)?;
+    machines.start_stentor(&[0])?;
+    assert_eq!(
+        machines.servers[0].logged("can't check whether etcd has run"),
+        1
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_older_copy_of_the_database_is_refused() -> Result<()> {
+    let Some(mut machines) = Machines::start_newest(1)? else {
+        return Ok(());
+    };
+    let path = machines.directory(0, ETCD).join("member/snap/db");
+    machines.run(0, &["put a 1"])?;
+    machines.stop([0]).await?;
+    let older = fs::read(&path)?;
+
+    machines.start_etcd(&[0])?;
+    machines.run(0, &["put a 2"])?;
+    machines.migrate(0, &["prepare"])?;
+    machines.stop([0]).await?;
+    fs::write(&path, older)?;
+    machines.refuses(0, &["finish"], "was restored or replaced")
+}
+
+#[test]
+fn prepare_reports_all_problems_at_once() -> Result<()> {
+    let Some(machines) = Machines::start_newest(2)? else {
+        return Ok(());
+    };
+    let data = machines.directory(0, ETCD).display().to_string();
+    for flag in [
+        format!("--data-dir={data}"),
+        format!("--wal-dir={data}/member/wal"),
+    ] {
+        machines.refuses(0, &["prepare", &flag], "belongs to etcd")?;
+    }
+    machines.refuses(
+        0,
+        &["prepare", "--etcd-wal-dir=missing"],
+        "there is no log of etcd",
+    )?;
+
+    machines.run(0, &["member add m2 --peer-urls=https://127.0.0.1:1"])?;
+    let flags = [
+        "--name=m1",
+        "--force-new-cluster",
+        "--cert-file=missing.crt",
+        "--key-file=missing.key",
+        "--listen-client-urls=https://127.0.0.1:1",
+    ];
+    let run = Running::start(machines.command(0, "prepare").args(flags)).end();
+    for problem in [
+        "missing.crt",
+        "--name is that of",
+        "--force-new-cluster",
+        "needs TLS",
+        "has never started",
+        "--listen-client-urls doesn't seem",
+    ] {
+        ensure!(
+            run.code != 0 && run.err.contains(problem),
+            "no {problem:?} in {run:?}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn prepare_needs_the_role_root() -> Result<()> {
+    let Some(machines) = Machines::start_newest(1)? else {
+        return Ok(());
+    };
+    let add_root = format!("user add {ROOT}");
+    machines.run(
+        0,
+        &[
+            &add_root,
+            "user grant-role root root",
+            "user add app:password",
+            "auth enable",
+        ],
+    )?;
+
+    let run = Running::start(
+        machines
+            .command(0, "prepare")
+            .env("ETCDCTL_USER", "app:password"),
+    )
+    .end();
+    ensure!(
+        run.code != 0 && run.err.contains("permission denied"),
+        "{run:?}"
+    );
+    machines.refuses(0, &["finish"], "prepare` has not succeeded")
+}
+
+#[tokio::test]
+async fn root_leaves_the_files_to_the_owner_of_the_directory() -> Result<()> {
+    const USER: u32 = 54_321;
+    let Some(mut machines) = Machines::start_newest(1)? else {
+        return Ok(());
+    };
+    let data = machines.directory(0, STENTOR);
+    fs::create_dir(&data)?;
+    if chown(&data, Some(USER), None).is_err() {
+        stentor_harness::skip("only root can give files to another user");
+        return Ok(());
+    }
+
+    machines.migrate(0, &["prepare"])?;
+    machines.stop([0]).await?;
+    machines.migrate(0, &["finish"])?;
+    let created = files(&data);
+    ensure!(!created.is_empty());
+    for (path, ..) in created {
+        assert_eq!(path.metadata()?.uid(), USER, "{path:?}");
+    }
+    Ok(())
+}
