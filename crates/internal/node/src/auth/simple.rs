@@ -1,7 +1,7 @@
 //! Random tokens, which every member keeps in memory.
 //!
-//! A token has 16 random letters, a dot and the index of a log entry. A member that has not applied this entry yet may
-//! not know the token yet.
+//! A token has 16 random letters, a hyphen and the index of a log entry. A member that has not applied this entry yet
+//! may not know the token yet.
 //!
 //! Logins of a user at the same time share one token and one entry. Otherwise, the reconnects of thousands of clients
 //! would fill the log and delay writes.
@@ -22,6 +22,10 @@ use crate::error::ProposeError;
 
 /// Number of random letters in a token: 91 bits.
 const LETTERS: usize = 16;
+
+/// Deliberately not etcd's dot, so that etcd refuses our tokens at once after a move back. It would otherwise wait until
+/// its new log reaches their index, and their clients would time out instead of logging in again.
+const SEPARATOR: char = '-';
 
 const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
@@ -115,7 +119,7 @@ impl SimpleTokens {
 
     /// Returns the identity of a token that has not expired, and extends the life of the token.
     pub(crate) fn get(&self, token: &str) -> Option<UserIdentity> {
-        let (letters, _) = token.split_once('.')?;
+        let (letters, _) = token.split_once(SEPARATOR)?;
         let now_ms = self.now_ms();
 
         let tokens = self.tokens.read();
@@ -139,12 +143,12 @@ pub(crate) fn random(random: &dyn Fn() -> u64) -> String {
 
 /// Returns a complete token. `index` is that of an entry at or after the login.
 pub(crate) fn with_index(letters: &str, index: u64) -> String {
-    format!("{letters}.{index}")
+    format!("{letters}{SEPARATOR}{index}")
 }
 
 /// Returns the index in a token.
 pub(crate) fn index_of(token: &str) -> Option<u64> {
-    let (letters, index) = token.split_once('.')?;
+    let (letters, index) = token.split_once(SEPARATOR)?;
     if letters.len() == LETTERS {
         index.parse().ok()
     } else {
@@ -171,7 +175,7 @@ mod tests {
         for _ in 0..3 {
             tokio::time::advance(Duration::from_secs(299)).await;
             assert_eq!(
-                tokens.get("abc.12"),
+                tokens.get("abc-12"),
                 Some(UserIdentity {
                     name: "alice".into(),
                     issued_at: Some(7),
@@ -180,8 +184,8 @@ mod tests {
             );
         }
         tokio::time::advance(Duration::from_secs(300)).await;
-        assert_eq!(tokens.get("abc.12"), None);
-        assert_eq!((tokens.get("abc"), tokens.get("xyz.12")), (None, None));
+        assert_eq!(tokens.get("abc-12"), None);
+        assert_eq!((tokens.get("abc"), tokens.get("xyz-12")), (None, None));
     }
 
     #[tokio::test(start_paused = true)]
@@ -213,9 +217,9 @@ mod tests {
         assert_eq!((token.len(), index_of(&token)), (LETTERS + 3, Some(42)));
         assert_eq!(
             (
-                index_of("abc.1"),
+                index_of("abc-1"),
                 index_of("Bearer"),
-                index_of("abcdefghijklmnop.x")
+                index_of("abcdefghijklmnop-x")
             ),
             (None, None, None)
         );
