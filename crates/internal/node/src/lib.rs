@@ -73,9 +73,9 @@ pub use admission::{
 pub use auth::Jwt;
 pub use auth::{Accounts, LoginAttempt, LoginClient, LoginOutcome, LoginThrottle, TokenError};
 pub use bootstrap::{
-    BEFORE_FIRST, JoinError, Joined, KeptLog, Rejoin, RejoinError, Remembered, RestoredError,
-    begin_restored, create_or_join, ensure_cluster, ensure_new, ensure_no_majority, join,
-    without_data,
+    BEFORE_FIRST, JoinError, Joined, KeptLog, MIGRATING, Rejoin, RejoinError, Remembered,
+    RestoredError, begin_restored, create_or_join, ensure_cluster, ensure_new, ensure_no_majority,
+    join, without_data,
 };
 pub use environment::{DialFuture, Dialer, Environment, PeerIo, Stopping, Target, Worker, Workers};
 #[cfg(feature = "jwt")]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use stentor_node::{BEFORE_FIRST, Dialer, Joined};
+use stentor_node::{BEFORE_FIRST, Dialer, Joined, MIGRATING};
 use stentor_proto::Revision;
 use stentor_proto::peerpb::ImportSummary;
 use stentor_proto::peerpb::migration_server::MigrationServer;
@@ -25,11 +25,8 @@ use crate::data_dir::Contents;
 use crate::migration::agreement::{Blocker, NextStep, VoterStatus, next_step};
 use crate::migration::note::{FinishNote, MigrationNote};
 use crate::migration::transfer::{ImportService, OtherVoter, SharedStaging};
-use crate::migration::{MigrationError, Staging, settings};
+use crate::migration::{MigrationError, Staging, check_start, settings};
 use crate::ops::metrics::MemberMetrics;
-
-/// State of a member that waits for the other voters.
-const MIGRATING: &str = "this member is migrating from etcd";
 
 /// Pause before the other voters are asked again. A guess, which is short because clients wait meanwhile.
 const ASK_INTERVAL: Duration = Duration::from_millis(25);
@@ -53,7 +50,11 @@ pub(super) async fn complete(
     }
 
     let note = Staging::read_note(&config.data_dir)?;
-    let finish = check(config, &note)?;
+    let mut warnings = Vec::new();
+    let finish = check_start(config, &note, &mut warnings)?;
+    for warning in warnings {
+        warn!("{warning}");
+    }
     settings::adapt(config, &note);
 
     // An earlier start may have got further, without serving.
@@ -86,39 +87,6 @@ pub(super) async fn complete(
         joined = first_start.run() => joined,
         never = report_waiting(config, host) => match never {},
     }
-}
-
-/// Checks that the migration was finished and not abandoned, and that the settings suit it.
-fn check<'a>(config: &Config, note: &'a MigrationNote) -> Result<&'a FinishNote, MigrationError> {
-    let finish = note.finish.as_ref().ok_or_else(|| not_finished(config))?;
-    note.etcd.ensure_apart_from(config)?;
-
-    let problems = settings::problems(config, note);
-    if !problems.is_empty() {
-        return Err(MigrationError::Settings(problems.join("; ")));
-    }
-    for warning in settings::warnings(config, note) {
-        warn!("{warning}");
-    }
-
-    match note.etcd.stamp() {
-        Ok(stamp) if stamp == finish.stamp => {}
-        Ok(_) | Err(MigrationError::EtcdRuns(_)) => {
-            return Err(MigrationError::EtcdChanged(note.etcd.data.clone()));
-        }
-        // The server often runs as another user than etcd, or in another container.
-        Err(error @ MigrationError::EtcdFile { .. }) => warn!(
-            %error,
-            help = "if it has, stop Stentor on all machines at once, because it lacks the writes since then",
-            "can't check whether etcd has run since `stentor migrate finish`"
-        ),
-        Err(error) => return Err(error),
-    }
-    Ok(finish)
-}
-
-fn not_finished(config: &Config) -> MigrationError {
-    MigrationError::NotFinished(config.data_dir.clone())
 }
 
 /// A member that waits for the other voters.
@@ -282,7 +250,9 @@ impl FirstStart<'_> {
     }
 
     fn import<'s>(&self, staging: &'s mut Staging) -> Result<&'s mut Import, MigrationError> {
-        staging.import()?.ok_or_else(|| not_finished(self.config))
+        staging
+            .import()?
+            .ok_or_else(|| MigrationError::NotFinished(self.config.data_dir.clone()))
     }
 
     fn summarize(&self, staging: &mut Staging) -> Result<ImportSummary, MigrationError> {

@@ -47,8 +47,8 @@ pub(crate) enum Blocker {
     #[error("responds, although --without has declared it lost")]
     NotLost,
     #[error(
-        "already runs in cluster {0:x}, which was not made from this import. If it was started on the wrong \
-         --data-dir, stop it at once. If it has gone on without this member, add this member to it anew"
+        "already runs in cluster {0:x}, which was not made from this import. Unless you have gone on without this \
+         member by --without, that cluster lacks etcd's data: stop it at once, and check its --data-dir"
     )]
     OtherCluster(u64),
 }

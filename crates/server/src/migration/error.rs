@@ -26,8 +26,8 @@ pub(crate) enum MigrationError {
         variable: &'static str,
     },
     #[error(
-        "{0} already has the data of a member, which may have served clients, so nothing was changed. If the migration \
-         has succeeded, just start the server. To migrate again, choose a new --data-dir and --wal-dir"
+        "{0} already has the data of a member, which may have served clients, so nothing was changed. For a new \
+         migration, choose a new --data-dir and --wal-dir"
     )]
     HasServed(PathBuf),
     #[error(
@@ -56,7 +56,8 @@ pub(crate) enum MigrationError {
     EtcdRuns(PathBuf),
     #[error(
         "etcd was killed or has crashed, since it has left {0}. Its database may lack writes that are only in its log, \
-         so don't delete that file. {START_OVER}. Then give etcd time to stop"
+         so don't delete that file. {START_OVER}. Then give etcd time to stop. If etcd has lost its majority for good, \
+         see \"A machine is lost\" in docs/guides/from-etcd.md"
     )]
     Crashed(PathBuf),
     #[error(

@@ -13,6 +13,7 @@ use stentor_state::etcd_snapshot::{EtcdDatabase, WalOwner, WalSegment};
 use super::MigrationError;
 use super::note::{DatabaseStamp, LogBaseline};
 use crate::config::Config;
+use crate::data_dir::MIGRATION;
 use crate::os::files;
 
 /// The names of the spare segment of etcd's log. Each run begins with the first name, and changes the name whenever it
@@ -40,14 +41,15 @@ impl EtcdDir {
     /// Fails if Stentor would write among etcd's files. Its data directory may be a new folder within etcd's, which
     /// is often a volume.
     pub(crate) fn ensure_apart_from(&self, config: &Config) -> Result<(), MigrationError> {
+        let holds_data = !self.is_taken_over();
         for (path, flag, variable) in [
             (&config.data_dir, "--data-dir", "STENTOR_DATA_DIR"),
             (&config.wal_dir, "--wal-dir", "STENTOR_WAL_DIR"),
         ] {
             let path = resolve(path);
-            if path == self.data
-                || path.starts_with(resolve(&self.data.join(MEMBER)))
-                || path.starts_with(&self.log)
+            let is_among_data =
+                path == self.data || path.starts_with(resolve(&self.data.join(MEMBER)));
+            if (holds_data && is_among_data) || (path.starts_with(&self.log) && self.has_segments())
             {
                 return Err(MigrationError::SharedDirectory {
                     path,
@@ -59,9 +61,24 @@ impl EtcdDir {
         Ok(())
     }
 
+    /// Returns whether the operator has moved or mounted Stentor's directory to the path that etcd's had.
+    fn is_taken_over(&self) -> bool {
+        self.data.join(MEMBER).join(MIGRATION).exists()
+    }
+
+    fn has_segments(&self) -> bool {
+        self.log_names()
+            .is_ok_and(|names| self.newest_segment(&names).is_ok())
+    }
+
     /// Opens the database of a stopped etcd. Until the file is closed, an etcd that starts waits for it.
     pub(crate) fn lock_database(&self) -> Result<File, MigrationError> {
         let path = self.data.join(MEMBER).join(DATABASE);
+        if self.is_taken_over() {
+            return Err(unreadable(&path)(io::Error::other(
+                "a directory of Stentor has taken its place",
+            )));
+        }
         let file = File::open(&path).map_err(unreadable(&path))?;
 
         match file.try_lock_shared() {

@@ -9,6 +9,7 @@ mod etcd_dir;
 pub(crate) mod note;
 pub(crate) mod settings;
 mod staging;
+mod start_check;
 pub(crate) mod transfer;
 
 pub(crate) use self::error::MigrationError;
@@ -16,3 +17,4 @@ pub(crate) use self::etcd_dir::EtcdDir;
 pub(crate) use self::staging::Staging;
 #[cfg(feature = "binary")]
 pub(crate) use self::staging::{Copied, HistorySource};
+pub(crate) use self::start_check::check_start;

@@ -126,9 +126,15 @@ impl Staging {
         })
     }
 
-    /// Returns the free space on the folder's disk, if it is known.
-    pub(crate) fn free_bytes(&self) -> Option<u64> {
-        files::free_bytes(&self.folder)
+    /// Returns the space that is free after [`Staging::clear`], if it is known.
+    pub(crate) fn available_bytes(&self) -> Option<u64> {
+        let mut bytes = files::free_bytes(&self.folder)?;
+        for store in [STORE, LOADING, REMOVED] {
+            let entries = fs::read_dir(self.folder.join(store)).into_iter().flatten();
+            let files = entries.flat_map(|entry| entry?.metadata());
+            bytes += files.map(|file| file.len()).sum::<u64>();
+        }
+        Some(bytes)
     }
 
     /// Returns whether the folder has a store. That is an import, or one that was completed but not installed.

@@ -16,14 +16,18 @@ use super::output::{complain, print};
 use crate::config::cert_dir::{MEMBER_NAME, is_certified};
 use crate::config::flags::{self, Flag, Urls};
 use crate::config::{Config, LogOutput};
-use crate::data_dir::{CacheDir, CopyDir, DataDir};
+use crate::data_dir::{CacheDir, Contents, CopyDir, DataDir};
 use crate::lifecycle::relay;
+use crate::migration::{Staging, check_start};
 
 type CheckResult = Result<(), Box<dyn Error>>;
 
 /// Prints the main settings, and all problems and warnings. Returns status 1 if there is a problem.
 pub(super) fn run(config: &Config, mut warnings: Vec<String>) -> ExitCode {
-    let problems = find_problems(config, &mut warnings);
+    let mut problems = find_problems(config, &mut warnings);
+    if let Err(error) = check_migration(config, &mut warnings) {
+        problems.push(error.to_string());
+    }
 
     print(&summary(config));
     for warning in &warnings {
@@ -237,6 +241,24 @@ fn check_data_dir(config: &Config, warnings: &mut Vec<String>) -> CheckResult {
         CacheDir::check(&config.data_dir)?;
     } else {
         DataDir::check(&config.data_dir, &config.wal_dir)?;
+    }
+    Ok(())
+}
+
+/// Checks a migration from etcd as the server's start does, if the data directory has one.
+fn check_migration(config: &Config, warnings: &mut Vec<String>) -> CheckResult {
+    // `check_data_dir` reports a directory that can't be read.
+    if !Contents::of(&config.data_dir, &config.wal_dir).is_ok_and(|contents| contents.has_migration)
+    {
+        return Ok(());
+    }
+
+    let note = Staging::read_note(&config.data_dir)?;
+    if note.finish.is_none() {
+        // That is no mistake yet, since the operator checks the settings while etcd runs.
+        warnings.push("the server won't start before `stentor migrate finish`".to_owned());
+    } else {
+        check_start(config, &note, warnings)?;
     }
     Ok(())
 }

@@ -14,6 +14,9 @@ use crate::environment::Dialer;
 use crate::error::Damage;
 use crate::settings::NodeSettings;
 
+/// The message with which a member refuses calls while it compares its data from etcd with that of the others.
+pub const MIGRATING: &str = "this member is migrating from etcd";
+
 /// Reason why a cluster could not be joined.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
@@ -36,6 +39,12 @@ pub enum JoinError {
          `stentor migrate` on all members (docs/guides/from-etcd.md)"
     )]
     Etcd(String),
+    /// A member in `--initial-cluster` has imported the data of etcd, and this one hasn't.
+    #[error(
+        "{0} is migrating from etcd, but this member has no data: check --data-dir, and that `stentor migrate` has run \
+         on this machine too (docs/guides/from-etcd.md)"
+    )]
+    Migrating(String),
     /// The cluster has no member with these peer URLs.
     #[error(
         "the cluster has no member with the peer URLs {0}: add this member first (`stentorctl member add`), with the \
@@ -299,7 +308,7 @@ async fn ask_all(
         .map(|url| ask_or_log(settings, url, dialer));
     let mut results: Vec<_> = join_all(calls).await.into_iter().flatten().collect();
 
-    // The only error is "this is etcd", which doesn't matter if any Stentor member responded.
+    // The errors concern what is left of etcd, which doesn't matter if a running member has responded.
     if results.iter().any(Result::is_ok) {
         results.retain(Result::is_ok);
     }
@@ -322,8 +331,8 @@ async fn ask_or_log(
     }
 }
 
-/// Asks one member for the membership. The outer error means that the member runs etcd, the inner one that
-/// the call failed.
+/// Asks one member for the membership. The outer error means that the member runs etcd or is migrating from it, the
+/// inner one that the call failed.
 pub(super) async fn ask_unless_etcd(
     settings: &NodeSettings,
     url: &Url,
@@ -331,6 +340,9 @@ pub(super) async fn ask_unless_etcd(
 ) -> Result<Result<MembersResponse, Status>, JoinError> {
     let response = ask(settings, url.as_str(), dialer).await;
 
+    if matches!(&response, Err(error) if error.message() == MIGRATING) {
+        return Err(JoinError::Migrating(url.to_string()));
+    }
     // Only a server that was reached, but has failed the call, may be etcd.
     if let Err(error) = &response
         && !matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded)

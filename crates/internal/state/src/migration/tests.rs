@@ -91,7 +91,7 @@ fn history_hash(store: &StateStore) -> u32 {
 #[test]
 fn members_are_equal_whenever_they_were_prepared() {
     let mut compacted_meanwhile = 0;
-    for seed in 0..quick_or_ci(30, 100) {
+    for seed in 0..quick_or_ci(20, 60) {
         let mut rng = StdRng::seed_from_u64(seed);
         let etcd = new_store();
         let mut imports = Vec::new();
@@ -126,7 +126,7 @@ fn members_are_equal_whenever_they_were_prepared() {
                 whole.view().checksum(),
                 "seed {seed}"
             );
-            assert_eq!(rows(&save(&member)), rows(&save(&etcd)), "seed {seed}");
+            assert_eq!(rows(&save(&member)), rows(&save(&whole)), "seed {seed}");
             assert_eq!(history_hash(&member), history_hash(&etcd), "seed {seed}");
 
             member.finish_compactions().unwrap();

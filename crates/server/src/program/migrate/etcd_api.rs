@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
+use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_client::raw::settings::{ConnectionSettings, SettingSources, SettingsError};
@@ -23,8 +24,9 @@ pub(super) enum EtcdApiError {
     #[error(transparent)]
     Settings(#[from] SettingsError),
     #[error(
-        "can't ask {whom} ({}). Set ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY and ETCDCTL_USER as for \
-         `etcdctl snapshot save`. On the machine of a learner, the endpoints must include a voter",
+        "can't ask {whom} ({}). Check that etcd is healthy, and set ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_CERT, \
+         ETCDCTL_KEY and ETCDCTL_USER as for `etcdctl snapshot save`. On the machine of a learner, the \
+         endpoints must include a voter",
         .failures.join("; ")
     )]
     Unreachable { whom: String, failures: Vec<String> },
@@ -44,7 +46,7 @@ pub(super) struct EtcdApi {
     /// Those in `ETCDCTL_ENDPOINTS`, and then the client URLs in the server's settings.
     endpoints: Vec<String>,
     connection: ConnectionSettings,
-    call_timeout: std::time::Duration,
+    call_timeout: Duration,
 }
 
 impl EtcdApi {

@@ -45,13 +45,12 @@ struct RunningEtcd {
 pub(super) fn run(
     config: &Config,
     directory: EtcdDir,
-    mut staging: Staging,
+    staging: Staging,
     mut warnings: Vec<String>,
 ) -> CommandResult {
-    // Keep an earlier result in this case, since the operator may have meant `finish`.
     directory.owner()?;
     match directory.lock_database() {
-        Err(MigrationError::EtcdRuns(_)) => staging.clear()?,
+        Err(MigrationError::EtcdRuns(_)) => {}
         Err(error) => return Err(error.into()),
         Ok(_) => {
             let path = directory.data.display();
@@ -60,6 +59,13 @@ pub(super) fn run(
             )
             .into());
         }
+    }
+
+    // etcd runs again, so an earlier migration was abandoned. Its import stays until the checks have passed.
+    if let Ok(mut note) = Staging::read_note(&config.data_dir)
+        && note.finish.take().is_some()
+    {
+        staging.write_note(&note)?;
     }
 
     let findings = Findings {
@@ -82,7 +88,8 @@ async fn prepare(
     if let Ok(etcd) = &etcd {
         print(&etcd.describe());
         findings.add_members(config, &etcd.note);
-        findings.add_status(&etcd.status, config.node.quota, staging.free_bytes());
+        findings.warnings.extend(etcd.silent_voters().await);
+        findings.add_status(&etcd.status, config.node.quota, staging.available_bytes());
     }
 
     findings.report();
@@ -91,6 +98,7 @@ async fn prepare(
         return Err("nothing was imported: solve these problems, and run the command again".into());
     }
 
+    staging.clear()?;
     if etcd.note.own.is_learner {
         print("A learner imports nothing. It will get its data from the voters.\n");
     } else {
@@ -156,6 +164,20 @@ impl RunningEtcd {
             text += &format!("  {:16x}  {role:7}  {member}  {urls}\n", member.id);
         }
         text
+    }
+
+    /// Returns a warning for each voter that doesn't respond. It may just keep its client port to its own machine.
+    async fn silent_voters(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for voter in self.note.other_voters() {
+            if self.api.connect_to(voter).await.is_err() {
+                warnings.push(format!(
+                    "the voter {voter} doesn't respond at its client URLs. Stentor won't serve without it, so if it is \
+                     down, start it or remove it from etcd before you go on"
+                ));
+            }
+        }
+        warnings
     }
 
     /// Downloads the local member's snapshot, and imports it.

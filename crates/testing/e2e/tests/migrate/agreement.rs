@@ -109,6 +109,9 @@ async fn a_majority_waits_for_the_last_voter_unless_it_is_declared_lost() -> Res
     machines.stop([2]).await?;
     machines.servers[0].wait_for_log("waiting for m2, which doesn't respond")?;
     assert_eq!(machines.servers[0].logged(READY), 0);
+    machines
+        .spawn(2, programs::stentor(), "mistyped")?
+        .wait_for_log("but this member has no data")?;
 
     machines.refuses(0, &["finish", "--without=m2"], "in use")?;
     machines.stop([0, 1]).await?;

@@ -83,7 +83,7 @@ fn kill_until_ready(machines: &mut Machines, member: usize, rng: &mut StdRng) ->
             Ok(server.logged(READY) > 0)
         })?;
 
-        assert_eq!(server.logged("damage"), 0, "{}", server.log_tail());
+        assert_eq!(server.logged("repair"), 0, "{}", server.log_tail());
         if !is_due {
             return Ok(kills);
         }

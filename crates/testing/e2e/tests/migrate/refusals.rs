@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt as _, chown};
 
 use anyhow::{Context as _, Result, ensure};
 use stentor_harness::process::Running;
-use stentor_harness::programs::Release;
+use stentor_harness::programs::{self, Release};
 
 use super::machines::{ETCD, Machines, ROOT, STENTOR, files};
 
@@ -65,9 +65,14 @@ async fn steps_out_of_order_are_refused() -> Result<()> {
         .await?;
     machines.refuses(0, &["prepare"], "no etcd is running")?;
 
-    // Starting etcd abandons the migration, and `finish` takes it up again.
+    // A failed check keeps the earlier import. Starting etcd abandons the migration, and `finish` takes it up again.
     machines.start_etcd(&[0])?;
     machines.migrate(0, &["prepare"])?;
+    machines.refuses(
+        0,
+        &["prepare", "--force-new-cluster"],
+        "nothing was imported",
+    )?;
     machines.stop([0]).await?;
     machines.migrate(0, &["finish"])?;
     machines.start_etcd(&[0])?;
@@ -75,6 +80,11 @@ async fn steps_out_of_order_are_refused() -> Result<()> {
     let expected = machines.content(0)?;
     machines.stop([0]).await?;
     machines.refuses_to_start(0, "etcd has run").await?;
+    let checked = Running::start(machines.servers[0].command().arg("--check-config")).end();
+    ensure!(
+        checked.code != 0 && checked.err.contains("etcd has run"),
+        "{checked:?}"
+    );
     machines.migrate(0, &["finish"])?;
     machines.start_stentor(&[0])?;
     assert_eq!(machines.content(0)?, expected);
@@ -126,8 +136,11 @@ async fn a_replaced_directory_is_refused_and_a_missing_one_is_reported() -> Resu
     fs::remove_dir_all(&data)?;
     fs::rename(&original, &data)?;
     machines.migrate(0, &["finish"])?;
+    // A container may get the new directory at etcd's path.
     fs::remove_dir_all(&data)?;
-    machines.start_stentor(&[0])?;
+    fs::rename(machines.directory(0, STENTOR), &data)?;
+    machines.serve(&[0], programs::stentor(), ETCD)?;
+    machines.ctl(0).prints(&["get", "a"], "a\n1\n")?;
     assert_eq!(
         machines.servers[0].logged("can't check whether etcd has run"),
         1
@@ -186,6 +199,7 @@ fn prepare_reports_all_problems_at_once() -> Result<()> {
         "--force-new-cluster",
         "needs TLS",
         "has never started",
+        "won't serve without it",
         "--listen-client-urls doesn't seem",
     ] {
         ensure!(

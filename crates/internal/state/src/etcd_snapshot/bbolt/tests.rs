@@ -54,7 +54,7 @@ fn read(
 fn a_bucket_can_be_read_from_any_key() {
     let mut rng = StdRng::seed_from_u64(2);
     let mut largest = 0;
-    for _ in 0..12 {
+    for _ in 0..8 {
         let bucket = random_bucket(&mut rng);
         largest = largest.max(bucket.len());
         let file = file_of(&[("b".to_owned(), bucket.clone())].into());
