@@ -101,32 +101,19 @@ add_documents() {
     install -m 644 -t "$files/monitoring" "$repo"/deploy/{prometheus/stentor.rules.yml,grafana/stentor.json}
 }
 
-# Lists the crates that are linked into the programs. Cargo.lock also has those of tests, builds and other systems.
 add_components() {
-    local crate license dir file
-    (cd "$repo" && cargo tree --locked --package stentor-server --package stentor-cli --target "$cpu-unknown-linux-gnu" \
-        --edges normal,no-proc-macro --prefix none --format '{p}' --color never) >"$work/tree"
-    jq --rawfile tree "$work/tree" '($tree | split("\n") | map(split(" ")[:2] | join(" "))) as $linked
-        | .packages | map(select("\(.name) v\(.version)" | IN($linked[]))) | sort_by(.name)' \
-        "$work/metadata.json" >"$work/crates.json"
+    linked_crates stentor-server stentor-cli >"$work/crates.json"
     jq --from-file "$repo/xtask/pack/sbom.jq" --rawfile lock "$repo/Cargo.lock" --arg version "$version" \
         --arg created "$created" "$work/crates.json" >"$files/sbom.cdx.json"
-
-    jq -r '.[] | select(.source) | ["\(.name) \(.version)", .license, (.manifest_path | rtrimstr("/Cargo.toml"))] | @tsv' \
-        "$work/crates.json" | while IFS=$'\t' read -r crate license dir; do
-        printf '\n======== %s: %s\n' "$crate" "$license"
-        # The second line has the libraries in C and C++. RocksDB is used under the Apache License.
-        for file in "$dir"/{LICEN[CS]E,[Ll]icen[cs]e,COPYING,COPYRIGHT,NOTICE}* "$dir"/src/*/LICENSE \
-            "$dir"/{rocksdb/LICENSE.*,jemalloc/COPYING,liblz4/lib/LICENSE,aws-lc/{,third_party/*/}LICENSE}; do
-            [[ ! -f $file ]] || printf '\n-------- %s\n\n%s\n' "${file#"$dir"/}" "$(<"$file")"
-        done
-    done >"$files/LICENSE-THIRD-PARTY"
+    license_texts "$work/crates.json" >"$files/LICENSE-THIRD-PARTY"
 }
 
 # shellcheck source=xtask/pack/debian.sh
 source "$repo/xtask/pack/debian.sh"
 # shellcheck source=xtask/pack/image.sh
 source "$repo/xtask/pack/image.sh"
+# shellcheck source=xtask/pack/licenses.sh
+source "$repo/xtask/pack/licenses.sh"
 
 add_programs
 add_documents

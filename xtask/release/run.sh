@@ -11,7 +11,7 @@ repo=$(realpath "$(dirname "$0")/../..")
 export PATH=$PATH:/usr/sbin:${XDG_CACHE_HOME:-$HOME/.cache}/stentor/release-tools/bin
 
 mapfile -t tests < <(basename --suffix .sh "$repo"/xtask/release/tests/*.sh)
-all=(scripts workflows dist tests chaos "${tests[@]}" docs publish)
+all=(scripts workflows dist wheel tests chaos "${tests[@]}" docs publish)
 steps=() source=() programs='' cpu=$(uname -m)
 while (($#)); do
     case $1 in
@@ -27,7 +27,7 @@ while (($#)); do
     shift
 done
 if ((${#steps[@]} == 0)); then
-    [[ $cpu == "$(uname -m)" ]] && steps=("${all[@]}") || steps=(dist archive debian image)
+    [[ $cpu == "$(uname -m)" ]] && steps=("${all[@]}") || steps=(dist wheel archive debian image)
 fi
 
 cd "$repo"
@@ -55,6 +55,7 @@ run_test() {
         export STENTOR_TEST_ROOT
     fi
     case $1 in
+    wheel) xtask/pack/wheel.sh "$cpu" "$STENTOR_TEST_ARTIFACTS" ;;
     tests) cargo xtask test --ci ;;
     chaos) cargo xtask chaos --server "$STENTOR_TEST_SERVER" --minutes 5 ;;
     docs)

@@ -104,7 +104,7 @@ pub(crate) fn build(target: Option<&str>) -> Result<Programs> {
 }
 
 /// Makes cargo build for Linux on another processor.
-fn cross_compile(arch: &str, cargo: &mut Command) -> Result<()> {
+pub(crate) fn cross_compile(arch: &str, cargo: &mut Command) -> Result<()> {
     ensure!(
         ["x86_64", "aarch64"].contains(&arch),
         "unsupported --target: see --help"

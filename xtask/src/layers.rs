@@ -126,6 +126,11 @@ const LAYERS: &[Layer] = &[
         never: STORE,
     },
     Layer {
+        package: "stentor-python",
+        default_features: true,
+        never: STORE,
+    },
+    Layer {
         package: "stentor-checks",
         default_features: true,
         never: STORE,
@@ -185,6 +190,11 @@ pub(crate) fn run(args: Args) -> Result<()> {
     // Each selected package has a tree of its own. The server's comes first.
     let served = served.split("\n\n").next().unwrap_or_default();
     let tested = tree(&test::QUICK_PACKAGES)?;
+    ensure!(
+        !below(&tested).contains("pyo3"),
+        "the quick tests must not build the Python package"
+    );
+
     let tested: BTreeSet<&str> = tested.lines().map(without_mark).collect();
     let unshared: BTreeSet<&str> = served
         .lines()

@@ -21,6 +21,7 @@ mod platforms;
 mod postgresql;
 mod progress;
 mod protoc;
+mod python;
 mod serve;
 mod test;
 
@@ -144,6 +145,12 @@ const TASKS: &[Task] = &[
         "Test the web console in Chromium; needs Node.js",
         console::USAGE,
         console::run,
+    ),
+    task(
+        "python",
+        "Build and test the Python package; needs Python",
+        python::USAGE,
+        python::run,
     ),
     task("fuzz", "Fuzz the decoders", fuzz::USAGE, fuzz::run),
     task(

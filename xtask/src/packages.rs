@@ -34,6 +34,7 @@ const MANAGERS: [Manager; 4] = [
             ("gnuplot-nox", "gnuplot"),
             ("libclang-dev", "clang-devel"),
             ("postgresql", "postgresql-server"),
+            ("python3-venv", "python3"),
         ],
     },
     Manager {
@@ -43,6 +44,7 @@ const MANAGERS: [Manager; 4] = [
             ("gnuplot-nox", "gnuplot"),
             ("libclang-dev", "clang"),
             ("python3-pip", "python-pip"),
+            ("python3-venv", "python"),
         ],
     },
     Manager {
@@ -53,6 +55,7 @@ const MANAGERS: [Manager; 4] = [
             ("gnuplot-nox", "gnuplot"),
             ("libclang-dev", "llvm"),
             ("python3-pip", "python"),
+            ("python3-venv", "python"),
         ],
     },
 ];

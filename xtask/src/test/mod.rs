@@ -17,12 +17,13 @@ use self::report::{Report, SkipPolicy};
 use self::runner::Runner;
 use crate::args::Args;
 use crate::cargo::{self, Programs};
-use crate::{conda, console, machine, native, packages, peers, postgresql, protoc};
+use crate::{conda, console, machine, native, packages, peers, postgresql, protoc, python};
 
 pub(crate) const USAGE: &str = "[--ci | --full] [--strict] [--seed N] [FILTER]
 
   --ci      Add the slow tests with real processes, those with etcd, PostgreSQL and a browser, thread schedules, chaos,
-            the fuzz targets and the benchmark, and run all cases of the slowest tests instead of a sample
+            the fuzz targets, the benchmark and the Python package, and run all cases of the slowest tests instead of
+            a sample
   --full    Also use large counts and a fresh seed, and add all etcd versions, the soak test, failpoints, semver and the
             minimum Rust version: takes hours
   --strict  Fail if a test is skipped that xtask/src/test/skips.rs doesn't list
@@ -61,12 +62,13 @@ const TLS_FEATURES: &str =
 const FULL_FEATURES: &str = "--features=stentor-e2e/etcd-client,stentor-gofail/server";
 
 /// The packages of the quick tier. Their features are those of `cargo xtask serve`, whose libraries they link.
-pub(crate) const QUICK_PACKAGES: [&str; 7] = [
+pub(crate) const QUICK_PACKAGES: [&str; 8] = [
     "--workspace",
     "--exclude=xtask-codegen",
     "--exclude=stentor-bench",
     "--exclude=stentor-e2e",
     "--exclude=stentor-fuzz",
+    "--exclude=stentor-python",
     "--no-default-features",
     "--features=stentor-server/binary,stentor-server/postgres,stentor-client/json,stentor-testkit/server,\
      stentor-mvcc/rocksdb,stentor-state/rocksdb,stentor-watch/rocksdb",
@@ -77,7 +79,7 @@ const SLOW_TARGETS: [&str; 2] = ["processes", "interleavings"];
 
 /// What the quick tier leaves out, for its last line.
 const LEFT_TO_CI: &str = "skipped tests that need other programs, the slow process tests, thread schedules, chaos, \
-                          fuzzing, the benchmark and the console";
+                          fuzzing, the benchmark, the Python package and the console";
 
 /// How much is tested. Each tier includes the earlier ones.
 #[derive(Clone, Copy, PartialEq)]
@@ -96,6 +98,9 @@ pub(crate) fn run(args: Args) -> Result<()> {
     let mut report = Report::new()?;
     report.prepare("RocksDB", native::ensure)?;
     let programs = report.prepare("build", || suite.build())?;
+    if suite.tier != Tier::Quick {
+        suite.python = report.prepare("wheel", install_python_package)?;
+    }
     suite.configure(&programs, &report)?;
 
     if suite.tier == Tier::Quick {
@@ -154,6 +159,21 @@ fn install_peers(tier: Tier) {
     }
 }
 
+/// Builds the wheel, and installs it. Returns `None` if Python or its tools are missing, so that its tests are skipped.
+fn install_python_package() -> Result<Option<python::Environment>> {
+    let environment = match python::Environment::create() {
+        Ok(environment) => environment,
+        Err(error) => {
+            println!("warning: {error:#}");
+            return Ok(None);
+        }
+    };
+
+    machine::run(&mut environment.build())?;
+    environment.install_wheel()?;
+    Ok(Some(environment))
+}
+
 /// The settings of one run.
 struct Suite {
     tier: Tier,
@@ -161,6 +181,7 @@ struct Suite {
     filter: Option<String>,
     skip_policy: SkipPolicy,
     nextest: Option<PathBuf>,
+    python: Option<python::Environment>,
     environment: Vec<(String, OsString)>,
 }
 
@@ -195,6 +216,7 @@ impl Suite {
             filter,
             skip_policy,
             nextest: None,
+            python: None,
             environment: Vec::new(),
         })
     }
@@ -245,6 +267,9 @@ impl Suite {
             if let Some(chromium) = console::find_chromium() {
                 self.set("STENTOR_TEST_CHROMIUM", chromium);
             }
+            if let Some(python) = &self.python {
+                self.set("STENTOR_TEST_PYTHON", python.interpreter());
+            }
             for (name, path) in peers::variables()? {
                 self.set(&name, path);
             }
@@ -281,6 +306,7 @@ impl Suite {
         let mut flags = vec![
             "--workspace",
             "--exclude=xtask-codegen",
+            "--exclude=stentor-python",
             "--features=stentor-client/json",
             TLS_FEATURES,
         ];
@@ -398,11 +424,25 @@ impl Suite {
             run_other_tasks(report)?;
         }
 
+        self.run_python(report)?;
         match console::Tools::prepare() {
             Ok(tools) => report.run_program("console", &mut tools.tests(&server(programs)?))?,
             Err(error) => report.skip("console", &format!("{error:#}")),
         }
         Ok(())
+    }
+
+    fn run_python(&self, report: &mut Report) -> Result<()> {
+        let Some(python) = &self.python else {
+            report.skip("Python tests", "Python or its tools are missing");
+            return Ok(());
+        };
+
+        for (name, mut check) in python.checks() {
+            report.run_program(name, &mut check)?;
+        }
+        let mut tests = python.tests();
+        report.run_program("Python tests", tests.envs(self.environment.iter().cloned()))
     }
 
     fn run_simulations(&self, programs: &Programs, report: &mut Report) -> Result<()> {

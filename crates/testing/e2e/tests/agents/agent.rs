@@ -26,11 +26,15 @@ const SUPERVISE: &str =
 
 const CHROMIUM: &str = "STENTOR_TEST_CHROMIUM";
 
+/// Names an interpreter that has the package `stentor`.
+const PYTHON: &str = "STENTOR_TEST_PYTHON";
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Agent {
     Rust,
     Shell,
     Python,
+    PythonPackage,
     GoPackage,
     GoClientv3,
     Browser,
@@ -39,7 +43,7 @@ pub(super) enum Agent {
 impl Agent {
     /// Returns whether the agent prints a line with the endpoint's address after each failed attempt.
     pub(super) fn reports_each_attempt(self) -> bool {
-        !matches!(self, Agent::Rust | Agent::Shell)
+        !matches!(self, Agent::Rust | Agent::Shell | Agent::PythonPackage)
     }
 }
 
@@ -52,6 +56,7 @@ pub(super) fn are_installed_or_skip() -> bool {
         }
     }
     programs::third_party_or_skip(CHROMIUM).is_some()
+        && programs::third_party_or_skip(PYTHON).is_some()
 }
 
 pub(super) struct AgentProcess {
@@ -81,6 +86,9 @@ impl AgentProcess {
             Agent::Rust => command.arg(programs::agent()),
             Agent::Shell => command.arg("./agent.sh").env("PATH", search_path()?),
             Agent::Python => command.args(["python3", "-u", "agent.py"]),
+            Agent::PythonPackage => command
+                .arg(std::env::var_os(PYTHON).context(PYTHON)?)
+                .arg("../../../crates/python/examples/agent.py"),
             Agent::GoPackage => command.arg(build_go("follow/agent", dir)?),
             Agent::GoClientv3 => command.arg(build_go("clientv3", dir)?),
             Agent::Browser => {

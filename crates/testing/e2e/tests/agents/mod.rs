@@ -15,6 +15,7 @@ const ALL: &[Agent] = &[
     Agent::Rust,
     Agent::Shell,
     Agent::Python,
+    Agent::PythonPackage,
     Agent::GoPackage,
     Agent::GoClientv3,
     Agent::Browser,
@@ -25,6 +26,7 @@ const PROGRAMS: &[Agent] = &[
     Agent::Rust,
     Agent::Shell,
     Agent::Python,
+    Agent::PythonPackage,
     Agent::GoPackage,
     Agent::GoClientv3,
 ];
