@@ -10,7 +10,7 @@ use crate::{cargo, dist, machine, native, packages, peers};
 
 pub(crate) const USAGE: &str = "[--release] [--wheel-only [--target TRIPLE]] [PYTEST_ARGUMENT...]
 
-  --release     Build the optimised wheel
+  --release     Build the wheel as it is shipped
   --wheel-only  Only build the wheel, which goes to target/python/wheel
   --target      Cross-compile it, as `dist` does
 
@@ -38,10 +38,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     );
 
     let environment = Environment::create()?;
-    let mut build = environment.build();
-    if is_release {
-        build.arg("--release");
-    }
+    let mut build = environment.build(if is_release { "dist" } else { "dev" });
     if let Some(target) = target {
         dist::cross_compile(target.trim_end_matches("-unknown-linux-gnu"), &mut build)?;
     }
@@ -106,9 +103,9 @@ impl Environment {
         self.dir.join("venv/bin/python")
     }
 
-    /// Returns the command that builds the wheel.
-    pub(crate) fn build(&self) -> Command {
-        let mut command = self.module(&["maturin", "build", "--out"]);
+    /// Returns the command that builds the wheel with a profile of cargo.
+    pub(crate) fn build(&self, profile: &str) -> Command {
+        let mut command = self.module(&["maturin", "build", "--profile", profile, "--out"]);
         command.arg(self.dir.join("wheel"));
         command
     }
@@ -136,16 +133,14 @@ impl Environment {
         self.module(&["pip", "install", "--no-compile", "--only-binary=:all:"])
     }
 
-    /// Returns the command that runs a module in the package's directory, and leaves no caches there.
+    /// Returns the command that runs a module in the package's directory.
     fn module(&self, words: &[&str]) -> Command {
         let mut command = cargo::in_workspace(Command::new(self.interpreter()));
         command
             .arg("-m")
             .args(words)
             .current_dir(machine::workspace_root().join("crates/python"))
-            .env("PYTHONPYCACHEPREFIX", self.dir.join("bytecode"))
-            .env("MYPY_CACHE_DIR", self.dir.join("mypy"))
-            .env("RUFF_NO_CACHE", "true");
+            .env("PYTHONPYCACHEPREFIX", self.dir.join("bytecode"));
         command
     }
 }

@@ -187,7 +187,9 @@ impl Client {
         after: Option<Integer>,
         previous: bool,
     ) -> PyResult<(Source, Source)> {
-        let mut watch = self.client.get()?.watch(range.keys());
+        // etcd's `sendFragments` measures a fragment again for each event that it adds. With fragments, 3.7.5 took
+        // 47 s to replay 100,000 small events.
+        let mut watch = self.client.get()?.watch(range.keys()).fragment(false);
         if let Some(revision) = after {
             watch = watch.after(revision.revision()?);
         }

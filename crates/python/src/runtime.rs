@@ -5,7 +5,7 @@
 
 use std::sync::mpsc;
 use std::time::Duration;
-use std::{future, mem, process, thread};
+use std::{future, mem, thread};
 
 use parking_lot::Mutex;
 use pyo3::prelude::*;
@@ -75,37 +75,37 @@ pub(crate) fn resume_runtime() {
 
 /// A value that only the process which created it can use or drop. A child leaks it.
 ///
-/// It compares process ids, since servers that fork in C don't always run Python's hooks.
+/// Python's hooks would miss a fork from C, and `getpid` was measured to be a quarter of the cost of an event.
 pub(crate) struct ProcessBound<T> {
     /// `None` only while it is dropped.
     value: Option<T>,
-    process: u32,
+    forks: forkguard::Guard,
 }
 
 impl<T> ProcessBound<T> {
     pub(crate) fn new(value: T) -> Self {
         ProcessBound {
             value: Some(value),
-            process: process::id(),
+            forks: forkguard::new(),
         }
     }
 
     /// Returns the value, unless it was inherited.
     pub(crate) fn if_own(&self) -> Option<&T> {
-        if self.process == process::id() {
-            self.value.as_ref()
-        } else {
+        // A guard reports each fork only once, hence the clone.
+        if self.forks.clone().detected_fork() {
             None
+        } else {
+            self.value.as_ref()
         }
     }
 
     /// Returns the value, or raises `InheritedClient`.
     pub(crate) fn get(&self) -> PyResult<&T> {
         self.if_own().ok_or_else(|| {
-            InheritedClient::new_err(format!(
-                "this client belongs to process {}, and can't be used after a fork: create a new client in the child",
-                self.process
-            ))
+            InheritedClient::new_err(
+                "this client was created before a fork: create a new client in the child",
+            )
         })
     }
 }

@@ -169,7 +169,7 @@ fn install_python_package() -> Result<Option<python::Environment>> {
         }
     };
 
-    machine::run(&mut environment.build())?;
+    machine::run(&mut environment.build("dev"))?;
     environment.install_wheel()?;
     Ok(Some(environment))
 }

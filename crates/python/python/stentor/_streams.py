@@ -25,9 +25,9 @@ _ITEMS_PER_TURN = 128
 _DATACLASSES = {"Reset": Reset, "Gap": Gap, "Synced": Synced}
 
 
-def _complete(item: Any) -> Any:
+def _dataclass(item: Any) -> Any:
     """Builds the dataclass for which the native module has returned the name and the fields."""
-    return _DATACLASSES[item[0]](*item[1:]) if type(item) is tuple else item
+    return _DATACLASSES[item[0]](*item[1:])
 
 
 class Stream(Generic[T]):
@@ -53,14 +53,15 @@ class Stream(Generic[T]):
         """
         limit = None if timeout is None else seconds("timeout", timeout)
         try:
-            item = self._source.poll()
+            item: T = self._source.poll()
             if item is PENDING:
                 item = take(self._source, limit)
         except EOFError:
             raise StopIteration from None
 
-        completed: T = _complete(item)
-        return completed
+        if type(item) is tuple:
+            item = _dataclass(item)
+        return item
 
     __next__ = next
 
@@ -99,14 +100,15 @@ class AsyncStream(Generic[T]):
             await asyncio.sleep(0)
 
         try:
-            item = self._source.poll()
+            item: T = self._source.poll()
             if item is PENDING:
                 item = await async_take(self._source, limit)
         except EOFError:
             raise StopAsyncIteration from None
 
-        completed: T = _complete(item)
-        return completed
+        if type(item) is tuple:
+            item = _dataclass(item)
+        return item
 
     __anext__ = next
 

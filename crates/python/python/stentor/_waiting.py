@@ -19,7 +19,7 @@ from ._native import Notifier, Source, pause_runtime, resume_runtime
 os.register_at_fork(before=pause_runtime, after_in_parent=resume_runtime)
 
 # What `Source.poll` returns if no item is ready.
-PENDING = ...
+PENDING: object = ...
 
 # A signal interrupts the main thread's wait at once, unless the system delivers it to another
 # thread. The main thread then notices it after this time. Both times are arbitrary.
