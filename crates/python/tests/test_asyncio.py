@@ -138,3 +138,12 @@ def test_leases_and_registrations_work_with_async_with(server, store):
         assert store.count("") == 0
 
     asyncio.run(main())
+
+
+def test_a_follow_can_be_awaited_like_a_watch(server):
+    async def main():
+        async with stentor.AsyncClient(server.endpoint) as client:
+            updates = await client.follow("key")
+            assert isinstance(await anext(updates), stentor.Reset)
+
+    asyncio.run(main())

@@ -1,9 +1,10 @@
 import gc
+import weakref
 from datetime import timedelta
 
 import pytest
 import stentor
-from harness import TIMEOUT, wait_until
+from harness import TIMEOUT, output_of, wait_until
 from stentor import txn
 
 
@@ -44,6 +45,26 @@ def test_what_the_program_forgets_lasts_until_the_client_is_closed(server, store
         client.lease(60).revoke()
         assert store.count("") == 3
     assert store.count("") == 0
+
+
+def test_a_lock_outlives_the_last_reference_to_its_client(server):
+    code = """
+        stentor.Client.from_env().lock("lock").acquire()
+        # The expiry of this key gives a release the time to arrive.
+        with client.watch("timer") as timer:
+            client.put("timer", "", ttl=1)
+            next(timer), next(timer)
+        print(client.lock("lock").acquire(timeout=0))
+    """
+    assert output_of(server, code) == "False\n"
+
+
+def test_a_closed_client_leaves_nothing_in_memory(server):
+    with stentor.Client(server.endpoint, timeout=TIMEOUT) as client:
+        client.lease(60)
+    kept_alive = weakref.ref(client._kept_alive)
+    del client
+    assert kept_alive() is None
 
 
 def test_a_lock_has_one_holder(client):
@@ -97,6 +118,18 @@ def test_a_lock_is_lost_while_the_server_is_unreachable(server, store):
     with pytest.raises(stentor.LockLost):
         lock.release()
     server.start()
+
+
+def test_a_campaign_returns_only_to_the_leader(client):
+    election = client.election("election")
+    leadership = election.campaign("first")
+    assert leadership.held
+    with pytest.raises(stentor.Locked):
+        election.campaign("second", timeout=0.05)
+
+    leadership.release()
+    with leadership:
+        assert election.leader().value == b"first"
 
 
 def test_observers_see_the_leader(client):

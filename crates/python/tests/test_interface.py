@@ -4,6 +4,7 @@ import inspect
 import itertools
 import math
 import pickle
+import re
 from contextlib import suppress
 from datetime import timedelta
 
@@ -13,7 +14,7 @@ from stentor import Client, Delete, KeyValue, Put, Synced
 
 
 def evaluate(call):
-    return eval(call, vars(stentor) | {"client": Client("127.0.0.1:1")})
+    return eval(call, vars(stentor) | {"client": Client("127.0.0.1:1"), "pickle": pickle})
 
 
 @pytest.mark.parametrize(
@@ -53,7 +54,7 @@ def test_a_wrong_type_raises_type_error(call):
         "client.lease(0)",
         "client.lease(float('nan'))",
         "client.lock('lock', timeout=-1)",
-        "client.election('name').campaign('', timeout=0).acquire()",
+        "client.election('name').campaign('', timeout=0)",
         "client.follow('key', resume='nonsense')",
         "Client([])",
         "Client('no port')",
@@ -64,6 +65,34 @@ def test_a_wrong_type_raises_type_error(call):
 def test_a_wrong_value_raises_value_error(call):
     with pytest.raises(ValueError):
         evaluate(call)
+
+
+@pytest.mark.parametrize(
+    ("call", "error", "advice"),
+    [
+        ("client.get_prefix('/a/')", AttributeError, "list(prefix="),
+        ("client.lock('lock').is_acquired()", AttributeError, "held"),
+        ("client.misspelled", AttributeError, "no attribute 'misspelled'"),
+        ("client.delete('/a/', prefix=True)", TypeError, "write prefix="),
+        ("client.follow('key', resume=b'saved')", TypeError, "update's position"),
+        ("client.txn(when=txn.exists('key'))", TypeError, "are lists"),
+        ("txn.version('key') >= 1", TypeError, "> n - 1"),
+        ("pickle.dumps(client)", TypeError, "in each process"),
+    ],
+)
+def test_a_likely_mistake_gets_advice(call, error, advice):
+    with pytest.raises(error, match=re.escape(advice)):
+        evaluate(call)
+
+
+@pytest.mark.parametrize("method", ["watch", "follow", "delete"])
+def test_a_key_that_looks_like_a_prefix_causes_a_warning(store, method):
+    with pytest.warns(UserWarning, match="prefix='/task/'") as warnings:
+        getattr(store, method)("/task/")
+    assert warnings[0].filename == __file__
+
+    # Any other warning fails the test.
+    getattr(store, method)(b"/task/")
 
 
 ODD_VALUES = [

@@ -19,7 +19,7 @@ BLOCKING_CALLS = [
     "silent.register('key', '')",
     "next(watch)",
     "client.lock('lock').acquire()",
-    "client.election('lock').campaign('').acquire()",
+    "client.election('lock').campaign('')",
     "lock.wait_lost()",
     "lease.wait_lost()",
     "asyncio.run(stentor.AsyncClient.from_env().lock('lock').acquire())",

@@ -1,10 +1,11 @@
 """The types of arguments, and the conversions that the native module leaves to Python."""
 
+import warnings
 from collections.abc import Iterable
 from datetime import timedelta
 from typing import Protocol, TypeAlias
 
-from ._native import Condition, Operation
+from ._native import Condition, Operation, Range
 
 Data: TypeAlias = str | bytes | bytearray
 Duration: TypeAlias = float | timedelta
@@ -61,7 +62,33 @@ def lease_id(lease: LeaseLike | None) -> int | None:
     return lease.id
 
 
+def key_or_range(
+    key: Data | None, prefix: Data | None, start: Data | None, end: Data | None
+) -> Range:
+    if isinstance(prefix, bool):
+        raise TypeError("prefix takes the place of the key: write prefix='/some/keys/'")
+
+    # A follower of such a key would be told that it has no keys, and might stop all its work.
+    if isinstance(key, str) and key.endswith("/"):
+        warnings.warn(
+            f"{key!r} selects a single key: write prefix={key!r} for the keys below it, "
+            "or pass bytes if you mean that key",
+            stacklevel=3,
+        )
+    return Range(key, prefix, start, end)
+
+
+def position(resume: str | None) -> str | None:
+    if not isinstance(resume, str | None):
+        raise TypeError(
+            f"resume must be the str from an update's position, not {type(resume).__name__}"
+        )
+    return resume
+
+
 def txn_parts(
     when: Iterable[Condition], then: Iterable[Operation], otherwise: Iterable[Operation]
 ) -> tuple[list[Condition], list[Operation], list[Operation]]:
+    if any(isinstance(part, Condition | Operation) for part in (when, then, otherwise)):
+        raise TypeError("when, then and otherwise are lists: write then=[txn.put(key, value)]")
     return list(when), list(then), list(otherwise)

@@ -7,8 +7,10 @@ from ._arguments import (
     Data,
     Duration,
     LeaseLike,
+    key_or_range,
     lease_id,
     optional_ttl,
+    position,
     positive_seconds,
     txn_parts,
 )
@@ -123,7 +125,7 @@ class AsyncClient(BaseClient, AsyncContext):
         end: Data | None = None,
     ) -> int:
         """Deletes a key or a range of keys, and returns how many there were."""
-        count: int = await async_result(self._native.delete(Range(key, prefix, start, end)))
+        count: int = await async_result(self._native.delete(key_or_range(key, prefix, start, end)))
         return count
 
     async def delete_unchanged(self, key: Data, *, mod_revision: int) -> None:
@@ -160,7 +162,9 @@ class AsyncClient(BaseClient, AsyncContext):
         Use `await` or `async with` if the watch must see a write that you make next.
         See `Client.watch` for the details.
         """
-        return AsyncWatch(*self._native.watch(Range(key, prefix, start, end), after, previous))
+        return AsyncWatch(
+            *self._native.watch(key_or_range(key, prefix, start, end), after, previous)
+        )
 
     def follow(
         self,
@@ -175,7 +179,9 @@ class AsyncClient(BaseClient, AsyncContext):
 
         See `Client.follow` for the details.
         """
-        return AsyncFollow(*self._native.follow(Range(key, prefix, start, end), resume))
+        return AsyncFollow(
+            *self._native.follow(key_or_range(key, prefix, start, end), position(resume))
+        )
 
     def lease(self, ttl: Duration) -> Opening[AsyncLease]:
         """Grants a lease that renews itself until it is revoked, or the client is closed.

@@ -7,8 +7,10 @@ from ._arguments import (
     Data,
     Duration,
     LeaseLike,
+    key_or_range,
     lease_id,
     optional_ttl,
+    position,
     positive_seconds,
     txn_parts,
 )
@@ -140,7 +142,7 @@ class Client(BaseClient, Context):
         end: Data | None = None,
     ) -> int:
         """Deletes a key or a range of keys, and returns how many there were."""
-        count: int = result(self._native.delete(Range(key, prefix, start, end)))
+        count: int = result(self._native.delete(key_or_range(key, prefix, start, end)))
         return count
 
     def delete_unchanged(self, key: Data, *, mod_revision: int) -> None:
@@ -183,7 +185,7 @@ class Client(BaseClient, Context):
             Compacted: The next changes were discarded. Any error ends the stream.
             HistoryReset: The store went back in time. `follow` recovers from both.
         """
-        return Watch(*self._native.watch(Range(key, prefix, start, end), after, previous))
+        return Watch(*self._native.watch(key_or_range(key, prefix, start, end), after, previous))
 
     def follow(
         self,
@@ -204,7 +206,7 @@ class Client(BaseClient, Context):
             Error: Something needs an operator, such as a missing permission. Unless
                 `status.ended`, the stream keeps trying, and you may go on iterating.
         """
-        return Follow(*self._native.follow(Range(key, prefix, start, end), resume))
+        return Follow(*self._native.follow(key_or_range(key, prefix, start, end), position(resume)))
 
     def lease(self, ttl: Duration) -> Lease:
         """Grants a lease that renews itself until it is revoked, or the client is closed.

@@ -5,11 +5,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Generator, Iterator
 from contextlib import contextmanager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from ._errors import Error, LockLost
 from ._log import logger
-from ._native import Source
+from ._native import Client, Source
 from ._waiting import async_result, result
 
 if TYPE_CHECKING:
@@ -23,6 +23,34 @@ _INTERRUPTED_WAIT_SECONDS = 0.25
 def _release_timeout(error: BaseException | None) -> float | None:
     is_interrupted = isinstance(error, KeyboardInterrupt | asyncio.CancelledError)
     return _INTERRUPTED_WAIT_SECONDS if is_interrupted else None
+
+
+class KeptAlive:
+    """The native leases, registrations and locks of one client that weren't released yet.
+
+    Rust releases them when they are dropped. In Python, nobody expects to lose a lock because no
+    variable refers to it or to its client any more.
+    """
+
+    # Maps each object in the process to its owner. A client that holds nothing can be collected.
+    _owners: ClassVar[dict[object, "KeptAlive"]] = {}
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._natives: set[object] = set()
+
+    def add(self, native: object) -> None:
+        self._natives.add(native)
+        self._owners[native] = self
+
+    def discard(self, native: object) -> None:
+        self._natives.discard(native)
+        self._owners.pop(native, None)
+
+    def end_with_client(self) -> None:
+        """Lets everything be collected along with the client, which is being closed."""
+        for native in self._natives.copy():
+            self._owners.pop(native, None)
 
 
 class Releasable(ABC):

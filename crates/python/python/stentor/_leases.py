@@ -3,16 +3,16 @@
 from contextlib import suppress
 from typing import Generic, TypeVar
 
-from . import _native
+from . import _hints, _native
 from ._arguments import Duration, wait_timeout
-from ._contexts import AsyncContext, Context, Releasable
+from ._contexts import AsyncContext, Context, KeptAlive, Releasable
 from ._waiting import async_result, result
 
 T = TypeVar("T", _native.Lease, _native.Registration)
 
 
-class _KeptAlive(Releasable, Generic[T]):
-    def __init__(self, native: T, kept_alive: set[object]) -> None:
+class _Renewed(Releasable, Generic[T]):
+    def __init__(self, native: T, kept_alive: KeptAlive) -> None:
         self._native: T = native
         self._kept_alive = kept_alive
         kept_alive.add(native)
@@ -22,7 +22,9 @@ class _KeptAlive(Releasable, Generic[T]):
         return self._native.release()
 
 
-class _BaseLease(_KeptAlive[_native.Lease]):
+class _BaseLease(_Renewed[_native.Lease], _hints.Hinting):
+    _advice = _hints.LEASE
+
     @property
     def id(self) -> int:
         """The id, as in `KeyValue.lease`."""
@@ -79,7 +81,7 @@ class AsyncLease(_BaseLease, AsyncContext):
         await async_result(self._release())
 
 
-class _BaseRegistration(_KeptAlive[_native.Registration]):
+class _BaseRegistration(_Renewed[_native.Registration]):
     @property
     def key(self) -> bytes:
         """The registered key."""

@@ -8,9 +8,9 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from . import _native, txn
+from . import _hints, _native, txn
 from ._arguments import Data, Duration, LeaseLike, positive_seconds, txn_parts, wait_timeout
-from ._contexts import AsyncContext, Context, Releasable
+from ._contexts import AsyncContext, Context, KeptAlive, Opening, Releasable
 from ._errors import Locked
 from ._native import Condition, KeyValue, Operation, Ownership, Source
 from ._results import TxnResult
@@ -21,14 +21,16 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
 
-class _BaseLock(Releasable):
+class _BaseLock(Releasable, _hints.Hinting):
+    _advice = _hints.LOCK
+
     def __init__(
         self,
         name: Data,
         request: Callable[[float, float | None], Source],
         ttl: Duration,
         timeout: Duration | None,
-        kept_alive: set[object],
+        kept_alive: KeptAlive,
     ) -> None:
         self._name = name
         self._request = request
@@ -122,6 +124,9 @@ class Lock(_BaseLock, Context):
     def acquire(self, *, timeout: Duration | None = None) -> bool:
         """Waits for the lock. Returns False after `timeout` seconds, by default the lock's own.
 
+        With 0, it only takes a lock that is free. Any other timeout can also end during an outage,
+        so False doesn't prove that another program holds the lock.
+
         Raises:
             Unavailable, UnknownOutcome: It could not join the queue, and leaves no key there.
             LockLost: It has lost its place in the queue.
@@ -214,6 +219,9 @@ class Leadership(Lock):
         """Changes the leader's value. Raises `LockLost` if this candidate no longer leads."""
         self.put(self.key, value, lease=self._ownership.lease)
 
+    def __enter__(self) -> Self:
+        return self if self._needs_release else super().__enter__()
+
 
 class AsyncLeadership(AsyncLock):
     """Like `Leadership`, for asyncio."""
@@ -222,9 +230,12 @@ class AsyncLeadership(AsyncLock):
         """Changes the leader's value. Raises `LockLost` if this candidate no longer leads."""
         await self.put(self.key, value, lease=self._ownership.lease)
 
+    async def __aenter__(self) -> Self:
+        return self if self._needs_release else await super().__aenter__()
+
 
 class _BaseElection:
-    def __init__(self, client: _native.Client, name: Data, kept_alive: set[object]) -> None:
+    def __init__(self, client: _native.Client, name: Data, kept_alive: KeptAlive) -> None:
         self._client = client
         self._name = name
         self._kept_alive = kept_alive
@@ -239,13 +250,17 @@ class Election(_BaseElection):
     def campaign(
         self, value: Data, *, ttl: Duration = 10, timeout: Duration | None = None
     ) -> Leadership:
-        """Returns a candidacy, whose `with` block waits until it leads, and resigns at its end.
+        """Waits until this candidate leads. It resigns with `release`, or after a `with` block.
 
         Observers see `value`, such as the leader's address. The times are in seconds, as in
         `Client.lock`, but the timeout can't be 0.
+
+        Raises:
+            Locked: It doesn't lead after `timeout` seconds, and has left the queue.
+            Unavailable, UnknownOutcome, LockLost: As in `Lock.acquire`.
         """
         request = partial(self._client.campaign, self._name, value)
-        return Leadership(self._name, request, ttl, timeout, self._kept_alive)
+        return Leadership(self._name, request, ttl, timeout, self._kept_alive).__enter__()
 
     def leader(self) -> KeyValue | None:
         """Returns the leader's key and value, or None if nobody leads."""
@@ -262,10 +277,14 @@ class AsyncElection(_BaseElection):
 
     def campaign(
         self, value: Data, *, ttl: Duration = 10, timeout: Duration | None = None
-    ) -> AsyncLeadership:
-        """Returns a candidacy for `async with`; see `Election.campaign`."""
+    ) -> Opening[AsyncLeadership]:
+        """Waits until this candidate leads.
+
+        Use it with `await` or `async with`. See `Election.campaign` for the details.
+        """
         request = partial(self._client.campaign, self._name, value)
-        return AsyncLeadership(self._name, request, ttl, timeout, self._kept_alive)
+        leadership = AsyncLeadership(self._name, request, ttl, timeout, self._kept_alive)
+        return Opening(leadership.__aenter__())
 
     async def leader(self) -> KeyValue | None:
         """Returns the leader's key and value, or None if nobody leads."""

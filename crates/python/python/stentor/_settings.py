@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from os import PathLike
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
+from . import _hints
 from ._arguments import Data, Duration, call_timeout, positive_seconds
-from ._contexts import Releasable
+from ._contexts import KeptAlive, Releasable
 from ._log import start_forwarding
 from ._native import Builder, Source
 
@@ -54,7 +54,9 @@ def _login(user: str | None, password: str | None, token: str | None) -> tuple[s
     return user, password
 
 
-class BaseClient(Releasable):
+class BaseClient(Releasable, _hints.Hinting):
+    _advice = _hints.CLIENT
+
     def __init__(
         self,
         endpoints: str | Iterable[str] = "127.0.0.1:2379",
@@ -90,7 +92,9 @@ class BaseClient(Releasable):
         """
         endpoints = _endpoint_list(endpoints)
         if not isinstance(tls, Tls | None):
-            raise TypeError(f"tls must be a stentor.Tls, not {type(tls).__name__}")
+            raise TypeError(
+                f"tls must be stentor.Tls() or stentor.Tls(ca=...), not {type(tls).__name__}"
+            )
         if tls is None and any(endpoint.startswith("https://") for endpoint in endpoints):
             tls = Tls()
 
@@ -112,7 +116,8 @@ class BaseClient(Releasable):
 
         These include `ETCDCTL_ENDPOINTS`; `ETCDCTL_CERT_DIR`, or `ETCDCTL_CACERT`, `ETCDCTL_CERT`
         and `ETCDCTL_KEY`; `ETCDCTL_USER` and `ETCDCTL_PASSWORD`; and `ETCDCTL_COMMAND_TIMEOUT`.
-        The arguments and exceptions are those of the constructor.
+        The arguments and exceptions are those of the constructor. To set the timeout in the
+        program, use `from_env().with_timeout(seconds)`.
         """
         client = cls.__new__(cls)
         client._build(Builder.from_env(), name, namespace, accept_replaced_cluster)
@@ -123,18 +128,21 @@ class BaseClient(Releasable):
     ) -> None:
         start_forwarding()
         self._native = builder.build(name, namespace, accept_replaced_cluster)
-        # Rust releases a lease or a lock when it is dropped. In Python, nobody expects that
-        # ignoring the result of `register` undoes it.
-        self._kept_alive: set[object] = set()
+        self._kept_alive = KeptAlive(self._native)
 
     def with_timeout(self, timeout: Duration | None) -> Self:
         """Returns this client with another timeout in seconds. Closing either closes both."""
-        client = copy.copy(self)
+        client = object.__new__(type(self))
+        vars(client).update(vars(self))
         client._native = self._native.with_timeout(call_timeout(timeout))
         return client
 
     def _release(self) -> Source | None:
+        self._kept_alive.end_with_client()
         return self._native.close()
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a client can't be pickled or copied: create one in each process")
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {','.join(self._native.endpoints)}>"

@@ -118,6 +118,9 @@ class AsyncStream(Generic[T]):
 
     aclose = close
 
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.__aenter__().__await__()
+
     async def __aenter__(self) -> Self:
         return self
 
@@ -143,9 +146,6 @@ class AsyncWatch(AsyncStream[Event]):
     def __init__(self, events: Source, confirmation: Source) -> None:
         super().__init__(events)
         self._confirmation = confirmation
-
-    def __await__(self) -> Generator[Any, None, Self]:
-        return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
         try:

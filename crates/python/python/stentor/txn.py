@@ -9,9 +9,9 @@ This moves a task, unless another program has changed it:
     )
 """
 
-from typing import Generic, TypeVar
+from typing import Generic, NoReturn, TypeVar
 
-from ._arguments import Data, LeaseLike, lease_id
+from ._arguments import Data, LeaseLike, key_or_range, lease_id
 from ._native import Condition, Operation, Range
 
 __all__ = [
@@ -51,6 +51,12 @@ class Field(Generic[_T]):
 
     def __gt__(self, other: _T) -> Condition:
         return Condition(self._keys, self._name, ">", other)
+
+    # No value has the type of `other`, so type checkers refuse these operators too.
+    def __le__(self, other: NoReturn) -> NoReturn:
+        raise TypeError("the protocol has no <= or >=: write < n + 1, or > n - 1")
+
+    __ge__ = __le__
 
 
 def value(key: Data) -> Field[Data]:
@@ -108,4 +114,4 @@ def delete(
     end: Data | None = None,
 ) -> Operation:
     """Deletes a key or a range of keys. The result is the number of deleted keys."""
-    return Operation.delete(Range(key, prefix, start, end))
+    return Operation.delete(key_or_range(key, prefix, start, end))
