@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
+use stentor_harness::network::Mode;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::engine::{Engine, EngineError};
 use stentor_mvcc::{Commit, Observer};
 use stentor_node::Damage;
 use stentor_proto::etcdserverpb::CompactionRequest;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::backlog::Backlog;
 use super::{log_start, until_needs_store};
@@ -327,6 +328,47 @@ async fn a_member_votes_and_acknowledges_while_its_store_is_replaced() {
     sleep(Duration::from_secs(60)).await;
     cluster.until_caught_up(damaged, intact).await;
     assert!(cluster.hash(damaged) == cluster.hash(intact));
+}
+
+/// Silences the leader while it slowly sends its store, and checks that the receiver soon serves with the third member.
+async fn outlasts_the_sender(cluster: &TestCluster, leader: usize, receiver: usize) {
+    const RECEIVING: &str = "etcd_server_snapshot_apply_in_progress_total";
+
+    cluster
+        .until_metric(receiver, RECEIVING, |count| count == Some(1.0))
+        .await;
+    let third = 6 - leader - receiver;
+    cluster.network.set_reachable(receiver, &[third], true);
+    for other in [receiver, third] {
+        cluster.network.link(leader, other).set(Mode::Held);
+        cluster.network.link(other, leader).set(Mode::Held);
+    }
+
+    let begun = Instant::now();
+    cluster.until_leader(&[receiver, third]).await;
+    cluster.until_caught_up(receiver, third).await;
+    cluster.put(third, "k", "v").await.unwrap();
+    let took = begun.elapsed();
+    assert!(took < Duration::from_secs(3), "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_store_of_a_silent_leader_gives_way_to_that_of_its_successor() {
+    let (cluster, leader, lagging, _) = one_left_behind(0, &[]).await;
+    until_needs_store(&cluster, lagging, 6 - leader - lagging).await;
+    set_reachable(&cluster, lagging, true);
+    cluster.throttle(lagging, 100_000);
+    outlasts_the_sender(&cluster, leader, lagging).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_without_a_store_asks_the_successor_of_a_silent_leader() {
+    let (mut cluster, leader, damaged, _) = one_left_behind(0, &[]).await;
+    set_reachable(&cluster, damaged, true);
+    cluster.until_caught_up(damaged, leader).await;
+    cluster.throttle(damaged, 100_000);
+    lose_store(&mut cluster, damaged).await;
+    outlasts_the_sender(&cluster, leader, damaged).await;
 }
 
 /// Receives stores, but fails to switch to them.

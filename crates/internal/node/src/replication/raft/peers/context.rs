@@ -37,7 +37,7 @@ pub(crate) struct LinkContext {
     pub(super) entries: mpsc::Sender<Vec<ReplicaMessage>>,
     pub(super) refusals: Refusals,
     /// Number of consecutive failed snapshot transfers, by receiver.
-    pub(super) failed_transfers: parking_lot::Mutex<BTreeMap<u64, u32>>,
+    pub(super) failed_transfers: watch::Sender<BTreeMap<u64, u32>>,
     /// Tells the open links to compare the logs again.
     pub(super) compare_again: watch::Sender<()>,
 }
@@ -105,6 +105,12 @@ impl LinkContext {
         let (reply, replied) = oneshot::channel();
         self.send(event(reply)).await?;
         replied.await.map_err(|_| EtcdError::Stopped)
+    }
+
+    /// Forgets the failed transfers to a member, which also ends the pause after the last one.
+    pub(super) fn reset_backoff(&self, to: u64) {
+        self.failed_transfers
+            .send_if_modified(|failed| failed.remove(&to).is_some());
     }
 
     /// Returns the pause after a failed transfer of a store, given the number of failures before it.

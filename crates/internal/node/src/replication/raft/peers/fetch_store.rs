@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use stentor_proto::peerpb::SendStoreRequest;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tracing::warn;
 
-use super::Peers;
+use super::{PeerLink, Peers};
 use crate::error::Damage;
 use crate::log_backend::Backend as _;
 
@@ -22,7 +22,8 @@ impl Peers {
         let mut status = self.local.raft_status.clone();
         let give_up_at = Instant::now() + self.local.settings.repair_timeout();
 
-        for failures in 0.. {
+        let mut failures = 0_u32;
+        loop {
             let elected = status.wait_for(|status| status.leader.is_some());
             let _ = timeout(leader_timeout, elected).await;
             let leader = status.borrow().leader;
@@ -49,7 +50,11 @@ impl Peers {
                         failures` in docs/guides/recovery.md",
                 "can't get a store from another member yet: until then, this one only votes, and no file is moved"
             );
-            let _ = timeout(pause, status.wait_for(|status| status.leader != leader)).await;
+            let leader_changed = status.wait_for(|status| status.leader != leader);
+            failures = match timeout(pause, leader_changed).await {
+                Ok(_) => 0,
+                Err(_) => failures.saturating_add(1),
+            };
         }
     }
 
@@ -88,6 +93,24 @@ impl Peers {
             log_start: self.local.progress.log_start(),
             committed: self.local.progress.committed(),
         };
-        self.client(id)?.send_store(request).await.map(drop)
+        let mut client = self.client(id)?;
+        tokio::select! {
+            biased;
+            sent = client.send_store(request) => sent.map(drop),
+            () = self.until_abandoned(id) => Err(Status::unavailable("it has fallen silent")),
+        }
+    }
+
+    /// Waits until a member is silent and doesn't lead, while another one can be asked. A change of the leader alone is
+    /// no reason to begin a long transfer again.
+    async fn until_abandoned(&self, id: u64) {
+        loop {
+            sleep(self.context.pause()).await;
+            let leads = self.local.raft_status.borrow().leader == Some(id);
+            if !leads && !self.is_active(id) && self.links.lock().values().any(PeerLink::is_active)
+            {
+                return;
+            }
+        }
     }
 }

@@ -306,6 +306,8 @@ impl LinkTask {
             channel: Ok(channel),
         };
         remote.is_open.store(true, Ordering::Relaxed);
+        // The member has restarted or is reachable again, so whatever made transfers fail may be over.
+        context.reset_backoff(self.to);
         // This is etcd's wording, which scripts wait for.
         info!(
             peer = context.local.name_of(self.to),

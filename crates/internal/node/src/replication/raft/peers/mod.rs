@@ -81,7 +81,7 @@ impl Peers {
                 entries,
                 refusals: Refusals::default(),
                 compare_again: watch::Sender::default(),
-                failed_transfers: Mutex::default(),
+                failed_transfers: watch::Sender::default(),
             }),
             local,
             durable_indexes_in_log,
@@ -209,9 +209,10 @@ impl Peers {
         }
     }
 
-    /// Aborts all transfers of stores to other members.
+    /// Aborts all transfers of stores to other members, and forgets those that have failed.
     pub(crate) fn stop_snapshots(&self) {
         self.snapshots.lock().clear();
+        self.context.failed_transfers.send_modify(BTreeMap::clear);
     }
 
     /// Closes all links.

@@ -11,7 +11,7 @@ use stentor_proto::peerpb::SnapshotRequest;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_raft::ReplicaMessage;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tracing::{info, warn};
@@ -39,19 +39,27 @@ pub(super) async fn send_snapshot(
 ) {
     let sent = send(&context, to, &urls, Some(message)).await;
 
-    let failures = context.failed_transfers.lock().remove(&to).unwrap_or(0);
-    if let Err(error) = &sent {
-        context
-            .failed_transfers
-            .lock()
-            .insert(to, failures.saturating_add(1));
-        let pause = context.backoff(failures);
-        warn!(error = error.message(), retry_in = ?pause, "can't send the store to {}", context.local.name_of(to));
-        sleep(pause).await;
+    match &sent {
+        Ok(()) => context.reset_backoff(to),
+        Err(error) => back_off(&context, to, error).await,
     }
 
     // The driver may have stopped.
     let _ = context.send(Event::SnapshotSent(to, sent.is_ok())).await;
+}
+
+/// Counts and logs a failed transfer, and waits until the next one may begin.
+async fn back_off(context: &LinkContext, to: u64, error: &Status) {
+    let mut pause = Duration::ZERO;
+    context.failed_transfers.send_modify(|failed| {
+        let failures = failed.entry(to).or_default();
+        pause = context.backoff(*failures);
+        *failures = failures.saturating_add(1);
+    });
+    warn!(error = error.message(), retry_in = ?pause, "can't send the store to {}", context.local.name_of(to));
+
+    let mut failed = context.failed_transfers.subscribe();
+    let _ = timeout(pause, failed.wait_for(|failed| !failed.contains_key(&to))).await;
 }
 
 /// Sends the current store to the first URL that takes it.

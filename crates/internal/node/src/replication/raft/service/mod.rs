@@ -2,9 +2,11 @@
 //!
 //! - `entries.rs`: validates received log entries.
 //! - `receive_store.rs`: receives the store of another member.
+//! - `store_slot.rs`: decides which of several stores is received.
 
 mod entries;
 mod receive_store;
+mod store_slot;
 
 use std::any::Any;
 use std::fmt::Display;
@@ -19,7 +21,7 @@ use stentor_proto::peerpb::{
     RejoinResponse, SendStoreRequest, SendStoreResponse, Sender, SnapshotRequest, SnapshotResponse,
 };
 use stentor_raft::ReplicaMessage;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -28,6 +30,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::info;
 
 use self::entries::check_entries;
+use self::store_slot::StoreSlot;
 use super::peers::{Event, Peers, REMOVED, lineage};
 use crate::environment::KEEPALIVE;
 use crate::error::ProposeError;
@@ -55,7 +58,7 @@ pub fn peer_service(
         node,
         peers,
         received,
-        receiving: Arc::new(Semaphore::new(1)),
+        store_slot: Arc::new(StoreSlot::new()),
         stop,
     };
     Routes::new(
@@ -71,8 +74,7 @@ struct PeerService {
     node: Arc<Node>,
     peers: Arc<Peers>,
     received: Arc<dyn Received>,
-    /// Allows one incoming store at a time.
-    receiving: Arc<Semaphore>,
+    store_slot: Arc<StoreSlot>,
     stop: CancellationToken,
 }
 

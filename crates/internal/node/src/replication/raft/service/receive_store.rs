@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use futures::TryStreamExt as _;
+use futures::{TryStreamExt as _, stream};
 use scopeguard::ScopeGuard;
 use stentor_mvcc::LogPosition;
 use stentor_mvcc::engine::Engine;
@@ -18,6 +18,7 @@ use tonic::{Status, Streaming};
 use tracing::{info, warn};
 
 use super::PeerService;
+use super::store_slot::{Claim, Initiator, Rank};
 use crate::grpc_status::{internal, store_status};
 use crate::log_backend::Backend as _;
 use crate::replication::raft::membership_of;
@@ -72,11 +73,10 @@ impl PeerService {
         message: Option<ReplicaMessage>,
         requests: Streaming<SnapshotRequest>,
     ) -> Result<(), Status> {
-        let Ok(permit) = self.receiving.clone().try_acquire_owned() else {
-            return Err(Status::unavailable(
-                "stentor: this member is already receiving a store",
-            ));
-        };
+        let rank = self.rank_of(message.as_ref());
+        let time_limit = self.node.local.settings.time_limit();
+        let (claim, permit) = self.store_slot.claim(rank, time_limit).await?;
+
         let metrics = &self.node.local.metrics;
         let _receiving = GaugeGuard::increment(&metrics.server.snapshot_apply_in_progress);
         info!(
@@ -89,7 +89,9 @@ impl PeerService {
         let reject = scopeguard::guard(&self.received, |received| received.reject());
         let engine = self.create_engine()?;
         let begun = Instant::now();
-        let position = self.write_chunks(from, requests, engine.clone()).await?;
+        let position = self
+            .write_chunks(from, requests, &claim, engine.clone())
+            .await?;
 
         self.check_received(from, &*engine)?;
         let membership = membership_of(&stentor_state::members(&*engine).map_err(internal)?);
@@ -118,6 +120,19 @@ impl PeerService {
         is_done.await.map_err(|_| EtcdError::Stopped.into())
     }
 
+    fn rank_of(&self, announcement: Option<&ReplicaMessage>) -> Rank {
+        match announcement {
+            Some(message) => Rank {
+                term: message.term(),
+                initiator: Initiator::Leader,
+            },
+            None => Rank {
+                term: self.node.leadership.term(),
+                initiator: Initiator::Receiver,
+            },
+        }
+    }
+
     /// Creates an engine for the store, which contains only this member's identity.
     fn create_engine(&self) -> Result<Arc<dyn Engine>, Status> {
         let engine = self
@@ -142,8 +157,16 @@ impl PeerService {
         &self,
         from: u64,
         requests: Streaming<SnapshotRequest>,
+        claim: &Claim,
         engine: Arc<dyn Engine>,
     ) -> Result<LogPosition, Status> {
+        // The transfer gives way by failing its stream. If this future were dropped instead, the next transfer could
+        // begin while a thread still writes this store.
+        let requests = stream::try_unfold(requests, |mut requests| async move {
+            let request = claim.unless_superseded(requests.message()).await??;
+            Ok(request.map(|request| (request, requests)))
+        });
+
         let received_bytes = self.bytes_from(from).unwrap_or_default();
         let chunks = Box::pin(requests.map_ok(move |request| {
             received_bytes.inc_by(request.chunk.len() as u64);
