@@ -115,6 +115,26 @@ impl Storage {
         Some(self.with_tail(older, from..self.last.index + 1, max_bytes))
     }
 
+    /// Returns the entries of a range without reading the disk: membership changes are complete, and all others blank.
+    ///
+    /// The blanks can't be left out. The library takes a shorter list for one that has reached a size limit, and would
+    /// then overlook the changes among the entries that it hasn't handed to the storage yet.
+    fn changes_among_blanks(&self, range: Range<u64>) -> Vec<eraftpb::Entry> {
+        let in_log = self
+            .log
+            .changes(range.start..range.end.min(self.tail_start()));
+        let in_tail = self.tail.iter().filter(|entry| {
+            entry.kind != EntryKind::Normal && range.contains(&entry.position.index)
+        });
+
+        let mut entries = vec![eraftpb::Entry::default(); (range.end - range.start) as usize];
+        for change in in_log.into_iter().chain(in_tail.cloned()) {
+            let at = (change.position.index - range.start) as usize;
+            entries[at] = to_raft(change);
+        }
+        entries
+    }
+
     /// Continues the `older` entries of a range, which come from the log, with those of the tail.
     fn with_tail(
         &self,
@@ -163,7 +183,11 @@ impl raft::Storage for Storage {
             return Ok(self.outgoing.take().into_iter().map(to_raft).collect());
         }
 
-        let max_bytes = max_size.into().unwrap_or(u64::MAX);
+        // raft-rs sets no limit only when it searches the unapplied entries for membership changes, around an election.
+        let Some(max_bytes) = max_size.into() else {
+            return Ok(self.changes_among_blanks(low..high));
+        };
+
         let log_end = high.min(self.tail_start());
         match self.log.entries(low, log_end, max_bytes) {
             Ok(older) => {

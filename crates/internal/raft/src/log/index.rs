@@ -1,9 +1,13 @@
 //! Index of the log: which entries exist, their terms, and the frames that contain them.
+//!
+//! It also has what elections and comparisons of logs need to know about entries, so that neither waits for the disk.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use super::{LogPosition, Unavailable};
+use bytes::Bytes;
+
+use super::{EntryKind, LogPosition, RaftLogEntry, Unavailable};
 
 /// Location of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,12 +34,41 @@ struct TermRun {
     term: u64,
 }
 
+/// What the index keeps of an entry.
+#[derive(Clone, Debug)]
+pub(super) struct IndexedEntry {
+    position: LogPosition,
+    checksum: u32,
+    /// The whole entry, if it changes the membership. Such entries are small and rare.
+    change: Option<Box<RaftLogEntry>>,
+}
+
+impl IndexedEntry {
+    pub(super) fn of(entry: &RaftLogEntry) -> IndexedEntry {
+        // Copy the bytes, since they may share the buffer of a whole frame.
+        let change = (entry.kind != EntryKind::Normal).then(|| RaftLogEntry {
+            context: Bytes::copy_from_slice(&entry.context),
+            data: Bytes::copy_from_slice(&entry.data),
+            ..*entry
+        });
+        IndexedEntry {
+            position: entry.position,
+            checksum: crc32c::crc32c(&entry.data),
+            change: change.map(Box::new),
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Index {
     start: LogPosition,
     last: LogPosition,
     frames: VecDeque<FrameEntries>,
     runs: VecDeque<TermRun>,
+    /// Checksums of the data of consecutive entries, up to the last one.
+    checksums: VecDeque<u32>,
+    /// The entries that change the membership.
+    changes: Vec<RaftLogEntry>,
     /// Entries up to this index exist according to the oldest segment's header, but are in no frame that was
     /// read. That is harmless once they are purged.
     missing_through: u64,
@@ -54,6 +87,8 @@ impl Index {
             last,
             frames: VecDeque::new(),
             runs: VecDeque::new(),
+            checksums: VecDeque::new(),
+            changes: Vec::new(),
             missing_through,
         }
     }
@@ -103,10 +138,11 @@ impl Index {
     /// That index must pass [`Index::accepts`].
     pub(super) fn append(
         &mut self,
-        positions: impl Iterator<Item = LogPosition>,
+        entries: impl IntoIterator<Item = IndexedEntry>,
         location: FrameLocation,
     ) {
-        for (nth, position) in positions.enumerate() {
+        for (nth, entry) in entries.into_iter().enumerate() {
+            let position = entry.position;
             if nth == 0 {
                 self.truncate(position.index);
                 self.frames.push_back(FrameEntries {
@@ -121,6 +157,8 @@ impl Index {
                     term: position.term,
                 });
             }
+            self.checksums.push_back(entry.checksum);
+            self.changes.extend(entry.change.map(|change| *change));
             self.last = position;
         }
     }
@@ -133,6 +171,19 @@ impl Index {
             self.runs.pop_back();
         }
         self.missing_through = self.missing_through.min(from.saturating_sub(1));
+
+        self.checksums
+            .truncate(self.checksums_through(from.saturating_sub(1)));
+        let kept = self
+            .changes
+            .partition_point(|change| change.position.index < from);
+        self.changes.truncate(kept);
+    }
+
+    /// Returns how many of the checksums belong to entries up to this index.
+    fn checksums_through(&self, index: u64) -> usize {
+        let later = self.last.index.saturating_sub(index);
+        (self.checksums.len() as u64).saturating_sub(later) as usize
     }
 
     /// Removes the entries up to and including `to`, which must exist.
@@ -141,6 +192,10 @@ impl Index {
         if self.last.index <= to.index {
             return self.reset(to);
         }
+
+        self.checksums.drain(..self.checksums_through(to.index));
+        self.changes
+            .retain(|change| change.position.index > to.index);
 
         // A frame or run ends where the next one starts. Drop those that end at or before `to`.
         while self
@@ -173,6 +228,20 @@ impl Index {
         let after = self.runs.partition_point(|run| run.first <= index);
         let at = after.checked_sub(1).ok_or(Unavailable::Purged)?;
         Ok(self.runs[at].term)
+    }
+
+    /// Returns the checksum of an entry's data, if that entry exists.
+    pub(super) fn checksum(&self, index: u64) -> Option<u32> {
+        self.check_contains(index).ok()?;
+        let at = self.checksums_through(index).checked_sub(1)?;
+        Some(self.checksums[at])
+    }
+
+    /// Returns the entries in a range that change the membership.
+    pub(super) fn changes(&self, indexes: Range<u64>) -> impl Iterator<Item = &RaftLogEntry> {
+        self.changes
+            .iter()
+            .filter(move |change| indexes.contains(&change.position.index))
     }
 
     /// Checks that an entry exists.
@@ -210,6 +279,19 @@ mod tests {
         LogPosition { term, index }
     }
 
+    /// Returns a change of the membership whose checksum spells its term and index.
+    fn change(position: LogPosition) -> IndexedEntry {
+        let entry = RaftLogEntry {
+            position,
+            kind: EntryKind::Change,
+            ..RaftLogEntry::default()
+        };
+        IndexedEntry {
+            checksum: (100 * position.term + position.index) as u32,
+            ..IndexedEntry::of(&entry)
+        }
+    }
+
     fn location(segment: u64) -> FrameLocation {
         FrameLocation {
             segment,
@@ -221,9 +303,9 @@ mod tests {
     #[test]
     fn the_index_supports_overwriting_and_purging() {
         let mut index = Index::new(at(1, 10), at(1, 10));
-        index.append([at(1, 11), at(2, 12), at(2, 13)].into_iter(), location(1));
-        index.append([at(2, 14)].into_iter(), location(2));
-        index.append([at(3, 13), at(3, 14), at(4, 15)].into_iter(), location(3));
+        index.append([at(1, 11), at(2, 12), at(2, 13)].map(change), location(1));
+        index.append([at(2, 14)].map(change), location(2));
+        index.append([at(3, 13), at(3, 14), at(4, 15)].map(change), location(3));
         assert_eq!(
             [10, 11, 12, 13, 14, 15].map(|n| index.term(n)),
             [Ok(1), Ok(1), Ok(2), Ok(3), Ok(3), Ok(4)]
@@ -248,10 +330,26 @@ mod tests {
     }
 
     #[test]
+    fn checksums_and_changes_are_overwritten_and_purged_with_their_entries() {
+        let mut index = Index::new(at(1, 5), at(1, 10));
+        index.append([11, 12, 13, 14].map(|n| change(at(1, n))), location(1));
+        index.append([change(at(2, 13))], location(2));
+        assert_eq!([10, 11].map(|n| index.checksum(n)), [None, Some(111)]);
+
+        index.purge(at(1, 11));
+        assert_eq!(
+            [11, 12, 13, 14].map(|n| index.checksum(n)),
+            [None, Some(112), Some(213), None]
+        );
+        let changes: Vec<_> = index.changes(0..99).map(|entry| entry.position).collect();
+        assert_eq!(changes, [at(1, 12), at(2, 13)]);
+    }
+
+    #[test]
     fn missing_entries_are_reported_until_they_are_purged() {
         let mut index = Index::new(at(1, 10), at(2, 20));
         assert!(!index.is_complete());
-        index.append([at(3, 18)].into_iter(), location(1));
+        index.append([at(3, 18)].map(change), location(1));
         index.purge(at(1, 16));
         assert!(!index.is_complete());
         index.purge(at(2, 17));

@@ -1,6 +1,7 @@
 //! Reads a log, also while another thread writes to it.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -11,12 +12,13 @@ use super::files::{Segment, segment_name};
 use super::format;
 use super::index::{FrameLocation, Index};
 use super::{HardState, LogPosition, RaftLogEntry, ReadError, Unavailable};
+use crate::membership::MembershipChange;
 
 /// Maximum number of bytes of consecutive frames that are read at a time.
 const READ_AHEAD_BYTES: usize = 128 << 10;
 
-/// Read access to a [`Log`](super::Log). A change becomes visible once it is written. Readers never wait for
-/// a write.
+/// Read access to a [`Log`](super::Log). A change becomes visible once it is written. Only
+/// [`LogReader::entries`] reads the disk, and may then wait for a write.
 #[derive(Clone, Debug)]
 pub struct LogReader(Arc<Mutex<Contents>>);
 
@@ -61,6 +63,28 @@ impl LogReader {
     /// The log doesn't contain the entry.
     pub fn term(&self, index: u64) -> Result<u64, Unavailable> {
         self.lock().index.term(index)
+    }
+
+    /// Returns the checksum of the data that was proposed with the entry at this position, if the log has that entry.
+    pub(crate) fn checksum(&self, position: LogPosition) -> Option<u32> {
+        let LogPosition { term, index: at } = position;
+        let index = &self.lock().index;
+        if index.term(at) != Ok(term) {
+            return None;
+        }
+
+        match index.changes(at..at + 1).next() {
+            None => index.checksum(at),
+            Some(change) => {
+                let (_, data) = MembershipChange::decode(&change.data).ok()?;
+                Some(crc32c::crc32c(&data))
+            }
+        }
+    }
+
+    /// Returns the entries in a range that change the membership.
+    pub(crate) fn changes(&self, indexes: Range<u64>) -> Vec<RaftLogEntry> {
+        self.lock().index.changes(indexes).cloned().collect()
     }
 
     /// Returns the index up to which to [purge](super::Log::purge) in order to keep at least `bytes` bytes, plus at

@@ -14,7 +14,7 @@ use super::format::{
     self, FIRST_FRAME, Frame, FrameKind, FramePayload, NoHeader, SectorStamp, SegmentHeader,
     SegmentMark,
 };
-use super::index::{FrameLocation, Index};
+use super::index::{FrameLocation, Index, IndexedEntry};
 use super::{HardState, LogError};
 
 /// A recovered log.
@@ -659,10 +659,10 @@ impl Replay {
                         return None;
                     }
 
-                    let positions = entries.iter().map(|entry| entry.position);
-                    self.index.append(positions.clone(), location);
+                    let indexed = entries.iter().map(IndexedEntry::of);
+                    self.index.append(indexed.clone(), location);
                     if let Some(history) = &mut self.history {
-                        history.since.append(positions, location);
+                        history.since.append(indexed, location);
                     }
                 }
                 self.hard_state = hard_state.unwrap_or(self.hard_state);

@@ -10,7 +10,7 @@ use super::files::{Name, list, segment_name};
 use super::format::{
     self, FIRST_FRAME, FrameOrder, FramePayload, SECTOR, SegmentHeader, SegmentMark,
 };
-use super::index::{FrameLocation, Index};
+use super::index::{FrameLocation, Index, IndexedEntry};
 use super::read::corrupt;
 use super::{LogError, LogPosition, RaftLogEntry, ReadError};
 
@@ -151,7 +151,7 @@ impl SalvagedLog {
 
         self.has_gap = false;
         self.index
-            .append(entries.iter().map(|entry| entry.position), location);
+            .append(entries.iter().map(IndexedEntry::of), location);
     }
 
     /// Returns whether an entry certainly follows one that was found before.

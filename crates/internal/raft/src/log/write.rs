@@ -7,7 +7,7 @@ use super::files::{exhausted_or_io, segment_name};
 use super::format::{
     self, FIRST_FRAME, FRAME_HEADER, FrameKind, FrameOrder, PAYLOAD_MAX, SectorStamp,
 };
-use super::index::FrameLocation;
+use super::index::{FrameLocation, IndexedEntry};
 use super::{Durability, HardState, Log, LogError, LogPosition, RaftLogEntry};
 use crate::failpoints;
 
@@ -57,10 +57,10 @@ impl Log {
             format::put_entries(out, hard_state, first_index, entries)
         })?;
 
+        // Compute the checksums before taking the lock that readers need.
+        let indexed: Vec<_> = entries.iter().map(IndexedEntry::of).collect();
         let mut contents = self.contents.lock();
-        contents
-            .index
-            .append(entries.iter().map(|entry| entry.position), location);
+        contents.index.append(indexed, location);
         contents.cache.append(entries);
         contents.hard_state = hard_state.unwrap_or(contents.hard_state);
         Ok(())

@@ -11,7 +11,6 @@ use stentor_proto::peerpb::{LogMark, LogSummary};
 
 use super::{ProposalRefusal, Replica, internals};
 use crate::log::LogPosition;
-use crate::payload::Payload;
 use crate::validation::are_incompatible;
 
 impl Replica {
@@ -131,7 +130,7 @@ impl Replica {
         }
     }
 
-    /// Describes the log for [`Replica::contradicts`] on another member. May read from disk.
+    /// Describes the log for [`Replica::contradicts`] on another member.
     pub fn summary(&self) -> LogSummary {
         LogSummary {
             term: self.term(),
@@ -145,12 +144,12 @@ impl Replica {
         LogMark {
             term,
             index,
-            checksum: self.checksum(term, index),
+            checksum: self.log().checksum(position),
         }
     }
 
     /// Returns true if this log and another member's have diverged, which is possible only after a loss of data.
-    /// Usually only the member with the longer log can tell. May read from disk.
+    /// Usually only the member with the longer log can tell.
     pub fn contradicts(&self, other: &LogSummary) -> bool {
         let LogMark { term, index, .. } = other.committed.unwrap_or_default();
         let their_committed = LogPosition { term, index };
@@ -193,20 +192,9 @@ impl Replica {
         let Some(theirs) = mark.checksum else {
             return false;
         };
-        self.checksum(mark.term, mark.index)
+        let LogMark { term, index, .. } = *mark;
+        self.log()
+            .checksum(LogPosition { term, index })
             .is_some_and(|ours| ours != theirs)
-    }
-
-    /// Returns the checksum of an entry's data, if the log has that entry and can read it.
-    fn checksum(&self, term: u64, index: u64) -> Option<u32> {
-        let entry = self.log().entries(index, index + 1, 0).ok()?.pop()?;
-        if entry.position.term != term {
-            return None;
-        }
-
-        match Payload::of(entry).ok()? {
-            Payload::NoOp => Some(0),
-            Payload::Entry(data) | Payload::Change(_, data) => Some(crc32c::crc32c(&data)),
-        }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! The reasons why they are safe rest on the code of raft 0.7.0, so that version is pinned. Check
 //! each of them before an upgrade. Every function names a test that fails without it.
+//! `Storage::entries` relies on that version too, to tell what the library wants entries for.
 
 use raft::{INVALID_ID, Raft, StateRole};
 

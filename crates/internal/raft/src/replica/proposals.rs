@@ -176,6 +176,7 @@ impl Replica {
             return false;
         }
 
+        // Without a size limit, the storage fills in only the membership changes.
         let pending = log.slice(first, last + 1, None, GetEntriesContext::empty(false));
         for entry in pending.unwrap_or_default() {
             if let Ok(entry) = decode_committed(entry)

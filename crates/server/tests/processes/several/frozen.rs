@@ -128,6 +128,33 @@ async fn no_stream_ends_while_the_disks_of_all_members_are_frozen() {
     }
 }
 
+/// Each attempt to reach the third member asks the driver for a summary of the log.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_and_renewals_go_on_while_one_member_is_down_and_the_other_disks_are_frozen() {
+    let Some((mut three, mut streams)) = start_or_skip().await else {
+        return;
+    };
+    let leader = three.leader(ALL).await.unwrap();
+    three.converge().await.unwrap();
+    three[(leader + 2) % 3].kill();
+
+    let running = [leader, (leader + 1) % 3];
+    for member in running {
+        preload::freeze(&three[member]);
+    }
+    let put = timeout(Duration::from_millis(500), three.put(leader, "k", "v"));
+    assert!(put.await.is_err());
+
+    for member in running {
+        assert_eq!(three.get(member, "k").await.unwrap(), None);
+        streams[member].renew();
+        assert_eq!(
+            next(&mut streams[member].renewed).await.unwrap().ttl,
+            LEASE.ttl
+        );
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_disk_alone_is_frozen_ends_its_streams() {
     let Some((three, mut streams)) = start_or_skip().await else {
