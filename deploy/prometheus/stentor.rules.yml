@@ -37,6 +37,16 @@ groups:
         annotations:
           summary: Member {{ $labels.Remote }} of {{ $labels.job }} can't be reached by {{ $value }} of the others.
 
+      - alert: StentorPeerLinkOneWay
+        # The label `link` matches each direction with the opposite one.
+        expr: |
+          label_join(etcd_network_active_peers{job=~".*stentor.*"} == 0, "link", "-", "Local", "Remote")
+          and on (namespace, job, link) label_join(etcd_network_active_peers == 1, "link", "-", "Remote", "Local")
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} can't connect to member {{ $labels.Remote }}, although the opposite direction works."
+
       - alert: StentorMemberBehind
         expr: |
           stentor_follower_matched_index

@@ -2,7 +2,10 @@
 
 use std::time::Instant;
 
-use stentor_harness::process::{Run, TIMEOUT, free_url};
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::network::Mode;
+use stentor_harness::process::{Processes, Run, TIMEOUT, free_url};
+use stentor_harness::programs;
 
 use crate::harness::{Tool, join, stentor, two_stentors};
 use crate::steps::added;
@@ -129,4 +132,28 @@ fn keys_can_be_followed_on_a_learner_across_its_restart() {
     learner.spawn().unwrap();
     follow.find_line("the change", |line| (line == "after").then_some(()));
     until_done(&learner.address(), &["endpoint", "health"]);
+}
+
+#[test]
+fn the_log_and_doctor_name_the_direction_in_which_members_cannot_connect() {
+    let three = Processes::new(programs::stentor(), 3, &[]).unwrap();
+    let mut three = three.with_network().unwrap().start().unwrap();
+    let [a, b, c] = [0, 1, 2].map(|member| three[member].peer.clone().unwrap().name);
+    let endpoint = three[0].address();
+    until(&endpoint, &["doctor"], |run| {
+        run.out.contains(&format!("healthy: {a}, {b}, {c}"))
+    });
+
+    for from in [0, 1] {
+        three.network().link(from, 2).set(Mode::Down);
+    }
+    until_done(&endpoint, &["put", "k", "v"]);
+
+    let finding = format!("{a}, {b}: can't connect to the peer port of {c},");
+    let report = until(&endpoint, &["doctor"], |run| run.out.contains(&finding)).out;
+    assert_eq!(report.matches("opposite direction").count(), 1, "{report}");
+
+    let warning = "can't connect to this member, although";
+    three[2].wait_for_log(warning).unwrap();
+    assert_eq!(three[0].logged(warning) + three[1].logged(warning), 0);
 }

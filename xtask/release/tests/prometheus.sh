@@ -309,7 +309,7 @@ as_postgres pg_ctl stop --silent --pgdata postgres --mode immediate
 fires StentorJournalUnreachable "$(on 10)"
 
 step "a bug is reported"
-# It takes a bug or bad hardware to cause these two alerts, so they alone are tested with invented samples.
+# It takes a bug, bad hardware or a firewall to cause these alerts, so they alone are tested with invented samples.
 cat >bug.yml <<EOF
 rule_files: [short.rules.yml]
 tests:
@@ -340,6 +340,18 @@ tests:
         exp_alerts:
           - exp_labels: {instance: m1, severity: critical}
             exp_annotations: {summary: m1 has a copy of writes that the cluster has lost.}
+  # Member a can't connect to b, and c is down.
+  - input_series:
+      - {series: 'etcd_network_active_peers{job="stentor", instance="m1", Local="a", Remote="b"}', values: 1 0 0}
+      - {series: 'etcd_network_active_peers{job="stentor", instance="m1", Local="a", Remote="c"}', values: 0 0 0}
+      - {series: 'etcd_network_active_peers{job="stentor", instance="m2", Local="b", Remote="a"}', values: 1 1 1}
+    interval: 1m
+    alert_rule_test:
+      - alertname: StentorPeerLinkOneWay
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: stentor, instance: m1, Local: a, Remote: b, link: a-b, severity: warning}
+            exp_annotations: {summary: "m1 can't connect to member b, although the opposite direction works."}
 EOF
 promtool test rules bug.yml >promtool.log 2>&1
 poll 10 has 'stentor_violated_invariants_total == 0'
@@ -348,6 +360,7 @@ poll 10 has 'stentor_lost_writes_folders == 0'
 fired[StentorInvariantViolated]=1
 fired[StentorDataDisputed]=1
 fired[StentorWritesLost]=1
+fired[StentorPeerLinkOneWay]=1
 
 for alert in "${alerts[@]}"; do
     [[ -v fired[$alert] ]] || fail "$alert is not tested"

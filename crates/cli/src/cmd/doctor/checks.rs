@@ -149,6 +149,9 @@ fn check_health(cluster: &Cluster, findings: &mut Findings) -> String {
         if let Ok(report) = &server.diagnostics {
             find_storage_problems(cluster, server, report, findings);
         }
+        if !cluster.has_journal() {
+            find_one_way_links(cluster, server, findings);
+        }
     }
 
     let names: Vec<_> = cluster
@@ -157,6 +160,23 @@ fn check_health(cluster: &Cluster, findings: &mut Findings) -> String {
         .map(|server| server.name.as_str())
         .collect();
     format!("healthy: {}", names.join(", "))
+}
+
+/// Adds a problem for each member that `server` can't reach, although the opposite direction works.
+fn find_one_way_links(cluster: &Cluster, server: &SurveyedServer, findings: &mut Findings) {
+    for other in &cluster.servers {
+        let fails_there = server.view_of(other).is_some_and(|peer| !peer.reachable);
+        let works_back = other.view_of(server).is_some_and(|peer| peer.reachable);
+        if fails_there && works_back {
+            let message = format!(
+                "can't connect to the peer port of {}, although the opposite direction works",
+                other.name
+            );
+            let advice = "Members need both directions. Check the firewall, the certificates, and the peer URL in `member list`.\n\
+                          Don't stop another member meanwhile: the rest may be no majority.";
+            findings.add_problem(server, message, advice);
+        }
+    }
 }
 
 /// Returns whether an error is about this client's login or permissions.

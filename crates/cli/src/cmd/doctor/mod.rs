@@ -33,7 +33,7 @@ pub(crate) struct DoctorArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum DoctorCheck {
-    /// Every member serves reads, can write, and has no alarm
+    /// Every member serves reads, can write, has no alarm, and has no link that works in only one direction
     Health,
     /// The number of voters is odd
     Voters,

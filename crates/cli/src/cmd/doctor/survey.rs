@@ -8,7 +8,7 @@ use stentor_proto::etcdserverpb::{
     AuthStatusRequest, Member, MemberListRequest, StatusRequest, StatusResponse,
 };
 use stentor_proto::introspectionpb::{
-    CertificateFile, DiagnosticsRequest, DiagnosticsResponse, ReplicationRequest,
+    CertificateFile, DiagnosticsRequest, DiagnosticsResponse, MemberProgress, ReplicationRequest,
     ReplicationResponse,
 };
 use stentor_proto::{EtcdError, relaypb};
@@ -67,6 +67,8 @@ pub(super) struct SurveyedServer {
     pub(super) asked_unix_ms: (u64, u64),
     /// The member list according to this server.
     pub(super) members: Option<Vec<Member>>,
+    /// What it has found out by calling each member; empty if that is unknown.
+    pub(super) peers: Vec<MemberProgress>,
 }
 
 impl SurveyedServer {
@@ -81,7 +83,14 @@ impl SurveyedServer {
             free_bytes: None,
             asked_unix_ms: (0, 0),
             members: None,
+            peers: Vec::new(),
         }
+    }
+
+    /// Returns what this server has found out about a member, which may be itself.
+    pub(super) fn view_of(&self, other: &SurveyedServer) -> Option<&MemberProgress> {
+        let (_, id) = other.cluster_and_member_id()?;
+        self.peers.iter().find(|peer| peer.id == id)
     }
 
     /// Returns the server's cluster id and member id, or `None` if it is a relay or didn't respond.
@@ -297,9 +306,9 @@ async fn query_server(client: &Client, endpoint: &str) -> SurveyedServer {
         Ok(member_list) if !is_relay && status.is_ok() => Some(member_list.members),
         _ => None,
     };
-    let free_bytes = match details {
-        Ok(details) if !is_relay => free_disk_bytes(details),
-        _ => None,
+    let (peers, free_bytes) = match details {
+        Ok(details) if !is_relay => (details.members.clone(), free_disk_bytes(details)),
+        _ => (Vec::new(), None),
     };
 
     SurveyedServer {
@@ -311,6 +320,7 @@ async fn query_server(client: &Client, endpoint: &str) -> SurveyedServer {
         free_bytes,
         asked_unix_ms,
         members,
+        peers,
     }
 }
 

@@ -13,6 +13,7 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use super::event::Event;
+use super::incoming::IncomingStreams;
 use super::lineage::Refusals;
 use crate::integrity::Integrity;
 use crate::local_state::LocalState;
@@ -36,6 +37,7 @@ pub(crate) struct LinkContext {
     /// The driver's queue for messages of [`Lane::Entries`], which it reads only while it has room for them.
     pub(super) entries: mpsc::Sender<Vec<ReplicaMessage>>,
     pub(super) refusals: Refusals,
+    pub(crate) incoming: IncomingStreams,
     /// Number of consecutive failed snapshot transfers, by receiver.
     pub(super) failed_transfers: watch::Sender<BTreeMap<u64, u32>>,
     /// Tells the open links to compare the logs again.

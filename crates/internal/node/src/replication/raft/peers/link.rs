@@ -314,6 +314,11 @@ impl LinkTask {
             url, "established TCP streaming connection with remote peer"
         );
 
+        let is_reachable = || !remote.has_silent_lane();
+        let warning = context
+            .incoming
+            .warn_while_missing(&context.local, self.to, is_reachable);
+
         // Poll the keepalives first: if the other member ends a stream, its reason arrives there.
         let settings = &context.local.settings;
         tokio::select! {
@@ -322,6 +327,7 @@ impl LinkTask {
             ended = remote.read_keepalives(Lane::Entries, entries_keepalives, settings) => ended,
             ended = control.send_all(&mut self.control) => ended,
             ended = entries.send_all(&mut self.entries) => ended,
+            never = warning => match never {},
         }
     }
 }

@@ -6,6 +6,7 @@
 //! - `event.rs`: what links and the service tell the driver.
 //! - `backend.rs`: calls to other members, and the rest of Raft's [`Backend`](crate::log_backend::Backend).
 //! - `compare_logs.rs`: compares the logs of two members before they exchange messages.
+//! - `incoming.rs`: notices members that can't connect back.
 //! - `lineage.rs`: keeps members of different lineages apart.
 //! - `rejections.rs`: counts and logs invalid messages.
 //! - `send_store.rs`: sends a snapshot to a member that the log can't bring up to date.
@@ -16,6 +17,7 @@ mod compare_logs;
 mod context;
 mod event;
 mod fetch_store;
+mod incoming;
 mod lane;
 pub(super) mod lineage;
 mod link;
@@ -40,6 +42,7 @@ pub(crate) use self::compare_logs::durable_indexes_in_log;
 pub(crate) use self::context::REMOVED;
 pub(crate) use self::event::{Event, StoreOffer};
 use context::LinkContext;
+use incoming::IncomingStreams;
 use lineage::Refusals;
 use link::PeerLink;
 use rejections::Rejections;
@@ -80,6 +83,7 @@ impl Peers {
                 events,
                 entries,
                 refusals: Refusals::default(),
+                incoming: IncomingStreams::default(),
                 compare_again: watch::Sender::default(),
                 failed_transfers: watch::Sender::default(),
             }),

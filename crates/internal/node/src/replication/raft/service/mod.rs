@@ -183,6 +183,7 @@ impl PeerService {
         mut their_lineage: Option<Lineage>,
         mut requests: Streaming<MessagesRequest>,
     ) -> Result<(), Status> {
+        let _open = self.peers.context.incoming.register(from);
         let mut received_bytes = None;
         let mut awaited_mark = None;
 
