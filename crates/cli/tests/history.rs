@@ -7,8 +7,10 @@ use std::process::{Child, Command, Stdio};
 use serde_json::{Value, json};
 use stentor_harness::network::Proxy;
 use stentor_harness::process::{Run, Server};
+use stentor_harness::programs;
 
 use crate::harness::{Tool, etcd_or_skip, read_until, stentor, terminal, words};
+use crate::members::until_done;
 
 /// A server with a configuration that was good at revision 4, and is broken and compacted at revision 7.
 struct Broken(Server);
@@ -701,4 +703,49 @@ fn etcd_is_reported_as_not_supporting_history() {
             "{line}: {run:?}"
         );
     }
+}
+
+#[test]
+fn history_is_read_from_the_members_that_have_kept_their_disks() {
+    let flags = ["--history-retention=7d", "--initial-cluster-state=auto"];
+    let mut three = Server::start_cluster(programs::stentor(), 3, &flags).unwrap();
+    let all = [0, 1, 2].map(|member| three[member].address()).join(",");
+    let ctl = Tool::ours();
+    for line in [
+        "put k good",
+        "put k bad",
+        "put k worse",
+        "compaction 4 --physical",
+    ] {
+        ctl.ok(&all, &words(line));
+    }
+    for server in &three {
+        ctl.ok(&server.address(), &words("get k --at 2"));
+    }
+    let report = ctl.run(&all, &["doctor"], "").out;
+    assert!(!report.contains("its history starts"), "{report}");
+
+    three[0].kill();
+    std::fs::remove_dir_all(three[0].data_dir()).unwrap();
+    three[0].restart().unwrap();
+    until_done(&all, &["endpoint", "health"]);
+
+    let alone = ctl.run(&three[0].address(), &words("get k --at 2"), "");
+    assert!(alone.err.contains("others may have more"), "{alone:?}");
+    let report = ctl.run(&all, &["doctor"], "").out;
+    assert!(
+        report.contains("its history starts at revision 4, but"),
+        "{report}"
+    );
+
+    for line in [
+        "get k --at 2",
+        "history k --values",
+        "diff k --from 2 --values",
+        "search goo --values --at 2",
+    ] {
+        assert!(ctl.ok(&all, &words(line)).contains("good"), "{line}");
+    }
+    ctl.ok(&all, &words("restore-keys k --at 2 --yes"));
+    assert_eq!(ctl.ok(&all, &words("get k")), "k\ngood\n");
 }

@@ -57,6 +57,10 @@ impl SearchArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.require_simple_or_json()?;
 
+        let session = &match self.at {
+            Some(_) => session.with_longest_history().await,
+            None => session.clone(),
+        };
         let mut revision = None;
         if let Some(at) = self.at {
             let history = session.long_running().client()?.history();

@@ -525,6 +525,9 @@ pub struct MemberProgress {
     /// missing unless they were requested and the member has responded
     #[prost(message, optional, tag = "9")]
     pub details: ::core::option::Option<MemberDetails>,
+    /// another member retains history that this one lacks, for example after it has lost its disk; only with details
+    #[prost(bool, tag = "10")]
+    pub lacks_history: bool,
 }
 /// Details that a member reports about itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -549,6 +552,15 @@ pub struct MemberDetails {
     /// why the member can't write; empty if it can
     #[prost(string, tag = "7")]
     pub write_error: ::prost::alloc::string::String,
+    /// oldest revision that its History service can read; 0 if unknown
+    #[prost(int64, tag = "8")]
+    pub history_start_revision: i64,
+    /// time of that revision in milliseconds since 1970; 0 if unknown
+    #[prost(uint64, tag = "9")]
+    pub history_start_unix_ms: u64,
+    /// its --history-retention
+    #[prost(uint64, tag = "10")]
+    pub history_retention_ms: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DiagnosticsRequest {}

@@ -270,6 +270,7 @@ fn check_voters(cluster: &Cluster, findings: &mut Findings) -> String {
 fn check_watches(cluster: &Cluster, findings: &mut Findings) -> String {
     let mut common_reach = WatchReach::default();
     for (server, report) in findings.collect_reports(cluster) {
+        find_short_history(cluster, server, findings);
         let Some(reach) = report.watch_reach else {
             findings.add_unknown(
                 server,
@@ -286,6 +287,32 @@ fn check_watches(cluster: &Cluster, findings: &mut Findings) -> String {
         "all events from revision {}; quiet ranges and net changes from {}, or from {} if far from deleted keys",
         common_reach.events, common_reach.net_changes, common_reach.far_from_deletes
     )
+}
+
+/// Adds a problem if a member lacks history that others retain.
+fn find_short_history(cluster: &Cluster, server: &SurveyedServer, findings: &mut Findings) {
+    if !server.view_of(server).is_some_and(|own| own.lacks_history) {
+        return;
+    }
+
+    let start_of = |member| {
+        let start = server
+            .view_of(member)?
+            .details
+            .as_ref()?
+            .history_start_revision;
+        (start > 0).then_some((start, &member.name))
+    };
+    let longest = cluster.servers.iter().filter_map(start_of).min();
+    if let (Some((own, _)), Some((earliest, name))) = (start_of(server), longest)
+        && earliest < own
+    {
+        let message =
+            format!("its history starts at revision {own}, but that of {name} at {earliest}");
+        let advice = "That is normal after it got its data from another member, and ends within history-retention.\n\
+                      Until then, name all members in --endpoints to undo older changes. Check that all have that setting.";
+        findings.add_problem(server, message, advice);
+    }
 }
 
 fn check_compaction(cluster: &Cluster, findings: &mut Findings) -> String {

@@ -39,7 +39,7 @@ enum DoctorCheck {
     Voters,
     /// The history is compacted
     Compaction,
-    /// How far back watchers can start
+    /// How far back watchers can start, and that no member lacks retained history
     Watches,
     /// Less than 80 % of the quota is used, and the disk has room for a second store
     Quota,

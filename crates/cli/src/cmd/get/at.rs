@@ -15,6 +15,7 @@ pub(super) async fn read(
     at: Moment,
     session: &Session,
 ) -> Result<RangeResponse> {
+    let session = &session.with_longest_history().await;
     let history = session.client()?.history();
     let at = history.resolve(at).await?;
     warn_if_unreliable(at);

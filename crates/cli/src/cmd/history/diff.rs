@@ -40,6 +40,7 @@ impl DiffArgs {
         let printer = session.printer;
         printer.require_simple_or_json()?;
 
+        let session = &session.with_longest_history().await;
         let history = session.long_running().client()?.history();
         let from = match history.resolve(self.from.unwrap_or(DEFAULT_FROM)).await {
             Err(error) if self.from.is_none() && moment::is_before_history(&error) => {

@@ -79,6 +79,7 @@ impl HistoryArgs {
         let is_json = printer.format == OutputFormat::Json;
         let is_prefix = self.keys.is_prefix();
 
+        let session = &session.with_longest_history().await;
         let history = session.long_running().client()?.history();
         let since = self.resolve_since(&history).await?;
         let limit = self.effective_limit() as u64;

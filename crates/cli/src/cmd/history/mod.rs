@@ -2,6 +2,7 @@
 
 pub(super) mod diff;
 pub(super) mod list;
+mod members;
 pub(super) mod restore_keys;
 mod selection;
 pub(super) mod undo;

@@ -61,6 +61,7 @@ impl RestoreKeysArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         self.execution.check_flags(session)?;
         let range = key_or_prefix(bytes(&self.key), self.prefix);
+        let session = &session.with_longest_history().await;
         let history = session.long_running().client()?.history();
 
         let target = history.resolve(self.at).await?;

@@ -38,6 +38,7 @@ const MAX_KEYS_WITH_VALUES: usize = 10;
 impl UndoArgs {
     pub(crate) async fn run(mut self, session: &Session) -> Result<()> {
         self.execution.check_flags(session)?;
+        let session = &session.with_longest_history().await;
         let history = session.long_running().client()?.history();
         let revision = self.revision(&history, session).await?;
 

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { addPoint, describeAlarm, loadMembers, rates } from "../../ui/lib/cluster.js";
+import { addPoint, describeAlarm, describeShortHistory, loadCluster, loadMembers, rates } from "../../ui/lib/cluster.js";
 import { CallError, Code } from "../../ui/lib/gateway.js";
 
 test("the rate is filled from history, as far as that goes back", async () => {
@@ -27,4 +27,19 @@ test("alarms name their member", () => {
 test("a relay of etcd lists no members", async () => {
   const call = () => Promise.reject(new CallError(Code.UNIMPLEMENTED, "unknown service"));
   assert.deepEqual(await loadMembers({ call }), []);
+});
+
+test("a member that lacks history names the one with the most", async () => {
+  const members = [
+    { id: "1", name: "a", lacks_history: true, details: { history_start_revision: "100" } },
+    { id: "2", name: "down" },
+    { id: "3", name: "e", details: { history_start_revision: "20" } },
+  ];
+  async function noticeAt(member_id) {
+    const cluster = await loadCluster({ call: async () => ({ header: { member_id }, members }) });
+    return describeShortHistory(cluster.members);
+  }
+
+  assert.match(await noticeAt("1"), /revision 100\..* console of e, whose history starts at revision 20/);
+  assert.equal(await noticeAt("3"), null);
 });

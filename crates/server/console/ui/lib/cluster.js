@@ -53,6 +53,7 @@ export async function loadMembers(gateway, signal, request = {}) {
       lagEntries: member.lag_unknown ? null : Number(member.lag_entries ?? 0),
       urls: member.client_urls ?? [],
       details: member.details,
+      lacksHistory: member.lacks_history ?? false,
     }));
   } catch (error) {
     if (error.code !== Code.UNIMPLEMENTED) throw error;
@@ -64,6 +65,19 @@ export async function loadMembers(gateway, signal, request = {}) {
 export function describeLag({ isReachable, lagEntries }) {
   if (!isReachable) return "unreachable";
   return lagEntries === null ? "lag unknown" : lagEntries > 0 ? `${count(lagEntries)} behind` : "up to date";
+}
+
+/** Says where to find the history that this member lacks. Returns null if it lacks none. */
+export function describeShortHistory(members) {
+  const own = members.find(({ isSelf }) => isSelf);
+  if (!own?.lacksHistory) return null;
+
+  const startOf = ({ details }) => Number(details?.history_start_revision ?? Infinity);
+  const [longest] = [...members].sort((a, b) => startOf(a) - startOf(b));
+  return (
+    `This member's history starts at revision ${startOf(own)}. To see or undo earlier changes, ` +
+    `open the console of ${longest.name}, whose history starts at revision ${startOf(longest)}.`
+  );
 }
 
 /** Explains one of the `errors` of a status response. */

@@ -2,11 +2,12 @@
 
 import { Session, useLoad, useRoute } from "../hooks.js";
 import { loadAccess } from "../lib/access.js";
+import { describeShortHistory, loadCluster } from "../lib/cluster.js";
 import { link } from "../lib/route.js";
 import { Store } from "../lib/store.js";
 import { html, useEffect, useLayoutEffect, useMemo, useState } from "../preact.js";
 import { Icon } from "../widgets/icon.js";
-import { Empty, Problem } from "../widgets/notice.js";
+import { Empty, Notice, Problem } from "../widgets/notice.js";
 import { Changes } from "./changes.js";
 import { Cluster } from "./cluster.js";
 import { Keys } from "./keys.js";
@@ -17,9 +18,9 @@ import { Usage } from "./usage.js";
 import { Watchers } from "./watchers.js";
 
 const VIEWS = [
-  { name: "live", title: "Live", Component: Live },
-  { name: "changes", title: "Changes", Component: Changes },
-  { name: "keys", title: "Keys", Component: Keys },
+  { name: "live", title: "Live", Component: Live, showsHistory: true },
+  { name: "changes", title: "Changes", Component: Changes, showsHistory: true },
+  { name: "keys", title: "Keys", Component: Keys, showsHistory: true },
   { name: "leases", title: "Leases", Component: Leases },
   { name: "watchers", title: "Watchers", Component: Watchers, needsRoot: true },
   { name: "usage", title: "Usage", Component: Usage, needsRoot: true },
@@ -75,6 +76,7 @@ function Console({ gateway, onLogOut }) {
       ${user && gateway.login && html`<button class="quiet" onClick=${onLogOut}>Log out<span class="user muted">${user}</span></button>`}
       <${ThemeButton} />
     </header>
+    ${session && view.showsHistory && html`<${ShortHistory} gateway=${gateway} />`}
     <main class=${view.name}>
       ${
         session
@@ -83,6 +85,13 @@ function Console({ gateway, onLogOut }) {
       }
     </main>
   `;
+}
+
+/** Warns if other members have history that this one lacks. */
+function ShortHistory({ gateway }) {
+  const { data } = useLoad((signal) => loadCluster(gateway, signal, { details: true }), []);
+  const text = data && describeShortHistory(data.members);
+  return text ? html`<${Notice} tone="warning">${text}<//>` : null;
 }
 
 function Permitted({ view, params, access }) {

@@ -68,6 +68,11 @@ impl Diagnostics {
             .as_ref()
             .and_then(|path| rustix::fs::statvfs(path).ok());
         let view = self.local.view();
+        let history_start = self
+            .history
+            .with_timeline(&view, |timeline| timeline.oldest())
+            .ok();
+        let retention = self.local.settings.history_retention;
 
         MemberDetails {
             version: version::STENTOR_VERSION.to_owned(),
@@ -81,6 +86,9 @@ impl Diagnostics {
                 .as_ref()
                 .map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
             write_error: self.write_error(|error| error.kind.to_string()),
+            history_start_revision: history_start.map_or(0, |start| start.revision.get()),
+            history_start_unix_ms: history_start.map_or(0, |start| start.unix_ms),
+            history_retention_ms: retention.map_or(0, |retention| retention.age.as_millis() as u64),
         }
     }
 

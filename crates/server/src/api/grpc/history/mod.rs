@@ -137,8 +137,8 @@ pub(super) fn status(error: Error) -> Status {
         Error::TooOld { oldest } => {
             let time = time_of(oldest).map(|time| format!(" ({time})"));
             Status::out_of_range(format!(
-                "stentor: history starts at revision {}{}: choose that revision or a later moment. The server's \
-                 --history-retention determines how far back it goes",
+                "stentor: history starts at revision {}{}: choose that revision or a later moment. A member keeps \
+                 compacted history for its --history-retention, but only since it got its data, so others may have more",
                 oldest.revision,
                 time.unwrap_or_default(),
             ))

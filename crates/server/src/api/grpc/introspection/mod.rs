@@ -7,6 +7,7 @@
 mod leases;
 mod read_access;
 mod reporter;
+mod retention;
 mod top;
 
 use std::sync::Arc;
@@ -331,10 +332,12 @@ impl Introspection for IntrospectionService {
                     lag_unknown: member.lag_entries.is_none(),
                     client_urls: self.client_urls_of(member.id),
                     details,
+                    lacks_history: false,
                 }
             });
         }
-        let members = join_all(members).await;
+        let mut members = join_all(members).await;
+        retention::mark_short_histories(&mut members, (self.local.environment.wall_unix_ms)());
 
         let header = Some(self.local.current_header());
         let view = self.local.view();
