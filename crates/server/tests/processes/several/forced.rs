@@ -2,16 +2,18 @@
 
 use std::process::Command;
 
+use stentor_client::{Client, ErrorKind, KeyRange, Revision};
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::process::{Peer, Server, free_url};
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
+use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
-    HashKvRequest, HashKvResponse, Member, MemberAddRequest, MemberListRequest,
-    MemberPromoteRequest,
+    HashKvRequest, HashKvResponse, LeaseGrantRequest, LeaseRevokeRequest, Member, MemberAddRequest,
+    MemberListRequest, MemberPromoteRequest,
 };
 
-use super::{put_until_done, start_three};
+use super::{ALL, put_until_done, start_three, until_logged};
 use crate::harness::{get, prefixed, put, revision};
 use crate::{channel, kv, retry, unstarted};
 
@@ -37,11 +39,15 @@ async fn members(server: &Server) -> Vec<Member> {
         .members
 }
 
-/// Adds a member to a single-member cluster, starts it and promotes it.
-async fn add_voter(alone: &Server) -> Server {
+/// Adds a learner to the cluster of `member`, and starts it. Returns its id too.
+async fn add_learner(member: &Server, name: &str) -> (Server, u64) {
     let url = free_url();
-    let old = members(alone).await.remove(0);
-    let mut cluster = ClusterClient::new(channel(alone).await);
+    let mut all = vec![format!("{name}={url}")];
+    for old in members(member).await {
+        all.push(format!("{}={}", old.name, old.peer_ur_ls[0]));
+    }
+
+    let mut cluster = ClusterClient::new(channel(member).await);
     let add = MemberAddRequest {
         peer_ur_ls: vec![url.clone()],
         is_learner: true,
@@ -51,11 +57,17 @@ async fn add_voter(alone: &Server) -> Server {
 
     let mut new = unstarted(&["--initial-cluster-state=existing"]);
     new.peer = Some(Peer {
-        cluster: format!("{}={},new={url}", old.name, old.peer_ur_ls[0]),
-        ..Peer::alone("new", &url)
+        cluster: all.join(","),
+        ..Peer::alone(name, &url)
     });
     new.restart().unwrap();
+    (new, id)
+}
 
+/// Adds a member to a single-member cluster, starts it and promotes it.
+async fn add_voter(alone: &Server) -> Server {
+    let (new, id) = add_learner(alone, "new").await;
+    let mut cluster = ClusterClient::new(channel(alone).await);
     retry(async || cluster.member_promote(MemberPromoteRequest { id }).await).await;
     new
 }
@@ -138,4 +150,73 @@ async fn a_copied_data_directory_can_become_a_new_cluster() {
     assert_eq!(grown.get_ref().count, 1);
     let all = members(&new).await;
     assert_eq!(all.iter().filter(|member| !member.is_learner).count(), 2);
+}
+
+/// Follows docs/guides/second-site.md.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_learner_takes_over_from_a_lost_site() {
+    let mut site = start_three(&[]);
+    put_until_done(&mut site.kv(0), "k", "copied").await;
+    let lease = LeaseGrantRequest { id: 7, ttl: 600 };
+    LeaseClient::new(site.channel(0))
+        .lease_grant(lease)
+        .await
+        .unwrap();
+    site.converge().await.unwrap();
+    let (mut standby, _) = add_learner(&site[0], "standby").await;
+
+    // The standby misses a write, and takes over only once the site is gone.
+    standby.kill();
+    let lost = site.kv(0).put(put("k", "lost")).await.unwrap();
+    let lost = lost.into_inner().header.unwrap();
+    site.converge().await.unwrap();
+    standby.peer = standby
+        .peer
+        .take()
+        .map(|own| Peer::alone(&own.name, &own.url));
+    standby.flags = vec!["--initial-cluster-state=auto".to_owned()];
+    standby.set_variable("STENTOR_FORCE_NEW_CLUSTER", Some("true"));
+    assert!(standby.restart().is_err());
+    assert!(standby.logged("would split a cluster that is running") > 0);
+    for server in &mut site.servers {
+        server.kill();
+    }
+    standby.restart().unwrap();
+
+    let found = kv(&standby)
+        .await
+        .range(get("k"))
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(found.kvs[0].value, "copied");
+    assert_eq!(found.header.unwrap().cluster_id, lost.cluster_id);
+    let mut leases = LeaseClient::new(channel(&standby).await);
+    leases
+        .lease_revoke(LeaseRevokeRequest { id: lease.id })
+        .await
+        .unwrap();
+
+    let client = Client::builder([standby.endpoint()]).build().unwrap();
+    let resumed = client
+        .watch(KeyRange::key("k"))
+        .from(Revision::new(lost.revision + 1).unwrap());
+    let error = match resumed.await {
+        Ok(mut watch) => watch.next().await.unwrap().unwrap_err(),
+        Err(error) => error,
+    };
+    assert_eq!(error.kind(), ErrorKind::Compacted);
+
+    // The old members return with their majority, but stop serving once they reach the standby.
+    for &member in ALL {
+        site.spawn(member).unwrap();
+    }
+    for &member in ALL {
+        until_logged(&site[member], "not serving clients, because", 1).await;
+    }
+
+    let new = add_voter(&standby).await;
+    put_until_done(&mut kv(&new).await, "grown", "v").await;
+    let found = kv(&new).await.range(get("k")).await.unwrap();
+    assert_eq!(found.get_ref().kvs[0].value, "copied");
 }
