@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
+use stentor_harness::network::Mode;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::historypb::history_client::HistoryClient;
 use stentor_proto::historypb::moment::At;
@@ -247,4 +248,30 @@ async fn a_clock_that_is_ahead_does_not_expire_retained_history() {
         );
     }
     server.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_members_whose_clocks_differ_do_not_wait_long_for_a_silent_third() {
+    let mut cluster = TestCluster::start(3, &[]).await;
+    for member in [1, 2] {
+        cluster.put(member, "k", "v").await.unwrap();
+    }
+    for member in [1, 2] {
+        cluster.stop(member).await;
+        cluster.network.link(member, 3).set(Mode::Held);
+        cluster.network.link(3, member).set(Mode::Held);
+    }
+    cluster.set_clock_offset(1, HOUR_MS);
+    for member in [1, 2] {
+        cluster.restart(member).await;
+    }
+
+    let leader = cluster.until_leader(&[1, 2]).await;
+    let begun = Instant::now();
+    cluster.put(leader, "k", "v").await.unwrap();
+    assert!(
+        begun.elapsed() < Duration::from_secs(2),
+        "{:?}",
+        begun.elapsed()
+    );
 }

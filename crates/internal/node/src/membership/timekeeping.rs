@@ -12,11 +12,12 @@ use stentor_mvcc::history::CLOCK_TOLERANCE_MS;
 use stentor_proto::storagepb::ClockJump;
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_state::Caller;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
 use super::Membership;
 use crate::local_state::{Bounds, Trust};
+use crate::wait::until;
 
 /// Time for which the median must differ before the cluster time jumps to it. Shorter errors have no effect.
 const JUMP_DELAY: Duration = Duration::from_secs(60);
@@ -61,7 +62,7 @@ impl Membership {
                     .get_or_insert(Instant::now() + self.local.settings.election_timeout);
                 self.choose_time(*at).await;
             } else if let Some(leader) = self.leadership.leader()
-                && let Some(reading) = self.probe(leader).await
+                && let Some(reading) = self.probe_while_leading(leader).await
             {
                 self.follow(&reading);
             }
@@ -73,13 +74,23 @@ impl Membership {
         }
     }
 
+    /// Reads the clocks of the leader, unless it is replaced before it responds.
+    async fn probe_while_leading(&self, leader: u64) -> Option<Reading> {
+        let status = self.local.raft_status.clone();
+        tokio::select! {
+            biased;
+            reading = self.probe(leader) => reading,
+            _ = until(status, move |status| status.leader != Some(leader)) => None,
+        }
+    }
+
     /// Sets the clock of a leader that doesn't know the cluster time yet.
     ///
     /// Takes the time from any member that knows it, and otherwise from the median of the system clocks.
     /// Before `may_guess_at`, that median must be known precisely. Leaves the clock unset if too few members
     /// respond.
     async fn choose_time(&self, may_guess_at: Instant) {
-        let may_guess = Instant::now() >= may_guess_at;
+        let responses_due = Instant::now() + self.local.settings.response_timeout();
 
         // On a journal, a running member counts for the median before it is listed. After a restore, nobody is listed until
         // the clock is set, so asking only the listed members would wait forever.
@@ -89,9 +100,13 @@ impl Membership {
 
         let mut probes: FuturesUnordered<_> = others.into_iter().map(|id| self.probe(id)).collect();
         let mut readings = Vec::new();
-        while !self.median(&readings).is_some_and(Bounds::is_narrow)
-            && let Some(reading) = probes.next().await
-        {
+        while !probes.is_empty() && !self.median(&readings).is_some_and(Bounds::is_narrow) {
+            let reading = tokio::select! {
+                biased;
+                reading = probes.next() => reading.flatten(),
+                // Writes are waiting, so a silent minority mustn't hold up the rest.
+                () = sleep_until(responses_due), if self.median(&readings).is_some() => break,
+            };
             let Some(reading) = reading else { continue };
             if self.follow(&reading) {
                 return;
@@ -99,6 +114,7 @@ impl Membership {
             readings.push(reading);
         }
 
+        let may_guess = Instant::now() >= may_guess_at;
         let median = match self.median(&readings) {
             Some(median) if median.is_narrow() || may_guess => median,
             _ => return,
