@@ -8,7 +8,9 @@ use stentor_harness::network::{Link, Mode};
 use stentor_node::{FAILOVER_TIME, SourceStatus as _};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{HashKvRequest, RangeResponse, RequestOp, TxnRequest};
+use stentor_proto::etcdserverpb::{
+    HashKvRequest, RangeResponse, RequestOp, StatusRequest, TxnRequest,
+};
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::relaypb::status_response::State;
 use stentor_proto::storagepb::Relayed;
@@ -260,6 +262,14 @@ async fn no_level_is_ready_without_the_source() {
         for level in &levels {
             level.until_healthy(state == State::Relaying).await;
             until(|| level.relay.state() == state).await;
+
+            // Clients prefer other endpoints to one that reports this error.
+            let status = level.member.maintenance().status(StatusRequest {}).await;
+            let errors = status.unwrap().into_inner().errors;
+            assert_eq!(
+                errors.contains(&EtcdError::NoLeader.to_string()),
+                mode == Mode::Down
+            );
         }
     }
     levels[1].member.put("k", "v").await;

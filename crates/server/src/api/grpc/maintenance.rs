@@ -102,7 +102,9 @@ impl maintenance_server::Maintenance for MaintenanceService {
         // since that is how `etcdctl move-leader` finds it.
         let leader = self.leadership.leader();
         let is_hung = self.leadership.is_hung();
-        if leader.is_none() || is_hung {
+        // A relay without its source reports that error too, or clients would keep returning to it.
+        let source_error = self.local.source_error();
+        if leader.is_none() || is_hung || source_error.is_some() {
             errors.push(EtcdError::NoLeader.to_string());
         }
         if is_hung {
@@ -114,7 +116,7 @@ impl maintenance_server::Maintenance for MaintenanceService {
         if let Some(error) = self.leadership.database_error() {
             errors.push(error.kind.to_string());
         }
-        if let Some(error) = self.local.source_error() {
+        if let Some(error) = source_error {
             errors.push(error.to_owned());
         }
 
