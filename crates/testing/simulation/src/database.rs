@@ -37,6 +37,8 @@ struct DatabaseLink {
     connection: Weak<Connection>,
     /// The current fault, and its end.
     fault: Option<(LinkFault, Duration)>,
+    /// The last time at which it may have lost or held a call.
+    last_loss: Option<Duration>,
 }
 
 /// Faults of a link.
@@ -162,6 +164,7 @@ pub(crate) fn connect(
 fn fate(state: &mut WorldState, host: usize, random: &mut Random) -> Fate {
     let WorldState {
         database: Some(database),
+        checks_liveness,
         reached,
         ..
     } = state
@@ -185,6 +188,8 @@ fn fate(state: &mut WorldState, host: usize, random: &mut Random) -> Fate {
             fate.there = random.millis(0, most);
             fate.back = random.millis(0, most);
         }
+        // No fault ends during a phase for liveness.
+        LinkFault::Hold if *checks_liveness => fate.mishap = Some(Mishap::RequestLost),
         LinkFault::Hold if random.one_in(2) => fate.there += until.saturating_sub(now()),
         LinkFault::Hold => fate.back += until.saturating_sub(now()),
         LinkFault::Deposed(end) => {
@@ -193,6 +198,9 @@ fn fate(state: &mut WorldState, host: usize, random: &mut Random) -> Fate {
         LinkFault::Flaky | LinkFault::Deaf => {}
     }
 
+    if fault == LinkFault::Hold || fate.mishap.is_some_and(|mishap| MISHAPS.contains(&mishap)) {
+        database.links[host].last_loss = Some(now());
+    }
     reached.journal_unknown_outcomes += u64::from(matches!(
         fate.mishap,
         Some(Mishap::Broken | Mishap::ReplyLost)
@@ -237,6 +245,39 @@ impl DatabaseFaults {
     /// Lets the next step end all faults, for good.
     pub(crate) fn end_all(&mut self) {
         self.has_ended = true;
+    }
+
+    /// Ends the faults of the server and of the links of some hosts. Returns when one of these links last lost a call.
+    pub(crate) fn heal(
+        &mut self,
+        now: Duration,
+        state: &mut WorldState,
+        hosts: &[usize],
+        disruptions: &mut Disruptions,
+    ) -> Option<Duration> {
+        let mut database = state.database.take()?;
+        if let Some((fault, _)) = self.server.take() {
+            self.end_server_fault(now, fault, &mut database, state, disruptions);
+        }
+
+        let mut last_loss = None;
+        for &host in hosts {
+            database.links[host].set_fault(None);
+            last_loss = last_loss.max(database.links[host].last_loss);
+        }
+        state.database = Some(database);
+        last_loss
+    }
+
+    /// Loses all calls of these hosts, until the next [`DatabaseFaults::step`].
+    pub(crate) fn silence(state: &mut WorldState, hosts: &[usize]) {
+        let Some(database) = &mut state.database else {
+            return;
+        };
+        for &host in hosts {
+            database.links[host]
+                .set_fault(Some((LinkFault::Cut(Mishap::RequestLost), Duration::ZERO)));
+        }
     }
 
     /// Starts and ends the faults that are due, and checks that the journal has no mark or disagreement without a reason.

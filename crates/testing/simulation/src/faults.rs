@@ -1,5 +1,6 @@
 //! Random faults and their recovery.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
@@ -109,6 +110,8 @@ pub(crate) struct FaultInjector {
     next_at: Duration,
     /// Current faults with their start and end.
     open: Vec<(Duration, SimulatedFault, Duration)>,
+    /// The last time at which each link may have lost packets.
+    last_losses: BTreeMap<HostPair, Duration>,
     clients: usize,
     members: usize,
     /// Factor for the time between faults. Some states are reached only in runs with few faults.
@@ -128,6 +131,7 @@ impl FaultInjector {
             random,
             next_at,
             open: Vec::new(),
+            last_losses: BTreeMap::new(),
             clients,
             members,
             interval_factor,
@@ -206,6 +210,52 @@ impl FaultInjector {
         world
             .lock()
             .trace_event(sim.elapsed(), "all faults have ended");
+    }
+
+    /// Ends the faults of some hosts and of the links between them. Returns when one of these links last lost packets.
+    pub(crate) fn heal(
+        &mut self,
+        sim: &mut Sim<'_>,
+        world: &SimulatedWorld,
+        hosts: &[usize],
+        disruptions: &mut Disruptions,
+    ) -> Option<Duration> {
+        let now = sim.elapsed();
+        for (until, fault, begun) in std::mem::take(&mut self.open) {
+            let stops_one = hosts.iter().any(|host| fault.stops(&(*host..host + 1)));
+            if stops_one && !matches!(fault, SimulatedFault::KillAll) {
+                disruptions.faults.push((begun, now));
+                self.end_fault(sim, world, &fault);
+            } else {
+                self.record_losses(&fault, now);
+                self.open.push((until, fault, begun));
+            }
+        }
+
+        let mut last_loss = None;
+        for &host in hosts {
+            for &other in hosts.iter().filter(|other| **other != host) {
+                let link = (member::name(host), member::name(other));
+                sim.release(link.0.clone(), link.1.clone());
+                repair_link(sim, &link);
+                last_loss = last_loss.max(self.last_losses.get(&link).copied());
+            }
+            start(sim, host);
+        }
+        last_loss
+    }
+
+    /// Holds all traffic between these hosts and the others, until [`FaultInjector::end_silence`].
+    pub(crate) fn silence(&self, sim: &Sim<'_>, hosts: &[usize]) {
+        for (a, b) in self.around(hosts) {
+            sim.hold(a, b);
+        }
+    }
+
+    pub(crate) fn end_silence(&self, sim: &Sim<'_>, hosts: &[usize]) {
+        for (a, b) in self.around(hosts) {
+            sim.release(a, b);
+        }
     }
 
     /// Returns the client and member that are disconnected without either of them being notified.
@@ -373,7 +423,23 @@ impl FaultInjector {
         }
     }
 
-    fn end_fault(&self, sim: &mut Sim<'_>, world: &SimulatedWorld, fault: &SimulatedFault) {
+    /// Records that a fault has lasted until `now`, for the links on which it loses packets.
+    fn record_losses(&mut self, fault: &SimulatedFault, now: Duration) {
+        let links = match fault {
+            SimulatedFault::Partition(link)
+            | SimulatedFault::DropToFirst(link)
+            | SimulatedFault::DropToSecond(link)
+            | SimulatedFault::Loss(link) => vec![link.clone()],
+            SimulatedFault::Split(some) => self.around(some),
+            SimulatedFault::DropOutgoing(m) | SimulatedFault::DropIncoming(m) => self.around(&[*m]),
+            _ => Vec::new(),
+        };
+        self.last_losses
+            .extend(links.into_iter().map(|link| (link, now)));
+    }
+
+    fn end_fault(&mut self, sim: &mut Sim<'_>, world: &SimulatedWorld, fault: &SimulatedFault) {
+        self.record_losses(fault, sim.elapsed());
         match fault.clone() {
             SimulatedFault::Partition((a, b))
             | SimulatedFault::DropToFirst((a, b))

@@ -85,6 +85,8 @@ pub(crate) struct Incidents {
     next_at: Duration,
     /// Start of the current incident.
     begun: Option<Duration>,
+    /// True while the current incident needs an operator, because it begins a lineage or the database loses rows.
+    needs_operator: bool,
     backups: Vec<Backup>,
     backup_at: Duration,
     /// The chosen backup, and whether its restores name the members.
@@ -113,6 +115,7 @@ impl Incidents {
             until,
             steps: VecDeque::new(),
             begun: None,
+            needs_operator: false,
             backups: Vec::new(),
             backup_at: from,
             chosen: None,
@@ -127,6 +130,16 @@ impl Incidents {
     pub(crate) fn unfinished(&self) -> Option<String> {
         self.begun
             .map(|_| format!("the incident waits for {:?}", self.steps.front()))
+    }
+
+    /// Returns whether the cluster can't recover from the current incident by itself.
+    pub(crate) fn needs_operator(&self) -> bool {
+        self.needs_operator
+    }
+
+    /// Lets incidents begin for this much longer.
+    pub(crate) fn extend(&mut self, time: Duration) {
+        self.until += time;
     }
 
     /// Executes the steps that are due.
@@ -182,10 +195,14 @@ impl Incidents {
         if let Some(begun) = self.begun.take() {
             disruptions.faults.push((begun, now));
             state.has_incident = false;
+            self.needs_operator = false;
             self.next_at = now + self.random.millis(500, 5_000);
         } else if now > self.until || self.theme == Theme::None {
             self.next_at = Duration::MAX;
         } else if let Some(steps) = self.plan(now, state) {
+            self.needs_operator = steps
+                .iter()
+                .any(|step| matches!(step, IncidentStep::AwaitLineage | IncidentStep::Loss(_)));
             self.steps = steps.into();
             self.begun = Some(now);
             state.has_incident = true;
@@ -507,6 +524,7 @@ impl Incidents {
 
         let host = &mut state.hosts[host];
         host.is_harmed = true;
+        host.has_started_empty = false;
         if harm == Harm::LoseDisk {
             host.damage = None;
         }

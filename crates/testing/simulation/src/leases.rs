@@ -108,7 +108,8 @@ fn any_channel(
     calls.to(host)
 }
 
-async fn operate(
+/// Performs a request, and records it for the checks.
+pub(crate) async fn operate(
     world: &SimulatedWorld,
     name: String,
     channel: Channel,

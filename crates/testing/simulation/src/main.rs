@@ -13,6 +13,7 @@ mod incidents;
 mod jobs;
 mod leases;
 mod listener;
+mod liveness;
 mod member;
 mod operator;
 mod programs;

@@ -347,6 +347,7 @@ fn record_start(state: &mut WorldState, number: usize, member: &Member) {
     let host = &mut state.hosts[number];
     host.node = Arc::downgrade(node);
     host.damage = None;
+    host.has_started_empty = node.view().applied().index == 0;
     host.has_lost_power = false;
     host.forces_new_cluster = false;
 }

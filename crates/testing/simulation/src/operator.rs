@@ -31,6 +31,9 @@ pub(crate) async fn run(
     let calls = MemberChannels::new(hosts)?;
     loop {
         tokio::time::sleep(random.millis(200, 2_500)).await;
+        if world.lock().checks_liveness {
+            continue;
+        }
         let closing = world.lock().closing;
         if let Err(error) = step(&world, &calls, changes_members, closing, &mut random).await {
             world.trace_event(format_args!("{NAME}: {}", error.message()));

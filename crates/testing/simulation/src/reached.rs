@@ -52,6 +52,12 @@ reached! {
     /// Partitions of the members into two groups.
     splits,
     asymmetric_splits,
+    /// Phases in which a healed majority has served in time.
+    liveness_phases,
+    /// Phases that began while a member received a store, was being repaired, or was added, moved or removed.
+    liveness_in_transfers,
+    liveness_in_repairs,
+    liveness_in_member_changes,
     /// Terms with a leader.
     terms,
     writes,
@@ -218,7 +224,9 @@ reached! {
 
 /// Counters that only runs without relays need. Those with relays keep their members, and are too short for the
 /// client's longest timeouts, for a relay's minute without its source, and for many incidents.
-const WITHOUT_RELAYS: [&str; 28] = [
+const WITHOUT_RELAYS: [&str; 30] = [
+    "liveness_in_repairs",
+    "liveness_in_member_changes",
     "joins_with_auto",
     "logs_zeroed",
     "logs_deleted",
@@ -251,7 +259,8 @@ const WITHOUT_RELAYS: [&str; 28] = [
 
 /// Counters that runs on a journal don't need: their members have no log and no links to each other, and are neither
 /// added nor restored. The cluster keeps its id after a loss, so watches end as compacted. Damage is mostly found at a start.
-const WITHOUT_JOURNAL: [&str; 27] = [
+const WITHOUT_JOURNAL: [&str; 28] = [
+    "liveness_in_member_changes",
     "joins_with_auto",
     "history_resets",
     "damage_while_running",

@@ -22,6 +22,7 @@ pub(crate) struct ReceivedStorage {
 
 impl Received for ReceivedStorage {
     fn begin(&self) -> Result<Arc<dyn Engine>, EngineError> {
+        self.world.lock().new_receiver = Some(self.number);
         self.disks.begin()
     }
 
@@ -37,7 +38,7 @@ impl Received for ReceivedStorage {
         let mut state = self.world.lock();
         if !self.has_started.load(Ordering::Relaxed) {
             state.reached.adopted_at_start += 1;
-        } else if self.fails.swap(false, Ordering::Relaxed) {
+        } else if !state.checks_liveness && self.fails.swap(false, Ordering::Relaxed) {
             state.reached.adoptions_failed += 1;
             if let Some(host) = state.hosts.get_mut(self.number) {
                 host.needs_restart = true;

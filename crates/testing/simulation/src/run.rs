@@ -12,6 +12,7 @@ use crate::database::{DatabaseFaults, SharedDatabase};
 use crate::ending;
 use crate::faults::{self, FaultInjector, client_name, network};
 use crate::incidents::{Incidents, Theme};
+use crate::liveness::{Liveness, Stage};
 use crate::reached::Reached;
 use crate::world::{HostRole, RunSettings, SimulatedWorld};
 use crate::{member, operator, relay, rollbacks, watcher};
@@ -153,6 +154,8 @@ struct SimulationRun {
     faults: FaultInjector,
     database_faults: DatabaseFaults,
     incidents: Incidents,
+    /// `None` if the database lies, since such runs are meant to fail in another way.
+    liveness: Option<Liveness>,
     hosts: usize,
     scale: Scale,
     disruptions: Disruptions,
@@ -249,6 +252,8 @@ impl SimulationRun {
             scale.fault_period - INCIDENT_TIME,
         );
         let database_faults = DatabaseFaults::new(random.fork());
+        let liveness = (!matches!(mode, Mode::Journal(Some(_))))
+            .then(|| Liveness::new(random.fork(), scale.start_time, scale.fault_period));
 
         SimulationRun {
             sim,
@@ -256,6 +261,7 @@ impl SimulationRun {
             faults,
             database_faults,
             incidents,
+            liveness,
             hosts,
             scale,
             disruptions,
@@ -304,6 +310,7 @@ impl SimulationRun {
             self.faults
                 .step(&mut self.sim, &self.world, &mut self.disruptions);
             self.step()?;
+            self.check_liveness()?;
         }
 
         self.faults
@@ -333,6 +340,33 @@ impl SimulationRun {
             "not finished in time: {}",
             self.unfinished().join(", ")
         ))
+    }
+
+    /// Runs a phase for liveness, if one is due. Its time doesn't count towards the period of faults.
+    fn check_liveness(&mut self) -> Result<(), String> {
+        let receiver = self.world.lock().new_receiver.take();
+        let Some(liveness) = &mut self.liveness else {
+            return Ok(());
+        };
+        if self.incidents.needs_operator() {
+            return Ok(());
+        }
+
+        let begun = self.sim.elapsed();
+        let stage = Stage {
+            sim: &mut self.sim,
+            world: &self.world,
+            faults: &mut self.faults,
+            database_faults: &mut self.database_faults,
+            disruptions: &mut self.disruptions,
+        };
+        liveness.step(stage, receiver)?;
+        self.world.lock().new_receiver = None;
+
+        let took = self.sim.elapsed() - begun;
+        self.scale.fault_period += took;
+        self.incidents.extend(took);
+        Ok(())
     }
 
     /// Returns when the faults end. That starts all hosts, so it is postponed while an incident needs

@@ -46,6 +46,10 @@ pub(crate) struct WorldState {
     pub(crate) has_incident: bool,
     /// Set while a change of the membership may be under way. No incident begins.
     pub(crate) is_reconfiguring: bool,
+    /// Set during a phase for [liveness](crate::liveness). The operator rests.
+    pub(crate) checks_liveness: bool,
+    /// A host that has begun to receive a store in the last step.
+    pub(crate) new_receiver: Option<usize>,
     /// Set once the cluster was reduced to one member, so that the operator must add others.
     pub(crate) regrows: bool,
     /// `--initial-cluster` for the membership that the operator has seen last, if that is not the initial one.
@@ -116,6 +120,8 @@ pub(crate) struct SimulatedHost {
     pub(crate) is_harmed: bool,
     /// Damage that its member has found while running, until it is repaired. The process notes this in a file.
     pub(crate) damage: Option<Damage>,
+    /// Set if its member has started without a store, and hasn't been harmed since.
+    pub(crate) has_started_empty: bool,
     /// Set from a power failure until its member has started again.
     pub(crate) has_lost_power: bool,
     /// Set while its member serves clients.
@@ -186,6 +192,8 @@ impl SimulatedWorld {
             reuses_revisions: false,
             has_incident: false,
             is_reconfiguring: false,
+            checks_liveness: false,
+            new_receiver: None,
             regrows: false,
             changed_cluster: None,
             spared: 0..0,

@@ -1,0 +1,234 @@
+//! The phase for liveness: while a majority can exchange messages and write to their disks, they serve, whatever else is
+//! still broken.
+//!
+//! A phase heals one [majority], and leaves all other faults as they are: none ends or begins, and the operator rests.
+//! A [probe] must then be served within the time that docs/guarantees.md states. Only after that does the run continue.
+
+mod majority;
+mod probe;
+
+use std::time::Duration;
+
+use stentor_checks::random::Random;
+use turmoil::Sim;
+
+use self::majority::Majority;
+use self::probe::Probe;
+use crate::check::Disruptions;
+use crate::database::DatabaseFaults;
+use crate::faults::FaultInjector;
+use crate::run::step;
+use crate::world::{SimulatedWorld, WorldState};
+
+/// Time within which a healthy majority must serve: ten election timeouts. Stores are so small here that sending them
+/// needs no allowance.
+const RESUME_TIME: Duration = Duration::from_secs(10);
+
+/// Time until a member gives up a silent connection. The simulated network never retransmits, so a connection that
+/// has lost a packet stays silent after its link is healed.
+const SILENT_CONNECTION_TIME: Duration = Duration::from_secs(8);
+
+/// Like [`SILENT_CONNECTION_TIME`], for a call that loads a part of a store from the database.
+const SILENT_TRANSFER_TIME: Duration = Duration::from_secs(21);
+
+/// Additional time for which a relay keeps watching another one that responds, but has lost its own source.
+const LOST_SOURCE_TIME: Duration = Duration::from_secs(60);
+
+/// Additional time for each level of relays, in which a ping shows that a source is silent.
+const RELAY_TIME: Duration = Duration::from_secs(15);
+
+/// Time for which a phase continues after its deadline, to tell a slow recovery from none.
+const OVERTIME: Duration = Duration::from_secs(90);
+
+/// Pause before a phase is tried again that couldn't begin or was called off.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// Decides when the phases of a run begin. There is one at a random time, and one in the first transfer of a store.
+pub(crate) struct Liveness {
+    random: Random,
+    next_at: Option<Duration>,
+    awaits_transfer: bool,
+}
+
+/// What a phase acts on.
+pub(crate) struct Stage<'a> {
+    pub(crate) sim: &'a mut Sim<'static>,
+    pub(crate) world: &'a SimulatedWorld,
+    pub(crate) faults: &'a mut FaultInjector,
+    pub(crate) database_faults: &'a mut DatabaseFaults,
+    pub(crate) disruptions: &'a mut Disruptions,
+}
+
+impl Liveness {
+    pub(crate) fn new(mut random: Random, from: Duration, until: Duration) -> Liveness {
+        Liveness {
+            next_at: Some(random.millis(from.as_millis() as u64, until.as_millis() as u64)),
+            awaits_transfer: true,
+            random,
+        }
+    }
+
+    /// Runs a whole phase, if one is due. `receiver` is a host that has just begun to receive a store.
+    ///
+    /// # Errors
+    /// The majority didn't serve in time, or a host failed.
+    pub(crate) fn step(
+        &mut self,
+        mut stage: Stage<'_>,
+        receiver: Option<usize>,
+    ) -> Result<(), String> {
+        if receiver.is_some() && self.awaits_transfer {
+            let has_passed = self.try_phase(&mut stage, receiver)?;
+            self.awaits_transfer = !has_passed;
+            stage.world.lock().reached.liveness_in_transfers += u64::from(has_passed);
+        } else if self.next_at.is_some_and(|at| at <= stage.sim.elapsed()) {
+            let has_passed = self.try_phase(&mut stage, None)?;
+            self.next_at = (!has_passed).then(|| stage.sim.elapsed() + RETRY_PAUSE);
+        }
+        Ok(())
+    }
+
+    /// Returns false if an exception to the rule applies.
+    fn try_phase(
+        &mut self,
+        stage: &mut Stage<'_>,
+        receiver: Option<usize>,
+    ) -> Result<bool, String> {
+        let begun = stage.sim.elapsed();
+        let Some(majority) = Majority::draw(&stage.world.lock(), receiver, &mut self.random) else {
+            return Ok(false);
+        };
+        if stage.is_excused(&majority) {
+            return Ok(false);
+        }
+
+        // Most faults leave the other members alone, so half of the phases add the one that is slowest to notice.
+        let silenced = if receiver.is_some() || self.random.one_in(2) {
+            majority.others(&stage.world.lock())
+        } else {
+            Vec::new()
+        };
+        stage.trace(format_args!(
+            "{:?} are healed, and {silenced:?} fall silent",
+            majority.hosts
+        ));
+        count_phase(&mut stage.world.lock(), &majority);
+        let deadline = stage.heal(&majority);
+        stage.faults.silence(stage.sim, &silenced);
+        DatabaseFaults::silence(&mut stage.world.lock(), &silenced);
+
+        stage.world.lock().checks_liveness = true;
+        let probe = Probe::start(stage.sim, stage.world);
+        let outcome = stage.await_service(&majority, &silenced, &probe, deadline);
+        probe.stop(stage.sim);
+        stage.world.lock().checks_liveness = false;
+
+        stage.faults.end_silence(stage.sim, &silenced);
+        stage.disruptions.faults.push((begun, stage.sim.elapsed()));
+        outcome
+    }
+}
+
+impl Stage<'_> {
+    /// Ends the faults of a majority, and returns the time by which it must serve.
+    fn heal(&mut self, majority: &Majority) -> Duration {
+        let now = self.sim.elapsed();
+        let hosts = &majority.hosts;
+        let network_loss = self
+            .faults
+            .heal(self.sim, self.world, hosts, self.disruptions);
+        let state = &mut *self.world.lock();
+        let database_loss = self
+            .database_faults
+            .heal(now, state, hosts, self.disruptions);
+
+        // With `--initial-corrupt-check`, a starting member waits for the hashes of silent members too.
+        let is_starting = hosts.iter().any(|host| !state.hosts[*host].is_serving);
+        let initial_check = (is_starting && state.settings.checks_corruption).then_some(now);
+
+        let is_loading = hosts.iter().any(|host| is_receiving(state, *host));
+        let silent_time = if is_loading && database_loss.is_some() {
+            SILENT_TRANSFER_TIME
+        } else {
+            SILENT_CONNECTION_TIME
+        };
+        let connected_at = match network_loss.max(database_loss).max(initial_check) {
+            Some(silent_since) => now.max(silent_since + silent_time),
+            None => now,
+        };
+        let relays = hosts.iter().filter(|host| state.relay(**host).is_some());
+        connected_at + RESUME_TIME + RELAY_TIME * relays.count() as u32
+    }
+
+    /// Lets time pass until the majority serves. Returns false if an exception applies before that.
+    fn await_service(
+        &mut self,
+        majority: &Majority,
+        silenced: &[usize],
+        probe: &Probe,
+        deadline: Duration,
+    ) -> Result<bool, String> {
+        let begun = self.sim.elapsed();
+        let mut served_in_time = probe.served();
+        while !majority.is_served(&self.world.lock(), &probe.served())
+            && self.sim.elapsed() < deadline + OVERTIME
+        {
+            if self.sim.elapsed() <= deadline {
+                if self.is_excused(majority) {
+                    return Ok(false);
+                }
+                served_in_time = probe.served();
+            }
+            step(self.sim, self.world)?;
+        }
+
+        let took = self.sim.elapsed() - begun;
+        let mut limit = deadline - begun;
+        if silenced.is_empty() && majority.has_lost_source(&self.world.lock()) {
+            limit += LOST_SOURCE_TIME;
+        }
+        if took > limit {
+            return Err(format!(
+                "{:?} were healthy from {begun:?} on, but only {served_in_time:?} served within {limit:?}, and {:?} within {took:?}",
+                majority.hosts,
+                probe.served()
+            ));
+        }
+        self.trace(format_args!(
+            "served after {} of {} ms",
+            took.as_millis(),
+            limit.as_millis()
+        ));
+        self.world.lock().reached.liveness_phases += 1;
+        Ok(true)
+    }
+
+    fn is_excused(&self, majority: &Majority) -> bool {
+        let exception = majority.exception(&self.world.lock());
+        if let Some(exception) = exception {
+            self.trace(format_args!("{:?} may wait: {exception:?}", majority.hosts));
+        }
+        exception.is_some()
+    }
+
+    fn trace(&self, what: std::fmt::Arguments<'_>) {
+        self.world
+            .lock()
+            .trace_event(self.sim.elapsed(), format_args!("liveness: {what}"));
+    }
+}
+
+fn is_receiving(state: &WorldState, host: usize) -> bool {
+    let metrics = state.hosts[host].metrics.as_ref();
+    metrics.is_some_and(|metrics| metrics.node.server.snapshot_apply_in_progress.get() > 0)
+}
+
+/// Counts the situations in which a phase begins.
+fn count_phase(state: &mut WorldState, majority: &Majority) {
+    let is_repairing = majority
+        .hosts
+        .iter()
+        .any(|host| state.hosts[*host].is_harmed);
+    state.reached.liveness_in_repairs += u64::from(is_repairing);
+    state.reached.liveness_in_member_changes += u64::from(state.is_reconfiguring);
+}
