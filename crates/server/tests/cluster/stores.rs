@@ -371,6 +371,25 @@ async fn a_member_without_a_store_asks_the_successor_of_a_silent_leader() {
     outlasts_the_sender(&cluster, leader, damaged).await;
 }
 
+/// The third member can't be elected, since its log is shorter.
+#[tokio::test(start_paused = true)]
+async fn a_member_without_a_store_asks_a_follower_if_its_silent_leader_has_no_successor() {
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let damaged = leader % 3 + 1;
+    let lagging = damaged % 3 + 1;
+    cluster
+        .put(lagging, "large", &"v".repeat(1 << 20))
+        .await
+        .unwrap();
+    cluster.network.set_reachable(lagging, &[leader], false);
+    cluster.put(damaged, "k", "v").await.unwrap();
+
+    cluster.throttle(damaged, 100_000);
+    lose_store(&mut cluster, damaged).await;
+    outlasts_the_sender(&cluster, leader, damaged).await;
+}
+
 /// Receives stores, but fails to switch to them.
 struct FailingSwitch;
 

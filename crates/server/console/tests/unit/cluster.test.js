@@ -1,7 +1,14 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { addPoint, describeAlarm, describeShortHistory, loadCluster, loadMembers, rates } from "../../ui/lib/cluster.js";
+import {
+  addPoint,
+  describeAlarm,
+  describeShortHistory,
+  loadCluster,
+  loadMembers,
+  rates,
+} from "../../ui/lib/cluster.js";
 import { CallError, Code } from "../../ui/lib/gateway.js";
 
 test("the rate is filled from history, as far as that goes back", async () => {

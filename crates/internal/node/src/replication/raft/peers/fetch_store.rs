@@ -64,7 +64,9 @@ impl Peers {
 
     /// Asks one member after the other until this one has a store. Returns the reasons of those that have failed.
     async fn ask_leader_or_all(&self, leader: Option<u64>) -> Vec<String> {
-        let members = match leader {
+        // A member without a store doesn't campaign, so it remembers a lost leader until another one is elected. That
+        // may never happen without it, since it can have the longest log.
+        let members = match leader.filter(|leader| self.is_active(*leader)) {
             Some(leader) => vec![leader],
             None => self.links.lock().keys().copied().collect(),
         };
@@ -101,14 +103,12 @@ impl Peers {
         }
     }
 
-    /// Waits until a member is silent and doesn't lead, while another one can be asked. A change of the leader alone is
+    /// Waits until a member is silent, while another one can be asked. A change of the leader alone is
     /// no reason to begin a long transfer again.
     async fn until_abandoned(&self, id: u64) {
         loop {
             sleep(self.context.pause()).await;
-            let leads = self.local.raft_status.borrow().leader == Some(id);
-            if !leads && !self.is_active(id) && self.links.lock().values().any(PeerLink::is_active)
-            {
+            if !self.is_active(id) && self.links.lock().values().any(PeerLink::is_active) {
                 return;
             }
         }
