@@ -2,10 +2,15 @@
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, chown};
+use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use stentor_harness::process::Running;
 use stentor_harness::programs::{self, Release};
+use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
+use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType};
+use tonic::transport::Endpoint;
 
 use super::machines::{ETCD, Machines, ROOT, STENTOR, files};
 
@@ -207,6 +212,46 @@ fn prepare_reports_all_problems_at_once() -> Result<()> {
             "no {problem:?} in {run:?}"
         );
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_corrupt_etcd_is_refused_by_both_commands() -> Result<()> {
+    let Some(mut machines) = Machines::start_newest(1)? else {
+        return Ok(());
+    };
+    machines.migrate(0, &["prepare"])?;
+
+    let alarm = AlarmRequest {
+        action: AlarmAction::Activate.into(),
+        alarm: AlarmType::Corrupt.into(),
+        member_id: 1,
+    };
+    let channel = Endpoint::try_from(machines.servers[0].endpoint())?.connect_lazy();
+    MaintenanceClient::new(channel).alarm(alarm).await?;
+
+    machines.refuses(0, &["prepare"], "CORRUPT alarm")?;
+    machines.stop([0]).await?;
+    machines.refuses(0, &["finish"], "CORRUPT alarm")
+}
+
+#[test]
+fn wrong_arguments_are_explained() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    for (arguments, reason) in [
+        ("migrate", "prepare and finish"),
+        ("migrate prepare", "needs --etcd-data-dir"),
+        ("migrate prepare --without m1", "member remove"),
+        (
+            "migrate finish --journal=postgres://localhost/db",
+            "members that use Raft",
+        ),
+    ] {
+        let mut command = Command::new(programs::stentor());
+        let run = Running::start(command.current_dir(&folder).args(arguments.split(' '))).end();
+        ensure!(run.code != 0 && run.err.contains(reason), "{run:?}");
+    }
+    assert_eq!(files(folder.path()), []);
     Ok(())
 }
 
