@@ -102,7 +102,7 @@ async fn an_unknown_token_is_invalid_only_after_its_entry_is_fully_applied() {
     let next_index = server.node.view().applied().index + 1;
     let caller = Arc::new(EarlyCaller {
         accounts: server.node.accounts.clone(),
-        token: format!("abcdefghijklmnop.{next_index}"),
+        token: format!("abcdefghijklmnop-{next_index}"),
         refusal: OnceLock::new(),
     });
     server.node.store().observe(&caller);
