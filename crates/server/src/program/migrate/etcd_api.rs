@@ -1,7 +1,7 @@
 //! Connects to the members of a running etcd, with the variables of etcdctl.
 
 use std::fs::File;
-use std::io::{self, BufWriter, Write as _};
+use std::io::{self, BufWriter, Write};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -154,15 +154,26 @@ pub(super) async fn members(client: &Client) -> Result<Vec<EtcdMember>, EtcdApiE
 /// It runs at full speed, because etcd can't reuse free pages meanwhile, so that its file grows with every write.
 pub(super) async fn download(client: &Client, file: &File) -> Result<(), EtcdApiError> {
     let mut chunks = client.snapshot().await?;
-    let mut out = BufWriter::with_capacity(WRITE_BYTES, Uncached::new(file));
+    let out = BufWriter::with_capacity(WRITE_BYTES, Uncached::new(file));
+    save_chunks(
+        async || Ok(chunks.next().await?.map(|chunk| chunk.blob)),
+        out,
+    )
+    .await
+}
+
+async fn save_chunks(
+    mut next_chunk: impl AsyncFnMut() -> raw::Result<Option<Bytes>>,
+    mut out: impl Write,
+) -> Result<(), EtcdApiError> {
     let mut hash = Trailer::default();
 
     // Each chunk is written when the next one arrives, since the last one is the hash.
     let mut last = Bytes::new();
-    while let Some(chunk) = chunks.next().await? {
+    while let Some(chunk) = next_chunk().await? {
         hash.update(&last);
         out.write_all(&last)?;
-        last = chunk.blob;
+        last = chunk;
     }
     out.flush()?;
 
@@ -170,5 +181,30 @@ pub(super) async fn download(client: &Client, file: &File) -> Result<(), EtcdApi
         Ok(())
     } else {
         Err(EtcdApiError::WrongHash)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sha2::{Digest as _, Sha256};
+
+    use super::*;
+
+    async fn save(chunks: &[&[u8]]) -> Result<Vec<u8>, EtcdApiError> {
+        let mut chunks = chunks.iter().copied().map(Bytes::copy_from_slice);
+        let mut saved = Vec::new();
+        save_chunks(async || Ok(chunks.next()), &mut saved).await?;
+        Ok(saved)
+    }
+
+    #[tokio::test]
+    async fn a_damaged_or_incomplete_snapshot_is_refused() {
+        let hash = &Sha256::digest(b"ab")[..];
+        assert_eq!(save(&[b"a", b"b", hash]).await.unwrap(), b"ab");
+
+        let damaged = save(&[b"a", b"c", hash]).await;
+        let incomplete = save(&[b"a", b"b"]).await;
+        assert!(matches!(damaged, Err(EtcdApiError::WrongHash)));
+        assert!(matches!(incomplete, Err(EtcdApiError::WrongHash)));
     }
 }

@@ -11,7 +11,7 @@ use super::comparison::{Comparison, ComparisonError};
 use super::etcd_api::{self, EtcdApi};
 use super::etcd_file::EtcdFile;
 use crate::config::Config;
-use crate::migration::note::{Baseline, MigrationNote};
+use crate::migration::note::{Baseline, EtcdMember, MigrationNote};
 use crate::migration::{EtcdDir, MigrationError, Staging, settings};
 use crate::program::check;
 use crate::program::output::{CommandResult, complain, print};
@@ -116,20 +116,7 @@ impl RunningEtcd {
         let (mut client, mut status) = api.connect_to_voter().await?;
 
         let mut others = etcd_api::members(&client).await?;
-        let Some(own) = others
-            .iter()
-            .position(|member| member.id == owner.member_id)
-        else {
-            let id = owner.member_id;
-            return Err(format!(
-                "--etcd-data-dir belongs to member {id:x}, which etcd has removed"
-            )
-            .into());
-        };
-        // Begin with the member after this one, so that each machine compares its keys with another voter.
-        others.rotate_left(own);
-        let own = others.remove(0);
-
+        let own = take_own_member(&mut others, owner.member_id)?;
         if !own.is_learner {
             (client, status) = api.connect_to(&own).await?;
         }
@@ -185,13 +172,13 @@ impl RunningEtcd {
         let log = self.note.etcd.log_baseline()?;
 
         // The snapshot has the noted members if the local member lists them both before and after it.
-        self.ensure_same_members(&self.client).await?;
+        ensure_same_members(&self.note, &etcd_api::members(&self.client).await?)?;
         let size = megabytes(self.status.db_size.unsigned_abs());
         print(&format!("Downloading a snapshot of {size}.\n"));
         let file = staging.scratch_file()?;
         etcd_api::download(&self.client, &file).await?;
         let (client, _) = self.api.connect_to(&self.note.own).await?;
-        self.ensure_same_members(&client).await?;
+        ensure_same_members(&self.note, &etcd_api::members(&client).await?)?;
 
         let mut source = EtcdFile::open(&file, &self.note.etcd)?;
         let target = source.target()?;
@@ -202,17 +189,6 @@ impl RunningEtcd {
             revision: target.extent.revision.get(),
             membership_checksum: source.database.membership_checksum()?,
         })
-    }
-
-    async fn ensure_same_members(&self, client: &Client) -> StepResult<()> {
-        let members = etcd_api::members(client).await?;
-        let is_same = members.len() == self.note.members().count()
-            && self.note.members().all(|member| members.contains(member));
-        if is_same {
-            Ok(())
-        } else {
-            Err("etcd's members are changing: run the command again when they have settled".into())
-        }
     }
 
     /// Compares the import with the next voter, or else with the local member, and prints the result.
@@ -250,6 +226,28 @@ impl RunningEtcd {
             Err(error) => return Err(error.into()),
         }
         Ok(())
+    }
+}
+
+/// Removes this machine's member from the list. The rest then begins with the member after it, so that each machine
+/// compares its keys with another voter.
+fn take_own_member(members: &mut Vec<EtcdMember>, id: u64) -> StepResult<EtcdMember> {
+    let Some(own) = members.iter().position(|member| member.id == id) else {
+        return Err(
+            format!("--etcd-data-dir belongs to member {id:x}, which etcd has removed").into(),
+        );
+    };
+    members.rotate_left(own);
+    Ok(members.remove(0))
+}
+
+fn ensure_same_members(note: &MigrationNote, members: &[EtcdMember]) -> StepResult<()> {
+    let is_same = members.len() == note.members().count()
+        && note.members().all(|member| members.contains(member));
+    if is_same {
+        Ok(())
+    } else {
+        Err("etcd's members are changing: run the command again when they have settled".into())
     }
 }
 
@@ -351,6 +349,53 @@ mod tests {
             let problems = findings(version, "CORRUPT", 8 * GB, 3 * GB).problems;
             assert_eq!(problems.len(), 3, "{problems:?}");
         }
+    }
+
+    fn voter(id: u64) -> EtcdMember {
+        EtcdMember {
+            id,
+            name: format!("m{id}"),
+            peer_urls: vec![format!("http://m{id}:2380")],
+            client_urls: Vec::new(),
+            is_learner: false,
+        }
+    }
+
+    fn note_of_two_voters() -> MigrationNote {
+        MigrationNote {
+            etcd: EtcdDir::new("etcd".as_ref(), None),
+            cluster_id: 9,
+            own: voter(2),
+            others: vec![voter(1)],
+            baseline: None,
+            finish: None,
+        }
+    }
+
+    #[test]
+    fn a_removed_member_is_refused() {
+        let mut members = vec![voter(1), voter(2), voter(3)];
+        assert!(take_own_member(&mut members, 4).is_err());
+        assert_eq!(take_own_member(&mut members, 2).unwrap().id, 2);
+        assert!(members == [voter(3), voter(1)]);
+    }
+
+    #[test]
+    fn members_that_change_during_the_download_are_refused() {
+        let note = note_of_two_voters();
+        ensure_same_members(&note, &[voter(1), voter(2)]).unwrap();
+        assert!(ensure_same_members(&note, &[voter(2), voter(3)]).is_err());
+        assert!(ensure_same_members(&note, &[voter(1), voter(2), voter(3)]).is_err());
+    }
+
+    #[test]
+    fn a_peer_url_that_only_etcd_supports_is_refused() {
+        let config = Config::from_flags(&[]).unwrap();
+        let mut note = note_of_two_voters();
+        assert!(settings::problems(&config, &note).is_empty());
+
+        note.others[0].peer_urls = vec!["unix://m1:2380".to_owned()];
+        assert!(settings::problems(&config, &note)[0].contains("member update"));
     }
 
     #[test]
