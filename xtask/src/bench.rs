@@ -1,5 +1,6 @@
 //! Runs benchmarks that compare Stentor with etcd or kine. Slow, and sensitive to other load on the machine, so not part of CI.
 
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
@@ -7,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use crate::args::Args;
 use crate::{cargo, dist, machine, peers, postgresql};
 
-pub(crate) const USAGE: &str = "quick|headline|fleet|kwok|delays|postgres|full [--server PATH] [--peer PATH | --alone] [ROW...]
+pub(crate) const USAGE: &str = "quick|headline|fleet|kwok|delays|stores|postgres|full [--server PATH] [--peer PATH | --alone] [ROW...]
        cargo xtask bench sweep [--server PATH] [--peer PATH | --alone] [CELL...]
        cargo xtask bench large [--server PATH] [--keys 1M,4M,10M] [--value-bytes N] [STEP...]
        cargo xtask bench list|render
@@ -18,6 +19,8 @@ pub(crate) const USAGE: &str = "quick|headline|fleet|kwok|delays|postgres|full [
   kwok      Measure that page's row with a real control plane of Kubernetes: 30 minutes. Needs micromamba
   delays    Measure that page's rows with slow disks and distant members: 5 minutes. Needs Linux 5.19, cc, ip,
             unshare, /dev/net/tun, and root or user namespaces
+  stores    Measure that page's rows with backups, restores, new members and compactions: 10 minutes. Needs Go,
+            taskset, 6 GB in TMPDIR, and stentorctl beside each build of Stentor
   postgres  Measure the rows on PostgreSQL beside kine: 4 minutes
   full      Measure the named rows at full size, or all that need no other programs or privileges, which takes hours
   sweep     Raise one dimension of each ordinary operation at a time, and print the cells worst first
@@ -29,8 +32,10 @@ pub(crate) const USAGE: &str = "quick|headline|fleet|kwok|delays|postgres|full [
   --peer    Server to compare with, instead of etcd 3.7: another etcd, or another build of Stentor
   --alone   Measure only Stentor
 
-Without further arguments, headline, fleet, kwok and delays update benchmarks.md and README.md, and large updates docs/guides/sizing.md.
+Without further arguments, headline, fleet, kwok, delays and stores update benchmarks.md and README.md, and large
+updates docs/guides/sizing.md.
 To update the first two with the figures of a --server, add --commit TEXT --docs ROOT.
+To update sizing.md without the compare-and-swaps: large member backup restart delete --docs docs/guides/sizing.md.
 Other flags, such as --rounds N or --json FILE, go to stentor-bench: see docs/reference/benchmarks.md.";
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
@@ -39,11 +44,11 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let docs = match &*suite {
         "list" => return machine::run(&mut bench("list")?),
         "render" => return machine::run(bench("render")?.arg(root)),
-        "headline" | "fleet" | "kwok" | "delays" => Some(root),
+        "headline" | "fleet" | "kwok" | "delays" | "stores" => Some(root),
         "large" => Some(root.join("docs/guides/sizing.md")),
         "quick" | "postgres" | "full" | "sweep" => None,
         _ => bail!(
-            "choose quick, headline, fleet, kwok, delays, postgres, full, sweep, large, list or render: see --help"
+            "choose quick, headline, fleet, kwok, delays, stores, postgres, full, sweep, large, list or render: see --help"
         ),
     };
 
@@ -74,8 +79,14 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let kwok = (suite == "kwok")
         .then(|| peers::install("kwok"))
         .transpose()?;
+    let etcd_clients = if suite == "stores" {
+        etcd_clients()?
+    } else {
+        Vec::new()
+    };
 
     let mut command = bench(&suite)?;
+    command.envs(etcd_clients);
     command.envs(kwok.map(|programs| ("STENTOR_TEST_KWOK", programs)));
     command.envs(postgresql.map(|programs| ("STENTOR_TEST_POSTGRESQL", programs)));
 
@@ -95,6 +106,21 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
         command.arg("--docs").arg(docs);
     }
     machine::run(command.args(rest))
+}
+
+/// Installs etcdctl and the Go callers, which call Stentor too. Returns the variables by which the benchmark finds them.
+fn etcd_clients() -> Result<Vec<(&'static str, PathBuf)>> {
+    Ok(vec![
+        // etcdctl is beside the server.
+        (
+            "STENTOR_TEST_ETCD_37",
+            peers::install("etcd-3.7")?.join("etcd"),
+        ),
+        (
+            "STENTOR_TEST_GO_LISTS",
+            peers::install("go-lists")?.join("lists"),
+        ),
+    ])
 }
 
 fn bench(suite: &str) -> Result<Command> {

@@ -13,8 +13,8 @@ use crate::{conda, machine, packages, postgresql};
 
 pub(crate) const USAGE: &str = "[NAME...]
 
-Installs all by default: etcd-3.4, etcd-3.5, etcd-3.6, etcd-3.7, go-client, grpcio, kine, kwok, patroni, pgbouncer,
-pgpool and postgresql. etcd 3.6 and 3.7, kine, kwok and the Go client are compiled, which needs Go and takes minutes.
+Installs all by default: etcd-3.4, etcd-3.5, etcd-3.6, etcd-3.7, go-client, go-lists, grpcio, kine, kwok, patroni,
+pgbouncer, pgpool and postgresql. etcd 3.6 and 3.7, kine, kwok and the Go clients are compiled, which needs Go and takes minutes.
 kwok comes with the control plane of Kubernetes, for which it needs micromamba.
 `cargo xtask test --ci` uses all that are installed.";
 
@@ -73,6 +73,13 @@ const PEERS: &[Peer] = &[
         version: "3.5.0",
         install: |dir, _| go_build("3.5/client", ".", &dir.join("client")),
         files: &[("GO_CLIENT_35", "client")],
+    },
+    // The callers of the benchmark's row `store-lists`.
+    Peer {
+        name: "go-lists",
+        version: "3.7.5",
+        install: |dir, _| go_build("3.7/lists", ".", &dir.join("lists")),
+        files: &[("GO_LISTS", "lists")],
     },
     // The etcd clients for Python are based on it, and most clients for C++, C#, PHP and Ruby use the same core.
     Peer {

@@ -6,6 +6,7 @@
 const EXPECTED: &[&str] = &[
     // These programs take too long to build or install for every change. `--full` installs them.
     "STENTOR_TEST_GO_CLIENT_35 is not set",
+    "STENTOR_TEST_GO_LISTS is not set",
     "STENTOR_TEST_GRPCIO is not set",
     "STENTOR_TEST_KINE is not set",
     "STENTOR_TEST_KWOK is not set",

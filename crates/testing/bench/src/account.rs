@@ -205,6 +205,16 @@ fn memory(pid: u32, label: &str) -> Result<u64> {
     Ok(kilobytes.with_context(|| format!("{path} has no line {label}"))? * 1024)
 }
 
+/// Returns the number of the last CPU on which this process may run.
+pub(crate) fn last_allowed_cpu() -> Result<u32> {
+    let status = fs::read_to_string("/proc/self/status")?;
+    let list = status
+        .lines()
+        .find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
+    let last = list.and_then(|list| list.trim().rsplit([',', '-']).next()?.parse().ok());
+    last.context("/proc/self/status lists no CPUs")
+}
+
 /// Waits until the file system of a directory has written everything.
 pub(crate) fn sync_file_system(directory: &Path) -> Result<()> {
     let directory = File::open(directory)?;

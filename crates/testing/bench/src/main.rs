@@ -60,7 +60,7 @@ struct Cli {
     /// Also write the results to this JSON file, after each row
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Save the figures of `headline`, `fleet`, `kwok` or `delays` in this clone after each row, and update its documents at the end
+    /// Save the figures of `headline`, `fleet`, `kwok`, `delays` or `stores` in this clone after each row, and update its documents at the end
     #[arg(long, value_name = "ROOT", requires_all = ["peer", "commit"], conflicts_with_all = ["rows", "rounds", "json"])]
     docs: Option<PathBuf>,
     /// Size of the loads, instead of that of the suite
@@ -82,7 +82,7 @@ enum Command {
 enum Suite {
     /// Most goals of a single member, at small sizes
     Quick,
-    /// The rows of docs/reference/benchmarks.md except those of `fleet`, `kwok` and `delays`, at full size
+    /// The rows of docs/reference/benchmarks.md except those of `fleet`, `kwok`, `delays` and `stores`, at full size
     Headline,
     /// The rows of that page with many connections, and with reads beyond the caches, at full size
     Fleet,
@@ -90,6 +90,8 @@ enum Suite {
     Kwok,
     /// The rows of that page with slow disks, distant members and a returning follower, at full size
     Delays,
+    /// The rows of that page with backups, restores, new members and compactions of a whole store, at full size
+    Stores,
     /// The rows on PostgreSQL, at full size
     Postgres,
     /// All rows that need no other programs or privileges, at full size
@@ -103,9 +105,11 @@ impl Suite {
         match self {
             Suite::Quick => row.is_quick,
             Suite::Headline => {
-                page::figures_of(row).next().is_some() && !row.needs_programs() && !row.is_fleet
+                page::figures_of(row).next().is_some()
+                    && !row.needs_programs()
+                    && row.suite.is_none()
             }
-            Suite::Fleet => row.is_fleet,
+            Suite::Fleet | Suite::Stores => row.suite == Some(self),
             Suite::Kwok => row.setup == Setup::Kwok,
             Suite::Delays => page::figures_of(row).next().is_some() && row.is_constrained(),
             Suite::Postgres => row.setup == Setup::Postgres,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-use self::FigureKind::{Cpu, Failures, Mean, Median, Memory, P99, Pause, Rate, Time};
+use self::FigureKind::{Cpu, Failures, Machine, Mean, Median, Memory, P99, Pause, Rate, Time};
 use crate::Suite;
 use crate::account::STOLEN;
 use crate::driver::{RowOutcome, SuiteRun};
@@ -16,7 +16,7 @@ use crate::rows::{ROWS, Row};
 const PAGE: &str = "docs/reference/benchmarks.md";
 /// The suites that the documents show, with their commands and files. Each can be measured without the others.
 /// If several files have a row, the first one counts.
-const SUITES: [(Suite, &str, &str); 4] = [
+const SUITES: [(Suite, &str, &str); 5] = [
     (
         Suite::Kwok,
         "cargo xtask bench kwok",
@@ -36,6 +36,11 @@ const SUITES: [(Suite, &str, &str); 4] = [
         Suite::Delays,
         "cargo xtask bench delays",
         "docs/reference/benchmarks-delays.json",
+    ),
+    (
+        Suite::Stores,
+        "cargo xtask bench stores",
+        "docs/reference/benchmarks-stores.json",
     ),
 ];
 
@@ -59,6 +64,8 @@ enum FigureKind {
     Pause,
     /// A count that should be zero, and therefore has no ratio.
     Failures,
+    /// A time that the machine needs without a server.
+    Machine,
 }
 
 impl FigureKind {
@@ -88,7 +95,7 @@ impl FigureKind {
             P99 => "p99 latency",
             Rate => "rate",
             Time => "time",
-            Pause | Failures => figure,
+            Pause | Failures | Machine => figure,
         }
     }
 }
@@ -167,6 +174,22 @@ const CONTENTS: &[(&str, &str, Shown, &[FigureKind])] = &[
     ("far-client", "Put of 1 MB, 80 ms away", &[(Median, "large put p50")], &[]),
     ("backlog", "Leader of a returning follower",
         &[(Pause, "longest pause of writes"), (Memory, "leader RSS, peak"), (Failures, "elections")], &[]),
+    ("store", "Backup of a million keys", &[(Time, "backup")], &[]),
+    ("store", "Restore of a million keys", &[(Time, "restore")], &[]),
+    ("store", "New member with a million keys", &[(Time, "new member")], &[]),
+    ("store", "Compaction of 500,000 deleted keys", &[(Cpu, "server CPU, compaction")], &[]),
+    ("store", "Put during that backup", &[(P99, "backup: put p99")], &[]),
+    ("store", "Put while that member joins", &[(P99, "new member: put p99")], &[]),
+    ("store", "Put during that compaction", &[(P99, "compaction: put p99")], &[]),
+    ("store", "A million keys",
+        &[(Failures, "backup: failed puts"), (Failures, "new member: failed puts"), (Failures, "compaction: failed puts")], &[]),
+    ("store-machine", "A million values of 1 KiB", &[(Machine, "hashing with SHA-256"), (Machine, "copying with a sync")], &[]),
+    ("store-hash", "HashKV of 150,000 keys", &[(Cpu, "server CPU, HashKV")], &[]),
+    ("store-hash", "Compaction of 150,000 keys, none replaced", &[(Cpu, "server CPU, first compaction")], &[]),
+    ("store-hash", "Compaction of 150,000 keys, a third replaced", &[(Cpu, "server CPU, compaction")], &[]),
+    ("store-crowded", "Backup on a busy core", &[(Time, "backup")], &[]),
+    ("store-crowded", "New member on a busy core", &[(Time, "new member")], &[]),
+    ("store-lists", "2,000 lists by Go's client", &[(Cpu, "server CPU, lists by Go's client")], &[]),
 ];
 
 /// Returns the names of the figures of a row that the page always shows.
@@ -313,6 +336,15 @@ fn table_of_failures(lines: &[Line<'_>]) -> String {
     table.markdown()
 }
 
+fn table_of_machine(lines: &[&Line<'_>]) -> String {
+    let mut table = Table::new(&["Work", "Time"]);
+    for line in lines {
+        let time = table_cell(line.figures[0], SpreadDisplay::Shown);
+        table.0.push(vec![line.label.clone(), time]);
+    }
+    table.markdown()
+}
+
 /// Returns the highest share of CPU time that the host has taken in any round.
 fn max_stolen_share(run: &SuiteRun) -> f64 {
     run.outcomes
@@ -377,7 +409,15 @@ fn page_part(runs: &Runs, lines: &[Line<'_>], failures: &[Line<'_>]) -> String {
         page += &table_of_failures(failures);
     }
 
-    let not_compared: Vec<_> = lines.iter().filter(|line| line.ratio().is_none()).collect();
+    let (of_machine, not_compared): (Vec<_>, Vec<_>) = lines
+        .iter()
+        .filter(|line| line.ratio().is_none())
+        .partition(|line| line.kind == Machine);
+    if !of_machine.is_empty() {
+        page += "\n## The machine without a server\n\n";
+        page += &table_of_machine(&of_machine);
+    }
+
     if !not_compared.is_empty() {
         page += "\n## Not compared\n\n";
         page += &table(not_compared, SpreadDisplay::Shown);
@@ -445,7 +485,7 @@ pub(crate) fn saved(root: &Path, suite: Suite) -> Result<PathBuf> {
     let shown = SUITES.iter().find(|(shown, ..)| *shown == suite);
     Ok(root.join(
         shown
-            .context("the documents show only the suites `headline`, `fleet`, `kwok` and `delays`")?
+            .context("the documents show only the suites `headline`, `fleet`, `kwok`, `delays` and `stores`")?
             .2,
     ))
 }
@@ -532,6 +572,29 @@ mod tests {
         let [page, readme] = parts(&[("measure", run)]);
         assert!(page.contains(": sessions lost | 1 | 0 |\n"), "{page}");
         assert!(readme.contains("| 5.0 µs | 5.0 µs | 1.0 |"), "{readme}");
+    }
+
+    #[test]
+    fn times_of_the_machine_are_shown_without_a_peer() {
+        let mut outcome = RowOutcome {
+            row: "store-machine".into(),
+            ..RowOutcome::default()
+        };
+        outcome
+            .server
+            .push("hashing with SHA-256", Unit::Seconds, 3.9);
+        let run = SuiteRun {
+            origin: Origin::default(),
+            size: Size::Full,
+            outcomes: vec![outcome],
+        };
+
+        let [page, _] = parts(&[("measure", run)]);
+        assert!(
+            page.contains(": hashing with SHA-256 | 3.9 s |\n"),
+            "{page}"
+        );
+        assert!(!page.contains("Not compared"), "{page}");
     }
 
     #[test]

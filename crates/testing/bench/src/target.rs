@@ -49,6 +49,8 @@ pub(crate) enum Setup {
     Kwok,
     /// A single member with authentication. Clients call as a user whose role has access to all keys.
     Auth,
+    /// A single member that may use only one CPU.
+    OneCore,
     /// Three members.
     Cluster,
     /// Three members with this round-trip time between them. The leader comes first.
@@ -109,6 +111,7 @@ impl Target {
             Setup::Tls => Target::with_tls(binary, &[QUOTA])?,
             Setup::Kwok => Target::with_tls(binary, &[QUOTA, KUBEADM])?,
             Setup::Auth => Target::with_auth(binary).await?,
+            Setup::OneCore => Target::on_one_core(binary)?,
             Setup::Cluster => Target::cluster(binary, QUOTA)?,
             Setup::Large => Target::single(binary, LARGE_QUOTA)?,
             Setup::LargeCluster => Target::cluster(binary, LARGE_QUOTA)?,
@@ -127,6 +130,14 @@ impl Target {
 
     fn single(binary: &Path, quota_flag: &str) -> Result<Target> {
         Target::of_servers(vec![Server::start(binary, &[quota_flag])?])
+    }
+
+    fn on_one_core(binary: &Path) -> Result<Target> {
+        let cpu = account::last_allowed_cpu()?;
+        let server = Server::start_with(binary, &[QUOTA], |server| {
+            server.wrapper = vec!["taskset".into(), "-c".into(), cpu.to_string()];
+        })?;
+        Target::of_servers(vec![server])
     }
 
     fn cluster(binary: &Path, quota_flag: &str) -> Result<Target> {
@@ -407,6 +418,14 @@ impl Target {
             .context("this row restarts the server, and needs --server")
     }
 
+    /// Replaces the first member by another server, and deletes its data.
+    pub(crate) fn replace_first(&mut self, server: Server) -> Result<()> {
+        let address = server.address().parse()?;
+        *self.first()? = server;
+        self.endpoints[0] = Endpoint::plain(address);
+        Ok(())
+    }
+
     /// Kills the first member. Nothing can be measured until it is restarted.
     pub(crate) fn kill(&mut self) -> Result<()> {
         self.first()?.kill();
@@ -528,14 +547,18 @@ impl Target {
         Ok(used)
     }
 
+    /// Waits for `time`, and returns whether the server was idle meanwhile.
+    pub(crate) async fn stays_idle(&self, time: Duration) -> Result<bool> {
+        // Idle servers still have timers, and members send heartbeats.
+        let idle_cpu = time.mul_f64(0.03 * self.endpoints.len() as f64);
+        Ok(self.measure_rest(time).await?.server() <= idle_cpu)
+    }
+
     /// Waits until the server has been idle for `time`. Gives up after 20 times as long plus ten seconds.
     pub(crate) async fn idle_for(&self, time: Duration) -> Result<()> {
         let deadline = Instant::now() + time * 20 + Duration::from_secs(10);
-        // Idle servers still have timers, and members send heartbeats.
-        let idle_cpu = time.mul_f64(0.03 * self.endpoints.len() as f64);
-
         while Instant::now() < deadline {
-            if self.measure_rest(time).await?.server() <= idle_cpu {
+            if self.stays_idle(time).await? {
                 return Ok(());
             }
         }

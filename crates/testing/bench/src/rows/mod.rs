@@ -13,12 +13,14 @@ mod fleet;
 mod kubernetes;
 mod kwok;
 pub(crate) mod large;
+mod large_store;
 mod memory;
 mod postgres;
 mod rejoin;
 mod relay;
 mod replay;
 mod resume;
+mod stores;
 pub(crate) mod sweep;
 mod table;
 
@@ -27,6 +29,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
+use crate::Suite;
 use crate::driver::{Benchmark, RowOutcome};
 use crate::figures::Figures;
 use crate::goals::Goal;
@@ -56,8 +59,10 @@ pub(crate) struct Row {
     pub(crate) setup: Setup,
     /// Whether the suite `quick` includes it.
     pub(crate) is_quick: bool,
-    /// Whether the suite `fleet` includes it, instead of `headline`.
-    pub(crate) is_fleet: bool,
+    /// The suite that includes it instead of `headline`, unless that follows from its setup.
+    pub(crate) suite: Option<Suite>,
+    /// Whether it runs etcdctl or etcd's Go client.
+    has_etcd_client: bool,
     has_peer: bool,
     is_closed_loop: bool,
 }
@@ -71,7 +76,9 @@ impl Row {
 
     /// Returns whether it needs privileges or programs other than the servers, and therefore has a suite of its own.
     pub(crate) fn needs_programs(&self) -> bool {
-        matches!(self.setup, Setup::Postgres | Setup::Kwok) || self.is_constrained()
+        matches!(self.setup, Setup::Postgres | Setup::Kwok)
+            || self.is_constrained()
+            || self.has_etcd_client
     }
 
     /// Returns whether its servers get slow links and disks, or little memory.

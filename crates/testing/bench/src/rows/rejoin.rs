@@ -23,7 +23,7 @@ pub(super) const PEAK: &str = "leader RSS, peak";
 const LEADER: usize = 0;
 const FOLLOWER: usize = 2;
 /// Both servers count the snapshots that they have received in this metric.
-const SNAPSHOTS: &str = "etcd_snap_db_fsync_duration_seconds_count";
+pub(super) const SNAPSHOTS: &str = "etcd_snap_db_fsync_duration_seconds_count";
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Measures the time from the start of a follower until it has received and applied a snapshot.

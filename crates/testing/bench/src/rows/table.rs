@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use super::delays::At;
+use super::stores::StoreStep::{Backup, Compaction, Member, Restore};
 use super::{
     Measure, Row, auth, calls, capacity, cluster, compacted, delays, disturbance, events, fleet,
-    kubernetes, kwok, memory, postgres, rejoin, relay, replay, resume, sweep,
+    kubernetes, kwok, memory, postgres, rejoin, relay, replay, resume, stores, sweep,
 };
+use crate::Suite;
 use crate::delay::{Delays, Layout};
 use crate::goals::Goal;
 use crate::goals::Limit::{AtLeast, AtMost, AtMostOr, TimesAtLeast, TimesAtMost};
@@ -42,6 +44,11 @@ const FLOOD: &[Goal] = &[
     SESSION_KEPT,
     Goal(delays::FAILED, AtMost(0.0)),
 ];
+
+const BACKUP: Goal = Goal(stores::BACKUP, TimesAtMost(0.5));
+const RESTORE: Goal = Goal(stores::RESTORE, TimesAtMost(0.6));
+const NEW_MEMBER: Goal = Goal(stores::MEMBER, TimesAtMost(0.5));
+const COMPACTION: Goal = Goal(stores::COMPACTION_CPU, TimesAtMost(0.5));
 
 /// Returns a cluster in neighbouring zones, whose syncs take this long.
 const fn slow_disks(sync_millis: u64) -> Setup {
@@ -81,7 +88,8 @@ const fn quick(
         goals,
         setup: Setup::Single,
         is_quick: true,
-        is_fleet: false,
+        suite: None,
+        has_etcd_client: false,
         has_peer: true,
         is_closed_loop: false,
     }
@@ -111,9 +119,16 @@ impl Row {
         }
     }
 
-    const fn in_fleet_suite(self) -> Row {
+    const fn in_suite(self, suite: Suite) -> Row {
         Row {
-            is_fleet: true,
+            suite: Some(suite),
+            ..self
+        }
+    }
+
+    const fn with_etcd_client(self) -> Row {
+        Row {
+            has_etcd_client: true,
             ..self
         }
     }
@@ -181,7 +196,7 @@ pub(crate) static ROWS: &[Row] = &[
         Goal("server CPU, uncached/replay", TimesAtMost(0.9)),
         Goal("server CPU, uncached/pages", TimesAtMost(1.0)),
         Goal("server CPU, uncached/lists", TimesAtMost(1.0)),
-    ]).in_fleet_suite(),
+    ]).in_suite(Suite::Fleet),
     row("megabytes", "Four clients get random keys out of 450, with values of 1 MB",
         |t, s| Box::pin(sweep::row(t, s, &["uncached/megabytes"])), &[]).closed_loop(),
     quick("logins", "500 puts/s while 10,000 clients log in",
@@ -226,17 +241,17 @@ pub(crate) static ROWS: &[Row] = &[
     row("fanout-streams-1000", "One writer, whose key is watched by 1,000 streams on one connection",
         |t, s| Box::pin(events::fanout_streams(t, s, 1, 1_000)), STREAMS).closed_loop(),
     row("fanout-connections", "One writer, whose key is watched by 1,000 streams on four connections",
-        |t, s| Box::pin(events::fanout_streams(t, s, 4, 250)), STREAMS).closed_loop().in_fleet_suite(),
+        |t, s| Box::pin(events::fanout_streams(t, s, 4, 250)), STREAMS).closed_loop().in_suite(Suite::Fleet),
     row("fleet", "5,000 agents with a TLS connection each watch one prefix, which gets 5 to 325 puts/s of 300 B",
-        |t, s| Box::pin(fleet::capacity(t, s)), &[Goal(fleet::RATE, TimesAtLeast(5.0))]).on(Setup::Tls).in_fleet_suite(),
+        |t, s| Box::pin(fleet::capacity(t, s)), &[Goal(fleet::RATE, TimesAtLeast(5.0))]).on(Setup::Tls).in_suite(Suite::Fleet),
     row("fleet-single", "Like fleet, without TLS; each put waits for all events of the one before",
-        |t, s| Box::pin(fleet::single_puts(t, s)), &[Goal(PER_EVENT, TimesAtMost(0.45))]).in_fleet_suite(),
+        |t, s| Box::pin(fleet::single_puts(t, s)), &[Goal(PER_EVENT, TimesAtMost(0.45))]).in_suite(Suite::Fleet),
     row("fleet-relays", "Like fleet, at two of Stentor's relays; their source is measured at 20 puts/s",
         |t, s| Box::pin(fleet::relayed(t, s)), &[
         Goal(fleet::SOURCE_BYTES, AtMost(1.05)),
         // Two measurements of CPU time can differ by this much.
         Goal(fleet::SOURCE_CPU, AtMost(1.3)),
-    ]).in_fleet_suite(),
+    ]).in_suite(Suite::Fleet),
     row("watchers", "200,000 watchers of distinct keys are created on 100 streams",
         |t, s| Box::pin(memory::new_watchers(t, s)), &[]),
     quick("idle-keys", "A million idle watchers of keys (200,000 on etcd)",
@@ -259,7 +274,7 @@ pub(crate) static ROWS: &[Row] = &[
         |t, s| Box::pin(resume::cost(t, s)), &[
         Goal(resume::SPREAD, TimesAtMost(0.25)),
         Goal(resume::BUSY, TimesAtMost(0.5)),
-    ]).in_fleet_suite(),
+    ]).in_suite(Suite::Fleet),
     row("resume-range", "500 watchers of one range have missed up to 20,000 events each",
         |t, s| Box::pin(resume::one_range(t, s)), &[Goal(resume::ONE_RANGE, TimesAtMost(1.0))]),
     row("resume-restart", "10,000 agents resume over a million changes after kill -9",
@@ -363,6 +378,48 @@ pub(crate) static ROWS: &[Row] = &[
         Goal(rejoin::PEAK, AtMost(LEADER_BYTES as f64)),
         Goal("elections", AtMost(0.0)),
     ]).on(Setup::SmallLeader),
+
+    row("store", "A million keys of 1 KiB that don't compress get a backup, a new member, a compaction of their deleted half, and a restore",
+        |t, s| Box::pin(stores::million(t, s, &[Backup, Member, Compaction, Restore])), &[
+        BACKUP,
+        RESTORE,
+        NEW_MEMBER,
+        COMPACTION,
+        // The fixed limits are twice the latencies from before these operations were tuned for speed (commit bdcd2bbf).
+        Goal("backup: put p99", AtMost(14_000.0)),
+        Goal("backup: put p99", TimesAtMost(1.0)),
+        Goal("backup: failed puts", AtMost(0.0)),
+        Goal("new member: put p99", AtMost(112_000.0)),
+        Goal("new member: put p99", TimesAtMost(1.0)),
+        Goal("new member: failed puts", AtMost(0.0)),
+        Goal("compaction: put p99", AtMost(12_000.0)),
+        Goal("compaction: put p99", TimesAtMost(1.0)),
+        Goal("compaction: failed puts", AtMost(0.0)),
+    ]).with_etcd_client().in_suite(Suite::Stores),
+    row("store-backup", "Like store, with only the backup",
+        |t, s| Box::pin(stores::million(t, s, &[Backup])), &[BACKUP]).with_etcd_client(),
+    row("store-restore", "Like store, with only the backup and the restore",
+        |t, s| Box::pin(stores::million(t, s, &[Restore])), &[RESTORE]).with_etcd_client(),
+    row("store-member", "Like store, with only the new member",
+        |t, s| Box::pin(stores::million(t, s, &[Member])), &[NEW_MEMBER]),
+    row("store-compaction", "Like store, with only the compaction",
+        |t, s| Box::pin(stores::million(t, s, &[Compaction])), &[COMPACTION]),
+    row("store-machine", "Without a server, as many bytes as the values of store have are hashed and copied",
+        |_, s| Box::pin(stores::machine(s)), &[]).without_peer().in_suite(Suite::Stores),
+    row("store-hash", "On 150,000 keys of 3 kB: HashKV, a first compaction, and another after a third of the keys was replaced",
+        |t, s| Box::pin(stores::hash(t, s)), &[
+        Goal(stores::HASH_CPU, TimesAtMost(2.0)),
+        Goal(stores::FIRST_COMPACTION_CPU, TimesAtMost(1.0)),
+        Goal(stores::COMPACTION_CPU, TimesAtMost(1.0)),
+    ]).in_suite(Suite::Stores),
+    row("store-crowded", "A backup and a new member of 40,000 keys of 256 B, on one core with three busy processes",
+        |t, s| Box::pin(stores::crowded(t, s)), &[
+        Goal(stores::BACKUP, TimesAtMost(1.0)),
+        Goal(stores::MEMBER, TimesAtMost(1.0)),
+    ]).on(Setup::OneCore).with_etcd_client().in_suite(Suite::Stores),
+    row("store-lists", "Eight callers of etcd's Go client make 2,000 lists of 150 keys, out of 150,000 of 3 kB that don't compress",
+        |t, s| Box::pin(stores::go_lists(t, s)), &[Goal(stores::GO_LISTS_CPU, TimesAtMost(1.0))])
+        .with_etcd_client().in_suite(Suite::Stores),
 
     row("postgres-swap", "100 clients compare and swap objects of 1 KiB on one member",
         |t, s| Box::pin(postgres::swap(t, s, 1)), &[

@@ -103,6 +103,29 @@ fn rows_run_with_delays() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
+fn rows_run_with_etcdctl() {
+    if programs::Release::newest_or_skip().is_some() {
+        // The restore needs it beside the server.
+        programs::stentorctl();
+        for name in ["store", "store-crowded"] {
+            assert_eq!(faults(Row::named(name).unwrap(), &stentor()), [""; 0]);
+        }
+    }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
+fn lists_run_with_the_go_client() {
+    if programs::third_party_or_skip(stores::GO_LISTS).is_some() {
+        assert_eq!(
+            faults(Row::named("store-lists").unwrap(), &stentor()),
+            [""; 0]
+        );
+    }
+}
+
+#[test]
 fn rows_run_on_postgresql() {
     if programs::postgresql_or_skip().is_some() {
         for row in on_postgresql() {

@@ -4,7 +4,6 @@
 
 mod operations;
 mod report;
-mod store;
 mod sustained;
 
 use std::cell::RefCell;
@@ -15,7 +14,8 @@ use anyhow::{Context, Result, ensure};
 use clap::{ValueEnum, value_parser};
 
 use self::report::LargeReport;
-use self::store::LargeStore;
+use super::kubernetes::objects::Objects;
+use super::large_store::LargeStore;
 use crate::account::{STOLEN, Steal};
 use crate::driver::{BenchDriver, Benchmark, PeerArgs, ServerArgs};
 use crate::figures::{Figures, Unit};
@@ -25,6 +25,8 @@ use crate::target::{Setup, Target};
 
 /// Keys have eight digits, and the end of the last range needs a number too.
 const MAX_KEYS: u64 = 99_000_000;
+/// Bytes of values in each transaction that loads keys. Larger ones would make the log a large part of the directory.
+const LOAD_BYTES: u32 = 16 << 10;
 
 #[derive(clap::Args)]
 pub(crate) struct LargeOptions {
@@ -59,8 +61,8 @@ pub(crate) struct LargeOptions {
     /// Binary of stentorctl [default: beside the server]
     #[arg(long, value_name = "PATH")]
     ctl: Option<PathBuf>,
-    /// Write the results to this page, docs/guides/sizing.md
-    #[arg(long, value_name = "FILE", conflicts_with = "steps")]
+    /// Write the results to this page, docs/guides/sizing.md. It needs all steps except `swaps`
+    #[arg(long, value_name = "FILE")]
     docs: Option<PathBuf>,
 }
 
@@ -77,6 +79,14 @@ enum LargeStep {
     /// Compare-and-swaps at a fixed rate on the largest store, with watchers and compactions
     Swaps,
 }
+
+/// The steps whose figures the guide to sizing shows.
+const STEPS_OF_THE_GUIDE: [LargeStep; 4] = [
+    LargeStep::Member,
+    LargeStep::Backup,
+    LargeStep::Restart,
+    LargeStep::Delete,
+];
 
 /// Parses a number of keys, such as `1500`, `500k` or `2.5M`.
 fn parse_keys(text: &str) -> Result<u64> {
@@ -108,6 +118,27 @@ impl LargeOptions {
         self.keys.last().copied().unwrap_or(0)
     }
 
+    /// Returns the binary of stentorctl.
+    fn ctl(&self) -> PathBuf {
+        let server = self.subject.server.clone().unwrap_or_default();
+        self.ctl
+            .clone()
+            .unwrap_or_else(|| server.with_file_name("stentorctl"))
+    }
+
+    /// Returns the store of a run, which is still empty.
+    fn store(&self, target: Target, size: Size) -> LargeStore {
+        let bytes = self.value_bytes as usize;
+        // The extra key is never written. It serves as the end of the last range.
+        let objects = Objects::new(
+            "/registry/objects/large/",
+            self.largest() + 1,
+            bytes..=bytes,
+        );
+        let puts_per_load = (LOAD_BYTES / self.value_bytes).clamp(1, 100) as usize;
+        LargeStore::new(target, objects.incompressible(), puts_per_load, size)
+    }
+
     /// Time between two compactions in the step `swaps`.
     fn period(&self) -> Duration {
         Duration::from_secs(self.swap_seconds.min(60).into()) / 4
@@ -135,6 +166,10 @@ impl LargeOptions {
         ensure!(
             !self.on_follower || self.steps == [LargeStep::Swaps],
             "only the step `swaps` works with --on-follower"
+        );
+        ensure!(
+            self.docs.is_none() || STEPS_OF_THE_GUIDE.iter().all(|&step| self.includes(step)),
+            "--docs needs the steps member, backup, restart and delete"
         );
 
         if self.subject.endpoint.is_some() {
@@ -214,7 +249,14 @@ impl Benchmark for Large<'_> {
     }
 
     async fn run(&self, target: &mut Target, size: Size) -> Result<Figures> {
-        let mut store = LargeStore::new(std::mem::take(target), self.options, size)?;
+        let ctl = self.options.ctl();
+        ensure!(
+            self.options.steps == [LargeStep::Swaps] || ctl.is_file(),
+            "there is no {}: pass --ctl",
+            ctl.display()
+        );
+
+        let mut store = self.options.store(std::mem::take(target), size);
         let mut report = LargeReport::default();
         let result = measure(&mut store, self.options, &mut report).await;
         *target = store.target;

@@ -3,35 +3,29 @@
 //! Whatever reads the whole store starts with none of it in the page cache, so that figures don't depend on whether the
 //! store fits into memory.
 
-use std::process::Command;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
-use stentor_harness::process::{Peer, Server, Signal, free_url};
-use stentor_proto::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, MemberAddRequest, MemberAddResponse,
-    MemberPromoteRequest, MemberRemoveRequest, RangeRequest,
-};
-use tempfile::TempDir;
+use anyhow::{Context, Result, bail};
+use stentor_proto::etcdserverpb::RangeRequest;
 use tokio::time::sleep;
 
-use super::store::ReadMode::{Linearizable, Serializable};
-use super::store::{LargeStore, OwnedProcess, hash, limited};
 use super::{Costs, LargeOptions, LargeStep};
 use crate::account;
 use crate::figures::Unit;
 use crate::load::clients::{Clients, Done, Pace, Until, Writers};
-use crate::load::connection::{Body, Call, Refused, framed};
-use crate::load::keys::{Keys, shuffled};
+use crate::load::connection::{Body, Call, framed};
+use crate::load::keys::shuffled;
 use crate::load::work::Work;
+use crate::rows::large_store::copies::{
+    HistoryHash, Learner, SavedBackup, copy_into, while_paused,
+};
+use crate::rows::large_store::{LargeStore, limited, timed};
 use crate::rows::memory::with_peak;
-use crate::rows::{settled, writers};
-use crate::target::{LARGE_QUOTA, Target};
+use crate::rows::settled;
 
-/// Rate of the puts whose latency is measured beside an operation.
-const PUTS_PER_SECOND: f64 = 1_000.0;
 /// A backup has begun when this much has arrived. A header alone proves nothing.
 const FIRST_BYTES: usize = 64 << 10;
 const PAGE: i64 = 10_000;
@@ -94,7 +88,8 @@ impl Baseline {
 async fn put_p99_alone(store: &LargeStore) -> Result<f64> {
     let mut lowest = f64::INFINITY;
     for _ in 0..3 {
-        let phase = puts(store)
+        let phase = store
+            .bystander()
             .await?
             .run(Until::Elapsed(store.size.long_phase(10)))
             .await?;
@@ -110,23 +105,23 @@ pub(super) async fn measure(
     options: &LargeOptions,
     costs: &mut Costs,
 ) -> Result<()> {
+    let ctl = options.ctl();
     store.grow(costs.keys).await?;
     let baseline = Baseline::measure(store, costs).await?;
 
     if options.includes(LargeStep::Member) || options.includes(LargeStep::Backup) {
         let revision = store.check_keys().await?;
         forget(store)?;
-        let (hash, took) = timed(hash(&store.target, revision)).await?;
+        let (original, took) = timed(HistoryHash::of(&store.target, revision)).await?;
         costs.time("hash of all keys", took);
 
-        let original = HistoryHash { revision, hash };
         if options.includes(LargeStep::Member) {
             Box::pin(add_member(store, &baseline, original, costs))
                 .await
                 .context("adding a member")?;
         }
         if options.includes(LargeStep::Backup) {
-            Box::pin(back_up(store, &baseline, original, costs))
+            Box::pin(back_up(store, &ctl, &baseline, original, costs))
                 .await
                 .context("backup and restore")?;
         }
@@ -138,29 +133,11 @@ pub(super) async fn measure(
             .context("restarting")?;
     }
     if options.includes(LargeStep::Delete) {
-        Box::pin(delete(store, &baseline, costs))
+        Box::pin(delete(store, &ctl, &baseline, costs))
             .await
             .context("deleting")?;
     }
     Ok(())
-}
-
-async fn puts(store: &LargeStore) -> Result<Writers> {
-    writers(
-        &store.target,
-        16,
-        &Keys::new("present/", 1_000),
-        Pace::Open(PUTS_PER_SECOND),
-    )
-    .await
-}
-
-fn timed<T>(work: impl Future<Output = Result<T>>) -> impl Future<Output = Result<(T, Duration)>> {
-    let work = Box::pin(work);
-    async move {
-        let start = Instant::now();
-        Ok((work.await?, start.elapsed()))
-    }
 }
 
 /// Evicts the store from the page cache, and lets the file system finish earlier work, such as deleting files.
@@ -170,74 +147,15 @@ fn forget(store: &LargeStore) -> Result<()> {
     account::forget(&directory)
 }
 
-/// The hash of a store's history up to a revision, which every copy of the store must have too.
-#[derive(Clone, Copy)]
-struct HistoryHash {
-    revision: i64,
-    hash: u32,
-}
-
-async fn check_hash(member: &Target, original: HistoryHash) -> Result<()> {
-    let HistoryHash {
-        revision,
-        hash: wanted,
-    } = original;
-    let found = hash(member, revision).await?;
-    ensure!(
-        found == wanted,
-        "the hash at revision {revision} is {found}, but the original's is {wanted}"
-    );
-    Ok(())
-}
-
 /// Returns how long it takes to copy the data directory and sync the copy.
 async fn copy(store: &LargeStore) -> Result<Duration> {
     let server = store.target.server()?;
-    let copy = tempfile::tempdir()?;
-
-    // Pause the server, so that its files don't change during the copy.
-    server.signal(Signal::STOP)?;
-    forget(store)?;
-
-    let mut command = Command::new("cp");
-    let start = Instant::now();
-    command
-        .args(["-R", "--reflink=never"])
-        .arg(server.data_dir())
-        .arg(copy.path());
-    ensure!(
-        OwnedProcess(command.spawn()?).succeeds().await?,
-        "cannot copy the data directory"
-    );
-    account::sync_file_system(copy.path())?;
-    let took = start.elapsed();
-
-    server.signal(Signal::CONT)?;
-    Ok(took)
-}
-
-/// Adds a learner to the membership. Returns its id, and its server, which isn't started yet.
-async fn register_learner(store: &LargeStore) -> Result<(u64, Server)> {
-    let leader = store.target.server()?;
-    let peer = Peer::alone("new", &free_url());
-    let add = MemberAddRequest {
-        peer_ur_ls: vec![peer.url.clone()],
-        is_learner: true,
+    let directory = tempfile::tempdir()?;
+    let copy = async {
+        forget(store)?;
+        copy_into(&server.data_dir(), directory.path()).await
     };
-    let added: MemberAddResponse = store
-        .target
-        .change_members("Cluster/MemberAdd", add)
-        .await?;
-    let id = added.member.context("no member was added")?.id;
-
-    let leader_peer = leader.peer.as_ref().context("no peer URL")?;
-    let cluster = format!("{},{}", leader_peer.cluster, peer.cluster);
-    let mut server = Server::new(
-        &leader.binary,
-        &[LARGE_QUOTA, "--initial-cluster-state=existing"],
-    )?;
-    server.peer = Some(Peer { cluster, ..peer });
-    Ok((id, server))
+    while_paused(server, copy).await
 }
 
 /// Adds a learner, and removes it after comparing its keys.
@@ -247,18 +165,17 @@ async fn add_member(
     original: HistoryHash,
     costs: &mut Costs,
 ) -> Result<()> {
-    let (id, mut server) = register_learner(store).await?;
+    let mut learner = Learner::register(store).await?;
     forget(store)?;
-    let writers = puts(store).await?;
+    let writers = store.bystander().await?;
     let before = store.target.resident()?;
 
-    server.spawn()?;
-    let member = Target::of_servers(vec![server])?;
-    let join = timed(store.serving(&member, original.revision, Serializable));
-    let join = with_peak(&member, with_peak(&store.target, join));
-    let (puts, (joined, peak)) = writers.during(join).await?;
-    let (((), took), leader_peak) = joined;
-    let (steady, later_peak) = with_peak(&member, settled(&member, store.size)).await?;
+    learner.target.first()?.spawn()?;
+    let member = &learner.target;
+    let join = learner.time_until_serving(store, original.revision);
+    let join = with_peak(member, with_peak(&store.target, join));
+    let (puts, ((took, leader_peak), peak)) = writers.during(join).await?;
+    let (steady, later_peak) = with_peak(member, settled(member, store.size)).await?;
 
     baseline.time(costs, "new member", took);
     costs.growing("new member: steady memory", Unit::Bytes, steady);
@@ -274,20 +191,7 @@ async fn add_member(
     );
     baseline.puts(costs, "new member", &puts);
 
-    // A learner computes no hashes, so it is promoted first.
-    store
-        .target
-        .change_members::<()>("Cluster/MemberPromote", MemberPromoteRequest { id })
-        .await?;
-    store
-        .serving(&member, original.revision, Linearizable)
-        .await?;
-    check_hash(&member, original).await?;
-
-    store
-        .target
-        .change_members("Cluster/MemberRemove", MemberRemoveRequest { id })
-        .await
+    learner.check_and_remove(store, original).await
 }
 
 /// Receives the beginning of a snapshot.
@@ -310,6 +214,7 @@ async fn first_bytes(store: &LargeStore) -> Result<()> {
 /// Saves a snapshot, and replaces the server by one that is restored from it.
 async fn back_up(
     store: &mut LargeStore,
+    ctl: &Path,
     baseline: &Baseline,
     original: HistoryHash,
     costs: &mut Costs,
@@ -320,66 +225,40 @@ async fn back_up(
 
     store.rest().await?;
     forget(store)?;
-    let directory = tempfile::tempdir()?;
-    let file = directory.path().join("snapshot").display().to_string();
-    let writers = puts(store).await?;
+    let writers = store.bystander().await?;
     let before = store.target.resident()?;
 
-    let save = ["snapshot", "save", &file];
-    let (puts, (((), took), peak)) = writers
-        .during(with_peak(&store.target, timed(store.ctl(&save))))
-        .await?;
+    let save = timed(SavedBackup::save(store, ctl));
+    let (puts, ((backup, took), peak)) = writers.during(with_peak(&store.target, save)).await?;
 
-    let bytes = std::fs::metadata(&file)?.len() as f64;
     baseline.time(costs, "backup", took);
-    costs.growing("backup: file", Unit::Bytes, bytes);
+    costs.growing("backup: file", Unit::Bytes, backup.bytes);
     costs.push("backup: more memory", Unit::Bytes, (peak - before).max(0.0));
     baseline.puts(costs, "backup", &puts);
 
-    let backup = SavedBackup {
-        directory,
-        file,
-        bytes,
-    };
-    restore(store, backup, original.revision, costs).await?;
-    check_hash(&store.target, original).await
-}
-
-/// A snapshot file in a directory of its own.
-struct SavedBackup {
-    directory: TempDir,
-    file: String,
-    bytes: f64,
+    restore(store, ctl, backup, original.revision, costs).await?;
+    original.check(&store.target).await
 }
 
 /// Replaces the server by one that is restored from a backup, and waits until that serves `revision`.
 async fn restore(
     store: &mut LargeStore,
+    ctl: &Path,
     backup: SavedBackup,
     revision: i64,
     costs: &mut Costs,
 ) -> Result<()> {
-    let SavedBackup {
-        directory,
-        file,
-        bytes,
-    } = backup;
-    let server = Server::new(&store.target.server()?.binary, &[LARGE_QUOTA])?;
-    let data_dir = format!("--data-dir={}", server.data_dir().display());
-    // This deletes the original.
-    store.target = Target::of_servers(vec![server])?;
-    account::forget(directory.path())?;
-
+    let bytes = backup.bytes;
+    // The original ends first, since its CPU time then counts among that of the ended children.
+    store.target.kill()?;
     let before = account::ended_children_cpu(std::process::id())?;
     // Without new revisions, the hashes can be compared.
-    let ((), preparing) =
-        timed(store.ctl(&["snapshot", "restore", &file, &data_dir, "--bump-revision=0"])).await?;
+    let preparing = backup.restore(store, ctl, &["--bump-revision=0"]).await?;
     let of_tool = account::ended_children_cpu(std::process::id())? - before;
-    directory.close()?;
 
     store.target.first()?.spawn()?;
     let load = async {
-        let took = time_until_serving(store, revision).await?;
+        let took = store.time_until_serving(revision).await?;
         store.rest().await?;
         Ok(took)
     };
@@ -395,12 +274,6 @@ async fn restore(
     Ok(())
 }
 
-/// Returns the time until a server that was just started serves all keys, and at least this revision.
-async fn time_until_serving(store: &LargeStore, revision: i64) -> Result<Duration> {
-    let ((), took) = timed(store.serving(&store.target, revision, Linearizable)).await?;
-    Ok(took)
-}
-
 /// Kills the server repeatedly during writes, so that at least one kill comes long after a checkpoint of the index.
 async fn restart(store: &mut LargeStore, costs: &mut Costs) -> Result<()> {
     let order = shuffled(0..store.end);
@@ -412,7 +285,7 @@ async fn restart(store: &mut LargeStore, costs: &mut Costs) -> Result<()> {
         store.put(part).await?;
         revision = kill_during_swaps(store).await?;
         store.target.first()?.spawn()?;
-        slowest = slowest.max(time_until_serving(store, revision).await?);
+        slowest = slowest.max(store.time_until_serving(revision).await?);
     }
     costs.time("restart after kill -9", slowest);
     costs.push("first page", Unit::Seconds, page(store).await?);
@@ -420,7 +293,7 @@ async fn restart(store: &mut LargeStore, costs: &mut Costs) -> Result<()> {
     store.target.kill()?;
     forget(store)?;
     store.target.first()?.spawn()?;
-    let took = time_until_serving(store, revision).await?;
+    let took = store.time_until_serving(revision).await?;
     costs.time("restart, cold page cache", took);
     costs.push(
         "first page, cold page cache",
@@ -472,47 +345,20 @@ async fn page(store: &LargeStore) -> Result<f64> {
         .as_secs_f64())
 }
 
-/// Deletes the keys before `store.first` with one request, and waits until they are gone.
-///
-/// Returns false if the request has timed out. The server still applies it then.
-async fn delete_first_keys(store: &LargeStore) -> Result<bool> {
-    let keys = &store.objects.keys;
-    let request = DeleteRangeRequest {
-        key: keys.get(0),
-        range_end: keys.get(store.first),
-        prev_kv: false,
-    };
-    let call = Call::connect(store.target.endpoint(), "KV/DeleteRange").await?;
-
-    match limited(call.send(&request)).await {
-        Ok(DeleteRangeResponse { deleted, .. }) => {
-            ensure!(
-                deleted == store.first.cast_signed(),
-                "{deleted} keys were deleted, not {}",
-                store.first
-            );
-            Ok(true)
-        }
-        Err(error) if error.downcast_ref().is_some_and(Refused::is_busy) => {
-            store
-                .serving(&store.target, 0, Serializable)
-                .await
-                .context(error)?;
-            Ok(false)
-        }
-        Err(error) => Err(error),
-    }
-}
-
 /// Deletes the first half of the keys with one request, and frees their space.
-async fn delete(store: &mut LargeStore, baseline: &Baseline, costs: &mut Costs) -> Result<()> {
+async fn delete(
+    store: &mut LargeStore,
+    ctl: &Path,
+    baseline: &Baseline,
+    costs: &mut Costs,
+) -> Result<()> {
     store.rest().await?;
     store.first = store.end / 2;
-    let writers = puts(store).await?;
+    let writers = store.bystander().await?;
     let before = store.target.resident()?;
 
     let delete = async {
-        let result = timed(delete_first_keys(store)).await?;
+        let result = timed(store.delete_first_keys()).await?;
         // Writes may also stall after the response.
         sleep(store.size.phase()).await;
         Ok(result)
@@ -540,26 +386,25 @@ async fn delete(store: &mut LargeStore, baseline: &Baseline, costs: &mut Costs) 
         (peak - before).max(0.0),
     );
 
-    free_space(store, &writers, baseline, costs).await
+    free_space(store, ctl, &writers, baseline, costs).await
 }
 
 /// Compacts and defragments the store after a deletion, beside puts.
 async fn free_space(
     store: &LargeStore,
+    ctl: &Path,
     writers: &Writers,
     baseline: &Baseline,
     costs: &mut Costs,
 ) -> Result<()> {
     store.rest().await?;
-    // A compaction keeps what the change at its own revision has replaced, so that must not be the deletion.
-    writers.run(Until::Count(1)).await?;
-    let revision = store.check_keys().await?;
+    let revision = store.revision_to_compact().await?;
 
     let (puts, ((), took)) = writers.during(timed(store.compact(revision))).await?;
     costs.time("compaction", took);
     baseline.puts(costs, "compaction", &puts);
 
-    let (puts, ((), took)) = writers.during(timed(store.ctl(&["defrag"]))).await?;
+    let (puts, ((), took)) = writers.during(timed(store.ctl(ctl, &["defrag"]))).await?;
     costs.time("defragmentation", took);
     baseline.puts(costs, "defragmentation", &puts);
 

@@ -13,13 +13,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::LargeOptions;
 use super::report::LargeReport;
-use super::store::LargeStore;
 use crate::figures::{Figures, Unit};
 use crate::load::clients::{Clients, Done, Pace};
 use crate::load::connection::{Endpoint, Protocol};
 use crate::load::latency::{Latency, now};
 use crate::load::watchers::{EventCounts, WatchStreams, watch_all};
 use crate::load::work::CallTurn;
+use crate::rows::large_store::LargeStore;
 use crate::rows::memory::with_peak;
 use crate::target::Used;
 

@@ -76,9 +76,17 @@ fn impossible_runs_are_refused_at_once() {
         ("--server a --keys 4G", "such as 500k"),
         ("--server a --keys 0", "1k to 99M"),
         ("--server a --keys 99M --value-bytes 1000000", "GB are free"),
+        ("backup swaps --server a --docs b", "--docs needs the steps"),
         ("--endpoint 127.0.0.1:1 --pid 1", "only the step `swaps`"),
     ] {
         let error = options(line).err().unwrap().to_string();
         assert!(error.contains(wanted), "{line}: {error}");
     }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
+fn the_guide_can_be_written_without_the_swaps() {
+    let options = options("member backup restart delete --server a --keys 1k --docs b").unwrap();
+    assert!(!options.includes(LargeStep::Swaps));
 }

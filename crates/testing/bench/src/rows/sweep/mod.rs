@@ -3,7 +3,7 @@
 //! Each of the [`cells`] is an ordinary operation with one dimension raised far above its usual size.
 
 mod cells;
-mod scattered;
+pub(super) mod scattered;
 mod scene;
 mod steps;
 mod tally;

@@ -152,18 +152,26 @@ fn replayed_changes(keys: &Keys) -> u64 {
     keys.count() / 3
 }
 
-fn lists(keys: Keys) -> Work {
-    let count = keys.count();
-    let length = LIST_KEYS.min(count / 4);
+/// Returns the number of keys in each list.
+pub(crate) fn list_length(keys: &Keys) -> u64 {
+    LIST_KEYS.min(keys.count() / 4)
+}
+
+/// Returns the list with this number, which starts at a random place.
+pub(crate) fn list_range(keys: &Keys, number: u64) -> RangeRequest {
+    let length = list_length(keys);
+    let first = pseudo_random(number) % (keys.count() / length - 1) * length;
+    RangeRequest {
+        key: keys.get(first),
+        range_end: keys.get(first + length),
+        ..Default::default()
+    }
+}
+
+pub(crate) fn lists(keys: Keys) -> Work {
+    let length = list_length(&keys);
     Work::ranges(
-        move |turn| {
-            let first = pseudo_random(turn.number) % (count / length - 1) * length;
-            RangeRequest {
-                key: keys.get(first),
-                range_end: keys.get(first + length),
-                ..Default::default()
-            }
-        },
+        move |turn| list_range(&keys, turn.number),
         move |_| Some(length),
     )
 }

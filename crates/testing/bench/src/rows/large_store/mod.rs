@@ -1,8 +1,10 @@
-//! The store under test, with the revision of each of its keys.
+//! A store of many keys with the revision of each one, for the benchmarks of operations on a whole store.
+
+pub(super) mod copies;
 
 use std::fs::File;
 use std::io::{Read, Seek};
-use std::path::PathBuf;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,28 +13,29 @@ use anyhow::{Context, Result, ensure};
 use stentor_harness::process::Server;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    CompactionRequest, HashKvRequest, HashKvResponse, RangeRequest, StatusRequest, StatusResponse,
+    CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest,
+    StatusRequest, StatusResponse,
 };
 use tokio::time::{sleep, timeout};
 
-use super::{LargeOptions, LargeStep};
-use crate::load::clients::{Clients, Until};
-use crate::load::connection::{Call, Protocol, framed};
-use crate::load::keys::{pseudo_random, shuffled};
+use super::writers;
+use crate::load::clients::{Clients, Pace, Until, Writers};
+use crate::load::connection::{Call, Protocol, Refused, framed};
+use crate::load::keys::{Keys, pseudo_random, shuffled};
 use crate::load::scan::UnaryResponse;
 use crate::load::work::{CallTurn, Check, Work, transaction};
 use crate::rows::kubernetes::objects::Objects;
 use crate::size::Size;
 use crate::target::Target;
 
-/// Bytes of values in each transaction that loads keys. Larger ones would make the log a large part of the directory.
-const LOAD_BYTES: u32 = 16 << 10;
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Rate of the puts whose latency is measured beside an operation.
+const BYSTANDER_PUTS_PER_SECOND: f64 = 1_000.0;
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum time for an operation on the whole store.
 const LIMIT: Duration = Duration::from_secs(3_600);
 
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum ReadMode {
+enum ReadMode {
     Linearizable,
     Serializable,
 }
@@ -44,42 +47,26 @@ pub(super) struct LargeStore {
     pub(super) first: u64,
     pub(super) end: u64,
     pub(super) size: Size,
-    ctl: PathBuf,
-    puts_per_load: usize,
+    /// Puts in each transaction that loads keys.
+    pub(super) puts_per_load: usize,
 }
 
 impl LargeStore {
-    pub(super) fn new(target: Target, options: &LargeOptions, size: Size) -> Result<LargeStore> {
-        let binary = options.subject.server.clone().unwrap_or_default();
-        let ctl = options
-            .ctl
-            .clone()
-            .unwrap_or_else(|| binary.with_file_name("stentorctl"));
-        ensure!(
-            options.steps == [LargeStep::Swaps] || ctl.is_file(),
-            "there is no {}: pass --ctl",
-            ctl.display()
-        );
-
-        let bytes = options.value_bytes as usize;
-        // The extra key is never written. It serves as the end of the last range.
-        let objects = Objects::new(
-            "/registry/objects/large/",
-            options.largest() + 1,
-            bytes..=bytes,
-        )
-        .incompressible();
-        let puts_per_load = (LOAD_BYTES / options.value_bytes).clamp(1, 100) as usize;
-
-        Ok(LargeStore {
+    /// Describes a store in which none of the objects exists yet.
+    pub(super) fn new(
+        target: Target,
+        objects: Objects,
+        puts_per_load: usize,
+        size: Size,
+    ) -> LargeStore {
+        LargeStore {
             target,
             objects: Arc::new(objects),
             first: 0,
             end: 0,
             size,
-            ctl,
             puts_per_load,
-        })
+        }
     }
 
     /// Writes the missing objects in random order until there are `keys`, and waits for the server's background work.
@@ -138,7 +125,25 @@ impl LargeStore {
         })
     }
 
-    /// Waits until the server has finished its background work.
+    /// Connects the writers whose latency is measured beside an operation.
+    pub(super) async fn bystander(&self) -> Result<Writers> {
+        let keys = Keys::new("present/", 1_000);
+        let pace = Pace::Open(BYSTANDER_PUTS_PER_SECOND);
+        writers(&self.target, 16, &keys, pace).await
+    }
+
+    /// Like [`LargeStore::rest`], but never gives up before [`LIMIT`], and fails then.
+    pub(super) async fn finish_background_work(&self) -> Result<()> {
+        let finish = async {
+            while !self.target.stays_idle(self.size.rest()).await? {}
+            Ok(())
+        };
+        limited(finish)
+            .await
+            .context("the server doesn't become idle")
+    }
+
+    /// Waits for the server's background work, as [`Target::idle_for`] does.
     pub(super) async fn rest(&self) -> Result<()> {
         self.target.idle_for(self.size.rest()).await
     }
@@ -169,12 +174,7 @@ impl LargeStore {
     }
 
     /// Waits until `member` serves a read with all objects and at least this revision.
-    pub(super) async fn serving(
-        &self,
-        member: &Target,
-        revision: i64,
-        mode: ReadMode,
-    ) -> Result<()> {
+    async fn serving(&self, member: &Target, revision: i64, mode: ReadMode) -> Result<()> {
         let result = limited(async {
             while !self.is_serving(member, revision, mode).await? {
                 sleep(POLL_INTERVAL).await;
@@ -205,6 +205,56 @@ impl LargeStore {
         Ok(is_current)
     }
 
+    /// Returns the time until a server that was just started serves all keys, and at least this revision.
+    pub(super) async fn time_until_serving(&self, revision: i64) -> Result<Duration> {
+        let ((), took) =
+            timed(self.serving(&self.target, revision, ReadMode::Linearizable)).await?;
+        Ok(took)
+    }
+
+    /// Deletes the keys before `self.first` with one request, and waits until they are gone.
+    ///
+    /// Returns false if the request has timed out. The server still applies it then.
+    pub(super) async fn delete_first_keys(&self) -> Result<bool> {
+        let keys = &self.objects.keys;
+        let request = DeleteRangeRequest {
+            key: keys.get(0),
+            range_end: keys.get(self.first),
+            prev_kv: false,
+        };
+        let call = Call::connect(self.target.endpoint(), "KV/DeleteRange").await?;
+
+        match limited(call.send(&request)).await {
+            Ok(DeleteRangeResponse { deleted, .. }) => {
+                ensure!(
+                    deleted == self.first.cast_signed(),
+                    "{deleted} keys were deleted, not {}",
+                    self.first
+                );
+                Ok(true)
+            }
+            Err(error) if error.downcast_ref().is_some_and(Refused::is_busy) => {
+                self.serving(&self.target, 0, ReadMode::Serializable)
+                    .await
+                    .context(error)?;
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Writes another key, and returns the current revision. A compaction keeps what the change at its own revision has
+    /// replaced, so that change must not be one whose garbage is to be removed.
+    pub(super) async fn revision_to_compact(&self) -> Result<i64> {
+        let put = PutRequest {
+            key: "latest".into(),
+            ..Default::default()
+        };
+        let call = Call::connect(self.target.endpoint(), "KV/Put").await?;
+        call.send::<()>(&put).await?;
+        self.check_keys().await
+    }
+
     /// Compacts the history, and waits until the server has removed it.
     pub(super) async fn compact(&self, revision: i64) -> Result<()> {
         let call = Call::connect(self.target.endpoint(), "KV/Compact").await?;
@@ -224,28 +274,29 @@ impl LargeStore {
             .db_size as f64)
     }
 
-    /// Runs stentorctl with its default timeouts. Cancelling kills it.
-    pub(super) async fn ctl(&self, arguments: &[&str]) -> Result<()> {
-        let mut errors: File = tempfile::tempfile()?;
-        let child = Command::new(&self.ctl)
-            .arg(format!("--endpoints={}", self.target.endpoint().address))
-            .args(arguments)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(errors.try_clone()?)
-            .spawn()?;
-        let is_success = OwnedProcess(child).succeeds().await?;
-
-        let mut text = String::new();
-        errors.rewind()?;
-        errors.read_to_string(&mut text)?;
-        ensure!(
-            is_success,
-            "stentorctl {} has failed: {text}",
-            arguments.join(" ")
-        );
-        Ok(())
+    /// Runs etcdctl or stentorctl with its default timeouts.
+    pub(super) async fn ctl(&self, program: &Path, arguments: &[&str]) -> Result<()> {
+        let endpoints = format!("--endpoints={}", self.target.endpoint().address);
+        run_tool(Command::new(program).arg(endpoints).args(arguments)).await
     }
+}
+
+/// Runs a program, which must succeed. Cancelling kills it.
+pub(super) async fn run_tool(command: &mut Command) -> Result<()> {
+    let mut errors: File = tempfile::tempfile()?;
+    let child = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(errors.try_clone()?)
+        .spawn();
+    let child = child.with_context(|| format!("cannot start {command:?}"))?;
+    let is_success = OwnedProcess(child).succeeds().await?;
+
+    let mut text = String::new();
+    errors.rewind()?;
+    errors.read_to_string(&mut text)?;
+    ensure!(is_success, "{command:?} has failed: {text}");
+    Ok(())
 }
 
 /// Returns the indexes that one turn writes.
@@ -259,7 +310,7 @@ pub(super) struct OwnedProcess(pub(super) Child);
 
 impl OwnedProcess {
     /// Waits for the end of the process without blocking the thread.
-    pub(super) async fn succeeds(&mut self) -> Result<bool> {
+    async fn succeeds(&mut self) -> Result<bool> {
         limited(async {
             loop {
                 match self.0.try_wait()? {
@@ -280,14 +331,15 @@ impl Drop for OwnedProcess {
     }
 }
 
-/// Returns the hash of a member's history up to a revision.
-pub(super) async fn hash(member: &Target, revision: i64) -> Result<u32> {
-    let call = Call::connect(member.endpoint(), "Maintenance/HashKV").await?;
-    Ok(
-        limited(call.send::<HashKvResponse>(&HashKvRequest { revision }))
-            .await?
-            .hash,
-    )
+/// Returns the result of `work`, and how long it took.
+pub(super) fn timed<T>(
+    work: impl Future<Output = Result<T>>,
+) -> impl Future<Output = Result<(T, Duration)>> {
+    let work = Box::pin(work);
+    async move {
+        let start = Instant::now();
+        Ok((work.await?, start.elapsed()))
+    }
 }
 
 /// Fails if `work` takes longer than [`LIMIT`].
