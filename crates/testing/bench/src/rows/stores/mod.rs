@@ -19,9 +19,8 @@ pub(super) use self::neighbours::crowded;
 use super::kubernetes::objects::Objects;
 use super::large_store::copies::HistoryHash;
 use super::large_store::{LargeStore, run_tool};
-use super::sweep::scattered::{list_length, list_range, lists};
+use super::sweep::scattered::{list_length, list_range};
 use crate::figures::{Figures, Unit, median};
-use crate::load::clients::{Clients, Until};
 use crate::load::keys::shuffled;
 use crate::load::work::PUTS_PER_FILL;
 use crate::size::Size;
@@ -108,9 +107,9 @@ pub(super) async fn hash(target: &mut Target, size: Size) -> Result<Figures> {
     .await
 }
 
-/// Measures lists at random places by etcd's Go client, and then the same lists by the load generator.
+/// Measures lists at random places by etcd's Go client.
 ///
-/// The generator can't stand in for that client, which begins with windows of 64 KiB, pings the server to adapt them,
+/// The load generator can't stand in for that client, which begins with windows of 64 KiB, pings the server to adapt them,
 /// and decodes every response.
 pub(super) async fn go_lists(target: &mut Target, size: Size) -> Result<Figures> {
     let program = std::env::var_os(GO_LISTS)
@@ -140,17 +139,10 @@ pub(super) async fn go_lists(target: &mut Target, size: Size) -> Result<Figures>
             .arg(file.path());
         let ((), by_go) = target.measure(run_tool(&mut command)).await?;
 
-        store.rest().await?;
-        let clients = Clients::connect(target.endpoints(), LIST_CALLERS).await?;
-        let work = lists(keys);
-        let own_lists = clients.run(&work, Until::Count(count));
-        let (_, by_generator) = target.measure(own_lists).await?;
-
         let mut figures = Figures::default();
         for (name, time) in [
             (GO_LISTS_CPU, by_go.server()),
             ("lists by Go's client", by_go.elapsed),
-            ("server CPU, lists by the generator", by_generator.server()),
         ] {
             figures.push(name, Unit::Seconds, time.as_secs_f64());
         }

@@ -168,7 +168,7 @@ pub(crate) fn list_range(keys: &Keys, number: u64) -> RangeRequest {
     }
 }
 
-pub(crate) fn lists(keys: Keys) -> Work {
+fn lists(keys: Keys) -> Work {
     let length = list_length(&keys);
     Work::ranges(
         move |turn| list_range(&keys, turn.number),
