@@ -5,9 +5,9 @@
 
 use std::io::{self, Read};
 
-use sha2::{Digest as _, Sha256};
 pub use stentor_mvcc::internal::snapshot_header::MAGIC;
 use stentor_mvcc::internal::snapshot_header::{BLOCK, HASH, HeaderError, read_header};
+use stentor_mvcc::snapshot::Trailer;
 use stentor_proto::storagepb::SnapshotHeader;
 use stentor_state::etcd_snapshot::is_bbolt;
 
@@ -115,7 +115,7 @@ pub fn summarize(file: &mut impl Read, length: u64) -> Result<SnapshotSummary, S
         return Err(SnapshotError::Length(length));
     }
 
-    let mut hash = Sha256::new();
+    let mut hash = Trailer::default();
     let mut format = SnapshotFormat::Unknown;
     let mut head = None;
     let mut buffer = vec![0; BUFFER];
@@ -133,7 +133,7 @@ pub fn summarize(file: &mut impl Read, length: u64) -> Result<SnapshotSummary, S
             }
         }
 
-        hash.update(&chunk);
+        hash.update(chunk);
         remaining_bytes -= chunk.len() as u64;
     }
 
@@ -143,7 +143,7 @@ pub fn summarize(file: &mut impl Read, length: u64) -> Result<SnapshotSummary, S
     }
     Ok(SnapshotSummary {
         size,
-        actual: hash.finalize().into(),
+        actual: hash.finish(),
         stated,
         format,
         head,
@@ -152,6 +152,8 @@ pub fn summarize(file: &mut impl Read, length: u64) -> Result<SnapshotSummary, S
 
 #[cfg(test)]
 mod tests {
+    use sha2::{Digest as _, Sha256};
+
     use super::*;
 
     fn summary(body: &[u8], trailer: &[u8]) -> Result<SnapshotSummary, SnapshotError> {

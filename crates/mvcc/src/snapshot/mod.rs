@@ -14,10 +14,9 @@ mod frame;
 pub(crate) mod header;
 mod reader;
 mod restore;
+mod trailer;
 pub(crate) mod uncached;
 pub(crate) mod writer;
-
-use sha2::{Digest, Sha256};
 
 use crate::Error;
 use crate::engine::EngineError;
@@ -26,6 +25,7 @@ pub use contents::verify;
 pub use reader::SnapshotReader;
 pub use restore::{RecordAction, RestoreOptions, Restored, restore, restore_with};
 pub use stentor_proto::storagepb::SnapshotHeader;
+pub use trailer::Trailer;
 
 /// Errors of restoring a snapshot. The engine then contains an incomplete store, which can't be opened.
 #[derive(Debug, thiserror::Error)]
@@ -69,21 +69,5 @@ impl From<Error> for RestoreError {
             Error::Engine(error) => RestoreError::Engine(error),
             other => damage_error(other.to_string()),
         }
-    }
-}
-
-/// Computes the SHA-256 at the end of a snapshot file.
-#[derive(Clone, Debug, Default)]
-pub struct Trailer(Sha256);
-
-impl Trailer {
-    /// Adds the next bytes of the snapshot.
-    pub fn update(&mut self, chunk: &[u8]) {
-        self.0.update(chunk);
-    }
-
-    /// Returns the 32 bytes to append.
-    pub fn finish(self) -> [u8; 32] {
-        self.0.finalize().into()
     }
 }

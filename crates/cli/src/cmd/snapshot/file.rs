@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
+use std::{panic, thread};
 
+use bytes::{Buf as _, Bytes};
 use indicatif::ProgressBar;
 use stentor_cli::snapshot::{MAGIC, SnapshotError, SnapshotSummary, summarize};
 use stentor_conventions::durable;
@@ -21,6 +23,12 @@ use crate::progress::bytes_bar;
 
 /// File name that stands for standard input or output.
 pub(super) const STDIO_PATH: &str = "-";
+
+/// Size in bytes of the chunks that threads pass to each other.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Number of chunks that may wait for the next thread.
+const WAITING_CHUNKS: usize = 4;
 
 /// An open snapshot, which can be read several times.
 pub(super) struct SnapshotInput {
@@ -71,9 +79,9 @@ impl SnapshotInput {
         let mut file =
             tempfile::tempfile_in(scratch_dir).map_err(io_failure("write", scratch_dir))?;
 
-        let (sender, chunks) = mpsc::sync_channel(4);
+        let (sender, chunks) = mpsc::sync_channel(WAITING_CHUNKS);
         // A blocking read can't be interrupted, so read on a thread that may outlive this function.
-        std::thread::spawn(move || while sender.send(read_chunk(&mut pipe)).is_ok() {});
+        thread::spawn(move || while sender.send(read_chunk(&mut pipe)).is_ok() {});
 
         while !stop.load(Ordering::Relaxed) {
             match chunks.recv_timeout(Duration::from_millis(100)) {
@@ -89,22 +97,29 @@ impl SnapshotInput {
         Err(stopped())
     }
 
+    /// Returns whether the file begins like a snapshot of Stentor, and rewinds it.
+    pub(super) fn is_of_stentor(&self) -> io::Result<bool> {
+        let mut file = &self.file;
+        let mut start = [0; MAGIC.len()];
+        file.rewind()?;
+        let has_magic = file.read_exact(&mut start).is_ok() && start == *MAGIC;
+        file.rewind()?;
+        Ok(has_magic)
+    }
+
     /// Returns a reader that starts at the beginning of the file, and shows a progress bar with `label`.
     pub(super) fn source<'a>(
         &'a self,
         label: &'static str,
         stop: &'a AtomicBool,
     ) -> io::Result<ProgressReader<'a>> {
-        let mut file = &self.file;
-        file.rewind()?;
+        let file = &self.file;
         let bar = bytes_bar(label);
         bar.set_length(file.metadata()?.len());
 
         // Bypass the page cache only for Stentor's snapshots. Those of etcd are read in random order, which is slow
         // without the cache.
-        let mut start = [0; MAGIC.len()];
-        let is_sequential = file.read_exact(&mut start).is_ok() && start == *MAGIC;
-        file.rewind()?;
+        let is_sequential = self.is_of_stentor()?;
 
         Ok(ProgressReader {
             file,
@@ -115,10 +130,10 @@ impl SnapshotInput {
     }
 }
 
-/// Reads up to 1 MiB. The chunk is empty at the end of the input.
+/// Reads up to [`CHUNK_BYTES`]. The chunk is empty at the end of the input.
 fn read_chunk(pipe: impl Read) -> io::Result<Vec<u8>> {
-    let mut chunk = Vec::new();
-    pipe.take(1 << 20).read_to_end(&mut chunk)?;
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+    pipe.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
     Ok(chunk)
 }
 
@@ -160,16 +175,72 @@ pub(super) fn read_summary(
     label: &'static str,
     stop: &AtomicBool,
 ) -> Result<SnapshotSummary> {
-    let path = &input.name;
     let mut source = input
         .source(label, stop)
-        .map_err(|error| unreadable(path, error))?;
+        .map_err(|error| unreadable(&input.name, error))?;
+    summarize_input(input, &mut source)
+}
+
+/// Like [`read_summary`], but also copies the file to `target`. Another thread hashes the chunks that this one has
+/// copied, so the file is read only once, and the summary is that of the copy.
+pub(super) fn copy_and_summarize(
+    input: &SnapshotInput,
+    target: &mut impl Write,
+    stop: &AtomicBool,
+) -> Result<SnapshotSummary> {
+    let path = &input.name;
+    let mut source = input
+        .source("copying", stop)
+        .map_err(io_failure("open", path))?;
+
+    thread::scope(|scope| {
+        let (sender, chunks) = mpsc::sync_channel(WAITING_CHUNKS);
+        let mut copied = ChunkReader {
+            chunks,
+            current: Bytes::new(),
+        };
+        let hashing = scope.spawn(move || summarize_input(input, &mut copied));
+
+        loop {
+            let chunk = read_chunk(&mut source).map_err(io_failure("read", path))?;
+            target.write_all(&chunk).map_err(io_failure("copy", path))?;
+            // The other thread hangs up early only after an error, which it returns below.
+            if chunk.is_empty() || sender.send(chunk.into()).is_err() {
+                break;
+            }
+        }
+        drop(sender);
+
+        hashing
+            .join()
+            .unwrap_or_else(|panic| panic::resume_unwind(panic))
+    })
+}
+
+/// Reads the chunks that another thread sends.
+struct ChunkReader {
+    chunks: mpsc::Receiver<Bytes>,
+    current: Bytes,
+}
+
+impl Read for ChunkReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.current.is_empty() {
+            self.current = self.chunks.recv().unwrap_or_default();
+        }
+        (&mut self.current).reader().read(buffer)
+    }
+}
+
+/// Hashes the content of `input`, which `source` yields.
+fn summarize_input(input: &SnapshotInput, source: &mut impl Read) -> Result<SnapshotSummary> {
+    let path = &input.name;
     let metadata = input
         .file
         .metadata()
         .map_err(|error| unreadable(path, error))?;
 
-    summarize(&mut source, metadata.len()).map_err(|error| match error {
+    summarize(source, metadata.len()).map_err(|error| match error {
         SnapshotError::Length(_) => CliFailure::error(format!(
             "{} is not a complete snapshot: {error}",
             path.display()

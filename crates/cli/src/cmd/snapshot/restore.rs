@@ -3,22 +3,24 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{self, BufWriter, Write as _};
+use std::io::{self, BufWriter, Seek as _, Write as _};
 #[cfg(unix)]
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
-use stentor_cli::snapshot::SnapshotFormat;
+use bytes::Bytes;
+use stentor_cli::snapshot::{SnapshotFormat, SnapshotSummary};
 use stentor_conventions::layout::{self, MEMBER, MEMBER_FILE, RESTORE_NOTE, SNAPSHOT};
 use stentor_conventions::{durable, placeholder};
 use stentor_mvcc::internal::Uncached;
-use stentor_mvcc::internal::snapshot_header::encode_restore;
+use stentor_mvcc::internal::snapshot_header::{HASH, encode_restore};
 use stentor_proto::storagepb::{self, MemberRecord};
 use stentor_state::etcd_snapshot::EtcdDatabase;
 
 use super::file::{
-    PartialFile, SnapshotInput, io_failure, open_etcd, read_summary, too_new, unreadable,
+    PartialFile, SnapshotInput, copy_and_summarize, io_failure, open_etcd, read_summary, too_new,
+    unreadable,
 };
 use crate::failure::{CliFailure, Result};
 use crate::print::show;
@@ -28,6 +30,8 @@ const MEMBERS_FROM_FLAGS: &str = "\
 If the server's --initial-cluster names other members, it waits until they have been restored from the same file.
 Only if they are gone for good, start it once with --force-new-cluster, and it serves alone.
 ";
+
+type Sha256Hash = [u8; HASH as usize];
 
 /// Create a data directory from a snapshot of Stentor or etcd 3.4 to 3.7; the server loads it at its first start
 #[derive(Debug, clap::Args)]
@@ -99,10 +103,6 @@ impl Restore {
             .find(|dir| dir.is_dir())
             .unwrap_or(Path::new("."));
         let input = SnapshotInput::open(file, existing_ancestor, stop)?;
-        let summary = read_summary(&input, "verifying", stop)?;
-        if !self.skip_hash_check {
-            summary.verify().map_err(CliFailure::error)?;
-        }
 
         let members_note = if members.is_empty() {
             MEMBERS_FROM_FLAGS
@@ -113,13 +113,20 @@ impl Restore {
             bump_revision: self.bump_revision.unwrap_or(0),
             mark_compacted: self.bump_revision.is_some_and(|bump| bump > 0),
             bump_by_time: self.bump_revision.is_none(),
-            skip_hash_check: self.skip_hash_check,
-            sha256: summary.actual.to_vec().into(),
+            // This command checks the hash of the very bytes that it writes. Later damage shows in the checksums of the
+            // snapshot's frames, which cost the server a small fraction of another SHA-256.
+            skip_hash_check: true,
+            sha256: Bytes::new(),
             members,
             token: self.initial_cluster_token,
             name: self.name,
         };
-        install_snapshot(&input, summary.format, &restore, &dir, stop)?;
+        let hash_check = if self.skip_hash_check {
+            HashCheck::Skipped
+        } else {
+            HashCheck::Required
+        };
+        install_snapshot(&input, hash_check, restore, &dir, stop)?;
 
         warn_about_owner(&dir, existing_ancestor);
         let dir = dir.display();
@@ -179,23 +186,47 @@ impl Restore {
     }
 }
 
+/// Whether a snapshot must match the hash at its end.
+#[derive(Clone, Copy)]
+enum HashCheck {
+    Required,
+    Skipped,
+}
+
+impl HashCheck {
+    /// Returns the actual hash of a snapshot, if that is acceptable.
+    fn apply(self, summary: &SnapshotSummary) -> Result<Sha256Hash> {
+        if let HashCheck::Required = self {
+            summary.verify().map_err(CliFailure::error)?;
+        }
+        Ok(summary.actual)
+    }
+}
+
 /// Copies a snapshot of Stentor into the data directory, or converts a snapshot of etcd on the way.
 fn install_snapshot(
     input: &SnapshotInput,
-    format: SnapshotFormat,
-    restore: &storagepb::Restore,
+    hash_check: HashCheck,
+    restore: storagepb::Restore,
     dir: &Path,
     stop: &AtomicBool,
 ) -> Result<()> {
     let file = &input.name;
-    match format {
-        SnapshotFormat::Stentor => populate_data_dir(restore, dir, |target| {
-            let mut source = input
-                .source("copying", stop)
-                .map_err(io_failure("open", file))?;
-            io::copy(&mut source, target).map_err(io_failure("copy", file))?;
-            Ok(())
-        }),
+    if input.is_of_stentor().map_err(io_failure("read", file))? {
+        return populate_data_dir(restore, dir, |target| {
+            let summary = copy_and_summarize(input, target, stop)?;
+            let hash = hash_check.apply(&summary)?;
+            match summary.format {
+                SnapshotFormat::Newer => Err(too_new(file)),
+                _ => Ok(hash),
+            }
+        });
+    }
+
+    // A database of etcd is read in random order, so it is hashed in a pass of its own.
+    let summary = read_summary(input, "verifying", stop)?;
+    let hash = hash_check.apply(&summary)?;
+    match summary.format {
         SnapshotFormat::Etcd => {
             warn_about_missing_members(input, &restore.members, stop)?;
             let snapshot = open_etcd(input, "converting", stop)?;
@@ -203,11 +234,11 @@ fn install_snapshot(
                 snapshot
                     .convert(target)
                     .map_err(|error| unreadable(file, error))?;
-                Ok(())
+                Ok(hash)
             })
         }
         SnapshotFormat::Newer => Err(too_new(file)),
-        SnapshotFormat::Unknown => Err(CliFailure::error(format!(
+        SnapshotFormat::Stentor | SnapshotFormat::Unknown => Err(CliFailure::error(format!(
             "{} is not a snapshot of Stentor or etcd",
             file.display()
         ))),
@@ -331,13 +362,17 @@ fn first_content(dir: &Path) -> io::Result<Option<OsString>> {
 }
 
 /// Writes the restore options and the snapshot into the directory. The file gets its final name only when it is complete
-/// and synced. Removes a partial file.
+/// and synced. After a failure, removes what it has created. `write_snapshot` returns the hash of the original snapshot.
 fn populate_data_dir(
-    restore: &storagepb::Restore,
+    restore: storagepb::Restore,
     dir: &Path,
-    write_snapshot: impl FnOnce(&mut BufWriter<Uncached<&File>>) -> Result<()>,
+    write_snapshot: impl FnOnce(&mut BufWriter<Uncached<&File>>) -> Result<Sha256Hash>,
 ) -> Result<()> {
     let member_dir = &dir.join(MEMBER);
+    let new_dirs: Vec<_> = member_dir
+        .ancestors()
+        .take_while(|ancestor| !ancestor.exists())
+        .collect();
     let mut builder = fs::DirBuilder::new();
     #[cfg(unix)]
     builder.mode(0o700);
@@ -353,7 +388,8 @@ fn populate_data_dir(
 
     if let Err(failure) = write_snapshot_file(&member_dir.join(SNAPSHOT), restore, write_snapshot) {
         // Cleaning up is best effort. If the note remains, the user can still restore into another directory.
-        let _ = fs::remove_file(&note_path).and_then(|()| fs::remove_dir(member_dir));
+        let _ = fs::remove_file(&note_path)
+            .and_then(|()| new_dirs.into_iter().try_for_each(fs::remove_dir));
         return Err(failure);
     }
 
@@ -382,17 +418,23 @@ fn write_restore_note(path: &Path) -> io::Result<()> {
 /// Writes the restore options and then the snapshot to a new file, atomically.
 fn write_snapshot_file(
     path: &Path,
-    restore: &storagepb::Restore,
-    write_snapshot: impl FnOnce(&mut BufWriter<Uncached<&File>>) -> Result<()>,
+    mut restore: storagepb::Restore,
+    write_snapshot: impl FnOnce(&mut BufWriter<Uncached<&File>>) -> Result<Sha256Hash>,
 ) -> Result<()> {
     let part = PartialFile::create_new(path)?;
     let write_failure = io_failure("write", &part.path);
 
+    // The options contain the hash, which is known only at the end. So they are written twice, with the same length.
+    restore.sha256 = Bytes::from_static(&[0; HASH as usize]);
     let mut out = BufWriter::with_capacity(1 << 20, Uncached::new(&part.file));
-    out.write_all(&encode_restore(restore))
+    out.write_all(&encode_restore(&restore))
         .map_err(write_failure)?;
-    write_snapshot(&mut out)?;
-    out.flush().map_err(write_failure)?;
+    restore.sha256 = write_snapshot(&mut out)?.to_vec().into();
+
+    out.rewind()
+        .and_then(|()| out.write_all(&encode_restore(&restore)))
+        .and_then(|()| out.flush())
+        .map_err(write_failure)?;
     drop(out);
 
     part.persist()
@@ -405,7 +447,7 @@ mod tests {
     use super::*;
     use crate::failure::Exit;
     use sha2::{Digest as _, Sha256};
-    use stentor_cli::snapshot::{MAGIC, SnapshotSummary, summarize};
+    use stentor_cli::snapshot::{MAGIC, summarize};
     use stentor_mvcc::internal::snapshot_header::read_restore;
 
     fn restore(file: &Path, dir: &Path) -> Restore {
@@ -487,7 +529,7 @@ mod tests {
     #[test]
     fn invalid_snapshots_create_no_directory() {
         let temp = tempfile::tempdir().unwrap();
-        let dir = temp.path().join("data");
+        let dir = temp.path().join("new/data");
         let foreign = snapshot(temp.path(), b"etcd");
         assert!(
             run(restore(&foreign, &dir))
@@ -508,7 +550,7 @@ mod tests {
                 .unwrap()
                 .contains("damaged")
         );
-        assert!(!dir.exists());
+        assert!(!temp.path().join("new").exists());
 
         run(Restore {
             skip_hash_check: true,
@@ -522,11 +564,10 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let file = snapshot(temp.path(), MAGIC);
         let dir = temp.path().join("data");
+        fs::create_dir(&dir).unwrap();
         let record = storagepb::Restore::default();
-        populate_data_dir(&record, &dir, |_| {
-            Err(CliFailure::silent(Exit::Interrupted))
-        })
-        .unwrap_err();
+        populate_data_dir(record, &dir, |_| Err(CliFailure::silent(Exit::Interrupted)))
+            .unwrap_err();
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
         run(restore(&file, &dir)).unwrap();
     }

@@ -6,9 +6,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 use indicatif::ProgressBar;
-use sha2::{Digest as _, Sha256};
 use stentor_client::raw::{Client, Error, Responses};
 use stentor_mvcc::internal::Uncached;
+use stentor_mvcc::internal::snapshot_header::HASH;
+use stentor_mvcc::snapshot::Trailer;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{RangeRequest, SnapshotResponse};
 use tokio::sync::mpsc;
@@ -221,7 +222,7 @@ impl Download {
 /// Writes a snapshot to `out` while hashing it. Withholds the snapshot's trailing hash until that is known to match.
 struct Verifier<W> {
     out: W,
-    hash: Sha256,
+    hash: Trailer,
     /// The last 32 bytes received, which haven't been hashed or written yet.
     tail: Vec<u8>,
 }
@@ -230,7 +231,7 @@ impl<W: Write> Verifier<W> {
     fn new(out: W) -> Verifier<W> {
         Verifier {
             out,
-            hash: Sha256::new(),
+            hash: Trailer::default(),
             tail: Vec::new(),
         }
     }
@@ -238,9 +239,8 @@ impl<W: Write> Verifier<W> {
     fn write_chunk(&mut self, data: &[u8]) -> io::Result<()> {
         // Any chunk may be the final one, so always withhold the last 32 bytes. Write everything before them: the bytes
         // that this chunk pushes out of `tail`, and the chunk's own body.
-        let (body, data_tail) = data.split_at(data.len().saturating_sub(Sha256::output_size()));
-        let released_bytes =
-            (self.tail.len() + data_tail.len()).saturating_sub(Sha256::output_size());
+        let (body, data_tail) = data.split_at(data.len().saturating_sub(HASH as usize));
+        let released_bytes = (self.tail.len() + data_tail.len()).saturating_sub(HASH as usize);
         for ready in [&self.tail[..released_bytes], body] {
             self.hash.update(ready);
             self.out.write_all(ready)?;
@@ -253,7 +253,7 @@ impl<W: Write> Verifier<W> {
 
     /// Writes the hash if the snapshot is intact, and returns whether it is.
     fn finish(mut self) -> io::Result<bool> {
-        let is_intact = self.hash.finalize()[..] == self.tail[..];
+        let is_intact = self.hash.finish()[..] == self.tail[..];
         if is_intact {
             self.out.write_all(&self.tail)?;
         }
@@ -263,6 +263,8 @@ impl<W: Write> Verifier<W> {
 
 #[cfg(test)]
 mod tests {
+    use sha2::{Digest as _, Sha256};
+
     use super::*;
 
     #[test]
