@@ -41,13 +41,15 @@ pub(crate) struct MaintenanceService {
     pub(crate) snapshot_sent_unix_ms: Arc<AtomicU64>,
 }
 
-/// Size of the messages in which a snapshot is sent, as in etcd. If a client stalls, each relay on the way buffers
-/// several messages.
-const SEND_BYTES: usize = 32 << 10;
+/// Bytes of a snapshot in one message. If a client stalls, each relay on the way buffers several messages.
+///
+/// With its other fields, a message stays just below 32 KiB. For a larger one, Go's gRPC takes a buffer of 1 MiB and
+/// clears it, which was measured at a third of etcdctl's CPU time.
+const SEND_BYTES: usize = (32 << 10) - 64;
 
 /// Size of the chunks in which a snapshot is read. Chunks are larger than messages, since each read is handed to
 /// another thread.
-const READ_BYTES: usize = 512 << 10;
+const READ_BYTES: usize = 16 * SEND_BYTES;
 
 fn snapshot_part(blob: Bytes, remaining_bytes: u64) -> SnapshotResponse {
     let version = version::ETCD_VERSION.to_owned();
