@@ -262,6 +262,9 @@ impl<'a> MultiRead<'a> {
             // The next values probably have the same size, which tells how many of them share a block.
             let values_per_block = BLOCK_BYTES * chunk.len() / cost.bytes.max(1);
             max_distance = (values_per_block as u64).clamp(1, MAX_DISTANCE);
+            // Caching a block costs a copy, which only the other values in it could repay. The store has a cache of its
+            // own for values that are read repeatedly.
+            options.fill_cache(self.fills_cache && values_per_block > 1);
 
             // An iterator that hardly seeks reads ahead, which other threads would only disturb.
             let is_slow = cost.lookups >= CHUNK / 2
