@@ -1,5 +1,7 @@
 //! Settings of RocksDB, with the reasons for their values.
 
+use std::thread;
+
 use ::rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode, Error,
     Options as DbOptions, WriteOptions,
@@ -9,6 +11,10 @@ use crate::engine::{Durability, Family};
 
 /// Maximum number of overlapping tables. Each one makes reads slower.
 const L0_STOP: i32 = 36;
+
+/// Maximum number of threads that merge tables. Each takes a few MiB and a file descriptor, and four can write about as
+/// fast as an SSD. A guess.
+const MAX_MERGING_THREADS: u8 = 4;
 
 /// Size in bytes of the blocks of a table. A lookup decompresses a whole block, and that is its largest cost. Larger
 /// blocks compress better and scan faster, so this is just small enough to give a value of 3 kB, such as a pod of
@@ -67,8 +73,11 @@ impl Options {
     pub(super) fn database(&self) -> DbOptions {
         let mut options = DbOptions::default();
         options.set_paranoid_checks(true);
-        // Uses one job for flushing and one for compaction. More jobs would compete with the server for CPU.
-        options.set_max_background_jobs(2);
+        // RocksDB reserves one job for flushing. It can also divide a single large merge among the others.
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let merging_threads = merging_threads(cores);
+        options.set_max_background_jobs(i32::from(merging_threads) + 1);
+        options.set_max_subcompactions(merging_threads.into());
         let open_tables = (self.max_open_tables - self.trash_descriptors()).max(16);
         options.set_max_open_files(i32::from(open_tables));
         options.set_skip_stats_update_on_db_open(true);
@@ -139,6 +148,11 @@ impl Options {
     }
 }
 
+/// Returns the number of threads that merge tables. They leave half of the cores to requests.
+fn merging_threads(cores: usize) -> u8 {
+    (cores / 2).clamp(1, MAX_MERGING_THREADS.into()) as u8
+}
+
 /// Settings for tables of history that are written outside of the database.
 pub(super) fn table_options() -> Result<DbOptions, Error> {
     // These tables are ingested into the last level, which needs no Bloom filters.
@@ -179,7 +193,7 @@ fn family_options(tables: &BlockBasedOptions, memtable_bytes: usize) -> Result<D
     // merge happens when the upper levels are full, where RocksDB counts a deletion as two values. With the default
     // multiplier of 10, they are full when a twentieth of the last level is garbage; with 3, about a quarter.
     options.set_max_bytes_for_level_multiplier(3.0);
-    // There is one thread for compactions, and new tables pile up while it is busy.
+    // There may be only one thread for compactions, and new tables pile up while it is busy.
     options.set_max_compaction_bytes(256 << 20);
 
     // End a block before an entry that doesn't fit, unless the block is almost empty. By default, RocksDB adds that
