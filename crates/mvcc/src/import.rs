@@ -12,7 +12,6 @@ use stentor_proto::storagepb::Progress;
 
 use crate::checksum::Sums;
 use crate::engine::{Batch, Durability, Engine, Family};
-use crate::read::view::Cpu;
 use crate::store::index_checkpoint::{self, CheckpointHeader};
 use crate::store::runs::KeySorter;
 use crate::{ChangeId, Error, LogPosition, Record, View, meta};
@@ -174,7 +173,7 @@ impl PairSum {
         let mut added = Sums::default();
         let mut removed = Sums::default();
 
-        for record in view.scan(self.revision.next().into(), newest.next().into(), Cpu::Keep)? {
+        for record in view.scan(self.revision.next().into(), newest.next().into())? {
             let record = record?;
             let current = view.index().get(record.key(), newest);
             if current.is_some_and(|current| current.change == record.id) {

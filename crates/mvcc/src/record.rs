@@ -208,7 +208,7 @@ impl Record {
 pub(crate) struct RecordParts<'a> {
     kind: ChangeKind,
     time_unix_ms: u64,
-    previous: Option<ChangeId>,
+    pub(crate) previous: Option<ChangeId>,
     user: Option<&'a [u8]>,
     pub(crate) pair: &'a [u8],
     key_at: (u32, u32),

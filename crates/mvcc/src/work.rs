@@ -6,6 +6,7 @@
 
 use std::cell::Cell;
 
+use stentor_conventions::cpu;
 use stentor_proto::EtcdError;
 
 /// Work of visiting a key in the index.
@@ -25,6 +26,8 @@ thread_local! {
     static DONE: Cell<u64> = const { Cell::new(0) };
     /// The value of `DONE` from which reads give up.
     static LIMIT: Cell<u64> = const { Cell::new(u64::MAX) };
+    /// The value of `DONE` at which the current step of long work ends.
+    static STEP_END: Cell<u64> = const { Cell::new(0) };
 }
 
 /// Counts work.
@@ -41,6 +44,15 @@ pub(crate) fn of_bytes(bytes: usize) -> u64 {
 /// Counts a record of this size that was read from the engine.
 pub(crate) fn add_record(bytes: usize) {
     add(RECORD + of_bytes(bytes));
+}
+
+/// [Gives way](cpu::give_way) to requests if this thread has done a whole step of work since it last did so. Long work
+/// calls this after each record.
+pub(crate) fn give_way() {
+    if DONE.get() >= STEP_END.get() {
+        STEP_END.set(DONE.get().saturating_add(cpu::STEP.as_nanos() as u64));
+        cpu::give_way();
+    }
 }
 
 /// Returns the work that this thread has done so far.

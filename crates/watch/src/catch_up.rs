@@ -8,6 +8,7 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use stentor_conventions::cpu;
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::{KeyInterval, Revision};
 
@@ -26,8 +27,8 @@ const MAX_INLINE_SEARCH_CHANGES: usize = 32;
 /// Number of changes after which a lookup ends with the current revision. Bounds its time if the values are small.
 const MAX_LOOKUP_CHANGES: usize = 1024;
 
-/// Number of records, about 0.1 ms, after which a replay yields the CPU (docs/design/decisions/0011).
-const RECORDS_PER_YIELD: usize = 64;
+/// Number of records that a replay reads in about one [`cpu::STEP`], after which it gives way to requests.
+const RECORDS_PER_STEP: usize = 64;
 
 /// Minimum size in bytes of a sparse chunk that is cached. Otherwise, when many watchers resume with one event each,
 /// their tiny chunks would evict all others. Chunks for watchers with `prev_kv` are always cached, since they are
@@ -333,8 +334,8 @@ impl MissedRevisions {
         let mut scanned = 0;
         history.changes(self.from.into(), self.to, &mut |record| {
             scanned += 1;
-            if self.phase == CatchUpPhase::Replay && scanned % RECORDS_PER_YIELD == 0 {
-                std::thread::yield_now();
+            if self.phase == CatchUpPhase::Replay && scanned % RECORDS_PER_STEP == 0 {
+                cpu::give_way();
             }
 
             let has_room = builder.push(record)

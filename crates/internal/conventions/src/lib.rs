@@ -4,12 +4,14 @@
 //! - **Security.** [`debug_fields!`] keeps secrets out of logs, and `tls` decides which certificates are accepted.
 //! - **Files.** [`durable`] changes files so that they survive a power failure. [`layout`] and [`placeholder`] describe
 //!   the data directory, which both the server and `stentorctl` write.
+//! - **Scheduling.** [`cpu`] decides when long work gives way to requests.
 //! - **Units.** [`parse_bool`], [`parse_duration`] and [`parse_size`] define the notation of all flags.
 //!
 //! Code belongs here only if several crates must agree on it, and none of them can own it. This crate depends on no
 //! other part of Stentor, and knows nothing about the protocol or the store.
 
 mod boolean;
+pub mod cpu;
 mod debug;
 pub mod durable;
 mod duration;

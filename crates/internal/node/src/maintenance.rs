@@ -4,7 +4,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, try_join};
+use stentor_conventions::cpu;
 use stentor_mvcc::internal::{Footprint, hash_while};
 use stentor_mvcc::snapshot::{SnapshotReader, Trailer};
 use stentor_mvcc::{Error, Hashed, KvHash};
@@ -20,14 +21,16 @@ use crate::local_state::LocalState;
 /// Maximum number of concurrent calls that read the whole store, for each kind of call.
 const MAX_SCANS: usize = 4;
 
-/// Bytes of a snapshot (about 0.1 ms) that are hashed before the thread yields the CPU.
-const HASH_BYTES_PER_YIELD: usize = 128 << 10;
+/// Bytes of a snapshot that are hashed in one [`cpu::STEP`]. Measured without SHA instructions, at 0.3 GB/s.
+const HASH_BYTES_PER_STEP: usize = 32 << 10;
 
 /// A snapshot that is being read, followed by its SHA-256.
 pub struct OutgoingSnapshot {
     reader: SnapshotReader,
     /// `None` once the hash was returned.
     trailer: Option<Trailer>,
+    /// The chunk that was returned last. It is hashed on one thread while another one reads the next chunk.
+    unhashed: Bytes,
     threads: FairThreads,
     local: Arc<LocalState>,
     begun: Instant,
@@ -59,31 +62,25 @@ impl OutgoingSnapshot {
         max_bytes: usize,
     ) -> BoxFuture<'static, Result<(OutgoingSnapshot, Option<Bytes>), Error>> {
         Box::pin(async move {
+            let Some(trailer) = self.trailer.take() else {
+                return Ok((self, None));
+            };
             let threads = self.threads.clone();
             let workers = self.local.environment.workers;
-            threads
-                .run(workers, move || {
-                    let chunk = self.read(max_bytes)?;
-                    Ok((self, chunk))
-                })
-                .await?
+
+            let unhashed = std::mem::take(&mut self.unhashed);
+            let hashing = threads.run(workers, move || hash_chunk(trailer, &unhashed));
+            let reading = threads.run(workers, move || (self.reader.next_chunk(max_bytes), self));
+            let (trailer, (chunk, mut snapshot)) = try_join(hashing, reading).await?;
+
+            let Some(chunk) = chunk? else {
+                let hash = Bytes::copy_from_slice(&trailer.finish());
+                return Ok((snapshot, Some(hash)));
+            };
+            snapshot.trailer = Some(trailer);
+            snapshot.unhashed = chunk.clone();
+            Ok((snapshot, Some(chunk)))
         })
-    }
-
-    fn read(&mut self, max_bytes: usize) -> Result<Option<Bytes>, Error> {
-        let chunk = self.reader.next_chunk(max_bytes)?;
-        let (Some(chunk), Some(trailer)) = (chunk, &mut self.trailer) else {
-            // The data has ended. Return the hash as the last chunk, and `None` from then on.
-            let trailer = self.trailer.take();
-            return Ok(trailer.map(|trailer| Bytes::copy_from_slice(&trailer.finish())));
-        };
-
-        for piece in chunk.chunks(HASH_BYTES_PER_YIELD) {
-            // Writers may be waiting for this CPU.
-            std::thread::yield_now();
-            trailer.update(piece);
-        }
-        Ok(Some(chunk))
     }
 
     /// Records that the snapshot was sent completely.
@@ -94,6 +91,14 @@ impl OutgoingSnapshot {
             .backend_snapshot_duration
             .observe(self.begun.elapsed().as_secs_f64());
     }
+}
+
+fn hash_chunk(mut trailer: Trailer, chunk: &[u8]) -> Trailer {
+    for piece in chunk.chunks(HASH_BYTES_PER_STEP) {
+        trailer.update(piece);
+        cpu::give_way();
+    }
+    trailer
 }
 
 /// Hashes, snapshots and defragments the store of this member.
@@ -203,6 +208,7 @@ impl Maintenance {
             Ok(OutgoingSnapshot {
                 reader,
                 trailer: Some(Trailer::default()),
+                unhashed: Bytes::new(),
                 threads: self.snapshots.clone(),
                 local,
                 begun,

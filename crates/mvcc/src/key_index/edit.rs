@@ -175,37 +175,54 @@ impl InnerNode {
     }
 }
 
-/// Applies the result of [`super::entry::KeyHistory::compaction`] to a key.
-pub(super) fn compact(
-    root: &mut Arc<IndexNode>,
-    key: &[u8],
-    compaction: Compaction,
-    shape: &Shape,
-) {
-    compact_below(root, key, compaction, shape);
-    collapse_root(root);
+/// A key of the tree, and the result of [`super::entry::KeyHistory::compaction`] for it.
+type KeyCompaction<'a> = (&'a [u8], Compaction);
+
+/// Applies compactions to distinct keys.
+pub(super) fn compact(root: &mut Arc<IndexNode>, mut edits: &[KeyCompaction<'_>], shape: &Shape) {
+    while !edits.is_empty() {
+        let applied = compact_first_leaf(root, edits, shape);
+        assert!(applied > 0, "a key to compact is missing");
+        collapse_root(root);
+        edits = &edits[applied..];
+    }
 }
 
-fn compact_below(link: &mut Arc<IndexNode>, key: &[u8], compaction: Compaction, shape: &Shape) {
+/// Applies the first of `edits`, and the following ones as long as their keys are in the same leaf. Returns their number.
+fn compact_first_leaf(
+    link: &mut Arc<IndexNode>,
+    edits: &[KeyCompaction<'_>],
+    shape: &Shape,
+) -> usize {
     match Arc::make_mut(link) {
         IndexNode::Leaf(leaf) => {
-            let Ok(i) = leaf.keys.search(key) else {
-                unreachable!("a key to compact is missing")
-            };
-            match compaction {
-                Compaction::Nothing => {}
-                Compaction::Trim(bound) => leaf.trim(i, bound),
-                Compaction::Remove => leaf.remove(i),
+            let mut applied = 0;
+            while let Some(&(key, compaction)) = edits.get(applied)
+                && let Ok(i) = leaf.keys.search(key)
+            {
+                match compaction {
+                    Compaction::Nothing => {}
+                    Compaction::Trim(bound) => leaf.trim(i, bound),
+                    Compaction::Remove => leaf.remove(i),
+                }
+                applied += 1;
             }
+            applied
         }
         IndexNode::Inner(inner) => {
-            let i = inner.route(key);
+            let (first_key, _) = edits[0];
+            let i = inner.route(first_key);
             let child = &mut inner.children[i];
-            compact_below(&mut child.node, key, compaction, shape);
+            let applied = compact_first_leaf(&mut child.node, edits, shape);
             child.summary = child.node.summary();
-            if compaction == Compaction::Remove {
+
+            let has_shrunk = edits[..applied]
+                .iter()
+                .any(|(_, compaction)| *compaction == Compaction::Remove);
+            if has_shrunk {
                 inner.settle(i, i, shape);
             }
+            applied
         }
     }
 }

@@ -107,17 +107,27 @@ impl KeyIndex {
     ///
     /// Idempotent. O(log n).
     pub fn compact_key(&mut self, key: &[u8], compact: Revision) {
-        let Some(entry) = self.view.entry(key) else {
-            return;
-        };
-        let compaction = entry.compaction(compact);
-        if compaction == Compaction::Nothing {
-            return;
-        }
+        self.compact_keys(&[key], compact);
+    }
 
-        edit::compact(&mut self.view.root, key, compaction, &self.shape);
+    /// Like [`KeyIndex::compact_key`], for distinct keys. If they are in ascending order, all keys of a leaf share one
+    /// descent from the root.
+    pub(crate) fn compact_keys(&mut self, keys: &[impl AsRef<[u8]>], compact: Revision) {
+        let mut edits = Vec::new();
+        for key in keys.iter().map(AsRef::as_ref) {
+            if let Some(entry) = self.view.entry(key) {
+                edits.push((key, entry.compaction(compact)));
+            }
+        }
+        // Leave out the keys that stay as they are, so that their nodes aren't copied.
+        edits.retain(|(_, compaction)| *compaction != Compaction::Nothing);
+
+        edit::compact(&mut self.view.root, &edits, &self.shape);
         self.view.summary = self.view.root.summary();
-        self.view.keys -= u64::from(compaction == Compaction::Remove);
+        let removed = edits
+            .iter()
+            .filter(|(_, compaction)| *compaction == Compaction::Remove);
+        self.view.keys -= removed.count() as u64;
     }
 
     fn change(&mut self, key: &[u8], at: ChangeId, edit: Edit) -> EditEffect {

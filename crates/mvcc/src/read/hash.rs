@@ -1,15 +1,13 @@
 //! Hashes of the store's content, which members compare to detect differences.
 
 use std::ops::ControlFlow;
-use std::thread;
 
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use super::source::ReadSource;
-use super::view::RECORDS_PER_YIELD;
+use super::state::HistoryEntry;
 use crate::engine::Family;
 use crate::key_index::IndexView;
-use crate::record::RecordParts;
 use crate::{ChangeId, Error, ProgressLog, View, work};
 
 /// Hash of a store without changes, as in etcd. The CRC of no bytes would be 0, which JSON omits.
@@ -60,7 +58,6 @@ pub fn hash_while(
         is_wanted,
         progress: ProgressLog::new("hashing the store", "bytes", view.logical_bytes()),
         unreported_bytes: 0,
-        records: 0,
         hash: 0,
     };
 
@@ -93,8 +90,6 @@ struct StoreHasher<'a> {
     progress: ProgressLog,
     /// Number of bytes that were read since the last update of `progress`.
     unreported_bytes: u64,
-    /// Number of records that were read.
-    records: usize,
     hash: u32,
 }
 
@@ -123,6 +118,7 @@ impl StoreHasher<'_> {
                 let (key, value) = entry?;
                 self.report_progress((key.len() + value.len()) as u64)?;
                 work::add_record(value.len());
+                work::give_way();
                 self.append(&key);
                 self.append(&value);
             }
@@ -141,12 +137,15 @@ impl StoreHasher<'_> {
         at: Revision,
         is_hashed: &mut ChangeFilter<'_>,
     ) -> Result<KvHash, Error> {
-        let engine = &self.view.state().engine;
-        let end = ChangeId::from(at.next()).to_bytes();
+        let state = self.view.state();
 
         let mut result = Ok(());
-        engine.visit(Family::History, &[], Some(&end), &mut |key, value| {
-            result = self.add_change(key, value, is_hashed);
+        state.visit_history(Revision::ZERO.into(), at.next().into(), &mut |entry| {
+            if is_hashed(entry.id) {
+                self.append_change(&entry);
+            }
+
+            result = self.report_progress(entry.record.logical_bytes());
             if result.is_ok() {
                 ControlFlow::Continue(())
             } else {
@@ -162,30 +161,11 @@ impl StoreHasher<'_> {
         })
     }
 
-    /// Hashes an entry of history if it passes the filter.
-    fn add_change(
-        &mut self,
-        key: &[u8],
-        value: &[u8],
-        is_hashed: &mut ChangeFilter<'_>,
-    ) -> Result<(), Error> {
-        let (id, record) = self
-            .view
-            .state()
-            .signal_damage(RecordParts::of_entry(key, value))?;
-        if is_hashed(id) {
-            let is_delete = record.put().is_none();
-            self.append(key);
-            self.append(&[u8::from(is_delete)]);
-            self.append(record.pair);
-        }
-
-        work::add_record(value.len());
-        self.records += 1;
-        if self.records.is_multiple_of(RECORDS_PER_YIELD) {
-            thread::yield_now();
-        }
-        Ok(self.report_progress(record.logical_bytes())?)
+    fn append_change(&mut self, entry: &HistoryEntry<'_>) {
+        let is_delete = entry.record.put().is_none();
+        self.append(&entry.id.to_bytes());
+        self.append(&[u8::from(is_delete)]);
+        self.append(entry.record.pair);
     }
 
     fn append(&mut self, bytes: &[u8]) {
@@ -221,7 +201,7 @@ struct LivePuts<'a> {
     index: &'a IndexView,
     at: Revision,
     batch_len: usize,
-    /// The current batch of puts, sorted. It is complete up to `end` (exclusive).
+    /// The rest of the current batch of puts, with the next one last. It is complete up to `end` (exclusive).
     batch: Vec<ChangeId>,
     end: ChangeId,
 }
@@ -242,7 +222,9 @@ impl LivePuts<'_> {
         if id >= self.end {
             self.load_from(id);
         }
-        self.batch.binary_search(&id).is_ok()
+
+        while self.batch.pop_if(|put| *put < id).is_some() {}
+        self.batch.last() == Some(&id)
     }
 
     /// Walks the whole index, and keeps the first puts from `start` on.
@@ -266,7 +248,7 @@ impl LivePuts<'_> {
             }
         }
 
-        self.batch.sort_unstable();
+        self.batch.sort_unstable_by(|a, b| b.cmp(a));
     }
 }
 

@@ -1,5 +1,6 @@
 //! The published state, as seen by readers. Replaced as a whole after each group.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use crate::checksum::Sums;
 use crate::discarded::Discarded;
 use crate::engine::{Engine, Family, Read, WANT_NO_MORE_KEYS};
 use crate::key_index::IndexView;
+use crate::record::RecordParts;
 use crate::{Attachments, ChangeId, Error, LogPosition, Record, work};
 
 #[derive(Clone)]
@@ -57,6 +59,14 @@ self_cell::self_cell!(
     }
 );
 
+/// An entry of history that a [visitor](PublishedState::visit_history) borrows.
+pub(crate) struct HistoryEntry<'a> {
+    pub(crate) id: ChangeId,
+    /// The encoded record.
+    pub(crate) value: &'a [u8],
+    pub(crate) record: RecordParts<'a>,
+}
+
 /// Size in bytes from which a replaced pair is cached.
 const LARGE_PAIR: usize = 64 << 10;
 
@@ -91,6 +101,39 @@ impl PublishedState {
         match &self.pinned {
             Some(pinned) => &**pinned.borrow_dependent(),
             None => &*self.engine,
+        }
+    }
+
+    /// Lends the entries from `from` (inclusive) to `end` (exclusive) to `visit`, until it breaks. This is the scan of
+    /// long work: it copies nothing, counts its [work], and gives way to requests.
+    pub(crate) fn visit_history(
+        &self,
+        from: ChangeId,
+        end: ChangeId,
+        visit: &mut dyn FnMut(HistoryEntry<'_>) -> ControlFlow<()>,
+    ) -> Result<(), Error> {
+        let mut unreadable = None;
+        self.history().visit(
+            Family::History,
+            &from.to_bytes(),
+            Some(&end.to_bytes()),
+            &mut |key, value| {
+                work::add_record(value.len());
+                work::give_way();
+
+                match RecordParts::of_entry(key, value) {
+                    Ok((id, record)) => visit(HistoryEntry { id, value, record }),
+                    Err(error) => {
+                        unreadable = Some(error);
+                        ControlFlow::Break(())
+                    }
+                }
+            },
+        )?;
+
+        match unreadable {
+            Some(error) => self.signal_damage(Err(error)),
+            None => Ok(()),
         }
     }
 

@@ -1,5 +1,4 @@
 use std::sync::Arc;
-use std::thread;
 
 use bytes::Bytes;
 use stentor_proto::etcdserverpb::RangeRequest;
@@ -14,17 +13,6 @@ use crate::engine::{Family, WANT_ALL_KEYS, WANT_NO_MORE_KEYS};
 use crate::key_index::IndexView;
 use crate::record::RecordParts;
 use crate::{Attachments, ChangeId, Error, LogPosition, RangeResult, Record, work};
-
-/// Number of records (about 0.1 ms) after which a scan yields the CPU. Otherwise the kernel could let other threads
-/// wait for milliseconds.
-pub(crate) const RECORDS_PER_YIELD: usize = 64;
-
-/// Whether long work regularly gives way to other threads.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Cpu {
-    Yield,
-    Keep,
-}
 
 /// An immutable view of the store. Needs no locks. While it exists, compaction keeps everything it can read, so hold it
 /// for a request, not for the life of a connection.
@@ -259,7 +247,7 @@ impl View {
         if self.is_compacted(from.revision) {
             return Err(EtcdError::Compacted.into());
         }
-        self.scan(from, to.next().into(), Cpu::Keep)
+        self.scan(from, to.next().into())
     }
 
     /// Returns the record of a change that this view can read: a change in its [history](View::history), the change
@@ -303,7 +291,7 @@ impl View {
 
     /// Iterates over the stored records from `from` (inclusive) to `before` (exclusive). Unlike [`View::history`], it
     /// also reads below the compacted revision, where records are missing unless they are
-    /// [held](crate::Store::hold_history). It is meant for background work, and yields the CPU regularly.
+    /// [held](crate::Store::hold_history). It is meant for background work, and regularly gives way to requests.
     ///
     /// # Errors
     /// Returns an error if the storage engine fails, also from the iterator.
@@ -312,25 +300,21 @@ impl View {
         from: ChangeId,
         before: ChangeId,
     ) -> Result<impl Iterator<Item = Result<Record, Error>> + Send + '_, Error> {
-        self.scan(from, before, Cpu::Yield)
+        Ok(self.scan(from, before)?.inspect(|_| work::give_way()))
     }
 
-    /// Like [`View::records_between`], but yields the CPU only with [`Cpu::Yield`].
+    /// Like [`View::records_between`], but keeps the CPU.
     pub(crate) fn scan(
         &self,
         from: ChangeId,
         before: ChangeId,
-        cpu: Cpu,
     ) -> Result<impl Iterator<Item = Result<Record, Error>> + Send + '_, Error> {
         let scan =
             self.state
                 .engine
                 .scan(Family::History, &from.to_bytes(), Some(&before.to_bytes()))?;
 
-        Ok(scan.enumerate().map(move |(n, entry)| {
-            if cpu == Cpu::Yield && n % RECORDS_PER_YIELD == RECORDS_PER_YIELD - 1 {
-                thread::yield_now();
-            }
+        Ok(scan.map(move |entry| {
             let entry = entry?;
             work::add_record(entry.1.len());
             self.state.signal_damage(Record::from_entry(entry))

@@ -1,7 +1,6 @@
 //! Creates snapshots.
 
 use std::ops::ControlFlow;
-use std::thread;
 
 use bytes::Bytes;
 use stentor_proto::Revision;
@@ -12,8 +11,7 @@ use crate::discarded::transfer::Sender;
 use crate::engine::Family;
 use crate::key_index::KeyIndex;
 use crate::read::footprint::{Footprint, Moment};
-use crate::read::view::RECORDS_PER_YIELD;
-use crate::record::RecordParts;
+use crate::read::state::HistoryEntry;
 use crate::snapshot::header::FORMAT;
 use crate::{ChangeId, Error, Extension, ProgressLog, Store, View, meta, work};
 
@@ -210,42 +208,27 @@ impl SnapshotReader {
     /// Adds the changes from `from` on, within the limits of a step. Returns whether there may be more.
     fn add_history(&mut self, from: ChangeId, wanted_bytes: usize) -> Result<bool, Error> {
         let state = self.view.state().clone();
-        let engine = state.history();
         let unreclaimed = self.unreclaimed_compaction()?;
         let end = ChangeId::from(self.view.revision().next());
         self.encoder
             .reserve(self.unread_bytes.min(wanted_bytes as u64) as usize + 2 * FRAME_BYTES);
 
         let unread_before = self.unread_bytes;
-        let mut records = 0;
-        let mut work_done = 0;
-        let mut stop_result = None;
-        engine.visit(
-            Family::History,
-            &from.to_bytes(),
-            Some(&end.to_bytes()),
-            &mut |key, value| {
-                let (added, work) = work::measure(|| self.add(key, value, unreclaimed));
-                records += 1;
-                work_done += work;
-                if records % RECORDS_PER_YIELD == 0 {
-                    thread::yield_now();
-                }
+        let work_deadline = work::done() + STEP_WORK;
+        let mut has_more = false;
+        state.visit_history(from, end, &mut |entry| {
+            self.add(&entry, unreclaimed);
 
-                if added.is_ok() && work_done < STEP_WORK && self.encoder.ready() < wanted_bytes {
-                    return ControlFlow::Continue(());
-                }
-                stop_result = Some(added);
+            has_more = work::done() >= work_deadline || self.encoder.ready() >= wanted_bytes;
+            if has_more {
                 ControlFlow::Break(())
-            },
-        )?;
+            } else {
+                ControlFlow::Continue(())
+            }
+        })?;
 
         self.progress.add(unread_before - self.unread_bytes);
-        match stop_result {
-            Some(Err(error)) => Err(error),
-            Some(Ok(())) => Ok(true),
-            None => Ok(false),
-        }
+        Ok(has_more)
     }
 
     /// Adds tombstones until `wanted_bytes` bytes are ready. Returns whether there are more.
@@ -267,14 +250,8 @@ impl SnapshotReader {
     }
 
     /// Adds an entry of history, unless reclaiming the space of the compaction at `unreclaimed` would delete it.
-    fn add(
-        &mut self,
-        key: &[u8],
-        value: &[u8],
-        unreclaimed: Option<Revision>,
-    ) -> Result<(), Error> {
-        work::add_record(value.len());
-        let (id, record) = RecordParts::of_entry(key, value)?;
+    fn add(&mut self, entry: &HistoryEntry<'_>, unreclaimed: Option<Revision>) {
+        let HistoryEntry { id, value, record } = entry;
 
         let is_kept = match unreclaimed {
             // Below the compacted revision, only a key's last change survives, and only if it is a put.
@@ -283,18 +260,17 @@ impl SnapshotReader {
                     .view
                     .index()
                     .change_at(record.key(), compacted.previous());
-                last.is_some_and(|last| last.id == id && !last.tombstone)
+                last.is_some_and(|last| last.id == *id && !last.tombstone)
             }
             _ => true,
         };
         if is_kept {
-            self.encoder.entry(Family::History, key, value);
+            self.encoder.entry(Family::History, &id.to_bytes(), value);
             self.kept_bytes += record.logical_bytes();
         }
 
         self.unread_bytes = self.unread_bytes.saturating_sub(record.logical_bytes());
         self.next = Some(id.next());
-        Ok(())
     }
 
     /// Ends the snapshot. The record of the store's progress comes last, since it has the size of all included changes.

@@ -1,27 +1,29 @@
 //! Reclaims the space of compacted history, in bounded steps.
 //!
 //! Accepting a compaction makes history below its revision unreadable immediately. The space is reclaimed later: a scan
-//! goes from the end of the previous compaction to the new compacted revision, and for each record deletes the change
-//! that it replaced. Tombstones are deleted as well. Both are below the compacted revision, and so are the changes that
+//! goes from the end of the previous compaction to the new compacted revision, and for each record finds the change
+//! that it replaced. These changes and the tombstones are [obsolete](super::obsolete): the scan removes them from the key
+//! index, and a sweep then deletes them. Both are below the compacted revision, and so are the changes that
 //! replaced them, so no read or watch can need them. Changes *at* the compacted revision don't delete anything yet: a
 //! watch from there still delivers tombstones and previous values. etcd lost such deletions (its issues 18089 and 19179).
 //!
-//! The only state is the position of the scan, and repeating a part has no effect, so the work can resume after a
-//! crash.
+//! Repeating a part has no effect, so after a crash the work simply begins again where the previous compaction ended.
 //!
 //! Deleted records stay in the engine's files as *garbage*, until it merges the files. [`Store::shrink_files`] bounds that.
 
-use std::{mem, thread};
+use std::mem;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use stentor_proto::Revision;
 use tracing::info;
 
 use super::index_checkpoint::replay_cost;
+use super::obsolete::ObsoleteRecords;
 use super::scanned_sizes::ScannedSizes;
 use crate::engine::{Family, WANT_ALL_KEYS};
-use crate::read::view::Cpu;
-use crate::{ChangeId, Error, Extension, Record, Store, View, failpoints, record};
+use crate::record::RecordParts;
+use crate::{ChangeId, Error, Extension, Record, Store, View, failpoints, record, work};
 
 /// Result of a step of reclaiming space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,10 +33,12 @@ pub enum CompactionStep {
     /// Reads from before the compaction are still in progress, or the rest of its history is
     /// [held](Store::hold_history). Try again later.
     Waiting,
-    /// Some space was reclaimed, and there is more.
+    /// Some of the work was done, and there is more.
     Worked {
         /// Number of scanned records.
         scanned: usize,
+        /// Number of records that the scan has found to be obsolete. Later steps delete them.
+        found: usize,
         /// Number of deleted records.
         deleted: usize,
         /// How reclaiming keeps up with writes. Stentor's server paces its steps by it; other callers can ignore it.
@@ -47,7 +51,7 @@ pub enum CompactionStep {
 /// Speed of reclaiming, compared with that of writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactionLead {
-    /// At least twice as fast. Reclaiming yields its CPU.
+    /// At least twice as fast, so reclaiming can afford pauses.
     Ahead,
     /// Less than twice as fast.
     Behind,
@@ -66,6 +70,7 @@ pub(crate) struct Compactor {
     /// Revision of the current compaction, and the next record to scan.
     current: Option<(Revision, ChangeId)>,
     scanned: ScannedSizes,
+    obsolete: ObsoleteRecords,
     /// `None` while there is nothing to reclaim.
     pace: Option<Pace>,
     /// Upper bound for the garbage in the engine's files, in bytes.
@@ -81,14 +86,19 @@ pub(crate) struct Compactor {
 /// Bytes of garbage that are never worth a rewrite, however small the store is.
 const MIN_GARBAGE: u64 = 32 << 20;
 
-/// Approximate maximum bytes that a step holds in memory.
-const STEP_BYTES: usize = 8 << 20;
+/// Size in bytes of the records after which a step ends, however few they are.
+const STEP_BYTES: u64 = 8 << 20;
 
-/// Number of records to read before yielding the CPU: about 0.1 ms.
-const READS_PER_YIELD: usize = 16;
+/// Number of keys whose index entries are trimmed while holding the write lock, so that a write waits no longer than for
+/// another write.
+const TRIMMED_AT_ONCE: usize = 50;
 
-/// Number of records deleted while holding the write lock, so that a write waits no longer than for another write.
-const DELETED_AT_ONCE: usize = 50;
+/// Like [`TRIMMED_AT_ONCE`], for deleting records. Neighbours in history are about five times cheaper than keys. A guess.
+const DELETED_AT_ONCE: usize = 250;
+
+/// The part of a change's [cost](replay_cost) that counts as done only when an obsolete record is deleted, so that the
+/// steps of a sweep show their progress too.
+const DELETION_COST: u64 = replay_cost(1, 0) / 2;
 
 /// Number of records of a revision that are read together.
 const RETAINED_AT_ONCE: usize = 2_000;
@@ -97,33 +107,24 @@ const RETAINED_AT_ONCE: usize = 2_000;
 /// than other steps.
 const RETAINED_PER_STEP: usize = 20_000;
 
-/// Decides whether reclaiming yields its CPU to writes. On a busy machine each yield can cost a time slice, so a compaction
-/// that always yielded would fall behind for good.
+/// Compares the speed of reclaiming with that of writes. A compaction that always paused between its steps could fall
+/// behind for good.
 #[derive(Clone, Copy)]
 struct Pace {
     /// [Cost](replay_cost) of the store's history when reclaiming began.
     begun_at: u64,
     /// The newest revision at that time.
     revision: Revision,
-    /// Cost of the changes that were scanned since.
-    scanned: u64,
+    /// Cost of the changes that were reclaimed since.
+    reclaimed: u64,
 }
 
 impl Pace {
-    /// Yields while reclaiming is this many times as fast as writing.
+    /// Reclaiming is ahead while it is this many times as fast as writing.
     const LEAD: u64 = 2;
 
-    fn yields(self, history_cost: u64) -> bool {
-        self.scanned / Pace::LEAD >= history_cost.saturating_sub(self.begun_at)
-    }
-
-    /// Returns whether the next step yields the CPU.
-    fn cpu(self, history_cost: u64) -> Cpu {
-        if self.yields(history_cost) {
-            Cpu::Yield
-        } else {
-            Cpu::Keep
-        }
+    fn is_ahead(self, history_cost: u64) -> bool {
+        self.reclaimed / Pace::LEAD >= history_cost.saturating_sub(self.begun_at)
     }
 
     /// Returns the average cost of the revisions since reclaiming began; at least 1.
@@ -154,18 +155,51 @@ impl Compactor {
     }
 }
 
-/// The parameters of one step of reclaiming space.
-#[derive(Clone, Copy)]
-struct StepPlan {
-    /// Revision of the compaction whose space is reclaimed.
-    target: Revision,
-    /// End of the history that may be scanned (exclusive).
-    end: ChangeId,
-    cpu: Cpu,
+/// What one step of scanning or deleting has done.
+#[derive(Default)]
+struct StepTotals {
+    scanned: usize,
+    found: usize,
+    deleted: usize,
+    /// The step's share of the [cost](replay_cost) of the compacted changes.
+    cost: u64,
+}
+
+/// What reclaiming needs to know about a record. Its value isn't copied.
+struct Scanned {
+    id: ChangeId,
+    /// The [size](Record::logical_bytes) of the record.
+    bytes: u64,
+    previous: Option<ChangeId>,
+    is_delete: bool,
+    /// `None` for the first put of a key, which leaves nothing to remove from the index.
+    changed_key: Option<Bytes>,
+}
+
+impl Scanned {
+    fn new(id: ChangeId, record: &RecordParts<'_>) -> Scanned {
+        let is_delete = record.put().is_none();
+        let is_first_put = record.previous.is_none() && !is_delete;
+        Scanned {
+            id,
+            bytes: record.logical_bytes(),
+            previous: record.previous,
+            is_delete,
+            changed_key: (!is_first_put).then(|| Bytes::copy_from_slice(record.key())),
+        }
+    }
+
+    /// Iterates over the records that this one makes obsolete: the change that it replaced, and itself if it is a
+    /// tombstone.
+    fn obsolete(&self) -> impl Iterator<Item = ChangeId> {
+        self.previous
+            .into_iter()
+            .chain(self.is_delete.then_some(self.id))
+    }
 }
 
 impl<E: Extension> Store<E> {
-    /// Reclaims some of the space of compacted history: scans at most `max_records` records. Call it repeatedly until
+    /// Reclaims some of the space of compacted history: scans or deletes at most `max_records` records. Call it repeatedly until
     /// it returns [`CompactionStep::Idle`], pausing as needed. Writes continue between its short critical sections.
     /// The last steps may read more, since they only count the changes at the compacted revision.
     /// If the compaction passes the [index checkpoint](Store::checkpoint_index), the first step writes a new one.
@@ -224,8 +258,8 @@ impl<E: Extension> Store<E> {
         self.reclaim_next(&mut compactor, target, from, compacted, max_records)
     }
 
-    /// Scans up to `max_records` records from `from` on for the compaction at `target`, and deletes the changes that they
-    /// make obsolete. `compacted` is the revision of the newest compaction.
+    /// Continues the compaction at `target`, whose scan has reached `from`, by up to `max_records` records. `compacted` is
+    /// the revision of the newest compaction.
     fn reclaim_next(
         &self,
         compactor: &mut Compactor,
@@ -238,95 +272,130 @@ impl<E: Extension> Store<E> {
         let mut pace = compactor.pace.unwrap_or(Pace {
             begun_at: self.history_cost(),
             revision: view.revision(),
-            scanned: 0,
+            reclaimed: 0,
         });
-        let plan = StepPlan {
-            target,
-            end: ChangeId::from(target.min(compactor.held_from)).max(from),
-            cpu: pace.cpu(self.history_cost()),
-        };
+        let is_ahead = pace.is_ahead(self.history_cost());
 
-        let records = next_records(view.scan(from, plan.end, plan.cpu)?, max_records.max(1))?;
-        let Some(last) = records.last() else {
+        let Some(totals) =
+            self.scan_or_sweep(compactor, &view, target, from, max_records.max(1))?
+        else {
             if compactor.held_from < target {
                 compactor.pace = None;
                 return Ok(CompactionStep::Waiting);
             }
             return self.finish_compaction(compactor, &view, target);
         };
+        pace.reclaimed += totals.cost;
+        compactor.pace = Some(pace);
 
-        let bytes = records.iter().map(Record::logical_bytes).sum();
-        let cost = replay_cost(records.len() as u64, bytes);
-        pace.scanned += cost;
-        let lead = if plan.cpu == Cpu::Yield {
+        let lead = if is_ahead {
             CompactionLead::Ahead
         } else if target == compacted {
             CompactionLead::Behind
         } else {
             let cost_per_revision = pace.cost_per_revision(self.history_cost(), view.revision());
             CompactionLead::Overtaken {
-                revisions: cost.div_ceil(cost_per_revision),
+                revisions: totals.cost.div_ceil(cost_per_revision),
             }
         };
-
-        let deleted = self.delete_obsolete(compactor, &view, &records, plan)?;
-
-        // Advance only after all deletions. A failed step is repeated, since no later pass scans these records.
-        compactor.current = Some((target, last.id.next()));
-        compactor.pace = Some(pace);
         Ok(CompactionStep::Worked {
-            scanned: records.len(),
-            deleted,
+            scanned: totals.scanned,
+            found: totals.found,
+            deleted: totals.deleted,
             lead,
         })
     }
 
-    /// Deletes the changes that `records` make obsolete, a few at a time. Returns their number.
-    fn delete_obsolete(
+    /// Continues the sweep if there is one, and otherwise the scan. Returns `None` if both have reached their end. A
+    /// step that fails can be repeated.
+    fn scan_or_sweep(
         &self,
         compactor: &mut Compactor,
         view: &View,
-        records: &[Record],
-        plan: StepPlan,
-    ) -> Result<usize, Error> {
-        // Take the cached sizes out, so that a failed step discards them. When the step is repeated, some of their
-        // records are already gone.
-        let mut scanned_sizes = mem::take(&mut compactor.scanned);
-        // Tombstones are left out, since they may be deleted before their successor is scanned.
-        for put in records.iter().filter(|record| !record.is_delete()) {
-            scanned_sizes.push(put.id, put.logical_bytes());
-        }
-        let sizes = replaced_sizes(view, records, &scanned_sizes, plan.cpu)?;
-
-        let mut deleted = 0;
-        for (records, sizes) in records
-            .chunks(DELETED_AT_ONCE)
-            .zip(sizes.chunks(DELETED_AT_ONCE))
-        {
-            if plan.cpu == Cpu::Yield {
-                thread::yield_now();
+        target: Revision,
+        from: ChangeId,
+        max_records: usize,
+    ) -> Result<Option<StepTotals>, Error> {
+        if !compactor.obsolete.is_sweeping() {
+            let end = ChangeId::from(target.min(compactor.held_from)).max(from);
+            let records = scan(view, from, end, max_records)?;
+            if let Some(last) = records.last() {
+                let totals = self.collect_obsolete(compactor, view, &records, target, end)?;
+                compactor.current = Some((target, last.id.next()));
+                return Ok(Some(totals));
             }
+            compactor.obsolete.begin_sweep();
+        }
 
-            let mut obsolete: Vec<_> = obsolete(records, sizes).collect();
-            // The engine inserts neighbours faster.
-            obsolete.sort_unstable();
-            let keys = keys_to_compact(records);
+        if !compactor.obsolete.is_sweeping() {
+            return Ok(None);
+        }
+        self.sweep(compactor, view, max_records).map(Some)
+    }
+
+    /// Removes the changes that `records` make obsolete from the key index, and collects them for a sweep. The scan that
+    /// has found the records stops at `end`.
+    fn collect_obsolete(
+        &self,
+        compactor: &mut Compactor,
+        view: &View,
+        records: &[Scanned],
+        target: Revision,
+        end: ChangeId,
+    ) -> Result<StepTotals, Error> {
+        for keys in keys_to_compact(records).chunks(TRIMMED_AT_ONCE) {
+            self.trim_index(keys, target, end.revision)?;
+            work::add(keys.len() as u64 * work::CHANGE);
+            work::give_way();
+        }
+
+        let mut bytes = 0;
+        for record in records {
+            compactor.scanned.push(record.id, record.bytes);
+            bytes += record.bytes;
+        }
+        let obsolete: Vec<_> = records.iter().flat_map(Scanned::obsolete).collect();
+        let found = obsolete.len();
+        compactor.obsolete.collect(obsolete, view.index().keys());
+
+        Ok(StepTotals {
+            scanned: records.len(),
+            found,
+            deleted: 0,
+            // A record makes at most two others obsolete.
+            cost: replay_cost(records.len() as u64, bytes) - found as u64 * DELETION_COST,
+        })
+    }
+
+    /// Deletes up to `max_records` records of the current sweep, a few at a time.
+    fn sweep(
+        &self,
+        compactor: &mut Compactor,
+        view: &View,
+        max_records: usize,
+    ) -> Result<StepTotals, Error> {
+        let mut totals = StepTotals::default();
+        for ids in compactor.obsolete.next(max_records).chunks(DELETED_AT_ONCE) {
+            let existing = sizes_of(view, ids, &compactor.scanned)?;
 
             failpoints::BEFORE_COMPACTION_STEP.hit();
-            if !keys.is_empty() {
-                self.drop_history(&obsolete, &keys, plan.target, plan.end.revision)?;
+            if !existing.is_empty() {
+                self.delete_records(&existing)?;
             }
             failpoints::AFTER_COMPACTION_STEP.hit();
 
-            deleted += obsolete.len();
-            for (id, bytes) in obsolete {
-                scanned_sizes.remove(id);
+            compactor.obsolete.advance(ids.len());
+            totals.cost += ids.len() as u64 * DELETION_COST;
+            totals.deleted += existing.len();
+            for (id, bytes) in existing {
+                compactor.scanned.remove(id);
                 compactor.garbage = compactor.garbage.saturating_add(bytes);
             }
-        }
 
-        compactor.scanned = scanned_sizes;
-        Ok(deleted)
+            work::add(ids.len() as u64 * work::LOOKUP);
+            work::give_way();
+        }
+        Ok(totals)
     }
 
     /// Keeps the changes from revision `from` on, and the pairs that they replaced, even if they are compacted. This
@@ -353,6 +422,7 @@ impl<E: Extension> Store<E> {
             compactor.retained = Some(retained);
             return Ok(CompactionStep::Worked {
                 scanned: RETAINED_PER_STEP,
+                found: 0,
                 deleted: 0,
                 lead: CompactionLead::Ahead,
             });
@@ -462,10 +532,10 @@ impl Retained {
         scanned: &ScannedSizes,
         max_records: usize,
     ) -> Result<Retained, Error> {
-        let mut records = view.records_between(self.next, self.next.revision.next().into())?;
+        let end = self.next.revision.next().into();
         let mut seen = 0;
         loop {
-            let chunk = next_records(records.by_ref(), RETAINED_AT_ONCE)?;
+            let chunk = scan(view, self.next, end, RETAINED_AT_ONCE)?;
             let Some(last) = chunk.last() else {
                 return Ok(Retained {
                     is_complete: true,
@@ -479,40 +549,45 @@ impl Retained {
                 });
             }
 
-            let sizes = replaced_sizes(view, &chunk, scanned, Cpu::Yield)?;
-            self.bytes += obsolete(&chunk, &sizes)
-                .map(|(_, bytes)| bytes)
-                .sum::<u64>();
+            let mut obsolete: Vec<_> = chunk.iter().flat_map(Scanned::obsolete).collect();
+            obsolete.sort_unstable();
+            obsolete.dedup();
+            let sizes = sizes_of(view, &obsolete, scanned)?;
+            self.bytes += sizes.iter().map(|(_, bytes)| bytes).sum::<u64>();
             self.next = last.id.next();
             seen += chunk.len();
         }
     }
 }
 
-/// Returns up to `max_records` of the next records; fewer if they are large.
-fn next_records(
-    mut records: impl Iterator<Item = Result<Record, Error>>,
+/// Scans up to `max_records` records from `from` (inclusive) to `end` (exclusive); fewer if they are large.
+fn scan(
+    view: &View,
+    from: ChangeId,
+    end: ChangeId,
     max_records: usize,
-) -> Result<Vec<Record>, Error> {
-    let mut batch = Vec::new();
+) -> Result<Vec<Scanned>, Error> {
+    let mut records = Vec::new();
     let mut bytes = 0;
-    while batch.len() < max_records && bytes < STEP_BYTES {
-        let Some(record) = records.next().transpose()? else {
-            break;
-        };
-        bytes += record.encoded_pair().len();
-        batch.push(record);
-    }
-    Ok(batch)
+    view.state().visit_history(from, end, &mut |entry| {
+        records.push(Scanned::new(entry.id, &entry.record));
+        bytes += entry.record.logical_bytes();
+
+        if records.len() < max_records && bytes < STEP_BYTES {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
+    })?;
+    Ok(records)
 }
 
 /// Returns the keys that `records` have overwritten or deleted, each of them once.
-fn keys_to_compact(records: &[Record]) -> Vec<Bytes> {
-    // The first put of a key leaves nothing to remove from the index.
-    let replacing = records
+fn keys_to_compact(records: &[Scanned]) -> Vec<Bytes> {
+    let mut keys: Vec<_> = records
         .iter()
-        .filter(|record| record.previous.is_some() || record.is_delete());
-    let mut keys: Vec<_> = replacing.map(Record::key_bytes).collect();
+        .filter_map(|record| record.changed_key.clone())
+        .collect();
 
     // Look up each key only once, since this is expensive for a key with many versions.
     keys.sort_unstable();
@@ -520,75 +595,38 @@ fn keys_to_compact(records: &[Record]) -> Vec<Bytes> {
     keys
 }
 
-/// Returns whether the change `id` is one of `records`, and a tombstone.
-fn is_tombstone_among(records: &[Record], id: ChangeId) -> bool {
-    records
-        .binary_search_by_key(&id, |record| record.id)
-        .is_ok_and(|at| records[at].is_delete())
-}
-
-/// Returns the size of the change that each record replaced. Reads the sizes that `scanned` lacks from the engine.
-///
-/// A size is `None` if there is nothing to delete: the record replaced nothing, an interrupted pass already deleted the
-/// change, or the change is a tombstone in `records`, which [`obsolete`] lists separately.
-fn replaced_sizes(
+/// Returns the size of each of these records, in their order. Reads the sizes that `scanned` lacks from the engine, and
+/// leaves out the records that were deleted before, for example by an interrupted pass.
+fn sizes_of(
     view: &View,
-    records: &[Record],
+    ids: &[ChangeId],
     scanned: &ScannedSizes,
-    cpu: Cpu,
-) -> Result<Vec<Option<u64>>, Error> {
-    let mut sizes = vec![None; records.len()];
-    let mut to_read = Vec::new();
-    for (at, record) in records.iter().enumerate() {
-        if let Some(id) = record.previous
-            && !is_tombstone_among(records, id)
-        {
-            sizes[at] = scanned.get(id);
-            if sizes[at].is_none() {
-                to_read.push((at, id));
-            }
-        }
-    }
+) -> Result<Vec<(ChangeId, u64)>, Error> {
+    let mut sizes: Vec<_> = ids.iter().map(|id| scanned.get(*id)).collect();
+    let to_read: Vec<_> = (0..ids.len()).filter(|at| sizes[*at].is_none()).collect();
 
-    let keys: Vec<_> = to_read.iter().map(|(_, id)| id.to_bytes()).collect();
+    let keys: Vec<_> = to_read.iter().map(|at| ids[*at].to_bytes()).collect();
     let engine = &view.state().engine;
-    let mut reads = 0;
     let mut unreadable = None;
     engine.visit_many(Family::History, &keys, &mut |position, value| {
-        let (at, id) = to_read[position];
+        let at = to_read[position];
         match Record::pair_in(value) {
             Ok(pair) => sizes[at] = Some(record::logical_bytes(pair)),
-            Err(error) => unreadable = Some(Error::unreadable(id, error)),
+            Err(error) => unreadable = Some(Error::unreadable(ids[at], error)),
         }
 
-        reads += 1;
-        if cpu == Cpu::Yield && reads % READS_PER_YIELD == 0 {
-            thread::yield_now();
-        }
+        work::add_record(value.len());
+        work::give_way();
         WANT_ALL_KEYS
     })?;
-
-    match unreadable {
-        Some(error) => view.state().signal_damage(Err(error)),
-        None => Ok(sizes),
+    if let Some(error) = unreadable {
+        return view.state().signal_damage(Err(error));
     }
-}
 
-/// Iterates over the changes that the records make obsolete, with their sizes: the replaced changes, and tombstones.
-fn obsolete(
-    records: &[Record],
-    replaced_sizes: &[Option<u64>],
-) -> impl Iterator<Item = (ChangeId, u64)> {
-    records
-        .iter()
-        .zip(replaced_sizes)
-        .flat_map(|(record, size)| {
-            let replaced = record.previous.zip(*size);
-            let tombstone = record
-                .is_delete()
-                .then(|| (record.id, record.logical_bytes()));
-            replaced.into_iter().chain(tombstone)
-        })
+    let existing = ids.iter().zip(sizes);
+    Ok(existing
+        .filter_map(|(id, size)| Some((*id, size?)))
+        .collect())
 }
 
 #[cfg(test)]
@@ -609,9 +647,9 @@ mod tests {
         }
     }
 
-    fn yields(store: &Store) -> bool {
+    fn is_ahead(store: &Store) -> bool {
         let pace = store.compactor.lock().pace.unwrap();
-        pace.yields(store.history_cost())
+        pace.is_ahead(store.history_cost())
     }
 
     fn lead_of_next_step(store: &Store) -> CompactionLead {
@@ -627,25 +665,26 @@ mod tests {
     }
 
     #[test]
-    fn reclaiming_yields_only_while_it_is_well_ahead_of_writes() {
+    fn reclaiming_is_ahead_only_while_it_is_twice_as_fast_as_writes() {
         let store = Store::open(MemoryEngine::default(), Default::default()).unwrap();
         put(&store, "k", 100);
         store.compact(store.view().revision()).unwrap();
 
+        // Scanning ten records is about half of their work, so it makes up for two or three puts.
         store.compact_step(10).unwrap();
-        put(&store, "k", 4);
-        assert!(yields(&store));
-        put(&store, "k", 4);
-        assert!(!yields(&store));
+        put(&store, "k", 2);
+        assert!(is_ahead(&store));
+        put(&store, "k", 2);
+        assert!(!is_ahead(&store));
         store.compact_step(10).unwrap();
-        assert!(yields(&store));
+        assert!(is_ahead(&store));
 
         put(&store, "k", 20);
         assert_eq!(lead_of_next_step(&store), CompactionLead::Behind);
         store.compact(store.view().revision()).unwrap();
         assert!(matches!(
             lead_of_next_step(&store),
-            CompactionLead::Overtaken { revisions: 10..=11 }
+            CompactionLead::Overtaken { revisions: 5..=6 }
         ));
 
         store.finish_compactions().unwrap();
@@ -653,6 +692,23 @@ mod tests {
             store.compactor.lock().pace.is_none(),
             "writes between two compactions don't count"
         );
+    }
+
+    #[test]
+    fn records_are_deleted_from_the_oldest_to_the_newest() {
+        let store = Store::open(MemoryEngine::default(), Default::default()).unwrap();
+        for key in ["a", "b", "c", "c", "b", "a", "last"] {
+            put(&store, key, 1);
+        }
+        let end = ChangeId::from(store.view().revision());
+        store.compact(end.revision).unwrap();
+
+        let mut oldest_revisions = Vec::new();
+        while let CompactionStep::Worked { deleted, .. } = store.compact_step(1).unwrap() {
+            let oldest = scan(&store.view(), Revision::ZERO.into(), end, 1).unwrap();
+            oldest_revisions.extend((deleted > 0).then_some(oldest[0].id.revision.get()));
+        }
+        assert_eq!(oldest_revisions, [3, 4, 5]);
     }
 
     #[test]

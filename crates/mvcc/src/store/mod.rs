@@ -3,6 +3,7 @@
 pub(crate) mod compaction;
 pub(crate) mod index_checkpoint;
 pub(crate) mod observer;
+mod obsolete;
 mod open;
 pub(crate) mod options;
 mod rebuild;
@@ -18,6 +19,7 @@ use std::sync::{self, Arc, MutexGuard, OnceLock, PoisonError, Weak};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use stentor_conventions::cpu;
 use stentor_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, TxnRequest, TxnResponse,
 };
@@ -408,6 +410,8 @@ impl<E: Extension> Store<E> {
         self.publish(state, group.extension);
         writer.index = group.index;
         self.history_cost.fetch_add(cost, Ordering::Relaxed);
+        // Followers and embedded stores get their writes without a request of their own.
+        cpu::note_request();
 
         // Notify after publishing: a watcher that learns of a revision reads it from the store's current view. The
         // writer is still locked, which keeps the commits in order.

@@ -75,15 +75,53 @@ impl<E: Extension> Store<E> {
         Ok(())
     }
 
-    /// Deletes changes that no read can need any more, each given with its size, and removes compacted versions of
-    /// their keys from the index. All of them were replaced before the revision `begun`.
-    pub(crate) fn drop_history(
+    /// Removes the compacted versions of these distinct keys from the index. Their records will be deleted, and all of them were
+    /// replaced before the revision `begun`.
+    pub(crate) fn trim_index(
         &self,
-        obsolete: &[(ChangeId, u64)],
         keys: &[Bytes],
         compacted: Revision,
         begun: Revision,
     ) -> Result<(), Error> {
+        let mut writer = self.writer();
+        if let Some(failed) = &writer.failed {
+            return Err(failed.clone());
+        }
+        // Read the state under the writer's lock. Publishing a copy of an older one would undo a group.
+        let published = self.published();
+        let base = published.view.state();
+
+        // This record precedes the first deletion, and batches survive in their order. So no crash leaves a history with
+        // holes that passes for complete. The archive and index checkpoints rely on `View::complete_from`.
+        let compaction_begun = begun.max(base.compaction_begun);
+        if compaction_begun != base.compaction_begun
+            && let Some(accepted) = base.compacted
+        {
+            let compaction =
+                meta::encode_compaction(accepted, base.compaction_finished, compaction_begun);
+            let mut batch = Batch::default();
+            batch.put(Family::Meta, meta::COMPACTION, compaction);
+            base.engine
+                .write(batch, Durability::Buffered)
+                .map_err(|error| writer.fail(error, Durability::Buffered))?;
+        }
+
+        // Work on a copy, so that a panic leaves the index unchanged.
+        let mut index = writer.index.clone();
+        index.compact_keys(keys, compacted);
+        writer.index = index;
+
+        let state = PublishedState {
+            index: writer.index.view(),
+            compaction_begun,
+            ..PublishedState::clone(base)
+        };
+        self.publish(state, published.extension.clone());
+        Ok(())
+    }
+
+    /// Deletes records that [the index no longer names](Store::trim_index), each given with its size.
+    pub(crate) fn delete_records(&self, obsolete: &[(ChangeId, u64)]) -> Result<(), Error> {
         let freed_bytes: u64 = obsolete.iter().map(|(_, bytes)| bytes).sum();
         let mut batch = Batch::default();
         for (id, _) in obsolete {
@@ -94,7 +132,6 @@ impl<E: Extension> Store<E> {
         if let Some(failed) = &writer.failed {
             return Err(failed.clone());
         }
-        // Read the state under the writer's lock. Publishing a copy of an older one would undo a group.
         let published = self.published();
         let base = published.view.state();
 
@@ -107,36 +144,17 @@ impl<E: Extension> Store<E> {
             base.sums,
         );
         batch.put(Family::Meta, meta::PROGRESS, progress);
-        // This record shares the batch of the first deletion, so that no crash leaves a history with holes that passes for
-        // complete. The archive and index checkpoints rely on `View::complete_from`.
-        let compaction_begun = begun.max(base.compaction_begun);
-        if compaction_begun != base.compaction_begun
-            && let Some(accepted) = base.compacted
-        {
-            let compaction =
-                meta::encode_compaction(accepted, base.compaction_finished, compaction_begun);
-            batch.put(Family::Meta, meta::COMPACTION, compaction);
-        }
         base.engine
             .write(batch, Durability::Buffered)
             .map_err(|error| writer.fail(error, Durability::Buffered))?;
 
-        // Work on a copy, so that a panic leaves the index unchanged.
-        let mut index = writer.index.clone();
-        for key in keys {
-            index.compact_key(key, compacted);
-        }
-        writer.index = index;
-
-        // A pass starts at the previous compacted revision, so the first bytes that it frees are those that were
-        // retained for watches from there.
+        // This pass also frees what was retained for watches from the previous compacted revision. Those bytes are
+        // subtracted first, since they don't count towards the quota and must not be credited twice.
         let retained_bytes = base.retained_bytes.saturating_sub(freed_bytes);
         let state = PublishedState {
-            index: writer.index.view(),
             logical_bytes,
             retained_bytes,
             reclaimed_bytes: base.reclaimed_bytes + freed_bytes,
-            compaction_begun,
             ..PublishedState::clone(base)
         };
         self.publish(state, published.extension.clone());

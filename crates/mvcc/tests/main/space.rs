@@ -55,17 +55,22 @@ fn steps_of_reclaiming_space_hold_the_lock_briefly() {
         .write(|group| (0..1001).try_for_each(|_| group.put(&put).map(drop)))
         .unwrap();
     store.compact(store.view().revision()).unwrap();
-    let before = disk.writes();
     assert!(matches!(
         store.compact_step(1000).unwrap(),
         CompactionStep::Worked {
             scanned: 1000,
-            deleted: 999,
+            found: 999,
             ..
         }
     ));
+
+    let before = disk.writes();
+    assert!(matches!(
+        store.compact_step(1000).unwrap(),
+        CompactionStep::Worked { deleted: 999, .. }
+    ));
     assert!(
-        disk.writes() - before >= 20,
+        disk.writes() - before >= 4,
         "{} parts",
         disk.writes() - before
     );

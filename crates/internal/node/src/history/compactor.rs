@@ -213,13 +213,14 @@ impl Compactor {
             let pause = match step {
                 Ok(CompactionStep::Worked {
                     scanned,
+                    found,
                     deleted,
                     lead,
                 }) => {
                     let log = progress.get_or_insert_with(|| {
                         ProgressLog::new("freeing the space of compacted history", "changes", 0)
                     });
-                    log.add(scanned as u64);
+                    log.add((scanned + deleted) as u64);
                     metrics.db_compaction_keys.inc_by(deleted as u64);
 
                     // If reclaiming is a whole compaction behind, limit writes to less than its speed.
@@ -235,9 +236,11 @@ impl Compactor {
                         continue;
                     }
 
-                    // Only deleting delays writes, so the pause is proportional to what was deleted.
-                    let deleted_fraction = deleted.min(scanned) as f64 / scanned.max(1) as f64;
-                    settings.compaction_sleep_interval.mul_f64(deleted_fraction)
+                    // Only obsolete records delay writes: once when they leave the index, and once when they are
+                    // deleted. So a whole batch of them gets half of the pause each time.
+                    let batch = settings.compaction_batch_limit as f64;
+                    let share = ((found + deleted) as f64 / (2.0 * batch)).min(1.0);
+                    settings.compaction_sleep_interval.mul_f64(share)
                 }
                 Ok(CompactionStep::Waiting) => WAIT_FOR_READERS,
                 Ok(CompactionStep::Finished(revision)) => {

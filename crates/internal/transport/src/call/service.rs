@@ -12,6 +12,7 @@ use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{Extensions, HeaderMap, HeaderValue, Request, Response, Version};
 use http_body::Body as _;
+use stentor_conventions::cpu;
 use stentor_proto::grpc::framing::PREFIX_BYTES;
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
@@ -136,6 +137,7 @@ impl ConnectedClient {
     where
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
     {
+        cpu::note_request();
         self.connection.set_established();
         let open_request = OpenRequest::new(&self.connection);
 

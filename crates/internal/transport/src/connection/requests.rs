@@ -11,6 +11,7 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use futures::task::AtomicWaker;
+use stentor_conventions::cpu;
 use tokio::task::coop::has_budget_remaining;
 
 use crate::call::executor::RequestExecutor;
@@ -96,10 +97,10 @@ impl RunningRequests {
             }
         }
 
-        // Work remains. Yield the CPU, since a busy connection would delay other threads by milliseconds
+        // Work remains. Give way, since a busy connection would delay other threads by milliseconds
         // (docs/design/decisions/0011). Then queue behind the other busy connections; the queue wakes this task.
         if !CurrentConnection::take_skip_yield() {
-            std::thread::yield_now();
+            cpu::give_way();
         }
         drop(permit);
         self.busy.enqueue(cx);

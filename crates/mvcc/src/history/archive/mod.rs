@@ -22,10 +22,10 @@ use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
+use stentor_conventions::cpu;
 use stentor_proto::Revision;
 
 use crate::engine::{Durability, Engine, EngineError, Family};
@@ -381,8 +381,7 @@ impl Archive {
             writer.reclaim_if_due(now)?;
         }
 
-        // Writers may be waiting for this CPU.
-        thread::yield_now();
+        cpu::give_way();
         Ok(if has_worked {
             ArchiveStep::Worked
         } else {

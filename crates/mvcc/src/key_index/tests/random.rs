@@ -231,15 +231,18 @@ impl Case {
         if self.rng.random_bool(0.3) {
             keys.retain(|_| self.rng.random_bool(0.5));
         }
-        for key in keys {
-            self.model.compact_key(&key, compact);
-            self.index.compact_key(&key, compact);
+        let batch_len = self.rng.random_range(1..20);
+        for batch in keys.chunks(batch_len) {
+            self.index.compact_keys(batch, compact);
             if self.rng.random_bool(0.1) {
-                self.index.compact_key(&key, compact);
+                self.index.compact_key(&batch[0], compact);
             }
             if self.rng.random_bool(0.2) {
                 check(&self.index, &self.limits.0);
             }
+        }
+        for key in keys {
+            self.model.compact_key(&key, compact);
             let last = self.model.change_at(&key, compact);
             seen.tombstones_kept += u64::from(last.is_some_and(|last| last.generation.is_none()));
         }

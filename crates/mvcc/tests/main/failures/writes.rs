@@ -120,8 +120,8 @@ fn failing_to_reclaim_space_keeps_everything_readable() {
     }
     store.compact(Revision::new(4).unwrap()).unwrap();
     assert!(matches!(
-        store.compact_step(1).unwrap(),
-        CompactionStep::Worked { .. }
+        store.compact_step(10).unwrap(),
+        CompactionStep::Worked { found: 1, .. }
     ));
     disk.fail_next_write(Fault::Io);
     let error = store.compact_step(1).unwrap_err();
