@@ -15,7 +15,7 @@ use crate::discarded::{Discarded, transfer};
 use crate::engine::{Batch, Durability, Engine, Family};
 use crate::store::index_checkpoint::{self, CheckpointHeader};
 use crate::store::runs::KeySorter;
-use crate::{LogPosition, ProgressLog, Record, meta};
+use crate::{LogPosition, ProgressLog, Record, meta, work};
 
 /// Options for restoring a snapshot. Start from the defaults, and change the fields that you need.
 #[derive(Clone, Copy, Debug, Default)]
@@ -169,6 +169,8 @@ impl Restorer<'_> {
                 self.save_file(engine, &name, &key, value)?;
             } else if let Some(record) = change {
                 self.add_change(&record)?;
+                work::add_record(value.len());
+                work::give_way();
                 return Ok(Some((key, value)));
             } else {
                 self.add_meta_record(&key, value)?;
