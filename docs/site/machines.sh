@@ -7,7 +7,8 @@ source "$repo/xtask/release/lib/machines.sh"
 require ssh-keygen
 ssh-keygen -q -t ed25519 -N '' -f "$tmp/id_ed25519"
 
-declare -A addresses=([m1]=10.0.0.1 [m2]=10.0.0.2 [m3]=10.0.0.3 [admin]=10.0.0.10 [laptop]=10.0.0.11)
+declare -A addresses=([m1]=10.0.0.1 [m2]=10.0.0.2 [m3]=10.0.0.3 [s1]=10.0.0.21 [s2]=10.0.0.22 [s3]=10.0.0.23
+    [admin]=10.0.0.10 [laptop]=10.0.0.11)
 
 # machines NAME...: runs the following commands on each of these machines.
 machines() {
@@ -103,4 +104,38 @@ all_members_have() {
 
 has_three_voters() {
     [[ $(run stentorctl member list | grep -c 'started, .*, false$') == 3 ]] || fail "the cluster hasn't three voters"
+}
+
+# reconfigure NAME...: gives these members the reader's stentor.yml, and restarts them one at a time.
+reconfigure() {
+    local name
+    for name; do
+        run "ssh $name sudo tee /etc/stentor/stentor.yml <stentor.yml >/dev/null"
+        on "$name" systemctl restart stentor
+        healthy
+    done
+}
+
+# standby_has KEY VALUE
+standby_has() {
+    poll 60 run "ETCDCTL_ENDPOINTS=s1:2379 stentorctl get $1 --consistency s --print-value-only | grep -x $2"
+}
+
+# Checks that a user of the lost site has its data and its permissions, and no others.
+second_site_works() {
+    local billing='ETCDCTL_CERT_DIR=certs/billing stentorctl'
+    run "$billing get /billing/invoice --print-value-only | grep -x 1"
+    run "$billing put /billing/invoice 2"
+    run "$billing put /other 1 2>&1 || true" | grep 'permission denied' || fail "authentication is off"
+}
+
+old_members_return() {
+    local name
+    for name in m1 m2 m3; do
+        boot "$name"
+    done
+    for name in m1 m2 m3; do
+        poll 60 on "$name" journalctl --boot --unit stentor --grep 'not serving clients'
+    done
+    healthy
 }
