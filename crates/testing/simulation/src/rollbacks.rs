@@ -44,6 +44,18 @@ struct WrittenKeys {
     wanted: u64,
     /// Acknowledged keys that no rollback may have lost.
     kept: BTreeSet<String>,
+    /// The keys of an abandoned history that the logs can't expose, since they needn't overlap and have used the same
+    /// term. Its members serve it until their checksums differ, as the first exception in docs/guarantees.md allows.
+    undetectable_history: Option<BTreeSet<String>>,
+}
+
+impl WrittenKeys {
+    /// Returns whether a read has returned the [undetectable history](Self::undetectable_history).
+    fn is_undetectable(&self, found: &Pairs) -> bool {
+        self.undetectable_history
+            .as_ref()
+            .is_some_and(|keys| missing(keys.iter(), found).is_none())
+    }
 }
 
 struct RollbackRun {
@@ -142,6 +154,7 @@ impl RollbackRun {
         let (lagging, victim, keepers) = self.roles();
 
         let copy = self.copy(victim);
+        let copied_term = applied_term(&self.world.lock(), &[victim]);
         let kept = self.keys.borrow().kept.clone();
         self.kill(&lagging);
         self.write(30)?;
@@ -158,6 +171,7 @@ impl RollbackRun {
         for &keeper in &keepers {
             links.extend(majority.iter().map(|&other| (keeper, other)));
         }
+        let abandoned_term = applied_term(&self.world.lock(), &self.hosts);
         self.put_back(victim, copy);
         if self.random.one_in(3) {
             for &(a, b) in &links {
@@ -168,9 +182,14 @@ impl RollbackRun {
         }
 
         let lost = self.keys.borrow().kept.len() - kept.len();
-        self.keys.borrow_mut().kept = kept;
+        let abandoned = std::mem::replace(&mut self.keys.borrow_mut().kept, kept);
         self.start(&majority)?;
         self.write(15)?;
+
+        let new_terms = copied_term + 1..=applied_term(&self.world.lock(), &majority);
+        if self.keeps_short_log && new_terms.contains(&abandoned_term) {
+            self.keys.borrow_mut().undetectable_history = Some(abandoned);
+        }
 
         for &host in &keepers {
             self.world.lock().hosts[host].is_harmed = true;
@@ -478,6 +497,17 @@ fn lineage(state: &WorldState) -> Option<u64> {
     state.members().next().map(|node| node.view().lineage().id)
 }
 
+/// Returns the highest term of an entry that one of these hosts has applied, among those that run.
+fn applied_term(state: &WorldState, hosts: &[usize]) -> u64 {
+    let nodes = hosts
+        .iter()
+        .filter_map(|host| state.hosts[*host].node.upgrade());
+    nodes
+        .map(|node| node.view().applied().term)
+        .max()
+        .unwrap_or(0)
+}
+
 fn all_keys() -> RangeRequest {
     RangeRequest {
         key: "k".into(),
@@ -538,10 +568,11 @@ async fn read(
         if let Ok(found) = unary(KvClient::new(calls.to(host)?).range(all_keys())).await {
             let mut state = world.lock();
             state.reached.rollback_reads += 1;
-            if let Some(key) = missing(
-                before.intersection(&keys.borrow().kept),
-                &pairs(&found.kvs)?,
-            ) {
+            let found = pairs(&found.kvs)?;
+            let keys = keys.borrow();
+            if let Some(key) = missing(before.intersection(&keys.kept), &found)
+                && !keys.is_undetectable(&found)
+            {
                 state.report(format!("a linearizable read at m{host} lacks {key}"));
             }
         }
