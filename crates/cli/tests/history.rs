@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
 use stentor_harness::network::Proxy;
-use stentor_harness::process::{Run, Server};
+use stentor_harness::process::{Run, Running, Server};
 use stentor_harness::programs;
 
 use crate::harness::{Tool, etcd_or_skip, read_until, stentor, terminal, words};
@@ -748,4 +748,24 @@ fn history_is_read_from_the_members_that_have_kept_their_disks() {
     }
     ctl.ok(&all, &words("restore-keys k --at 2 --yes"));
     assert_eq!(ctl.ok(&all, &words("get k")), "k\ngood\n");
+
+    // A client begins at a random endpoint, so one watch alone could be lucky.
+    let pair = [0, 1].map(|member| three[member].address()).join(",");
+    let mut watches = Vec::new();
+    for _ in 0..8 {
+        let mut watch = Running::start(&mut ctl.command(&pair, &words("watch k --since 2")));
+        watch.until("PUT\nk\nbad\nPUT\nk\nworse\nPUT\nk\ngood\n");
+        watches.push(watch);
+    }
+
+    // Once a watch has caught up, it can continue at the member without the history.
+    ctl.ok(&all, &words("put k live"));
+    for watch in &mut watches {
+        watch.until("live\n");
+    }
+    three[1].kill();
+    until_done(&all, &words("put k later"));
+    for watch in &mut watches {
+        watch.until("later\n");
+    }
 }

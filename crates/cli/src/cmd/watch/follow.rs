@@ -27,6 +27,10 @@ struct UpdateSink<'a> {
 /// Runs the watch until it fails.
 pub(super) async fn run(job: &WatchJob, client: &Client, session: &Session) -> Result<()> {
     let state = job.state.as_deref().map(StateFile::lock).transpose()?;
+    if job.since.is_some() {
+        client.set_endpoints(&session.with_longest_history().await.endpoints)?;
+    }
+
     let position = start_position(job, state.as_ref(), client).await?;
     let mut sink = UpdateSink {
         job,
@@ -60,7 +64,13 @@ pub(super) async fn run(job: &WatchJob, client: &Client, session: &Session) -> R
             Update::Delete(pair) => sink.on_event(EventType::Delete, &pair, prev).await?,
             Update::Reset(reset) => sink.on_reset(reset).await?,
             Update::Gap(gap) => sink.on_gap(gap).await?,
-            Update::Synced(position) => sink.on_synced(position).await?,
+            Update::Synced(position) => {
+                if job.since.is_some() {
+                    // The history has been read, so any member can serve the watch from now on.
+                    client.set_endpoints(&session.endpoints)?;
+                }
+                sink.on_synced(position).await?;
+            }
         }
         if let Some(position) = updates.checkpoint() {
             sink.checkpoint(position).await?;
