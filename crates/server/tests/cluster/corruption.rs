@@ -3,6 +3,7 @@
 use std::time::Duration;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::{TestCluster, TestMember, until_within};
+use stentor_harness::network::Mode;
 use stentor_harness::requests::prefixed;
 use stentor_mvcc::ChangeId;
 use stentor_mvcc::engine::Family;
@@ -16,7 +17,7 @@ use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{Empty, Lineage, MessagesRequest, PeerCall, Sender, peer_call};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::harness::{compact, compact_at, put, quick_or_full, refused, until};
 use crate::watch::client::{Watching, everything, from};
@@ -536,4 +537,25 @@ async fn a_member_with_different_data_does_not_serve_clients() {
     // No member is available for the comparison.
     cluster.kill(others[1]).await;
     cluster.restart(victim).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_initial_check_does_not_wait_for_a_silent_member_once_a_majority_agrees() {
+    let mut cluster = TestCluster::start(3, &["--initial-corrupt-check"]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let restarted = leader % 3 + 1;
+    let silent = restarted % 3 + 1;
+    cluster.put(leader, "k", "v").await.unwrap();
+    cluster.until_caught_up(restarted, leader).await;
+    cluster.stop(restarted).await;
+
+    cluster.network.link(restarted, silent).set(Mode::Held);
+    let begun = Instant::now();
+    cluster.restart(restarted).await;
+    cluster.put(restarted, "k", "v").await.unwrap();
+    assert!(
+        begun.elapsed() < Duration::from_secs(2),
+        "{:?}",
+        begun.elapsed()
+    );
 }

@@ -1,19 +1,19 @@
 //! Compares the hash of this member's history with those of the other members.
 
-use std::pin::pin;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::FutureExt as _;
-use futures::future::{BoxFuture, Either, join_all, maybe_done, select};
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use stentor_mvcc::Error;
 use stentor_proto::peerpb::HashKvResponse;
 use stentor_proto::{EtcdError, Revision};
-use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tracing::info;
 
-use super::{Checker, Evidence, HashVotes, ids};
+use super::{Checker, Evidence, HashVotes, Tally, ids};
 
 /// Time that another member gets for its hash, on top of [`MAX_SLOWDOWN`] times what this member takes. Slower members
 /// are not compared.
@@ -21,6 +21,15 @@ pub(super) const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Factor by which another member may take longer for its hash than this one.
 const MAX_SLOWDOWN: u32 = 10;
+
+/// The members whose hashes a comparison waits for.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum AwaitedHashes {
+    /// All, to find each member that differs.
+    All,
+    /// Only until a majority agrees, since further hashes can't change the [`Tally`] then.
+    Majority,
+}
 
 /// Asks the other members for their hashes at the given or latest revision, and reports damage if a majority
 /// agrees on a different hash. Returns the revision and the collected hashes. Members that are behind or have
@@ -31,6 +40,7 @@ const MAX_SLOWDOWN: u32 = 10;
 pub(super) async fn compare_hashes(
     checker: &Checker,
     at: Option<Revision>,
+    awaited: AwaitedHashes,
 ) -> Result<(Revision, HashVotes), Error> {
     let view = checker.local.view();
     let at = at.unwrap_or(view.revision());
@@ -41,27 +51,23 @@ pub(super) async fn compare_hashes(
     let revision = at.get();
     let backend = &checker.replication.backend;
     let own_report = checker.maintenance.hash_report(revision).boxed();
-    let peer_calls = checker
-        .local
-        .other_members()
-        .into_iter()
-        .map(|id| (id, backend.hash_report(id, revision, applied).boxed()))
+    let others = checker.local.other_members();
+    let peer_calls = others
+        .iter()
+        .map(|&id| (id, backend.hash_report(id, revision, applied).boxed()))
         .collect();
-    let (own_report, responses) = await_hashes(own_report, peer_calls).await?;
+    let reports = await_hashes(own_report, peer_calls, |reports| {
+        awaited == AwaitedHashes::Majority && reports.has_majority(checker)
+    })
+    .await?;
 
-    let hash = own_report.hash.ok_or(EtcdError::Compacted)?;
-    let mut votes = HashVotes::new(
-        checker.local.view().members(),
-        checker.local.id(),
-        hash.into(),
-    );
-    for (id, response) in responses {
-        match comparable_hash(response.as_ref(), &own_report) {
-            Ok(hash) => votes.add(id, hash.into()),
-            Err(why) => info!(
+    let votes = reports.votes(checker).ok_or(EtcdError::Compacted)?;
+    for id in others {
+        if let Err(why) = reports.comparable_hash(id) {
+            info!(
                 member = ids(&[id]),
                 revision, why, "can't compare the hash of a member"
-            ),
+            );
         }
     }
 
@@ -74,49 +80,76 @@ pub(super) async fn compare_hashes(
 /// The response of another member.
 type PeerHash = Result<HashKvResponse, Status>;
 
-/// Returns the hash in a response, or the reason why it can't be compared with this member's `own_report`.
-fn comparable_hash<'a>(
-    response: Option<&'a PeerHash>,
-    own_report: &HashKvResponse,
-) -> Result<u32, &'a str> {
-    match response {
-        Some(Ok(theirs)) => match theirs.hash {
-            Some(hash) if theirs.compact_revision == own_report.compact_revision => Ok(hash),
-            _ => Err("it is behind, or has compacted more history"),
-        },
-        Some(Err(status)) => Err(status.message()),
-        None => Err("no response in time"),
+/// The report of this member, and the responses that have arrived.
+struct HashReports {
+    own: HashKvResponse,
+    by_member: BTreeMap<u64, PeerHash>,
+}
+
+impl HashReports {
+    /// Returns the hash of another member, or the reason why it can't be compared with that of this one.
+    fn comparable_hash(&self, id: u64) -> Result<u32, &str> {
+        match self.by_member.get(&id) {
+            Some(Ok(theirs)) => match theirs.hash {
+                Some(hash) if theirs.compact_revision == self.own.compact_revision => Ok(hash),
+                _ => Err("it is behind, or has compacted more history"),
+            },
+            Some(Err(status)) => Err(status.message()),
+            None => Err("no response yet"),
+        }
+    }
+
+    /// Returns the comparable hashes, or `None` if this member has compacted the revision.
+    fn votes(&self, checker: &Checker) -> Option<HashVotes> {
+        let local = &checker.local;
+        let mut votes = HashVotes::new(local.view().members(), local.id(), self.own.hash?.into());
+        for &id in self.by_member.keys() {
+            if let Ok(hash) = self.comparable_hash(id) {
+                votes.add(id, hash.into());
+            }
+        }
+        Some(votes)
+    }
+
+    /// Returns whether a majority of the voters agrees on a hash.
+    fn has_majority(&self, checker: &Checker) -> bool {
+        let tally = self.votes(checker).map(|votes| votes.tally());
+        matches!(tally, Some(Tally::Confirmed | Tally::Outvoted(_)))
     }
 }
 
-/// Waits for the hash of this member, and for those of the others unless they take much longer.
+/// Waits for the hash of this member. Then waits for those of the others, until they are enough or take much longer.
 async fn await_hashes(
-    own_report: BoxFuture<'_, Result<HashKvResponse, Error>>,
+    mut own_report: BoxFuture<'_, Result<HashKvResponse, Error>>,
     peer_calls: Vec<(u64, BoxFuture<'_, PeerHash>)>,
-) -> Result<(HashKvResponse, Vec<(u64, Option<PeerHash>)>), Error> {
+    are_enough: impl Fn(&HashReports) -> bool,
+) -> Result<HashReports, Error> {
     let begun = Instant::now();
-    let give_up = &CancellationToken::new();
-    let (ids, calls): (Vec<_>, Vec<_>) = peer_calls
-        .into_iter()
-        .map(|(id, call)| (id, give_up.run_until_cancelled(call)))
-        .unzip();
-    let mut responses = pin!(maybe_done(join_all(calls)));
-
-    // The calls must be polled while this member hashes, or they wouldn't start.
-    let own_report = match select(own_report, &mut responses).await {
-        Either::Left((own_report, _)) => own_report?,
-        Either::Right(((), own_report)) => own_report.await?,
-    };
-
-    let remaining = HASH_TIMEOUT + begun.elapsed() * (MAX_SLOWDOWN - 1);
-    if timeout(remaining, &mut responses).await.is_err() {
-        // This ends the remaining calls, and keeps the responses that have arrived.
-        give_up.cancel();
-        (&mut responses).await;
+    let mut pending = FuturesUnordered::new();
+    for (id, call) in peer_calls {
+        pending.push(call.map(move |response| (id, response)));
     }
 
-    let responses = responses.take_output().unwrap_or_default();
-    Ok((own_report, ids.into_iter().zip(responses).collect()))
+    // The calls must be polled while this member hashes, or they wouldn't start.
+    let mut by_member = BTreeMap::new();
+    let own = loop {
+        tokio::select! {
+            biased;
+            own = &mut own_report => break own?,
+            Some((id, response)) = pending.next() => {
+                by_member.insert(id, response);
+            }
+        }
+    };
+
+    let deadline = begun + begun.elapsed() * MAX_SLOWDOWN + HASH_TIMEOUT;
+    let mut reports = HashReports { own, by_member };
+    while !are_enough(&reports)
+        && let Ok(Some((id, response))) = timeout_at(deadline, pending.next()).await
+    {
+        reports.by_member.insert(id, response);
+    }
+    Ok(reports)
 }
 
 #[cfg(test)]
@@ -131,14 +164,10 @@ mod tests {
         };
         let minutes = |minutes: u64| tokio::time::sleep(Duration::from_secs(60 * minutes));
         let others = [1, 30, 60].map(|id| (id, minutes(id).map(move |()| Ok(report)).boxed()));
-        let (_, responses) =
-            await_hashes(minutes(5).map(move |()| Ok(report)).boxed(), others.into())
-                .await
-                .unwrap();
-        let responded: Vec<_> = responses
-            .iter()
-            .map(|(id, response)| (*id, response.is_some()))
-            .collect();
-        assert_eq!(responded, [(1, true), (30, true), (60, false)]);
+        let own_report = minutes(5).map(move |()| Ok(report)).boxed();
+        let reports = await_hashes(own_report, others.into(), |_| false)
+            .await
+            .unwrap();
+        assert_eq!(Vec::from_iter(reports.by_member.into_keys()), [1, 30]);
     }
 }

@@ -3,7 +3,7 @@
 use stentor_proto::{EtcdError, Revision};
 use tracing::info;
 
-use super::hashes::compare_hashes;
+use super::hashes::{AwaitedHashes, compare_hashes};
 use super::{Checker, Tally, ids};
 
 /// Reason why a member must not serve its data.
@@ -39,7 +39,7 @@ impl Checker {
         }
 
         info!("starting initial corruption check");
-        let (at, votes) = match compare_hashes(self, None).await {
+        let (at, votes) = match compare_hashes(self, None, AwaitedHashes::Majority).await {
             Err(stentor_mvcc::Error::Refused(EtcdError::Compacted)) => {
                 info!(
                     "skipped the initial corruption check, because this member has compacted the revision meanwhile"

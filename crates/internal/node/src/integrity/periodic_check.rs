@@ -9,7 +9,7 @@ use stentor_state::{Alarm, AlarmKind};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 use tracing::{error, warn};
 
-use super::hashes::{HASH_TIMEOUT, compare_hashes};
+use super::hashes::{AwaitedHashes, HASH_TIMEOUT, compare_hashes};
 use super::{Checker, HashVotes, Tally, ids};
 
 /// Member id in an alarm that concerns no specific member.
@@ -37,7 +37,7 @@ impl Checker {
                     }
                 }
                 () = self.integrity.suspected.notified() => {
-                    if let Err(error) = compare_hashes(&self, None).await {
+                    if let Err(error) = compare_hashes(&self, None, AwaitedHashes::All).await {
                         warn!(%error, "failed to check hash KV");
                     }
                 }
@@ -71,7 +71,7 @@ async fn compare_if_leader(checker: &Checker, at: Option<Revision>) -> bool {
     }
 
     let metrics = &checker.local.metrics.corruption;
-    let (revision, votes) = match compare_hashes(checker, at).await {
+    let (revision, votes) = match compare_hashes(checker, at, AwaitedHashes::All).await {
         Ok(compared) => compared,
         Err(error) => {
             metrics.failed.inc();

@@ -142,7 +142,7 @@ impl Stage<'_> {
             .database_faults
             .heal(now, state, hosts, self.disruptions);
 
-        // With `--initial-corrupt-check`, a starting member waits for the hashes of silent members too.
+        // With `--initial-corrupt-check`, a starting member waits for silent members unless a majority has its hash.
         let is_starting = hosts.iter().any(|host| !state.hosts[*host].is_serving);
         let initial_check = (is_starting && state.settings.checks_corruption).then_some(now);
 
