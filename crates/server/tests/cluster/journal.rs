@@ -1,12 +1,14 @@
 //! Members on a journal in memory: each feature once, and what clients see when the database fails.
 
 use std::future::ready;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_client::{Client, KeyRange};
 use stentor_harness::cluster::Cluster as _;
-use stentor_harness::database::{Fate, Mishap, Replication, Service, Tables};
+use stentor_harness::database::{Connection, Fate, Mishap, Replication, Service, Tables};
 use stentor_harness::in_process::{Disks, Setup, TestCluster};
 use stentor_journal::DatabaseErrorKind;
 use stentor_node::journal::JournalError;
@@ -617,16 +619,71 @@ async fn start_with_latency(database: &Service, seed: u64) -> Member {
         mishap: None,
     });
 
+    timeout(TIMEOUT, start_empty(connection, seed))
+        .await
+        .unwrap()
+}
+
+/// Starts a member without a cache, and waits until it has caught up.
+async fn start_empty(connection: Arc<Connection>, seed: u64) -> Member {
     let mut config = Config::from_flags(&[]).unwrap();
     config.use_database(connection);
     let member = Member::start(&Disks::new(), &config, environment(seed), None, &|it| it)
         .await
         .unwrap();
-    timeout(TIMEOUT, member.node.leadership.caught_up())
-        .await
-        .unwrap()
-        .unwrap();
+    member.node.leadership.caught_up().await.unwrap();
     member
+}
+
+/// Returns a running cluster whose database a new member must load a snapshot from.
+async fn start_trimmed() -> (TestCluster, Service) {
+    let (cluster, database) = start(&["--snapshot-count=10"]).await;
+    trim(&cluster, &database).await;
+    // Without this, the snapshot that a member loads could be replaced meanwhile.
+    sleep(Duration::from_secs(30)).await;
+    (cluster, database)
+}
+
+#[tokio::test(start_paused = true)]
+async fn any_call_of_a_member_that_loads_a_snapshot_may_be_lost() {
+    let (_cluster, database) = start_trimmed().await;
+    for lost_call in 0.. {
+        let connection = database.connect();
+        let calls = Arc::new(AtomicU64::new(0));
+        let counted = calls.clone();
+        connection.set_fates(move || Fate {
+            mishap: (counted.fetch_add(1, Ordering::Relaxed) == lost_call)
+                .then_some(Mishap::RequestLost),
+            ..Fate::default()
+        });
+
+        let starting = timeout(
+            Duration::from_secs(8),
+            start_empty(connection, 100 + lost_call),
+        );
+        let member = starting
+            .await
+            .unwrap_or_else(|_| panic!("call {lost_call}"));
+
+        let has_lost_a_call = calls.load(Ordering::Relaxed) > lost_call;
+        member.stop().await;
+        if !has_lost_a_call {
+            break;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_is_loaded_from_a_slow_database() {
+    let (_cluster, database) = start_trimmed().await;
+    let chunk_time = Duration::from_secs(19);
+    let connection = database.connect();
+    connection.set_chunk_time(chunk_time);
+
+    // The version is checked twice in the first chunk. Each check takes less than three times as long as the chunk.
+    let chunks = database.backup().head.unwrap().snapshot.unwrap().chunks;
+    let starting = timeout(chunk_time * (chunks + 6), start_empty(connection, 100));
+    starting.await.unwrap();
 }
 
 /// Neither is listed as a member until the lineage has begun, which needs the clocks of both.

@@ -362,6 +362,7 @@ struct ConnectionFaults {
     fates: Option<Box<dyn FnMut() -> Fate + Send>>,
     is_deaf: bool,
     pinned: Option<u64>,
+    chunk_time: Duration,
 }
 
 impl ConnectionFaults {
@@ -377,6 +378,11 @@ impl Connection {
     /// Sets the function that decides the fate of each call. It must not use this connection or its service.
     pub fn set_fates(&self, fates: impl FnMut() -> Fate + Send + 'static) {
         self.faults.lock().fates = Some(Box::new(fates));
+    }
+
+    /// Sets the additional time that a chunk needs to arrive, as on a slow link. Small responses aren't delayed.
+    pub fn set_chunk_time(&self, time: Duration) {
+        self.faults.lock().chunk_time = time;
     }
 
     /// Drops all hints for this connection, or ends that.
@@ -548,8 +554,17 @@ impl Database for Connection {
     }
 
     fn read_chunk(&self, id: u64, number: u32) -> DatabaseCall<'_, Option<Bytes>> {
-        self.call(CallAccess::Read, move |tables, _, _| {
+        let call = self.call(CallAccess::Read, move |tables, _, _| {
             tables.chunks.get(&(id, number)).cloned()
+        });
+
+        Box::pin(async move {
+            let chunk = call.await?;
+            let chunk_time = self.faults.lock().chunk_time;
+            if chunk.is_some() && !chunk_time.is_zero() {
+                sleep(chunk_time).await;
+            }
+            Ok(chunk)
         })
     }
 

@@ -28,9 +28,6 @@ const RESUME_TIME: Duration = Duration::from_secs(10);
 /// has lost a packet stays silent after its link is healed.
 const SILENT_CONNECTION_TIME: Duration = Duration::from_secs(8);
 
-/// Like [`SILENT_CONNECTION_TIME`], for a call that loads a part of a store from the database.
-const SILENT_TRANSFER_TIME: Duration = Duration::from_secs(21);
-
 /// Additional time for which a relay keeps watching another one that responds, but has lost its own source.
 const LOST_SOURCE_TIME: Duration = Duration::from_secs(60);
 
@@ -146,14 +143,8 @@ impl Stage<'_> {
         let is_starting = hosts.iter().any(|host| !state.hosts[*host].is_serving);
         let initial_check = (is_starting && state.settings.checks_corruption).then_some(now);
 
-        let is_loading = hosts.iter().any(|host| is_receiving(state, *host));
-        let silent_time = if is_loading && database_loss.is_some() {
-            SILENT_TRANSFER_TIME
-        } else {
-            SILENT_CONNECTION_TIME
-        };
         let connected_at = match network_loss.max(database_loss).max(initial_check) {
-            Some(silent_since) => now.max(silent_since + silent_time),
+            Some(silent_since) => now.max(silent_since + SILENT_CONNECTION_TIME),
             None => now,
         };
         let relays = hosts.iter().filter(|host| state.relay(**host).is_some());
@@ -216,11 +207,6 @@ impl Stage<'_> {
             .lock()
             .trace_event(self.sim.elapsed(), format_args!("liveness: {what}"));
     }
-}
-
-fn is_receiving(state: &WorldState, host: usize) -> bool {
-    let metrics = state.hosts[host].metrics.as_ref();
-    metrics.is_some_and(|metrics| metrics.node.server.snapshot_apply_in_progress.get() > 0)
 }
 
 /// Counts the situations in which a phase begins.

@@ -14,6 +14,7 @@ use stentor_state::StateStore;
 use tokio::time::sleep;
 use tracing::warn;
 
+use super::chunks::ChunkReader;
 use super::driver::own_entry;
 use super::inspector::Inspector;
 use super::outage::{Outage, call_timeout, with_timeout};
@@ -394,8 +395,13 @@ impl<'a> CacheCheck<'a> {
         usable_cache: Option<CachePosition>,
     ) -> Result<(), JournalError> {
         if let Some(snapshot) = &head.snapshot {
-            let supported_version = self.settings.supported_version;
-            versions::refuse_newer_snapshot(self.inspector.database, snapshot, supported_version)
+            let settings = self.settings;
+            let mut reader = ChunkReader::new(
+                self.inspector.database,
+                snapshot.id,
+                settings.election_timeout,
+            );
+            versions::refuse_newer_snapshot(&mut reader, snapshot, settings.supported_version)
                 .await?;
         }
 

@@ -10,9 +10,11 @@
 //! - `messages.rs`: calls between members.
 //! - `membership.rs`: adds members when they start, and removes them when their heartbeats stop.
 //! - `snapshots.rs`: writes and loads snapshots, and trims the journal.
+//! - `chunks.rs`: reads the chunks of a snapshot, and repeats calls that were lost.
 //! - `outage.rs`: the timeouts of calls to the database.
 
 mod attach;
+mod chunks;
 mod disagreements;
 mod driver;
 mod inspector;

@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tracing::{info, warn};
 
+use super::chunks::ChunkReader;
 use super::outage::with_timeout;
 use super::versions::refuse_newer_snapshot;
 use super::{DriverCommand, Journal, LoadedSnapshot, SnapshotContent, cursor_of};
@@ -38,7 +39,7 @@ pub(super) const MAX_CHUNK_BYTES: u64 = 1 << 20;
 /// Minimum number of chunks, so that small snapshots exercise the same code as large ones.
 const MIN_CHUNKS: u64 = 4;
 
-/// Timeout of each call for a snapshot.
+/// Maximum time of a call for a snapshot.
 pub(super) const SNAPSHOT_CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Size of rows in bytes that justifies a snapshot, however few entries they have.
@@ -272,8 +273,11 @@ pub(super) async fn run_loader(journal: Arc<Journal>, received: Arc<dyn Received
     let one_at_a_time = Arc::new(Semaphore::new(1));
 
     loop {
+        // Attempts during an outage would only lengthen the pause, which would then outlast the outage.
         let needed = state
-            .wait_for(|state| state.needs_snapshot && state.snapshot.is_some())
+            .wait_for(|state| {
+                state.needs_snapshot && state.snapshot.is_some() && state.error.is_none()
+            })
             .await;
         let Some(snapshot) = needed.ok().and_then(|state| state.snapshot.clone()) else {
             return;
@@ -281,8 +285,10 @@ pub(super) async fn run_loader(journal: Arc<Journal>, received: Arc<dyn Received
 
         // Check the version first, since the data of a newer version would make every attempt fail. If the database
         // fails here, the next attempt repeats the check.
+        let mut reader =
+            ChunkReader::new(&*journal.database, snapshot.id, settings.election_timeout);
         let checked =
-            refuse_newer_snapshot(&*journal.database, &snapshot, settings.supported_version).await;
+            refuse_newer_snapshot(&mut reader, &snapshot, settings.supported_version).await;
         if let Err(JournalError::Store(error)) = checked {
             journal
                 .local
@@ -301,7 +307,7 @@ pub(super) async fn run_loader(journal: Arc<Journal>, received: Arc<dyn Received
             "loading a snapshot from the database"
         );
 
-        match load(&journal.local, &*journal.database, &snapshot, &*received).await {
+        match load(&journal.local, reader, &snapshot, &*received).await {
             Ok((engine, content)) => {
                 let (done, is_done) = oneshot::channel();
                 let store = ReceivedStore::new(engine, received.clone(), permit, done);
@@ -336,7 +342,7 @@ fn load_error(error: impl ToString) -> LoadError {
 /// Fills a new engine from a snapshot, and compares it with the cache.
 async fn load(
     local: &LocalState,
-    database: &dyn Database,
+    reader: ChunkReader<'_>,
     snapshot: &JournalSnapshot,
     received: &dyn Received,
 ) -> Result<(Arc<dyn Engine>, SnapshotContent), LoadError> {
@@ -350,7 +356,7 @@ async fn load(
         applied: is_backup.then_some(BEFORE_FIRST),
         ..Default::default()
     };
-    let chunks = read_chunks(database, snapshot);
+    let chunks = read_chunks(reader, snapshot.chunks);
     let restored = receive(chunks, engine.clone(), local.environment.workers, options).await;
     let applied = restored
         .map_err(|status| load_error(status.message()))?
@@ -389,13 +395,10 @@ async fn load(
 }
 
 /// Returns the chunks of a snapshot, each of which is read from the database when it is needed.
-fn read_chunks<'a>(
-    database: &'a dyn Database,
-    snapshot: &'a JournalSnapshot,
-) -> BoxStream<'a, Result<Bytes, Status>> {
+fn read_chunks(mut reader: ChunkReader<'_>, count: u32) -> BoxStream<'_, Result<Bytes, Status>> {
     Box::pin(try_stream! {
-        for number in 0..snapshot.chunks {
-            let chunk = with_timeout(SNAPSHOT_CALL_TIMEOUT, database.read_chunk(snapshot.id, number)).await;
+        for number in 0..count {
+            let chunk = reader.read(number).await;
             let chunk = chunk.map_err(|error| Status::unavailable(error.to_string()))?;
             yield chunk.ok_or_else(|| Status::not_found(MISSING_CHUNK))?;
         }

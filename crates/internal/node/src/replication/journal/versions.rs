@@ -1,19 +1,19 @@
 //! Refuses the snapshots and rows of a newer version. Damage passes these checks, and is reported when the data is used.
 
 use bytes::Bytes;
-use stentor_journal::{Database, DatabaseErrorKind, JournalFault, JournalSnapshot, Row};
+use stentor_journal::{DatabaseErrorKind, JournalFault, JournalSnapshot, Row};
 use stentor_mvcc::internal::snapshot_header::{HeaderError, read_header};
 use stentor_proto::log_entry::{self, LogEntryError};
 use stentor_state::version;
 
+use super::chunks::ChunkReader;
 use super::inspector::Inspector;
-use super::outage::with_timeout;
-use super::snapshots::{MAX_CHUNK_BYTES, SNAPSHOT_CALL_TIMEOUT, summary_of};
+use super::snapshots::{MAX_CHUNK_BYTES, summary_of};
 use crate::error::JournalError;
 
 /// Fails with [`JournalError::Store`] if a snapshot has a newer cluster version or format.
 pub(super) async fn refuse_newer_snapshot(
-    database: &dyn Database,
+    reader: &mut ChunkReader<'_>,
     snapshot: &JournalSnapshot,
     supported_version: u32,
 ) -> Result<(), JournalError> {
@@ -23,8 +23,7 @@ pub(super) async fn refuse_newer_snapshot(
     // The chunks of a tiny snapshot are shorter than its header, but no header is as long as a full chunk.
     let mut first_bytes = Vec::new();
     for number in 0..snapshot.chunks {
-        let call = database.read_chunk(snapshot.id, number);
-        let chunk = match with_timeout(SNAPSHOT_CALL_TIMEOUT, call).await {
+        let chunk = match reader.read(number).await {
             Ok(Some(chunk)) => chunk,
             Err(error) if error.kind != DatabaseErrorKind::Other => return Err(error.into()),
             // The chunk is missing, or the database can't read it. A member with a cache may never need it.
