@@ -92,6 +92,11 @@ impl PooledChannel {
         self.connection.state.has_ended_at(self.writes)
     }
 
+    /// Returns whether the connection or its endpoint has proved unhealthy, while another endpoint is usable.
+    pub fn has_better_alternative(&self) -> bool {
+        self.pool.has_better_than(&self.connection)
+    }
+
     /// Records that the endpoint has responded to a call.
     pub fn succeeded(&self) {
         self.pool.mark_healthy(&self.connection);

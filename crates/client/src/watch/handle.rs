@@ -128,6 +128,14 @@ impl Watch {
 }
 
 impl WatchControl {
+    /// Checks the member that serves this watch, for a program that knows events to be overdue. The watch resumes
+    /// elsewhere if the member can't serve, or if its connection receives nothing within `time_limit`.
+    #[cfg(feature = "raw")]
+    #[doc(hidden)]
+    pub fn check_member(&self, time_limit: std::time::Duration) {
+        self.hub.send(HubCommand::CheckMember(self.id, time_limit));
+    }
+
     /// Ends the watch. Events that were already received can still be taken; then the stream ends without an error.
     pub fn cancel(&self) {
         self.buffer.end(None);

@@ -27,7 +27,8 @@ use crate::transport::{
 use crate::watch::buffer::WatchBuffer;
 use crate::watch::group_driver::{GroupDriver, StreamTask};
 use crate::watch::resume::{
-    Action, GroupOptions, ServerVersion, StartDistance, Watcher, WatcherGroup, WatcherId,
+    Action, GroupOptions, ServerVersion, StartDistance, StreamFlow, Watcher, WatcherGroup,
+    WatcherId,
 };
 use crate::watch::stream::{self, StreamSetup, TaskReport};
 use crate::{Error, ErrorKind, Result, Revision};
@@ -68,6 +69,9 @@ pub(super) enum HubCommand {
     /// The buffer of this paused watcher has room again.
     Drained(WatcherId),
     RequestProgress(WatcherId),
+    /// Check the member that serves this watcher, within a time limit.
+    #[cfg_attr(not(feature = "raw"), expect(dead_code))]
+    CheckMember(WatcherId, Duration),
     Close,
 }
 
@@ -234,6 +238,7 @@ impl Hub {
                     Some(HubCommand::Remove(id)) => self.remove(id),
                     Some(HubCommand::Drained(id)) => self.update_group_of(id, |group, now| group.drained(id, now)),
                     Some(HubCommand::RequestProgress(id)) => self.update_group_of(id, WatcherGroup::request_progress),
+                    Some(HubCommand::CheckMember(id, time_limit)) => self.check_member(id, time_limit),
                 },
                 Some(fetched) = self.token_fetches.join_next_with_id() => self.reassign_with_new_token(fetched),
                 Some(ended) = self.tasks.join_next() => {
@@ -564,6 +569,31 @@ impl Hub {
         self.tasks.spawn(async move {
             let version = fetch_version(&core, &connection).await;
             reporter.send(TaskReport::Version(version)).await.ok();
+        });
+    }
+
+    /// Checks the member behind the stream of a watcher, and replaces the stream if the member is silent or can't serve.
+    fn check_member(&mut self, id: WatcherId, time_limit: Duration) {
+        let Some(&group) = self.group_of.get(&id) else {
+            return;
+        };
+        let Some(driver) = self.groups.get(&group) else {
+            return;
+        };
+        let Some(connection) = driver.connection().cloned() else {
+            return;
+        };
+        // While the client isn't reading the stream, silence says nothing about the member.
+        if driver.group.flow() == StreamFlow::Blocked {
+            return;
+        }
+
+        let pool = self.core.pool.clone();
+        let reporter = GroupReporter::new(&self.reporter, group, driver.epoch);
+        self.tasks.spawn(async move {
+            if let Err(fault) = pool.check_connection(&connection, time_limit).await {
+                reporter.send(TaskReport::Broke(fault)).await.ok();
+            }
         });
     }
 

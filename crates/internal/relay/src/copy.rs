@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use stentor_client::request::ReadPoint;
-use stentor_client::{Batch, Error, ErrorKind, Interruption, Watch, WatchItem};
+use stentor_client::{Batch, Error, ErrorKind, Interruption, Watch, WatchControl, WatchItem};
 use stentor_conventions::bug;
 use stentor_node::{Halt, ProposeError};
 use stentor_proto::mvccpb::Event;
@@ -14,6 +14,7 @@ use stentor_proto::{EtcdError, Revision};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
+use crate::lag::MAX_SILENCE;
 use crate::list::{
     AttemptError, ENTRY_BYTES, InitialList, ListStart, Listed, batches, revision_of,
 };
@@ -181,6 +182,7 @@ async fn copy_all_changes(relay: &Relay, mut listed: Listed) -> Result<Infallibl
         let Err(ended) = match opened {
             Ok(mut watch) => tokio::select! {
                 never = prefix::request_progress(relay, watch.control()) => match never {},
+                never = check_watched_member(relay, watch.control()) => match never {},
                 ended = copy_changes(relay, &mut watch, watch_start) => ended,
             },
             Err(error) => Err(error.into()),
@@ -192,6 +194,18 @@ async fn copy_all_changes(relay: &Relay, mut listed: Listed) -> Result<Infallibl
             AttemptError::Source(error) => pause_or_fail(relay, error).await?,
             AttemptError::Copy(error) => return Err(error),
         }
+    }
+}
+
+/// Has the watched member checked whenever the copy is left behind. Otherwise the watch would stay with a silent member
+/// until a ping times out, and with a relay that has lost its own source for a minute.
+///
+/// Being behind is no reason to move by itself: each move costs a comparison of all keys, and a large response that
+/// needs long on a slow link would start again for ever.
+async fn check_watched_member(relay: &Relay, watch: WatchControl) -> Infallible {
+    loop {
+        relay.left_behind.notified().await;
+        watch.check_member(MAX_SILENCE);
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 /// Time without a response from the source after which the copy no longer counts as current. The relay asks every
 /// second.
-const MAX_SILENCE: Duration = Duration::from_secs(3);
+pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(3);
 
 /// Distance between the copy and the source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -83,6 +83,13 @@ impl LagTracker {
 
         let stalled_at = self.stalled.map(|(_, since)| since);
         time_since_earliest([self.disconnected_at, self.responded_at, stalled_at], now)
+    }
+
+    /// Returns whether the source has responded to a later request while the copy stayed behind, as of the last call of
+    /// [`outage`](Self::outage). The cause is then no fault that all members of the source share.
+    pub(crate) fn is_left_behind(&self) -> bool {
+        self.stalled
+            .is_some_and(|(_, since)| self.responded_at > Some(since))
     }
 
     /// Returns the lag of a copy at the revision `copied`.
@@ -166,6 +173,27 @@ mod tests {
                     .as_secs()
             });
         assert_eq!(outages, [0, 0, 70, 0, 0, 0]);
+    }
+
+    #[test]
+    fn a_copy_is_left_behind_only_while_it_is_stuck_and_the_source_responds() {
+        let mut tracker = LagTracker::default();
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        tracker.source_responded(start);
+        tracker.record_source_revision(revision(9), revision(1), start);
+        tracker.outage(revision(1), start);
+
+        tracker.outage(revision(1), at(10));
+        assert!(!tracker.is_left_behind());
+
+        tracker.source_responded(at(11));
+        tracker.outage(revision(1), at(11));
+        assert!(tracker.is_left_behind());
+
+        tracker.source_responded(at(12));
+        tracker.outage(revision(2), at(12));
+        assert!(!tracker.is_left_behind());
     }
 
     #[test]

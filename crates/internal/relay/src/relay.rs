@@ -10,7 +10,7 @@ use stentor_proto::relaypb::status_response::State;
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::Caller;
 use stentor_watch::engine::Hub;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::lag::{CopyLag, LagTracker};
@@ -40,6 +40,8 @@ pub struct Relay {
     /// Highest revision that a call has waited for.
     awaited: RisingRevision,
     lag: Mutex<LagTracker>,
+    /// Notified each time that the source responds while the copy is stuck behind it.
+    pub(crate) left_behind: Notify,
     pub(crate) metrics: RelayMetrics,
 }
 
@@ -77,6 +79,7 @@ impl Relay {
 
         let relay = Arc::new(Relay {
             lag: Mutex::new(lag),
+            left_behind: Notify::new(),
             node,
             source,
             term: AtomicU64::new(0),
@@ -250,10 +253,15 @@ impl Relay {
         self.term.fetch_max(term, Ordering::Relaxed);
     }
 
-    /// Records that the source has reported its newest revision as of `asked_at`.
-    pub(crate) fn source_responded(&self, asked_at: Instant) {
+    /// Records the newest revision that the source has reported as of `asked_at`.
+    pub(crate) fn source_responded(&self, newest: Revision, asked_at: Instant) {
+        self.record_source_revision(newest);
         self.lag.lock().source_responded(asked_at);
         self.report_connection();
+
+        if self.lag.lock().is_left_behind() {
+            self.left_behind.notify_waiters();
+        }
     }
 
     /// Records that the source has reached a revision.

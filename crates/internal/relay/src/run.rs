@@ -72,8 +72,7 @@ async fn poll_source(relay: &Relay) -> Infallible {
         if let Ok(Ok(newest)) = timeout(MAX_LAG, relay.source().newest()).await
             && newest.cluster_id() == relay.node().identity().cluster_id
         {
-            relay.source_responded(asked_at);
-            relay.record_source_revision(newest.revision());
+            relay.source_responded(newest.revision(), asked_at);
         }
     }
 }

@@ -1,12 +1,11 @@
 //! Two levels of relays: what happens at the source must reach the clients of the second one.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use stentor_client::Client;
+use stentor_client::{Client, Endpoint};
 use stentor_harness::network::{Link, Mode};
 use stentor_node::{FAILOVER_TIME, SourceStatus as _};
-use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
     HashKvRequest, RangeResponse, RequestOp, StatusRequest, TxnRequest,
@@ -14,6 +13,7 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::relaypb::status_response::State;
 use stentor_proto::storagepb::Relayed;
+use stentor_proto::{EtcdError, Revision};
 use stentor_relay::requests::RelayLayer;
 use stentor_relay::{CopyError, Relay, SourceCluster};
 use stentor_transport::MemoryPort;
@@ -40,16 +40,31 @@ struct Level {
     copying: JoinHandle<CopyError>,
     link: Link,
     source: Arc<Mutex<MemoryPort>>,
+    /// A second source, which is reached without the link.
+    spare: Arc<OnceLock<MemoryPort>>,
     verifications: Box<dyn Fn() -> u64>,
 }
 
 impl Level {
     async fn start(source: &TestMember) -> Level {
+        Level::start_with_prefix(source, "").await
+    }
+
+    async fn start_with_prefix(source: &TestMember, prefix: &'static str) -> Level {
         let link = Link::default();
         let source = Arc::new(Mutex::new(source.port()));
         let route = link.clone();
         let port = source.clone();
-        let connect = move |_| std::future::ready(route.connect(|| port.lock().unwrap().connect()));
+        let spare = Arc::<OnceLock<MemoryPort>>::default();
+        let spare_port = spare.clone();
+        let connect = move |endpoint: Endpoint| {
+            std::future::ready(match spare_port.get() {
+                Some(spare) if endpoint.as_str().contains("spare") => {
+                    Link::default().connect(|| spare.connect())
+                }
+                _ => route.connect(|| port.lock().unwrap().connect()),
+            })
+        };
         let client = Client::builder(["source:1"])
             .connector(connect)
             .build()
@@ -60,7 +75,7 @@ impl Level {
         let member = Setup::new(&[CLUSTER]).start_with(|member| {
             let relay = Relay::new(
                 member.node.clone(),
-                SourceCluster::new(client),
+                SourceCluster::new(client).with_prefix(prefix),
                 metrics.clone(),
             );
             member.with_requests(layer.insert(RelayLayer::new(relay)))
@@ -77,8 +92,16 @@ impl Level {
             copying,
             link,
             source,
+            spare,
             verifications: Box::new(move || metrics.verifications.get()),
         }
+    }
+
+    /// Adds a second source. The watch stays with the first.
+    fn add_spare(&self, spare: &TestMember) {
+        self.spare.get_or_init(|| spare.port());
+        let client = self.relay.source().client();
+        client.set_endpoints(["source:1", "spare:1"]).unwrap();
     }
 
     /// Interrupts the connection, and continues with `source` and this delay.
@@ -273,6 +296,68 @@ async fn no_level_is_ready_without_the_source() {
         }
     }
     levels[1].member.put("k", "v").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_relay_leaves_a_source_that_is_silent_or_has_lost_its_own() {
+    // With a prefix, the watch of a relay without a source isn't silent, since progress requests get responses.
+    for prefix in ["", "z"] {
+        for (broken_level, outage) in [(0, Mode::Down), (0, Mode::Held), (1, Mode::Held)] {
+            let source = source_with("", 0).await;
+            let first = Level::start(&source).await;
+            let spare = Level::start(&source).await;
+            let second = Level::start_with_prefix(&first.member, prefix).await;
+            second.add_spare(&spare.member);
+
+            [&first, &second][broken_level].link.set(outage);
+            let missed = Revision::new(source.put("z", "missed").await).unwrap();
+            let lost_at = Instant::now();
+            while second.relay.revision() < missed {
+                assert!(
+                    lost_at.elapsed() < Duration::from_secs(10),
+                    "{outage:?} at level {broken_level}, with the prefix {prefix:?}"
+                );
+                sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_do_not_wait_for_a_ping_to_a_silent_source() {
+    let source = source_with("", 0).await;
+    let spare = Level::start(&source).await;
+    let level = Level::start(&source).await;
+    level.member.kv().range(get("z")).await.unwrap();
+    level.add_spare(&spare.member);
+    level.link.set(Mode::Held);
+
+    // The sources take turns, so one of these reads asks the silent one.
+    let reads = async {
+        for _ in 0..4 {
+            level.member.kv().range(get("z")).await.unwrap();
+        }
+    };
+    timeout(Duration::from_secs(10), reads).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_relay_stays_with_a_source_whose_response_takes_long() {
+    let source = source_with("", 0).await;
+    let spare = Level::start(&source).await;
+    let level = Level::start(&source).await;
+    level.add_spare(&spare.member);
+    let [streams, _] = streams_and_events(&source).await;
+
+    level.link.set(Mode::Throttled(50_000));
+    let large = Revision::new(source.put("z", vec![0; 1_000_000]).await).unwrap();
+    let begun = Instant::now();
+    timeout(FAILOVER_TIME, level.relay.reached(large))
+        .await
+        .unwrap();
+
+    assert!(begun.elapsed() > Duration::from_secs(10));
+    assert_eq!(streams_and_events(&source).await[0], streams);
 }
 
 /// Two streams at one relay, each with one watcher. Only the first requires a leader.

@@ -53,6 +53,23 @@ impl Pool {
         }
     }
 
+    /// Checks the member behind a connection once. Fails if it can't serve, or if the connection receives nothing within
+    /// `time_limit`.
+    pub(crate) async fn check_connection(
+        &self,
+        connection: &PooledConnection,
+        mut time_limit: Duration,
+    ) -> Result<(), Fault> {
+        let finding = self.check_member(connection, 1, &mut time_limit).await;
+        if !connection.has_failed() {
+            return Ok(());
+        }
+        Err(Fault::Connection {
+            endpoint: connection.endpoint.to_string(),
+            reason: finding,
+        })
+    }
+
     /// Replaces the task that checks an endpoint. The old one may be waiting for a member that hangs.
     pub(super) fn start_check(&self, index: usize, silent: Option<PooledConnection>) {
         let Some(endpoint) = self.0.endpoint(index) else {

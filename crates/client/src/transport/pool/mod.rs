@@ -337,6 +337,14 @@ impl Pool {
             .discard(|held| held.number == connection.number)
     }
 
+    /// Returns whether a connection or its endpoint has proved unhealthy, while another endpoint is usable.
+    #[cfg(feature = "raw")]
+    pub(crate) fn has_better_than(&self, connection: &PooledConnection) -> bool {
+        let health = self.health();
+        let has_failed = connection.has_failed() || health.problem(connection.index).is_some();
+        has_failed && health.usable().any(|other| other != connection.index)
+    }
+
     /// Returns whether several members have responded over one connection.
     pub(crate) fn is_behind_proxy(&self) -> bool {
         self.0.is_behind_proxy.load(Ordering::Relaxed)

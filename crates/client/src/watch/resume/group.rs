@@ -151,7 +151,7 @@ struct EstablishedStream {
 
 /// Whether the client reads the responses of a stream.
 #[derive(Clone, Copy, PartialEq)]
-enum StreamFlow {
+pub(crate) enum StreamFlow {
     Reading,
     /// The only watcher applies backpressure, and its buffer is full.
     Blocked,
@@ -257,7 +257,7 @@ impl WatcherGroup {
         }
     }
 
-    fn flow(&self) -> StreamFlow {
+    pub(crate) fn flow(&self) -> StreamFlow {
         match self.backpressure() {
             Some((buffer, _)) if buffer.is_full() => StreamFlow::Blocked,
             _ => StreamFlow::Reading,

@@ -34,6 +34,6 @@ mod watcher;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use group::{Action, Counters, GroupOptions, WatcherGroup};
+pub(crate) use group::{Action, Counters, GroupOptions, StreamFlow, WatcherGroup};
 pub(crate) use version::ServerVersion;
 pub(crate) use watcher::{Spec, StartDistance, StartPoint, Watcher, WatcherId};

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::HeaderMap;
 use stentor_client::ErrorKind;
-use stentor_client::raw::{Error as Fault, Purpose};
+use stentor_client::raw::{Error as Fault, PooledChannel, Purpose};
 use stentor_mvcc::{Commit, Observer};
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
@@ -608,18 +608,25 @@ impl Permissions {
     /// Calls the source, with up to [`MAX_ATTEMPTS`] attempts. `call` must be safe to repeat.
     ///
     /// The call has no time limit, since a slow source isn't a lost one. The connection's pings tell them apart.
+    /// Before that, the call moves if the client's checks have found its member unhealthy, because all reads and new
+    /// watchers may be waiting for it. The last attempt stays, so that a call succeeds even if all members are slow.
     async fn call_with_retries<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {
-        for _ in 0..MAX_ATTEMPTS {
+        for attempt in 1..=MAX_ATTEMPTS {
             let Ok(connection) =
                 timeout(CONNECT_TIMEOUT, self.relay.connection(Purpose::Call)).await
             else {
                 break;
             };
 
-            match call(connection.channel.clone()).await {
+            let result = tokio::select! {
+                biased;
+                result = call(connection.channel.clone()) => result,
+                () = until_better_alternative(&connection), if attempt < MAX_ATTEMPTS => continue,
+            };
+            match result {
                 Ok(response) => {
                     connection.succeeded();
                     return Ok(response);
@@ -648,6 +655,16 @@ impl Observer for Permissions {
             }
             false
         });
+    }
+}
+
+/// Waits until a call on this connection should be repeated at another member.
+async fn until_better_alternative(connection: &PooledChannel) {
+    loop {
+        sleep(RETRY_DELAY).await;
+        if connection.has_better_alternative() {
+            return;
+        }
     }
 }
 

@@ -80,16 +80,6 @@ impl Majority {
         state.database.is_none() && self.others(state).into_iter().any(serves_with_majority)
     }
 
-    /// Returns whether one of its relays has a source outside of it that can't follow the cluster.
-    pub(super) fn has_lost_source(&self, state: &WorldState) -> bool {
-        let relays = self.hosts.iter().filter_map(|host| state.relay(*host));
-        relays
-            .flat_map(|relay| relay.sources.clone())
-            .filter(|source| !self.hosts.contains(source))
-            .filter_map(|source| node_of(state, source))
-            .any(|source| source.local.source_error().is_some())
-    }
-
     /// Returns the exception that applies now, if any. Members on a journal need no others, so they have none.
     pub(super) fn exception(&self, state: &WorldState) -> Option<Exception> {
         if state.database.is_some() {

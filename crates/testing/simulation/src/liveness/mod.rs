@@ -28,12 +28,6 @@ const RESUME_TIME: Duration = Duration::from_secs(10);
 /// has lost a packet stays silent after its link is healed.
 const SILENT_CONNECTION_TIME: Duration = Duration::from_secs(8);
 
-/// Additional time for which a relay keeps watching another one that responds, but has lost its own source.
-const LOST_SOURCE_TIME: Duration = Duration::from_secs(60);
-
-/// Additional time for each level of relays, in which a ping shows that a source is silent.
-const RELAY_TIME: Duration = Duration::from_secs(15);
-
 /// Time for which a phase continues after its deadline, to tell a slow recovery from none.
 const OVERTIME: Duration = Duration::from_secs(90);
 
@@ -116,7 +110,7 @@ impl Liveness {
 
         stage.world.lock().checks_liveness = true;
         let probe = Probe::start(stage.sim, stage.world);
-        let outcome = stage.await_service(&majority, &silenced, &probe, deadline);
+        let outcome = stage.await_service(&majority, &probe, deadline);
         probe.stop(stage.sim);
         stage.world.lock().checks_liveness = false;
 
@@ -147,15 +141,16 @@ impl Stage<'_> {
             Some(silent_since) => now.max(silent_since + SILENT_CONNECTION_TIME),
             None => now,
         };
+
+        // A relay can only tell that its source is at fault once the level above it serves again.
         let relays = hosts.iter().filter(|host| state.relay(**host).is_some());
-        connected_at + RESUME_TIME + RELAY_TIME * relays.count() as u32
+        connected_at + RESUME_TIME + SILENT_CONNECTION_TIME * relays.count() as u32
     }
 
     /// Lets time pass until the majority serves. Returns false if an exception applies before that.
     fn await_service(
         &mut self,
         majority: &Majority,
-        silenced: &[usize],
         probe: &Probe,
         deadline: Duration,
     ) -> Result<bool, String> {
@@ -174,10 +169,7 @@ impl Stage<'_> {
         }
 
         let took = self.sim.elapsed() - begun;
-        let mut limit = deadline - begun;
-        if silenced.is_empty() && majority.has_lost_source(&self.world.lock()) {
-            limit += LOST_SOURCE_TIME;
-        }
+        let limit = deadline - begun;
         if took > limit {
             return Err(format!(
                 "{:?} were healthy from {begun:?} on, but only {served_in_time:?} served within {limit:?}, and {:?} within {took:?}",
