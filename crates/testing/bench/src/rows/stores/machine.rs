@@ -1,4 +1,4 @@
-//! What the machine needs for as many bytes as the store of a [million](super::million) keys has, without a server.
+//! What the machine needs for as many bytes as a store of a million keys has, without a server.
 
 use std::fs::File;
 use std::io::Write as _;
