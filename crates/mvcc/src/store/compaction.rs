@@ -51,7 +51,7 @@ pub enum CompactionStep {
 /// Speed of reclaiming, compared with that of writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactionLead {
-    /// At least twice as fast, so reclaiming can afford pauses.
+    /// Reclaiming is at least twice as fast as writing, so it can afford pauses.
     Ahead,
     /// Less than twice as fast.
     Behind,

@@ -17,7 +17,7 @@ const MIN_SWEEP: usize = 1 << 16;
 /// Records that wait to be deleted.
 #[derive(Default)]
 pub(super) struct ObsoleteRecords {
-    /// In the order in which they were found.
+    /// The records for the next sweep, in the order in which the scan has found them.
     collected: Vec<ChangeId>,
     /// Number of collected records at which a sweep begins.
     limit: usize,

@@ -25,7 +25,7 @@ const MAX_SLOWDOWN: u32 = 10;
 /// The members whose hashes a comparison waits for.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum AwaitedHashes {
-    /// All, to find each member that differs.
+    /// Waits for all members, to find each one that differs.
     All,
     /// Only until a majority agrees, since further hashes can't change the [`Tally`] then.
     Majority,
