@@ -60,6 +60,11 @@ const ENDPOINT: &str = "in-process:2379";
 /// Stack size of the server's first thread, which is that of a main thread on Linux.
 const STACK_BYTES: usize = 8 << 20;
 
+/// Number of polls of tasks after which a busy worker checks the network and the timers. A poll of a connection serves
+/// hundreds of calls, so tokio's default of 61 leaves new requests unnoticed for long. Measured with `bench floods`: a
+/// get beside `flood-puts` takes 11 ms in the median with the default, and 4 ms with this value.
+const EVENT_INTERVAL: u32 = 4;
+
 /// A Stentor server that runs inside this program.
 ///
 /// ```
@@ -399,6 +404,7 @@ impl Threads {
             // Add one thread, since tasks may block on the disk. Use at least three, so that one can still respond to
             // clients if both the log and the store hang.
             .worker_threads((workers + 1).max(3))
+            .event_interval(EVENT_INTERVAL)
             .enable_all()
             .thread_name("serve")
             .build()?;
