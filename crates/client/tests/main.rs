@@ -27,6 +27,5 @@ mod maintenance;
 mod reflector;
 mod stm;
 mod transport;
-#[cfg(feature = "json")]
 mod typed;
 mod watch;

@@ -343,7 +343,6 @@ fn history_futures_are_moved(
 }
 
 /// Like above, for typed values, controllers and registrations.
-#[cfg(feature = "json")]
 #[allow(dead_code)]
 fn typed_futures_are_moved(
     (client, copy): (&'static Client, &'static Reflector),
