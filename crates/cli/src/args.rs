@@ -35,12 +35,12 @@ Examples:
   stentorctl --cert-dir certs/root doctor
 
 Find out what has changed, and put it back (Stentor only):
-  stentorctl history --since 10m                       the changes of the last ten minutes, and their users
-  stentorctl history /app/ --diff                      how the values below /app/ have changed
-  stentorctl undo 1234                                 take back the change of a revision; asks first
-  stentorctl diff /app/ --since 10m --values           what is different from ten minutes ago
-  stentorctl get /app/db --at 10m                      a value as it was
-  stentorctl restore-keys --prefix /app/ --at 10m      put the keys back; asks first
+  stentorctl history --since 10m                   the changes of the last ten minutes
+  stentorctl history /app/ --diff                  how the values below /app/ have changed
+  stentorctl undo 1234                             take back one revision; asks first
+  stentorctl diff /app/ --since 10m --values       what is different from ten minutes ago
+  stentorctl get /app/db --at 10m                  a value as it was
+  stentorctl restore-keys --prefix /app/ --at 10m  put the keys back; asks first
 
 Each global flag can also be set by an environment variable, such as ETCDCTL_ENDPOINTS for
 --endpoints. Flags take precedence.";

@@ -11,11 +11,11 @@
 //! let mut tasks = client.follow(KeyRange::prefix("/task/17/"));
 //! while let Some(update) = tasks.next().await {
 //!     match update? {
-//!         // Any task that isn't put before the next `Synced` is gone.
-//!         Update::Reset(_) => println!("all tasks follow"),
+//!         // A list of all tasks comes next, and ends with `Synced`. Any task that it lacks is gone.
+//!         Update::Reset(_) => println!("listing all tasks"),
 //!         Update::Put(task) => println!("start {:?}", task.key()),
 //!         Update::Delete(task) => println!("stop {:?}", task.key()),
-//!         // The server has discarded changes. Their net difference follows.
+//!         // The server has discarded changes. The last change of each affected key comes next.
 //!         Update::Gap(gap) => eprintln!("{gap}"),
 //!         Update::Synced(_) => {}
 //!     }
@@ -77,11 +77,11 @@
 //! effect. If a write was sent and no response arrived, the write may have been applied, so it fails with
 //! [`Ambiguous`](ErrorKind::Ambiguous).
 //!
-//! **How long an outage does a lock survive?** With a TTL of 10 s, count on 3 s, including any election among the
-//! servers. In general, a lock survives two thirds of its TTL, minus the time to reconnect. One third is lost because
-//! the last renewal may be that old when the outage begins. Reconnecting takes up to the
+//! **How long an outage does a lock survive?** Two thirds of its TTL, minus the time to reconnect. One third is lost
+//! because the last renewal may be that old when the outage begins. Reconnecting takes up to the
 //! [longest pause](Backoff::longest) between attempts, which is 1 s. If the network drops packets, add the
-//! [connect timeout](ClientBuilder::connect_timeout), which is 2 s. The same goes for leases and leaderships.
+//! [connect timeout](ClientBuilder::connect_timeout), which is 2 s. So a TTL of 10 s leaves a little over 3 s, in which
+//! the servers must also have elected their leader. The same goes for leases and leaderships.
 //!
 //! **How many watches can a client have?** There is no limit, and you can start thousands at once. Up to 256 watches
 //! share one HTTP/2 stream. A watch that your program reads slowly doesn't delay the others. By default, it buffers up

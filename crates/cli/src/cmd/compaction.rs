@@ -10,6 +10,9 @@ use crate::{go, moment};
 /// Delete the history before a revision
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
+Afterwards, `history`, `undo` and `restore-keys` can't go back beyond that revision, unless the members run with \
+--history-retention.
+
 Examples:
   stentorctl compaction 1200
   stentorctl compaction --physical 1200

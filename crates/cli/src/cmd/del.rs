@@ -31,7 +31,7 @@ pub(crate) struct DelArgs {
     /// Print the deleted pairs
     #[arg(long)]
     prev_kv: bool,
-    /// Confirm that the second argument is a range end, and delete without waiting
+    /// Confirm that the second argument is a range end. Without this flag, the command first warns, and waits 2 s
     #[arg(long)]
     range: bool,
 }

@@ -19,7 +19,7 @@ use crate::session::Session;
 Groups the keys by their prefix up to the next slash. On a terminal, the list is updated until Ctrl-C. Numbers with \
 ~ are estimated from a sample, and numbers with + may be too low.
   SIZE       what counts towards the quota: CURRENT plus HISTORY
-  CURRENT    size of the current keys and their values
+  CURRENT    size of the current keys and values, with their metadata
   HISTORY    size of the replaced and deleted versions, which a compaction frees
   VERSIONS   number of changes that have not been compacted
   WRITES/S   writes per second during the last 10 seconds
@@ -30,7 +30,7 @@ members in the last 10 to 20 seconds. By default, the client with the largest sh
 comes first.
   REFUSED/S  calls per second that were refused with \"too many requests\"
   WORK       the store's estimate of the CPU time for the calls, as a share of one core
-  WAITING    average number of calls that admission control is holding back
+  WAITING    average number of calls that the member delays, so that other clients get their share
 
 Examples:
   stentorctl top

@@ -198,8 +198,8 @@ impl Client {
     }
 }
 
-/// Rejects an empty name or password. Servers would accept an empty password although nobody can log in with it, and
-/// would report an empty name as a missing login.
+/// Rejects an empty name or password. An empty password is nearly always a variable that wasn't set, and servers would
+/// report an empty name as a missing login.
 fn non_empty(what: &str, text: String) -> Result<String> {
     if text.is_empty() {
         return Err(Error::with(

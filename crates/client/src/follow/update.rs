@@ -58,8 +58,8 @@ use crate::{Error, KeyValue, Position, Prev, Revision};
 #[derive(Clone, Debug)]
 #[must_use = "an update may be a reset or a gap"]
 pub enum Update<V = KeyValue> {
-    /// All keys follow. At the next [`Synced`](Self::Synced), and not before, **remove those that weren't put since**: their
-    /// deletes are unknown. Another reset before that starts over.
+    /// A put for each current key comes next. At the next [`Synced`](Self::Synced), and not before, **remove the keys that
+    /// weren't put since**: their deletes are unknown. Another reset before that starts over.
     ///
     /// If a compaction overtakes the list, keys that it has yielded may be put again or deleted.
     Reset(Reset),

@@ -44,7 +44,7 @@ class TxnResult:
 
 @dataclass(frozen=True, slots=True)
 class Reset:
-    """All keys follow. At the next `Synced`, remove those of yours that weren't put since."""
+    """A put for each current key comes next. At the next `Synced`, remove your keys that weren't put since."""
 
     position: str = field(default="", repr=False)
     """Save it before you apply the keys, so that a crash repeats the reset."""

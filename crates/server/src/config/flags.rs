@@ -239,7 +239,7 @@ section! {
     NAME: Text = Acts("name", "default", "Name of this member, unique within the cluster");
     DATA_DIR: Text = Acts("data-dir", "", "Data directory; <name>.etcd by default");
     WAL_DIR: Text = Acts("wal-dir", "", "Directory of the write-ahead log; within the data directory by default");
-    SNAPSHOT_COUNT: Uint = Acts("snapshot-count", "10000", "Approximate number of log entries between two flushes of the store, which shorten the replay after a crash. Flushes are more entries apart under load, but one always begins within 4 s of a write. With --journal: minimum number of entries between two snapshots in the database, unless the entries reach 64 MiB first");
+    SNAPSHOT_COUNT: Uint = Acts("snapshot-count", "10000", "Approximate number of log entries between two flushes of the store, which shorten the replay after a crash. Under load, more entries may pass between two flushes, but a flush always begins within 4 s of a write. With --journal, a copy of the store is saved in the database after at least this many entries, or after 64 MiB of entries if that comes first");
     SNAPSHOT_CATCHUP_ENTRIES: Uint = Acts("snapshot-catchup-entries", "5000", "Number of log entries to keep when the log is truncated, so that lagging members can catch up. Fewer are kept if they are very large");
     HEARTBEAT_INTERVAL: Millis = Acts("heartbeat-interval", "100", "Interval between heartbeats of the leader; a plain number means milliseconds");
     ELECTION_TIMEOUT: Millis = Acts("election-timeout", "1000", "Time without a leader before an election starts; a plain number means milliseconds");
@@ -257,7 +257,7 @@ section! {
     MAX_TXN_OPS: Uint = Acts("max-txn-ops", "128", "Maximum number of comparisons, and of operations per branch, in a transaction");
     MAX_REQUEST_BYTES: Size = Acts("max-request-bytes", "1572864", "Maximum size of a write request in bytes");
     MAX_CONCURRENT_STREAMS: Uint = Acts("max-concurrent-streams", "4294967295", "Maximum number of concurrent gRPC streams per client connection");
-    GRPC_KEEPALIVE_MIN_TIME: Duration = Acts("grpc-keepalive-min-time", "5s", "Minimum interval between the pings of a client. For a client without an open call, the minimum is 2h. A client that keeps pinging more often while it receives nothing is disconnected. 0 to disable");
+    GRPC_KEEPALIVE_MIN_TIME: Duration = Acts("grpc-keepalive-min-time", "5s", "Minimum interval between the pings of a client. For a client without an open call, the minimum is 2h. The server disconnects a client that repeatedly pings faster than that, unless it is sending data to that client. 0 to disable");
     GRPC_KEEPALIVE_INTERVAL: Duration = Acts("grpc-keepalive-interval", "2h", "Idle time after which the server pings a client; 0 to disable");
     GRPC_KEEPALIVE_TIMEOUT: Duration = Acts("grpc-keepalive-timeout", "20s", "Time to wait for the response to a ping before closing the connection; 0 to disable pings");
     SOCKET_REUSE_PORT: Bool = Ignored("socket-reuse-port", "false", "Set SO_REUSEPORT, so that several processes can listen on the same port");
@@ -340,7 +340,7 @@ section! {
     CIPHER_SUITES: Text = Acts("cipher-suites", "", "Comma-separated cipher suites for TLS 1.2, all by default; those of TLS 1.3 are always enabled");
     TLS_MIN_VERSION: Text = Acts("tls-min-version", "TLS1.2", "Minimum TLS version: TLS1.2 or TLS1.3");
     TLS_MAX_VERSION: Text = Acts("tls-max-version", "", "Maximum TLS version: TLS1.2 or TLS1.3; the latest by default");
-    CORS: Text = Acts("cors", "", "Comma-separated origins whose web pages may call the server, besides the server's own origin. * allows all origins, except where client certificates are required");
+    CORS: Text = Acts("cors", "", "Comma-separated origins whose web pages may call the server, besides the server's own origin. * allows all origins, except on ports that require client certificates, where you must name each origin");
     HOST_WHITELIST: Text = Acts("host-whitelist", "", "Comma-separated host names by which HTTP requests without TLS may address the server; * allows all. Advertised names, localhost and IP addresses are always allowed. Without this flag, only requests from browsers are checked");
 }
 
@@ -407,7 +407,7 @@ section! {
 section! {
     UNSAFE_SECTION = "Unsafe";
 
-    FORCE_NEW_CLUSTER: Bool = Acts("force-new-cluster", "false", "Recover from a lost quorum: turn this member into a new cluster with its data. Never restart the other members. With --journal: accept that the database has lost data");
+    FORCE_NEW_CLUSTER: Bool = Acts("force-new-cluster", "false", "Recover from a lost quorum: turn this member into a new cluster with its data. Never start the other members again with their old data. With --journal, start although the database has lost writes, and give those writes up. In both cases, use the flag for one start only");
     UNSAFE_NO_FSYNC: Bool = Acts("unsafe-no-fsync", "false", "Don't sync writes to the log: a crash of the machine can lose acknowledged writes. With --journal: accept a database with fsync=off");
 }
 
@@ -436,14 +436,14 @@ section! {
 
     AUDIT_LOG: Text = Acts("audit-log", "", "File that records clients' writes, logins and denied calls as lines of JSON; disabled by default");
     AUDIT_LOG_READS: Bool = Acts("audit-log-reads", "false", "Also record reads and watches in the audit log");
-    AUDIT_LOG_REQUIRED: Bool = Acts("audit-log-required", "false", "Sync the audit log before responding, and refuse audited writes while the log can't be written. Maintenance such as compaction continues until the log's buffers are full");
+    AUDIT_LOG_REQUIRED: Bool = Acts("audit-log-required", "false", "Sync the audit log before responding, and refuse audited writes while the log can't be written. Meanwhile, maintenance such as compaction is still allowed, and its records wait in memory. Once that memory is full, maintenance is refused too");
     AUDIT_LOG_PREFIXES: Text = Acts("audit-log-prefixes", "", "Comma-separated key prefixes. Operations on other keys are left out of the audit log, unless they are denied. Write a comma within a prefix as %2C");
     AUDIT_LOG_ROTATION_CONFIG_JSON: Text = Acts("audit-log-rotation-config-json", "", "Rotation settings of the audit log, in the format of --log-rotation-config-json. By default, it is rotated like the other log files");
-    HISTORY_RETENTION: Duration = Acts("history-retention", "0", "How long to keep history that has been compacted, such as 7d, so that `stentorctl history`, `diff` and similar commands can still read it. With 0, no further history is kept. Not for relays");
+    HISTORY_RETENTION: Duration = Acts("history-retention", "0", "How long to keep history that has been compacted, such as 7d, so that `stentorctl history`, `diff` and similar commands can still read it. With 0, compacted history is neither kept nor read, but what was kept earlier stays on the disk. Not for relays");
     HISTORY_QUOTA_BYTES: Size = Acts("history-quota-bytes", "2147483648", "Maximum size of the compacted history that is kept, in bytes; the oldest is removed first");
     PREFIX_METRICS: Text = Acts("prefix-metrics", "", "A key prefix, such as /registry/. The size, writes and watchers of the 20 largest prefixes below it are exported as metrics. Anyone who can read /metrics then sees the names of those prefixes");
     MAX_BACKPRESSURE_WAIT: Duration = Acts("max-backpressure-wait", "1s", "Longest time for which this member delays a write so that its watchers or its compaction can catch up. With 0, writes never wait for them, as in etcd");
-    WATCH_SURVIVES_COMPACTION: Bool = Acts("watch-survives-compaction", "true", "Accept a watch that starts at a compacted revision, if the server can still send every event that the watch has missed. A watch may also ask for net changes (the last change of each key), and is accepted if the server knows them. With false, every watch from a compacted revision is cancelled, as in etcd");
+    WATCH_SURVIVES_COMPACTION: Bool = Acts("watch-survives-compaction", "true", "Accept a watch that starts at a compacted revision, if the server can still send every event that the watch has missed. Stentor's own clients can also ask for only the last change of each key, which the server accepts if it still knows all of those changes. With false, every watch from a compacted revision is cancelled, as in etcd");
     UI: Bool = Acts("ui", "true", "Serve the web console at /ui on the client ports; needs --enable-grpc-gateway");
     UI_WRITE: Bool = Acts("ui-write", "false", "Let the web console change keys. Leaving this off only prevents accidents: use permissions to protect the data");
     AUTO_REPAIR: Bool = Acts("auto-repair", "true", "If this member's data is damaged, move it aside and copy the data from the other members if possible, instead of exiting with status 1");

@@ -25,8 +25,9 @@ and variables.
       lost for good. Otherwise just start the member, and it repairs itself from the other voters
   --accept-auth-on, --accept-auth-off
       Accept that authentication is on or off afterwards, and that users and permissions may be outdated.
-      If writes may have been lost, the command needs the flag that matches the salvaged data. Without
-      that flag, it changes nothing, and prints what it would save and which flag to add
+      Lost writes may have changed users, or turned authentication on or off. So first run the command
+      without these flags. If writes may have been lost, it then changes nothing, and prints what it
+      would save and which of the two flags to add
 ";
 
 /// The help text of `stentor migrate`.
@@ -34,8 +35,11 @@ pub(crate) const MIGRATE: &str = "\
 Usage: stentor migrate prepare --etcd-data-dir=DIR [--etcd-wal-dir=DIR] [FLAGS]
        stentor migrate finish [--without=NAME,...] [FLAGS]
 
-Moves a cluster from etcd 3.4 to 3.7, without changing etcd. On every machine, run prepare, stop
-etcd, run finish, and start Stentor. docs/guides/from-etcd.md has the whole procedure.
+Moves a cluster from etcd to Stentor, and leaves etcd's data unchanged. It supports etcd 3.4 to 3.7.
+
+There are four steps: run prepare, stop etcd, run finish, and start Stentor. Complete each step on all
+machines before you begin the next, since etcd and Stentor can't form a cluster together.
+docs/guides/from-etcd.md has the whole procedure.
 
 Give both commands the flags, variables or --config-file with which the server will start: etcd's
 settings, and a new --data-dir.
@@ -75,8 +79,9 @@ accepted too, and flags take precedence over them.
       Create a cluster from a directory that `stentorctl snapshot restore` has prepared, or from the
       local store of a stopped member. The name must be free
   declare-foreign
-      Declare that a local store disagrees only because its member has run on a copy of the database,
-      so no data was lost. `list` prints the store's ID. The member discards the store at its next start
+      A member that has run on a copy of the database has writes that the real database lacks, which
+      looks like a loss of data. This command declares that those writes may be discarded. `list` prints
+      the ID of the member's local store. The member discards that store at its next start
   delete
       Delete all data of a cluster whose members have stopped. This can't be undone. Without --force,
       only print what would be deleted

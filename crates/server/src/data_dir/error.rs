@@ -21,8 +21,7 @@ pub(crate) enum DataDirError {
     WrongOwner(#[from] WrongOwner),
     /// The data directory or that of the log is in use.
     #[error(
-        "{path} is in use by another process, or by another server in this one: stop it, or give each member its own \
-         --data-dir and --wal-dir"
+        "{path} is in use by another server or tool: stop it, or give each member its own --data-dir and --wal-dir"
     )]
     InUse { path: PathBuf },
     /// The directory contains data of etcd, and none of Stentor.

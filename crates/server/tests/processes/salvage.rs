@@ -338,7 +338,7 @@ async fn intact_running_and_missing_data_is_left_alone() {
     assert!(
         salvage(&server, "--force")
             .unwrap_err()
-            .contains("in use by another process")
+            .contains("in use by another server or tool")
     );
     server.kill();
     let before = files(&server.data_dir());

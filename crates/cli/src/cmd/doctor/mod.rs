@@ -106,7 +106,7 @@ impl DoctorArgs {
             Ok(())
         } else {
             Err(CliFailure::error(format!(
-                "problems: {problems}, unknown: {unknown}"
+                "problems found: {problems}; checks without a result: {unknown}"
             )))
         }
     }

@@ -115,7 +115,7 @@ impl HistoryArgs {
             eprintln!("There are older changes than these {limit}. `--limit 0` lists all.");
         } else if since.is_none() && oldest.revision > Revision::FIRST {
             eprintln!(
-                "History starts at {}. Earlier changes are gone.",
+                "History starts at {}. Of earlier changes, only the values that were current then are kept.",
                 stamp(oldest)
             );
         }

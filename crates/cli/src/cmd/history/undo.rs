@@ -15,7 +15,7 @@ use crate::session::Session;
 /// Take back the change of one revision, and keep all later ones (Stentor only)
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Gives each key that the revision changed the state that it had before that revision. The safeguards of restore-keys \
+For each key that the revision changed, restores the state from just before that revision. The safeguards of restore-keys \
 apply. If one of the keys has been changed again since, nothing is undone. Without KEY, you need permission to read \
 all keys.
 

@@ -27,15 +27,16 @@ Examples:
   stentorctl snapshot restore backup.snap --data-dir new.etcd
   stentorctl snapshot restore backup.snap --data-dir m0.etcd --name m0 \\
     --initial-cluster m0=http://10.0.0.1:2380,m1=http://10.0.0.2:2380,m2=http://10.0.0.3:2380
-  stentorctl snapshot save - | gzip > backup.snap.gz
+  (set -o pipefail -o noclobber; umask 077; stentorctl snapshot save - | gzip > backup.snap.gz)
   gunzip < backup.snap.gz | stentorctl snapshot restore - --data-dir new.etcd
-  stentorctl snapshot restore from-etcd.db --data-dir new.stentor --bump-revision 0
+  stentorctl snapshot restore from-etcd.db --data-dir new.stentor
   stentorctl freeze && stentorctl snapshot export for-etcd.db
   stentorctl snapshot export backup.snap for-etcd.db")]
 pub(crate) enum SnapshotCommand {
-    /// Save a member's store, or the keys of kine, to a file
+    /// Save a member's store to a file
     ///
-    /// With several endpoints, the snapshot comes from the first member whose data is up to date.
+    /// With several endpoints, the snapshot comes from the first member whose data is up to date. The command can also
+    /// save the keys of kine, which k3s uses instead of etcd.
     Save {
         /// File to write, readable only by its owner, or - for standard output
         file: Vec<PathBuf>,

@@ -147,7 +147,7 @@ impl UpdateSink<'_> {
         if let Some(cause) = &cause {
             self.require_follow(cause)?;
             eprintln!(
-                "Warning: reset: {cause}. All keys follow, and those that are missing are gone."
+                "Warning: reset: {cause}. A list of all keys comes next, and any key that it lacks is gone."
             );
         }
 

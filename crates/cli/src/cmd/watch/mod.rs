@@ -58,7 +58,7 @@ values.
 With --state, only the owner can read FILE and the files beside it: FILE.new, FILE.lock and FILE.input. FILE.input \
 holds the value while the command runs. Only one watch can use FILE at a time, so a second watch waits. If a watch \
 was killed, the next watch waits until the old command has exited. If the old command was killed too, the next watch \
-waits for those of its child processes that share its standard input. So if your command starts a daemon, start it \
+waits for any process that has inherited the command's standard input. So if your command starts a daemon, start it \
 with & or with </dev/null, and no watch will wait for it.
 
 Examples:
@@ -93,8 +93,8 @@ pub(crate) struct WatchArgs {
     /// With --follow, save the position in FILE; if that exists, continue from there instead of --rev or --since
     #[arg(long, value_name = "FILE")]
     state: Option<PathBuf>,
-    /// With --follow, start over with a `reset` if the endpoints lead to another cluster, even if that cluster isn't
-    /// known to be restored from a backup of the previous cluster
+    /// With --follow, start over with a `reset` if the endpoints now lead to an unrelated cluster. Without this flag, the
+    /// watch moves only to a cluster that was restored from a backup of the previous one
     #[arg(long)]
     accept_replaced_cluster: bool,
     /// Print the previous pair of each event

@@ -137,8 +137,8 @@ pub(super) fn status(error: Error) -> Status {
         Error::TooOld { oldest } => {
             let time = time_of(oldest).map(|time| format!(" ({time})"));
             Status::out_of_range(format!(
-                "stentor: history starts at revision {}{}: choose that revision or a later moment. A member keeps \
-                 compacted history for its --history-retention, but only since it got its data, so others may have more",
+                "stentor: history starts at revision {}{}: choose that revision or a later moment. Compacted history is \
+                 kept only with --history-retention. A member that has joined recently may have less of it than the others",
                 oldest.revision,
                 time.unwrap_or_default(),
             ))
