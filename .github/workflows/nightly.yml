@@ -37,11 +37,12 @@ jobs:
       - run: rustup component add llvm-tools
       - run: cargo install --locked cargo-llvm-cov
       - run: cargo xtask native
+      # A server that a test kills may leave a damaged profile, which is skipped only with `--failure-mode all`.
       - name: Run the tests of the store, the watch engine, the client, the log and the server
         run: >
-          cargo llvm-cov --locked --html --package stentor-mvcc --package stentor-watch --package stentor-client
-          --package stentor-raft --package stentor-server
-      - run: cargo llvm-cov report --summary-only | sed 's/^/    /' >>"$GITHUB_STEP_SUMMARY"
+          cargo llvm-cov --locked --html --failure-mode all --package stentor-mvcc --package stentor-state
+          --package stentor-watch --package stentor-client --package stentor-raft --package stentor-server
+      - run: cargo llvm-cov report --failure-mode all --summary-only | sed 's/^/    /' >>"$GITHUB_STEP_SUMMARY"
       - uses: actions/upload-artifact@v6
         with:
           name: coverage
