@@ -154,6 +154,27 @@ async fn lost_writes_are_reported_until_they_are_removed_and_can_be_read() {
     }
 }
 
+/// The procedure of docs/guides/recovery.md for the data of an old member, after a failover to a second site.
+#[tokio::test]
+async fn an_intact_copy_of_one_member_can_be_read_without_its_cluster() {
+    let mut three = start_three();
+    let written = Written::to(&three[0]).await;
+    for server in &mut three {
+        server.kill();
+    }
+
+    let mut rescue = unstarted(&["--force-new-cluster", "--auto-repair=false"]);
+    replace(&rescue.data_dir(), &three[0].data_dir());
+    let command = format!(
+        "stentor salvage --data-dir {} --force",
+        rescue.data_dir().display()
+    );
+    salvage(&rescue, &command).unwrap();
+
+    rescue.restart().unwrap();
+    written.is_served_by(&mut rescue).await;
+}
+
 #[tokio::test]
 async fn an_abandoned_history_does_not_win_by_a_truncated_log() {
     let (mut three, written) = with_abandoned_history().await;
