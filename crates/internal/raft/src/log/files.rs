@@ -263,12 +263,10 @@ impl Files {
             });
         }
 
-        let Some(spare) = self.spares.iter_mut().max_by_key(|spare| spare.bytes) else {
+        let largest = self.spares.iter_mut().max_by_key(|spare| spare.bytes);
+        let Some(spare) = largest.filter(|spare| spare.bytes < segment_bytes) else {
             return Ok(false);
         };
-        if spare.bytes >= segment_bytes {
-            return Ok(false);
-        }
 
         let bytes = (spare.bytes + step_bytes).min(segment_bytes);
         fill_with_zeros(&*spare.file, spare.bytes, bytes)

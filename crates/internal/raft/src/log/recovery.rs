@@ -107,7 +107,7 @@ pub(super) fn find(
     let unfinished = take_unfinished(&mut candidates)?;
     let chain = take_newest_chain(&mut candidates);
     let Some(first) = chain.front().map(|first| first.header) else {
-        return Err(no_segment(&candidates, marker));
+        return Err(no_segment(marker));
     };
 
     let own_marker = marker.end().filter(|end| end.salt == first.salt);
@@ -295,12 +295,8 @@ fn take_unfinished(
     Ok(candidates.remove(&number).map(|last| last.name))
 }
 
-/// Creates the error for a log that has existed, but has no segment to replay.
-fn no_segment(candidates: &BTreeMap<u64, SegmentCandidate>, marker: StoredMarker) -> LogError {
-    if let Some((_, last)) = candidates.last_key_value() {
-        return no_header(&last.name);
-    }
-
+/// Creates the error for a log that has existed, but has no segment left.
+fn no_segment(marker: StoredMarker) -> LogError {
     let name = segment_name(marker.end().map_or(1, |end| end.segment));
     LogError::corrupt(&name, 0, "this segment is missing, and so are all others")
 }
